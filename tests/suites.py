@@ -297,7 +297,7 @@ class Run:
 def show_failure(text, status, path):
     lines = text.rstrip().split("\n")
     telling = [line for line in lines[:-40]
-               if re.search(r"error:|ERROR|FAIL|not ok|LINE  |Sanitizer", line)]
+               if re.search(r"[Ee]rror:|ERROR|FAIL|not ok|LINE  |Sanitizer", line)]
     print("\n".join(["", *telling[:40], "-- the end of the log", *lines[-40:]]))
     how = "took too long" if status is None else f"ended with status {status}"
     print(f"-- the suite {how}; the whole log: {path}\n", flush=True)

@@ -6,12 +6,15 @@ import time
 
 import numpy as np
 import pytest
+from proxy import Proxy
+from server import wait_until
 
 pytest.importorskip("torch")
 
 import gradfold  # noqa: E402
 from gradfold.torch import _register  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
+from gradfold.torch._state import pack, unpack  # noqa: E402
 
 
 @pytest.fixture
@@ -69,53 +72,59 @@ def test_a_transfer_without_an_answer_ends(register, client, name):
         register._run("reads", 8, [client.pull_async(job, 0, ["w"], timeout=0.1)])
 
 
-def test_who_comes_first_decides_and_a_dead_writer_is_replaced(register, client, name):
-    assert [bytes(register.first(lambda data=data: data)[1]) for data in (b"mine", b"late")] == \
-        [b"mine", b"mine"]
-    states = Parts(f"{name}-b").states
-    client.create_job(states[0], [gradfold.Node("", (2,), "i64")], 1)
-    other = _register.Register(client, states, patience=0.1)
-    assert bytes(other.first(lambda: b"new")[1]) == b"new"
+def first(register, state):
+    return unpack(register.first(lambda: pack(state))[1])
 
 
-def test_a_slow_writer_is_not_replaced(client, name, monkeypatch):
+def begin_to_write(client, part, chunks):
+    """Returns the job and the arrays of a version that has the numbers from 0 on."""
+    arrays = [np.array([(8, 0)] * chunks), *np.arange(chunks).reshape(chunks, 1)]
+    return client.create_job(part, [gradfold.Node("", a.shape, "i64") for a in arrays], 1), arrays
+
+
+def test_who_comes_first_decides(register):
+    assert [first(register, text) for text in ("mine", "late")] == ["mine", "mine"]
+
+
+def test_all_agree_on_one_state_after_a_dead_writer(client, name, monkeypatch):
+    """They do not wait for their timeout, and the writer cannot complete its state later."""
+    monkeypatch.setattr(_register, "_SILENT_SECONDS", 0.001)
+    states, found = Parts(name).states, []
+    dead, arrays = begin_to_write(client, states[0], 1)
+    for i in range(6):
+        threading.Thread(daemon=True, target=lambda i=i: found.append(
+            first(_register.Register(client, states, patience=3600), i))).start()
+    wait_until(lambda: len(found) == 6, "all states")
+    assert len(set(found)) == 1
+    with pytest.raises(gradfold.StaleRound):
+        client.push(dead, 0, 0, 0, dict(enumerate(arrays)), final=True)
+
+
+def test_a_slow_writer_is_not_replaced(client, name):
     """The limit is the time without progress."""
-    slow = client.create_job(Parts(name).states[0], [gradfold.Node("", (), "i64"),
-                                                     *[gradfold.Node("", (1,), "i64")] * 8], 1)
-    monkeypatch.setattr(_register, "CHUNK", 8)
+    slow, arrays = begin_to_write(client, Parts(name).states[0], 20)
 
     def write():
-        for i, words in enumerate([np.array(64), *np.arange(8).reshape(8, 1)]):
-            time.sleep(0.2)
-            client.push(slow, 0, 0, i, {i: words}, final=i == 8)
+        for i, words in enumerate(arrays):
+            time.sleep(0.1)
+            client.push(slow, 0, 0, i, {i: words}, final=words is arrays[-1])
 
     thread = threading.Thread(target=write)
     thread.start()
-    other = _register.Register(client, Parts(name).states, patience=0.8)
-    assert other.first(lambda: b"new")[1].view(np.int64).tolist() == list(range(8))
+    other = _register.Register(client, Parts(name).states, patience=1.5)
+    assert other.first(lambda: pack("new"))[1].view(np.int64).tolist() == list(range(20))
     thread.join()
 
 
-def test_who_follows_a_dead_writer_gets_the_whole_time(client, name, monkeypatch):
-    states = Parts(name).states
-    client.create_job(states[0], [gradfold.Node("", (2,), "i64")], 1)
-    delete, threads = states.delete, []
-
-    def write_slowly(job):
-        time.sleep(0.2)
-        client.push(job, 0, 0, 0, {0: np.array(8)})
-        time.sleep(0.2)
-        client.push(job, 0, 0, 1, {1: np.array([7])}, final=True)
-
-    def delete_and_write(*arguments):
-        delete(*arguments)
-        job = client.create_job(states[0], [gradfold.Node("", (), "i64"),
-                                            gradfold.Node("", (1,), "i64")], 1)
-        threads.append(threading.Thread(target=write_slowly, args=(job,)))
-        threads[-1].start()
-
-    monkeypatch.setattr(states, "delete", delete_and_write)
-    other = _register.Register(client, states, patience=0.5)
-    assert other.first(lambda: b"new")[1].view(np.int64).tolist() == [7]
-    assert len(threads) == 1
-    threads[0].join()
+@pytest.mark.parametrize("changed", [0, 1, 3])
+def test_only_the_chunks_travel_that_a_reader_lacks(register, running, name, monkeypatch, changed):
+    monkeypatch.setattr(_register, "CHUNK", 1 << 16)
+    weights = np.frombuffer(os.urandom(1_000_001), np.uint8).copy()
+    first(register, ["first", weights])
+    mine = weights.copy()
+    mine[200_000 * np.arange(changed)] ^= 1
+    with Proxy(running.address) as proxy, \
+            gradfold.connect(proxy.address, shared_memory=False) as far:
+        text, found = first(_register.Register(far, Parts(name).states), ["a longer text", mine])
+    assert text == "first" and np.array_equal(found, weights)
+    assert proxy.bytes >> 16 == changed

@@ -52,7 +52,10 @@ from ._state import pack, unpack
 from ._training import Training
 
 _WORKERS = 1024  # a worker chooses one of so many numbers
-_WIRE = {"f32": "f32", "bf16": "bf16", "int8": "i8_block"}  # dtypes of the nodes
+_WIRE = {"f32": "f32", "bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # dtypes of nodes
+# Rounds between two stored states, which have 12 bytes for a parameter. The sums of these rounds
+# have 16. So states add less than a tenth to the traffic of four workers.
+_STATE_EVERY = {"f32": 4, "bf16": 8, "int8": 16, "int4": 32}
 _FLOATS = {"f32": torch.float32, "bf16": torch.bfloat16}
 _STRANGE_STEPS = 3  # so many changes of the weights by others are no coincidence
 _SAMPLE = 4096  # elements of a change that are compared with those of other workers
@@ -66,8 +69,8 @@ _draw = random.SystemRandom()  # the seeds of the training may be the same every
 def _encode(values: np.ndarray, wire: str) -> Union[np.ndarray, Quantized]:
     """Returns the f32 values as an array for a node of the dtype _WIRE[wire]. Leaves in `values`
     what the encoding takes away, unless that is nothing."""
-    if wire == "int8":
-        codes = quantize(values)
+    if wire not in _FLOATS:
+        codes = quantize(values, dtype=_WIRE[wire])
         values -= dequantize(codes)
         return codes
     exact = torch.from_numpy(values)
@@ -84,6 +87,15 @@ def _decode(sums: Union[np.ndarray, Quantized]) -> np.ndarray:
     if sums.dtype == np.uint16:  # bfloat16 is the upper half of an f32
         return (sums.astype(np.uint32) << 16).view(np.float32)
     return sums
+
+
+def _narrow(weights: np.ndarray) -> torch.Tensor:
+    """Returns f64 weights in the smallest dtype that holds them exactly."""
+    exact = torch.from_numpy(weights)
+    for dtype in (torch.bfloat16, torch.float16, torch.float32):
+        if all(torch.equal(part.to(dtype).double(), part) for part in exact.split(1 << 16)):
+            return exact.to(dtype)
+    return exact
 
 
 @dataclass(frozen=True)
@@ -213,8 +225,8 @@ class Fragment:
         return [float(self._options.lr), float(self._options.momentum)]
 
     def state(self, common: Common) -> List[Any]:
-        return [self._outer_settings(), common.round, common.total_steps, common.weights,
-                common.velocity]
+        return [self._outer_settings(), common.round, common.total_steps, _narrow(common.weights),
+                torch.from_numpy(common.velocity) if common.velocity.any() else None]
 
     def load(self, state: List[Any]) -> None:
         settings, number, total_steps, weights, velocity = state
@@ -226,7 +238,10 @@ class Fragment:
             raise errors.AlreadyExists(
                 f"cannot join job '{self._job}': its outer_lr and outer_momentum are "
                 f"{settings[0]} and {settings[1]}")
-        self._newest = Common(number, total_steps, weights, velocity)
+        self._newest = Common(
+            number, total_steps, torch.as_tensor(weights, device="cpu").double().numpy(),
+            np.zeros(len(weights), np.float32) if velocity is None else
+            torch.as_tensor(velocity, device="cpu").numpy())
 
     def begin_with(self, state: List[Any], origin: int) -> None:
         """Begins with a state of an earlier training."""
@@ -267,7 +282,7 @@ class Fragment:
         self.common = self._newest
         self._joined = self.common.round
         if self._training and made > 0:
-            self.news = self._await_surroundings(self._joined, _JOIN_SECONDS, version) or self.news
+            self.news.update(self._await_surroundings(self._joined, _JOIN_SECONDS, version) or {})
         self._steps = 0
         self._move()
         self._last_result = time.monotonic()
@@ -468,7 +483,9 @@ class Fragment:
             self._stores, number = False, self.common.round
             if self._training:
                 self._surroundings.finish()  # a new worker may wait for this version
-                self._surroundings.store(number, pack(self._training.surroundings()))
+                surroundings = self._training.surroundings()
+                del surroundings["buffers"]  # they never change, and masks can be large
+                self._surroundings.store(number, pack(surroundings))
             if number % self._options.state_every == 0 and not self.done:
                 self._states.store(number, self._pack())
         news, self.news = self.news, None
@@ -589,13 +606,15 @@ class DiLoCo:
     overlap:        False: wait for each result. Then the same workers get the same weights again.
                     Processes that also belong to a group of torch.distributed always wait.
     outer_lr, outer_momentum: of the outer step, SGD with Nesterov momentum
-    wire:           dtype of the exchanged changes: "f32", "bf16" or "int8"
+    wire:           dtype of the exchanged changes: "f32", "bf16", "int8" or "int4". What rounding
+                    takes away is sent in the next round.
     min_workers:    a round needs so many workers
     grace:          seconds for which a round waits for a worker that was in the round before;
                     the first round always lasts so long if min_workers is 1
     stateful:       schedulers and other objects with state_dict(). A worker that starts later gets
                     their state and the learning rates from another one.
     state_every:    rounds between two stored states. The server keeps the sums of twice as many.
+                    By default 4, 8, 16 or 32, for the four values of `wire`.
     timeout:        seconds without a server or without `min_workers` until an error is raised
     connect:        options of gradfold.Client
 
@@ -621,12 +640,13 @@ class DiLoCo:
                  sync_seconds: Optional[float] = None, fragments: int = 1, overlap: bool = True,
                  outer_lr: float = 1.0, outer_momentum: float = 0.5, wire: str = "bf16",
                  min_workers: int = 1, grace: float = 10.0, stateful: Iterable[Any] = (),
-                 state_every: int = 3, timeout: float = 3600.0, **connect: Any):
+                 state_every: Optional[int] = None, timeout: float = 3600.0, **connect: Any):
+        if wire not in _WIRE:
+            raise ValueError(f"wire is {wire!r}, but must be one of {', '.join(_WIRE)}")
+        state_every = _STATE_EVERY[wire] if state_every is None else state_every
         if min(sync_every, fragments, min_workers, state_every) < 1:
             raise ValueError("sync_every, fragments, min_workers and state_every must be at "
                              "least 1")
-        if wire not in _WIRE:
-            raise ValueError(f"wire is {wire!r}, but must be one of {', '.join(_WIRE)}")
         overlap = overlap and not _in_group()
         self._last = optimizer[-1] if isinstance(optimizer, (list, tuple)) else optimizer
         self._optimizer = optimizer = as_one(optimizer)

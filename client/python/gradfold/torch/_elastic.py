@@ -6,7 +6,8 @@
 3. When no number is left, every process pulls the exact means. The means do not depend on who
    computed what.
 4. If the gradient of a claimed micro-batch does not come, another process computes it again. Both
-   gradients have the same bits and the same key, so they count once.
+   gradients have the same bits and the same key, so they count once. A process that joins a
+   training does not wait for that in its first step: all others may be dead.
 5. All micro-batches of a step begin with the same buffers. After the step, the buffers are those of
    micro-batch 0.
 6. The process that claims micro-batch 0 stores the state of the training every few steps. A process
@@ -164,6 +165,8 @@ class ElasticOptimizer(WrappedOptimizer):
         self._first = state["first"]
         found = self._client.describe(self._part)
         made = found.open_round
+        # Claims of this round may belong to processes that were killed.
+        self._doubted = made if made > 0 else -1
         warn_of_earlier_run(self._job, found, self._first + made if made > 0 else 0, "steps")
 
     def _store_state(self) -> None:
@@ -292,6 +295,8 @@ class ElasticOptimizer(WrappedOptimizer):
         pull = self._client.pull_async(self._part, self._job_round,
                                        {**into, **self._buffers.targets()}, timeout=math.inf)
         try:
+            if self._job_round == self._doubted:
+                yield from self._compute_missing(self._missing())
             while True:
                 try:
                     result = pull.wait(self._patience)
@@ -299,12 +304,11 @@ class ElasticOptimizer(WrappedOptimizer):
                 except TimeoutError:
                     missing = self._missing()
                 if missing:
-                    j = _draw.choice(missing)
                     _log.warning(
                         "gradfold: step %d of job '%s' has waited %g s for micro-batch %s: its "
-                        "process is slow or dead. This process computes micro-batch %d",
-                        self.round, self._job, self._patience, ", ".join(map(str, missing)), j)
-                    yield from self._compute(j)
+                        "process is slow or dead. This process computes what is missing",
+                        self.round, self._job, self._patience, ", ".join(map(str, missing)))
+                yield from self._compute_missing(missing)
             self._finish_push()
         finally:
             pull.cancel()
@@ -315,6 +319,12 @@ class ElasticOptimizer(WrappedOptimizer):
         for slot in self._model.slots:
             put_mean(slot.tensor, means[slot.node], result.weights[slot.node],
                      int(table[:, -1].sum()), self._kept.get(slot.node))
+
+    def _compute_missing(self, missing: List[int]) -> Iterator[int]:
+        """The order is random, so that several processes share the work."""
+        while missing:
+            yield from self._compute(_draw.choice(missing))
+            missing = self._missing()
 
     def _fell_behind(self, error: errors.Error) -> None:
         """Handles a round that the server no longer keeps. steps() can skip it."""

@@ -1,12 +1,22 @@
-"""Bytes on the server, which other processes can read: the states of trainings."""
+"""Bytes on the server, which other processes can read: the states of trainings.
+
+1. Each version is a part of the job, with one worker and one round. The process that creates the
+   part sends the bytes in chunks, and a table with the size of each chunk.
+2. A version is complete after the final push. If its writer makes no progress, another process
+   closes the round. The version is then abandoned: it can never be complete.
+3. At the start, processes often have equal weights. So the table has hashes then, and a reader
+   pulls only the chunks that differ from its own state.
+"""
 
 import collections
 import contextlib
+import functools
+import hashlib
 import itertools
 import logging
 import threading
 import time
-from typing import Callable, Iterable, Optional, Tuple
+from typing import Callable, Iterable, List, Optional, Tuple
 
 import numpy as np
 
@@ -16,17 +26,38 @@ from .._job import Job, Node, Part
 from .._operation import Operation
 from ._parts import Series
 from ._patience import Patience
+from ._state import head_bytes
 
 CHUNK = 1 << 22  # bytes in one push: an interrupted transfer repeats only these
 _WORD = 8
 _UNDER_WAY = 4  # chunks
 _POLL = 0.02
+_SILENT_SECONDS = 5.0  # without progress, until the first writer counts as dead
+_SLOWEST = 125_000  # bytes a second: the first writer also gets the time for a chunk at this rate
 _log = logging.getLogger("gradfold")
 
 
+def _chunks(data: np.ndarray, head: int) -> List[np.ndarray]:
+    """Divides bytes into chunks. One of them begins after `head` bytes."""
+    return [part[at:at + CHUNK] for part in (data[:head], data[head:])
+            for at in range(0, len(part), CHUNK)]
+
+
+def _hash(chunk: np.ndarray) -> int:
+    return int.from_bytes(hashlib.sha256(chunk).digest()[:_WORD], "little", signed=True)
+
+
+def _words(chunk: np.ndarray) -> np.ndarray:
+    """The bytes as integers, because sums of integers keep all bits."""
+    return (np.pad(chunk, (0, -chunk.size % _WORD)) if chunk.size % _WORD else chunk).view(np.int64)
+
+
+def _is_complete(version: Job) -> bool:
+    return version.open_round > 0 and bool(version.rounds[0].final_workers)
+
+
 class Register:
-    """Keeps versions of some bytes on the server. Each version is a part of a job, with one worker
-    and one round. The process that creates the part sends the bytes.
+    """Keeps versions of some bytes on the server.
 
     patience:   seconds without progress until a transfer fails
     beat:       is called every second of a transfer
@@ -38,15 +69,20 @@ class Register:
         self._client, self._versions, self._patience = client, versions, patience
         self._beat, self._durability = beat, durability
         self._storing: Optional[threading.Thread] = None
-        self._stored = -1  # the last version of store()
+        self._stored: Optional[int] = None  # the last version of store()
+        self._rested = 0.0  # when the link has been free for nine times as long as store() took
 
     # -- One version ------------------------------------------------------------------------------
 
-    def send(self, version: int, data: bytes) -> bool:
-        """Returns False if another process sends this version."""
-        length = len(data)
-        sizes = [min(CHUNK, length - at) for at in range(0, length, CHUNK)]
-        nodes = [Node("", (), "i64"), *(Node("", (-(-size // _WORD),), "i64") for size in sizes)]
+    def send(self, version: int, data: np.ndarray, hashes: bool = False) -> bool:
+        """Returns False if another process sends this version.
+
+        hashes: the bytes come from pack(), and readers may have the same tensors"""
+        chunks = _chunks(np.frombuffer(data, np.uint8), head_bytes(data) if hashes else 0)
+        table = np.array([(chunk.size, _hash(chunk) if hashes else 0) for chunk in chunks],
+                         np.int64).reshape(-1, 2)
+        arrays = [table, *map(_words, chunks)]
+        nodes = [Node("", array.shape, "i64") for array in arrays]
         try:
             job = self._client.create_job(self._versions[version], nodes, 1, retain_rounds=1,
                                           helper=True, durability=self._durability)
@@ -54,20 +90,11 @@ class Register:
             return False
         if not job.created:
             return False
-        with contextlib.suppress(errors.NotFound):  # deleted: the bytes are outdated
-            self._run("sends", length, (self._push(job, i, data) for i in range(len(nodes))))
+        with contextlib.suppress(errors.NotFound, errors.StaleRound):  # outdated, or abandoned
+            self._run("sends", len(data), (
+                self._client.push_async(job, 0, 0, i, {i: array}, final=array is arrays[-1],
+                                        timeout=self._patience) for i, array in enumerate(arrays)))
         return True
-
-    def _push(self, job: Job, i: int, data: bytes) -> Operation:
-        if i == 0:
-            words = np.array(len(data))
-        else:
-            part = np.frombuffer(data, np.uint8)[(i - 1) * CHUNK:i * CHUNK]
-            if part.size % _WORD:
-                part = np.concatenate([part, np.zeros(-part.size % _WORD, np.uint8)])
-            words = part.view(np.int64)  # sums of integers keep all bits
-        return self._client.push_async(job, 0, 0, i, {i: words}, final=i == len(job.nodes) - 1,
-                                       timeout=self._patience)
 
     def _run(self, does: str, length: int, operations: Iterable[Operation]) -> None:
         """Runs operations, a few at a time. If one fails, cancels the others."""
@@ -91,17 +118,29 @@ class Register:
             for operation in filter(None, under_way):
                 operation.cancel()
 
-    def receive(self, version: int) -> Optional[np.ndarray]:
-        """Returns the bytes of a version. Returns None if they are not complete."""
+    def receive(self, version: int,
+                own: Optional[Callable[[], np.ndarray]] = None) -> Optional[np.ndarray]:
+        """Returns the bytes of a version. Returns None if they are not complete.
+
+        own: returns the state of this process, whose chunks need not travel"""
         part = self._versions[version]
         with contextlib.suppress(errors.NotFound):
-            if self._client.describe(part).open_round > 0:
-                length = int(self._client.pull(part, 0, [0])[0])
+            if _is_complete(self._client.describe(part)):
+                sizes, hashes = self._client.pull(part, 0, [0])[0].T
+                length, known, missing = int(sizes.sum()), {}, []
+                if own and hashes.any():
+                    mine = own()
+                    known = {_hash(chunk): chunk for chunk in _chunks(mine, head_bytes(mine))}
                 data = np.empty(-(-length // _WORD), np.int64)
-                chunks = np.split(data, range(CHUNK // _WORD, len(data), CHUNK // _WORD))
+                chunks = np.split(data, sizes.cumsum()[:-1] // _WORD)
+                for node, (chunk, found) in enumerate(zip(chunks, hashes.tolist()), 1):
+                    if found in known:
+                        chunk[:] = _words(known[found])
+                    else:
+                        missing.append({node: chunk})
                 self._run("reads", length, (
-                    self._client.pull_async(part, 0, {i + 1: chunk}, timeout=self._patience)
-                    for i, chunk in enumerate(chunks) if chunk.size))
+                    self._client.pull_async(part, 0, into, timeout=self._patience)
+                    for into in missing))
                 return data.view(np.uint8)[:length]
         return None
 
@@ -113,16 +152,16 @@ class Register:
 
     # -- The newest version -----------------------------------------------------------------------
 
-    def write(self, version: int, data: bytes) -> bool:
+    def write(self, version: int, data: np.ndarray) -> bool:
         """Deletes all versions but the newest complete one, and sends the next one."""
         complete = False
         for old, job in self._versions.describe(self._client):
             if complete:
                 self._versions.delete(self._client, old)
-            complete = complete or job.open_round > 0
+            complete = complete or _is_complete(job)
         return self.send(version, data)
 
-    def store(self, version: int, data: bytes) -> None:
+    def store(self, version: int, data: np.ndarray) -> None:
         """Writes a version in a thread, unless the last one is still being written. A failure is
         logged, because the training can go on without the new version."""
         if not self.busy:
@@ -130,9 +169,11 @@ class Register:
             self._storing = threading.Thread(target=self._store, args=(version, data), daemon=True)
             self._storing.start()
 
-    def _store(self, version: int, data: bytes) -> None:
+    def _store(self, version: int, data: np.ndarray) -> None:
+        began = time.monotonic()
         try:
             self.write(version, data)
+            self._rested = began + 10 * (time.monotonic() - began)
         except (errors.Cancelled, RuntimeError):  # the client is closed: this process leaves
             pass
         except errors.Error as error:
@@ -144,6 +185,11 @@ class Register:
         """True while store() has not ended."""
         return self._storing is not None and self._storing.is_alive()
 
+    @property
+    def is_cheap(self) -> bool:
+        """True if store() would keep the link busy for at most a tenth of the time."""
+        return not self.busy and time.monotonic() > self._rested
+
     def finish(self, seconds: Optional[float] = None) -> None:
         """Waits until store() has ended, at most this long."""
         if self._storing is not None:
@@ -152,37 +198,49 @@ class Register:
     def withdraw(self) -> None:
         """Deletes the last version of store(). It may have come after the job was deleted."""
         self.finish()
-        with contextlib.suppress(errors.Error):
-            self._versions.delete(self._client, self._stored)
+        if self._stored is not None:
+            with contextlib.suppress(errors.Error):
+                self._versions.delete(self._client, self._stored)
 
-    def read(self, after: int = -1) -> Optional[Tuple[int, np.ndarray]]:
+    def read(self, after: int = -1, own: Optional[Callable[[], np.ndarray]] = None
+             ) -> Optional[Tuple[int, np.ndarray]]:
         """Returns the newest complete version and its bytes. Returns None if there is none after
-        the version `after`."""
-        for version in self._versions.numbers(self._client):
-            data = self.receive(version) if version > after else None
+        the version `after`. own: as for receive()"""
+        for number in self._versions.numbers(self._client):
+            version = max(number, 0)
+            data = self.receive(number, own) if version > after else None
             if data is not None:
                 return version, data
         return None
 
-    def first(self, make: Callable[[], bytes]) -> Tuple[int, np.ndarray]:
+    def first(self, make: Callable[[], np.ndarray]) -> Tuple[int, np.ndarray]:
         """Returns the result of read(). If there is no version, writes make() as version 0 first.
-        Another process that writes version 0 must make progress."""
-        patience, data = Patience(self._patience), None
+
+        After version 0 was abandoned, the next attempts have the numbers -1, -2 and so on. Each
+        gets twice the time. At most one attempt is complete, so all processes read the same one."""
+        own, attempt = functools.lru_cache(None)(make), 0
         while True:
-            found = self.read()
+            found = self.read(own=own)
             if found is not None:
                 return found
-            if data is None:
-                data = make()
-            if self.write(0, data):
-                continue
-            written = self.received(0)
-            patience.see(written)
+            self.send(-attempt, own(), hashes=True)
+            with contextlib.suppress(errors.NotFound):  # a newer version has replaced it
+                if not self._await_writer(attempt, len(own())):
+                    attempt += 1
+
+    def _await_writer(self, attempt: int, length: int) -> bool:
+        """Waits until an attempt is complete. Returns False if it is abandoned."""
+        seconds = (_SILENT_SECONDS + min(length, CHUNK) / _SLOWEST) * 2**attempt
+        part, patience = self._versions[-attempt], Patience(min(seconds, self._patience))
+        while True:
+            found = self._client.describe(part)
+            if found.open_round > 0:
+                return _is_complete(found)
+            patience.see(found.rounds[0].bytes)
             patience.report("another process sends the state of the training: %d of about %d MB",
-                            written // 10**6, len(data) // 10**6)
+                            found.rounds[0].bytes // 10**6, length // 10**6)
             if patience.is_over:
-                self._versions.delete(self._client, 0)
-                patience = Patience(self._patience)  # for the next one who writes
+                self._client.close_round(part, 0)
             time.sleep(_POLL)
 
     def next(self, version: int, trained: Part) -> Tuple[int, np.ndarray]:

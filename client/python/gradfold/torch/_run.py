@@ -240,7 +240,7 @@ class Run:
                          "begins anew if all workers are killed")
         now = time.monotonic()
         if self._rank != 0 or self._exchanges == 0 or now < self._next_state or \
-                runs[0]._states.busy or not self._is_exact():
+                not runs[0]._states.is_cheap or not self._is_exact():
             return
         version, data = self._pack_all()
         if self._next_state == 0:
@@ -317,14 +317,14 @@ class Run:
                                  "the time of this step, as SAM does. If a worker joins now, stop "
                                  "all and start all again", self._job)
                 data = self._pack()
-                while not self._sent.send(agreement.run, data):
+                while not self._sent.send(agreement.run, data, hashes=self._exchanges == 0):
                     # a lost answer hides that this worker has created the part
                     self._parts.sent.delete(self._client, agreement.run)
         elif behind or not self._living:
             sent = []
 
             def ready(seconds: float) -> bool:
-                data = self._sent.receive(agreement.run)
+                data = self._sent.receive(agreement.run, self._pack)
                 if data is None:
                     time.sleep(min(seconds, _POLL))
                 else:

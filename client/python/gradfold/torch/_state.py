@@ -40,7 +40,13 @@ def parts(state: Any) -> List[Union[bytes, np.ndarray]]:
     """Returns the bytes of pack() in parts, without a copy of the tensors in host memory."""
     writer = _Writer()
     text = json.dumps(writer.describe(state)).encode()
+    text += b" " * (-len(text) % _LENGTH_BYTES)
     return [len(text).to_bytes(_LENGTH_BYTES, "little"), text, *writer.tensors]
+
+
+def head_bytes(data: Union[bytes, np.ndarray]) -> int:
+    """The number of bytes before the first tensor. pack() makes it a multiple of 8."""
+    return _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
 
 
 def without_functions(state: Any) -> Any:
@@ -56,7 +62,7 @@ def without_functions(state: Any) -> Any:
 
 def unpack(data: Union[bytes, np.ndarray]) -> Any:
     """Returns the state from which pack() made the bytes. Its tensors are in host memory."""
-    end = _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
+    end = head_bytes(data)
     return _Reader(data, end).read(json.loads(bytes(data[_LENGTH_BYTES:end])))
 
 

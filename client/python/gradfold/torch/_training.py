@@ -239,7 +239,7 @@ class Training:
         if other:
             return (f", whose frozen parameter {other[0]} is another one. Frozen parameters are "
                     "not exchanged: load or initialize them alike in all processes")
-        return self.buffers.difference(found["buffers"])
+        return self.buffers.difference(found["buffers"]) if "buffers" in found else ""
 
     @torch.no_grad()
     def load(self, found: Mapping[str, Any], keep_settings: bool = False) -> None:
@@ -276,7 +276,7 @@ class Training:
 
     def load_surroundings(self, found: Mapping[str, Any], keep_settings: bool = False) -> None:
         self._take_first_weights(found["first_weights"])
-        self.buffers.load(found["buffers"])
+        self.buffers.load(found.get("buffers", {}))
         if not keep_settings:
             self.model.attributes.load(found["attributes"])
             for slot in self.model.slots:
