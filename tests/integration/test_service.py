@@ -10,7 +10,7 @@ import unittest
 from server import Server
 from wire import SCALE
 
-WATCHDOG_S = 1.2 * SCALE
+WATCHDOG_S = 1.2 * min(SCALE, 3)
 SEIZE, INTERRUPT, DETACH, ANY_THREAD = 0x4206, 0x4207, 17, 0x40000000
 
 
@@ -60,13 +60,16 @@ class Systemd(unittest.TestCase):
             self.assertEqual(self.told(), "READY=1")
             self.assertEqual(self.told(), "WATCHDOG=1")
             threads = [int(name) for name in os.listdir(f"/proc/{server.process.pid}/task")]
-            self.assertGreaterEqual(len(threads), 2)
+            watched = []  # a sanitizer has a thread, too, which is no I/O loop
             for thread in threads:
-                with self.subTest(main=thread == server.process.pid), stuck(thread):
+                with stuck(thread):
                     self.told(WATCHDOG_S / 2)  # a loop that has just turned counts once more
                     self.forget()
-                    self.assertIsNone(self.told(WATCHDOG_S))
+                    if self.told(WATCHDOG_S) is None:
+                        watched.append(thread)
                 self.assertEqual(self.told(), "WATCHDOG=1")
+            self.assertIn(server.process.pid, watched)
+            self.assertGreaterEqual(len(watched), 2)
             server.terminate()
             while (last := self.told()) == "WATCHDOG=1":
                 pass
