@@ -141,7 +141,8 @@ static const char *const reductions[] = {"sum", "mean", NULL};
 static const char *const accumulations[] = {"exact", "in_order", NULL};
 static const char *const non_finites[] = {"reject", "propagate", NULL};
 static const char *const durabilities[] = {"server", "memory", NULL};
-static const char *const dtypes[] = {"f32", "f64", "f16", "bf16", "i32", "i64", "i8_block", NULL};
+static const char *const dtypes[] = {"f32", "f64",      "f16",      "bf16", "i32",
+                                     "i64", "i8_block", "i4_block", NULL};
 
 static const struct spec_field job_fields[] = {
     {"name", FIELD_TEXT, false, AT(name), 0, NULL},

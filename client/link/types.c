@@ -15,6 +15,7 @@ _Static_assert((int)GF_F32 == (int)DTYPE_F32 && (int)GF_F64 == (int)DTYPE_F64, "
 _Static_assert((int)GF_F16 == (int)DTYPE_F16 && (int)GF_BF16 == (int)DTYPE_BF16, "dtypes");
 _Static_assert((int)GF_I32 == (int)DTYPE_I32 && (int)GF_I64 == (int)DTYPE_I64, "dtypes");
 _Static_assert((int)GF_I8_BLOCK == (int)DTYPE_I8_BLOCK, "dtypes");
+_Static_assert((int)GF_I4_BLOCK == (int)DTYPE_I4_BLOCK, "dtypes");
 _Static_assert(sizeof(gf_error) == 512, "part of the ABI");
 
 static const struct {

@@ -89,8 +89,8 @@ GF_API void gf_spec_set_accumulation(gf_spec *spec, gf_accumulation accumulation
 GF_API void gf_spec_set_non_finite(gf_spec *spec, gf_non_finite non_finite);
 GF_API void gf_spec_set_durability(gf_spec *spec, gf_durability durability);
 
-/* What rounding takes away from the sums of GF_BF16, GF_F16 and GF_I8_BLOCK is added to the sums of
- * the next round. So small values beside large ones are not lost. Default: false. */
+/* What rounding takes away from the sums of GF_BF16, GF_F16, GF_I8_BLOCK and GF_I4_BLOCK is added
+ * to the sums of the next round. So small values beside large ones are not lost. Default: false. */
 GF_API void gf_spec_set_carry(gf_spec *spec, bool carry);
 
 /* The number of closed rounds that can still be pulled; at least 1. */

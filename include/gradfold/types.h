@@ -80,8 +80,10 @@ typedef enum gf_dtype {
     GF_BF16 = 4,
     GF_I32 = 5,
     GF_I64 = 6,
-    GF_I8_BLOCK = 7 /* first a float for each 2,048 elements, their scale; then an int8 for each
+    GF_I8_BLOCK = 7, /* first a float for each 2,048 elements, their scale; then an int8 for each
                        element. The value of an element is the int8 times the scale */
+    GF_I4_BLOCK = 8  /* first a float for each 128 elements, their scale; then 4 bits for each
+                       element, -8 to 7 in two's complement. The low half of a byte comes first */
 } gf_dtype;
 
 /* Bytes of an array. UINT64_MAX: there is no such dtype, or the array is too large. */

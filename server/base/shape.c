@@ -42,7 +42,7 @@ bool shape_size(enum dtype dtype, const uint64_t *shape, size_t ndim, uint64_t *
     if (!shape_is_empty(shape, ndim) && !shape_multiply(shape, ndim, &n))
         return false;
     //@ assert n == product{Pre}(shape, ndim);
-    if (!checked_mul(n, dtype_size(dtype), &total) ||
+    if (!checked_mul(dtype_items(dtype, n), dtype_size(dtype), &total) ||
         !checked_add(total, dtype_scales_bytes(dtype, n), &total) || total > INT64_MAX)
         return false;
     *elements = n;

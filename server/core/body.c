@@ -28,12 +28,12 @@ unsigned char *body_room(const struct intake *intake, uint64_t *room)
     return *room == 0 ? NULL : push->body + at;
 }
 
-/* Checks the whole elements of one term that have arrived since the last check. Of I8_BLOCK, these
- * are the scales. */
+/* Checks the whole elements of one term that have arrived since the last check. If its dtype has
+ * scales, only the scales are checked. */
 static void scan_term(struct body_check *check, const struct push *push, const struct term *term,
                       uint64_t end)
 {
-    bool scales = term->dtype == DTYPE_I8_BLOCK;
+    bool scales = dtype_has_scales(term->dtype);
     enum dtype dtype = scales ? DTYPE_F32 : term->dtype;
     uint64_t size = dtype_size(dtype);
     uint64_t from = check->scanned > term->offset ? check->scanned : term->offset;
@@ -46,7 +46,8 @@ static void scan_term(struct body_check *check, const struct push *push, const s
         return;
     check->non_finite = true;
     check->bad_node = term->node;
-    check->bad_index = ((from - term->offset) / size + (uint64_t)bad) * (scales ? SCALE_BLOCK : 1);
+    check->bad_index = ((from - term->offset) / size + (uint64_t)bad) *
+                       (scales ? dtype_scale_elements(term->dtype) : 1);
 }
 
 static void scan(struct body_check *check, const struct push *push)
@@ -54,7 +55,7 @@ static void scan(struct body_check *check, const struct push *push)
     while (check->term < push->n_terms && !check->non_finite) {
         const struct term *term = &push->terms[check->term];
         const struct node *node = &push->part->tape.nodes[term->node];
-        uint64_t end = term->offset + (term->dtype == DTYPE_I8_BLOCK
+        uint64_t end = term->offset + (dtype_has_scales(term->dtype)
                                            ? dtype_scales_bytes(term->dtype, node->elements)
                                            : node->elements * dtype_size(term->dtype));
         bool whole = check->received >= end;

@@ -43,7 +43,8 @@ enum {
     LIMIT_NODES = 1 << 16,
     LIMIT_DIMENSIONS = 64,
     LIMIT_WORLD_SIZE = 1 << 16,
-    LIMIT_RETAIN_ROUNDS = 32,
+    LIMIT_RETAIN_ROUNDS = 128,
+    LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* retain_rounds × world_size */
     TRACED_WORKERS = 256, /* a round has details only of the first workers */
 };
 #define ENDED_JOB_MS (UINT64_C(7) * 24 * 60 * 60 * 1000) /* a job that has ended stays this long */
@@ -90,6 +91,6 @@ enum {
 
 _Static_assert(LIMIT_HEADER_BYTES < LIMIT_RESPONSE_HEADER_BYTES,
                "the description of every job that can be created fits a reply");
-_Static_assert((uint64_t)LIMIT_WORLD_SIZE * 3 * (LIMIT_RETAIN_ROUNDS + 1) <
+_Static_assert(UINT64_C(3) * (LIMIT_RETAINED_WORKERS + LIMIT_WORLD_SIZE) <
                    LIMIT_RESPONSE_HEADER_BYTES - LIMIT_HEADER_BYTES,
                "the final workers of all retained rounds fit a reply, at 3 bytes a worker");

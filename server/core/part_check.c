@@ -57,9 +57,13 @@ static enum code check_policy(const struct part_spec *s, struct error *error)
     if (s->rules.retain_rounds == 0)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "retain_rounds is 0; nobody could pull a round");
-    if (s->rules.retain_rounds > LIMIT_RETAIN_ROUNDS)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "retain_rounds %" PRIu32 "; at most %d",
-                         s->rules.retain_rounds, LIMIT_RETAIN_ROUNDS);
+    uint32_t retain_max = LIMIT_RETAINED_WORKERS / s->rules.world_size;
+    if (retain_max > LIMIT_RETAIN_ROUNDS)
+        retain_max = LIMIT_RETAIN_ROUNDS;
+    if (s->rules.retain_rounds > retain_max)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "retain_rounds %" PRIu32 "; at most %" PRIu32, s->rules.retain_rounds,
+                         retain_max);
     if (s->rules.reduction != REDUCTION_SUM && s->rules.reduction != REDUCTION_MEAN)
         return error_set(error, CODE_INVALID_ARGUMENT, "reduction %d is unknown",
                          s->rules.reduction);
@@ -108,9 +112,9 @@ static enum code check_node(const struct part_spec *s, size_t i, struct error *e
     if (n->ndim > LIMIT_DIMENSIONS)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "node %zu: %zu dimensions; at most %d", i,
                          n->ndim, LIMIT_DIMENSIONS);
-    if (n->dtype == DTYPE_I8_BLOCK && s->rules.accumulation != ACCUMULATION_EXACT)
+    if (dtype_has_scales((enum dtype)n->dtype) && s->rules.accumulation != ACCUMULATION_EXACT)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "node %zu: dtype i8_block needs accumulation EXACT", i);
+                         "node %zu: dtype %s needs accumulation EXACT", i, dtype_name(n->dtype));
     if (n->expected > 0 && n->requires_grad && s->rules.quorum != 0 &&
         s->rules.quorum != s->rules.world_size)
         return error_set(error, CODE_INVALID_ARGUMENT,

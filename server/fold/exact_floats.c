@@ -27,7 +27,7 @@
  * A weight multiplies the elements of a contribution. A float of 24 bits × a weight of 24 bits fits
  * a double. An f64 is multiplied in two halves.
  *
- * An element of I8_BLOCK is code × scale and has 31 bits. The scales of a block can show that all
+ * An element that is code × scale has at most 31 bits. The scales of a block can show that all
  * additions are exact. Then none is checked, and the sum is faster than that of f32.
  *
  * Special cases:
@@ -174,7 +174,7 @@ static void add_tier2(struct accumulator *acc, uint64_t block, struct block_span
         double *hi = state_hi(acc, span.first + at);
         uint64_t *words = state_words(acc, block, (unsigned)(span.first % FOLD_BLOCK) + at);
         for (unsigned k = 0; k < g->count; k++) {
-            const double factor = group_widen(g, k, at, x, CHUNK);
+            const double factor = group_widen(g, k, at, x);
             for (unsigned i = 0; i < n; i++) {
                 if (isfinite(x[i]))
                     wide_add_product(words + (size_t)i * format.words, format, x[i], factor);
@@ -308,14 +308,16 @@ static int highest_bit(double x)
 /* Do the scales show that adding the group to the sums is exact? */
 static bool code_sums_are_exact(struct code_sums *s, const struct group *g)
 {
-    if (s->inexact || g->dtype != DTYPE_I8_BLOCK) {
+    if (s->inexact || !dtype_has_scales(g->dtype)) {
         s->inexact = true;
         return false;
     }
     for (unsigned k = 0; k < g->count; k++) {
-        int unit = g->scales[k] == 0 ? INT_MAX : lowest_bit(g->scales[k]);
-        s->unit = unit < s->unit ? unit : s->unit;
-        s->limit += 128 * fabs(g->scales[k]);
+        for (unsigned row = 0; row < g->rows; row++) {
+            int unit = g->scales[row][k] == 0 ? INT_MAX : lowest_bit(g->scales[row][k]);
+            s->unit = unit < s->unit ? unit : s->unit;
+            s->limit += (1 << (dtype_code_bits(g->dtype) - 1)) * fabs(g->scales[row][k]);
+        }
     }
     /* A double has 53 bits. One is kept free, since the limit itself is rounded. */
     s->inexact = !isfinite(s->limit) || (s->limit > 0 && highest_bit(s->limit) + 2 - s->unit > 53);
@@ -355,7 +357,7 @@ static void scratch_add(struct scratch *s, const struct group *g, unsigned n)
     double *const pair[2] = {s->hi, s->lo};
     size_t at = 0;
     if (code_sums_are_exact(&s->codes, g)) {
-        kernels_chosen()->add_codes(s->hi, g, n);
+        kernels->add_codes(s->hi, g, n);
         return;
     }
     if (!s->pair) {
@@ -418,7 +420,7 @@ static bool read_floats(const struct readout *r, uint64_t block, struct block_sp
     struct code_sums codes = {.unit = INT_MAX};
     if (fresh && number == r->n && r->rule->dtype == DTYPE_F32 && r->divisor == 1 &&
         code_sums_are_exact(&codes, &g)) {
-        kernels_chosen()->sum_codes(&g, out, span_padded(span));
+        kernels_chosen()->of[g.dtype].sum_codes(&g, out, span_padded(span));
         return true;
     }
     scratch_init(&s, r, block, span);

@@ -8,11 +8,11 @@
 #include "fold/kernels.h"
 #include "fold/policy.h"
 
-/* The rule of a node's sums. Those of I8_BLOCK are sums of f32, which are encoded afterwards. */
+/* The rule of a node's sums. With scales, they are sums of f32, which are encoded afterwards. */
 static struct fold_rule rule_of_sums(const struct fold_rule *rule)
 {
     struct fold_rule sums = *rule;
-    if (rule->dtype == DTYPE_I8_BLOCK)
+    if (dtype_has_scales(rule->dtype))
         sums.dtype = DTYPE_F32;
     return sums;
 }
@@ -46,15 +46,23 @@ unsigned block_spans(uint64_t elements, uint64_t block, struct block_span spans[
     return count;
 }
 
-/* The scale of the span's elements. Other dtypes than I8_BLOCK have none. */
-static double span_scale(const struct tensor *tensor, struct block_span span)
+float tensor_scale(enum dtype dtype, const void *data, uint64_t element)
 {
+    const unsigned char *scales = data;
     float scale = 1;
-    if (tensor->dtype == DTYPE_I8_BLOCK)
-        memcpy(&scale,
-               (const unsigned char *)tensor->data + span.first / SCALE_BLOCK * sizeof scale,
-               sizeof scale);
+    if (dtype_has_scales(dtype))
+        memcpy(&scale, scales + element / dtype_scale_elements(dtype) * sizeof scale, sizeof scale);
     return scale;
+}
+
+const unsigned char *pad_elements(enum dtype dtype, const unsigned char *data, size_t n,
+                                  unsigned char *padded, size_t n_padded)
+{
+    memset(padded, 0, dtype_elements_bytes(dtype, n_padded));
+    memcpy(padded, data, dtype_elements_bytes(dtype, n));
+    if (dtype == DTYPE_I4_BLOCK && n % 2 != 0)
+        padded[n / 2] &= 0xf;
+    return padded;
 }
 
 uint64_t group_take(struct group *group, const struct terms *terms, uint64_t number, uint64_t end,
@@ -66,44 +74,46 @@ uint64_t group_take(struct group *group, const struct terms *terms, uint64_t num
     };
     const struct tensor *tensor = &terms->tensors[number - terms->first];
     group->dtype = tensor->dtype;
-    group->scaled = group->dtype == DTYPE_I8_BLOCK;
-    size_t size = dtype_size(group->dtype);
+    group->scaled = dtype_has_scales(group->dtype);
+    group->rows = (unsigned)scale_row(group->dtype, span.n - 1) + 1;
+    const uint64_t offset = dtype_scales_bytes(group->dtype, span.elements) +
+                            dtype_elements_bytes(group->dtype, span.first);
     unsigned count = 0;
     for (; number < end && tensor->dtype == group->dtype; number++, tensor++) {
         uint32_t weight = term_weight(terms, number);
         uint32_t low = 0;
-        if (group->dtype == DTYPE_I8_BLOCK && weight > WEIGHT_FITS)
+        if (dtype_has_scales(group->dtype) && weight > WEIGHT_FITS)
             low = weight % LOW_WEIGHT;
         if (count + (low != 0) >= GROUP_MAX)
             break;
-        const unsigned char *data = tensor->data;
-        data += dtype_scales_bytes(group->dtype, span.elements) + span.first * size;
-        if (span.n < CHUNK) {
-            memset(group->padded[count], 0, CHUNK * size);
-            memcpy(group->padded[count], data, span.n * size);
-            data = group->padded[count];
+        const unsigned char *data = (const unsigned char *)tensor->data + offset;
+        if (span.n < CHUNK)
+            data = pad_elements(group->dtype, data, span.n, group->padded[count], CHUNK);
+        for (unsigned row = 0; row < group->rows; row++) {
+            const uint64_t element = span.first + row * dtype_scale_elements(group->dtype);
+            const double scale = tensor_scale(group->dtype, tensor->data, element);
+            group->scales[row][count] = scale * (weight - low);
+            if (low != 0)
+                group->scales[row][count + 1] = scale * low;
         }
-        const double scale = span_scale(tensor, span);
         group->scaled |= weight != 1;
-        group->scales[count] = scale * (weight - low);
         group->data[count++] = data;
-        if (low == 0)
-            continue;
-        group->scales[count] = scale * low;
-        group->data[count++] = data;
+        if (low != 0)
+            group->data[count++] = data;
     }
     group->count = count;
     return number;
 }
 
-double group_widen(const struct group *group, unsigned k, unsigned from, double *out, unsigned n)
+double group_widen(const struct group *group, unsigned k, unsigned from, double out[CHUNK])
 {
-    const unsigned char *data = group->data[k] + from * dtype_size(group->dtype);
-    kernels_chosen()->of[group->dtype].widen(data, out, n);
+    const unsigned char *data = group->data[k] + dtype_elements_bytes(group->dtype, from);
+    const double factor = group->scales[scale_row(group->dtype, from)][k];
+    kernels_chosen()->of[group->dtype].widen(data, out, CHUNK);
     if (group->dtype == DTYPE_F64)
-        return group->scales[k];
-    for (unsigned i = 0; group->scaled && i < n; i++)
-        out[i] *= group->scales[k];
+        return factor;
+    for (unsigned i = 0; group->scaled && i < CHUNK; i++)
+        out[i] *= factor;
     return 1;
 }
 
@@ -225,14 +235,14 @@ static bool read_block(const struct readout *r, uint64_t block, uint64_t element
 /* The number of blocks that are encoded together. */
 static unsigned encoded_blocks(enum dtype dtype)
 {
-    return dtype == DTYPE_I8_BLOCK ? SCALE_BLOCK / FOLD_BLOCK : 1;
+    return dtype_has_scales(dtype) ? (unsigned)fold_blocks(dtype_scale_elements(dtype)) : 1;
 }
 
 /* Returns the scale of the codes, or 1. */
 static float encode(enum dtype dtype, const float *sums, unsigned char *codes, unsigned n)
 {
-    if (dtype == DTYPE_I8_BLOCK)
-        return kernels_chosen()->encode(sums, (signed char *)codes, n);
+    if (dtype_has_scales(dtype))
+        return kernels_chosen()->of[dtype].encode(sums, codes, n);
     double wide[FOLD_BLOCK] = {0};
     unsigned char padded[FOLD_BLOCK * ELEMENT_MAX];
     for (unsigned i = 0; i < n; i++)
@@ -245,9 +255,11 @@ static float encode(enum dtype dtype, const float *sums, unsigned char *codes, u
 static void decode(enum dtype dtype, const unsigned char *codes, float scale, double *values,
                    unsigned n)
 {
-    unsigned char padded[SCALE_BLOCK * 2] = {0};
-    memcpy(padded, codes, n * dtype_size(dtype));
-    kernels_chosen()->of[dtype].widen(padded, values, (n + CHUNK - 1) / CHUNK * CHUNK);
+    unsigned char padded[SCALE_ELEMENTS_MAX * 2];
+    const unsigned whole = (n + CHUNK - 1) / CHUNK * CHUNK;
+    if (n < whole)
+        codes = pad_elements(dtype, codes, n, padded, whole);
+    kernels_chosen()->of[dtype].widen(codes, values, whole);
     for (unsigned i = 0; i < n; i++)
         values[i] *= scale;
 }
@@ -265,8 +277,8 @@ static void keep_rest(const float *sums, const double *values, float *rest, unsi
 static void read_encoded(const struct readout *r, enum dtype dtype, const struct carry *carry,
                          uint64_t block, uint64_t elements, unsigned char *out)
 {
-    float sums[SCALE_BLOCK];
-    double values[SCALE_BLOCK];
+    float sums[SCALE_ELEMENTS_MAX];
+    double values[SCALE_ELEMENTS_MAX];
     const uint64_t first = block * FOLD_BLOCK;
     const uint64_t left = elements - first;
     const unsigned most = encoded_blocks(dtype) * FOLD_BLOCK;
@@ -276,23 +288,26 @@ static void read_encoded(const struct readout *r, enum dtype dtype, const struct
     const float *before = carry == NULL || carry->before == NULL ? NULL : carry->before + first;
     for (unsigned i = 0; before != NULL && r->n > 0 && i < n; i++)
         sums[i] += before[i];
-    unsigned char *codes = out + dtype_scales_bytes(dtype, elements) + first * dtype_size(dtype);
-    float scale = encode(dtype, sums, codes, n);
-    if (dtype == DTYPE_I8_BLOCK)
-        memcpy(out + first / SCALE_BLOCK * sizeof scale, &scale, sizeof scale);
-    if (carry == NULL)
-        return;
-    if (before != NULL && r->n == 0) {
-        memcpy(carry->after + first, before, n * sizeof *before);
-        return;
+    const unsigned each = dtype_scale_elements(dtype);
+    unsigned char *all_codes = out + dtype_scales_bytes(dtype, elements);
+    for (unsigned i = 0; i < n; i += each) {
+        const unsigned count = n - i < each ? n - i : each;
+        unsigned char *codes = all_codes + dtype_elements_bytes(dtype, first + i);
+        const float scale = encode(dtype, sums + i, codes, count);
+        if (dtype_has_scales(dtype))
+            memcpy(out + dtype_scales_bytes(dtype, first + i), &scale, sizeof scale);
+        if (carry != NULL)
+            decode(dtype, codes, scale, values + i, count);
     }
-    decode(dtype, codes, scale, values, n);
-    keep_rest(sums, values, carry->after + first, n);
+    if (before != NULL && r->n == 0)
+        memcpy(carry->after + first, before, n * sizeof *before);
+    else if (carry != NULL)
+        keep_rest(sums, values, carry->after + first, n);
 }
 
 bool fold_can_carry(enum dtype dtype)
 {
-    return dtype == DTYPE_F16 || dtype == DTYPE_BF16 || dtype == DTYPE_I8_BLOCK;
+    return dtype == DTYPE_F16 || dtype == DTYPE_BF16 || dtype_has_scales(dtype);
 }
 
 /* carry: NULL is allowed. */
@@ -368,9 +383,9 @@ bool fold_result_finite(enum dtype dtype, const void *out, uint64_t elements, ui
     uint64_t end = first + n_blocks * FOLD_BLOCK;
     if (end > elements)
         end = elements;
-    if (dtype == DTYPE_I8_BLOCK) { /* fold_read() wrote the scales that begin in these blocks */
-        first = (first + SCALE_BLOCK - 1) / SCALE_BLOCK;
-        end = (end + SCALE_BLOCK - 1) / SCALE_BLOCK;
+    if (dtype_has_scales(dtype)) { /* fold_read() wrote the scales that begin in these blocks */
+        first = dtype_scales_bytes(dtype, first) / sizeof(float);
+        end = dtype_scales_bytes(dtype, end) / sizeof(float);
         dtype = DTYPE_F32;
     }
     const unsigned char *data = out;

@@ -106,8 +106,8 @@ static inline uint64_t fold_blocks(uint64_t elements)
  * elements: of the whole node
  * out:      the whole node's result, in its dtype; may be one of the terms' tensors of that dtype
  *
- * Sums of I8_BLOCK are rounded to f32 and then encoded as proto/README.md says. A scale belongs to
- * two blocks. The call for the first one writes the scale and the codes of both. */
+ * Sums of a dtype with scales are rounded to f32 and then encoded as proto/README.md says. If two
+ * blocks share a scale, the call for the first one writes the scale and the codes of both. */
 MUST_USE bool fold_read(const struct fold_rule *rule, const struct accumulator *acc,
                         const struct terms *terms, uint64_t n, uint64_t elements, void *out,
                         uint64_t block, uint64_t n_blocks);
@@ -133,8 +133,8 @@ enum {
     FOLD_ALL_FINITE = -1
 };
 
-/* The index of the first NaN or infinity among n elements, or FOLD_ALL_FINITE. The scales of
- * I8_BLOCK are checked as an array of f32. */
+/* The index of the first NaN or infinity among n elements, or FOLD_ALL_FINITE. Scales are checked
+ * as an array of f32. */
 int64_t fold_find_non_finite(enum dtype dtype, const void *data, uint64_t n);
 
 /* Is all finite that a call of fold_read() for these blocks wrote to out? */

@@ -57,7 +57,8 @@ static void step_float(enum dtype node, unsigned char *state, const struct group
     unsigned char widened[FOLD_BLOCK * ELEMENT_MAX];
     const unsigned char *data = g->data[0];
     if (g->dtype != node) {
-        group_widen(g, 0, 0, wide, n);
+        for (unsigned at = 0; at < n; at += CHUNK)
+            group_widen(g, 0, at, wide + at);
         kernels[node].finish(wide, NULL, widened, n, 1);
         data = widened;
     }

@@ -8,7 +8,7 @@
 
 #include "fold/policy.h"
 
-/* The kernels of one float dtype. n is a multiple of CHUNK, except for non_finite().
+/* The kernels of one float dtype. n is a multiple of CHUNK, except for non_finite() and encode().
  *
  * add(), add_pair() and sum() stop at the first chunk that the tier cannot add exactly. They return
  * its first element, or n. Chunks before it are stored, and the chunk itself is unchanged. */
@@ -33,7 +33,7 @@ struct float_kernels {
     /* Writes (hi + lo) / divisor, rounded once to the dtype. lo may be NULL. */
     void (*finish)(const double *hi, const double *lo, void *out, size_t n, uint64_t divisor);
 
-    /* Converts elements to doubles, exactly; for I8_BLOCK, codes. */
+    /* Converts elements to doubles, exactly; with scales, the codes. */
     void (*widen)(const void *data, double *out, size_t n);
 
     /* Adds x to state, both of this dtype, and rounds the sums to it. */
@@ -41,6 +41,16 @@ struct float_kernels {
 
     /* Is any of the n elements NaN or infinite? */
     bool (*non_finite)(const void *data, size_t n);
+
+    /* Adds codes × scales to sums, without a check: the scales must be so close to each other that
+     * all additions are exact. */
+    void (*add_codes)(double *sums, const struct group *group, size_t n);
+
+    /* Writes the sum of one group, rounded to f32. Else like add_codes(). */
+    void (*sum_codes)(const struct group *group, void *out, size_t n);
+
+    /* Writes the codes of elements that share a scale. Returns the scale. */
+    float (*encode)(const float *elements, unsigned char *codes, size_t n);
 };
 
 struct kernels {
@@ -49,17 +59,8 @@ struct kernels {
     /* Converts planes to doubles, rounded to odd. A `special` that is not finite wins. */
     void (*round_planes)(int64_t planes[][CHUNK], const double *special, double *out);
 
-    /* Adds codes × scales of I8_BLOCK to sums, without a check: the scales must be so close to each
-     * other that all additions are exact. */
-    void (*add_codes)(double *sums, const struct group *group, size_t n);
-
-    /* Writes the sum of one group, rounded to f32. Else like add_codes(). */
-    void (*sum_codes)(const struct group *group, void *out, size_t n);
-
-    /* Encodes up to SCALE_BLOCK elements as I8_BLOCK. Returns their scale. */
-    float (*encode)(const float *elements, signed char *codes, size_t n);
-
-    struct float_kernels of[DTYPE_I8_BLOCK + 1]; /* by dtype; I8_BLOCK: add, add_pair and widen */
+    /* By dtype. A dtype with scales has add, add_pair, widen and the kernels of codes. */
+    struct float_kernels of[DTYPE_I4_BLOCK + 1];
 };
 
 enum {

@@ -26,7 +26,7 @@ struct kind {
 INLINE vd load_term(struct kind kind, const struct group *g, unsigned k, size_t i)
 {
     vd x = load(kind.dtype, g->data[k], i);
-    return kind.scaled && kind.dtype != DTYPE_F64 ? x * g->scales[k] : x;
+    return kind.scaled && kind.dtype != DTYPE_F64 ? x * g->scales[scale_row(kind.dtype, i)][k] : x;
 }
 
 /* -- Sums of a chunk --------------------------------------------------------------------------- */
@@ -116,7 +116,7 @@ INLINE bool chunk_add_pair(struct kind kind, const double *const pair[2], double
                 vd x = load_term(kind, g, k, at + i + v * LANES);
                 large |= too_large(kind, x);
                 if (kind.scaled && kind.dtype == DTYPE_F64)
-                    add_product(&hi[v], &lo[v], x, g->scales[k], &exact);
+                    add_product(&hi[v], &lo[v], x, g->scales[0][k], &exact);
                 else
                     lo[v] = add_checked(lo[v], add_lost(&hi[v], x), &exact);
             }
@@ -238,49 +238,46 @@ INLINE size_t sum(enum dtype dtype, const struct group *g, unsigned char *out, s
 
 /* Adds elements of the group from element i on. The product is exact, so fused additions give the
  * same bits. */
-INLINE void chunk_add_codes(vd sum[VECTORS], const struct group *g, size_t i)
+INLINE void chunk_add_codes(enum dtype dtype, vd sum[VECTORS], const struct group *g, size_t i)
 {
+    const double *scales = g->scales[scale_row(dtype, i)];
     for (unsigned k = 0; k < g->count; k++)
         for (size_t v = 0; v < VECTORS; v++) {
-            vd code = load(DTYPE_I8_BLOCK, g->data[k], i + v * LANES);
+            vd code = load(dtype, g->data[k], i + v * LANES);
 #if LANES == 8
-            sum[v] =
-                (vd)_mm512_fmadd_pd((__m512d)code, _mm512_set1_pd(g->scales[k]), (__m512d)sum[v]);
+            sum[v] = (vd)_mm512_fmadd_pd((__m512d)code, _mm512_set1_pd(scales[k]), (__m512d)sum[v]);
 #elif LANES == 4
-            sum[v] =
-                (vd)_mm256_fmadd_pd((__m256d)code, _mm256_set1_pd(g->scales[k]), (__m256d)sum[v]);
+            sum[v] = (vd)_mm256_fmadd_pd((__m256d)code, _mm256_set1_pd(scales[k]), (__m256d)sum[v]);
 #else
-            sum[v] += code * g->scales[k];
+            sum[v] += code * scales[k];
 #endif
         }
 }
 
-static void add_codes(double *sums, const struct group *g, size_t n)
+INLINE void add_codes(enum dtype dtype, double *sums, const struct group *g, size_t n)
 {
     for (size_t i = 0; i < n; i += STEP) {
         vd sum[VECTORS];
         memcpy(sum, sums + i, sizeof sum);
-        chunk_add_codes(sum, g, i);
+        chunk_add_codes(dtype, sum, g, i);
         memcpy(sums + i, sum, sizeof sum);
     }
 }
 
-static void sum_codes(const struct group *g, void *out, size_t n)
+INLINE void sum_codes(enum dtype dtype, const struct group *g, void *out, size_t n)
 {
     for (size_t i = 0; i < n; i += STEP) {
         vd sum[VECTORS] = {{0}};
-        chunk_add_codes(sum, g, i);
+        chunk_add_codes(dtype, sum, g, i);
         for (size_t v = 0; v < VECTORS; v++)
             store(DTYPE_F32, out, i + v * LANES, sum[v]);
     }
 }
 
 /* Each operation is rounded to f32. */
-static float encode(const float *restrict elements, signed char *restrict codes, size_t n)
+INLINE float round_codes(const float *restrict elements, signed char *restrict codes, size_t n,
+                         int32_t code_max)
 {
-    enum {
-        CODE_MAX = 127
-    };
     const uint32_t infinity = 0x7f800000;
     const float rounds = 0x1.8p23F; /* the sum with this has the nearest integer in its last bits */
     const int32_t rounds_bits = 0x4b400000;
@@ -293,7 +290,7 @@ static float encode(const float *restrict elements, signed char *restrict codes,
     }
     float scale;
     memcpy(&scale, &largest, sizeof scale);
-    scale /= CODE_MAX;
+    scale /= (float)code_max;
     if (largest >= infinity || scale == 0) {
         memset(codes, 0, n);
         return largest >= infinity ? __builtin_nanf("") : 0;
@@ -303,10 +300,22 @@ static float encode(const float *restrict elements, signed char *restrict codes,
         int32_t code;
         memcpy(&code, &shifted, sizeof code);
         code -= rounds_bits;
-        code = code > CODE_MAX ? CODE_MAX : code; /* a subnormal scale can be far too small */
-        code = code < -CODE_MAX ? -CODE_MAX : code;
+        code = code > code_max ? code_max : code; /* a subnormal scale can be far too small */
+        code = code < -code_max ? -code_max : code;
         codes[i] = (signed char)code;
     }
+    return scale;
+}
+
+INLINE float encode(enum dtype dtype, const float *elements, unsigned char *out, size_t n)
+{
+    const int32_t code_max = (1 << (dtype_code_bits(dtype) - 1)) - 1;
+    if (dtype_code_bits(dtype) == 8)
+        return round_codes(elements, (signed char *)out, n, code_max);
+    unsigned char codes[SCALE_ELEMENTS_MIN] = {0};
+    const float scale = round_codes(elements, (signed char *)codes, n, code_max);
+    for (size_t i = 0; i < dtype_items(dtype, n); i++)
+        out[i] = (unsigned char)((codes[2 * i] & 0xf) | codes[2 * i + 1] << 4);
     return scale;
 }
 
@@ -376,19 +385,33 @@ NON_FINITE(non_finite_bf16, uint16_t, 0x7f80U, 0x0080U)
         add_planes(DTYPE_##D, planes, special, g, from);                                        \
     }
 
-/* The kernels that I8_BLOCK has as well. */
+#define CODE_KERNELS(d, D)                                                         \
+    static void add_codes_##d(double *sums, const struct group *g, size_t n)       \
+    {                                                                              \
+        add_codes(DTYPE_##D, sums, g, n);                                          \
+    }                                                                              \
+    static void sum_codes_##d(const struct group *g, void *out, size_t n)          \
+    {                                                                              \
+        sum_codes(DTYPE_##D, g, out, n);                                           \
+    }                                                                              \
+    static float encode_##d(const float *elements, unsigned char *codes, size_t n) \
+    {                                                                              \
+        return encode(DTYPE_##D, elements, codes, n);                              \
+    }
+
+/* The kernels that dtypes with scales have as well. */
 #define ADD_KERNELS(d, D)                                                                       \
     static size_t add_##d(const double *hi, double *hi_out, const struct group *g, size_t from, \
                           size_t n)                                                             \
     {                                                                                           \
-        if (DTYPE_##D == DTYPE_I8_BLOCK || g->scaled)                                           \
+        if (dtype_has_scales(DTYPE_##D) || g->scaled)                                           \
             return add((struct kind){DTYPE_##D, true}, hi, hi_out, g, from, n);                 \
         return add((struct kind){DTYPE_##D, false}, hi, hi_out, g, from, n);                    \
     }                                                                                           \
     static size_t add_pair_##d(const double *const pair[2], double *const pair_out[2],          \
                                const struct group *g, size_t from, size_t n)                    \
     {                                                                                           \
-        if (DTYPE_##D == DTYPE_I8_BLOCK || g->scaled)                                           \
+        if (dtype_has_scales(DTYPE_##D) || g->scaled)                                           \
             return add_pair((struct kind){DTYPE_##D, true}, pair, pair_out, g, from, n);        \
         return add_pair((struct kind){DTYPE_##D, false}, pair, pair_out, g, from, n);           \
     }                                                                                           \
@@ -405,6 +428,9 @@ ADD_KERNELS(f64, F64)
 ADD_KERNELS(f16, F16)
 ADD_KERNELS(bf16, BF16)
 ADD_KERNELS(i8_block, I8_BLOCK)
+ADD_KERNELS(i4_block, I4_BLOCK)
+CODE_KERNELS(i8_block, I8_BLOCK)
+CODE_KERNELS(i4_block, I4_BLOCK)
 DTYPE_KERNELS(f32, F32)
 DTYPE_KERNELS(f64, F64)
 DTYPE_KERNELS(f16, F16)
@@ -423,15 +449,18 @@ PLANE_KERNEL(bf16, BF16)
                    .step = step_##d,         \
                    .non_finite = non_finite_##d}
 
+#define CODE_ROW(d, D)                         \
+    [DTYPE_##D] = {.add = add_##d,             \
+                   .add_pair = add_pair_##d,   \
+                   .widen = widen_##d,         \
+                   .add_codes = add_codes_##d, \
+                   .sum_codes = sum_codes_##d, \
+                   .encode = encode_##d}
+
 const struct kernels KERNELS = {
     .name = KERNELS_NAME,
     .round_planes = round_planes,
-    .add_codes = add_codes,
-    .sum_codes = sum_codes,
-    .encode = encode,
     .of = {ROW(f32, F32, add_planes_f32), ROW(f64, F64, NULL), ROW(f16, F16, add_planes_f16),
-           ROW(bf16, BF16, add_planes_bf16),
-           [DTYPE_I8_BLOCK] = {.add = add_i8_block,
-                               .add_pair = add_pair_i8_block,
-                               .widen = widen_i8_block}},
+           ROW(bf16, BF16, add_planes_bf16), CODE_ROW(i8_block, I8_BLOCK),
+           CODE_ROW(i4_block, I4_BLOCK)},
 };

@@ -72,12 +72,27 @@ unsigned block_elements(uint64_t elements, uint64_t block);
 /* Up to eight contributions of one dtype that a kernel adds in one pass. */
 struct group {
     const unsigned char *data[GROUP_MAX]; /* at the span's first element */
-    double scales[GROUP_MAX];             /* factor of all elements: weight × scale of I8_BLOCK */
+    /* Factors, weight × scale, by scale_row() and contribution. */
+    double scales[FOLD_BLOCK / SCALE_ELEMENTS_MIN][GROUP_MAX];
+    unsigned rows; /* of `scales` that are set */
     unsigned count;
     enum dtype dtype;
     bool scaled;                                      /* false: all factors are 1 */
     unsigned char padded[GROUP_MAX][CHUNK_BYTES_MAX]; /* copies of a span shorter than a chunk */
 };
+
+/* The row of group.scales for element i of a span. A span with several rows begins a block. */
+static inline size_t scale_row(enum dtype dtype, size_t i)
+{
+    return dtype_scale_elements(dtype) < FOLD_BLOCK ? i / dtype_scale_elements(dtype) : 0;
+}
+
+/* The scale of an element of a tensor. Without scales: 1. */
+float tensor_scale(enum dtype dtype, const void *data, uint64_t element);
+
+/* Copies n elements, and appends zeros up to n_padded elements. Returns `padded`. */
+const unsigned char *pad_elements(enum dtype dtype, const unsigned char *data, size_t n,
+                                  unsigned char *padded, size_t n_padded);
 
 /* The weight of a contribution, from 1 on. */
 static inline uint32_t term_weight(const struct terms *terms, uint64_t number)
@@ -89,17 +104,17 @@ static inline uint32_t term_weight(const struct terms *terms, uint64_t number)
 /* Fills the group with as many of the contributions [number, end) as fit. Returns the number of
  * the first one that is left.
  *
- * An element × its factor fits a double, except with weights of f64. For that, a contribution of
- * I8_BLOCK with a large weight takes two places in the group. */
+ * An element × its factor fits a double, except with weights of f64. For that, a contribution with
+ * scales and a large weight takes two places in the group. */
 uint64_t group_take(struct group *group, const struct terms *terms, uint64_t number, uint64_t end,
                     struct block_span span);
 
-/* Converts n elements of contribution k of the group to doubles, exactly, from element `from` of
- * the span on. n is a multiple of CHUNK. Returns the factor that the elements must still be
- * multiplied by: 1, except with weights of f64. */
-double group_widen(const struct group *group, unsigned k, unsigned from, double *out, unsigned n);
+/* Converts a chunk of contribution k of the group to doubles, exactly, from element `from` of the
+ * span on. Returns the factor that the elements must still be multiplied by: 1, except with weights
+ * of f64. */
+double group_widen(const struct group *group, unsigned k, unsigned from, double out[CHUNK]);
 
-/* The bytes of one contribution, from element `first` on. Not for I8_BLOCK. */
+/* The bytes of one contribution, from element `first` on. Not for dtypes with scales. */
 static inline const unsigned char *term_at(const struct terms *terms, uint64_t number,
                                            uint64_t first)
 {

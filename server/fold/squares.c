@@ -1,6 +1,4 @@
 /* The size of gradients, for people who watch a training. */
-#include <string.h>
-
 #include "fold/fold.h"
 #include "fold/kernels.h"
 
@@ -18,15 +16,11 @@ static double run_squares(enum dtype dtype, const unsigned char *data, uint64_t 
     unsigned char padded[RUN * sizeof(double)];
     double wide[RUN];
     double sums[PARTIAL_SUMS] = {0};
-    float scale = 1;
+    const float scale = tensor_scale(dtype, data, first);
     const unsigned char *from =
-        data + dtype_scales_bytes(dtype, elements) + first * dtype_size(dtype);
-    if (dtype == DTYPE_I8_BLOCK)
-        memcpy(&scale, data + first / SCALE_BLOCK * sizeof scale, sizeof scale);
-    if (n < RUN) {
-        memset(padded, 0, sizeof padded);
-        from = memcpy(padded, from, n * dtype_size(dtype));
-    }
+        data + dtype_scales_bytes(dtype, elements) + dtype_elements_bytes(dtype, first);
+    if (n < RUN)
+        from = pad_elements(dtype, from, n, padded, RUN);
     kernels_chosen()->of[dtype].widen(from, wide, RUN);
     for (size_t i = 0; i < RUN; i += PARTIAL_SUMS)
         for (size_t k = 0; k < PARTIAL_SUMS; k++)
@@ -39,7 +33,7 @@ static double run_squares(enum dtype dtype, const unsigned char *data, uint64_t 
 double fold_squares(enum dtype dtype, const void *data, uint64_t elements, uint64_t block,
                     uint64_t n_blocks)
 {
-    if (!dtype_is_float(dtype) && dtype != DTYPE_I8_BLOCK)
+    if (!dtype_is_float(dtype) && !dtype_has_scales(dtype))
         return 0;
     uint64_t runs = (elements + RUN - 1) / RUN;
     uint64_t step = runs / RUNS_MIN;

@@ -106,11 +106,30 @@ INLINE vd load_codes(const unsigned char *codes)
 #endif
 }
 
+/* Loads LANES codes of I4_BLOCK. Each lane moves its code to the top, and back with the sign. */
+INLINE vd load_half_codes(const unsigned char *codes)
+{
+    uint32_t word = 0;
+    memcpy(&word, codes, LANES / 2);
+    vw all = (vw){0} + word;
+#if LANES == 8
+    vwi c = (vwi)(all << (vw){28, 24, 20, 16, 12, 8, 4, 0}) >> 28;
+    return (vd)_mm512_cvtepi32_pd((__m256i)c);
+#elif LANES == 4
+    vwi c = (vwi)(all << (vw){28, 24, 20, 16}) >> 28;
+    return (vd)_mm256_cvtepi32_pd((__m128i)c);
+#else
+    return __builtin_convertvector((vwi)(all << (vw){28, 24}) >> 28, vd);
+#endif
+}
+
 INLINE vd load(enum dtype dtype, const unsigned char *data, size_t i)
 {
     vd d;
     if (dtype == DTYPE_I8_BLOCK)
         return load_codes(data + i);
+    if (dtype == DTYPE_I4_BLOCK)
+        return load_half_codes(data + i / 2);
     if (dtype != DTYPE_F64)
         return f32_to_f64(load_f32(dtype, data, i));
     memcpy(&d, data + 8 * i, sizeof d);

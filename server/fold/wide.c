@@ -1,6 +1,6 @@
 /* Contributions smaller than f64 are summed in planes first: eight 64-bit integers an element,
  * each for 32 binades. A vector kernel adds a contribution to one plane. After PLANE_ADDS_MAX
- * additions the planes are added to the element's integer. Contributions to f64, those of I8_BLOCK
+ * additions the planes are added to the element's integer. Contributions to f64, those with scales
  * and those with a weight go to the integer directly. */
 
 #include "fold/wide.h"
@@ -226,7 +226,7 @@ static void add_group(struct wide_chunk *chunk, const struct group *g, struct bl
 {
     double x[CHUNK];
     for (unsigned k = 0; k < g->count; k++) {
-        const double factor = group_widen(g, k, 0, x, CHUNK);
+        const double factor = group_widen(g, k, 0, x);
         for (unsigned i = 0; i < span.n; i++) {
             if (isfinite(x[i]))
                 wide_add_product(chunk->words + (size_t)i * chunk->format.words, chunk->format,

@@ -56,6 +56,6 @@ void wide_chunk_round(const struct wide_chunk *chunk, unsigned n, uint64_t divis
                       double out[CHUNK]);
 
 /* The usual case of a chunk in tier 2: the sum, rounded to odd, of contributions 0 … n - 1, with n
- * at most PLANE_ADDS_MAX and a node smaller than f64. Returns false if a contribution is of
- * I8_BLOCK or has a weight: the elements do not fit the planes. */
+ * at most PLANE_ADDS_MAX and a node smaller than f64. Returns false if a contribution has
+ * scales or a weight: the elements do not fit the planes. */
 bool wide_sum_few(const struct terms *terms, uint64_t n, struct block_span span, double out[CHUNK]);

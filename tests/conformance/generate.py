@@ -38,7 +38,7 @@ SHARES = {
 FLOAT_DTYPES = [dtype for dtype in DTYPES if dtype not in (I32, I64)]
 SHAPES = ((), (1,), (2,), (3,), (2, 2), (3, 1), (1, 3), (5,), (0,), (2, 0, 3))
 WRONG_SHAPES = SHAPES + ((7,), (1, 1), (2, 2, 1), (1 << 40, 1 << 30))
-UNKNOWN_DTYPES = (0, 8, 99, -1)
+UNKNOWN_DTYPES = (0, 9, 99, -1)
 # Sizes around those of blocks and groups in the fold.
 LONG_SHAPES = ((31,), (33,), (8, 9), (1023,), (1025,), (2, 1030))
 

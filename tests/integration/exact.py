@@ -6,7 +6,7 @@ Exact numbers are int or Fraction. Infinity and NaN are floats. Other functions 
 import struct
 from fractions import Fraction
 
-from wire import BF16, F16, F32, F64, I32, I64, I8_BLOCK, MEAN, SUM
+from wire import BF16, BLOCKS, F16, F32, F64, I32, I64, MEAN, SUM
 
 # dtype: (precision in bits, exponent of the smallest subnormal, largest finite exponent)
 FORMATS = {
@@ -95,28 +95,40 @@ def pack_patterns(dtype, patterns):
     return struct.pack(f"<{len(patterns)}{PATTERN[dtype]}", *patterns)
 
 
-# -- I8_BLOCK: scales, then codes -----------------------------------------------------------------
-
-BLOCK = 2048  # elements that share a scale
+# -- Block dtypes: scales, then codes -------------------------------------------------------------
 
 
-def blocks(size):
-    return -(-size // BLOCK)
+def blocks(dtype, size):
+    return -(-size // BLOCKS[dtype][0])
 
 
-def draw_blocks(rng, size, spread):
+def largest_code(dtype):
+    return 2 ** (BLOCKS[dtype][1] - 1) - 1
+
+
+def pack_blocks(dtype, scales, codes):
+    if BLOCKS[dtype][1] == 4:
+        codes = [low % 16 + 16 * high for low, high in zip(codes[::2], [*codes[1::2], 0])]
+    return struct.pack(f"<{len(scales)}f{len(codes)}b", *scales, *codes)
+
+
+def draw_blocks(dtype, rng, size, spread):
     """Returns the bytes of random scales and codes. The exponents of the scales span `spread`."""
     scales = [rng.choice((1, -1)) * rng.randrange(1 << 23, 1 << 24) * 2.0 ** -rng.randrange(spread)
-              for _ in range(blocks(size))]
-    return struct.pack(f"<{len(scales)}f", *scales) + rng.randbytes(size)
+              for _ in range(blocks(dtype, size))]
+    codes = rng.randbytes(-(-size * BLOCKS[dtype][1] // 8))
+    return struct.pack(f"<{len(scales)}f", *scales) + codes
 
 
-def decoded(data):
-    """Returns the exact elements of a tensor of I8_BLOCK."""
-    scales = len(data) // (BLOCK + 4) + (len(data) % (BLOCK + 4) > 0)
+def decoded(dtype, size, data):
+    """Returns the exact elements of a tensor of a block dtype."""
+    block, bits = BLOCKS[dtype]
+    scales = blocks(dtype, size)
     values = [Fraction(x) for x in struct.unpack_from(f"<{scales}f", data)]
     codes = struct.unpack_from(f"<{len(data) - 4 * scales}b", data, 4 * scales)
-    return [code * values[i // BLOCK] for i, code in enumerate(codes)]
+    if bits == 4:
+        codes = [code for byte in codes for code in ((byte + 8) % 16 - 8, byte // 16)][:size]
+    return [code * values[i // block] for i, code in enumerate(codes)]
 
 
 def float32(x):
@@ -124,16 +136,17 @@ def float32(x):
     return Fraction(struct.unpack("<f", struct.pack("<I", round_bits(F32, x)))[0])
 
 
-def encoded(sums):
-    """Returns exact sums, which must be finite, as a tensor of I8_BLOCK."""
+def encoded(dtype, sums):
+    """Returns exact sums, which must be finite, as a tensor of a block dtype."""
+    block, most = BLOCKS[dtype][0], largest_code(dtype)
     sums = [float32(x) for x in sums]
     scales, codes = [], []
-    for first in range(0, len(sums), BLOCK):
-        part = sums[first : first + BLOCK]
-        scales.append(float32(max(map(abs, part)) / 127))
-        codes += [max(-127, min(127, nearest(float32(x / scales[-1])))) if scales[-1] else 0
+    for first in range(0, len(sums), block):
+        part = sums[first : first + block]
+        scales.append(float32(max(map(abs, part)) / most))
+        codes += [max(-most, min(most, nearest(float32(x / scales[-1])))) if scales[-1] else 0
                   for x in part]
-    return struct.pack(f"<{len(scales)}f{len(codes)}b", *scales, *codes)
+    return pack_blocks(dtype, scales, codes)
 
 
 def expected_bytes(dtype, columns, reduction=SUM, weights=None):
@@ -142,6 +155,6 @@ def expected_bytes(dtype, columns, reduction=SUM, weights=None):
     count = sum(weights) if weights else max(map(len, columns), default=0)
     sums = [sum(Fraction(x) * w for x, w in zip(column, weights or [1] * count))
             for column in columns]
-    if dtype == I8_BLOCK:
-        return encoded([x / count for x in sums] if reduction == MEAN and count > 0 else sums)
+    if dtype in BLOCKS:
+        return encoded(dtype, [x / count for x in sums] if reduction == MEAN and count else sums)
     return pack_patterns(dtype, [read_out(dtype, x, count, reduction) for x in sums])

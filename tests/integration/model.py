@@ -28,6 +28,8 @@ WIDENS = {
     (wire.I32, wire.I64),
     (wire.I8_BLOCK, wire.F32),
     (wire.I8_BLOCK, wire.F64),
+    (wire.I4_BLOCK, wire.F32),
+    (wire.I4_BLOCK, wire.F64),
 }
 
 

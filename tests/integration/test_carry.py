@@ -9,9 +9,9 @@ import exact
 import wire
 from case import ServerCase, push_message, tensor
 from server import Server
-from wire import BF16, F32, I8_BLOCK, IN_ORDER, INVALID_ARGUMENT, OK, node
+from wire import BF16, F32, I4_BLOCK, I8_BLOCK, IN_ORDER, INVALID_ARGUMENT, OK, node
 
-SIZE = 3 * exact.BLOCK + 5  # with its rests, a node of this size has a place of its own on a disk
+SIZE = 3 * 2048 + 5  # with its rests, a node of this size has a place of its own on a disk
 ROUNDS = 9
 
 
@@ -20,17 +20,18 @@ class Carry(ServerCase):
         return self.expect(conn.call(*arguments, **fields), OK)
 
     def spec_of_all(self, **fields):
-        nodes = [node(I8_BLOCK, [4 * SIZE]), node(I8_BLOCK, [SIZE]), node(BF16, [7]),
+        nodes = [node(I4_BLOCK, [4 * SIZE]), node(I8_BLOCK, [SIZE]), node(BF16, [7]),
                  node(F32, [7])]
         return self.spec(nodes, 2, retain_rounds=1, carry=True, **fields)
 
     def message(self, job, round, worker):
         rng = random.Random(2 * round + worker)
-        tensors = [tensor(1, dtype=I8_BLOCK, shape=[SIZE], data=exact.draw_blocks(rng, SIZE, 9)),
+        tensors = [tensor(1, dtype=I8_BLOCK, shape=[SIZE],
+                          data=exact.draw_blocks(I8_BLOCK, rng, SIZE, 9)),
                    tensor(3, [rng.random() for _ in range(7)])]
         if round % 3 != 1:  # without contributions, the rests stay
-            tensors += [tensor(0, dtype=I8_BLOCK, shape=[4 * SIZE],
-                               data=exact.draw_blocks(rng, 4 * SIZE, 9)),
+            tensors += [tensor(0, dtype=I4_BLOCK, shape=[4 * SIZE],
+                               data=exact.draw_blocks(I4_BLOCK, rng, 4 * SIZE, 9)),
                         tensor(2, dtype=BF16, shape=[7], data=exact.pack_patterns(
                             BF16, [0x3f00 + rng.randrange(256) for _ in range(7)]))]
         return push_message(job, tensors, sequence=round, round=round, worker=worker, final=True)
@@ -82,7 +83,7 @@ class Carry(ServerCase):
                                   tensor(0, dtype=I8_BLOCK, shape=[2], data=small)],
                             round=round, final=True)
                 reply = self.pull(job, round=round, wait_ms=int(wire.DEADLINE * 1000))
-                total += exact.decoded(bytes(reply.body))[1]
+                total += exact.decoded(I8_BLOCK, 2, bytes(reply.body))[1]
             self.assertTrue(least <= total <= most, total)
 
     def test_it_needs_exact_sums(self):

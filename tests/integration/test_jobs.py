@@ -130,7 +130,7 @@ class Jobs(ServerCase):
             ("nothing retained", one, {"retain_rounds": 0}),
             ("no dtype", [new("Node", shape=[2])], {}),
             ("dtype 0", [node(0, [2])], {}),
-            ("dtype 8", [node(8, [2])], {}),
+            ("dtype 9", [node(9, [2])], {}),
             ("reduction 0", one, {"reduction": 0}),
             ("reduction 3", one, {"reduction": 3}),
             ("accumulation 3", one, {"accumulation": 3}),

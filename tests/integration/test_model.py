@@ -11,7 +11,7 @@ from model import Job
 from wire import DEADLINE_EXCEEDED, F32, OK, new, node
 from xxh3 import xxh3_64
 
-DTYPES = (wire.F32, wire.F64, wire.F16, wire.BF16, wire.I32, wire.I64, wire.I8_BLOCK)
+DTYPES = (wire.F32, wire.F64, wire.F16, wire.BF16, wire.I32, wire.I64, *wire.BLOCKS)
 STEPS = int(400 / wire.SCALE)
 
 
@@ -39,9 +39,9 @@ class Model(ServerCase):
 
     def random_tensor(self, rng, dtype, size):
         """Returns the bytes, and the values."""
-        if dtype == wire.I8_BLOCK:
-            data = exact.draw_blocks(rng, size, 40)
-            return data, exact.decoded(data)
+        if dtype in wire.BLOCKS:
+            data = exact.draw_blocks(dtype, rng, size, 40)
+            return data, exact.decoded(dtype, size, data)
         numbers = [rng.randrange(-500, 500) for _ in range(size)]
         if dtype == wire.BF16:
             numbers = [n // 4 * 4 for n in numbers]

@@ -137,7 +137,7 @@ class Push(ServerCase):
 
     def test_unknown_dtypes_are_invalid(self):
         job = self.vector_job(1)
-        for dtype in (None, 0, 8, 1 << 31):
+        for dtype in (None, 0, 9, 1 << 31):
             contribution = new("Contribution", node=0, dtype=dtype, shape=[1])
             self.push(job, [(contribution, b"\0" * 4)], INVALID_ARGUMENT)
 

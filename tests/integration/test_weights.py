@@ -8,16 +8,16 @@ import wire
 from case import ServerCase, tensor
 from wire import CONFLICT, F32, IN_ORDER, INVALID_ARGUMENT, MEAN, OK, RESOURCE_EXHAUSTED, SUM, node
 
-DTYPES = (wire.F32, wire.F64, wire.F16, wire.BF16, wire.I32, wire.I64, wire.I8_BLOCK)
+DTYPES = (wire.F32, wire.F64, wire.F16, wire.BF16, wire.I32, wire.I64, *wire.BLOCKS)
 SIZE = 37
 MOST = 1 << 24
 
 
 def draw(rng, dtype):
     """Returns the bytes of a tensor, and its values."""
-    if dtype == wire.I8_BLOCK:
-        data = exact.draw_blocks(rng, SIZE, 20)
-        return data, exact.decoded(data)
+    if dtype in wire.BLOCKS:
+        data = exact.draw_blocks(dtype, rng, SIZE, 20)
+        return data, exact.decoded(dtype, SIZE, data)
     data = exact.pack(dtype, [rng.randrange(-63, 64) for _ in range(SIZE)])
     return data, exact.unpack(dtype, data)
 

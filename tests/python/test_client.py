@@ -147,32 +147,34 @@ def test_each_dtype_and_those_that_widen(client, name):
         client.push(job, 1, 0, 0, {"f32": values["f64"]})
 
 
-def test_i8_block_takes_a_quarter_of_the_bytes(client, name):
+@pytest.mark.parametrize("dtype, block, nbytes, steps", [("i8_block", 2048, 4503 + 4 * 3, 253),
+                                                         ("i4_block", 128, 2252 + 4 * 36, 13.9)])
+def test_blocks_take_fewer_bytes(client, name, dtype, block, nbytes, steps):
     rng = np.random.default_rng(5)
-    arrays = [rng.standard_normal((3, 1500)).astype(np.float32) * 10.0**k for k in range(3)]
-    quantized = [gradfold.quantize(array) for array in arrays]
-    assert quantized[0].nbytes == 4500 + 4 * 3
+    arrays = [rng.standard_normal((3, 1501)).astype(np.float32) * 10.0**k for k in range(3)]
+    quantized = [gradfold.quantize(array, dtype=dtype) for array in arrays]
+    assert quantized[0].nbytes == nbytes
     for array, small in zip(arrays, quantized):
-        assert np.abs(small - array).max() <= np.abs(array).max() / 253
-    job = client.create_job(name, [Node("a", (3, 1500), "i8_block"), Node("b", (3, 1500)),
-                                   Node("c", (), "i8_block")], 1, retain_rounds=3)
+        assert np.abs(small - array).max() <= np.abs(array).max() / steps
+    job = client.create_job(name, [Node("a", (3, 1501), dtype), Node("b", (3, 1501)),
+                                   Node("c", (), dtype)], 1, retain_rounds=3)
     for number in range(2):
         for k, small in enumerate(quantized):
             client.push(job, number, 0, k, {"a": small, "b": small}, final=k == 2)
-    into = {"a": gradfold.Quantized((3, 1500))}
+    into = {"a": gradfold.Quantized((3, 1501), dtype=dtype)}
     sums = client.pull(job, 0)
     client.pull(job, 1, into)
-    exact = sum(np.repeat(np.float64(small.scales), 2048)[:4500] * small.codes
+    exact = sum(np.repeat(np.float64(small.scales), block)[:4503] * small.codes
                 for small in quantized)
     assert np.array_equal(sums["b"].reshape(-1), exact.astype(np.float32))
-    assert bytes(sums["a"].memory) == bytes(gradfold.quantize(sums["b"]).memory)  # the same rule
+    assert bytes(sums["a"].memory) == bytes(gradfold.quantize(sums["b"], dtype=dtype).memory)
     assert bytes(into["a"].memory) == bytes(sums["a"].memory)
     with client.pull_view(job, 0) as view:
         assert np.array_equal(view["a"], gradfold.dequantize(sums["a"])) and view["c"].codes == [0]
     with pytest.raises(gradfold.DtypeMismatch):
         client.push(job, 2, 0, 0, {"a": arrays[0]})
     with pytest.raises(gradfold.NonFinite):
-        client.push(job, 2, 0, 0, {"a": gradfold.quantize(arrays[0] * np.float32(np.inf))})
+        client.push(job, 2, 0, 0, {"a": gradfold.quantize(arrays[0] * np.inf, dtype=dtype)})
 
 
 def test_quantize_rounds_to_nearest_even_and_keeps_zeros():
@@ -182,6 +184,11 @@ def test_quantize_rounds_to_nearest_even_and_keeps_zeros():
     assert gradfold.quantize(np.float32(3)).shape == ()
     tiny = gradfold.quantize(np.float32([190, -190, 1]) * np.float32(2**-149))
     assert tiny.codes.tolist() == [127, -127, 1]
+    half = gradfold.quantize(np.float32([7, 0.5, 1.5, -2.5, -7]), dtype="i4_block")
+    assert half.codes.tolist() == [7, 0, 2, -2, -7] and bytes(half.memory[4:]) == b"\x07\xe2\x09"
+    assert gradfold.dequantize(gradfold.quantize([], dtype="i4_block")).size == 0
+    with pytest.raises(ValueError, match="dtype"):
+        gradfold.quantize(np.zeros(5), half, "i8_block")
 
 
 def test_arrays_are_used_as_they_lie_or_refused(client, job):

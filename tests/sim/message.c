@@ -23,8 +23,8 @@ uint64_t message_bytes(const struct message *m, size_t i)
 struct numbers message_numbers(const struct message *m, size_t i)
 {
     enum dtype dtype = (enum dtype)m->contributions[i].dtype;
-    if (dtype == DTYPE_I8_BLOCK)
-        return (struct numbers){DTYPE_F32, (elements_of(m, i) + 2047) / 2048};
+    if (dtype_has_scales(dtype))
+        return (struct numbers){DTYPE_F32, oracle_scales(dtype, elements_of(m, i))};
     return (struct numbers){dtype, elements_of(m, i)};
 }
 
@@ -64,7 +64,7 @@ uint64_t message_integer_bits(enum dtype dtype, int x)
 /* Draws a dtype that the node accepts, mostly the node's own. */
 static enum dtype dtype_for(enum dtype node, struct random *r)
 {
-    enum dtype from = (enum dtype)random_from(r, DTYPE_F32, DTYPE_I8_BLOCK);
+    enum dtype from = (enum dtype)random_from(r, DTYPE_F32, DTYPE_I4_BLOCK);
     return random_one_in(r, 3) && dtype_widens(from, node) ? from : node;
 }
 

@@ -59,7 +59,7 @@ struct message *message_flawed(const struct message *like, enum flaw flaw, uint6
 
 void message_free(struct message *message);
 
-/* The numbers at the beginning of a tensor: its elements, or the scales of I8_BLOCK. */
+/* The numbers at the beginning of a tensor: its elements, or its scales. */
 struct numbers {
     enum dtype dtype;
     uint64_t n;

@@ -144,7 +144,8 @@ static bool widens(int from, int to)
 {
     bool half = from == DTYPE_F16 || from == DTYPE_BF16;
     return from == to ||
-           ((half || from == DTYPE_I8_BLOCK) && (to == DTYPE_F32 || to == DTYPE_F64)) ||
+           ((half || from == DTYPE_I8_BLOCK || from == DTYPE_I4_BLOCK) &&
+            (to == DTYPE_F32 || to == DTYPE_F64)) ||
            (from == DTYPE_F32 && to == DTYPE_F64) || (from == DTYPE_I32 && to == DTYPE_I64);
 }
 

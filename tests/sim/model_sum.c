@@ -80,15 +80,12 @@ static void carry_on(enum dtype dtype, uint64_t elements, struct model_sum *sum,
     for (uint64_t e = 0; before != NULL && e < elements; e++)
         sums[e] += before[e];
     memcpy(sum->bytes, sums, elements * sizeof *sums);
-    if (dtype == DTYPE_I8_BLOCK)
-        oracle_encode(sum->bytes, elements);
+    if (dtype_has_scales(dtype))
+        oracle_encode(dtype, sum->bytes, elements);
     for (uint64_t e = 0; e < elements; e++) {
         double value;
-        if (dtype == DTYPE_I8_BLOCK) {
-            float scale;
-            memcpy(&scale, sum->bytes + e / 2048 * sizeof scale, sizeof scale);
-            value = (double)scale *
-                    (signed char)sum->bytes[(elements + 2047) / 2048 * sizeof scale + e];
+        if (dtype_has_scales(dtype)) {
+            value = oracle_decode(dtype, sum->bytes, elements, e);
         } else {
             uint64_t bits = half_bits(dtype, sums[e]);
             bits_store(dtype, sum->bytes, e, bits);
@@ -125,8 +122,8 @@ static void add_up(const struct model_job *job, size_t node, struct model_sum *s
     oracle_clear(&oracle);
     if (sum->rests != NULL)
         carry_on((enum dtype)job->plan->nodes[node].dtype, elements, sum, before);
-    else if (job->plan->nodes[node].dtype == DTYPE_I8_BLOCK)
-        oracle_encode(sum->bytes, elements);
+    else if (dtype_has_scales((enum dtype)job->plan->nodes[node].dtype))
+        oracle_encode((enum dtype)job->plan->nodes[node].dtype, sum->bytes, elements);
 }
 
 const struct model_sum *model_sum(struct model_job *job, struct model_round *round, size_t node)

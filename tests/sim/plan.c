@@ -13,13 +13,14 @@ bool plan_carries(const struct plan_job *job, size_t node)
 {
     int dtype = job->nodes[node].dtype;
     return job->spec.rules.carry && job->nodes[node].requires_grad &&
-           (dtype == DTYPE_F16 || dtype == DTYPE_BF16 || dtype == DTYPE_I8_BLOCK);
+           (dtype == DTYPE_F16 || dtype == DTYPE_BF16 || dtype == DTYPE_I8_BLOCK ||
+            dtype == DTYPE_I4_BLOCK);
 }
 
 static enum dtype any_dtype(const struct plan_job *job, size_t node, struct random *r)
 {
     bool blocks = node != AUDIT_NODE && job->spec.rules.accumulation == ACCUMULATION_EXACT;
-    return (enum dtype)random_from(r, DTYPE_F32, blocks ? DTYPE_I8_BLOCK : DTYPE_I64);
+    return (enum dtype)random_from(r, DTYPE_F32, blocks ? DTYPE_I4_BLOCK : DTYPE_I64);
 }
 
 /* Mostly a few elements, sometimes more than a block or a task of the fold. */

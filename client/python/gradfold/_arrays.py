@@ -7,7 +7,7 @@ from typing import Callable, Dict, Iterable, Mapping, Optional, Tuple, Union
 
 import numpy as np
 
-from ._blocks import Quantized
+from ._blocks import FORMATS, Quantized
 from ._guard import Guard, Owned
 from ._library import (
     NEWEST_ROUND, NO_TIMEOUT, OPEN_ROUND, gf_gradient, gf_part, gf_pull_args, gf_push_args,
@@ -23,9 +23,9 @@ NO_SCALARS: Scalars = {}
 WEIGHT_MAX = 2**24
 Into = Union[None, Mapping[Key, Array], Iterable[Key]]
 
-CODES = {"f32": 1, "f64": 2, "f16": 3, "bf16": 4, "i32": 5, "i64": 6, "i8_block": 7}
+CODES = {"f32": 1, "f64": 2, "f16": 3, "bf16": 4, "i32": 5, "i64": 6, "i8_block": 7, "i4_block": 8}
 NAMES = {code: name for name, code in CODES.items()}
-NUMPY = {  # NumPy has no bfloat16: uint16 holds its bits. For i8_block, see Quantized
+NUMPY = {  # NumPy has no bfloat16: uint16 holds its bits. For blocks, see Quantized
     "f32": np.dtype(np.float32), "f64": np.dtype(np.float64), "f16": np.dtype(np.float16),
     "bf16": np.dtype(np.uint16), "i32": np.dtype(np.int32), "i64": np.dtype(np.int64),
 }
@@ -45,7 +45,7 @@ def dtype_name(dtype) -> str:
         name = "bf16"
     if name is None:
         raise TypeError(f"gradfold does not support dtype {found}; it supports "
-                        f"{', '.join(CODES)} (bf16 as uint16, i8_block by gradfold.quantize())")
+                        f"{', '.join(CODES)} (bf16 as uint16, blocks by gradfold.quantize())")
     return name
 
 
@@ -69,14 +69,15 @@ def shape_array(shape: Tuple[int, ...]):
 
 
 def empty(shape: Tuple[int, ...], dtype: str) -> Array:
-    return Quantized(shape) if dtype == Quantized.dtype else np.empty(shape, NUMPY[dtype])
+    return Quantized(shape, dtype=dtype) if dtype in FORMATS else np.empty(shape, NUMPY[dtype])
 
 
 @functools.lru_cache(maxsize=1 << 16)
 def outline(shape: Tuple[int, ...], dtype: str) -> Array:
     """A read-only array of zeros that needs no memory."""
-    if dtype == Quantized.dtype:
-        return Quantized(shape, np.broadcast_to(np.uint8(0), (Quantized.bytes_of(shape),)))
+    if dtype in FORMATS:
+        zeros = np.broadcast_to(np.uint8(0), (Quantized.bytes_of(shape, dtype),))
+        return Quantized(shape, zeros, dtype)
     return np.broadcast_to(np.zeros((), NUMPY[dtype]), shape)
 
 
@@ -164,10 +165,10 @@ class Lent:
 def lent_array(owner: Owned, address: int, shape: Tuple[int, ...], dtype: str,
                readonly: bool) -> Array:
     """An array in memory of the library."""
-    if dtype == Quantized.dtype:
-        bytes_ = (Quantized.bytes_of(shape),)
+    if dtype in FORMATS:
+        bytes_ = (Quantized.bytes_of(shape, dtype),)
         memory = np.asarray(Lent(owner, address, bytes_, np.dtype(np.uint8), readonly))
-        return Quantized(shape, memory)
+        return Quantized(shape, memory, dtype)
     return np.asarray(Lent(owner, address, shape, NUMPY[dtype], readonly))
 
 

@@ -1,46 +1,66 @@
-"""Arrays of the dtype "i8_block", which take a quarter of the bytes of float32."""
+"""Arrays of the dtypes "i8_block" and "i4_block", with about 8 and 4 bits for an element."""
 
 import math
 from typing import Tuple
 
 import numpy as np
 
-BLOCK = 2048  # elements that share a scale
-_LIMIT = np.float32(127)
+FORMATS = {"i8_block": (2048, 8), "i4_block": (128, 4)}  # elements of a block, bits of a code
 
 
 class Quantized:
-    """An array of dtype "i8_block": an int8 code for each element, and a float32 scale for each
-    2,048 elements. The value of an element is its code times its scale.
+    """An array with a code for each element, and a float32 scale for each block of elements. The
+    value of an element is its code times its scale. The dtype "i8_block" has codes of 8 bits and
+    blocks of 2,048 elements. The dtype "i4_block" has codes of 4 bits and blocks of 128.
 
     `quantize()` makes such an array and `dequantize()` reads it. Push and pull take it like any
     other array.
     """
 
-    dtype = "i8_block"
-
-    def __init__(self, shape: Tuple[int, ...], memory: np.ndarray = None):
+    def __init__(self, shape: Tuple[int, ...], memory: np.ndarray = None, dtype: str = "i8_block"):
         """memory: the scales, then the codes, as uint8. By default they are zeros."""
+        if dtype not in FORMATS:
+            raise ValueError(f"dtype must be one of {', '.join(FORMATS)}, not {dtype!r}")
+        self.dtype = dtype
+        self._block, self._bits = FORMATS[dtype]
         self.shape = tuple(shape)
         self.size = math.prod(self.shape)
         self.ndim = len(self.shape)
-        self.nbytes = self.bytes_of(self.shape)
+        self.nbytes = self.bytes_of(self.shape, dtype)
         self.memory = np.zeros(self.nbytes, np.uint8) if memory is None else memory
         if self.memory.shape != (self.nbytes,) or self.memory.dtype != np.uint8:
             raise ValueError(f"the shape {self.shape} needs {self.nbytes} elements of uint8")
 
     @staticmethod
-    def bytes_of(shape: Tuple[int, ...]) -> int:
+    def bytes_of(shape: Tuple[int, ...], dtype: str = "i8_block") -> int:
         size = math.prod(shape)
-        return size + 4 * -(-size // BLOCK)
+        block, bits = FORMATS[dtype]
+        return 4 * -(-size // block) + -(-size * bits // 8)
 
     @property
     def scales(self) -> np.ndarray:
-        return self.memory[:self.nbytes - self.size].view(np.float32)
+        return self.memory[:4 * -(-self.size // self._block)].view(np.float32)
 
     @property
     def codes(self) -> np.ndarray:
-        return self.memory[self.nbytes - self.size:].view(np.int8)
+        """An int8 for each element. Of "i4_block", a read-only copy: assign all codes at once."""
+        packed = self.memory[self.scales.nbytes:]
+        if self._bits == 8:
+            return packed.view(np.int8)
+        pairs = packed.astype("<u2")
+        codes = (pairs << 8 | (pairs & 15) << 4).view(np.int8)[:self.size] >> 4
+        codes.flags.writeable = False
+        return codes
+
+    @codes.setter
+    def codes(self, codes) -> None:
+        packed = self.memory[self.scales.nbytes:]
+        codes = np.asarray(codes, np.int8).view(np.uint8)
+        if self._bits == 8:
+            packed[...] = codes
+        else:
+            packed[...] = codes[::2] & 15
+            packed[:self.size // 2] |= codes[1::2] << 4
 
     @property
     def flags(self):
@@ -54,47 +74,53 @@ class Quantized:
         return dequantize(self).astype(dtype or np.float32, copy=False)
 
     def __repr__(self) -> str:
-        return f"<gradfold.Quantized, shape {self.shape}>"
+        return f"<gradfold.Quantized, {self.dtype}, shape {self.shape}>"
 
 
-def _parts(flat: np.ndarray):
+def _parts(flat: np.ndarray, block: int):
     """The whole blocks as rows, and the elements after them as one row."""
-    whole = flat.size // BLOCK * BLOCK
-    yield flat[:whole].reshape(-1, BLOCK)
+    whole = flat.size // block * block
+    yield flat[:whole].reshape(-1, block)
     if whole < flat.size:
         yield flat[whole:].reshape(1, -1)
 
 
-def quantize(array, out: Quantized = None) -> Quantized:
-    """Rounds an array to the dtype "i8_block", by the rule that the server uses for sums. The error
-    of an element is at most 1/254 of the largest magnitude in its block.
+def quantize(array, out: Quantized = None, dtype: str = None) -> Quantized:
+    """Rounds an array by the rule that the server uses for sums. The error of an element is at most
+    1/254 ("i8_block") or 1/14 ("i4_block") of the largest magnitude in its block.
 
-    out: where the result is stored, for example an array of `Client.buffer()`
+    out:   where the result is stored, for example an array of `Client.buffer()`
+    dtype: "i8_block" or "i4_block"; by default that of `out`, or else "i8_block"
     """
     array = np.asarray(array, np.float32)
-    out = Quantized(array.shape) if out is None else out
+    out = Quantized(array.shape, dtype=dtype or "i8_block") if out is None else out
     if out.shape != array.shape:
         raise ValueError(f"out has the shape {out.shape}, the array {array.shape}")
+    if dtype not in (None, out.dtype):
+        raise ValueError(f"out has the dtype {out.dtype}, not {dtype}")
+    limit = np.float32(2 ** (out._bits - 1) - 1)
+    all_codes = out.codes if out._bits == 8 else np.empty(out.size, np.int8)
     row = 0
-    for part, codes in zip(_parts(array.reshape(-1)), _parts(out.codes)):
-        scales = np.abs(part).max(axis=1) / _LIMIT
+    for part, codes in zip(_parts(array.reshape(-1), out._block), _parts(all_codes, out._block)):
+        scales = np.abs(part).max(axis=1) / limit
         scales[~np.isfinite(scales)] = np.nan
         out.scales[row:row + len(scales)] = scales
         row += len(scales)
         usable = scales > 0  # neither 0 nor NaN
         values = part / np.where(usable, scales, 1)[:, None]
         np.rint(values, out=values)
-        np.clip(values, -_LIMIT, _LIMIT, out=values)
+        np.clip(values, -limit, limit, out=values)
         values[~usable] = 0
         codes[...] = values
+    out.codes = all_codes
     return out
 
 
 def dequantize(array: Quantized) -> np.ndarray:
-    """Returns the values of an array of dtype "i8_block" as float32."""
+    """Returns the values of a quantized array as float32."""
     values = array.codes.astype(np.float32)
     row = 0
-    for part in _parts(values):
+    for part in _parts(values, array._block):
         part *= array.scales[row:row + len(part), None]
         row += len(part)
     return values.reshape(array.shape)

@@ -232,8 +232,9 @@ class Client:
         retain_rounds: number of closed rounds that can still be pulled
         durability:    "server": the job survives what the server's state directory survives;
                        "memory": it ends with the server, and its pushes wait for no disk
-        carry:         True: what rounding takes away from the sums of "bf16", "f16" and "i8_block"
-                       is added to those of the next round, so that small values are not lost
+        carry:         True: what rounding takes away from the sums of "bf16", "f16", "i8_block"
+                       and "i4_block" is added to those of the next round, so that small values
+                       are not lost
         helper:        True for a part without sums that people care about: `gradfold status` and
                        the web page do not show it
 

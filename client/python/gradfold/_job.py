@@ -32,7 +32,8 @@ class Node:
 
     name:          may contain A-Z, a-z, 0-9 and ._-; unique in the job, or empty
     shape:         dimensions as in NumPy; () is a scalar
-    dtype:         "f32", "f64", "f16", "bf16", "i32", "i64", "i8_block", or a dtype of NumPy
+    dtype:         "f32", "f64", "f16", "bf16", "i32", "i64", "i8_block", "i4_block", or a dtype
+                   of NumPy
     requires_grad: False: the server ignores arrays for this node, and its sum is 0
     expected:      number of arrays after which the sum can be pulled; 0: when the round is closed
     auxiliary:     True for other numbers than gradients: the web page does not show their norm

@@ -74,15 +74,15 @@ static void widenings_are_the_exact_ones(void **state)
 {
     (void)state;
     int widens = 0;
-    for (int from = 1; from <= 7; from++)
-        for (int to = 1; to <= 7; to++)
+    for (int from = 1; from <= 8; from++)
+        for (int to = 1; to <= 8; to++)
             widens += from != to && dtype_widens((enum dtype)from, (enum dtype)to);
-    assert_int_equal(widens, 8);
+    assert_int_equal(widens, 10);
     assert_true(dtype_widens(DTYPE_BF16, DTYPE_F32));
     assert_false(dtype_widens(DTYPE_F16, DTYPE_BF16));
     assert_false(dtype_widens(DTYPE_I32, DTYPE_F64));
     assert_false(dtype_valid(0));
-    assert_false(dtype_valid(8));
+    assert_false(dtype_valid(9));
 }
 
 static void prefixes_go_in_front_and_never_overflow(void **state)

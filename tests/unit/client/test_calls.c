@@ -165,7 +165,7 @@ static void wrong_arguments_of_a_push_are_named(void **state)
     assert_int_equal(gf_push(f->client, &push, NULL, &f->error), GF_INVALID_ARGUMENT);
     assert_string_equal(f->error.message, "push: node 0: no data");
     push = push_of(f, 3, 1);
-    f->tensor.dtype = (gf_dtype)8;
+    f->tensor.dtype = (gf_dtype)9;
     assert_int_equal(gf_push(f->client, &push, NULL, &f->error), GF_INVALID_ARGUMENT);
     push = push_of(f, 3, 1);
     f->tensor.shape = huge;

@@ -414,13 +414,16 @@ static void codes_have_names_and_texts(void **state)
 static void dtypes_have_sizes_and_names(void **state)
 {
     (void)state;
-    const uint64_t bytes[] = {UINT64_MAX, 3 * 4, 3 * 8, 3 * 2,     3 * 2,
-                              3 * 4,      3 * 8, 4 + 3, UINT64_MAX};
-    for (int i = 0; i < 9; i++)
+    const uint64_t bytes[] = {UINT64_MAX, 3 * 4, 3 * 8, 3 * 2, 3 * 2,
+                              3 * 4,      3 * 8, 4 + 3, 4 + 2, UINT64_MAX};
+    for (int i = 0; i < 10; i++)
         assert_int_equal(gf_dtype_bytes((gf_dtype)i, 3), bytes[i]);
     assert_int_equal(gf_dtype_bytes(GF_I8_BLOCK, 0), 0);
     assert_int_equal(gf_dtype_bytes(GF_I8_BLOCK, 2048), 4 + 2048);
     assert_int_equal(gf_dtype_bytes(GF_I8_BLOCK, 2049), 8 + 2049);
+    assert_int_equal(gf_dtype_bytes(GF_I4_BLOCK, 128), 4 + 64);
+    assert_int_equal(gf_dtype_bytes(GF_I4_BLOCK, 129), 8 + 65);
+    assert_int_equal(gf_dtype_bytes(GF_I4_BLOCK, UINT64_MAX), UINT64_MAX);
     assert_int_equal(gf_dtype_bytes(GF_F32, UINT64_C(1) << 61), UINT64_MAX);
     assert_string_equal(gf_dtype_name(GF_I8_BLOCK), "i8_block");
     assert_string_equal(gf_dtype_name(GF_BF16), "bf16");

@@ -31,8 +31,8 @@ void expect_exact(struct trial *t)
         keep(t, i, bits, in_range);
     }
     oracle_clear(&o);
-    if (t->rule.dtype == DTYPE_I8_BLOCK)
-        oracle_encode(t->expected, t->elements);
+    if (dtype_has_scales(t->rule.dtype))
+        oracle_encode(t->rule.dtype, t->expected, t->elements);
 }
 
 void expect_in_order(struct trial *t)

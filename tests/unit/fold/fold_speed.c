@@ -117,29 +117,29 @@ static void measure_scan(enum dtype dtype, const unsigned char *data, size_t byt
            (double)bytes * rounds / (now() - start) * 1e-9);
 }
 
-/* Compares the sums of I8_BLOCK with those of f32, in turn, by elements a second. */
-static void measure_codes(unsigned char *memory, void *out, struct random *r)
+/* Compares the sums of a dtype with scales with those of f32, in turn, by elements a second. */
+static void measure_codes(enum dtype dtype, unsigned char *memory, void *out, struct random *r)
 {
     enum {
         TURNS = 15,
         ELEMENTS = BYTES / 4
     };
-    static const struct fold_rule rules[] = {{DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM},
-                                             {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM},
-                                             {DTYPE_I8_BLOCK, ACCUMULATION_EXACT, REDUCTION_SUM}};
+    const struct fold_rule rules[] = {{DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM},
+                                      {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM},
+                                      {dtype, ACCUMULATION_EXACT, REDUCTION_SUM}};
     struct tensor tensors[3][TENSORS];
     for (size_t k = 0; k < TENSORS; k++) {
         unsigned char *floats = memory + k * (BYTES + OFFSET);
-        unsigned char *codes = malloc(dtype_array_bytes(DTYPE_I8_BLOCK, ELEMENTS));
+        unsigned char *codes = malloc(dtype_array_bytes(dtype, ELEMENTS));
         if (codes == NULL)
             abort();
         fill(DTYPE_F32, floats, 4, r);
-        memcpy(codes, floats, dtype_scales_bytes(DTYPE_I8_BLOCK, ELEMENTS));
-        for (size_t i = dtype_scales_bytes(DTYPE_I8_BLOCK, ELEMENTS);
-             i < dtype_array_bytes(DTYPE_I8_BLOCK, ELEMENTS); i++)
+        memcpy(codes, floats, dtype_scales_bytes(dtype, ELEMENTS));
+        for (size_t i = dtype_scales_bytes(dtype, ELEMENTS); i < dtype_array_bytes(dtype, ELEMENTS);
+             i++)
             codes[i] = (unsigned char)random_bits(r);
         tensors[0][k] = (struct tensor){.data = floats, .dtype = DTYPE_F32};
-        tensors[1][k] = tensors[2][k] = (struct tensor){.data = codes, .dtype = DTYPE_I8_BLOCK};
+        tensors[1][k] = tensors[2][k] = (struct tensor){.data = codes, .dtype = dtype};
     }
     for (size_t p = 1; p <= TENSORS; p *= 2) {
         double seconds[3][TURNS];
@@ -155,9 +155,9 @@ static void measure_codes(unsigned char *memory, void *out, struct random *r)
         for (size_t way = 0; way < 3; way++)
             qsort(seconds[way], TURNS, sizeof **seconds, ascending);
         double f32 = seconds[0][TURNS / 2];
-        printf("P=%zu, G elements/s, medians: f32 %.2f, i8_block to f32 %.2f (%.2f x), i8_block to "
-               "i8_block %.2f (%.2f x)\n",
-               p, ELEMENTS / f32 * 1e-9, ELEMENTS / seconds[1][TURNS / 2] * 1e-9,
+        printf("P=%zu, G elements/s, medians: f32 %.2f, %s to f32 %.2f (%.2f x), to "
+               "itself %.2f (%.2f x)\n",
+               p, ELEMENTS / f32 * 1e-9, dtype_name(dtype), ELEMENTS / seconds[1][TURNS / 2] * 1e-9,
                f32 / seconds[1][TURNS / 2], ELEMENTS / seconds[2][TURNS / 2] * 1e-9,
                f32 / seconds[2][TURNS / 2]);
     }
@@ -182,7 +182,8 @@ int main(int argc, char **argv)
         return 1;
     unsigned char *out = memory + (size_t)TENSORS * (BYTES + OFFSET);
     memset(out, 1, BYTES);
-    measure_codes(memory, out, &r);
+    for (enum dtype coded = DTYPE_I8_BLOCK; coded <= DTYPE_I4_BLOCK; coded++)
+        measure_codes(coded, memory, out, &r);
     static const struct {
         enum dtype dtype;
         unsigned spread;

@@ -6,7 +6,7 @@
 
 enum dtype sums_dtype(enum dtype node)
 {
-    return node == DTYPE_I8_BLOCK ? DTYPE_F32 : node;
+    return dtype_has_scales(node) ? DTYPE_F32 : node;
 }
 
 struct format format_of(enum dtype dtype)
@@ -102,17 +102,33 @@ void oracle_add(struct oracle *o, enum dtype from, uint64_t bits)
     mpz_addmul_ui(o->sum, o->scratch[0], o->weight);
 }
 
+static uint64_t block_length(enum dtype dtype)
+{
+    return dtype == DTYPE_I4_BLOCK ? 128 : 2048;
+}
+
+uint64_t oracle_scales(enum dtype dtype, uint64_t elements)
+{
+    return (elements + block_length(dtype) - 1) / block_length(dtype);
+}
+
+double oracle_decode(enum dtype dtype, const unsigned char *tensor, uint64_t elements, uint64_t i)
+{
+    const int sign = dtype == DTYPE_I4_BLOCK ? 8 : 128;
+    const int code = (int)bits_load(dtype, tensor + 4 * oracle_scales(dtype, elements), i);
+    float scale;
+    memcpy(&scale, tensor + i / block_length(dtype) * 4, sizeof scale);
+    return (double)scale * (code < sign ? code : code - 2 * sign); /* has at most 31 bits */
+}
+
 void oracle_add_element(struct oracle *o, enum dtype from, const unsigned char *data,
                         uint64_t elements, uint64_t i)
 {
-    if (from != DTYPE_I8_BLOCK) {
+    if (!dtype_has_scales(from)) {
         oracle_add(o, from, bits_load(from, data, i));
         return;
     }
-    uint64_t blocks = (elements + 2047) / 2048;
-    float scale;
-    memcpy(&scale, data + i / 2048 * 4, sizeof scale);
-    double product = (double)scale * (signed char)data[4 * blocks + i]; /* has 31 bits */
+    double product = oracle_decode(from, data, elements, i);
     uint64_t bits;
     memcpy(&bits, &product, sizeof bits);
     add_float(o, DTYPE_F64, bits);
@@ -130,20 +146,23 @@ static float largest(const float *sums, uint64_t n)
     return found;
 }
 
-void oracle_encode(unsigned char *tensor, uint64_t elements)
+void oracle_encode(enum dtype dtype, unsigned char *tensor, uint64_t elements)
 {
-    uint64_t blocks = (elements + 2047) / 2048;
+    uint64_t blocks = oracle_scales(dtype, elements);
+    const uint64_t each = block_length(dtype);
+    const float most = dtype == DTYPE_I4_BLOCK ? 7 : 127;
     float *sums = malloc((elements + 1) * sizeof *sums);
     if (sums == NULL)
         abort();
     memcpy(sums, tensor, elements * sizeof *sums);
     for (uint64_t b = 0; b < blocks; b++) {
-        uint64_t end = elements < 2048 * (b + 1) ? elements : 2048 * (b + 1);
-        float scale = largest(sums + 2048 * b, end - 2048 * b) / 127;
+        uint64_t end = elements < each * (b + 1) ? elements : each * (b + 1);
+        float scale = largest(sums + each * b, end - each * b) / most;
         memcpy(tensor + 4 * b, &scale, sizeof scale);
-        for (uint64_t i = 2048 * b; i < end; i++) {
+        for (uint64_t i = each * b; i < end; i++) {
             float code = scale > 0 ? rintf(sums[i] / scale) : 0;
-            tensor[4 * blocks + i] = (unsigned char)(int)fmaxf(-127, fminf(127, code));
+            bits_store(dtype, tensor + 4 * blocks, i,
+                       (uint64_t)(int)fmaxf(-most, fminf(most, code)));
         }
     }
     free(sums);
@@ -233,6 +252,8 @@ uint64_t oracle_round(struct oracle *o, uint64_t n, bool *in_range)
 
 uint64_t bits_load(enum dtype dtype, const unsigned char *data, uint64_t i)
 {
+    if (dtype == DTYPE_I4_BLOCK)
+        return data[i / 2] >> i % 2 * 4 & 15;
     size_t size = dtype_size(dtype);
     uint64_t bits = 0;
     memcpy(&bits, data + i * size, size);
@@ -241,6 +262,10 @@ uint64_t bits_load(enum dtype dtype, const unsigned char *data, uint64_t i)
 
 void bits_store(enum dtype dtype, unsigned char *data, uint64_t i, uint64_t bits)
 {
+    if (dtype == DTYPE_I4_BLOCK) { /* the first code of a byte clears the second */
+        data[i / 2] = (unsigned char)(i % 2 == 0 ? bits & 15 : (data[i / 2] & 15) | bits << 4);
+        return;
+    }
     size_t size = dtype_size(dtype);
     memcpy(data + i * size, &bits, size);
 }

@@ -9,7 +9,7 @@
 
 #include "base/dtype.h"
 
-/* The dtype to which the server rounds the sums of a node, before it encodes those of I8_BLOCK. */
+/* The dtype to which the server rounds the sums of a node, before it encodes them with scales. */
 enum dtype sums_dtype(enum dtype node);
 
 /* The layout of a float. */
@@ -50,8 +50,12 @@ uint64_t oracle_round(struct oracle *o, uint64_t n, bool *in_range);
 void oracle_add_element(struct oracle *o, enum dtype from, const unsigned char *data,
                         uint64_t elements, uint64_t i);
 
-/* Replaces sums of f32 by a tensor of I8_BLOCK. The memory needs 5 bytes for each element. */
-void oracle_encode(unsigned char *tensor, uint64_t elements);
+/* Replaces sums of f32 by a tensor with scales. The memory needs 5 bytes for each element. */
+void oracle_encode(enum dtype dtype, unsigned char *tensor, uint64_t elements);
+
+/* The number of scales of a tensor, and the exact value of its element i. */
+uint64_t oracle_scales(enum dtype dtype, uint64_t elements);
+double oracle_decode(enum dtype dtype, const unsigned char *tensor, uint64_t elements, uint64_t i);
 
 /* Write and read the bits of an element. */
 uint64_t bits_load(enum dtype dtype, const unsigned char *data, uint64_t i);

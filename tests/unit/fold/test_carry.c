@@ -10,7 +10,7 @@
 
 enum {
     ROUNDS = 1000,
-    ELEMENTS = SCALE_BLOCK + 7,
+    ELEMENTS = SCALE_ELEMENTS_MAX + 7,
     SMALL = 5
 };
 
@@ -75,6 +75,10 @@ static void small_values_beside_large_ones_are_not_lost(void **state)
     assert_true(small == 0);
     assert_true(play(DTYPE_I8_BLOCK, true, &small) < 0.005); /* half a step is 1 / 254 */
     assert_true(fabs(small - 0.1) < 0.005);
+    assert_true(play(DTYPE_I4_BLOCK, false, &small) > 1);
+    assert_true(small == 0);
+    assert_true(play(DTYPE_I4_BLOCK, true, &small) < 0.08); /* half a step is about 1 / 14 */
+    assert_true(small > 0);
 }
 
 static void the_total_of_halves_stays_close(void **state)

@@ -22,6 +22,7 @@ EXACT(bf16, BF16, 1500000)
 EXACT(i32, I32, 600000)
 EXACT(i64, I64, 600000)
 EXACT(i8_block, I8_BLOCK, 1500000)
+EXACT(i4_block, I4_BLOCK, 750000)
 
 enum {
     MEANS = FOLD_BLOCK,
@@ -115,6 +116,7 @@ int main(void)
         cmocka_unit_test(exact_i64_is_the_correctly_rounded_sum_of_the_set),
         cmocka_unit_test(codes_of_scales_far_apart_are_summed_exactly),
         cmocka_unit_test(exact_i8_block_is_the_correctly_rounded_sum_of_the_set),
+        cmocka_unit_test(exact_i4_block_is_the_correctly_rounded_sum_of_the_set),
     };
     return cmocka_run_group_tests_name("fold exact", tests, NULL, NULL);
 }

@@ -21,6 +21,7 @@ static const uint64_t small[][VALUES] = {
     [DTYPE_F16] = {0, 0x3c00, 0x4000, 0x4200},
     [DTYPE_BF16] = {0, 0x3f80, 0x4000, 0x4040},
     [DTYPE_I8_BLOCK] = {0, 1, 2, 3},
+    [DTYPE_I4_BLOCK] = {0, 1, 2, 3},
 };
 
 /* Fills the tensor, and returns the sum of the squares. */
@@ -33,12 +34,11 @@ static double fill(struct random *r, enum dtype dtype, unsigned char *tensor, ui
         memcpy(tensor + i, &two, sizeof two);
     for (uint64_t i = 0; i < n; i++) {
         uint64_t value = random_below(r, VALUES);
-        if (dtype == DTYPE_I8_BLOCK)
-            tensor[scales + i] = (unsigned char)value;
-        else
-            bits_store(dtype, tensor, i, small[dtype][value]);
-        squares += (double)(value * value) * (dtype == DTYPE_I8_BLOCK ? 4 : 1);
+        bits_store(dtype, tensor + scales, i, small[dtype][value]);
+        squares += (double)(value * value) * (dtype_has_scales(dtype) ? 4 : 1);
     }
+    if (dtype == DTYPE_I4_BLOCK && n % 2 != 0)
+        bits_store(dtype, tensor + scales, n, 7); /* is no element */
     return squares;
 }
 
@@ -56,8 +56,8 @@ static double squares_of(struct random *r, enum dtype dtype, const void *tensor,
 static void squares_are_near_the_truth(void **state)
 {
     (void)state;
-    static const enum dtype dtypes[] = {DTYPE_F32, DTYPE_F64, DTYPE_F16, DTYPE_BF16,
-                                        DTYPE_I8_BLOCK};
+    static const enum dtype dtypes[] = {DTYPE_F32,  DTYPE_F64,      DTYPE_F16,
+                                        DTYPE_BF16, DTYPE_I8_BLOCK, DTYPE_I4_BLOCK};
     static const uint64_t sizes[] = {1, 63, 64, 65, 1000, SMALL, 5000, 262144, 1000003};
     struct random r = random_seeded(run_seed());
     for (size_t d = 0; d < sizeof dtypes / sizeof *dtypes; d++)

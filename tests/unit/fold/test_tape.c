@@ -35,7 +35,7 @@ static void unknown_dtype_comes_before_frozen(void **state)
 {
     (void)state;
     expect(1, 0, shape_3_4, 2, GRAD_ERROR, CODE_INVALID_ARGUMENT);
-    expect(1, 8, shape_3_4, 2, GRAD_ERROR, CODE_INVALID_ARGUMENT);
+    expect(1, 9, shape_3_4, 2, GRAD_ERROR, CODE_INVALID_ARGUMENT);
     expect(0, -1, shape_4_3, 2, GRAD_ERROR, CODE_INVALID_ARGUMENT);
 }
 

@@ -9,8 +9,8 @@
 #include "fold/policy.h"
 #include "oracle.h"
 
-static const enum dtype all_dtypes[] = {DTYPE_F32, DTYPE_F64, DTYPE_F16,     DTYPE_BF16,
-                                        DTYPE_I32, DTYPE_I64, DTYPE_I8_BLOCK};
+static const enum dtype all_dtypes[] = {DTYPE_F32, DTYPE_F64, DTYPE_F16,      DTYPE_BF16,
+                                        DTYPE_I32, DTYPE_I64, DTYPE_I8_BLOCK, DTYPE_I4_BLOCK};
 
 static void *must_alloc(size_t bytes)
 {
@@ -52,12 +52,13 @@ static void draw_tensors(struct trial *t)
 {
     struct random *r = &t->random;
     bool mixed = random_one_in(r, 3);
-    bool codes = dtype_widens(DTYPE_I8_BLOCK, t->rule.dtype) && random_one_in(r, 4);
+    enum dtype coded = random_one_in(r, 2) ? DTYPE_I8_BLOCK : DTYPE_I4_BLOCK;
+    bool codes = dtype_widens(coded, t->rule.dtype) && random_one_in(r, 4);
     for (unsigned k = 0; k < t->n; k++) {
-        enum dtype from = codes ? DTYPE_I8_BLOCK : t->rule.dtype;
+        enum dtype from = codes ? coded : t->rule.dtype;
         if (mixed && !codes)
             do
-                from = all_dtypes[random_below(r, 7)];
+                from = all_dtypes[random_below(r, 8)];
             while (!dtype_widens(from, t->rule.dtype));
         size_t offset = random_below(r, 16);
         t->memory[k] = must_alloc(offset + dtype_array_bytes(from, t->elements));
@@ -83,20 +84,21 @@ static void draw_weights(struct trial *t)
     t->coverage->weighted += weighted;
 }
 
-/* Fills the tensors of I8_BLOCK. The exponents of the scales span 0 to 254 binades. Some tensors
+/* Fills the tensors of one dtype. The exponents of the scales span 0 to 254 binades. Some tensors
  * are the negative of the one before, so that sums cancel. */
-static void draw_codes(struct trial *t)
+static void draw_codes(struct trial *t, enum dtype dtype)
 {
     static const unsigned spans[] = {0, 12, 20, 22, 24, 50, 90, 254};
     struct random *r = &t->random;
     const unsigned span = spans[random_below(r, 8)];
     const uint64_t highest = span + random_below(r, 255 - span);
     const bool special = random_one_in(r, 6);
-    const uint64_t scales_bytes = dtype_scales_bytes(DTYPE_I8_BLOCK, t->elements);
+    const uint64_t scales_bytes = dtype_scales_bytes(dtype, t->elements);
+    const uint64_t bytes = dtype_array_bytes(dtype, t->elements);
     const unsigned char *before = NULL;
     for (unsigned k = 0; k < t->n; k++) {
         unsigned char *data = (unsigned char *)(uintptr_t)t->tensors[k].data;
-        if (t->tensors[k].dtype != DTYPE_I8_BLOCK)
+        if (t->tensors[k].dtype != dtype)
             continue;
         for (uint64_t i = 0; i < scales_bytes / sizeof(float); i++) {
             uint64_t exponent = highest - random_below(r, span + 1);
@@ -109,10 +111,10 @@ static void draw_codes(struct trial *t)
                 bits = 0x7f800000 | (random_one_in(r, 2) ? bits & 0x80000000 : 1);
             bits_store(DTYPE_F32, data, i, bits);
         }
-        for (uint64_t i = scales_bytes; i < scales_bytes + t->elements; i++)
+        for (uint64_t i = scales_bytes; i < bytes; i++)
             data[i] = (unsigned char)random_bits(r);
         if (before != NULL && random_one_in(r, 4)) {
-            memcpy(data, before, scales_bytes + t->elements);
+            memcpy(data, before, bytes);
             for (uint64_t i = 0; i < scales_bytes / sizeof(float); i++)
                 data[i * sizeof(float) + 3] ^= 0x80;
         }
@@ -130,17 +132,18 @@ static void draw_values(struct trial *t)
     enum values kind = (enum values)random_below(r, VALUES_COUNT);
     bool strewn = random_one_in(r, 3);
     for (unsigned k = 0; k < t->n; k++)
-        from[k] = t->tensors[k].dtype == DTYPE_I8_BLOCK ? DTYPE_BF16 : t->tensors[k].dtype;
+        from[k] = dtype_has_scales(t->tensors[k].dtype) ? DTYPE_BF16 : t->tensors[k].dtype;
     for (uint64_t i = 0; i < t->elements; i++) {
         enum values here = kind;
         if (strewn && random_one_in(r, 200))
             here = (enum values)random_below(r, VALUES_COUNT);
         values_fill(r, here, sums_dtype(t->rule.dtype), from, bits, t->n);
         for (unsigned k = 0; k < t->n; k++)
-            if (t->tensors[k].dtype != DTYPE_I8_BLOCK)
+            if (!dtype_has_scales(t->tensors[k].dtype))
                 bits_store(from[k], (unsigned char *)(uintptr_t)t->tensors[k].data, i, bits[k]);
     }
-    draw_codes(t);
+    draw_codes(t, DTYPE_I8_BLOCK);
+    draw_codes(t, DTYPE_I4_BLOCK);
 }
 
 void trial_make(struct trial *t, uint64_t seed, enum dtype node, enum accumulation accumulation,
@@ -267,7 +270,8 @@ static bool compare(struct trial *t, const unsigned char *out, const struct term
         t->coverage->wrong++;
         return false;
     }
-    for (uint64_t i = scales_bytes; i < scales_bytes + t->elements; i++) {
+    for (uint64_t i = scales_bytes; i < scales_bytes + dtype_items(t->rule.dtype, t->elements);
+         i++) {
         if (!t->in_range[(i - scales_bytes) / FOLD_BLOCK])
             continue;
         if (memcmp(out + i * size, t->expected + i * size, size) != 0) {
