@@ -35,10 +35,10 @@ def train(address, job, result, delay):
     torch.manual_seed(os.getpid())  # the weights of the first process count
     model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.ReLU(), torch.nn.Linear(16, 4))
     inner = torch.optim.Adam(model.parameters(), lr=0.01)
-    wire = random.Random(job).choice(("f32", "bf16", "int8"))
+    wire = random.Random(job).choice(("f32", "bf16", "int8", "int4"))
     with open(result, "w", encoding="ascii", buffering=1) as file, \
             gradfold.torch.DiLoCo(inner, model, address, job=job, rounds=ROUNDS, sync_every=8,
-                                  grace=0.2, wire=wire) as outer:
+                                  grace=0.2, wire=wire, state_every=3) as outer:
         print(common_weights(outer), file=file)
         while not outer.done:
             time.sleep(0.001 + delay)

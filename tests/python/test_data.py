@@ -50,7 +50,7 @@ def test_equal_batches_are_told_once(address, name, caplog, kind, batches, warni
 
 def test_equal_steps_of_the_processes_of_one_machine_are_right(address, name, caplog, monkeypatch):
     """DistributedDataParallel gives them the same gradients."""
-    monkeypatch.setattr(gt._diloco, "_in_group", lambda: True)
+    monkeypatch.setattr(gt._diloco, "has_peers", lambda: True)
 
     def work(number):
         model = random_layers(0)

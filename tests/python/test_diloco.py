@@ -11,6 +11,7 @@ import time
 import numpy as np
 import pytest
 from conftest import HERE, die_with_the_tests
+from proxy import Proxy
 from server import SCALE, Server, wait_until
 
 torch = pytest.importorskip("torch")
@@ -18,6 +19,7 @@ torch = pytest.importorskip("torch")
 import gradfold  # noqa: E402
 import gradfold.torch as gt  # noqa: E402
 from gradfold.torch import _patience  # noqa: E402
+from loops import build, run_workers  # noqa: E402
 
 
 def linear():
@@ -84,6 +86,25 @@ def test_the_outer_step_takes_the_mean_change_of_all_steps(address, name, client
         assert outer.round == 1 and outer.total_steps == 16
         for now, before, local in zip(parameters(model), start, parameters(moved)):
             assert torch.allclose(now, before + 1.5 * (local - before) / 4, atol=error)
+
+
+@pytest.mark.parametrize("wire, size", [("bf16", 2), ("int4", 0.5 + 4 / 128)])
+def test_start_and_states_add_little_to_the_traffic(running, name, wire, size):
+    rounds, shape = 64, (1000, 500)
+
+    def work(number):
+        model = build(lambda: torch.nn.Linear(*shape, bias=False))
+        model.register_buffer("mask", torch.ones(50_000))
+        inner, outer = wrap(proxy.address, name, model, wire=wire, sync_every=1, rounds=rounds,
+                            min_workers=4, shared_memory=False)
+        model.weight.grad = torch.full_like(model.weight, number + 0.1)
+        with outer:
+            while not outer.done:
+                inner.step()
+
+    with Proxy(running.address) as proxy:
+        run_workers(4, work)
+    assert 0.99 < proxy.bytes / (4 * 2 * rounds * np.prod(shape) * size) < 1.1
 
 
 def test_steps_during_an_exchange_are_kept(address, name, client):

@@ -16,6 +16,7 @@ torch = pytest.importorskip("torch")
 import torch.nn.utils.prune  # noqa: E402
 
 import gradfold.torch  # noqa: E402
+from gradfold.torch._group import Group  # noqa: E402
 from gradfold.torch._model import Model  # noqa: E402
 from gradfold.torch._state import pack, unpack  # noqa: E402
 from gradfold.torch._training import Training  # noqa: E402
@@ -125,7 +126,7 @@ def test_training_goes_on_with_the_same_bits(way, tmp_path):
     for kind, dtype, (name, schedule_of) in states():
         model, opt = build(kind, dtype)
         schedule = schedule_of(opt)
-        first = Training(Model(model, opt), opt, [schedule])
+        first = Training(Model(Group(model), opt), opt, [schedule])
         try:
             train(model, opt, schedule, range(5), dtype)
         except RuntimeError as error:  # an optimizer that this PyTorch cannot run in this dtype
@@ -136,7 +137,7 @@ def test_training_goes_on_with_the_same_bits(way, tmp_path):
         if way == "process":
             first.buffers.load(dict(model.named_buffers()))  # an exchange does the same
             data = first.pack()
-            training = Training(Model(other, fresh), fresh, [late])
+            training = Training(Model(Group(other), fresh), fresh, [late])
             assert training.difference(unpack(data)) == ""
             training.load(unpack(data))
         else:
@@ -154,7 +155,7 @@ def test_a_state_has_the_weights_with_which_its_step_began(change):
     """The program begins late to change its weights for the time of a step."""
     model = torch.nn.Sequential(*(torch.nn.Linear(3, 3) for _ in range(4)))
     opt = torch.optim.SGD(model.parameters(), lr=0.1)
-    training, exact = Training(Model(model, opt), opt, []), []
+    training, exact = Training(Model(Group(model), opt), opt, []), []
     for step in range(60):
         training.begin_step()
         with torch.no_grad():
@@ -192,7 +193,7 @@ def test_a_new_process_gets_the_attributes_that_the_program_has_changed():
     def start(rank):
         model = Masked(rank)
         opt = torch.optim.SGD(model.parameters(), lr=0.1)
-        return model, Training(Model(model, opt), opt, [])
+        return model, Training(Model(Group(model), opt), opt, [])
 
     model, first = start(0)
     model(torch.ones(4, 3))
@@ -214,7 +215,7 @@ def test_a_process_with_a_model_that_was_not_pruned_is_told():
     def start():
         model = torch.nn.Sequential(torch.nn.Linear(3, 3))
         opt = torch.optim.SGD(model.parameters(), lr=0.1)
-        return model, Training(Model(model, opt), opt, [])
+        return model, Training(Model(Group(model), opt), opt, [])
 
     (model, first), (_, late) = start(), start()
     torch.nn.utils.prune.l1_unstructured(model[0], "weight", 0.5)
@@ -232,7 +233,7 @@ def test_a_new_process_gets_small_lists_arrays_and_tensors(caplog):
         part.same, part.weights = [number], [model[0].weight]
         part.large = np.zeros(1 << 20)
         opt = torch.optim.SGD(model.parameters(), lr=0.1)
-        return model, part, Training(Model(model, opt), opt, [])
+        return model, part, Training(Model(Group(model), opt), opt, [])
 
     def texts(part):
         return list(map(repr, (part.seen, part.mean, part.range, part.late)))

@@ -10,9 +10,9 @@ from loops import draw, run_workers  # noqa: E402
 
 torch.set_num_threads(1)
 ROUNDS = 60
-# Bounds for the error of the weights, as a part of the change in one round. For int8, this is the
+# Bounds for the error of the weights, as a part of the change in one round. For blocks, this is the
 # largest change of all elements. A single encoding may have an error of the same size.
-BOUNDS = {"f32": 2.0**-20, "bf16": 2.0**-7, "int8": 2.0**-6}
+BOUNDS = {"f32": 2.0**-20, "bf16": 2.0**-7, "int8": 2.0**-6, "int4": 2.0**-2}
 DTYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
 
 
@@ -62,7 +62,7 @@ def test_the_error_of_the_weights_does_not_grow(address, name, wire):
     (first, seen), (second, _) = run_workers(2, work)
     exact = np.array([part.double().numpy() for part in start]) + ((first + second) / 2).cumsum(0)
     largest = np.maximum(np.abs(first), np.abs(second)).max(0)
-    if wire == "int8":
+    if wire.startswith("int"):
         largest[:] = largest.max(1, keepdims=True)
     allowed = BOUNDS[wire] * largest + 2.0**-23 * np.abs(exact)  # `weights` have 32 bits
     for i, dtype in enumerate(DTYPES):

@@ -165,7 +165,7 @@ def test_torchrun_and_slurm_tell_who_is_who(workers, address, name):
                               environment=environment(rank)) for rank in range(2)]
         assert len({w.weights() for w in both}) == 1
     alone = workers.start(address, None, 0, 1, environment={"TORCHELASTIC_RUN_ID": "none"})
-    assert alone.wait() == 1 and "--rdzv_id" in alone.log()
+    assert alone.wait() == 1 and "GRADFOLD_JOB" in alone.log()
 
 
 @pytest.mark.training

@@ -16,6 +16,7 @@ from server import Server  # noqa: E402
 
 import gradfold  # noqa: E402
 import gradfold.torch as gt  # noqa: E402
+from gradfold.torch._group import Group  # noqa: E402
 from gradfold.torch._model import Model  # noqa: E402
 from gradfold.torch._training import Training  # noqa: E402
 
@@ -560,7 +561,7 @@ def test_a_learning_rate_of_numpy_is_a_number():
     for rate in (0.1, np.float64(0.1), torch.tensor(0.1, dtype=torch.float64)):
         opt = torch.optim.SGD(model.parameters(), lr=0.1)
         opt.param_groups[0]["lr"] = rate
-        prints.append(Training(Model(model, opt), opt, []).settings())
+        prints.append(Training(Model(Group(model), opt), opt, []).settings())
     assert len(set(prints)) == 1
 
 

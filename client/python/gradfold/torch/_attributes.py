@@ -85,7 +85,7 @@ def _replace(old: Any, new: Any, device: torch.device) -> Any:
         if isinstance(old, torch.Tensor) and (old.shape, old.dtype) == (new.shape, new.dtype):
             return old.copy_(new)
         return new.to(old.device if isinstance(old, torch.Tensor) else device)
-    if type(old) is not type(new):
+    if not isinstance(old, type(new)):
         old = None
     if isinstance(new, np.ndarray) and old is not None and old.flags.writeable and \
             (old.shape, old.dtype) == (new.shape, new.dtype):

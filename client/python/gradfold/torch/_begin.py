@@ -18,6 +18,7 @@ from typing import Any, Dict, List, Set, Tuple
 import numpy as np
 import torch
 
+from ._shards import is_opaque, local
 from ._state import integers
 
 _WATCHED = 4  # times that something is kept: the weights of a step are kept twice
@@ -73,10 +74,10 @@ class Begin:
         return [(tensor.data_ptr(), tensor._version) for tensor in self._tensors]
 
     def _sample(self, i: int) -> torch.Tensor:
-        return integers(self._tensors[i].detach().flatten()[:_SAMPLE])
+        return integers(local(self._tensors[i]).detach().flatten()[:_SAMPLE])
 
     def _copy(self, value: Any) -> Any:
-        if hasattr(value, "__tensor_flatten__"):  # an 8-bit weight: nobody trains these
+        if is_opaque(value):  # an 8-bit weight: nobody trains these
             return value
         if isinstance(value, torch.Tensor):
             place = len(self._tensors)

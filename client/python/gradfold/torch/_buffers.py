@@ -179,6 +179,10 @@ class Buffers:
         """The buffers before the current step."""
         return {name: common for (name, _, _), common in zip(self._places, self._common)}
 
+    def moving(self) -> Dict[str, torch.Tensor]:
+        """The part of state() that a forward pass has ever changed."""
+        return {self._places[i][0]: self._common[i] for i in self._moving}
+
     def difference(self, state: Mapping[str, torch.Tensor]) -> str:
         """Says why load() cannot load a state, or returns ""."""
         mine = self.state()

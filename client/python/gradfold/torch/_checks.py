@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 from .._job import Node
+from ._shards import is_opaque
 from ._state import integers
 from ._training import Training
 
@@ -87,7 +88,7 @@ class Checks:
         if self._frozen_count != len(frozen):
             self._frozen_count = len(frozen)
             self._frozen = _divide({name: parameter for name, parameter in frozen.items()
-                                    if not hasattr(parameter, "__tensor_flatten__")})
+                                    if not is_opaque(parameter)})
         return self._frozen[self._training.round % len(self._frozen)]
 
     def row(self) -> List[int]:
@@ -149,7 +150,8 @@ class Checks:
                 "versions and thread counts. A program that changes weights or gradients, also in "
                 "a hook or with random numbers, must do so alike on all. The state_dict() of an "
                 "optimizer must contain all that it remembers. The forward pass must not change "
-                "weights, as in Embedding(max_norm=…): make a codebook a buffer")
+                "weights, as in Embedding(max_norm=…): make a codebook a buffer. With FSDP2, "
+                "clip_grad_norm_() needs equally many processes on all machines")
 
     def _compare_gradients(self, hashes: np.ndarray, job: str) -> None:
         [(value, count)] = Counter(hashes.tolist()).most_common(1)

@@ -35,7 +35,9 @@ from .._operation import Operation
 from . import _patience
 from ._checks import Checks, read_table, table_node, write_row
 from ._exchange import buckets_of
+from ._group import Group
 from ._joined import OneOrMore
+from ._launcher import job_name
 from ._local import choose_server
 from ._model import Model, claim, host_array, put_mean
 from ._parts import Parts
@@ -73,7 +75,8 @@ class ElasticOptimizer(WrappedOptimizer):
     address:       of gradfoldd; by default $GRADFOLD_SERVER, or 127.0.0.1:7433. If no server
                    answers there, the first process starts one for processes on this machine
     job:           the name of this training. Processes that start later under this name continue
-                   the training; a new training needs a new name.
+                   the training; a new training needs a new name. By default $GRADFOLD_JOB, or the
+                   name from Ray, SkyPilot or Slurm.
     micro_batches: gradients that one step averages. More processes than this do not help.
     stateful:      schedulers, a GradScaler and other objects with state_dict() that a new process
                    must load
@@ -90,15 +93,20 @@ class ElasticOptimizer(WrappedOptimizer):
 
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
                  address: Optional[str] = None, *,
-                 job: str, micro_batches: int, stateful: Iterable[Any] = (), patience: float = 10.0,
-                 state_every: int = 8, timeout: float = 300.0, **connect: Any):
+                 job: Optional[str] = None, micro_batches: int, stateful: Iterable[Any] = (),
+                 patience: float = 10.0, state_every: int = 8, timeout: float = 300.0,
+                 **connect: Any):
+        job, group = job_name(job), Group(model)
+        if group.size > 1:
+            raise ValueError("each process of ElasticOptimizer computes micro-batches by itself: "
+                             "use the model without DDP and FSDP2")
         super().__init__(optimizer, job)
         if micro_batches < 1 or state_every < 1:
             raise ValueError("micro_batches and state_every must be at least 1")
         claim(model, self)
         self._micro_batches, self._patience = micro_batches, patience
         self._state_every, self._timeout = state_every, timeout
-        self._model = Model(model, self._inner)
+        self._model = Model(group, self._inner)
         self._training = Training(self._model, self._inner, stateful)
         self._checks = Checks(self._training, "micro-batch")
         self._buffers = self._training.buffers

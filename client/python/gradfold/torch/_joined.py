@@ -1,8 +1,10 @@
 """Several optimizers of one model as one, such as Muon for matrices and AdamW for the rest."""
 
+import functools
 import itertools
+import types
 from collections.abc import MutableMapping
-from typing import Any, Dict, Iterator, List, Sequence, Tuple, Union
+from typing import Any, Callable, Dict, Iterator, List, Sequence, Tuple, Union
 
 import torch
 
@@ -24,6 +26,23 @@ def as_one(optimizers: OneOrMore) -> torch.optim.Optimizer:
                         "param_groups. If it contains several optimizers, pass them as a list, "
                         "such as [muon, adamw]")
     return optimizers
+
+
+def replace_step(optimizer: Any, new: Callable[..., Any]) -> Callable[[], None]:
+    """Lets optimizer.step(…) call new(old_step, …). Returns a function that ends this, also for
+    libraries that have kept the new step()."""
+    old, calls = optimizer.step, [new]
+
+    @functools.wraps(old)
+    def step(_: Any, *arguments: Any, **keywords: Any) -> Any:
+        return calls[0](old, *arguments, **keywords) if calls else old(*arguments, **keywords)
+
+    def restore() -> None:
+        optimizer.step = old
+        calls.clear()
+
+    optimizer.step = types.MethodType(step, optimizer)  # as schedulers expect
+    return restore
 
 
 class JoinedOptimizer(torch.optim.Optimizer):

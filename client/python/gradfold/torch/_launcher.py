@@ -1,23 +1,60 @@
 """The rank, the world size and the job name of this process."""
 
 import os
-from typing import Optional, Tuple
+import sys
+from typing import List, Optional, Tuple
 
-_RANK = ("RANK", "SLURM_PROCID")
-_WORLD_SIZE = ("WORLD_SIZE", "SLURM_NTASKS")
-_JOB = ("TORCHELASTIC_RUN_ID", "SLURM_JOB_ID")
+# The variables for the rank and the world size.
+_OWN = ("GRADFOLD_RANK", "GRADFOLD_WORLD_SIZE")
+_TORCHRUN = ("RANK", "WORLD_SIZE")  # also of Ray
+_CLUSTERS = [("SLURM_PROCID", "SLURM_NTASKS"), ("SKYPILOT_NODE_RANK", "SKYPILOT_NUM_NODES"),
+             ("PET_NODE_RANK", "PET_NNODES")]  # PET: Kubeflow
 
 
-def _first(names: Tuple[str, ...]) -> Optional[str]:
+def _first(*names: str) -> Optional[str]:
     """The first variable that is set. torchrun sets the run id to "none" without --rdzv_id."""
-    return next((value for value in map(os.environ.get, names) if value not in (None, "none")),
-                None)
+    return next((value for value in map(os.environ.get, names)
+                 if value not in (None, "", "none")), None)
+
+
+def _variables(processes: int) -> List[Tuple[str, str]]:
+    """The variables that can tell the place of a worker that has so many processes."""
+    if processes == 1:
+        return [_OWN, _TORCHRUN, *_CLUSTERS]
+    return [_OWN, *_CLUSTERS] if _first("GROUP_WORLD_SIZE") == "1" else [_OWN]
+
+
+def _ray_experiment() -> Optional[str]:
+    try:
+        return str(sys.modules["ray.train"].get_context().get_experiment_name() or "")
+    except (KeyError, RuntimeError):  # this is no worker of Ray Train
+        return None
+
+
+def job_name(job: Optional[str], otherwise: Optional[str] = None) -> str:
+    """Returns the given name, or one that all machines get, also after a restart."""
+    job = (job or _first("GRADFOLD_JOB") or _ray_experiment() or
+           _first("SKYPILOT_TASK_ID", "SLURM_JOB_ID") or otherwise)
+    if not job:
+        raise ValueError("cannot determine the job name: pass job, or set GRADFOLD_JOB")
+    return job
+
+
+def restart_advice(rank: int, world_size: int) -> str:
+    """Says how a missing worker is started."""
+    if _first("SLURM_JOB_ID") is None:
+        return "A dead worker can be started again"
+    if _first("SLURM_STEP_ID") is None:
+        return "Slurm has started only this process: put srun before the command"
+    return (f"Slurm does not start a dead worker again: use GRADFOLD_RANK={rank} "
+            f"GRADFOLD_WORLD_SIZE={world_size} srun --overlap --ntasks 1")
 
 
 def is_on_one_machine(world_size: int) -> bool:
     """Returns True if the launcher tells that all workers are on this machine."""
-    return world_size == int(os.environ.get("LOCAL_WORLD_SIZE", 1)) or \
-        os.environ.get("MASTER_ADDR") in ("localhost", "127.0.0.1")
+    return world_size == 1 or not _first(*_OWN) and str(world_size) == _first("WORLD_SIZE") and (
+        _first("LOCAL_WORLD_SIZE") == str(world_size) or
+        _first("MASTER_ADDR") in ("localhost", "127.0.0.1"))
 
 
 def run_name(world_size: int) -> Optional[str]:
@@ -26,24 +63,29 @@ def run_name(world_size: int) -> Optional[str]:
     folder = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     for _ in range(3):
         folder = os.path.dirname(folder)
-    return _first(_JOB[:1]) or \
+    return _first("TORCHELASTIC_RUN_ID") or \
         (os.path.basename(folder) or None if is_on_one_machine(world_size) else None)
 
 
-def place_of(rank: Optional[int], world_size: Optional[int],
-             job: Optional[str]) -> Tuple[int, int, str]:
-    """Returns rank, world size and job name. Missing values come from torchrun or Slurm."""
+def place_of(rank: Optional[int], world_size: Optional[int], job: Optional[str],
+             processes: int = 1) -> Tuple[int, int, str]:
+    """Returns rank, world size and job name. Missing values come from the launcher.
+
+    processes: of this worker. If there are several, torchrun has numbered them, not the workers."""
+    found = [names for names in _variables(processes) if all(map(_first, names))]
+    found.sort(key=lambda names: names != _OWN and os.environ[names[1]] == "1")
     if rank is None or world_size is None:
-        found, size = _first(_RANK), _first(_WORLD_SIZE)
-        if found is None or size is None:
-            raise ValueError("cannot determine the rank of this worker: pass rank and world_size, "
-                             "set RANK and WORLD_SIZE, or start the program with torchrun or srun")
-        rank = int(found) if rank is None else rank
-        world_size = int(size) if world_size is None else world_size
+        if not found:
+            raise ValueError(
+                "cannot determine the rank of this worker: pass rank and world_size, or set "
+                "GRADFOLD_RANK and GRADFOLD_WORLD_SIZE" + (
+                    ", or start the program with torchrun or srun" if processes == 1 else
+                    f". The {processes} processes of DDP or FSDP2 are one worker"))
+        rank = int(os.environ[found[0][0]]) if rank is None else rank
+        world_size = int(os.environ[found[0][1]]) if world_size is None else world_size
     if not 0 <= rank < world_size:
         raise ValueError(f"rank is {rank}, but must be 0 to {world_size - 1}")
-    job = job or _first(_JOB) or run_name(world_size)
-    if not job:
-        raise ValueError("cannot determine the job name: pass job, or start torchrun with "
-                         "--rdzv_id")
-    return rank, world_size, job
+    if processes > 1 or found and found[0] != _TORCHRUN:  # each machine has its own run id
+        return rank, world_size, job_name(job)
+    return rank, world_size, job_name(job or _first("GRADFOLD_JOB", "TORCHELASTIC_RUN_ID"),
+                                      run_name(world_size))

@@ -13,6 +13,8 @@ import torch
 
 from .._job import Node
 from ._attributes import Attributes
+from ._group import Group, everywhere
+from ._shards import is_opaque, is_sharded, shard_like, whole
 from ._state import hash_of
 
 _DTYPES = {torch.float32: "f32", torch.float64: "f64", torch.float16: "f16", torch.bfloat16: "bf16"}
@@ -131,10 +133,10 @@ class Model:
     slots: the trained parameters; nodes: a node for each of them
     """
 
-    def __init__(self, module: torch.nn.Module, optimizer: torch.optim.Optimizer,
-                 expected: int = 0):
+    def __init__(self, group: Group, optimizer: torch.optim.Optimizer, expected: int = 0):
         """expected: of the nodes"""
-        self.module, self._optimizer = module, optimizer
+        module = group.module
+        self.group, self.module, self._optimizer = group.add(self), module, optimizer
         self.slots: List[Slot] = []
         self.nodes: List[Node] = []
         self.frozen: Dict[str, torch.nn.Parameter] = {}
@@ -156,7 +158,7 @@ class Model:
                     f"the model tells DDP to ignore {name}, so that each worker trains its own, as "
                     "for experts. gradfold exchanges all trained parameters. If this one may be "
                     "equal on all workers, delete _ddp_params_and_buffers_to_ignore")
-            if hasattr(parameter, "__tensor_flatten__"):
+            if is_opaque(parameter):
                 raise TypeError(
                     f"parameter {name}: gradfold cannot exchange a {type(parameter).__name__}. "
                     "Train ordinary tensors, and convert the model after the training, or freeze "
@@ -205,6 +207,7 @@ class Model:
 
     def check(self) -> None:
         """Raises an error if a parameter is trained now that the other workers do not expect."""
+        self.group.reshard()
         self._follow_parts()
         found = next((name for name, p in self.frozen.items() if p.requires_grad), None)
         if found is None and self._is_known():
@@ -215,11 +218,12 @@ class Model:
             "create the gradfold optimizer, add all parameters that will be trained at any time, "
             "and let them require a gradient. They may be frozen after that")
 
+    @everywhere
     def sample_of_frozen(self, size: int) -> int:
         """A 32-bit hash of up to `size` elements of each frozen parameter."""
-        return zlib.crc32(repr([hash_of(parameter.detach().flatten()[:size])
+        return zlib.crc32(repr([hash_of(whole(parameter).detach().flatten()[:size])
                                 for _, parameter in sorted(self.frozen.items())
-                                if not hasattr(parameter, "__tensor_flatten__")]).encode())
+                                if not is_opaque(parameter)]).encode())
 
     def versions(self, frozen: bool = False) -> List[int]:
         """Numbers that change with each write to a trained parameter.
@@ -256,7 +260,9 @@ def put_mean(parameter: torch.nn.Parameter, mean: torch.Tensor, weight: int, exp
     if weight != expected:
         mean.mul_(weight / expected)
     grad = parameter.grad if kept is None else kept
-    if kept is not None or (
+    if is_sharded(parameter):
+        parameter.grad = shard_like(mean.clone(), parameter)
+    elif kept is not None or (
             grad is not None and not (grad.is_contiguous() and grad.device == mean.device)):
         grad.copy_(mean)
         parameter.grad = grad

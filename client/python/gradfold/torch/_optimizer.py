@@ -6,11 +6,14 @@ import zlib
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional
 
 import torch
+from torch.utils._pytree import tree_flatten
 
 from .. import errors
 from .._client import Client
+from ._accumulation import accumulates, ignores_step
 from ._checks import Checks
 from ._exchange import Exchange
+from ._group import Group, everywhere
 from ._joined import OneOrMore
 from ._launcher import place_of
 from ._local import choose_server
@@ -18,6 +21,7 @@ from ._model import Model, Slot, claim, put_mean
 from ._run import Run, open_runs
 from ._seeds import Seeds
 from ._servers import check_list, check_size
+from ._shards import whole
 from ._training import Training
 from ._wrapped import WrappedOptimizer, whole_weight
 
@@ -33,12 +37,14 @@ class DistributedOptimizer(WrappedOptimizer):
             ...
 
     optimizer:    any optimizer of torch.optim for parameters of the model, or a list of several
-    model:        must be the same on all workers, and on its device already
+    model:        must be the same on all workers, and on its device already. With DDP or FSDP2,
+                  all processes of the model are one worker.
     address:      address of gradfoldd; by default $GRADFOLD_SERVER, or 127.0.0.1:7433. If no server
                   answers there and all workers are on this machine, the first worker starts one
-    rank, world_size: number of this worker, and of all workers; by default from torchrun or Slurm
-    job:          a name that all workers use; by default the run id of torchrun or Slurm
-    accumulate:   number of backward passes per step
+    rank, world_size: number of this worker, and of all workers; by default $GRADFOLD_RANK and
+                  $GRADFOLD_WORLD_SIZE, or from torchrun, Slurm, Ray, SkyPilot or Kubeflow
+    job:          a name that all workers use; by default $GRADFOLD_JOB, or from the launcher
+    accumulate:   number of backward passes per step. Accelerate and DDP's no_sync() need none.
     stateful:     schedulers, a GradScaler and other objects with state_dict() that a restarted
                   worker must load
     timeout:      seconds without progress that a worker waits for other workers
@@ -93,26 +99,49 @@ class DistributedOptimizer(WrappedOptimizer):
                  rank: Optional[int] = None, world_size: Optional[int] = None,
                  job: Optional[str] = None, accumulate: int = 1, stateful: Iterable[Any] = (),
                  timeout: float = 300.0, bucket_bytes: int = 1 << 20, **connect: Any):
-        rank, world_size, job = place_of(rank, world_size, job)
+        self.group = Group(model).add(self)
+        rank, world_size, job = place_of(rank, world_size, job, self.group.size)
+        if not self.group.agrees(rank):
+            raise ValueError(f"the {self.group.size} processes of DDP or FSDP2 are one worker: "
+                             "give all of them the number of their machine as the rank")
         super().__init__(optimizer, job)
         if accumulate < 1:
             raise ValueError(f"accumulate is {accumulate}, but must be at least 1")
         claim(model, self)
         self.rank, self.world_size = rank, world_size
-        self._accumulate = accumulate
+        self._accumulate = 1 if hasattr(self._inner, "gradient_state") and \
+            self._inner.gradient_state.num_steps == accumulate else accumulate
         self._weight = 1
+        # A library that runs the loop sets the next three: see _loop.py.
+        self.accumulates: Callable[[], bool] = accumulates
+        self.machine_weight: Optional[int] = None  # replaces the weight of all processes together
+        self.advice = ""         # for a worker that continues a training
         self._told = False       # about an exchange in step()
         self._passes = 0         # backward passes since the last step
         self._pass: Optional[weakref.ref] = None  # to the callback of the current backward pass
+        self._is_last_pass = False  # the current backward pass ends with an exchange
         self._kept: Dict[int, torch.Tensor] = {}  # each .grad that the program has kept
         self._averaged = False   # .grad holds the means of this step
         self._unused = False     # step() has not used the last means
         self._in_steps = False   # the program uses steps()
         self._has_state = False  # another worker made this step and sent its state
         self._dropped = 0        # exchanges since the last step whose means were not used
-        self._model = Model(model, self._inner, world_size)
+        self._model = Model(self.group, self._inner, world_size)
         self._training = Training(self._model, self._inner, stateful)
-        self._checks, self._seeds = Checks(self._training, "worker"), Seeds(open_runs())
+        self._checks = Checks(self._training, "worker")
+        self._seeds = Seeds(self.group.lead(open_runs))
+        self.group.lead(lambda: self._join(address, timeout, bucket_bytes, connect))
+        self._loaded = self._model.versions() if self.round > 0 else []
+        if self.round > 0:
+            self._begin_step()
+        self._hooks = [self._watch_module(part) for part in self.group.sharded] or [
+            self._watch(slot) for slot in self._model.slots]
+        self.is_open = True
+
+    def _join(self, address: Optional[str], timeout: float, bucket_bytes: int,
+              connect: Dict[str, Any]) -> None:
+        """Only the leader of the group has clients, an exchange and a run."""
+        job, rank, world_size = self._job, self.rank, self.world_size
         connect = {"name": f"{job}/{rank}"[:200], "call_timeout": timeout, **connect}
         address = choose_server(address, job, world_size)
         self._client = Client(address, **connect)
@@ -126,12 +155,9 @@ class DistributedOptimizer(WrappedOptimizer):
         self._run = Run(self._client, self._store, job, rank, world_size,
                         zlib.crc32(repr(alike).encode()), self._training, self._exchange, timeout)
         self._run.join()
-        self._loaded = self._model.versions() if self.round > 0 else []
-        if self.round > 0:
-            self._begin_step()
-        self._hooks = [self._watch(slot) for slot in self._model.slots]
         self._end = weakref.finalize(self, self._run.end_forgotten)
-        self.is_open = True
+        if self.group.size > 1:  # the processes may have other seeds, for example
+            self._training.load(self._training.state())
 
     @property
     def weight(self) -> int:
@@ -144,10 +170,14 @@ class DistributedOptimizer(WrappedOptimizer):
         value = whole_weight(value)
         if value == self._weight:
             return
-        if self._passes > 0 or self._exchange.started:
+        if self._passes > 0 or self._pass is not None or self._averaged:
             raise RuntimeError("cannot set the weight now: set it once, before the first "
                                "backward() of a step")
         self._weight = value
+
+    @property
+    def _total_weight(self) -> int:
+        return self.weight * self.group.size if self.machine_weight is None else self.machine_weight
 
     # -- During the backward pass -----------------------------------------------------------------
 
@@ -162,18 +192,30 @@ class DistributedOptimizer(WrappedOptimizer):
         on_gradient = weakref.WeakMethod(self._on_gradient)  # else no optimizer would go away
         return accumulator, accumulator.register_hook(lambda *_: on_gradient()(slot))
 
+    def _watch_module(self, part: torch.nn.Module):
+        """Autograd never sees the sharded parameters of FSDP2. So outputs tell of a pass."""
+        on_gradient, slot = weakref.WeakMethod(self._on_gradient), self._model.slots[0]
+
+        def watch(_module: Any, _inputs: Any, outputs: Any) -> None:
+            for output in tree_flatten(outputs)[0] if on_gradient() else ():
+                if isinstance(output, torch.Tensor) and output.requires_grad:
+                    output.register_hook(lambda _: on_gradient()(slot))
+
+        return None, part.register_forward_hook(watch)
+
     def _on_gradient(self, slot: Slot) -> None:
         if self._pass is None or self._pass() is None:
             self._begin_pass(slot)
-        bucket = self._exchange.bucket_of[slot.node]
-        if self._averaged or self._exchange.is_sent(bucket):
+        # DDP and FSDP2 change the gradients at the end of the pass.
+        bucket = None if self.group.wraps else self._exchange.bucket_of[slot.node]
+        if self._averaged or bucket is not None and self._exchange.is_sent(bucket):
             raise RuntimeError(
                 f"backward() changed the gradient of {slot.name} after it was sent. If N backward "
                 "passes with the same weights add up to one gradient, use accumulate=N. If the "
                 "weights change between them, as in SAM and FGM, call zero_grad() of this "
                 "optimizer between them, and add the gradients yourself, if necessary. Checkpoints "
                 "of activations need use_reentrant=False")
-        if self._passes < self._accumulate - 1:
+        if bucket is None or not self._is_last_pass:
             return
         if self._exchange.shares_memory:
             self._exchange.take(slot, kept=slot.node in self._kept)
@@ -181,7 +223,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._ready[bucket].add(slot.node)
         complete = len(self._ready[bucket]) == len(self._exchange.buckets[bucket].slots)
         if complete and self._run.active:
-            self._exchange.send(bucket, self._gradients(), self.weight)
+            self._exchange.send(bucket, self._gradients(), self._total_weight)
 
     def _begin_pass(self, first: Slot) -> None:
         """Called at the first gradient of a pass. PyTorch deletes the callback of a failed pass."""
@@ -191,13 +233,18 @@ class DistributedOptimizer(WrappedOptimizer):
             self._kept = {slot.node: slot.tensor.grad for slot in self._model.slots
                           if slot.tensor.grad is not None}
             if len(self._kept) == 1 < len(self._model.slots):
-                del self._kept[first.node]  # this pass has made it
+                self._kept.pop(first.node, None)  # this pass has made it
+        self._is_last_pass = (self._passes >= self._accumulate - 1 and self.group.averages and
+                              not self.accumulates())
         callback = self._on_backward_end
         self._pass = weakref.ref(callback)
-        torch.autograd.Variable._execution_engine.queue_callback(callback)
+        queue = torch.autograd.Variable._execution_engine.queue_callback
+        queue(lambda: queue(callback))  # after the callbacks of DDP and FSDP2
 
     def _drop_gradients(self) -> None:
         """Forgets the gradients of a failed pass, also those that were sent."""
+        if not self.group.leads:
+            return
         for ready in self._ready:
             ready.clear()
         if self._exchange.started:
@@ -207,7 +254,7 @@ class DistributedOptimizer(WrappedOptimizer):
     def _on_backward_end(self) -> None:
         self._pass = None
         self._passes += 1
-        if self._passes == self._accumulate:
+        if self._is_last_pass:
             self.synchronize()
 
     def _gradients(self) -> Dict[int, torch.Tensor]:
@@ -226,39 +273,64 @@ class DistributedOptimizer(WrappedOptimizer):
                 f"the program has changed the weights after it joined job '{self._job}' in step "
                 f"{self.round}: load or initialize weights, and call train() of a schedule-free "
                 "optimizer, before you create the DistributedOptimizer")
-        if loaded:
+        if loaded and self.group.leads:
             advice = "next(data) and hidden states begin anew: choose data by the number of the " \
                 "step" if self._in_steps else "Does the loop of the program begin there, too? " \
                 "opt.steps() does"
             _log.warning("gradfold: worker %d continues job '%s' in step %d. %s", self.rank,
-                         self._job, self.round, advice)
+                         self._job, self.round, self.advice or advice)
         self._training.before_exchange()
         checks = self._checks.row()
-        for slot in self._model.slots if self.weight == 0 else ():
+        if not self.group.agrees(self._total_weight):
+            raise RuntimeError("DDP and FSDP2 give all processes of a machine the same weight: set "
+                               "the same opt.weight in all of them")
+        for slot in self._model.slots if self._total_weight == 0 else ():
             slot.tensor.grad = self._kept.get(slot.node)
+        gradients = whole(self._gradients()) if self.group.sharded else self._gradients()
+        self._has_state = not self.group.lead(lambda: self._average(gradients, checks))
+        self._averaged = self._unused = True
+        self._seeds.begin(self.round, self._dropped, -1)  # for noise that is added to the means
+
+    def _average(self, gradients: Dict[int, torch.Tensor], checks: List[int]) -> bool:
+        """Returns False if another worker has made this step, and has sent its state."""
         try:
-            results = self._run.exchange(self._gradients(), self.weight, checks,
+            results = self._run.exchange(gradients, self._total_weight, checks,
                                          self._scalars.take())
         except errors.NonFinite as error:
             raise errors.NonFinite(
                 f"{error}. The loss has diverged, or a GradScaler is in use, which must be passed "
                 "as stateful=[scaler]") from error
         if results is None:
-            self._has_state = True
-        else:
-            self._checks.compare(results.table, checks, self._job)
-            for slot in self._model.slots:
-                put_mean(slot.tensor, self._exchange.means.get(slot.node),
-                         results.weights[slot.node], results.weight,
-                         self._kept.get(slot.node))
-        self._averaged = self._unused = True
-        self._seeds.begin(self.round, self._dropped, -1)  # for noise that is added to the means
+            return False
+        self._checks.compare(results.table, checks, self._job)
+        for bucket in self._exchange.buckets:
+            self._put_means([(s.node, self._exchange.means.get(s.node), results.weights[s.node])
+                             for s in bucket.slots], results.weight)
+        if self.group.size > 1:
+            self._put_buffers(self._training.buffers.moving())
+        return True
+
+    @everywhere
+    def _put_means(self, means: List[Any], total_weight: int) -> None:
+        for node, mean, weight in means:
+            parameter = self._model.slots[node].tensor
+            put_mean(parameter, mean, weight, total_weight,
+                     parameter.grad if self.group.wraps else self._kept.get(node))
+
+    @everywhere
+    def _put_buffers(self, buffers: Dict[str, torch.Tensor]) -> None:
+        self._training.buffers.load(buffers)
 
     # -- As an optimizer --------------------------------------------------------------------------
 
     def step(self, closure: Optional[Callable[[], Any]] = None) -> Any:
         """Updates the parameters with the mean gradients. A closure, which computes the gradients
         and returns the loss, is called once. Returns its loss."""
+        return None if ignores_step(self._inner) else self.step_with(self._inner.step, closure)
+
+    def step_with(self, update: Callable[[], Any],
+                  closure: Optional[Callable[[], Any]] = None) -> Any:
+        """Like step(), but calls update() instead of the inner optimizer."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -275,7 +347,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self.synchronize()
         if not self._has_state:
             self._seeds.begin(self.round, self._dropped, common=self._training.seed)
-            self._inner.step()
+            update()
             self.round += 1
         self._unused, self._dropped, loaded = False, -1, self._has_state
         self._next_round()
@@ -285,6 +357,8 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def zero_grad(self, *arguments: Any, **keywords: Any) -> None:
         """Clears the gradients. Means that no step() has used are dropped."""
+        if ignores_step(self._inner):
+            return
         if self._averaged:
             self._next_round()
             self._begin_step()
@@ -308,15 +382,16 @@ class DistributedOptimizer(WrappedOptimizer):
             if self._unused and self.round == step:
                 self.round += 1
             self._unused = False
-        self._end.detach()
-        self._run.forget()
+        if self.group.leads:
+            self._end.detach()
+            self._run.forget()
 
     def _begin_step(self) -> None:
         self._seeds.begin(self.round, self._dropped)
 
     def _next_round(self) -> None:
         self._dropped += 1
-        if not self._has_state:
+        if not self._has_state and self.group.leads:
             self._run.next_round()
         self._start_round()
 
@@ -335,9 +410,11 @@ class DistributedOptimizer(WrappedOptimizer):
         if not self.is_open:
             return
         self.is_open = False
-        self._end.detach()
         for _, hook in self._hooks:
             hook.remove()
+        if not self.group.leads:
+            return
+        self._end.detach()
         if complete:
             self._run.forget()
         self._run.close()

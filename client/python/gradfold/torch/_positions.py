@@ -9,12 +9,13 @@ momentum and other states do not. It must belong to its parameter, as in `optimi
 copies are refused, because nothing tells which parameter they follow.
 """
 
-from typing import Any, Dict, Iterable, Iterator, List, Mapping, Optional, Set, Tuple
+from typing import Any, Dict, Iterator, List, Mapping, Optional, Set, Tuple
 
 import numpy as np
 import torch
 
 from ._model import Slot
+from ._shards import is_opaque, shard_like, whole
 
 _NEAR = 0.25  # of the square of the larger norm
 
@@ -27,7 +28,7 @@ def _tensors(thing: Any, owner: Optional[torch.Tensor], name: str, seen: Set[int
         return
     seen.add(id(thing))
     if isinstance(thing, torch.Tensor):
-        if thing.is_floating_point() and not hasattr(thing, "__tensor_flatten__"):  # 8-bit states
+        if thing.is_floating_point() and not is_opaque(thing):
             yield owner, name, thing
         return
     if hasattr(thing, "param_groups"):
@@ -42,7 +43,7 @@ def _tensors(thing: Any, owner: Optional[torch.Tensor], name: str, seen: Set[int
 
 
 def _square(tensor: torch.Tensor) -> float:
-    return float(tensor.square().sum())
+    return float(whole(tensor.square().sum()))
 
 
 class Positions:
@@ -81,8 +82,8 @@ class Positions:
     def _refuse_copy(name: str, tensor: torch.Tensor, slots: List[Slot]) -> None:
         for slot in slots:
             if tensor.shape == slot.tensor.shape:
-                weight = slot.tensor.float()
-                apart = _square(tensor.to(weight.device).float() - weight)
+                weight = whole(slot.tensor).float()
+                apart = _square(whole(tensor).to(weight.device).float() - weight)
                 if apart < _NEAR * _square(weight - weight.mean()):  # no mask with equal elements
                     raise ValueError(
                         f"the optimizer keeps a copy of {slot.name} in '{name}', so its next step "
@@ -98,15 +99,13 @@ class Positions:
                     yield places[id(owner)], tensor
 
     @torch.no_grad()
-    def move(self, slots: List[Slot], distances: Iterable[np.ndarray]) -> None:
+    def move(self, slots: List[Slot], distances: List[torch.Tensor]) -> None:
         """Moves the positions of parameters that have just moved by these distances."""
-        distances = [torch.from_numpy(distance) for distance in distances]
         for i, position in self._of(slots):
-            position.add_(distances[i].view(position.shape).to(position.device))
+            position.add_(shard_like(distances[i].to(position.device), position))
 
     @torch.no_grad()
-    def unite(self, slots: List[Slot], weights: Iterable[np.ndarray]) -> None:
+    def unite(self, slots: List[Slot], weights: List[torch.Tensor]) -> None:
         """Sets the positions to the common weights, so that all workers have the same ones."""
-        weights = [torch.from_numpy(weight) for weight in weights]
         for i, position in self._of(slots):
-            position.copy_(weights[i].view(position.shape))
+            position.copy_(shard_like(weights[i], position))

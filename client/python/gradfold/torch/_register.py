@@ -32,6 +32,7 @@ CHUNK = 1 << 22  # bytes in one push: an interrupted transfer repeats only these
 _WORD = 8
 _UNDER_WAY = 4  # chunks
 _POLL = 0.02
+_LINK_COST = 0.1  # the part of the time in which optional states may use the link
 _SILENT_SECONDS = 5.0  # without progress, until the first writer counts as dead
 _SLOWEST = 125_000  # bytes a second: the first writer also gets the time for a chunk at this rate
 _log = logging.getLogger("gradfold")
@@ -70,7 +71,7 @@ class Register:
         self._beat, self._durability = beat, durability
         self._storing: Optional[threading.Thread] = None
         self._stored: Optional[int] = None  # the last version of store()
-        self._rested = 0.0  # when the link has been free for nine times as long as store() took
+        self._rested = 0.0  # when the next store() is cheap
 
     # -- One version ------------------------------------------------------------------------------
 
@@ -173,7 +174,7 @@ class Register:
         began = time.monotonic()
         try:
             self.write(version, data)
-            self._rested = began + 10 * (time.monotonic() - began)
+            self._rested = began + (time.monotonic() - began) / _LINK_COST
         except (errors.Cancelled, RuntimeError):  # the client is closed: this process leaves
             pass
         except errors.Error as error:

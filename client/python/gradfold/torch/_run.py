@@ -29,6 +29,7 @@ import torch
 from .. import errors
 from .._client import Client
 from ._exchange import Exchange, Results
+from ._launcher import restart_advice
 from ._meeting import Agreement, Meeting, Worker
 from ._parts import Parts
 from ._patience import Patience
@@ -342,7 +343,7 @@ class Run:
                            "and start all of them again")
             if problem:
                 raise RuntimeError(f"worker {self._rank} cannot join job '{self._job}'{problem}")
-            self._training.load(found, keep_settings=behind)
+            self._training.load(found, behind)
             self._exchanges = found["exchanges"]
         self._living = True
         return None
@@ -387,8 +388,8 @@ class Run:
         if not missing:
             return f"{me} data: the network or the server is slow"
         who = "worker" if len(missing) == 1 else "workers"
-        advice = ("A dead worker can be started again. If one has fewer batches, use opt.steps(). "
-                  f"If one needs longer, such as for an evaluation, pass more than "
+        advice = (f"{restart_advice(missing[0], self._world_size)}. If one has fewer batches, use "
+                  "opt.steps(). If one needs longer, such as for an evaluation, pass more than "
                   f"timeout={self._timeout:g}")
         if len(_open) > 1:
             advice = ("This program has several gradfold optimizers, so if a worker is dead, stop "

@@ -34,6 +34,11 @@ class Seeds:
     def __init__(self, number: int):
         self._number = number
 
+    @staticmethod
+    def begin_epoch(epoch: int) -> None:
+        """Begins the random numbers with which a loader shuffles its data."""
+        Seeds(-1).begin(epoch)
+
     def begin(self, *place: int, common: Optional[int] = None) -> None:
         """Begins the random numbers of a place, such as a step.
 

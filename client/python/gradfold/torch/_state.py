@@ -20,6 +20,8 @@ from typing import Any, Dict, List, Union
 import numpy as np
 import torch
 
+from ._shards import is_opaque, whole
+
 _LENGTH_BYTES = 8
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -74,7 +76,7 @@ def bytes_of(tensor: torch.Tensor) -> np.ndarray:
 
 def hash_of(tensor: torch.Tensor) -> int:
     """A 32-bit hash of the bits of a tensor, which may be composed of several ones."""
-    if hasattr(tensor, "__tensor_flatten__"):
+    if is_opaque(tensor):
         names, _ = tensor.__tensor_flatten__()
         return zlib.crc32(repr([hash_of(getattr(tensor, name)) for name in names]).encode())
     sums = [part.sum() for part in integers(tensor).split(_RUN)]
@@ -97,7 +99,7 @@ def hash_of_settings(state: Any) -> int:
 
 def integers(tensor: torch.Tensor) -> torch.Tensor:
     """The bits of a tensor as an array of integers."""
-    flat = tensor.detach().contiguous().reshape(-1)
+    flat = whole(tensor).detach().contiguous().reshape(-1)
     if flat.is_complex():
         flat = torch.view_as_real(flat).reshape(-1)
     return flat.view(_INTEGERS[flat.element_size()])
@@ -136,7 +138,8 @@ class _Writer:
         kind = type(value).__name__
         if type(value) is list:
             return [self.describe(item) for item in value]
-        if type(value) is _MAPPINGS.get(kind):
+        if isinstance(value, dict):
+            kind = kind if kind in _MAPPINGS else "dict"  # such as the hparams of Lightning
             return {kind: [[self.describe(key), self.describe(item)]
                            for key, item in value.items()]}
         if isinstance(value, tuple):

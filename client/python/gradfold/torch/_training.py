@@ -16,7 +16,9 @@ import torch
 
 from ._begin import Begin
 from ._buffers import Buffers
+from ._group import everywhere
 from ._model import Model, groups_of
+from ._shards import is_sharded, shard_like, whole
 from ._state import hash_of_settings, hash_of, pack, without_functions
 
 _log = logging.getLogger("gradfold")
@@ -51,6 +53,12 @@ def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
                 "in pruning, a new process must begin with the changed model")
         arranged.append({**state["param_groups"][number],
                          "params": [saved[number][name] for name in names]})
+    shards = {number: {key: shard_like(value, parameter)
+                       for key, value in state["state"][number].items()}
+              for group, mine in zip(arranged, optimizer.param_groups)
+              for number, parameter in zip(group["params"], mine["params"])
+              if is_sharded(parameter) and number in state["state"]}
+    state = {**state, "state": {**state["state"], **shards}}
     optimizer.load_state_dict({**state, "param_groups": arranged})
     if optimizer.param_groups[0].get(ROUND) != arranged[0].get(ROUND):
         raise ValueError(
@@ -91,7 +99,7 @@ class Training:
         for thing in self.stateful:  # a GradScaler that has scaled nothing refuses step()
             if hasattr(thing, "unscale_") and thing.is_enabled():
                 thing.scale(torch.zeros((), device=model.slots[0].tensor.device))
-        self.buffers = Buffers(model)
+        self.group, self.buffers = model.group.add(self), Buffers(model)
         self.seed = torch.default_generator.initial_seed()
         self._begin = Begin()
         self._begun: Optional[Dict[str, Any]] = None  # _changeable() when the step began
@@ -104,7 +112,7 @@ class Training:
             repr((self.settings(), [hash_of_settings(thing.state_dict()) for thing in
                                     self.stateful])).encode())
         self._first_weights = 0 if self.round > 0 or optimizer.state else zlib.crc32(
-            repr([hash_of(weight.detach().flatten()[:_SAMPLE]) for weight in self._trained]
+            repr([hash_of(whole(weight).detach().flatten()[:_SAMPLE]) for weight in self._trained]
                  ).encode())
 
     @property
@@ -185,26 +193,31 @@ class Training:
         return pack(self.state(**more))
 
     def state(self, **more: Any) -> Dict[str, Any]:
+        return {**self._state(), **more}
+
+    @everywhere
+    def _state(self) -> Any:
         surroundings = self.surroundings()
         optimizer = describe_optimizer(self.model.module, self.optimizer)
         state = optimizer["state"]
         groups = [{**now, **begun} for now, begun in zip(state["param_groups"],
                                                          surroundings["groups"])]
-        return {
+        return whole({
             "weights": {slot.name: weight for slot, weight in zip(self.model.slots, self._weights)},
             "optimizer": {**optimizer, "state": {**state, "param_groups": groups}},
             "settings": self._settings, "seed": self.seed, "modes": self._modes(),
             "passes": self.passes if self._begun else 0,
-            **surroundings, **more}
+            **surroundings})
 
     def _modes(self) -> Dict[str, bool]:
         """Which modules are in training mode: a program can freeze BatchNorm with eval()."""
         return {name: part.training for name, part in self.model.module.named_modules()}
 
+    @everywhere
     def surroundings(self) -> Dict[str, Any]:
         """What belongs to a training beside the weights and their optimizer."""
         found = self._begun or self._changeable()
-        frozen = {name: parameter if hash_of(parameter) != self._frozen.get(name) else
+        frozen = {name: whole(parameter) if hash_of(parameter) != self._frozen.get(name) else
                   self._frozen[name] for name, parameter in found["frozen"].items()}
         trained = {slot.name: slot.tensor.requires_grad for slot in self.model.slots}
         return {**found, "frozen": frozen, "trained": trained, "buffers": self.buffers.state(),
@@ -241,6 +254,7 @@ class Training:
                     "not exchanged: load or initialize them alike in all processes")
         return self.buffers.difference(found["buffers"]) if "buffers" in found else ""
 
+    @everywhere
     @torch.no_grad()
     def load(self, found: Mapping[str, Any], keep_settings: bool = False) -> None:
         """Loads a state that difference() accepts.
@@ -248,7 +262,7 @@ class Training:
         keep_settings: True if the loop has yet to call step(), the schedulers and whatever else it
         does after the last step of the state. Only what step() changes is loaded then."""
         for slot in self.model.slots:
-            slot.tensor.copy_(found["weights"][slot.name])
+            slot.tensor.copy_(shard_like(found["weights"][slot.name], slot.tensor))
         if self._begun:
             self._keep_weights()
         settings, from_checkpoint = self._groups(), self.round > 0
@@ -284,7 +298,7 @@ class Training:
             with torch.no_grad():
                 for name, value in found["frozen"].items():
                     if isinstance(value, torch.Tensor) and name in self.model.frozen:
-                        self.model.frozen[name].copy_(value)
+                        self.model.frozen[name].copy_(shard_like(value, self.model.frozen[name]))
             for thing, state in zip(self.stateful, found["stateful"]):
                 thing.load_state_dict(state)
 

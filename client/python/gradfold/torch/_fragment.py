@@ -1,0 +1,609 @@
+"""The rounds of DiLoCo: each machine trains by itself, and they exchange weights now and then.
+
+1. A fragment has some of the parameters. It is a part of the job, with rounds of its own. All
+   workers have the same common weights of each fragment after each round.
+2. A worker makes some local steps. Then it pushes how far its weights have moved. The number of
+   steps is the weight of the push. The push counts in the round that is open, so it is never late.
+3. A round closes when all workers have pushed that had pushed in the round before. Its result is
+   the weighted mean of the changes.
+4. Each worker makes the outer step, SGD with Nesterov momentum, with this mean change.
+5. Each worker continues from the common weights. It keeps the local steps since its push.
+6. The workers of a round take turns to store the common weights. A new worker loads them, and makes
+   the outer steps of the rounds since then.
+7. Schedulers, frozen weights and the like are small, or seldom change. They are stored in every
+   round, between two steps. A new worker loads them when it joins, in the middle of a round, and
+   again at the end of its first round, when all workers are at the same place.
+
+Steps 2 to 4 run in a thread, so the training does not wait for the network.
+
+**Rounding.** The common weights have 64 bits, those of the model often 16. A worker measures its
+change from the rounded weights with which it began, so that nobody pushes a rounding error. What
+the encoding takes away from a change is added to the next one. The server does the same with the
+means."""
+
+import logging
+import math
+import random
+import threading
+import time
+import zlib
+from dataclasses import dataclass, replace
+from fractions import Fraction
+from typing import Any, Dict, List, Optional, Union
+
+import numpy as np
+import torch
+
+from .. import errors
+from .._arrays import outline
+from .._blocks import Quantized, dequantize, quantize
+from .._client import Client
+from .._job import Node, Part
+from ._group import Group, everywhere
+from ._model import Slot, host_array
+from ._parts import Parts
+from ._patience import Patience
+from ._positions import Positions
+from ._register import Register
+from ._scalars import Scalars
+from ._shards import shard_like, whole
+from ._state import pack, unpack
+from ._training import Training
+
+_WORKERS = 1024  # a worker chooses one of so many numbers
+WIRE = {"f32": "f32", "bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # dtypes of nodes
+_FLOATS = {"f32": torch.float32, "bf16": torch.bfloat16}
+_SAMPLE = 4096  # elements of a change that are compared with those of other workers
+_EQUAL_ROUNDS = 3  # so many rounds with equal changes are no coincidence
+_JOIN_SECONDS = 1.0  # for which a new worker waits for the surroundings of a round that has begun
+
+_log = logging.getLogger("gradfold")
+_draw = random.SystemRandom()  # the seeds of the training may be the same everywhere
+
+
+def _encode(values: np.ndarray, wire: str) -> Union[np.ndarray, Quantized]:
+    """Returns the f32 values as an array for a node of the dtype WIRE[wire]. Leaves in `values`
+    what the encoding takes away, unless that is nothing."""
+    if wire not in _FLOATS:
+        codes = quantize(values, dtype=WIRE[wire])
+        values -= dequantize(codes)
+        return codes
+    exact = torch.from_numpy(values)
+    rounded = exact.to(_FLOATS[wire])
+    if rounded is not exact:
+        exact -= rounded
+    return host_array(rounded)
+
+
+def _decode(sums: Union[np.ndarray, Quantized]) -> np.ndarray:
+    """The f32 values of a pulled array."""
+    if isinstance(sums, Quantized):
+        return dequantize(sums)
+    if sums.dtype == np.uint16:  # bfloat16 is the upper half of an f32
+        return (sums.astype(np.uint32) << 16).view(np.float32)
+    return sums
+
+
+def _narrow(weights: np.ndarray) -> torch.Tensor:
+    """Returns f64 weights in the smallest dtype that holds them exactly."""
+    exact = torch.from_numpy(weights)
+    for dtype in (torch.bfloat16, torch.float16, torch.float32):
+        if all(torch.equal(part.to(dtype).double(), part) for part in exact.split(1 << 16)):
+            return exact.to(dtype)
+    return exact
+
+
+@dataclass(frozen=True)
+class Options:
+    """Arguments of DiLoCo that its fragments need."""
+
+    rounds: Optional[int]
+    period: float  # steps or seconds between two exchanges
+    overlap: bool
+    has_twins: bool  # other workers may make the same steps, through torch.distributed
+    lr: float
+    momentum: float
+    wire: str
+    min_workers: int
+    grace: float
+    state_every: int
+    timeout: float
+
+
+@dataclass(frozen=True)
+class Common:
+    """The state that all workers have after a round."""
+
+    round: int
+    total_steps: int  # of all workers
+    weights: np.ndarray  # f64, so that small steps are not lost
+    velocity: np.ndarray  # f32
+
+    def after(self, change: np.ndarray, steps: int, lr: float, momentum: float) -> "Common":
+        """Makes the outer step with the mean change of so many steps.
+
+        Each operation is rounded by itself. So all processors compute the same bits."""
+        weights, velocity = self.weights, self.velocity
+        if steps > 0:
+            velocity = velocity * np.float32(momentum)
+            velocity += change
+            step = velocity * np.float32(momentum)
+            step += change
+            step *= np.float32(lr)
+            weights = weights - step
+        return Common(self.round + 1, self.total_steps + steps, weights, velocity)
+
+
+class LocalWeights:
+    """The weights of a fragment in all processes of this worker, as one flat array."""
+
+    def __init__(self, group: Group, slots: List[Slot], positions: Positions):
+        self.group, self.slots, self._positions = group.add(self), slots, positions
+        self.ends = np.cumsum([slot.tensor.numel() for slot in slots])
+        wide = any(slot.tensor.dtype == torch.float64 for slot in slots)
+        self.dtype = np.float64 if wide else np.float32
+
+    def split(self, weights: np.ndarray) -> List[torch.Tensor]:
+        """Returns a view for each parameter."""
+        return [torch.from_numpy(part).view(slot.tensor.shape)
+                for slot, part in zip(self.slots, np.split(weights, self.ends[:-1]))]
+
+    @everywhere
+    def read(self) -> np.ndarray:
+        """Returns a copy."""
+        weights = np.empty(self.ends[-1], self.dtype)
+        for slot, part in zip(self.slots, self.split(weights)):
+            part.copy_(whole(slot.tensor).detach())
+        return weights
+
+    @everywhere
+    def write(self, weights: np.ndarray, unite: bool) -> np.ndarray:
+        """Sets the weights, and returns them as the model has rounded them.
+
+        unite: the optimizer's own copies get the same values, instead of the same change"""
+        self.group.reshard()
+        self._positions.find(self.slots)
+        before = self.read() if self._positions.exist else None
+        for slot, part in zip(self.slots, self.split(weights)):
+            slot.tensor.data.copy_(shard_like(part, slot.tensor))
+        now = self.read()
+        if unite:
+            self._positions.unite(self.slots, self.split(weights))
+        elif before is not None:
+            self._positions.move(self.slots, self.split(now - before))
+        return now
+
+
+class Fragment:
+    """Parameters that are exchanged together."""
+
+    def __init__(self, client: Client, store: Client, job: str, fragment: int, local: LocalWeights,
+                 nodes: List[Node], options: Options, scalars: Optional[Scalars],
+                 training: Optional[Training]):
+        self._client, self._options, self._scalars = client, options, scalars
+        self._training = training  # one fragment has the training
+        self._servers = 0  # how many servers this worker knows; all workers need the same
+        self._job, self._parts = job, Parts(job, fragment)
+        self._run = _draw.getrandbits(32)  # that of the first worker counts
+        self._local, self._slots = local, local.slots
+        self.origin = _draw.getrandbits(32)  # the same in all checkpoints of one training
+        self._replaced: List[int] = []  # runs that began without a checkpoint, or with an older one
+        self._states = Register(store, self._parts.states, options.timeout)
+        self._surroundings = Register(store, self._parts.surroundings, options.timeout)
+        self._is_new = True  # this worker may have the surroundings of an earlier step
+        self._stores = False  # it is the turn of this worker to store the state
+        self.news: Optional[Dict[str, Any]] = None  # surroundings of others, to load
+        self._number = _draw.randrange(_WORKERS)
+        weights = self._local.read()
+        self._began = weights  # the local weights without the steps that no push contains
+        self._rest: Union[np.ndarray, float] = 0.0  # what the encoding took away from a change
+        self._first = 0  # the round of the common weights in which the job began
+        self.common = Common(0, 0, weights.astype(np.float64),
+                             np.zeros(len(weights), np.float32))
+        self._newest = self.common  # the exchange changes only this one
+        self._steps = 0  # local steps that no push contains
+        self._exchange: Optional[threading.Thread] = None
+        self._failure: Optional[Exception] = None
+        self._round_steps = (0, 0)  # of all workers, in the last two rounds
+        self._equal_rounds = 0  # in a row, in which all workers have made the same steps
+        self._frozen = 0  # a hash of the frozen weights of this worker
+        self._other_rounds = 0  # in a row, in which the workers had different frozen weights
+        self._late_seconds = 0.0
+        self._last_result = 0.0  # when the last exchange was complete
+        self.due = 0.0  # when the next exchange begins, by the clock of DiLoCo
+        self._nodes = [*(Node(node.name, node.shape, WIRE[options.wire]) for node in nodes),
+                       Node("", (4,), "f64", auxiliary=True)]
+
+    @property
+    def _part(self) -> Part:
+        return self._parts.runs[self._run]
+
+    @property
+    def nbytes(self) -> int:
+        """The size of a push."""
+        return sum(outline(node.shape, node.dtype).nbytes for node in self._nodes)
+
+    # -- Weights ----------------------------------------------------------------------------------
+
+    def _move(self, kept: Optional[np.ndarray] = None, unite: bool = False) -> None:
+        """Sets the local weights to the common ones and `kept`, the steps that no push contains."""
+        weights = self.common.weights
+        now = self._local.write(weights if kept is None else weights + kept, unite)
+        self._began = now if kept is None else now - kept
+
+    def weights(self) -> Dict[str, torch.Tensor]:
+        """Returns a copy of the common weights."""
+        parts = self._local.split(self.common.weights.astype(self._local.dtype))
+        return {slot.name: part for slot, part in zip(self._slots, parts)}
+
+    # -- State ------------------------------------------------------------------------------------
+
+    def _outer_settings(self) -> List[float]:
+        return [float(self._options.lr), float(self._options.momentum)]
+
+    def state(self, common: Common) -> List[Any]:
+        return [self._outer_settings(), common.round, common.total_steps, _narrow(common.weights),
+                torch.from_numpy(common.velocity) if common.velocity.any() else None]
+
+    def load(self, state: List[Any]) -> None:
+        settings, number, total_steps, weights, velocity = state
+        if weights.shape != self.common.weights.shape:
+            raise errors.AlreadyExists(
+                f"cannot join job '{self._job}': its model is another one. All workers need the "
+                "same model and options; a new training needs a new job name")
+        if settings != self._outer_settings():
+            raise errors.AlreadyExists(
+                f"cannot join job '{self._job}': its outer_lr and outer_momentum are "
+                f"{settings[0]} and {settings[1]}")
+        self._newest = Common(
+            number, total_steps, torch.as_tensor(weights, device="cpu").double().numpy(),
+            np.zeros(len(weights), np.float32) if velocity is None else
+            torch.as_tensor(velocity, device="cpu").numpy())
+
+    def begin_with(self, state: List[Any], origin: int) -> None:
+        """Begins with a state of an earlier training."""
+        self.load(state)
+        self.common, self.origin = self._newest, origin
+
+    def begin_in_round(self, number: int) -> None:
+        """Begins with the weights of the model, as if they were those after so many rounds."""
+        self.common = self._newest = replace(self.common, round=number)
+        self.origin = 0
+
+    def _pack(self) -> np.ndarray:
+        return pack([self._run, self._replaced, self.origin, self._servers, self._first,
+                     self.state(self.common), self._training and self._training.surroundings()])
+
+    def _unpack(self, data: np.ndarray) -> Optional[Dict[str, Any]]:
+        (self._run, self._replaced, self.origin, servers, self._first, state,
+         surroundings) = unpack(data)
+        if servers != self._servers:
+            raise errors.AlreadyExists(
+                f"cannot join job '{self._job}': its workers use {servers} servers, and this one "
+                f"{self._servers} ({self._client.address})")
+        self.load(state)
+        return surroundings
+
+    # -- Joining and leaving ----------------------------------------------------------------------
+
+    def join(self, servers: int) -> None:
+        """Takes over the common weights. The first worker brings them, and the number of the run. A
+        worker that has missed a restart of the server uses the old number, and gets an error. Sets
+        `news` to Training.surroundings() of another worker."""
+        self._servers, self._first = servers, self.common.round
+        mine = self._run, self.origin
+        while True:
+            version, data = self._states.first(self._pack)
+            self.news = self._unpack(data)
+            self._create_job()
+            made = self.found.open_round
+            if self.common.round <= (self._first + made if self.origin == mine[1] else 0):
+                break
+            self._replace(made, *mine)
+        self._follow(self._first + made)
+        self.common = self._newest
+        self._joined = self.common.round
+        if self._training and made > 0:
+            self.news.update(self._await_surroundings(self._joined, _JOIN_SECONDS, version) or {})
+        self._steps = 0
+        self._move()
+        self._last_result = time.monotonic()
+
+    def _create_job(self) -> None:
+        try:
+            self.found = self._client.create_job(
+                self._part, self._nodes, _WORKERS, quorum=self._options.min_workers,
+                reduction="mean", carry=True, grace=self._options.grace,
+                retain_rounds=2 * self._options.state_every + 1)
+        except errors.AlreadyExists as error:
+            raise errors.AlreadyExists(
+                f"cannot join job '{self._job}': {error}. All workers need the same model and "
+                "options; a new training needs a new job name") from error
+
+    def _replace(self, made: int, run: int, origin: int) -> None:
+        """Lets all workers continue from the checkpoint of this one. The others have begun without
+        it, but they have not made a round yet."""
+        if made > 0:
+            raise errors.AlreadyExists(
+                f"cannot join job '{self._job}' with a checkpoint of round {self.common.round}: "
+                f"the other workers began without it, and have made {made} rounds. To continue "
+                "from the checkpoint, start all workers again under a new job name, this one "
+                "first. To join the others, do not load the checkpoint")
+        old, self._run, self.origin, self._first = self._run, run, origin, self.common.round
+        self._replaced = [*self._replaced, old]
+        if self._states.write(self._first, self._pack()):
+            self._parts.runs.delete(self._client, old)
+        else:  # another worker brings the same checkpoint
+            time.sleep(0.1)
+
+    def _is_replaced(self) -> bool:
+        """Takes over the checkpoint of a worker that has called _replace()."""
+        found = self._states.read()
+        if found is None or self._run not in unpack(found[1])[1]:
+            return False
+        self.news = self._unpack(found[1])
+        _log.warning("gradfold: another worker has brought a newer checkpoint to job '%s': this "
+                     "process continues from round %d", self._job, self._newest.round)
+        return True
+
+    def leave(self) -> None:
+        """Sets the local weights to the common ones. Local steps that no round contains are
+        lost."""
+        self._steps = 0
+        self._move(unite=True)
+
+    def finish(self) -> None:
+        """Waits until workers that come after the end can get the surroundings."""
+        self._surroundings.finish()
+
+    def withdraw(self) -> None:
+        """Deletes the states that this worker has stored last, because the job is lost."""
+        self._surroundings.withdraw()
+        self._states.withdraw()
+
+    @property
+    def done(self) -> bool:
+        """True if no round is left."""
+        return self._options.rounds is not None and self.common.round >= self._options.rounds
+
+    # -- Rounds: these functions run in the thread of an exchange ----------------------------------
+
+    def _push(self, change: np.ndarray, steps: int) -> int:
+        """Returns the round in which the change counts."""
+        sample = change[::-(-len(change) // _SAMPLE)]
+        # Hashes have 24 bits here, so that f64 holds their squares exactly.
+        alike = self._options.has_twins
+        print_ = zlib.crc32(sample.tobytes()) >> 8 if sample.any() and not alike else 0
+        parts, encoded = np.split(change, self._local.ends[:-1]), {}
+        sent = [slot.tensor.requires_grad or part.any()  # else the parameter is frozen
+                for slot, part in zip(self._slots, parts)]
+        change += self._rest
+        for i, (slot, part) in enumerate(zip(self._slots, parts)):
+            if sent[i]:
+                encoded[i] = _encode(part.reshape(slot.tensor.shape), self._options.wire)
+        prints = np.array([print_, float(print_) ** 2, self._frozen, float(self._frozen) ** 2])
+        sequence = _draw.getrandbits(64)
+        # The web page needs the weight as a scalar for its means.
+        scalars = {**self._scalars.take(), "weight": steps} if self._scalars else {}
+        while True:
+            try:
+                counted = self._client.push(self._part, None, self._number, sequence,
+                                            {**encoded, len(self._slots): prints}, final=True,
+                                            weight=steps, scalars=scalars).round
+                self._rest = 0.0 if self._options.wire == "f32" else change
+                if counted == 0 and self._options.min_workers > 1:
+                    self._end_first_round()
+                return self._first + counted
+            except errors.InvalidArgument:  # another worker has the same number
+                self._number = _draw.randrange(_WORKERS)
+            except errors.NonFinite as error:
+                raise errors.NonFinite(f"this worker has diverged: {error}") from error
+
+    def _end_first_round(self) -> None:
+        """Ends the first round when as many workers as needed are there. The server would wait for
+        others, because it does not know yet how many there are."""
+        if len(self._client.describe(self._part).rounds[0].final_workers) >= \
+                self._options.min_workers:
+            self._client.close_round(self._part, 0)
+
+    def _follow(self, end: int) -> None:
+        """Makes the outer steps of all rounds before `end`."""
+        if self._options.rounds is not None:
+            end = min(end, self._options.rounds)
+        while self._newest.round < end:
+            try:
+                found = self._client.pull(self._part, self._newest.round - self._first)
+            except errors.NotFound:  # the round is retired: the worker was away for long
+                self._unpack(self._states.next(self._newest.round, self._part)[1])
+                self._is_new = True
+                continue
+            except errors.DeadlineExceeded as error:
+                raise errors.DeadlineExceeded(self._complaint()) from error
+            *means, prints = found.arrays.values()
+            *weights, steps = found.weights.values()
+            self._compare_changes(prints, list(found.contributions.values())[-1])
+            # a worker that has frozen a parameter has not changed it
+            changes = [_decode(mean).reshape(-1) for mean in means]
+            change = np.concatenate([part if weight == steps else part * np.float32(weight / steps)
+                                     for part, weight in zip(changes, weights)])
+            self._round_steps = (self._round_steps[1], steps)
+            newest = self._newest
+            if 0 in weights:  # the momentum must not move a frozen parameter
+                moves = np.repeat([weight > 0 for weight in weights],
+                                  [slot.tensor.numel() for slot in self._slots])
+                newest = replace(newest, velocity=newest.velocity * moves)
+            self._newest = newest.after(change, steps, self._options.lr, self._options.momentum)
+
+    def _complaint(self) -> str:
+        """Says for whom the newest round has waited."""
+        *before, now = self._client.describe(self._part, timeout=5).rounds
+        missing = set(before[-1].final_workers if before else ()) - set(now.final_workers)
+        who = f"{', '.join(map(str, missing))} (see the web page)" if missing else "others"
+        return (f"job '{self._job}' has waited {self._options.timeout:g} s for worker {who}: its "
+                f"round has {len(now.final_workers)}, and min_workers is "
+                f"{self._options.min_workers}. If a machine may be away for longer, use a larger "
+                "timeout or a smaller min_workers")
+
+    def _compare_changes(self, prints: np.ndarray, workers: int) -> None:
+        """Warns if all workers have made the same steps. Then their prints are equal, and the mean
+        of the squares is the square of the mean. Warns also if their frozen weights differ."""
+        mean, squares, frozen, frozen_squares = prints.tolist()
+        equal = workers > 1 and mean > 0 and mean * mean == squares
+        self._other_rounds = self._other_rounds + 1 if frozen * frozen != frozen_squares else 0
+        if self._other_rounds == _EQUAL_ROUNDS:
+            _log.warning("gradfold: the program changes frozen weights of job '%s', which are not "
+                         "exchanged, so each worker has other ones. To exchange them, give them to "
+                         "the optimizer, and freeze them only after DiLoCo has begun", self._job)
+        self._equal_rounds = self._equal_rounds + 1 if equal else 0
+        if self._equal_rounds == _EQUAL_ROUNDS:
+            _log.warning("gradfold: the %d workers of job '%s' made the same steps in %d rounds: "
+                         "they seem to read the same data. Each worker should have its own part of "
+                         "the data", workers, self._job, _EQUAL_ROUNDS)
+
+    def _take_turns(self) -> None:
+        """Finds out who stores the state after the newest round. A worker that is new waits for the
+        surroundings of one that is not."""
+        number = self._newest.round
+        if self._training is None and number % self._options.state_every:
+            return
+        rounds = {self._first + found.round: found.final_workers
+                  for found in self._client.describe(self._part).rounds}
+        members, before = rounds.get(number - 1, ()), rounds.get(number - 2, ())
+        old = [member for member in members if member in before]
+        turns = old or members
+        self._stores = bool(turns) and \
+            turns[number // self._options.state_every % len(turns)] == self._number
+        if self._training and self._is_new and old:
+            self.news = self._await_surroundings(number, max(self._options.grace, _JOIN_SECONDS))
+            if self.news is None:
+                _log.warning("gradfold: no other worker of job '%s' has sent the state of its "
+                             "schedulers after round %d: those of this worker may be up to one "
+                             "round behind", self._job, number)
+        self._is_new = False
+
+    def _await_surroundings(self, number: int, seconds: float, after: Optional[int] = None
+                            ) -> Optional[Dict[str, Any]]:
+        """Waits for the surroundings after so many rounds. Returns the newest ones since then, or
+        at least since the round `after`."""
+        end, data = time.monotonic() + seconds, None
+        newest = number - 1 if after is None else after
+        while True:
+            found = self._surroundings.read(newest)
+            if found is not None:
+                newest, data = found
+            if newest >= number or time.monotonic() > end:
+                return None if data is None else unpack(data)
+            time.sleep(0.02)
+
+    def between_steps(self) -> Optional[Dict[str, Any]]:
+        """Stores what new workers need, if it is the turn of this worker. Returns what it has got
+        from others. The program has just changed its schedulers and frozen weights."""
+        if self._exchange is not None:
+            return None
+        if self._stores:
+            self._stores, number = False, self.common.round
+            if self._training:
+                self._surroundings.finish()  # a new worker may wait for this version
+                surroundings = self._training.surroundings()
+                del surroundings["buffers"]  # they never change, and masks can be large
+                self._surroundings.store(number, pack(surroundings))
+            if number % self._options.state_every == 0 and not self.done:
+                self._states.store(number, self._pack())
+        news, self.news = self.news, None
+        return news
+
+    def _run_exchange(self, change: np.ndarray, steps: int) -> None:
+        try:
+            try:
+                expected = self._newest.round
+                counted = self._push(change, steps)
+                self._follow(counted + 1)
+                self._take_turns()
+                self._late_seconds = self._lateness(counted) if expected < counted else 0.0
+            except errors.NotFound:
+                if not self._is_replaced():
+                    raise
+        except Exception as failure:  # raised in the thread of the training
+            self._failure = failure
+
+    def _lateness(self, counted: int) -> float:
+        """Returns how many seconds ago the round before opened this one, if that round had more
+        workers. This worker then adapts to them. Otherwise two groups could take turns for
+        ever."""
+        before, mine = self._round_steps
+        rounds = self._client.describe(self._part).rounds if before >= mine else ()
+        return next((found.age for found in rounds if self._first + found.round == counted), 0.0)
+
+    def _await_exchange(self) -> None:
+        patience = Patience(self._options.timeout)
+        while self._exchange.is_alive():
+            self._exchange.join(0.1)
+            patience.report("round %d of job '%s' has waited %.0f s for other workers; it needs at "
+                            "least %d", self._newest.round, self._job, patience.waited,
+                            self._options.min_workers)
+
+    # -- Local steps ------------------------------------------------------------------------------
+
+    def after_step(self, now: float) -> None:
+        """Starts an exchange if it is due, and ends one that is complete."""
+        self._steps += 1
+        if self._exchange is None and now >= self.due and not self.done:
+            self._begin_exchange()
+        if self._exchange is None or (self._options.overlap and self._exchange.is_alive()):
+            return
+        self._end_exchange(now)
+
+    def _begin_exchange(self) -> None:
+        self._sent, self._sent_steps = self._local.read(), self._steps
+        if self._training:
+            self._frozen = self._training.model.sample_of_frozen(_SAMPLE) >> 8
+        change = (self._began - self._sent).astype(np.float32, copy=False)
+        self._exchange = threading.Thread(target=self._run_exchange, daemon=True,
+                                          args=(change, self._steps * self._local.group.size))
+        self._exchange.start()
+
+    def _end_exchange(self, now: float) -> None:
+        self._await_exchange()
+        self._exchange = None
+        failure, self._failure = self._failure, None
+        if failure is not None:
+            raise self._explained(failure)
+        self.common = self._newest
+        self._steps -= self._sent_steps
+        self._move(kept=self._local.read() - self._sent if self._steps else None)
+        then, self._last_result = self._last_result, time.monotonic()
+        late = self._late_seconds / (self._last_result - then)
+        self.due = now + self.period * (1 - late % 1)
+
+    @property
+    def period(self) -> float:
+        """The length of the next round. A fraction of steps gives shorter and longer rounds."""
+        period, number = self._options.period, self.common.round
+        if isinstance(period, Fraction):
+            return math.floor((number + 1) * period) - math.floor(number * period)
+        return period
+
+    def _explained(self, failure: Exception) -> Exception:
+        if isinstance(failure, errors.NotFound):
+            return errors.NotFound(
+                f"the server has lost job '{self._job}': it was restarted, or the job was deleted. "
+                "Start all workers again under a new job name, from a checkpoint if there is one. "
+                "A restarted server keeps its jobs, unless --state-dir is off")
+        return failure
+
+    def close(self, keep: bool) -> None:
+        """Ends the exchange, whose client is closed. keep: the local weights remain"""
+        if self._exchange is not None:
+            self._exchange.join()
+            self._exchange = None
+        if keep and (self._steps or not np.array_equal(self._local.read(), self._began)):
+            _log.warning("gradfold: the weights of job '%s' have changed after the last step of "
+                         "its optimizer: the model keeps them, but they were not exchanged. "
+                         "Several optimizers must be in a list, and make their steps in this order",
+                         self._job)
+        elif self.common.round > self._joined or self._steps == 0:
+            self.leave()
+        else:
+            _log.warning("gradfold: job '%s' has ended before its first exchange: the model keeps "
+                         "the weights of its %d local steps. Use a smaller sync_every", self._job,
+                         self._steps)
