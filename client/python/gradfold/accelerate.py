@@ -1,0 +1,78 @@
+"""gradfold for training loops with the package `accelerate`."""
+
+import math
+from typing import Any, Iterator, List, Mapping, Optional
+
+from .torch._accumulation import accumulates
+from .torch._loop import Loop, open_loop
+from .torch._seeds import Seeds
+
+__all__ = ["batches"]
+
+
+def batches(accelerator: Any, loader: Any, *, epochs: int = 1, max_steps: Optional[int] = None,
+            step: int = 0, **options: Any) -> Iterator[Any]:
+    """Yields the batches of all epochs, while several machines train one model. Each machine needs
+    its own part of the data.
+
+        for batch in gradfold.accelerate.batches(accelerator, loader, epochs=3, job="run-7"):
+            with accelerator.accumulate(model):
+                ...
+
+    accelerator: has prepared the loader, the model, its optimizer and the schedulers
+    max_steps:   steps of the optimizer, instead of `epochs`
+    step:        the steps in a checkpoint that the program has loaded
+    options:     those of gradfold.torch.DistributedOptimizer, which exchanges gradients in every
+                 step. With `sync_every`, those of gradfold.torch.DiLoCo, for slow links.
+
+    A machine that is started again continues with the step of the others, without a checkpoint.
+    Raises ValueError if the machines plan different numbers of steps.
+    """
+    trained = {id(p) for optimizer in accelerator._optimizers for group in optimizer.param_groups
+               for p in group["params"]}
+    models = [model for model in accelerator._models if trained & set(map(id, model.parameters()))]
+    if len(models) != 1 or len(accelerator._optimizers) != 1 or \
+            loader not in accelerator._dataloaders:
+        raise ValueError("accelerator.prepare() must have prepared the loader, one optimizer and "
+                         "its model. Use the optimizers of gradfold.torch for other programs")
+    if not accelerator.gradient_state.sync_with_dataloader:
+        raise ValueError("cannot count the steps of an epoch with sync_with_dataloader=False")
+    size = accelerator.gradient_accumulation_steps
+    steps = math.ceil(len(loader) / size)
+    loop = open_prepared(accelerator, accelerator._optimizers[0], models[0],
+                         accelerator._schedulers, step, max_steps or epochs * steps, options)
+    try:
+        while not loop.done:
+            epoch, made = divmod(loop.step, steps)
+            rest = accelerator.skip_first_batches(loader, made * size) if made else loader
+            loader.set_epoch(epoch)
+            rest.set_epoch(epoch)
+            Seeds.begin_epoch(epoch)
+            accelerator.step = 0
+            for i, batch in enumerate(rest, made * size):
+                if i % size == 0:
+                    loop.begin_step()
+                yield batch
+                if accelerator.sync_gradients != ((i + 1) % size == 0 or i + 1 == len(loader)):
+                    raise RuntimeError("use each batch in `with accelerator.accumulate(model):`")
+                if accelerator.sync_gradients:
+                    loop.end_step()
+                    if loop.done:
+                        break
+        loop.close(complete=True)
+    finally:
+        loop.close(complete=False)
+
+
+def open_prepared(accelerator: Any, optimizer: Any, model: Any, schedulers: List[Any], step: int,
+                  total: int, options: Mapping[str, Any]) -> Loop:
+    """Joins the job with objects that Accelerate has prepared."""
+    if accelerator.distributed_type in ("DEEPSPEED", "MEGATRON_LM", "XLA"):
+        raise ValueError(f"gradfold does not support {accelerator.distributed_type.value}: use DDP "
+                         "or FSDP2 inside of a machine")
+    while hasattr(optimizer.optimizer, "gradient_state"):  # prepared twice
+        optimizer = optimizer.optimizer
+    loop = open_loop(optimizer.optimizer, model, [*schedulers, accelerator.scaler], step, total,
+                     accumulates, options)
+    optimizer.__setstate__({})  # with a GradScaler, Accelerate has kept the old step()
+    return loop
