@@ -42,13 +42,15 @@ static uint64_t oldest_number(const struct crowd_owner *owner)
     return list_entry(owner->places.next, struct crowd_place, link)->number;
 }
 
-struct crowd_owner *crowd_most(struct crowd *crowd)
+struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared)
 {
-    struct crowd_owner *most = crowd->owners;
-    for (size_t i = 1; i < CROWD_OWNERS; i++) {
+    struct crowd_owner *most = NULL;
+    for (size_t i = 0; i < CROWD_OWNERS; i++) {
         struct crowd_owner *owner = &crowd->owners[i];
-        if (owner->n > most->n ||
-            (owner->n == most->n && owner->n > 0 && oldest_number(owner) < oldest_number(most)))
+        if (owner->n == 0 || crowd->entered - oldest_number(owner) <= spared)
+            continue;
+        if (most == NULL || owner->n > most->n ||
+            (owner->n == most->n && oldest_number(owner) < oldest_number(most)))
             most = owner;
     }
     return most;

@@ -51,8 +51,10 @@ struct crowd_owner *crowd_owner(struct crowd *crowd, const void *name, size_t by
 struct crowd_owner *crowd_address(struct crowd *crowd, const struct sockaddr *address);
 
 /* Returns the owner with the most connections. Of several, the one whose oldest connection came
- * first: so a newcomer has time for its handshake. */
-struct crowd_owner *crowd_most(struct crowd *crowd);
+ * first. Skips owners whose connections are all among the last `spared` that came: so several
+ * workers of one machine have time for their handshakes. The crowd must have more connections than
+ * `spared`. */
+struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared);
 
 void crowd_enter(struct crowd *crowd, struct crowd_owner *owner, struct crowd_place *place);
 

@@ -237,7 +237,8 @@ void tunnels_add(struct tunnels *tunnels, int fd, const struct sockaddr *peer, s
 {
     struct crowd *crowd = &tunnels->crowd;
     if (tunnels->n >= tunnels->max && crowd->n > 0)
-        tunnel_close(list_entry(crowd_most(crowd)->places.next, struct tunnel, place.link));
+        tunnel_close(
+            list_entry(crowd_most(crowd, crowd->n / 2)->places.next, struct tunnel, place.link));
     struct tunnel *t = calloc(1, sizeof *t);
     if (!t || uv_poll_init(tunnels->loop, &t->outer_poll, fd) != 0) {
         close(fd);

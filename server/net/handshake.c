@@ -92,7 +92,7 @@ static void enter(struct connection *c, const struct sockaddr *address)
     const bool own_is_full = own->n >= HANDSHAKES_PER_ADDRESS;
     const bool is_full = own_is_full || unknown->n >= HANDSHAKES_MAX;
     if (is_full)
-        remove_oldest(own_is_full ? own : crowd_most(unknown), name);
+        remove_oldest(own_is_full ? own : crowd_most(unknown, HANDSHAKES_MAX / 2), name);
     crowd_enter(unknown, own, &c->place);
     uv_mutex_unlock(c->net->config.mutex);
     if (!is_full)
@@ -122,7 +122,7 @@ static bool take_place(const struct net *net, const struct visitor *visitor, str
     uv_mutex_lock(net->config.mutex);
     struct crowd_owner *own = owner_of(net, visitor);
     const bool is_full = known->n >= net->config.max_connections;
-    const struct crowd_owner *most = is_full ? crowd_most(known) : NULL;
+    const struct crowd_owner *most = is_full ? crowd_most(known, 0) : NULL;
     const bool has_room = !most || own->n < most->n;
     if (most && has_room)
         remove_oldest(most, name);

@@ -270,6 +270,18 @@ class StrangerTest(unittest.TestCase):
         for client in clients:
             any_server().wrap_socket(client).close()
 
+    def test_many_workers_of_one_machine(self):
+        """Their address has most connections, because each stranger has an address of its own."""
+        for i in range(300):
+            self.connect(self.server.address, f"127.1.{i // 200}.{1 + i % 200}")
+        workers = [self.connect(self.server.address, "127.0.0.1") for _ in range(8)]
+        names = ["%s:%d" % worker.getsockname() for worker in workers]
+        for i in range(20):
+            self.connect(self.server.address, f"127.2.0.{1 + i}")
+        self.server.connect().close()  # the server has accepted all earlier connections
+        replaced = [line for line in self.server.log().splitlines() if "too many clients" in line]
+        self.assertEqual([line for line in replaced if any(name in line for name in names)], [])
+
 
 class ListTest(ServerCase):
     def test_the_core_goes_on_while_jobs_are_listed(self):
