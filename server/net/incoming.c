@@ -136,6 +136,8 @@ static void handle_incoming(struct connection *c, struct incoming *r)
         connection_refuse(c, r->id, &r->error);
     else if (act(c, r, &error) != CODE_OK)
         connection_refuse(c, r->id, &error);
+    if (c->must_authenticate) /* a stranger has one request */
+        c->state = CONNECTION_GOODBYE;
 }
 
 static void incoming_forget(struct incoming *r)

@@ -282,6 +282,13 @@ class StrangerTest(unittest.TestCase):
         replaced = [line for line in self.server.log().splitlines() if "too many clients" in line]
         self.assertEqual([line for line in replaced if any(name in line for name in names)], [])
 
+    def test_a_stranger_gets_one_refusal(self):
+        conn = wire.Connection(self.server.address)
+        self.addCleanup(conn.close)
+        conn.send_raw(wire.frame(b"\xff") * 2)
+        self.assertEqual(conn.receive().code, wire.MALFORMED)
+        self.assertTrue(conn.ended())
+
 
 class ListTest(ServerCase):
     def test_the_core_goes_on_while_jobs_are_listed(self):
