@@ -36,6 +36,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #include "core/limits.h"
 #include "net/authorize.h"
@@ -48,6 +49,7 @@ enum {
     BODY_BYTES = 1 << 20,   /* a read into staging; fits a CPU's cache, where the body is checked */
     TURN_BYTES = 1 << 20,   /* read from a connection in one turn */
     REQUEST_COST = 1 << 10, /* added to the bytes of a turn for each request */
+    TURN_MS = 2,            /* a turn begins no further request after this time */
     GOODBYE_MS = 1000,
     HURRY_MS = 2000, /* replaces idle_ms for unread replies, while they keep too much memory */
     HEADER_FREE_BYTES = 16 << 10, /* smaller headers are in no budget */
@@ -98,11 +100,27 @@ static void release_header(struct connection *c)
     frame_reader_trim(&c->reader);
 }
 
+/* A short request about a job with many nodes can take milliseconds. So a turn also ends by the
+ * clock, but never before its first request. */
+static bool turn_has_time(struct connection *c)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
+    const uint64_t now_ms = (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
+    if (c->turn_end_ms == 0)
+        c->turn_end_ms = now_ms + TURN_MS;
+    if (now_ms < c->turn_end_ms)
+        return true;
+    if (list_empty(&c->again))
+        list_append(&c->net->again, &c->again);
+    return false;
+}
+
 static bool read_header(struct connection *c)
 {
     struct error error;
     size_t used = 0;
-    if (c->input.n == 0 || sender_full(&c->sender))
+    if (c->input.n == 0 || sender_full(&c->sender) || !turn_has_time(c))
         return false;
     enum frame_event event = frame_reader_feed(&c->reader, c->input.at, c->input.n, &used, &error);
     c->input.at += used;
@@ -406,7 +424,7 @@ static void handle_input(struct connection *c)
         list_remove(&c->dirty); /* the next lines act on the notes up to here */
         flush(c);
     } while (c->input.n > 0 && c->intake == INTAKE_NONE && !c->reads_header &&
-             !sender_full(&c->sender));
+             !sender_full(&c->sender) && turn_has_time(c));
 }
 
 static bool is_in_frame(const struct connection *c)
@@ -437,6 +455,7 @@ void connection_turn(struct connection *c, bool readable)
 {
     struct stream *stream = &c->socket.stream;
     c->turn_bytes = 0;
+    c->turn_end_ms = 0;
     if (c->state == CONNECTION_ARRIVING && !c->must_close) {
         if (!handshake_continue(c)) {
             list_remove(&c->dirty);

@@ -114,6 +114,7 @@ struct connection {
     enum intake_state intake; /* the core's last decision about the current push */
     uint64_t read_ms;         /* when bytes were read last, or reading was resumed */
     size_t turn_bytes;        /* read in this turn */
+    uint64_t turn_end_ms;     /* when this turn ends; 0: the turn has had no request yet */
     size_t header_bytes;      /* of a header in pieces, charged to net_config.headers */
     bool reads_header;        /* the thread pool reads a long header, or will */
     struct list long_header;  /* net.long_headers.waiting */

@@ -17,7 +17,7 @@ uint32_t heartbeat_ms(const struct connection *c)
 /* Is there a request without an answer, or a part of a request? */
 static bool client_waits(struct connection *c)
 {
-    if (c->reads_header || c->intake != INTAKE_NONE || c->body_left > 0 ||
+    if (c->reads_header || c->intake != INTAKE_NONE || c->body_left > 0 || c->input.n > 0 ||
         frame_reader_in_frame(&c->reader))
         return true;
     uv_mutex_lock(c->net->config.mutex);

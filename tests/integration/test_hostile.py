@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import select
+import signal
 import socket
 import time
 import unittest
@@ -162,6 +163,22 @@ class LongHeaderTest(ServerCase):
             # The system can stop this program at any time, but not each time.
             tries = (self.small_push_while(request, code) for _ in range(5))
             self.assertTrue(any(wait < took / 4 for wait, took in tries))
+
+    def test_many_short_requests_about_a_long_job_take_turns_with_others(self):
+        job, rounds = self.name(), 200
+        self.conn.send_raw(long_request(job))
+        self.expect(self.conn.wait(99), OK)
+        with contextlib.closing(self.connect()) as evil:
+            self.expect_alive(evil)
+            self.server.process.send_signal(signal.SIGSTOP)  # all requests arrive at once
+            evil.send_raw(b"".join(
+                wire.frame(wire.request_header("close_round", 10 + i, job=job, round=i))
+                for i in range(rounds)))
+            id = self.conn.send("pull", job=job, round=rounds, nodes=[0])
+            self.server.process.send_signal(signal.SIGCONT)
+            self.expect(self.conn.wait(id), wire.FUTURE_ROUND)
+            for i in range(rounds):
+                self.expect(evil.wait(10 + i), OK)
 
     def test_clients_that_leave_while_their_header_is_read(self):
         request = long_request("evil", last="0")
