@@ -109,6 +109,8 @@ static void reserve_results(struct core *core, struct part *part, uint64_t more)
 {
     core->reserved_result_bytes += more;
     part->result_bytes += more;
+    if (more > 0)
+        part->has_fitted = false;
 }
 
 enum code parts_reserve_results(struct core *core, struct part *part, struct reply *reply)
@@ -266,6 +268,7 @@ void parts_remove(struct core *core, struct part *part)
         return;
     list_remove(&job->link);
     list_remove(&job->bucket);
+    core->guaranteed_bytes -= job->guaranteed_bytes;
     core->stats.jobs--;
 }
 

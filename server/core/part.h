@@ -26,6 +26,7 @@ struct job {
     uint64_t ended_ms;     /* since when the memory may be given to others; 0: the job goes on */
     uint64_t staged_bytes; /* of the staging budget, for all pushes of the job */
     unsigned refs;         /* of parts, also of deleted ones */
+    uint64_t guaranteed_bytes;    /* staging that other jobs cannot take away: see staging.c */
     uint64_t refused[CODE_COUNT]; /* requests, by code */
     char name[LIMIT_NAME + 1];
 };
@@ -52,6 +53,7 @@ struct part {
     uint64_t grads_bytes;     /* sums of one round, and what rounding took away from them */
     uint64_t result_bytes;    /* reserved for the sums of all rounds; 0: no push needs any yet */
     uint64_t charged_bytes;   /* bytes of result_bytes that sums use now */
+    bool has_fitted;          /* a push got staging since result_bytes grew: the sums have room */
     uint64_t created_ms;      /* or restored */
     bool restored;            /* an earlier server created it */
     uint64_t restored_round;  /* the round that was open then */

@@ -3,6 +3,10 @@
  * in the order of their offers. While the first push of the queue does not fit, only jobs that have
  * little there go on.
  *
+ * Each job has a guarantee: the most staging that it has used. All guarantees together are at most
+ * an eighth of the memory. A push within the guarantee fits even if other jobs have taken all
+ * memory, so the memory for tensors can be exceeded by that eighth.
+ *
  * If the first waiting push does not fit, interrupted pushes are dropped, and then jobs that have
  * ended. Then staged pushes are folded early. If nothing can free staging, the push is refused: it
  * would wait for ever. */
@@ -34,12 +38,26 @@ static bool push_fits(const struct core *core, const struct push *push, bool mod
     const uint64_t staged = push->part->job->staged_bytes;
     uint64_t used = pool_used(core->staging);
     uint64_t max = memory_for_pushes(core);
-    if (max > pool_max(core->staging))
+    const bool guaranteed =
+        push->part->has_fitted && staged + cost <= push->part->job->guaranteed_bytes;
+    if (guaranteed || max > pool_max(core->staging))
         max = pool_max(core->staging);
     const bool little = staged == 0 || staged + cost <= KEPT_FOR_OTHERS(max);
     if (!little)
         max -= KEPT_FOR_OTHERS(max);
     return needs_no_staging(push) || ((little || !modest) && used <= max && cost <= max - used);
+}
+
+/* A job gets at most as much as it leaves for the guarantees of others. */
+static void raise_guarantee(struct core *core, struct job *job)
+{
+    const uint64_t others = core->guaranteed_bytes - job->guaranteed_bytes;
+    const uint64_t most = (KEPT_FOR_OTHERS(core->config.memory_bytes) - others) / 2;
+    const uint64_t bytes = job->staged_bytes < most ? job->staged_bytes : most;
+    if (bytes <= job->guaranteed_bytes)
+        return;
+    job->guaranteed_bytes = bytes;
+    core->guaranteed_bytes = others + bytes;
 }
 
 /* Returns false if there is no memory, though the budget has room. */
@@ -48,6 +66,10 @@ static bool grant_staging(struct core *core, struct update *update, struct peer 
     struct intake *intake = &peer->intake;
     if (!push_take_staging(core, intake->push))
         return false;
+    if (!needs_no_staging(intake->push)) {
+        intake->push->part->has_fitted = true;
+        raise_guarantee(core, intake->push->part->job);
+    }
     list_remove(&intake->wait);
     core->stats.pushes_waiting--;
     intake_grant(core, update, peer);

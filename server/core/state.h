@@ -37,6 +37,7 @@ struct core {
     uint64_t lost_bytes;    /* sums whose views were lost: see LOST_VIEW_MS */
     uint64_t lost_until_ms;
     uint64_t reserved_result_bytes;        /* for the rounds of all parts: part.result_bytes */
+    uint64_t guaranteed_bytes;             /* staging of all jobs: job.guaranteed_bytes */
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
     uint64_t segments_made;

@@ -50,3 +50,18 @@ class OtherJobs(ServerCase):
             self.assertEqual(reply.code, RESOURCE_EXHAUSTED)
         self.accept(good, [tensor(0, data=bytes(4 * MIB))], final=True)
         self.pull_closed(good, 0, [0])
+
+    def test_sums_that_are_reserved_after_the_staging_was_filled(self):
+        good, data = self.vector_job(MIB), [tensor(0, data=bytes(4 * MIB))]
+        self.accept(good, data, final=True)
+        self.pull_closed(good, 0, [0])
+        self.vector_job(MIB, name="evil", world_size=2, quorum=1)
+        for _ in range(20):
+            self.accept("evil", data)
+        for part in map(str, itertools.count()):
+            spec = self.spec([node(F32, [1]), node(F32, [MIB])], name="evil", part=part)
+            if self.conn.call("create_job", spec=spec).code != OK:
+                break
+            self.conn.call("push", *push_message("evil", [tensor(0, [1])], part=part))
+        self.accept(good, data, round=1, final=True)
+        self.pull_closed(good, 1, [0])
