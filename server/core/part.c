@@ -242,10 +242,12 @@ bool part_charge(struct part *part, uint64_t bytes)
     uint64_t more = overhead_bytes(part) - before;
     if (more == 0)
         return true;
-    uint64_t beyond = part->used_bytes - part->reserved_bytes;
+    uint64_t beyond = part->job->unreserved_bytes + more;
     uint64_t left = budget_left(part->budget);
-    if (more <= left && beyond <= left - more && budget_charge(part->budget, more))
+    if (more <= left && beyond <= left - more && budget_charge(part->budget, more)) {
+        part->job->unreserved_bytes = beyond;
         return true;
+    }
     part->used_bytes -= bytes;
     return false;
 }
@@ -254,7 +256,11 @@ void part_discharge(struct part *part, uint64_t bytes)
 {
     uint64_t before = overhead_bytes(part);
     part->used_bytes -= bytes;
-    budget_discharge(part->budget, before - overhead_bytes(part));
+    uint64_t less = before - overhead_bytes(part);
+    if (less == 0)
+        return;
+    budget_discharge(part->budget, less);
+    part->job->unreserved_bytes -= less;
 }
 
 void part_unref(struct part *part)

@@ -27,6 +27,7 @@ struct job {
     uint64_t staged_bytes; /* of the staging budget, for all pushes of the job */
     unsigned refs;         /* of parts, also of deleted ones */
     uint64_t guaranteed_bytes;    /* staging that other jobs cannot take away: see staging.c */
+    uint64_t unreserved_bytes;    /* what all parts use beyond their reserved_bytes */
     uint64_t refused[CODE_COUNT]; /* requests, by code */
     char name[LIMIT_NAME + 1];
 };
@@ -97,8 +98,8 @@ MUST_USE enum code part_compare(const struct part *part, const struct part_spec 
 MUST_USE enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget,
                                 struct error *error);
 
-/* Charges the budget for a round, or for keys. A part can use all that it has reserved, and beyond
- * that at most as much as it leaves to others. Returns false if that is too little. */
+/* Charges the budget for a round, or for keys. A part can use all that it has reserved. Beyond
+ * that, its job gets at most as much as it leaves to others. False: that is too little. */
 MUST_USE bool part_charge(struct part *part, uint64_t bytes);
 void part_discharge(struct part *part, uint64_t bytes);
 

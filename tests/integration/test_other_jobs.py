@@ -65,3 +65,17 @@ class OtherJobs(ServerCase):
             self.conn.call("push", *push_message("evil", [tensor(0, [1])], part=part))
         self.accept(good, data, round=1, final=True)
         self.pull_closed(good, 1, [0])
+
+
+class Keys(ServerCase):
+    OPTIONS = ("--memory", "16MiB")
+
+    def test_the_parts_of_a_job_have_one_share_for_their_keys(self):
+        good, parts = self.vector_job(), [str(i) for i in range(20)]
+        for part in parts:
+            self.create([], name="evil", part=part)
+        for part in parts:
+            while self.conn.call("push", *push_message("evil", part=part)).code == OK:
+                pass
+        for _ in range(500):
+            self.accept(good)
