@@ -84,6 +84,7 @@ enum {
     LIMIT_WAITING_PULLS = 1024,
     LIMIT_WAITING_PULL_NODES = 1 << 20, /* of all waiting pulls together */
     FREE_PULL_BYTES = 16 << 10,         /* waiting pulls that need more are in a budget */
+    FREE_PUSH_BYTES = 128 << 10,        /* longer lists of the tensors of a push are in a budget */
     LIMIT_BUFFERS = 256,
     LIMIT_VIEWS = 64,
 };

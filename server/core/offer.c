@@ -196,6 +196,17 @@ static bool begin_body_check(struct intake *intake, const struct push_offer *off
     return true;
 }
 
+/* A push that waits, or that is repeated, has no staging. But its lists can need megabytes. */
+static bool charge_lists(struct push *push)
+{
+    const size_t n_sources = push->sources == NULL ? 0 : push->n_sources;
+    const uint64_t bytes = push->own_bytes + n_sources * sizeof *push->sources;
+    if (bytes <= FREE_PUSH_BYTES)
+        return true;
+    push->list_bytes = part_charge(push->part, bytes) ? bytes : 0;
+    return push->list_bytes > 0;
+}
+
 static enum code begin_intake(struct core *core, const struct event *event, struct push *push,
                               struct error *error)
 {
@@ -208,9 +219,13 @@ static enum code begin_intake(struct core *core, const struct event *event, stru
                          "the body of %" PRIu64 " bytes can never fit the staging of %" PRIu64
                          " bytes (--memory)",
                          push->body_bytes, core->config.staging_bytes);
+    else if (!charge_lists(push))
+        code = error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "the pushes that are arriving have too many tensors (--memory)");
     else if (!begin_body_check(intake, event->offer))
         code = error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     if (code != CODE_OK) {
+        part_discharge(push->part, push->list_bytes);
         intake->push = NULL;
         push_end(core, push);
         return code;

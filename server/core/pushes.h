@@ -25,6 +25,7 @@ struct push {
     unsigned char *body; /* staging */
     uint64_t body_bytes;
     uint64_t own_bytes;          /* of this structure, the terms and an inlined body */
+    uint64_t list_bytes;         /* charged to the part for long lists, while the push arrives */
     bool granted;                /* charged to the staging budget */
     bool without_body;           /* folded in place */
     struct kept_scalar *scalars; /* until the push counts; NULL: none */
