@@ -55,12 +55,14 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
 {
     struct rlimit limit;
     uint64_t wanted = options->max_connections + SPARE_DESCRIPTORS;
+    wanted += wanted / (DESCRIPTORS_PER_SEGMENT - 1);
     if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= wanted)
         return;
     limit.rlim_cur = limit.rlim_max < wanted ? limit.rlim_max : wanted;
     setrlimit(RLIMIT_NOFILE, &limit);
     if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= wanted)
         return;
+    limit.rlim_cur -= limit.rlim_cur / DESCRIPTORS_PER_SEGMENT;
     uint64_t possible = limit.rlim_cur > 2 * SPARE_DESCRIPTORS ? limit.rlim_cur - SPARE_DESCRIPTORS
                                                                : SPARE_DESCRIPTORS;
     log_warn(log, LOG_GROUP_SERVER,

@@ -19,6 +19,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include "base/segment.h"
@@ -60,6 +61,8 @@ static bool make_core(struct server *s)
     s->handshakes.known.seed = s->handshakes.unknown.seed = hash_seed;
     s->buffers.bytes_max = o->shared_bytes;
     s->headers.bytes_max = o->connection_bytes;
+    struct rlimit descriptors = {0};
+    getrlimit(RLIMIT_NOFILE, &descriptors);
     struct core_config core = {
         .memory_bytes = o->tensor_bytes,
         .shared = &s->buffers,
@@ -69,6 +72,7 @@ static bool make_core(struct server *s)
         .result_bytes = o->result_bytes,
         .accumulator_bytes = o->accumulator_bytes,
         .fold_tasks = (unsigned)o->threads,
+        .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,
         .segment_new = o->unix_path[0] != '\0' ? segment_new : NULL,
         .segment_free = segment_free,
     };

@@ -16,6 +16,8 @@ struct core *core_new(const struct core_config *config)
         core->config.memory_bytes = MEMORY_BYTES_MAX;
     if (config->share_bytes_min == 0)
         core->config.share_bytes_min = DEFAULT_SHARE_BYTES_MIN;
+    if (config->segments_max == 0 || config->segments_max > LIMIT_SEGMENTS)
+        core->config.segments_max = LIMIT_SEGMENTS;
     if (config->continue_bytes_min == 0)
         core->config.continue_bytes_min = DEFAULT_CONTINUE_BYTES_MIN;
     core->staging = pool_new(config->staging_bytes, config->area);

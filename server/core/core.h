@@ -36,6 +36,7 @@ struct core_config {
     uint64_t hash_seed;          /* random: clients must not know it */
     unsigned fold_tasks;         /* one fold is cut into at most so many tasks (1 …) */
     uint64_t share_bytes_min;    /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
+    uint64_t segments_max;       /* each needs a descriptor; 0 or too many: LIMIT_SEGMENTS */
     /* Smaller pushes do not continue after a lost connection. 0: DEFAULT_CONTINUE_BYTES_MIN */
     uint64_t continue_bytes_min;
     /* Fill update.records for a store. A push then keeps its staging until its round is closed. */

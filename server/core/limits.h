@@ -50,6 +50,13 @@ enum {
 #define LIMIT_TIME_MS \
     (UINT64_C(24) * 60 * 60 * 1000) /* longer wait_ms and grace_ms are cut to it */
 
+/* -- Shared memory: Linux allows a process 65,530 mappings -- */
+
+enum {
+    LIMIT_SEGMENTS = 8192,      /* further sums are sent, not shared */
+    DESCRIPTORS_PER_SEGMENT = 8 /* segments get an eighth of the descriptors of the process */
+};
+
 /* -- One push -- */
 
 enum {

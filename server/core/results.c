@@ -27,7 +27,8 @@ bool core_segment_exists(const struct core *core, uint64_t id)
 
 static bool is_shared(const struct core *core, const struct part *part)
 {
-    return core->config.segment_new != NULL && part->grads_bytes >= core->config.share_bytes_min;
+    return core->config.segment_new != NULL && core->n_segments < core->config.segments_max &&
+           part->grads_bytes >= core->config.share_bytes_min;
 }
 
 static void set_charged(struct results *r, bool charged)
@@ -63,6 +64,7 @@ static void take_segment(struct core *core, struct results *r)
     r->segment = core->config.segment_new(core->config.store, id, r->bytes + OFFSETS * OFFSET_STEP);
     if (r->segment == NULL)
         return;
+    core->n_segments++;
     core->segments_made = id;
     list_append(segment_bucket(core, id), &r->segment->link);
     r->data = r->segment->data + id % OFFSETS * OFFSET_STEP;
@@ -76,6 +78,7 @@ static void results_free(struct core *core, struct results *r)
     if (r->unread)
         core->unread_bytes -= pool_cost(r->bytes);
     if (r->segment != NULL) {
+        core->n_segments--;
         core->config.segment_free(core->config.store, r->segment);
         discharge_results(core, r);
     } else if (r->data != NULL) {
@@ -132,6 +135,7 @@ struct results *results_restore(struct core *core, struct part *part, const stru
         charge_results(core, r);
         return r;
     }
+    core->n_segments++;
     r->view_lost = true;
     charge_results(core, r);
     list_append(segment_bucket(core, r->segment->id), &r->segment->link);

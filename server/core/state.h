@@ -40,6 +40,7 @@ struct core {
     uint64_t guaranteed_bytes;             /* staging of all jobs: job.guaranteed_bytes */
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
+    uint64_t n_segments;
     uint64_t segments_made;
     uint64_t parts_made;
 

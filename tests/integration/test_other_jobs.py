@@ -1,9 +1,12 @@
 """While one job does its worst, the others go on."""
 
 import itertools
+import os
+import resource
 
 from case import ServerCase, push_message, tensor
-from wire import F32, OK, RESOURCE_EXHAUSTED, new, node
+from server import Server
+from wire import DEADLINE, F32, OK, RESOURCE_EXHAUSTED, new, node
 
 MIB = 1 << 20
 WORKERS = 4
@@ -79,3 +82,19 @@ class Keys(ServerCase):
                 pass
         for _ in range(500):
             self.accept(good)
+
+
+class Descriptors(ServerCase):
+    LIMIT = 256
+
+    @classmethod
+    def setUpClass(cls):
+        cls.server = Server(unix=True, preexec=lambda: resource.setrlimit(
+            resource.RLIMIT_NOFILE, (cls.LIMIT, cls.LIMIT))).start()
+
+    def test_sums_leave_descriptors_for_connections(self):
+        for part in map(str, range(self.LIMIT)):
+            self.create([node(F32, [1]), node(F32, [16384])], name="evil", part=part)
+            self.accept("evil", [tensor(0, [1])], part=part, final=True)
+            self.pull("evil", [0], part=part, wait_ms=int(DEADLINE * 1000))
+        self.assertLess(len(os.listdir(f"/proc/{self.server.process.pid}/fd")), self.LIMIT / 2)
