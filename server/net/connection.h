@@ -44,6 +44,7 @@ struct net {
     struct list again;       /* struct connection.again: a turn is due after the next poll */
     unsigned next_net;       /* the net that gets the next connection, if several have the fewest */
     unsigned rejects;        /* connections beyond the limit */
+    size_t n_buffers;        /* of all clients: the Unix socket belongs to one loop */
     uv_async_t wakeup;       /* another loop has mail or connections for this one */
     uv_prepare_t prepare;
     uv_idle_t idle; /* active while `again` has connections: then polling does not wait */

@@ -82,11 +82,16 @@ static enum code add_buffer(struct sharing *s, const Gradfold__V1__AddBuffer *m,
 {
     uint64_t number = m->has_buffer ? m->buffer : 0;
     uint64_t bytes = m->has_bytes ? m->bytes : 0;
-    enum code code = buffers_reserve(&s->buffers, budget_of(s), number, bytes, error);
+    struct net *net = s->connection->net;
+    enum code code = net->n_buffers < LIMIT_ALL_BUFFERS
+                         ? buffers_reserve(&s->buffers, budget_of(s), number, bytes, error)
+                         : error_set(error, CODE_RESOURCE_EXHAUSTED,
+                                     "all clients together can have %d buffers", LIMIT_ALL_BUFFERS);
     if (code == CODE_OK) {
         struct mapping *mapping = mapping_make(bytes, fd);
         if (mapping) {
             buffers_add(&s->buffers, number, mapping);
+            net->n_buffers++;
             return CODE_OK;
         }
         budget_discharge(budget_of(s), bytes);
@@ -101,8 +106,10 @@ static enum code drop_buffer(struct sharing *s, const Gradfold__V1__DropBuffer *
                              struct error *error)
 {
     uint64_t number = m->has_buffer ? m->buffer : 0;
-    if (buffers_drop(&s->buffers, budget_of(s), number))
+    if (buffers_drop(&s->buffers, budget_of(s), number)) {
+        s->connection->net->n_buffers--;
         return CODE_OK;
+    }
     return error_set(error, CODE_INVALID_ARGUMENT, "there is no buffer %" PRIu64, number);
 }
 
@@ -179,6 +186,7 @@ void sharing_free(struct sharing *s)
     if (!s)
         return;
     must(!s->copying);
+    s->connection->net->n_buffers -= s->buffers.n;
     buffers_free(&s->buffers, budget_of(s));
     views_free(&s->views);
     free(s);

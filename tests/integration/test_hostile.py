@@ -382,3 +382,17 @@ class DescriptorTest(SharedCase):
                 self.expect_alive()
         finally:
             file.end()
+
+
+class BufferTest(SharedCase):
+    def test_tiny_buffers_leave_mappings_for_the_server(self):
+        for _ in range(64):
+            conn = self.connect_local()
+            for number in range(1, 257):
+                conn.send("add_buffer", buffer=number, bytes=1)
+                self.assertTrue(conn.sock.recv(4096))  # drops the descriptor
+        self.add(1, code=RESOURCE_EXHAUSTED)
+        self.expect(conn.call("drop_buffer", buffer=1), OK)
+        self.add(1)
+        conn.close()
+        wait_until(lambda: self.local.call("add_buffer", buffer=2, bytes=1).code == OK, "a buffer")
