@@ -100,14 +100,19 @@ static void release_header(struct connection *c)
     frame_reader_trim(&c->reader);
 }
 
-/* A short request about a job with many nodes can take milliseconds. So a turn also ends by the
- * clock, but never before its first request. */
-static bool turn_has_time(struct connection *c)
+static uint64_t coarse_now_ms(void)
 {
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
-    const uint64_t now_ms = (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
-    if (c->turn_end_ms == 0)
+    return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
+}
+
+/* A short request about a job with many nodes can take milliseconds. So a turn also ends by the
+ * clock. All connections of the same token then rest until the loop has served the others. */
+static bool turn_has_time(struct connection *c)
+{
+    const uint64_t now_ms = coarse_now_ms();
+    if (c->turn_end_ms == 0 && !connection_rests(c))
         c->turn_end_ms = now_ms + TURN_MS;
     if (now_ms < c->turn_end_ms)
         return true;
@@ -472,6 +477,8 @@ void connection_turn(struct connection *c, bool readable)
         handle_input(c);
     }
     hold_input(c);
+    if (!c->visitor.trusted && c->turn_end_ms > 0 && coarse_now_ms() >= c->turn_end_ms)
+        c->net->resting = c->place.owner;
     if (c->abandoned && !readable)
         c->must_close = true;
     if (c->state == CONNECTION_GOODBYE)

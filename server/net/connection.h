@@ -55,6 +55,7 @@ struct net {
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;
     struct description description;
+    const struct crowd_owner *resting; /* has had a long turn, and waits in `again`; NULL: nobody */
     uint64_t close_by_ms; /* when the last connections are closed; 0: net is not closing */
 
     /* Used with the core's mutex held, by all loops. */
@@ -141,6 +142,11 @@ static inline void connection_set_dirty(struct connection *c)
 {
     if (c->state != CONNECTION_CLOSED && list_empty(&c->dirty))
         list_append(&c->net->dirty, &c->dirty);
+}
+
+static inline bool connection_rests(const struct connection *c)
+{
+    return c->net->resting && c->net->resting == c->place.owner;
 }
 
 /* Gives an event to the core. */

@@ -36,13 +36,18 @@ static void net_on_idle(uv_idle_t *idle)
 {
     struct net *net = idle->data;
     struct list again;
-    struct list *link;
     list_init(&again);
     list_move(&again, &net->again);
-    while ((link = list_first(&again))) {
+    net->resting = NULL;
+    list_each (link, &again) {
+        struct connection *c = list_entry(link, struct connection, again);
+        if (connection_rests(c))
+            continue;
         list_remove(link);
-        connection_turn(list_entry(link, struct connection, again), true);
+        connection_turn(c, true);
     }
+    list_move(&again, &net->again); /* connections that have rested come first next time */
+    list_move(&net->again, &again);
 }
 
 void net_on_soon(uv_timer_t *timer)

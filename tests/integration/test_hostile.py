@@ -249,6 +249,19 @@ class OwnerTest(unittest.TestCase):
         answered = select.select([conn.sock for conn in evil], [], [], 0)[0]
         self.assertLess(len(answered), 8)
 
+    def test_owners_take_turns_with_costly_requests(self):
+        self.start()
+        good, evil = self.connect("job=*")[0], [self.connect("job=evil")[0] for _ in range(200)]
+        good.send_raw(long_request("evil"))
+        self.assertEqual(good.wait(99).code, OK)
+        self.server.process.send_signal(signal.SIGSTOP)  # all requests arrive at once
+        ids = [conn.send("close_round", job="evil", round=i) for i, conn in enumerate(evil)]
+        id = good.send("pull", job="evil", round=len(evil), nodes=[0])
+        self.server.process.send_signal(signal.SIGCONT)
+        self.assertEqual(good.wait(id).code, wire.FUTURE_ROUND)
+        for conn, id in zip(evil, ids):
+            conn.wait(id)
+
     def test_readers_send_no_long_headers(self):
         self.start()
         conn = self.connect("role=reader")[0]
