@@ -46,6 +46,10 @@ enum {
     LIMIT_RETAIN_ROUNDS = 32,
     TRACED_WORKERS = 256, /* a round has details only of the first workers */
 };
+/* Nodes and their dimensions, in all waiting pulls of a job. One step can have to answer them all,
+ * and this many take about a second. */
+#define LIMIT_WAITING_NUMBERS (UINT64_C(1) << 25)
+
 #define ENDED_JOB_MS (UINT64_C(7) * 24 * 60 * 60 * 1000) /* a job that has ended stays this long */
 #define LIMIT_TIME_MS \
     (UINT64_C(24) * 60 * 60 * 1000) /* longer wait_ms and grace_ms are cut to it */

@@ -28,6 +28,7 @@ struct job {
     unsigned refs;         /* of parts, also of deleted ones */
     uint64_t guaranteed_bytes;    /* staging that other jobs cannot take away: see staging.c */
     uint64_t unreserved_bytes;    /* what all parts use beyond their reserved_bytes */
+    uint64_t waiting_numbers;     /* of all waiting pulls: see LIMIT_WAITING_NUMBERS */
     uint64_t refused[CODE_COUNT]; /* requests, by code */
     char name[LIMIT_NAME + 1];
 };

@@ -49,6 +49,15 @@ static uint64_t pull_skip(const struct pull *pull, const struct pull_offer *ask)
     return ask->skip <= bytes ? ask->skip : 0;
 }
 
+/* How many nodes and dimensions the answer names. */
+static uint64_t count_numbers(const struct pull *pull)
+{
+    uint64_t n = pull->n_nodes;
+    for (size_t i = 0; i < pull->n_nodes; i++)
+        n += pull->part->tape.nodes[node_at(pull, i)].ndim;
+    return n;
+}
+
 /* Does nothing for a pull that does not wait. */
 static void pull_stop_waiting(struct core *core, struct pull *pull)
 {
@@ -58,6 +67,7 @@ static void pull_stop_waiting(struct core *core, struct pull *pull)
     core->stats.pulls_waiting--;
     pull->reply.peer->n_pulls--;
     pull->reply.peer->n_pull_nodes -= pull->n_nodes;
+    pull->part->job->waiting_numbers -= pull->numbers;
     heap_remove(&core->pull_deadlines, &pull->deadline);
     list_remove(&pull->link);
     list_remove(&pull->peer_link);
@@ -223,6 +233,7 @@ static void wait_for_round(struct core *core, const struct event *event, struct 
     list_append(&event->peer->pulls, &pull->peer_link);
     event->peer->n_pulls++;
     event->peer->n_pull_nodes += pull->n_nodes;
+    pull->part->job->waiting_numbers += pull->numbers;
     core->stats.pulls_waiting++;
     heap_insert(&core->pull_deadlines, &pull->deadline, event->now_ms + wait_ms);
 }
@@ -263,6 +274,11 @@ static enum code check_wait(struct core *core, const struct event *event, struct
             error, CODE_RESOURCE_EXHAUSTED,
             "cannot wait for a pull of %zu nodes: %d may wait on a connection, %" PRIu64 " do",
             pull->n_nodes, LIMIT_WAITING_PULL_NODES, event->peer->n_pull_nodes);
+    pull->numbers = count_numbers(pull);
+    if (pull->part->job->waiting_numbers + pull->numbers > LIMIT_WAITING_NUMBERS)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "cannot wait for a pull: the waiting pulls of the job have too many "
+                         "nodes and dimensions");
     if (!charge_pull(core, event->peer, pull))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "cannot wait for a pull: the waiting pulls of all connections need too "

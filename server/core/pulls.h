@@ -19,6 +19,7 @@ struct pull {
     size_t n_nodes;
     size_t ready;     /* so many of the nodes, from the first on, have a final sum */
     uint64_t skip;    /* bytes at the beginning of the sums that are not sent */
+    uint64_t numbers; /* counted in job.waiting_numbers while the pull waits */
     uint64_t charged; /* to core.overhead, since the pull had to wait */
     struct action action;
     struct reply reply;

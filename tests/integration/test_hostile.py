@@ -381,6 +381,17 @@ class WaitingTest(ServerCase):
         self.connect().call("close_round", job=job, round=0)
         self.expect(self.conn.wait(id), OK)
 
+    def test_the_answers_that_one_step_makes_are_limited(self):
+        job = self.create([wire.node(wire.F32, [1] * 64)])
+        for _ in range(2):  # pulls that have ended do not count
+            conn = self.connect()
+            for id in range(5, 13):
+                conn.send_raw(long_pull(job, id, 65_000, 0, LONG))
+            self.expect(conn.wait(12), RESOURCE_EXHAUSTED, "waiting pulls of the job")
+            self.until_metric("pulls_waiting", 7)
+            conn.reset()
+            self.until_metric("pulls_waiting", 0)
+
 
 class DescriptorTest(SharedCase):
     def test_a_descriptor_that_cannot_be_closed(self):
