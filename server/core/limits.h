@@ -47,9 +47,21 @@ enum {
     LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* retain_rounds × world_size */
     TRACED_WORKERS = 256, /* a round has details only of the first workers */
 };
+/* Nodes and their dimensions, in all waiting pulls of a job. One step can have to answer them all,
+ * and this many take about a second. */
+#define LIMIT_WAITING_NUMBERS (UINT64_C(1) << 25)
+
 #define ENDED_JOB_MS (UINT64_C(7) * 24 * 60 * 60 * 1000) /* a job that has ended stays this long */
 #define LIMIT_TIME_MS \
     (UINT64_C(24) * 60 * 60 * 1000) /* longer wait_ms and grace_ms are cut to it */
+
+/* -- Shared memory: Linux allows a process 65,530 mappings -- */
+
+enum {
+    LIMIT_ALL_BUFFERS = 16384,  /* of all connections together */
+    LIMIT_SEGMENTS = 8192,      /* further sums are sent, not shared */
+    DESCRIPTORS_PER_SEGMENT = 8 /* segments get an eighth of the descriptors of the process */
+};
 
 /* -- One push -- */
 
@@ -85,6 +97,7 @@ enum {
     LIMIT_WAITING_PULLS = 1024,
     LIMIT_WAITING_PULL_NODES = 1 << 20, /* of all waiting pulls together */
     FREE_PULL_BYTES = 16 << 10,         /* waiting pulls that need more are in a budget */
+    FREE_PUSH_BYTES = 128 << 10,        /* longer lists of the tensors of a push are in a budget */
     LIMIT_BUFFERS = 256,
     LIMIT_VIEWS = 64,
 };

@@ -26,6 +26,9 @@ struct job {
     uint64_t ended_ms;     /* since when the memory may be given to others; 0: the job goes on */
     uint64_t staged_bytes; /* of the staging budget, for all pushes of the job */
     unsigned refs;         /* of parts, also of deleted ones */
+    uint64_t guaranteed_bytes;    /* staging that other jobs cannot take away: see staging.c */
+    uint64_t unreserved_bytes;    /* what all parts use beyond their reserved_bytes */
+    uint64_t waiting_numbers;     /* of all waiting pulls: see LIMIT_WAITING_NUMBERS */
     uint64_t refused[CODE_COUNT]; /* requests, by code */
     char name[LIMIT_NAME + 1];
 };
@@ -52,6 +55,7 @@ struct part {
     uint64_t grads_bytes;     /* sums of one round, and what rounding took away from them */
     uint64_t result_bytes;    /* reserved for the sums of all rounds; 0: no push needs any yet */
     uint64_t charged_bytes;   /* bytes of result_bytes that sums use now */
+    bool has_fitted;          /* a push got staging since result_bytes grew: the sums have room */
     uint64_t created_ms;      /* or restored */
     bool restored;            /* an earlier server created it */
     uint64_t restored_round;  /* the round that was open then */
@@ -95,8 +99,8 @@ MUST_USE enum code part_compare(const struct part *part, const struct part_spec 
 MUST_USE enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget,
                                 struct error *error);
 
-/* Charges the budget for a round, or for keys. A part can use all that it has reserved, and beyond
- * that at most as much as it leaves to others. Returns false if that is too little. */
+/* Charges the budget for a round, or for keys. A part can use all that it has reserved. Beyond
+ * that, its job gets at most as much as it leaves to others. False: that is too little. */
 MUST_USE bool part_charge(struct part *part, uint64_t bytes);
 void part_discharge(struct part *part, uint64_t bytes);
 

@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import select
+import signal
 import socket
 import time
 import unittest
@@ -163,6 +164,22 @@ class LongHeaderTest(ServerCase):
             tries = (self.small_push_while(request, code) for _ in range(5))
             self.assertTrue(any(wait < took / 4 for wait, took in tries))
 
+    def test_many_short_requests_about_a_long_job_take_turns_with_others(self):
+        job, rounds = self.name(), 200
+        self.conn.send_raw(long_request(job))
+        self.expect(self.conn.wait(99), OK)
+        with contextlib.closing(self.connect()) as evil:
+            self.expect_alive(evil)
+            self.server.process.send_signal(signal.SIGSTOP)  # all requests arrive at once
+            evil.send_raw(b"".join(
+                wire.frame(wire.request_header("close_round", 10 + i, job=job, round=i))
+                for i in range(rounds)))
+            id = self.conn.send("pull", job=job, round=rounds, nodes=[0])
+            self.server.process.send_signal(signal.SIGCONT)
+            self.expect(self.conn.wait(id), wire.FUTURE_ROUND)
+            for i in range(rounds):
+                self.expect(evil.wait(10 + i), OK)
+
     def test_clients_that_leave_while_their_header_is_read(self):
         request = long_request("evil", last="0")
         for _ in range(3):
@@ -232,6 +249,19 @@ class OwnerTest(unittest.TestCase):
         answered = select.select([conn.sock for conn in evil], [], [], 0)[0]
         self.assertLess(len(answered), 8)
 
+    def test_owners_take_turns_with_costly_requests(self):
+        self.start()
+        good, evil = self.connect("job=*")[0], [self.connect("job=evil")[0] for _ in range(200)]
+        good.send_raw(long_request("evil"))
+        self.assertEqual(good.wait(99).code, OK)
+        self.server.process.send_signal(signal.SIGSTOP)  # all requests arrive at once
+        ids = [conn.send("close_round", job="evil", round=i) for i, conn in enumerate(evil)]
+        id = good.send("pull", job="evil", round=len(evil), nodes=[0])
+        self.server.process.send_signal(signal.SIGCONT)
+        self.assertEqual(good.wait(id).code, wire.FUTURE_ROUND)
+        for conn, id in zip(evil, ids):
+            conn.wait(id)
+
     def test_readers_send_no_long_headers(self):
         self.start()
         conn = self.connect("role=reader")[0]
@@ -269,6 +299,25 @@ class StrangerTest(unittest.TestCase):
             self.connect(self.server.address, f"127.2.0.{1 + i}")
         for client in clients:
             any_server().wrap_socket(client).close()
+
+    def test_many_workers_of_one_machine(self):
+        """Their address has most connections, because each stranger has an address of its own."""
+        for i in range(300):
+            self.connect(self.server.address, f"127.1.{i // 200}.{1 + i % 200}")
+        workers = [self.connect(self.server.address, "127.0.0.1") for _ in range(8)]
+        names = ["%s:%d" % worker.getsockname() for worker in workers]
+        for i in range(20):
+            self.connect(self.server.address, f"127.2.0.{1 + i}")
+        self.server.connect().close()  # the server has accepted all earlier connections
+        replaced = [line for line in self.server.log().splitlines() if "too many clients" in line]
+        self.assertEqual([line for line in replaced if any(name in line for name in names)], [])
+
+    def test_a_stranger_gets_one_refusal(self):
+        conn = wire.Connection(self.server.address)
+        self.addCleanup(conn.close)
+        conn.send_raw(wire.frame(b"\xff") * 2)
+        self.assertEqual(conn.receive().code, wire.MALFORMED)
+        self.assertTrue(conn.ended())
 
 
 class ListTest(ServerCase):
@@ -332,6 +381,17 @@ class WaitingTest(ServerCase):
         self.connect().call("close_round", job=job, round=0)
         self.expect(self.conn.wait(id), OK)
 
+    def test_the_answers_that_one_step_makes_are_limited(self):
+        job = self.create([wire.node(wire.F32, [1] * 64)])
+        for _ in range(2):  # pulls that have ended do not count
+            conn = self.connect()
+            for id in range(5, 13):
+                conn.send_raw(long_pull(job, id, 65_000, 0, LONG))
+            self.expect(conn.wait(12), RESOURCE_EXHAUSTED, "waiting pulls of the job")
+            self.until_metric("pulls_waiting", 7)
+            conn.reset()
+            self.until_metric("pulls_waiting", 0)
+
 
 class DescriptorTest(SharedCase):
     def test_a_descriptor_that_cannot_be_closed(self):
@@ -346,3 +406,17 @@ class DescriptorTest(SharedCase):
                 self.expect_alive()
         finally:
             file.end()
+
+
+class BufferTest(SharedCase):
+    def test_tiny_buffers_leave_mappings_for_the_server(self):
+        for _ in range(64):
+            conn = self.connect_local()
+            for number in range(1, 257):
+                conn.send("add_buffer", buffer=number, bytes=1)
+                self.assertTrue(conn.sock.recv(4096))  # drops the descriptor
+        self.add(1, code=RESOURCE_EXHAUSTED)
+        self.expect(conn.call("drop_buffer", buffer=1), OK)
+        self.add(1)
+        conn.close()
+        wait_until(lambda: self.local.call("add_buffer", buffer=2, bytes=1).code == OK, "a buffer")

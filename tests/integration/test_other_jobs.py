@@ -1,9 +1,12 @@
 """While one job does its worst, the others go on."""
 
 import itertools
+import os
+import resource
 
 from case import ServerCase, push_message, tensor
-from wire import F32, OK, RESOURCE_EXHAUSTED, new, node
+from server import Server
+from wire import DEADLINE, F32, OK, RESOURCE_EXHAUSTED, new, node
 
 MIB = 1 << 20
 WORKERS = 4
@@ -50,3 +53,48 @@ class OtherJobs(ServerCase):
             self.assertEqual(reply.code, RESOURCE_EXHAUSTED)
         self.accept(good, [tensor(0, data=bytes(4 * MIB))], final=True)
         self.pull_closed(good, 0, [0])
+
+    def test_sums_that_are_reserved_after_the_staging_was_filled(self):
+        good, data = self.vector_job(MIB), [tensor(0, data=bytes(4 * MIB))]
+        self.accept(good, data, final=True)
+        self.pull_closed(good, 0, [0])
+        self.vector_job(MIB, name="evil", world_size=2, quorum=1)
+        for _ in range(20):
+            self.accept("evil", data)
+        for part in map(str, itertools.count()):
+            spec = self.spec([node(F32, [1]), node(F32, [MIB])], name="evil", part=part)
+            if self.conn.call("create_job", spec=spec).code != OK:
+                break
+            self.conn.call("push", *push_message("evil", [tensor(0, [1])], part=part))
+        self.accept(good, data, round=1, final=True)
+        self.pull_closed(good, 1, [0])
+
+
+class Keys(ServerCase):
+    OPTIONS = ("--memory", "16MiB")
+
+    def test_the_parts_of_a_job_have_one_share_for_their_keys(self):
+        good, parts = self.vector_job(), [str(i) for i in range(20)]
+        for part in parts:
+            self.create([], name="evil", part=part)
+        for part in parts:
+            while self.conn.call("push", *push_message("evil", part=part)).code == OK:
+                pass
+        for _ in range(500):
+            self.accept(good)
+
+
+class Descriptors(ServerCase):
+    LIMIT = 256
+
+    @classmethod
+    def setUpClass(cls):
+        cls.server = Server(unix=True, preexec=lambda: resource.setrlimit(
+            resource.RLIMIT_NOFILE, (cls.LIMIT, cls.LIMIT))).start()
+
+    def test_sums_leave_descriptors_for_connections(self):
+        for part in map(str, range(self.LIMIT)):
+            self.create([node(F32, [1]), node(F32, [16384])], name="evil", part=part)
+            self.accept("evil", [tensor(0, [1])], part=part, final=True)
+            self.pull("evil", [0], part=part, wait_ms=int(DEADLINE * 1000))
+        self.assertLess(len(os.listdir(f"/proc/{self.server.process.pid}/fd")), self.LIMIT / 2)
