@@ -143,7 +143,8 @@ static void end_body(struct server *s, const struct event *event)
 static uint64_t step_core(struct io_loop *l, struct event *event)
 {
     struct server *s = l->server;
-    struct stored_body *sums = event->kind == EVENT_STORED ? event->copy->stored : NULL;
+    struct stored_sums sums =
+        event->kind == EVENT_STORED ? event->copy->stored : (struct stored_sums){0};
     core_step(s->core, event, &s->update);
     if (s->store)
         write_records(s);

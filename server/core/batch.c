@@ -92,14 +92,13 @@ void fold_task_run(struct fold_task *task)
 
 /* -- Making -- */
 
-/* The results of the round before, if the part carries on what rounding took away from them. That
- * round is closed. */
-static struct results *results_before(const struct round *round)
+/* What rounding took away from the round before, which is closed. NULL: nothing is carried on. */
+static struct results *rests_before(const struct round *round)
 {
     const struct list *before = round->link.prev;
-    if (!round->part->rules.carry || before == &round->part->rounds)
+    if (before == &round->part->rounds)
         return NULL;
-    return list_entry(before, struct round, link)->results;
+    return list_entry(before, struct round, link)->rests;
 }
 
 /* all: nodes without contributions take part, too, if they carry on what rounding took away. */
@@ -108,8 +107,8 @@ static bool takes_part(const struct round *round, uint32_t id, enum batch_purpos
     const struct slot *slot = &round->slots[id];
     if (purpose == BATCH_EARLY)
         return slot->first != NULL;
-    return !slot->complete && (slot->eligible + slot->offered > 0 ||
-                               (all && round->part->tape.nodes[id].carry_offset > 0));
+    return !slot->complete &&
+           (slot->eligible + slot->offered > 0 || (all && round->part->tape.nodes[id].carries));
 }
 
 /* The i-th node that may take part: of the complete nodes, or of all. */
@@ -181,7 +180,7 @@ static struct terms list_staged(struct batch *batch, const struct node *node,
 /* What rounding took away from the sums of the node. */
 static float *rests_of(const struct results *results, const struct node *node)
 {
-    return (float *)(void *)(results->data + node->carry_offset);
+    return (float *)(void *)(results->data + node->rests_offset);
 }
 
 /* Skips the node of an early fold if there is no memory for its accumulator. */
@@ -206,8 +205,8 @@ static void add_item(struct core *core, struct batch *batch, uint32_t id, struct
     item->sum = slot->sum;
     item->terms = list_staged(batch, node, slot, *tensors);
     item->out = batch->purpose == BATCH_EARLY ? NULL : round->results->data + node->offset;
-    if (item->out != NULL && node->carry_offset > 0)
-        item->carry.after = rests_of(round->results, node);
+    if (item->out != NULL && node->carries)
+        item->carry.after = rests_of(round->rests, node);
     if (item->carry.after != NULL && batch->before != NULL)
         item->carry.before = rests_of(batch->before, node);
     *tensors += item->terms.count + slot->offered;
@@ -333,7 +332,10 @@ static bool ensure_results(struct core *core, struct round *round)
 {
     if (round->results == NULL)
         round->results = results_new(core, round->part);
-    return round->results != NULL;
+    const bool carries = round->part->rests_bytes > 0;
+    if (carries && round->results != NULL && round->rests == NULL)
+        round->rests = results_new_rests(core, round->part);
+    return round->results != NULL && (!carries || round->rests != NULL);
 }
 
 bool batch_start(struct core *core, struct update *update, struct round *round,
@@ -345,7 +347,7 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
     count_items(round, purpose, false, &items, &tensors);
     const bool all = round->part->rules.carry &&
                      (purpose == BATCH_CLOSE || purpose == BATCH_IN_PLACE) &&
-                     (items > 0 || round->results != NULL || results_before(round) != NULL);
+                     (items > 0 || round->results != NULL || rests_before(round) != NULL);
     if (all)
         count_items(round, purpose, true, &items, &tensors);
     if (items == 0)
@@ -358,7 +360,7 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
     batch->round = round;
     batch->purpose = purpose;
     if (purpose != BATCH_EARLY)
-        batch->before = results_before(round);
+        batch->before = rests_before(round);
     struct tensor *at = batch->tensors;
     for (size_t i = 0; i < n_candidates(round, purpose); i++) {
         uint32_t id = candidate(round, purpose, i);

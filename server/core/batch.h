@@ -48,7 +48,7 @@ struct batch {
     uint32_t *places;        /* of their workers in the round's traces */
     uint64_t measured_max;   /* if a node has more tensors, the workers get no norm from it */
     uint64_t bytes;          /* of all tensors */
-    struct results *before;  /* of the round before, if the part has carry; NULL: none */
+    struct results *before;  /* the rests of the round before; NULL: none */
     atomic_bool failed; /* the sums could not be stored; or, of an in-place fold, a sum is out of
                            range, or not finite though it must be */
     unsigned n_tasks;

@@ -102,10 +102,13 @@ struct sums_copy {
     struct round *round;
     const unsigned char *data;
     uint64_t bytes;
+    const unsigned char *rests; /* what rounding took away from the sums */
+    uint64_t rests_bytes;       /* 0: the part carries nothing on */
 
     /* Set by the store. */
-    struct stored_body *stored; /* NULL: the record of the sums contains them */
-    bool failed;                /* there was no memory or space */
+    struct stored_sums stored;
+    unsigned unwritten; /* copies that are still being written */
+    bool failed;        /* there was no memory or space */
 };
 
 /* -- A connection, as the core sees it -- */

@@ -72,7 +72,8 @@ static uint64_t needed_results(const struct part *part, uint64_t round)
     uint64_t results = results_reserved(part);
     if (part->helper && round + 1 < results)
         results = round + 1;
-    return results * pool_cost(part->grads_bytes);
+    const uint64_t rests = part->rests_bytes == 0 ? 0 : 2 * pool_cost(part->rests_bytes);
+    return results * pool_cost(part->grads_bytes) + rests;
 }
 
 /* The job of the part that has reserved most for sums. NULL: no part has reserved any. */

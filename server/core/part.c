@@ -76,10 +76,9 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
         must(shape_size(n->dtype, n->shape, n->ndim, &n->elements, &n->bytes));
         if (n->requires_grad)
             offset = n->offset + n->bytes;
-        if (part_carry_bytes(spec, i) > 0) {
-            n->carry_offset = aligned(offset, DTYPE_F32);
-            offset = n->carry_offset + part_carry_bytes(spec, i);
-        }
+        n->carries = part_carry_bytes(spec, i) > 0;
+        n->rests_offset = part->rests_bytes;
+        part->rests_bytes += part_carry_bytes(spec, i);
         shapes += s->ndim;
         names += name_size;
     }

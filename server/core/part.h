@@ -49,7 +49,8 @@ struct part {
     bool helper;     /* has no sums that people care about */
     struct part_rules rules;
     struct tape tape;         /* owned, with its names and shapes */
-    uint64_t grads_bytes;     /* sums of one round, and what rounding took away from them */
+    uint64_t grads_bytes;     /* sums of one round */
+    uint64_t rests_bytes;     /* what rounding takes away from one round, if that is carried on */
     uint64_t result_bytes;    /* reserved for the sums of all rounds; 0: no push needs any yet */
     uint64_t charged_bytes;   /* bytes of result_bytes that sums use now */
     uint64_t created_ms;      /* or restored */

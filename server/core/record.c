@@ -15,7 +15,9 @@ uint64_t record_room_of_end(const struct part *part)
 {
     if (part->rules.durability == DURABILITY_MEMORY)
         return 0;
-    return 2 * RECORD_OWN_BYTES + part->tape.size * sizeof(struct node_sum) +
+    const uint64_t rests =
+        part->rests_bytes == 0 ? 0 : RECORD_OWN_BYTES + tensor_room(part->rests_bytes);
+    return rests + 2 * RECORD_OWN_BYTES + part->tape.size * sizeof(struct node_sum) +
            tensor_room(part->grads_bytes);
 }
 

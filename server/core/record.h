@@ -4,10 +4,11 @@
  * before any action of the step is carried out. Requests without an answer are not recorded:
  * clients send them again.
  *
- * What a record points to is valid until the next step. Two kinds of memory stay as they are for
+ * What a record points to is valid until the next step. Three kinds of memory stay as they are for
  * longer, so a store does not have to copy them:
  *   - a body of more than PUSH_INLINE_BYTES, until the round is closed or its part is deleted;
- *   - the sums of a round, until the round is retired or its part is deleted.
+ *   - the sums of a round, until the round is retired or its part is deleted;
+ *   - the rests of a round, until the next round is closed or its part is deleted.
  *
  * A step cannot be taken back, so the core first asks the store for room: core_config.has_room.
  *
@@ -15,6 +16,7 @@
  *   - records of deleted parts and of retired rounds are left out. A round is retired when
  *     retain_rounds newer ones are closed. But the last final push of each worker is kept, in
  *     whichever round it was;
+ *   - only the newest closed round of a part has its rests;
  *   - a push of a closed or retired round has no terms and no body.
  *
  * A store can instead copy each body before its push counts (core_config.store_copies). It keeps
@@ -52,6 +54,12 @@ struct stored_body {
     uint64_t hash; /* the sum of the hashes of its pieces */
 };
 
+/* The copies of ACTION_STORE. NULL: the record contains the bytes. */
+struct stored_sums {
+    struct stored_body *sums;
+    struct stored_body *rests;
+};
+
 /* The sum of one node. */
 struct node_sum {
     uint32_t contributions; /* 0: the sum is zero, and is not in the memory of the sums */
@@ -67,6 +75,7 @@ enum record_kind {
     RECORD_CLOSING, /* the round accepts no more pushes, and the next one is open */
     RECORD_SUMS,    /* the round is closed */
     RECORD_ENDED,   /* the job of the part has ended, unless a push or a new part follows */
+    RECORD_RESTS,   /* what rounding took away from the sums; follows RECORD_SUMS */
 };
 
 struct record {
@@ -93,6 +102,6 @@ struct record {
             bool needed;          /* the bodies of the round are not enough to fold it again */
             const struct stored_body *stored; /* sums_copy.stored; NULL: none */
             bool fold_again; /* for core_restore(): the pushes of the round have bodies */
-        } sums;
+        } sums;              /* RESTS: only data, bytes and stored */
     };
 };

@@ -123,6 +123,16 @@ static enum code restore_sums(struct core *core, const struct record *record, st
     return CODE_OK;
 }
 
+static enum code restore_rests(struct core *core, const struct record *record, struct round *round,
+                               struct error *error)
+{
+    if (round->state != ROUND_CLOSED || round->rests != NULL || record->sums.bytes == 0 ||
+        record->sums.bytes != round->part->rests_bytes)
+        return contradiction(error, "the rests of a round do not belong to its sums");
+    round->rests = results_restore(core, round->part, record);
+    return round->rests == NULL ? no_memory(error) : CODE_OK;
+}
+
 static enum code restore(struct core *core, const struct record *record, uint64_t now_ms,
                          struct error *error)
 {
@@ -151,6 +161,8 @@ static enum code restore(struct core *core, const struct record *record, uint64_
         return restore_push(core, record, round, now_ms, error);
     if (record->kind == RECORD_SUMS)
         return restore_sums(core, record, round, now_ms, error);
+    if (record->kind == RECORD_RESTS)
+        return restore_rests(core, record, round, error);
     /* The last final push may have closed the round already. */
     if (round->state == ROUND_OPEN && !round_start_closing(core, round, now_ms))
         return no_memory(error);

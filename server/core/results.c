@@ -103,14 +103,14 @@ static struct results *take_spare(struct core *core, struct part *part)
 }
 
 /* Without memory for the sums. */
-static struct results *allocate_results(struct part *part)
+static struct results *allocate_results(struct part *part, uint64_t bytes)
 {
     struct results *r = calloc(1, sizeof *r);
     if (r == NULL)
         return NULL;
     list_init(&r->link);
     r->part = part;
-    r->bytes = part->grads_bytes;
+    r->bytes = bytes;
     r->refs = 1;
     r->nodes = calloc(part->tape.size, sizeof *r->nodes);
     if (r->nodes != NULL)
@@ -122,10 +122,11 @@ static struct results *allocate_results(struct part *part)
 /* Clients of the earlier server may read a restored segment for ever. */
 struct results *results_restore(struct core *core, struct part *part, const struct record *record)
 {
-    struct results *r = allocate_results(part);
+    struct results *r = allocate_results(part, record->sums.bytes);
     if (r == NULL)
         return NULL;
-    memcpy(r->nodes, record->sums.nodes, part->tape.size * sizeof *r->nodes);
+    if (record->kind == RECORD_SUMS)
+        memcpy(r->nodes, record->sums.nodes, part->tape.size * sizeof *r->nodes);
     r->data = record->sums.data;
     r->segment = record->sums.segment;
     if (r->segment == NULL) {
@@ -140,27 +141,42 @@ struct results *results_restore(struct core *core, struct part *part, const stru
     return r;
 }
 
-struct results *results_new(struct core *core, struct part *part)
+/* Returns the results with memory of the pool, or frees them. */
+static struct results *take_from_pool(struct core *core, struct results *r)
 {
-    struct results *r = take_spare(core, part);
-    if (r == NULL) {
-        r = allocate_results(part);
-        if (r == NULL)
-            return NULL;
-        if (is_shared(core, part) && fits_part(r))
-            take_segment(core, r);
-        if (r->data == NULL && fits_part(r)) { /* small, or the system cannot make a segment */
-            r->data = pool_take(core->results, r->bytes);
-            if (r->data != NULL)
-                set_charged(r, true);
-        }
-    }
+    r->data = fits_part(r) ? pool_take(core->results, r->bytes) : NULL;
     if (r->data == NULL) {
         results_free(core, r);
         return NULL;
     }
+    set_charged(r, true);
+    return r;
+}
+
+struct results *results_new(struct core *core, struct part *part)
+{
+    struct results *r = take_spare(core, part);
+    if (r == NULL) {
+        r = allocate_results(part, part->grads_bytes);
+        if (r == NULL)
+            return NULL;
+        if (is_shared(core, part) && fits_part(r))
+            take_segment(core, r);
+        if (r->data == NULL) /* small, or the system cannot make a segment */
+            return take_from_pool(core, r);
+    }
     r->refs = 1;
     return r;
+}
+
+struct results *results_new_rests(struct core *core, struct part *part)
+{
+    struct results *r = allocate_results(part, part->rests_bytes);
+    if (r == NULL)
+        return NULL;
+    if (!fits_part(r))
+        results_free_spare(core, part);
+    return take_from_pool(core, r);
 }
 
 void results_ref(struct results *results)

@@ -30,7 +30,11 @@ struct results {
 /* For a round of the part. NULL: the budget or the memory is exhausted. */
 struct results *results_new(struct core *core, struct part *part);
 
-/* The restored sums of a round. Takes over the tensors of the record. NULL: there is no memory. */
+/* Memory for what rounding takes away from the sums of a round. Only the next fold reads these
+ * rests, so a part needs two of them, however many rounds it retains. NULL: like results_new(). */
+struct results *results_new_rests(struct core *core, struct part *part);
+
+/* The restored sums or rests of a round. Takes over the tensors of the record. NULL: no memory. */
 struct results *results_restore(struct core *core, struct part *part, const struct record *record);
 
 /* NULL is allowed in both. */

@@ -190,6 +190,7 @@ void round_free(struct core *core, struct round *round)
     keys_free(&round->keys);
     results_retire(core, round->results);
     results_unref(core, round->results);
+    results_unref(core, round->rests);
     heap_remove(&core->graces, &round->grace);
     list_remove(&round->due);
     list_remove(&round->link);

@@ -47,13 +47,15 @@ struct round {
     struct in_place *in_place; /* NULL: no push could be folded in place */
     uint64_t stuck_at;         /* 1 + core.accumulators_freed when an early fold freed nothing */
     struct results *results;   /* NULL: no node has a sum yet */
-    struct sums_copy copy;     /* for the store */
-    bool storing;              /* until EVENT_STORED */
-    uint64_t fold_at_ms;       /* no fold begins earlier: the store was full */
-    struct list pulls;         /* struct pull.link: waiting pulls */
-    struct action action;      /* ACTION_ROUND_CLOSED */
-    struct record closing;     /* RECORD_CLOSING */
-    struct record sums;        /* RECORD_SUMS */
+    struct results *rests; /* what rounding took away, until the next round closes; NULL: none */
+    struct sums_copy copy; /* for the store */
+    bool storing;          /* until EVENT_STORED */
+    uint64_t fold_at_ms;   /* no fold begins earlier: the store was full */
+    struct list pulls;     /* struct pull.link: waiting pulls */
+    struct action action;  /* ACTION_ROUND_CLOSED */
+    struct record closing; /* RECORD_CLOSING */
+    struct record sums;    /* RECORD_SUMS */
+    struct record carried; /* RECORD_RESTS */
 };
 
 /* What the rounds that exist at a time need, apart from tensors, if each worker pushes once in

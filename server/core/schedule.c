@@ -14,7 +14,7 @@ enum {
 };
 
 /* NULL: the round is the part's oldest. */
-static const struct round *round_before(const struct round *round)
+static struct round *round_before(const struct round *round)
 {
     const struct list *head = &round->part->rounds;
     return round->link.prev == head ? NULL : list_entry(round->link.prev, struct round, link);
@@ -76,6 +76,22 @@ static uint64_t first_retained(const struct round *closed)
     return closed->number < retain_rounds ? 0 : closed->number + 1 - retain_rounds;
 }
 
+/* The rests of a round that closes take the place of those of the round before. */
+static void replace_rests(struct core *core, struct round *round)
+{
+    struct round *before = round_before(round);
+    record_add(core, round->part, &round->carried,
+               (struct record){.kind = RECORD_RESTS,
+                               .round = round->number,
+                               .sums = {.data = round->rests->data,
+                                        .bytes = round->rests->bytes,
+                                        .stored = round->copy.stored.rests}});
+    if (before == NULL)
+        return;
+    results_unref(core, before->rests);
+    before->rests = NULL;
+}
+
 static void close_round(struct core *core, struct update *update, struct round *round,
                         bool in_place, uint64_t now_ms)
 {
@@ -92,7 +108,9 @@ static void close_round(struct core *core, struct update *update, struct round *
                                  .n_nodes = sums == NULL ? 0 : round->part->tape.size,
                                  .first_round = first_retained(round),
                                  .needed = in_place || (round->part->rules.carry && sums != NULL),
-                                 .stored = round->copy.stored}});
+                                 .stored = round->copy.stored.sums}});
+    if (round->rests != NULL)
+        replace_rests(core, round);
     core->stats.rounds_closed++;
     round->action.kind = ACTION_ROUND_CLOSED;
     round->action.round = round;
@@ -110,8 +128,12 @@ static bool store_sums(struct core *core, struct update *update, struct round *r
     if (!core->config.store_copies || !is_recorded(core, round->part) || sums == NULL ||
         !(in_place || round->part->rules.carry))
         return false;
-    round->copy = (struct sums_copy){
-        .action.kind = ACTION_STORE, .round = round, .data = sums->data, .bytes = sums->bytes};
+    round->copy = (struct sums_copy){.action.kind = ACTION_STORE,
+                                     .round = round,
+                                     .data = sums->data,
+                                     .bytes = sums->bytes,
+                                     .rests = round->rests == NULL ? NULL : round->rests->data,
+                                     .rests_bytes = round->part->rests_bytes};
     round->copy.action.copy = &round->copy;
     round->storing = true;
     part_ref(round->part);
@@ -203,7 +225,7 @@ static void go_on(struct core *core, struct update *update, struct round *round)
         round_free(core, round);
         return;
     }
-    round->copy.stored = NULL; /* no record names the copy, so the store drops it */
+    round->copy.stored = (struct stored_sums){0}; /* the store drops copies without a record */
     pull_answer_ready(core, update, round);
     round_due(core, round);
 }

@@ -123,7 +123,7 @@ enum code record_pushes_fit(const struct core *core, const struct part *part, ui
 /* For the end of one more round of the part. */
 enum code record_end_fits(const struct core *core, const struct part *part, struct error *error);
 
-/* The room for the records that end a round of the part: RECORD_CLOSING and RECORD_SUMS. */
+/* The room for the records that end a round of the part: CLOSING, SUMS and RESTS. */
 uint64_t record_room_of_end(const struct part *part);
 
 /* The room that is kept for the end of the part and of its open round. */

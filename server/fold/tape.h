@@ -22,7 +22,8 @@ struct node {
     uint64_t elements;
     uint64_t bytes;
     uint64_t offset; /* of the node in a round's results, which frozen nodes are not part of */
-    uint64_t carry_offset; /* of what rounding took away, in a round's results; 0: not carried */
+    bool carries;    /* what rounding takes away from a sum, its rests, is added to the next sum */
+    uint64_t rests_offset; /* of the node in a round's rests */
 };
 
 struct tape {

@@ -15,7 +15,7 @@
  *    retires the round is safe. A restart folds closed rounds again, so no sums are written. The
  *    exception is a round that was folded in place: of its pushes there are no bodies, so its sums
  *    take their place before the pushes count. Sums that carry on what rounding took away are
- *    written, too.
+ *    written, too. Their rests are kept until the next round is closed.
  * 6. If the log has grown, its copy is renewed without what is over, and written to a new file that
  *    replaces the old one.
  *
@@ -51,7 +51,7 @@ const struct disk_store_sizes disk_store_sizes_default = {
     .ahead = 1 << 20,
     .renew = 64 << 20};
 
-/* A range of the file `tensors`: a body, or the sums of a round. */
+/* A range of the file `tensors`: a body, or the sums or rests of a round. */
 struct disk_body {
     struct stored_body stored; /* first: intake.stored and sums_copy.stored point here */
     struct list place;         /* disk_store.bodies */
@@ -59,6 +59,7 @@ struct disk_body {
     uint64_t bytes;            /* of the range */
     uint64_t part;             /* 0: no record names it yet */
     uint64_t round;
+    bool is_rests;
     uint64_t over_after; /* the batch with the end of the body */
 
     /* While the body is being written. */
@@ -242,30 +243,43 @@ static uint64_t piece_hash(const void *data, uint64_t bytes, uint64_t number)
 
 /* -- Sums that cannot be folded again -- */
 
-bool disk_store_keep_sums(struct store *store, struct sums_copy *copy)
+/* Returns NULL if the bytes go to the log, or if copy->failed is set. */
+static struct stored_body *begin_copy(struct disk_store *w, struct sums_copy *copy,
+                                      const unsigned char *data, uint64_t bytes)
 {
-    struct disk_store *w = on_disk(store);
-    if (copy->bytes < w->sizes.body_min)
-        return true;
-    struct disk_body *sums = body_new(w, copy->bytes);
-    copy->failed = sums == NULL;
-    if (sums == NULL)
-        return true;
-    sums->copy = copy;
-    sums->data = copy->data;
-    sums->arrived = sums->length;
-    copy->stored = &sums->stored;
-    place_body(w, sums);
-    list_append(&w->queue, &sums->list);
-    return false;
+    if (bytes < w->sizes.body_min)
+        return NULL;
+    struct disk_body *body = body_new(w, bytes);
+    copy->failed |= body == NULL;
+    if (body == NULL)
+        return NULL;
+    body->copy = copy;
+    body->data = data;
+    body->arrived = body->length;
+    copy->unwritten++;
+    place_body(w, body);
+    list_append(&w->queue, &body->list);
+    return &body->stored;
 }
 
-void disk_store_forget_sums(struct store *store, struct stored_body *stored)
+bool disk_store_keep_sums(struct store *store, struct sums_copy *copy)
 {
-    struct disk_store *w = on_disk(store);
-    struct disk_body *sums = (struct disk_body *)(void *)stored;
-    if (sums != NULL && sums->part == 0)
-        free_body(w, sums);
+    copy->stored.sums = begin_copy(on_disk(store), copy, copy->data, copy->bytes);
+    copy->stored.rests = begin_copy(on_disk(store), copy, copy->rests, copy->rests_bytes);
+    return copy->unwritten == 0;
+}
+
+static void forget_copy(struct store *store, struct stored_body *stored)
+{
+    struct disk_body *body = (struct disk_body *)(void *)stored;
+    if (body != NULL && body->part == 0)
+        free_body(on_disk(store), body);
+}
+
+void disk_store_forget_sums(struct store *store, struct stored_sums stored)
+{
+    forget_copy(store, stored.sums);
+    forget_copy(store, stored.rests);
 }
 
 /* -- Records -- */
@@ -277,6 +291,7 @@ static void keep_stored(struct disk_store *w, const struct record *record,
     struct disk_body *body = (struct disk_body *)(uintptr_t)stored;
     body->part = record->part;
     body->round = record->round;
+    body->is_rests = record->kind == RECORD_RESTS;
     list_append(&w->parts[record->part % PART_LISTS], &body->list);
     w->has_bodies = true;
 }
@@ -291,12 +306,12 @@ static void take_over_body(struct disk_store *w, const struct record *record)
     keep_stored(w, record, &body->stored);
 }
 
-/* The rounds of the part before this one do not need their bodies any more. */
-static void end_bodies(struct disk_store *w, uint64_t part, uint64_t first_round)
+/* The rounds of the part before this one do not need their bodies, or only their rests. */
+static void end_bodies(struct disk_store *w, uint64_t part, uint64_t first_round, bool only_rests)
 {
     list_each (link, &w->parts[part % PART_LISTS]) {
         struct disk_body *body = list_entry(link, struct disk_body, list);
-        if (body->part != part)
+        if (body->part != part || (only_rests && !body->is_rests))
             continue;
         if (body->round >= first_round)
             return;
@@ -335,9 +350,12 @@ static bool disk_write_records(struct store *store, const struct list *records)
         else if (record->kind == RECORD_SUMS) {
             if (record->sums.stored != NULL)
                 keep_stored(w, record, record->sums.stored);
-            end_bodies(w, record->part, record->sums.first_round);
+            end_bodies(w, record->part, record->sums.first_round, false);
+        } else if (record->kind == RECORD_RESTS && record->sums.stored != NULL) {
+            keep_stored(w, record, record->sums.stored);
+            end_bodies(w, record->part, record->round, true);
         } else if (record->kind == RECORD_GONE)
-            end_bodies(w, record->part, UINT64_MAX);
+            end_bodies(w, record->part, UINT64_MAX, false);
         /* Without this record, a restart folds the round again. So no reply has to wait for it. */
         if (!can_fold_again(record))
             w->progress.needed = w->batches + 1;
@@ -499,10 +517,12 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
     if (!body_is_written(body))
         return DISK_NOTHING;
     task->ready = body->peer;
-    task->copy = body->copy;
-    if (task->copy == NULL)
+    if (body->copy == NULL)
         return DISK_BODY_READY;
-    task->copy->failed = body->full;
+    body->copy->failed |= body->full;
+    if (--body->copy->unwritten > 0)
+        return DISK_NOTHING;
+    task->copy = body->copy;
     return DISK_SUMS_READY;
 }
 
@@ -551,6 +571,7 @@ static enum code load(struct disk_store *w, struct pool *pool, const struct reco
     body->stored = *stored;
     body->part = record->part;
     body->round = record->round;
+    body->is_rests = record->kind == RECORD_RESTS;
     const char *why = "another body has the same place";
     if (claim_range(w, body)) {
         list_append(&w->parts[record->part % PART_LISTS], &body->list);
@@ -583,7 +604,7 @@ static enum code feed_entry(struct disk_store *w, struct core *core, uint64_t no
         load(w, pool, &record, record.push.stored, record.push.key.print.body_bytes,
              &record.push.body, error) != CODE_OK)
         return error->code;
-    if (record.kind == RECORD_SUMS && record.sums.stored != NULL &&
+    if ((record.kind == RECORD_SUMS || record.kind == RECORD_RESTS) && record.sums.stored != NULL &&
         load(w, pool, &record, record.sums.stored, record.sums.bytes, &record.sums.data, error) !=
             CODE_OK)
         return error->code;

@@ -35,7 +35,7 @@ void disk_store_forget_body(struct store *store, struct peer *peer);
 bool disk_store_keep_sums(struct store *store, struct sums_copy *copy);
 
 /* The records of the step with EVENT_STORED are written. Frees a copy that they do not name. */
-void disk_store_forget_sums(struct store *store, struct stored_body *stored);
+void disk_store_forget_sums(struct store *store, struct stored_sums stored);
 
 /* Work for any thread. */
 struct disk_task {

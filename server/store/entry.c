@@ -58,7 +58,7 @@ struct entry_term {
     uint32_t dtype;
 };
 
-struct entry_sums { /* followed by the counts and small sums */
+struct entry_sums { /* followed by the counts and small sums; rests have no counts */
     struct entry head;
     uint64_t bytes;
     uint64_t n_nodes; /* 0: no node has a contribution */
@@ -177,14 +177,15 @@ static void put_push(struct entry_room *room, const struct record *record, const
 static void put_sums(struct entry_room *room, const struct record *record, const struct area *area)
 {
     size_t n = record->sums.nodes == NULL ? 0 : record->sums.n_nodes;
+    const bool empty = n == 0 && record->kind == RECORD_SUMS;
     const struct stored_body *stored = record->sums.stored;
     /* Only a directory in memory has the segments. */
     const struct segment *segment = area == NULL ? NULL : record->sums.segment;
-    struct entry_sums sums = {.bytes = n == 0 ? 0 : record->sums.bytes,
+    struct entry_sums sums = {.bytes = empty ? 0 : record->sums.bytes,
                               .n_nodes = n,
                               .segment = segment == NULL ? 0 : segment->id,
                               .offset = stored != NULL ? stored->offset
-                                        : n == 0       ? AREA_NONE
+                                        : empty        ? AREA_NONE
                                         : segment == NULL
                                             ? offset_in(area, record->sums.data)
                                             : (uint64_t)(record->sums.data - segment->data),
@@ -232,6 +233,7 @@ void entry_write(struct entry_room *room, const struct record *record, const str
         put_push(room, record, area);
         break;
     case RECORD_SUMS:
+    case RECORD_RESTS:
         put_sums(room, record, area);
         break;
     case RECORD_GONE:
@@ -325,8 +327,8 @@ bool entry_claim(const struct entry *entry, struct area *area)
     const struct entry_sums *sums = (const void *)entry;
     if (entry->kind == RECORD_PUSH && entry->bytes >= sizeof *push && push->offset != AREA_NONE)
         return pool_restore(area, push->offset, NULL, push->body_bytes) != NULL;
-    if (entry->kind == RECORD_SUMS && entry->bytes >= sizeof *sums && sums->segment == 0 &&
-        sums->offset != AREA_NONE)
+    if ((entry->kind == RECORD_SUMS || entry->kind == RECORD_RESTS) &&
+        entry->bytes >= sizeof *sums && sums->segment == 0 && sums->offset != AREA_NONE)
         return pool_restore(area, sums->offset, NULL, sums->bytes) != NULL;
     return true;
 }
@@ -451,6 +453,17 @@ static const char *read_push(struct entry_rest *rest, struct area *area, struct 
     return body == NULL ? too_short : NULL;
 }
 
+/* Finds the bytes of sums or rests that are in no segment. */
+static const char *read_data(struct entry_rest *rest, struct area *area, struct arena *scratch,
+                             const struct entry_sums *sums, struct record *record)
+{
+    if (area == NULL && sums->offset != AREA_NONE) {
+        record->sums.stored = read_stored(scratch, sums->offset, sums->hash);
+        return record->sums.stored != NULL ? NULL : no_scratch;
+    }
+    return read_tensors(rest, area, sums->offset, sums->bytes, &record->sums.data);
+}
+
 static const char *read_sums(struct entry_rest *rest, struct area *area, struct arena *scratch,
                              struct record *record)
 {
@@ -473,13 +486,17 @@ static const char *read_sums(struct entry_rest *rest, struct area *area, struct 
                                      .weight = from[i].weight,
                                      .out_of_range = from[i].out_of_range != 0};
     record->sums.nodes = nodes;
-    if (sums->segment != 0)
-        return NULL;
-    if (area == NULL && sums->offset != AREA_NONE) {
-        record->sums.stored = read_stored(scratch, sums->offset, sums->hash);
-        return record->sums.stored != NULL ? NULL : no_scratch;
-    }
-    return read_tensors(rest, area, sums->offset, sums->bytes, &record->sums.data);
+    return sums->segment != 0 ? NULL : read_data(rest, area, scratch, sums, record);
+}
+
+static const char *read_rests(struct entry_rest *rest, struct area *area, struct arena *scratch,
+                              struct record *record)
+{
+    const struct entry_sums *sums = get_bytes(rest, sizeof *sums);
+    if (sums == NULL)
+        return too_short;
+    record->sums.bytes = sums->bytes;
+    return read_data(rest, area, scratch, sums, record);
 }
 
 const char *entry_read(const struct entry *entry, struct area *area, struct arena *scratch,
@@ -495,6 +512,8 @@ const char *entry_read(const struct entry *entry, struct area *area, struct aren
         return read_push(&rest, area, scratch, record);
     case RECORD_SUMS:
         return read_sums(&rest, area, scratch, record);
+    case RECORD_RESTS:
+        return read_rests(&rest, area, scratch, record);
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:

@@ -17,7 +17,7 @@
 #define GROW_BYTES      (UINT64_C(1) << 20)
 
 enum {
-    FORMAT = 5,
+    FORMAT = 6,
     PAGE_BYTES = 4096
 };
 
@@ -399,6 +399,8 @@ static enum code find_final_pushes(const struct state_log *log, const struct par
 /* Does a new core need the entries of the run? */
 static bool run_is_alive(const struct part_life *life, const struct log_run *run)
 {
+    if (run->kind == RECORD_RESTS && run->round + 1 != life->open_round)
+        return false;
     if (life->deleted || run->kind == RECORD_PART || run->round >= life->first_round)
         return !life->deleted;
     return life->last_final != NULL && run->worker < life->world_size &&

@@ -34,7 +34,7 @@ static struct entry *take_entry(struct span *in)
 /* The core does not take over the tensors of a record that it refuses. */
 static void free_tensors(const struct record *record)
 {
-    if (record->kind == RECORD_SUMS)
+    if (record->kind == RECORD_SUMS || record->kind == RECORD_RESTS)
         free(record->sums.data);
     else if (record->kind == RECORD_PUSH && record->push.n_terms > 0 &&
              record->push.key.print.body_bytes > PUSH_INLINE_BYTES)

@@ -1,5 +1,6 @@
 """Jobs that carry what rounding takes away from one round to the next, also over `kill -9`."""
 
+import os
 import random
 import struct
 import tempfile
@@ -22,7 +23,7 @@ class Carry(ServerCase):
     def spec_of_all(self, **fields):
         nodes = [node(I4_BLOCK, [4 * SIZE]), node(I8_BLOCK, [SIZE]), node(BF16, [7]),
                  node(F32, [7])]
-        return self.spec(nodes, 2, retain_rounds=1, carry=True, **fields)
+        return self.spec(nodes, 2, retain_rounds=3, carry=True, **fields)
 
     def message(self, job, round, worker):
         rng = random.Random(2 * round + worker)
@@ -85,6 +86,34 @@ class Carry(ServerCase):
                 reply = self.pull(job, round=round, wait_ms=int(wire.DEADLINE * 1000))
                 total += exact.decoded(I8_BLOCK, 2, bytes(reply.body))[1]
             self.assertTrue(least <= total <= most, total)
+
+    def test_retained_rounds_cost_only_their_sums(self):
+        size, rounds = 1 << 17, 65  # the rests of all rounds would be 34 MB, their sums are 4.5
+        data = exact.draw_blocks(I4_BLOCK, random.Random(1), size, 9)
+        tensors = [tensor(0, dtype=I4_BLOCK, shape=[size], data=data)]
+        for parent in ("/dev/shm", "/var/tmp"):
+            with tempfile.TemporaryDirectory(prefix="gradfold-", dir=parent) as folder:
+                options = "--memory", "32MiB", "--state-dir", folder
+                spec = self.spec([node(I4_BLOCK, [size])], 1, retain_rounds=rounds, carry=True)
+                sums = []
+                with Server(*options) as server:
+                    conn = server.connect()
+                    self.ask(conn, "create_job", spec=spec)
+                    for round in range(rounds + 2):
+                        self.ask(conn, "push", *push_message(spec.name, tensors, sequence=round,
+                                                             round=round, final=True))
+                        sums.append(bytes(self.ask(conn, "pull", job=spec.name, round=round,
+                                                   wait_ms=int(wire.DEADLINE * 1000)).body))
+                self.assertLess(sum(f.stat().st_blocks * 512 for f in os.scandir(folder)), 30e6)
+                with Server(*options) as server:
+                    reply = self.ask(server.connect(), "pull", job=spec.name, round=2)
+                    self.assertTrue(bytes(reply.body) == sums[2])
+
+    def test_many_workers_retain_fewer_rounds(self):
+        for world_size, most in ((1, 128), (65536, 32)):
+            spec = self.spec([], world_size, retain_rounds=most + 1)
+            self.expect(self.conn.call("create_job", spec=spec), wire.RESOURCE_EXHAUSTED,
+                        f"at most {most}")
 
     def test_it_needs_exact_sums(self):
         spec = self.spec([node(BF16, [1])], carry=True, accumulation=IN_ORDER)

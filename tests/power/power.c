@@ -165,7 +165,8 @@ static void step(struct event event)
     struct pull *sent[LANES * WORKERS * JOBS];
     size_t n_sent = 0;
     struct sums_copy *small = NULL;
-    struct stored_body *sums = event.kind == EVENT_STORED ? event.copy->stored : NULL;
+    struct stored_sums sums =
+        event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
     event.now_ms = p.now_ms;
     core_step(p.core, &event, &update);
     if (!store_write(p.store, &update.records))

@@ -109,15 +109,17 @@ static uint64_t push_bytes(const struct plan_job *job)
 uint64_t plan_result_bytes(const struct plan_job *job)
 {
     uint64_t bytes = 0;
+    uint64_t rests = 0;
     for (size_t i = 0; i < job->spec.n_nodes; i++) {
         const struct node_spec *node = &job->nodes[i];
         uint64_t size = dtype_alignment((enum dtype)node->dtype);
         if (node->requires_grad)
             bytes = (bytes + size - 1) / size * size + plan_sum_bytes(job, i);
         if (plan_carries(job, i))
-            bytes = (bytes + 3) / 4 * 4 + 4 * job->elements[i];
+            rests += 4 * job->elements[i];
     }
-    return pool_cost(bytes) * (job->spec.rules.retain_rounds + 1);
+    return pool_cost(bytes) * (job->spec.rules.retain_rounds + 1) +
+           (rests > 0 ? 2 * pool_cost(rests) : 0);
 }
 
 static void make_budgets(struct plan *plan, struct random *r)

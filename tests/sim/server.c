@@ -100,7 +100,8 @@ static void carry_out(struct sim *sim, struct action *action)
 
 static void step(struct sim *sim, struct event event)
 {
-    struct stored_body *sums = event.kind == EVENT_STORED ? event.copy->stored : NULL;
+    struct stored_sums sums =
+        event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
     event.now_ms = sim->now_ms;
     sim->current = &event;
     sim->events++;

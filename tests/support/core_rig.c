@@ -130,7 +130,8 @@ static void step_once(struct rig *rig, struct event event)
 {
     struct update update;
     struct follow_ups f = {.n = 0};
-    struct stored_body *sums = event.kind == EVENT_STORED ? event.copy->stored : NULL;
+    struct stored_sums sums =
+        event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
     event.now_ms = rig->now_ms;
     core_step(rig->core, &event, &update);
     rig->wake_at_ms = update.wake_at_ms;

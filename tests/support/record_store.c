@@ -109,7 +109,7 @@ static void close_round(struct record_store *store, uint64_t part, uint64_t clos
         struct kept_record *k = list_entry(link, struct kept_record, link);
         if (k->record.part != part || k->record.kind == RECORD_PART)
             continue;
-        if (k->record.round < created->round)
+        if (k->record.round < created->round || k->record.kind == RECORD_RESTS)
             retire(store, k);
         else if (k->record.round == closed && k->record.kind == RECORD_PUSH && !store->copies)
             forget_contents(k);
@@ -134,9 +134,9 @@ static void keep(struct record_store *store, const struct record *record)
         k->at = k->bytes > PUSH_INLINE_BYTES && !store->copies ? record->push.body : NULL;
     } else if (record->kind == RECORD_SUMS && store->copies && !record->sums.needed) {
         k->record.sums.fold_again = true;
-    } else if (record->kind == RECORD_SUMS && record->sums.nodes != NULL) {
-        size_t nodes = find_part(store, record->part)->record.spec->n_nodes;
-        k->list = copy_of(record->sums.nodes, nodes * sizeof(struct node_sum));
+    } else if (record->kind == RECORD_RESTS ||
+               (record->kind == RECORD_SUMS && record->sums.nodes != NULL)) {
+        k->list = copy_of(record->sums.nodes, record->sums.n_nodes * sizeof(struct node_sum));
         k->bytes = record->sums.bytes;
         const struct copied_sums *sums = (const void *)record->sums.stored;
         k->copy = copy_of(sums == NULL ? record->sums.data : sums->copy, k->bytes);
@@ -164,21 +164,29 @@ void record_store_write(struct record_store *store, const struct list *records)
 
 /* -- Copies of sums -- */
 
+static struct stored_body *copy_sums(const unsigned char *data, uint64_t bytes)
+{
+    struct copied_sums *sums = calloc(1, sizeof *sums + bytes);
+    must(sums != NULL);
+    memcpy(sums->copy, data, bytes);
+    return &sums->stored;
+}
+
 void record_store_keep_sums(struct record_store *store, struct sums_copy *copy)
 {
     unsigned turn = ++store->copied_sums % 16;
     copy->failed = turn % 8 == 7;
     if (turn % 8 == 0) /* the record carries them */
         return;
-    struct copied_sums *sums = calloc(1, sizeof *sums + copy->bytes);
-    must(sums != NULL);
-    memcpy(sums->copy, copy->data, copy->bytes);
-    copy->stored = &sums->stored;
+    copy->stored.sums = copy_sums(copy->data, copy->bytes);
+    if (copy->rests_bytes > 0)
+        copy->stored.rests = copy_sums(copy->rests, copy->rests_bytes);
 }
 
-void record_store_forget_sums(struct stored_body *stored)
+void record_store_forget_sums(struct stored_sums stored)
 {
-    free(stored);
+    free(stored.sums);
+    free(stored.rests);
 }
 
 bool record_store_intact(const struct record_store *store)
@@ -223,7 +231,7 @@ static struct record restored(const struct record_store *store, struct pool *poo
         record.push.n_terms = k->list == NULL ? 0 : record.push.n_terms;
         record.push.body = k->bytes > PUSH_INLINE_BYTES ? lend(pool, k) : k->copy;
         k->at = k->bytes > PUSH_INLINE_BYTES && !store->copies ? record.push.body : NULL;
-    } else if (record.kind == RECORD_SUMS && k->list != NULL) {
+    } else if ((record.kind == RECORD_SUMS || record.kind == RECORD_RESTS) && k->list != NULL) {
         record.sums.nodes = k->list;
         lend_sums(pool, k, &record);
         k->at = store->copies ? NULL : record.sums.data;

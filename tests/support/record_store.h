@@ -23,7 +23,7 @@ void record_store_write(struct record_store *store, const struct list *records);
 void record_store_keep_sums(struct record_store *store, struct sums_copy *copy);
 
 /* The records of the step with EVENT_STORED are written. */
-void record_store_forget_sums(struct stored_body *stored);
+void record_store_forget_sums(struct stored_sums stored);
 
 /* False: the core has changed memory that a store may still need. Call this function before the
  * core is freed. */

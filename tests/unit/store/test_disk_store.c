@@ -71,7 +71,8 @@ static void step(struct life *l, struct event event)
     struct update update;
     struct fold_task *fold = NULL;
     struct sums_copy *copy = NULL;
-    struct stored_body *sums = event.kind == EVENT_STORED ? event.copy->stored : NULL;
+    struct stored_sums sums =
+        event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
     event.peer = &l->peer;
     core_step(l->core, &event, &update);
     assert_true(store_write(l->store, &update.records));

@@ -161,7 +161,7 @@ static void entries_with_any_contents_are_read_safely(void **state)
             if (good && record.kind == RECORD_PUSH && record.push.n_terms > 0 &&
                 record.push.key.print.body_bytes > PUSH_INLINE_BYTES)
                 free(record.push.body);
-            if (good && record.kind == RECORD_SUMS)
+            if (good && (record.kind == RECORD_SUMS || record.kind == RECORD_RESTS))
                 free(record.sums.data);
             entry_part_sizes(copy, &retain_rounds, &world_size);
             entry_claim(copy, area);
