@@ -17,7 +17,7 @@ from server import SCALE
 
 PR_SET_PDEATHSIG = 1
 context = multiprocessing.get_context("forkserver")
-context.set_forkserver_preload([
+context.set_forkserver_preload(["pytest", "torch"] if torch.__version__ < "2" else [
     "pytest", "torch", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor",
     "transformers.trainer", "transformers.models.llama.modeling_llama", "peft",
     "pytorch_lightning"])
