@@ -33,8 +33,16 @@ def load_text():
 
 def network():
     return torch.nn.Sequential(
-        torch.nn.Embedding(128, 24), torch.nn.Flatten(), torch.nn.Linear(24 * CONTEXT, 192),
-        torch.nn.ReLU(), torch.nn.Linear(192, 128))
+        torch.nn.Embedding(128, 12), torch.nn.Flatten(), torch.nn.Linear(12 * CONTEXT, 48),
+        torch.nn.ReLU(), torch.nn.Linear(48, 128))
+
+
+def optimizers_of(model):
+    """Muon trains the hidden matrix, and AdamW the rest. PyTorch has Muon since version 2.9."""
+    hidden = model[2].weight
+    others = [parameter for parameter in model.parameters() if parameter is not hidden]
+    return [getattr(torch.optim, "Muon", torch.optim.AdamW)([hidden], lr=0.01),
+            torch.optim.AdamW(others, lr=0.005)]
 
 
 def loss_of(model, text, size=16):
@@ -61,15 +69,16 @@ def main():
     torch.set_num_threads(1)
     torch.manual_seed(os.getpid())  # each machine reads other parts of the text
     text, model = load_text(), network()
-    opt = torch.optim.Adam(model.parameters(), lr=0.002)
-    with gradfold.torch.DiLoCo(opt, model, options.server, job=options.job, rounds=options.rounds,
-                               sync_seconds=options.sync_seconds) as outer:
+    optimizers = optimizers_of(model)
+    with gradfold.torch.DiLoCo(optimizers, model, options.server, job=options.job, wire="int4",
+                               rounds=options.rounds, sync_seconds=options.sync_seconds) as outer:
         shown = time.monotonic()
         while not outer.done:
-            opt.zero_grad()
+            model.zero_grad()
             loss = loss_of(model, text)
             loss.backward()
-            opt.step()
+            for opt in optimizers:
+                opt.step()
             if time.monotonic() > shown + 2:
                 shown = time.monotonic()
                 print(f"round {outer.round}: loss {loss.item():.2f}", flush=True)

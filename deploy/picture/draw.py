@@ -45,10 +45,11 @@ def _curve(lanes, end):
     return points
 
 
-def picture(lanes, every_step):
+def picture(lanes, every_step, inner):
     """lanes: for each machine its steps (begin, end, loss), and the hash of its weights. The hash
     is None if the machine was killed.
-    every_step: the steps of the machines that exchange gradients in every step"""
+    every_step: the steps of the machines that exchange gradients in every step
+    inner: the name of the optimizer"""
     end = max(steps[-1][1] for steps, _ in lanes)
     curves = [_curve(every_step, end), _curve([steps for steps, _ in lanes], end)]
     losses = [loss for curve in curves for _, loss in curve]
@@ -74,7 +75,7 @@ def picture(lanes, every_step):
         text(x(when) + 6, TOP - 14, what, f"bold {colour}")
 
     text(24, 42, "One machine is killed. One joins. Training goes on.", "title ink")
-    text(24, 68, "Processes behind emulated links of 20 Mbit/s. Blue: training steps.", "soft")
+    text(24, 68, f"Processes behind emulated links of 5 Mbit/s. Blue: steps of {inner}.", "soft")
     text(NAMES, LANES - 10, "weights", "soft")
     for number, (steps, found) in enumerate(lanes):
         top = LANES + number * LANE
@@ -95,7 +96,7 @@ def picture(lanes, every_step):
         out.append(f'<path d="M{LEFT} {y(loss)}H{RIGHT}" class="idle-line"/>')
         text(LEFT - 10, y(loss) + 5, loss, "soft end")
     for curve, colour, names in zip(curves, ("grey", "blue"), (
-            ("exchange in", "every step"), ("DiLoCo",))):
+            ("exchange in", "every step"), ("DiLoCo with", "4 bits"))):
         points = " ".join(f"{x(when)},{y(loss)}" for when, loss in curve)
         out.append(f'<polyline points="{points}" class="{colour}-line"/>')
         for line, name in enumerate(names):

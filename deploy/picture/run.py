@@ -2,8 +2,8 @@
 
 usage: run.py GRADFOLDD PICTURE
 
-1. Each machine is a process with a link of its own to the server: 20 Mbit/s and 20 ms.
-2. Four machines train with DiLoCo. One is killed, and later a new one joins.
+1. Each machine is a process with a link of its own to the server: 5 Mbit/s and 20 ms.
+2. Four machines train with DiLoCo and 4 bits. One is killed, and later a new one joins.
 3. At the same time, four others train the same model with DistributedOptimizer, which exchanges the
    gradients in every step.
 4. All machines that finish must have the same weights. Then the picture is written.
@@ -33,7 +33,7 @@ import torch  # noqa: E402
 
 import gradfold.torch  # noqa: E402
 
-MEGABITS, DELAY = 20, 0.02
+MEGABITS, DELAY = 5, 0.02
 STEP_SECONDS = 0.04
 ROUNDS, SYNC_SECONDS = 20, 0.9
 PR_SET_PDEATHSIG = 1
@@ -43,30 +43,32 @@ NEW, JOIN_AT = 5, 13.0
 
 # -- The machines ---------------------------------------------------------------------------------
 
-def step(model, opt, text, trace):
+def step(model, optimizers, text, trace):
     """Makes a training step. Writes down when it began to compute, when it ended, and the loss."""
     begin = time.monotonic()
-    opt.zero_grad()
+    model.zero_grad()
     loss = text_worker.loss_of(model, text)
     loss.backward()
     time.sleep(max(0, begin + STEP_SECONDS - time.monotonic()))
     print(json.dumps([begin, time.monotonic(), loss.item()]), file=trace)
-    opt.step()
+    for opt in optimizers:
+        opt.step()
 
 
-def train_far_apart(address, machine, model, opt, text, trace):
-    with gradfold.torch.DiLoCo(opt, model, address, job="far-apart", rounds=ROUNDS, grace=2,
-                               sync_seconds=SYNC_SECONDS, shared_memory=False) as outer:
+def train_far_apart(address, machine, model, optimizers, text, trace):
+    with gradfold.torch.DiLoCo(optimizers, model, address, job="far-apart", rounds=ROUNDS, grace=2,
+                               sync_seconds=SYNC_SECONDS, wire="int4",
+                               shared_memory=False) as outer:
         while not outer.done:
-            step(model, opt, text, trace)
+            step(model, optimizers, text, trace)
     print(json.dumps(text_worker.hash_of(model)), file=trace)
 
 
-def train_every_step(address, machine, model, opt, text, trace):
-    with gradfold.torch.DistributedOptimizer(opt, model, address, rank=machine - 1, world_size=4,
-                                             job="every-step", shared_memory=False) as opt:
-        while True:  # until the process is killed
-            step(model, opt, text, trace)
+def train_every_step(address, machine, model, optimizers, text, trace):
+    opt = gradfold.torch.DistributedOptimizer(optimizers, model, address, rank=machine - 1,
+                                              world_size=4, job="every-step", shared_memory=False)
+    while True:  # until the process is killed
+        step(model, [opt], text, trace)
 
 
 class Machine:
@@ -90,9 +92,9 @@ class Machine:
                 torch.set_num_threads(1)
                 torch.manual_seed(number)
                 model = text_worker.network()
-                opt = torch.optim.Adam(model.parameters(), lr=0.002)
+                optimizers = text_worker.optimizers_of(model)
                 with open(self._trace, "w", encoding="ascii", buffering=1) as trace:
-                    train(address, number, model, opt, text, trace)
+                    train(address, number, model, optimizers, text, trace)
             os._exit(0)
         except BaseException as error:
             print(f"demo: machine {number} failed: {error}", file=sys.stderr, flush=True)
@@ -169,6 +171,7 @@ def main():
     program, picture = sys.argv[1:]
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     text = text_worker.load_text()
+    inner = type(text_worker.optimizers_of(text_worker.network())[0]).__name__
     machines, others = [], []
     with tempfile.TemporaryDirectory(prefix="gradfold-demo.") as folder:
         server, address = start_server(program, folder)
@@ -190,7 +193,7 @@ def main():
         print(f"  machine {number}: " + (f"SHA-256 of the weights {found}" if found else "killed"))
     if len(hashes) != 1:
         sys.exit("demo: the weights of the machines differ")
-    pathlib.Path(picture).write_text(draw.picture(lanes, slow), encoding="utf-8")
+    pathlib.Path(picture).write_text(draw.picture(lanes, slow, inner), encoding="utf-8")
     print(f"The picture is in {picture}. Open it in a browser.")
 
 

@@ -69,7 +69,7 @@ def test_the_outer_step_takes_the_mean_change_of_all_steps(address, name, client
     """The other worker has made 12 steps without a change. So a quarter of this worker's change
     remains. The outer step adds half of the velocity, as Nesterov momentum does."""
     model = linear()
-    inner, outer = wrap(address, name, model, wire=wire, min_workers=2)
+    inner, outer = wrap(address, name, model, wire=wire, min_workers=2, outer_momentum=0.5)
     with outer:
         start = parameters(model)
         train(model, inner, 3)
@@ -105,6 +105,17 @@ def test_start_and_states_add_little_to_the_traffic(running, name, wire, size):
     with Proxy(running.address) as proxy:
         run_workers(4, work)
     assert 0.99 < proxy.bytes / (4 * 2 * rounds * np.prod(shape) * size) < 1.1
+
+
+def test_the_outer_momentum_begins_after_ten_rounds(address, name):
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight).grad = -torch.ones(1, 1)
+    (inner, outer), seen = wrap(address, name, model, lr=1, sync_every=1), [0]
+    with outer:
+        for _ in range(12):
+            inner.step()
+            seen.append(model.weight.item())
+    assert np.diff(seen).tolist() == [1] * 10 + [1.75, 1.875]
 
 
 def test_steps_during_an_exchange_are_kept(address, name, client):

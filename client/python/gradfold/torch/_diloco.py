@@ -50,7 +50,8 @@ class DiLoCo:
     sync_seconds:   seconds instead of steps, for machines of different speed
     fragments:      parts of the model that are exchanged in turn
     overlap:        False: wait for each result. Then the same workers get the same weights again.
-    outer_lr, outer_momentum: of the outer step, SGD with Nesterov momentum
+    outer_lr, outer_momentum: of the outer step, SGD with Nesterov momentum. By default, the
+                    momentum is 0 in the first ten rounds, and then 0.5.
     wire:           dtype of the exchanged changes: "f32", "bf16", "int8" or "int4". What rounding
                     takes away is sent in the next round.
     min_workers:    a round needs so many workers
@@ -83,7 +84,7 @@ class DiLoCo:
                  address: Optional[str] = None, *,
                  job: Optional[str] = None, rounds: Optional[int] = None, sync_every: int = 100,
                  sync_seconds: Optional[float] = None, fragments: int = 1, overlap: bool = True,
-                 outer_lr: float = 1.0, outer_momentum: float = 0.5, wire: str = "bf16",
+                 outer_lr: float = 1.0, outer_momentum: Optional[float] = None, wire: str = "bf16",
                  min_workers: int = 1, grace: float = 10.0, stateful: Iterable[Any] = (),
                  state_every: Optional[int] = None, timeout: float = 3600.0, **connect: Any):
         if wire not in WIRE:

@@ -102,12 +102,17 @@ class Options:
     overlap: bool
     has_twins: bool  # other workers may make the same steps, through torch.distributed
     lr: float
-    momentum: float
+    momentum: Optional[float]
     wire: str
     min_workers: int
     grace: float
     state_every: int
     timeout: float
+
+    def momentum_in(self, number: int) -> float:
+        """The outer momentum of a round. tests/bench/outer_step.txt has the reason for the default.
+        """
+        return (0.0 if number < 10 else 0.5) if self.momentum is None else self.momentum
 
 
 @dataclass(frozen=True)
@@ -238,8 +243,8 @@ class Fragment:
 
     # -- State ------------------------------------------------------------------------------------
 
-    def _outer_settings(self) -> List[float]:
-        return [float(self._options.lr), float(self._options.momentum)]
+    def _outer_settings(self) -> List[Optional[float]]:
+        return [self._options.lr, self._options.momentum]
 
     def state(self, common: Common) -> List[Any]:
         return [self._outer_settings(), common.round, common.total_steps, _narrow(common.weights),
@@ -432,7 +437,8 @@ class Fragment:
                 moves = np.repeat([weight > 0 for weight in weights],
                                   [slot.tensor.numel() for slot in self._slots])
                 newest = replace(newest, velocity=newest.velocity * moves)
-            self._newest = newest.after(change, steps, self._options.lr, self._options.momentum)
+            self._newest = newest.after(change, steps, self._options.lr,
+                                        self._options.momentum_in(newest.round))
 
     def _complaint(self) -> str:
         """Says for whom the newest round has waited."""
