@@ -118,6 +118,20 @@ def test_the_outer_momentum_begins_after_ten_rounds(address, name):
     assert np.diff(seen).tolist() == [1] * 10 + [1.75, 1.875]
 
 
+def test_a_worker_that_returns_does_not_wait_at_another_fragment(address, name):
+    def work(number):
+        for steps in (6, 99) if number else (99,):
+            model = build(linear)
+            inner, outer = wrap(address, name, model, fragments=2, min_workers=2, rounds=4,
+                                timeout=20 * SCALE)
+            with outer:
+                while not outer.done and outer.steps < steps:
+                    train(model, inner, 1)
+        return parameters(model)
+
+    assert all(map(torch.equal, *run_workers(2, work)))
+
+
 def test_steps_during_an_exchange_are_kept(address, name, client):
     """The round cannot close before a second worker has pushed."""
     model, alone = linear(), linear()

@@ -189,6 +189,10 @@ def misuse(machine, again, how):
         del os.environ["GRADFOLD_RANK"]
     place = {"rank": process, "world_size": 2} if how == "own ranks" else {}
     opt = gt.DistributedOptimizer(opt, model, **place)
+    if how == "no_sync":
+        with model.no_sync():
+            loss_of(model, 0, [process]).backward()
+        opt.step()
     opt.weight = 1 + process
     loss_of(model, 0, [process]).backward()
 
@@ -196,7 +200,7 @@ def misuse(machine, again, how):
 @pytest.mark.parametrize("how, said", [
     ("a part outside", "wrap the whole model"), ("elastic", "without DDP and FSDP2"),
     ("no rank", "set GRADFOLD_RANK"), ("own ranks", "the number of their machine"),
-    ("own weights", "the same opt.weight")])
+    ("own weights", "the same opt.weight"), ("no_sync", "has not averaged")])
 def test_misuse_is_refused(address, name, how, said):
     with pytest.raises(Failure, match=f"Error: .*{said}"):
         run_machines(address, name, (2,), misuse, how=how)

@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from conftest import die_with_the_tests  # noqa: E402
-from loops import KINDS, build, data, draw, run_workers, train  # noqa: E402
+from loops import KINDS, build, data, draw, run_workers, train, train_alone  # noqa: E402
 from server import Server  # noqa: E402
 
 import gradfold  # noqa: E402
@@ -366,3 +366,14 @@ def test_all_workers_stop_when_their_job_is_deleted(address, name, client, kind)
 
     assert max(run_workers(2, work)) < 12
     assert name not in client.jobs()
+
+
+def test_only_the_first_worker_has_a_checkpoint_of_plain_pytorch(address, name):
+    def work(number):
+        model = build(layers)
+        inner = torch.optim.Adam(model.parameters())
+        train_alone(model, inner, 1, 3 * (number == 0))
+        train("DistributedOptimizer", address, name, number, 2, model, inner, 2)
+        return pack(model.state_dict()).tobytes()
+
+    assert len(set(run_workers(2, work))) == 1

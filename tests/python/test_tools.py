@@ -138,7 +138,7 @@ def with_lightning(run):
 
 
 def train(machine, again, tool, layout, options, random=False, dies=(), at=0, saves=False,
-          moves=False, overflow=None, epochs=(EPOCHS, EPOCHS), momentum=0.9):
+          moves=False, overflow=None, epochs=(EPOCHS, EPOCHS), momentum=0.9, generator=False):
     """layout: the processes of all machines; options: None for the oracle; random: with dropout and
     shuffled data; dies, at: machines and their last step; moves: to a new job after that"""
     import peft
@@ -158,11 +158,13 @@ def train(machine, again, tool, layout, options, random=False, dies=(), at=0, sa
                                                       tool is with_trainer))
             if owners[i % len(owners)] == machine]
     batch = BATCH * (len(owners) if options is None else 1)
+    order = torch.Generator().manual_seed(1) if generator else None
     if moves and again:
         os.environ["GRADFOLD_JOB"] += "-moved"
     tool(types.SimpleNamespace(
         model=model, opt=opt, schedule=schedule, data=data, batch=batch, options=options,
-        loader=torch.utils.data.DataLoader(data, batch, shuffle=random), random=random,
+        loader=torch.utils.data.DataLoader(data, batch, shuffle=random, generator=order),
+        random=random,
         size=int(os.environ.get("WORLD_SIZE", 1)), epochs=epochs[machine], saves=saves,
         resumes=saves and again, scaler=None if overflow is None else torch.amp.GradScaler("cpu")))
     return weights_of(model)
@@ -241,6 +243,39 @@ def test_diloco_continues_from_a_checkpoint_of_the_library(weights, tool, dies):
 def test_another_number_of_steps_is_refused(weights, options):
     with pytest.raises(Failure, match="this worker plans [69] steps, and its job [69]"):
         weights(with_accelerate, options, epochs=(3, 2))
+
+
+@pytest.mark.parametrize("tool, more", [
+    (with_accelerate, {"layout": (2, 1)}), (with_accelerate, {"generator": True}),
+    (with_lightning, {"generator": True})])
+def test_a_loader_with_its_own_generator_has_the_same_order_after_a_restart(weights, tool, more):
+    assert np.array_equal(weights(tool, {}, random=True, dies=[0], at=4, **more),
+                          weights(tool, {}, random=True, **more))
+
+
+def misused(run):
+    import transformers
+
+    from gradfold.accelerate import batches
+    from gradfold.transformers import GradfoldCallback
+    if run.options == "best":
+        args = transformers.TrainingArguments("out", save_strategy="no",
+                                              load_best_model_at_end=True)
+        GradfoldCallback(transformers.Trainer(run.model, args), sync_every=2)
+    accelerator = accelerated(run)
+    *prepared, loader = accelerator.prepare(run.model, run.opt, run.schedule, run.loader)
+    for _ in range(2):
+        for batch in batches(accelerator, loader):
+            if run.options != "unused":
+                accelerated_step(accelerator, *prepared, batch)
+
+
+@pytest.mark.parametrize("how, layout, said", [
+    ("best", (1,), "cannot use load_best_model_at_end"), ("twice", (1,), "pass `epochs`"),
+    ("unused", (1,), "use each batch"), ("sizes", (2, 1), "calls the scheduler 1 times")])
+def test_misuse_is_refused(weights, how, layout, said):
+    with pytest.raises(Failure, match=f"Error: .*{said}"):
+        weights(misused, how, layout)
 
 
 def program_of_the_page(machine, again, file):

@@ -4,8 +4,8 @@ import math
 from typing import Any, Iterator, List, Mapping, Optional
 
 from .torch._accumulation import accumulates
-from .torch._loop import Loop, open_loop
-from .torch._seeds import Seeds
+from .torch._loop import Agreed, Loop, open_loop
+from .torch._seeds import Shuffles
 
 __all__ = ["batches"]
 
@@ -37,17 +37,28 @@ def batches(accelerator: Any, loader: Any, *, epochs: int = 1, max_steps: Option
                          "its model. Use the optimizers of gradfold.torch for other programs")
     if not accelerator.gradient_state.sync_with_dataloader:
         raise ValueError("cannot count the steps of an epoch with sync_with_dataloader=False")
-    size = accelerator.gradient_accumulation_steps
+    jobs = vars(accelerator._optimizers[0]).setdefault("_gradfold_jobs", set())
+    if options.get("job") in jobs:
+        raise ValueError("batches() yields the batches of a whole training: pass `epochs` instead "
+                         "of calling it for each epoch. A new training needs a new job name")
+    size, shuffles = accelerator.gradient_accumulation_steps, Shuffles()
     steps = math.ceil(len(loader) / size)
+    repeats = any(scheduler.step_with_optimizer and not scheduler.split_batches
+                  for scheduler in accelerator._schedulers)
+    pace = Agreed(accelerator.num_processes if repeats else 1,
+                  "Accelerate calls the scheduler {} times in a step here, and {} times on another "
+                  "machine: do not prepare the scheduler, but pass stateful=[scheduler]")
     loop = open_prepared(accelerator, accelerator._optimizers[0], models[0],
-                         accelerator._schedulers, step, max_steps or epochs * steps, options)
+                         [pace, *accelerator._schedulers], step, max_steps or epochs * steps,
+                         options)
+    jobs.add(options.get("job"))
     try:
         while not loop.done:
             epoch, made = divmod(loop.step, steps)
             rest = accelerator.skip_first_batches(loader, made * size) if made else loader
             loader.set_epoch(epoch)
             rest.set_epoch(epoch)
-            Seeds.begin_epoch(epoch)
+            shuffles.begin(epoch, [loader])
             accelerator.step = 0
             for i, batch in enumerate(rest, made * size):
                 if i % size == 0:
@@ -64,7 +75,7 @@ def batches(accelerator: Any, loader: Any, *, epochs: int = 1, max_steps: Option
         loop.close(complete=False)
 
 
-def open_prepared(accelerator: Any, optimizer: Any, model: Any, schedulers: List[Any], step: int,
+def open_prepared(accelerator: Any, optimizer: Any, model: Any, stateful: List[Any], step: int,
                   total: int, options: Mapping[str, Any]) -> Loop:
     """Joins the job with objects that Accelerate has prepared."""
     if accelerator.distributed_type in ("DEEPSPEED", "MEGATRON_LM", "XLA"):
@@ -72,7 +83,7 @@ def open_prepared(accelerator: Any, optimizer: Any, model: Any, schedulers: List
                          "or FSDP2 inside of a machine")
     while hasattr(optimizer.optimizer, "gradient_state"):  # prepared twice
         optimizer = optimizer.optimizer
-    loop = open_loop(optimizer.optimizer, model, [*schedulers, accelerator.scaler], step, total,
+    loop = open_loop(optimizer.optimizer, model, [*stateful, accelerator.scaler], step, total,
                      accumulates, options)
     optimizer.__setstate__({})  # with a GradScaler, Accelerate has kept the old step()
     return loop

@@ -8,7 +8,7 @@ import sys
 from typing import Any, Optional
 
 from .torch._loop import Loop, open_loop
-from .torch._seeds import Seeds
+from .torch._seeds import Shuffles
 
 __all__ = ["GradfoldCallback"]
 
@@ -31,13 +31,19 @@ class GradfoldCallback(_Callback):  # type: ignore[misc]
     """
 
     def __init__(self, **options: Any):
-        self._options = options
+        self._options, self._shuffles = options, Shuffles()
         self._loop: Optional[Loop] = None
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         if not module.automatic_optimization or trainer.strategy.handles_gradient_accumulation:
             raise ValueError("gradfold needs automatic optimization, with DDP or FSDP2 inside of a "
                              "machine. Use the optimizers of gradfold.torch in a loop of your own")
+        for callback in trainer.callbacks:
+            averages = any("WeightAveraging" in kind.__name__ for kind in type(callback).__mro__)
+            if averages and ("sync_every" in self._options or
+                             getattr(callback, "_model_contains_batch_norm", False)):
+                raise ValueError(f"cannot use {type(callback).__name__} with sync_every or "
+                                 "BatchNorm: each machine would end with another model")
         total = trainer.estimated_stepping_batches
         if not 0 < total < math.inf:
             raise ValueError("cannot count the steps of this training: set max_steps")
@@ -76,7 +82,7 @@ class GradfoldCallback(_Callback):  # type: ignore[misc]
         loop.on_run_start = on_run_start
 
     def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
-        Seeds.begin_epoch(trainer.current_epoch)
+        self._shuffles.begin(trainer.current_epoch, trainer.fit_loop._combined_loader.flattened)
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, index: int) -> None:
         if (self._size, self._batches) != (trainer.accumulate_grad_batches,

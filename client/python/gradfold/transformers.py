@@ -27,6 +27,9 @@ class GradfoldCallback(TrainerCallback):
             raise TypeError("cannot skip steps in this Trainer: pip install --upgrade transformers")
         if trainer.args.auto_find_batch_size:
             raise ValueError("cannot use auto_find_batch_size: one machine would begin anew alone")
+        if trainer.args.load_best_model_at_end and "sync_every" in options:
+            raise ValueError("cannot use load_best_model_at_end with sync_every: each machine "
+                             "would end with another model")
         self._trainer, self._options = trainer, options
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -67,6 +70,9 @@ class GradfoldCallback(TrainerCallback):
                                           args.world_size == 1)
         if batches:
             self._loop.begin_step(int(tokens.flatten()[0]) if counted else None)
+        elif 0 < self._first == self._loop.step:
+            raise RuntimeError(f"cannot skip the batches of {self._first} steps: give the data set "
+                               "a length, or let it repeat itself")
         return batches, tokens
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

@@ -20,6 +20,8 @@ def save_checkpoint(path: str, model: torch.nn.Module, optimizer: OneOrMore, **m
     """Saves the model, the optimizer and further values, such as `step=…` or
     `schedule=scheduler.state_dict()`. Call it after `step()`. If the process is killed meanwhile,
     the old file remains. A power failure may damage the file."""
+    if any(hasattr(part, "unshard") for part in model.modules()):
+        raise TypeError("cannot save a model with FSDP2: use torch.distributed.checkpoint")
     more = {key: without_functions(value) for key, value in more.items()}
     content = {"model": model.state_dict(),
                "optimizer": describe_optimizer(model, as_one(optimizer)), **more}

@@ -1,6 +1,7 @@
 """DiLoCo: counts the steps of an optimizer, and lets fragments exchange weights (_fragment.py)."""
 
 import heapq
+import logging
 import time
 from typing import Any, Callable, Dict, Iterable, List, Mapping, Optional, Tuple
 
@@ -23,6 +24,7 @@ from ._training import Training
 # have 16. So states add less than a tenth to the traffic of four workers.
 _STATE_EVERY = {"f32": 4, "bf16": 8, "int8": 16, "int4": 32}
 _STRANGE_STEPS = 3  # so many changes of the weights by others are no coincidence
+_log = logging.getLogger("gradfold")
 
 
 class DiLoCo:
@@ -48,7 +50,7 @@ class DiLoCo:
                     never
     sync_every:     steps from the result of an exchange to the next exchange
     sync_seconds:   seconds instead of steps, for machines of different speed
-    fragments:      parts of the model that are exchanged in turn
+    fragments:      parts of the model that are exchanged in turn, or together without overlap
     overlap:        False: wait for each result. Then the same workers get the same weights again.
     outer_lr, outer_momentum: of the outer step, SGD with Nesterov momentum. By default, the
                     momentum is 0 in the first ten rounds, and then 0.5.
@@ -76,6 +78,8 @@ class DiLoCo:
         with outer:
             ...
             gradfold.torch.save_checkpoint("checkpoint", model, opt, outer=outer.state_dict())
+
+    With DDP or FSDP2, only the first process of a machine has state_dict() and `weights`.
     """
 
     is_open = _has_stepped = False
@@ -102,7 +106,8 @@ class DiLoCo:
         self._name, self._patience = job_name(job), timeout
         self.steps = 0  # of this worker
         self._clock: Callable[[], float] = time.monotonic if sync_seconds else lambda: self.steps
-        options = Options(rounds, sync_seconds or sync_every, overlap and not has_twins, has_twins,
+        self._overlap = overlap and not has_twins
+        options = Options(rounds, sync_seconds or sync_every, self._overlap, has_twins,
                           outer_lr, outer_momentum, wire, min_workers, grace, state_every, timeout)
         self._model = Model(self.group, optimizer)
         self._training = Training(self._model, optimizer, stateful)
@@ -154,16 +159,20 @@ class DiLoCo:
                    ", or use more fragments")
         for i, fragment in enumerate(self._fragments):
             fragment.join(servers)
-            fragment.due = self._clock() + fragment.period * (i + 1) / len(self._fragments)
+            phase = (i + 1) / len(self._fragments) if self._overlap else 1
+            fragment.due = self._clock() + fragment.period * phase
             self._between_steps()
         check_list(self._client, self._name)  # others may have started at the same time
         found = self._fragments[0].found
         warn_of_earlier_run(self._name, found, found.open_round and self.round, "rounds")
+        if found.open_round and self._training.lacks_scheduler:
+            _log.warning("gradfold: the scheduler of this worker does not follow the others of job "
+                         "'%s': pass stateful=[scheduler]", self._name)
 
     def _step(self, step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         if ignores_step(self._last):
             return step(*arguments, **keywords)
-        self._lead(self._between_steps)  # if the program does not ask for `done`
+        self.between_steps()  # if the program does not ask for `done`
         result = step(*arguments, **keywords)
         self.after_step()
         return result
@@ -178,6 +187,10 @@ class DiLoCo:
                 "the weights change, but not by the optimizer that DiLoCo has got, so its steps "
                 "would be lost. Create the DiLoCo with the optimizer that makes the steps, and let "
                 "other libraries such as accelerate prepare that one before")
+
+    def between_steps(self) -> None:
+        """Sends and loads the states of schedulers, which have just made their step."""
+        self._lead(self._between_steps)
 
     def _between_steps(self) -> None:
         for fragment in self._fragments:
@@ -212,8 +225,13 @@ class DiLoCo:
         self._known = self._model.versions()
 
     def _exchange(self) -> None:
+        """Without overlap, a worker pushes all fragments before it waits for one. Otherwise two
+        workers could wait for each other at different fragments."""
+        due = [fragment.is_due(self._clock()) for fragment in self._fragments]
+        for fragment, is_due in zip(self._fragments, due):
+            fragment.after_step(is_due if self._overlap else any(due))
         for fragment in self._fragments:
-            fragment.after_step(self._clock())
+            fragment.collect(self._clock())
         if all(fragment.done for fragment in self._fragments):
             for fragment in self._fragments:
                 fragment.leave()
@@ -225,6 +243,8 @@ class DiLoCo:
             self._lead(lambda: self._leave(failure))
         elif self.group.leads:  # the other processes may not answer
             self._disconnect(failure)
+            _log.warning("gradfold: this machine has left job '%s' early: its model has local "
+                         "weights, not the common ones", self._name)
 
     def _leave(self, failure: Optional[type]) -> None:
         if all(fragment.done for fragment in self._fragments):

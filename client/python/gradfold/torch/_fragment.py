@@ -550,14 +550,19 @@ class Fragment:
 
     # -- Local steps ------------------------------------------------------------------------------
 
-    def after_step(self, now: float) -> None:
-        """Starts an exchange if it is due, and ends one that is complete."""
+    def is_due(self, now: float) -> bool:
+        return self._exchange is None and now >= self.due and not self.done
+
+    def after_step(self, exchange: bool) -> None:
+        """Counts a step, and starts an exchange if asked to."""
         self._steps += 1
-        if self._exchange is None and now >= self.due and not self.done:
+        if exchange and self._exchange is None and not self.done:
             self._begin_exchange()
-        if self._exchange is None or (self._options.overlap and self._exchange.is_alive()):
-            return
-        self._end_exchange(now)
+
+    def collect(self, now: float) -> None:
+        """Ends an exchange that is complete. Without overlap, waits for that."""
+        if self._exchange is not None and not (self._options.overlap and self._exchange.is_alive()):
+            self._end_exchange(now)
 
     def _begin_exchange(self) -> None:
         self._sent, self._sent_steps = self._local.read(), self._steps

@@ -7,6 +7,7 @@
    schedulers have made their step. It stops when `done` is True.
 """
 
+import logging
 import math
 from fractions import Fraction
 from typing import Any, Callable, Dict, List, Mapping, Optional, Union
@@ -20,21 +21,23 @@ from ._optimizer import DistributedOptimizer
 from ._seeds import Seeds
 from ._training import ROUND
 
+_log = logging.getLogger("gradfold")
 
-class _Plan:
-    """Travels with the state, and refuses a worker that plans another number of steps."""
 
-    def __init__(self, total: int):
-        self._total = total
+class Agreed:
+    """A number that travels with the state. A worker with another number is refused.
+
+    complaint: a text with a place for the number of this worker, and one for that of the job"""
+
+    def __init__(self, number: int, complaint: str):
+        self._number, self._complaint = number, complaint
 
     def state_dict(self) -> Dict[str, Any]:
-        return {"total": np.array([self._total])}
+        return {"number": np.array([self._number])}  # a plain number would count as a setting
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if state["total"][0] != self._total:
-            raise ValueError(
-                f"this worker plans {self._total} steps, and its job {state['total'][0]}: set the "
-                "same maximal number of steps on all workers. A new training needs a new job name")
+        if state["number"][0] != self._number:
+            raise ValueError(self._complaint.format(self._number, state["number"][0]))
 
 
 class EveryStep:
@@ -44,7 +47,9 @@ class EveryStep:
                  total: int, accumulates: Callable[[], bool], options: Dict[str, Any]):
         optimizer.param_groups[0][ROUND] = step
         self._opt = opt = DistributedOptimizer(optimizer, model, **options)
-        opt.accumulates, opt.advice = accumulates, "The batches before it were skipped"
+        opt.accumulates = accumulates
+        opt.advice = ("Its batches before were skipped. Its callbacks have not seen these steps: "
+                      "its best model or an average of its weights can differ from the others'")
         self._restore = replace_step(optimizer, opt.step_with)
         self.step, self.log, self._total, self._steps = opt.round, opt.log, total, opt.steps(total)
 
@@ -88,7 +93,11 @@ class Rounds:
         outer.begin_in_round(made)
         outer.__enter__()
         self.step = max(step, math.floor(outer.round * period))
-        outer.steps += self.step - math.floor(outer.round * period)
+        lost = self.step - math.floor(outer.round * period)
+        outer.steps += lost
+        if lost:
+            _log.warning("gradfold: the checkpoint is of a step inside of a round, so up to %d "
+                         "steps of this machine are lost. Rounds have %g steps", lost, period)
         self.log, self._steps = outer.log, outer.steps
 
     @property
@@ -106,6 +115,7 @@ class Rounds:
         self.step += 1
         if self._outer.steps == self._steps:  # a GradScaler has skipped the step
             self._outer.after_step()
+        self._outer.between_steps()
 
     def close(self, complete: bool) -> None:
         if self._outer.is_open:
@@ -124,7 +134,9 @@ def open_loop(optimizer: torch.optim.Optimizer, model: torch.nn.Module, stateful
     step, total: the steps in the library's checkpoint, and those of the whole training
     accumulates: returns True during a batch that is not the last one of its step
     options:     of DiLoCo if they contain sync_every, else of DistributedOptimizer"""
-    everything = [_Plan(total), *stateful, *options.get("stateful", ())]
+    plan = Agreed(total, "this worker plans {} steps, and its job {}: set the same maximal number "
+                  "of steps on all workers. A new training needs a new job name")
+    everything = [plan, *stateful, *options.get("stateful", ())]
     options = {**options, "stateful": [thing for thing in everything if thing is not None]}
     if "sync_every" in options:
         return Rounds(optimizer, model, step, total, options)

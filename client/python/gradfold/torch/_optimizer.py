@@ -120,6 +120,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._passes = 0         # backward passes since the last step
         self._pass: Optional[weakref.ref] = None  # to the callback of the current backward pass
         self._is_last_pass = False  # the current backward pass ends with an exchange
+        self._is_local = False   # DDP has not averaged the last backward pass
         self._kept: Dict[int, torch.Tensor] = {}  # each .grad that the program has kept
         self._averaged = False   # .grad holds the means of this step
         self._unused = False     # step() has not used the last means
@@ -234,7 +235,8 @@ class DistributedOptimizer(WrappedOptimizer):
                           if slot.tensor.grad is not None}
             if len(self._kept) == 1 < len(self._model.slots):
                 self._kept.pop(first.node, None)  # this pass has made it
-        self._is_last_pass = (self._passes >= self._accumulate - 1 and self.group.averages and
+        self._is_local = not self.group.averages
+        self._is_last_pass = (self._passes >= self._accumulate - 1 and not self._is_local and
                               not self.accumulates())
         callback = self._on_backward_end
         self._pass = weakref.ref(callback)
@@ -266,6 +268,9 @@ class DistributedOptimizer(WrappedOptimizer):
         Call it to read `.grad` after fewer passes than `accumulate`."""
         if self._averaged:
             return
+        if self._is_local and self._passes > 0 and self.group.size > 1:
+            raise RuntimeError("DDP has not averaged the gradients of this machine: make the last "
+                               "backward pass of each step outside of no_sync()")
         self._model.check()
         loaded, self._loaded = self._loaded, []
         if loaded and loaded != self._model.versions():

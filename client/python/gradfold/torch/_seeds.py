@@ -2,7 +2,7 @@
 
 import hashlib
 import random
-from typing import Optional
+from typing import Any, Dict, Iterable, Optional
 
 import numpy as np
 import torch
@@ -34,11 +34,6 @@ class Seeds:
     def __init__(self, number: int):
         self._number = number
 
-    @staticmethod
-    def begin_epoch(epoch: int) -> None:
-        """Begins the random numbers with which a loader shuffles its data."""
-        Seeds(-1).begin(epoch)
-
     def begin(self, *place: int, common: Optional[int] = None) -> None:
         """Begins the random numbers of a place, such as a step.
 
@@ -51,3 +46,20 @@ class Seeds:
         digest = hashlib.blake2b(text, digest_size=7).digest()
         Seeds._derived = int.from_bytes(digest, "little")
         seed(Seeds._derived)
+
+
+class Shuffles:
+    """Lets the order of the data depend on the epoch, and not on the epochs that were skipped."""
+
+    def __init__(self) -> None:
+        self._first: Dict[torch.Generator, int] = {}  # the seeds of the loaders' own generators
+
+    def begin(self, epoch: int, loaders: Iterable[Any]) -> None:
+        Seeds(-1).begin(epoch)
+        parts = list(loaders)
+        for part in parts:  # the list grows
+            if isinstance(part, torch.Generator):
+                first = self._first.setdefault(part, part.initial_seed())
+                part.manual_seed((first + epoch * 1_000_003) % 2**64)
+            parts += [getattr(part, name) for name in ("generator", "sampler", "batch_sampler")
+                      if hasattr(part, name)]

@@ -109,8 +109,8 @@ class Training:
         self._frozen = {name: hash_of(parameter) for name, parameter in model.frozen.items()}
         # A checkpoint can have changed the settings. Then they are not those of the program.
         self._settings = 0 if self.round > 0 else zlib.crc32(
-            repr((self.settings(), [hash_of_settings(thing.state_dict()) for thing in
-                                    self.stateful])).encode())
+            repr((self.settings(with_states=False),
+                  [hash_of_settings(thing.state_dict()) for thing in self.stateful])).encode())
         self._first_weights = 0 if self.round > 0 or optimizer.state else zlib.crc32(
             repr([hash_of(whole(weight).detach().flatten()[:_SAMPLE]) for weight in self._trained]
                  ).encode())
@@ -126,13 +126,13 @@ class Training:
         """The number of steps so far."""
         return self.optimizer.param_groups[0].get(ROUND, 0)
 
-    def settings(self) -> int:
+    def settings(self, with_states: bool = True) -> int:
         """A hash of the step, the learning rates, all other options of the optimizer, the buffers
         that the program has set, and of which parameters are trained and have a state."""
         groups = [[_plain(value) for key, value in sorted(group.items()) if key != "params"]
                   for group in self.optimizer.param_groups]
         scales = [thing.get_scale() for thing in self.stateful if hasattr(thing, "get_scale")]
-        states = self.optimizer.state
+        states = self.optimizer.state if with_states else {}
         known = bytes(2 * parameter.requires_grad + bool(states.get(parameter))
                       for group in self.optimizer.param_groups for parameter in group["params"])
         return zlib.crc32(repr((groups, scales, self.buffers.set_by_program, known)).encode())

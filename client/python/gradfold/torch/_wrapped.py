@@ -24,6 +24,9 @@ class WrappedOptimizer(torch.optim.Optimizer):
     def __init__(self, optimizer: OneOrMore, job: str):
         # Optimizer.__init__ would make groups and state of our own.
         self._inner, self._job, self._scalars = as_one(optimizer), job, Scalars()
+        if isinstance(self._inner, torch.optim.LBFGS):
+            raise TypeError("cannot use LBFGS: it decides by the loss, and each worker has another "
+                            "one. Use an optimizer that needs only gradients")
         self._inner.param_groups[0].setdefault(ROUND, 0)
 
     param_groups = property(lambda self: self._inner.param_groups)
