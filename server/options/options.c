@@ -263,11 +263,15 @@ static void divide_memory(struct server_options *o, uint64_t given, uint64_t mac
 {
     const uint64_t bytes = given != 0 ? given : machine_bytes / 10 * 9;
     const uint64_t sixteenth = (bytes < MEMORY_BYTES_MIN ? MEMORY_BYTES_MIN : bytes) / 16;
-    o->tensor_bytes = o->staging_bytes = o->result_bytes = 12 * sixteenth;
+    const uint64_t enough = UINT64_C(128) << 20; /* lists and headers do not grow with the models */
+    const uint64_t lists = sixteenth < enough       ? sixteenth
+                           : sixteenth / 2 < enough ? enough
+                                                    : sixteenth / 2;
+    o->tensor_bytes = o->staging_bytes = o->result_bytes = 14 * sixteenth - 2 * lists;
     o->shared_bytes = 4 * sixteenth;
     o->accumulator_bytes = 2 * sixteenth;
-    o->job_bytes = sixteenth;
-    o->connection_bytes = sixteenth;
+    o->job_bytes = lists;
+    o->connection_bytes = lists;
 }
 
 /* The number that was given, else one for each CPU. */

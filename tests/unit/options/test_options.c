@@ -28,7 +28,7 @@ static void defaults_are_reachable_only_from_this_machine(void **state)
     assert_false(o->insecure);
     assert_false(o->local_needs_token);
     assert_string_equal(o->identity, "");
-    assert_in_range(o->tensor_bytes, UINT64_C(5) << 30, UINT64_C(6) << 30);
+    assert_in_range(o->tensor_bytes, UINT64_C(5900) << 20, UINT64_C(6) << 30);
     assert_int_equal(o->threads, 6);
     assert_int_equal(o->io_threads, 4);
     assert_null(o->kernels);
