@@ -192,6 +192,12 @@ void gf_spec_set_retain_rounds(gf_spec *spec, uint32_t rounds)
     spec->message.retain_rounds = rounds;
 }
 
+void gf_spec_set_expendable(gf_spec *spec, bool expendable)
+{
+    spec->message.has_expendable = true;
+    spec->message.expendable = expendable;
+}
+
 void gf_spec_set_carry(gf_spec *spec, bool carry)
 {
     spec->message.has_carry = true;

@@ -155,8 +155,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces,
                                         &core->in_place_waits};
     uint64_t wake = interrupted_wake_ms(core);
-    if ((core->push_needs_ended_job || memory_is_short(core)) &&
-        memory_ended_job(core, UINT64_MAX) != NULL)
+    if ((core->push_needs_memory || memory_is_short(core)) &&
+        (memory_ended_job(core, UINT64_MAX) != NULL || memory_expendable_part(core) != NULL))
         return now_ms;
     for (size_t i = 0; i < sizeof heaps / sizeof *heaps; i++) {
         const struct heap_node *first = heap_first(heaps[i]);
@@ -168,14 +168,14 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     return unfinished && wake > now_ms + RETRY_MS ? now_ms + RETRY_MS : wake;
 }
 
-/* Deletes jobs that have ended, if others need their memory or if they ended long ago. No action of
- * the step names a round of such a job yet. */
-static void remove_ended_jobs(struct core *core, const struct event *event, struct update *update)
+/* Deletes jobs that have ended, if others need their memory or if they ended long ago. Expendable
+ * parts follow if that is not enough. No action of the step names one of their rounds yet. */
+static void reclaim_memory(struct core *core, const struct event *event, struct update *update)
 {
-    bool needed = core->push_needs_ended_job;
-    core->push_needs_ended_job = false;
+    bool needed = core->push_needs_memory;
+    core->push_needs_memory = false;
     for (; needed || memory_is_short(core); needed = false)
-        if (!remove_ended_job(core, update, UINT64_MAX))
+        if (!remove_ended_job(core, update, UINT64_MAX) && !remove_expendable_part(core, update))
             break;
     if (event->kind != EVENT_CREATE_JOB || event->now_ms < ENDED_JOB_MS)
         return;
@@ -203,7 +203,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)
         remove_peer(core, event->peer, event->now_ms);
-    remove_ended_jobs(core, event, update);
+    reclaim_memory(core, event, update);
     pull_expire(core, update, event->now_ms);
     expire_graces(core, event->now_ms);
     in_place_expire(core, event->now_ms);

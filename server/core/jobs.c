@@ -88,9 +88,10 @@ static const struct job *largest_job(const struct core *core)
     return largest == NULL ? NULL : largest->job;
 }
 
-static enum code check_results(const struct core *core, uint64_t need, struct reply *reply)
+static enum code check_results(const struct core *core, const struct part *part, uint64_t need,
+                               struct reply *reply)
 {
-    const uint64_t left = memory_for_sums(core);
+    const uint64_t left = memory_for_sums(core, part);
     if (need <= left)
         return CODE_OK;
     reply->largest = largest_job(core);
@@ -115,7 +116,7 @@ static void reserve_results(struct core *core, struct part *part, uint64_t more)
 enum code parts_reserve_results(struct core *core, struct part *part, struct reply *reply)
 {
     const uint64_t more = more_results(part);
-    if (more > 0 && check_results(core, more, reply) != CODE_OK)
+    if (more > 0 && check_results(core, part, more, reply) != CODE_OK)
         return reply->error.code;
     reserve_results(core, part, more);
     return CODE_OK;
@@ -221,7 +222,7 @@ static struct part *find_or_create(struct core *core, const struct event *event,
     }
     struct part *part = draft->part;
     draft->part = NULL;
-    if (check_results(core, needed_results(part, 0), reply) != CODE_OK ||
+    if (check_results(core, part, needed_results(part, 0), reply) != CODE_OK ||
         record_part_fits(core, part, error) != CODE_OK ||
         parts_add(core, spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
             CODE_OK) {

@@ -36,23 +36,39 @@ uint64_t memory_for_readers(const struct core *core)
     return left_of(memory_for_pushes(core), KEPT_FOR_OTHERS(core->config.memory_bytes));
 }
 
-uint64_t memory_of_ended(const struct core *core)
+/* What ended jobs have reserved. expendable: also what expendable parts have. */
+static uint64_t reclaimable(const struct core *core, bool expendable)
 {
-    uint64_t ended = 0;
+    uint64_t bytes = 0;
     list_each (link, &core->parts) {
         const struct part *part = list_entry(link, struct part, link);
-        if (part->job->ended_ms != 0)
-            ended += part->result_bytes;
+        if (part->job->ended_ms != 0 || (expendable && part->expendable))
+            bytes += part->result_bytes;
     }
-    return ended;
+    return bytes;
 }
 
-uint64_t memory_for_sums(const struct core *core)
+uint64_t memory_of_ended(const struct core *core)
+{
+    return reclaimable(core, false);
+}
+
+struct part *memory_expendable_part(const struct core *core)
+{
+    list_each (link, &core->parts) {
+        struct part *part = list_entry(link, struct part, link);
+        if (part->expendable && part->result_bytes > 0)
+            return part;
+    }
+    return NULL;
+}
+
+uint64_t memory_for_sums(const struct core *core, const struct part *part)
 {
     const struct core_config *config = &core->config;
-    const uint64_t ended = memory_of_ended(core);
-    uint64_t reserved = core->reserved_result_bytes - ended;
-    uint64_t used = memory_used(core) - ended + KEPT_FOR_OTHERS(config->memory_bytes);
+    const uint64_t given = reclaimable(core, !part->expendable);
+    uint64_t reserved = core->reserved_result_bytes - given;
+    uint64_t used = memory_used(core) - given + KEPT_FOR_OTHERS(config->memory_bytes);
     uint64_t left = left_of(config->memory_bytes, used);
     uint64_t own = left_of(config->result_bytes, reserved);
     return left < own ? left : own;

@@ -123,6 +123,7 @@ enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, st
         spec->rules.world_size * sizeof *p->retired_pushes + members_bytes(spec->rules.world_size);
     p->number = spec->number;
     p->helper = spec->helper;
+    p->expendable = spec->expendable;
     p->rules = effective_rules(spec);
     p->refs = 1;
     list_init(&p->link);
@@ -190,6 +191,7 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"durability", is->durability, asked.durability},
         {"carry", is->carry, asked.carry},
         {"helper", part->helper, spec->helper},
+        {"expendable", part->expendable, spec->expendable},
         {"the number of the part", part->number, spec->number},
         {"the number of nodes", part->tape.size, spec->n_nodes},
     };

@@ -47,6 +47,7 @@ struct part {
     char *name;
     uint32_t number; /* clients choose the server by it */
     bool helper;     /* has no sums that people care about */
+    bool expendable; /* is deleted if others need its memory */
     struct part_rules rules;
     struct tape tape;         /* owned, with its names and shapes */
     uint64_t grads_bytes;     /* sums of one round */

@@ -64,6 +64,14 @@ bool remove_ended_job(struct core *core, struct update *update, uint64_t before_
     return true;
 }
 
+bool remove_expendable_part(struct core *core, struct update *update)
+{
+    const struct part *part = memory_expendable_part(core);
+    if (part != NULL)
+        remove_parts(core, update, part->job, part);
+    return part != NULL;
+}
+
 /* Without room for the record, the next server takes the job for one that goes on. */
 static void end_job(struct core *core, struct part *part, uint64_t now_ms)
 {

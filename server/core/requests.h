@@ -64,6 +64,7 @@ struct part_spec {
     const char *name; /* of the part; "" for the only part of most jobs */
     uint32_t number;  /* clients choose the server by it */
     bool helper;      /* has no sums that people care about */
+    bool expendable;  /* is deleted if others need its memory */
     const struct node_spec *nodes;
     size_t n_nodes;
     struct part_rules rules;

@@ -4,8 +4,8 @@
  * little there go on.
  *
  * If the first waiting push does not fit, interrupted pushes are dropped, and then jobs that have
- * ended. Then staged pushes are folded early. If nothing can free staging, the push is refused: it
- * would wait for ever. */
+ * ended. Then staged pushes are folded early, and then expendable parts are deleted. If nothing can
+ * free staging, the push is refused: it would wait for ever. */
 #include "core/interrupted.h"
 #include "core/state.h"
 
@@ -88,10 +88,13 @@ void staging_grant(struct core *core, struct update *update)
         } else if (grant_first(core, update, part, false) || interrupted_end_first(core)) {
             continue;
         } else if (memory_ended_job(core, UINT64_MAX) != NULL) {
-            core->push_needs_ended_job = true;
+            core->push_needs_memory = true;
             return;
         } else if (schedule_early(core, update)) {
             grant_modest(core, update);
+            return;
+        } else if (memory_expendable_part(core) != NULL) {
+            core->push_needs_memory = true;
             return;
         } else {
             struct intake *intake = list_entry(first, struct intake, wait);

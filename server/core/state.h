@@ -50,7 +50,7 @@ struct core {
     struct list parts;                    /* struct part.link, oldest first */
 
     struct list staging_queue; /* struct part.turn: parts with pushes that wait for staging */
-    bool push_needs_ended_job; /* the next step deletes a job that has ended */
+    bool push_needs_memory;    /* the next step deletes an ended job or an expendable part */
     struct list interrupted;   /* struct interrupted.link */
     struct list due_rounds;    /* struct round.due: rounds that may have something to fold */
     struct heap pull_deadlines;
@@ -252,11 +252,14 @@ uint64_t memory_for_readers(const struct core *core);
 /* What jobs that have ended keep until others need it. */
 uint64_t memory_of_ended(const struct core *core);
 
-/* What parts may still reserve for sums. Jobs that have ended give their memory. Staged pushes do
- * not count, because they are folded soon. */
-uint64_t memory_for_sums(const struct core *core);
+/* What the part may still reserve for sums. Jobs that have ended give their memory, and expendable
+ * parts give theirs to parts that are not. Staged pushes do not count: they are folded soon. */
+uint64_t memory_for_sums(const struct core *core, const struct part *part);
 
-/* True if jobs that have ended must give their memory now. */
+/* The oldest expendable part that has memory for sums. NULL: there is none. */
+struct part *memory_expendable_part(const struct core *core);
+
+/* True if jobs that have ended, or expendable parts, must give their memory now. */
 bool memory_is_short(const struct core *core);
 
 /* The job that has ended first, if that was before `before_ms`. NULL: there is none. */
@@ -270,6 +273,9 @@ void remove_part(struct core *core, struct part *part);
 /* Deletes the job that has ended first, if that was before `before_ms`. Returns false if there is
  * no such job. */
 bool remove_ended_job(struct core *core, struct update *update, uint64_t before_ms);
+
+/* Deletes memory_expendable_part(). Returns false if there is none. */
+bool remove_expendable_part(struct core *core, struct update *update);
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms);
 
 /* Refuses all requests that wait, and all later ones. */

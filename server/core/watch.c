@@ -35,6 +35,7 @@ void part_status(const struct part *part, struct part_status *status)
                                    .name = part->name,
                                    .number = part->number,
                                    .helper = part->helper,
+                                   .expendable = part->expendable,
                                    .rules = &part->rules,
                                    .members = part->members,
                                    .tape = &part->tape,

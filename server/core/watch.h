@@ -27,7 +27,8 @@ struct part_status {
     const char *job;
     const char *name;
     uint32_t number;
-    bool helper; /* has no sums that people care about */
+    bool helper;     /* has no sums that people care about */
+    bool expendable; /* is deleted if others need its memory */
     const struct part_rules *rules;
     const struct members *members;
     const struct tape *tape;

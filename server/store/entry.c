@@ -24,7 +24,7 @@ struct entry_part { /* followed by the names of the job and the part, and by the
     uint32_t carry;
     uint32_t helper;
     uint32_t number;
-    uint32_t unused;
+    uint32_t expendable;
     uint64_t n_nodes;
 };
 
@@ -118,6 +118,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .retain_rounds = rules->retain_rounds,
                               .carry = rules->carry,
                               .helper = spec->helper,
+                              .expendable = spec->expendable,
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
@@ -375,6 +376,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                .name = name,
                                .number = part->number,
                                .helper = part->helper != 0,
+                               .expendable = part->expendable != 0,
                                .nodes = nodes,
                                .n_nodes = part->n_nodes,
                                .rules = {.world_size = part->world_size,

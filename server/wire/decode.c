@@ -45,6 +45,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .name = text_or_empty(from->part),
         .number = FIELD(from, number, 0),
         .helper = FIELD(from, helper, false),
+        .expendable = FIELD(from, expendable, false),
         .nodes = nodes,
         .n_nodes = from->n_nodes,
         .rules = {.world_size = FIELD(from, world_size, 0),

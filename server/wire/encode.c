@@ -185,6 +185,8 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     spec->part = unconst_text(status.name);
     SET(spec, number, status.number);
     SET(spec, helper, status.helper);
+    if (status.expendable)
+        SET(spec, expendable, true);
     SET(spec, world_size, rules->world_size);
     SET(spec, quorum, rules->quorum);
     SET(spec, grace_ms, rules->grace_ms);

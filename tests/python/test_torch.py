@@ -12,11 +12,12 @@ torch = pytest.importorskip("torch")
 
 from conftest import die_with_the_tests  # noqa: E402
 from loops import run_workers  # noqa: E402
-from server import Server  # noqa: E402
+from server import SCALE, Server, wait_until  # noqa: E402
 
 import gradfold  # noqa: E402
 import gradfold.torch as gt  # noqa: E402
 from gradfold.torch._model import Model  # noqa: E402
+from gradfold.torch._parts import Parts  # noqa: E402
 from gradfold.torch._training import Training  # noqa: E402
 
 torch.set_num_threads(1)
@@ -426,6 +427,49 @@ def test_a_loop_over_epochs_is_told_how_steps_counts(address, name, caplog):
         assert opt.round == 4
     assert caplog.text.count("steps(2) yields nothing") == 1
     assert "if it has opt.steps((epoch + 1) * n)" in caplog.text
+
+
+def test_three_trainings_begin_at_once_on_a_server_that_their_sums_fill(name):
+    """The smallest GPT-2 on 6 GiB, divided by 128. The states for new workers do not fit beside the
+    sums."""
+    turn = threading.Barrier(6, timeout=60 * SCALE)
+
+    def work(number):
+        job, rank = divmod(number, 2)
+        model = torch.nn.Sequential(*(torch.nn.Linear(246, 246) for _ in range(16)))
+        with wrap("{}:{}".format(*server.address), f"{name}-{job}", model, rank, 2,
+                  shared_memory=False, timeout=60 * SCALE) as opt:
+            for step in range(6):
+                turn.wait()
+                if step % 3 == job:
+                    opt.zero_grad()
+                    model(torch.ones(1, 246)).mean().backward()
+                    opt.step()
+            turn.wait()
+            opt.close(complete=False)  # threads share the list of runs, which processes do not
+            return opt.round
+
+    with Server("--memory", "43MiB", preexec=die_with_the_tests) as server:
+        assert list(run_workers(6, work)) == [2] * 6
+
+
+def test_a_stored_state_makes_room_for_another_training(name):
+    model = torch.nn.Linear(1000, 1000)
+    with Server("--memory", "43MiB", preexec=die_with_the_tests) as server:
+        address = "{}:{}".format(*server.address)
+        with wrap(address, name, model, shared_memory=False) as opt, \
+                gradfold.connect(address) as client:
+            for _ in range(2):
+                opt.zero_grad()
+                model(torch.ones(1, 1000)).sum().backward()
+                opt.step()
+            states = Parts(name).states
+            wait_until(lambda: any(part.open_round for _, part in states.describe(client)),
+                       "the state is stored")
+            other = client.create_job(f"{name}-b", [gradfold.Node("w", (10**6,))], 1,
+                                      retain_rounds=4)
+            client.push(other, 0, 0, 0, {"w": torch.ones(10**6).numpy()})
+            assert not states.numbers(client)
 
 
 def test_a_state_that_needs_much_of_the_memory_is_not_stored(name, caplog):

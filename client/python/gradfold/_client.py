@@ -214,7 +214,7 @@ class Client:
     def create_job(self, name: Union[str, Part], nodes: Nodes, world_size: int, *, quorum: int = 0,
                    grace: float = 0.0, reduction: str = "sum", accumulation: str = "exact",
                    non_finite: str = "reject", retain_rounds: int = 2, durability: str = "server",
-                   carry: bool = False, helper: bool = False,
+                   carry: bool = False, helper: bool = False, expendable: bool = False,
                    timeout: Optional[float] = None) -> Job:
         """Creates a job. If a job with the same name and spec exists, returns that job. All workers
         make the same call.
@@ -237,6 +237,7 @@ class Client:
                        are not lost
         helper:        True for a part without sums that people care about: `gradfold status` and
                        the web page do not show it
+        expendable:    True: the server deletes the part if others need its memory
 
         Raises AlreadyExists if the job exists with another spec, and ResourceExhausted if the
         server has too little memory for the job. `Job.created` may be False for a new job if the
@@ -258,6 +259,7 @@ class Client:
                            durability, carry)
             _job.add_nodes(spec, nodes)
             lib.gf_spec_set_part(spec, part, helper)
+            lib.gf_spec_set_expendable(spec, expendable)
             created, handle = ctypes.c_bool(), ctypes.c_void_p()
             self._call(lib.gf_job_create, spec, timeout=timeout,
                        results=(ctypes.byref(created), ctypes.byref(handle)))

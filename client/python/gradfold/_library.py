@@ -201,6 +201,7 @@ FUNCTIONS = {
     "gf_spec_set_durability": (None, (_handle, c_int)),
     "gf_spec_set_retain_rounds": (None, (_handle, c_uint32)),
     "gf_spec_set_carry": (None, (_handle, c_bool)),
+    "gf_spec_set_expendable": (None, (_handle, c_bool)),
     "gf_job_create": (_code, (_handle, _handle, c_uint32, POINTER(c_bool), _out, _error)),
     "gf_job_describe": (_code, (_handle, c_char_p, _part, c_uint32, _out, _error)),
     "gf_job_delete": (_code, (_handle, c_char_p, _part, c_uint32, _error)),

@@ -131,6 +131,41 @@ static void a_job_that_has_ended_gives_its_memory_to_the_next_one(void **state)
     assert_int_equal(stats(f).memory_used, 0);
 }
 
+static void an_expendable_part_gives_its_memory_only_to_other_kinds(void **state)
+{
+    struct fixture *f = *state;
+    f->spec.expendable = true;
+    assert_int_equal(create(f, "state", 5), CODE_OK);
+    assert_int_equal(push(f, "state", 0, true), CODE_OK);
+    assert_int_equal(create(f, "other-state", 5), CODE_RESOURCE_EXHAUSTED);
+    f->spec.expendable = false;
+    assert_int_equal(create(f, "training", 5), CODE_OK);
+    assert_true(exists(f, "state"));
+    assert_int_equal(push(f, "training", 0, true), CODE_OK);
+    assert_false(exists(f, "state"));
+}
+
+static void an_expendable_part_is_deleted_before_a_push_is_refused(void **state)
+{
+    struct fixture *f = *state;
+    struct push_offer offer = offer_of("training", 0, true);
+    const struct contribution w = offer.contributions[0];
+    const struct contribution four[] = {w, w, w, w};
+    assert_int_equal(create(f, "training", 1), CODE_OK);
+    f->spec.expendable = true;
+    assert_int_equal(create(f, "state", 7), CODE_OK);
+    assert_int_equal(push(f, "state", 0, true), CODE_OK);
+    assert_int_equal(push(f, "training", 1, false), CODE_OK);
+    assert_true(exists(f, "state"));
+    offer.contributions = four;
+    offer.n_contributions = 4;
+    offer.body_bytes *= 4;
+    rig_offer(&f->rig, 0, &offer);
+    assert_false(exists(f, "state"));
+    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_GRANTED);
+    rig_lose(&f->rig, 0);
+}
+
 static void a_push_makes_an_ended_job_go_on(void **state)
 {
     struct fixture *f = *state;
@@ -193,6 +228,8 @@ int main(void)
         TEST(pushes_may_use_what_the_sums_leave),
         TEST(a_refusal_says_what_is_needed_and_what_is_left),
         TEST(a_job_that_has_ended_gives_its_memory_to_the_next_one),
+        TEST(an_expendable_part_gives_its_memory_only_to_other_kinds),
+        TEST(an_expendable_part_is_deleted_before_a_push_is_refused),
         TEST(a_push_makes_an_ended_job_go_on),
         TEST(helpers_do_not_make_an_ended_job_go_on),
         TEST(an_ended_job_is_deleted_after_a_week),

@@ -153,10 +153,10 @@ class Exchange:
     def begin(self, part: Part) -> None:
         """Cancels all operations, and continues with round 0 of another part."""
         self.cancel()
-        self._client.create_job(part, self.nodes, self._world_size, reduction="mean",
-                                retain_rounds=1, non_finite=self._non_finite,
-                                durability="memory")  # a lost step is repeated
-        self._part, self._round = part, 0
+        self._part = self._client.create_job(
+            part, self.nodes, self._world_size, reduction="mean", retain_rounds=1,
+            non_finite=self._non_finite, durability="memory")  # a lost step is repeated
+        self._round = 0
         server = self._client.ping()
         self.shares_memory = server.shared_memory and self._all.nbytes <= min(
             server.max_body_bytes, server.memory_left // 2)

@@ -51,6 +51,7 @@ class Parts:
         self.states = Series(job, "state", fragment)  # versions of the state of the training
         self.surroundings = Series(job, "surroundings", fragment)  # schedulers, frozen weights
         self.sent = Series(job, "sent", fragment)     # for each run: the state for new workers
+        self.loaded = Series(job, "loaded", fragment)  # for each run: who has that state
         self.meeting = Part(job, "meeting")           # here workers find each other
         self.gradients = Part(job)                    # of ElasticOptimizer
         self.claims = Part(job, "claims")             # which process computes which micro-batch

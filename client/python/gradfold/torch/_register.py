@@ -36,6 +36,7 @@ class Register:
     def __init__(self, client: Client, versions: Series, patience: float = 300.0,
                  beat: Callable[[], None] = lambda: None, durability: str = "server"):
         self._client, self._versions, self._patience = client, versions, patience
+        self.expendable = False  # of the next versions, as for Client.create_job()
         self._beat, self._durability = beat, durability
         self._storing: Optional[threading.Thread] = None
         self._stored = -1  # the last version of store()
@@ -49,7 +50,8 @@ class Register:
         nodes = [Node("", (), "i64"), *(Node("", (-(-size // _WORD),), "i64") for size in sizes)]
         try:
             job = self._client.create_job(self._versions[version], nodes, 1, retain_rounds=1,
-                                          helper=True, durability=self._durability)
+                                          helper=True, durability=self._durability,
+                                          expendable=self.expendable)
         except errors.AlreadyExists:
             return False
         if not job.created:

@@ -1,7 +1,8 @@
 """A run: the workers that train together, from a meeting until a worker is missing.
 
 1. Every run has its own part of the job. So gradients of an earlier run cannot count.
-2. The worker with the newest state sends it to new workers.
+2. The worker with the newest state sends it to new workers. When all have loaded the state, it is
+   deleted, so that the server does not need memory for the state and for gradients at once.
 3. A worker that has waited for a second goes to the meetings. When the missing worker is back, all
    workers agree on a new run, and send the gradients of the interrupted step again.
 4. One worker may have received the last means of a run, and others not. This worker is one step
@@ -12,7 +13,8 @@
 6. After a restart, the server has lost the run. All workers go to a meeting.
 7. Worker 0 stores its state on the server now and then. A launcher that stops all workers, because
    one has failed, sends them SIGTERM: they store their state before they end. So the training goes
-   on if all workers are started again. The state is deleted when the training is complete.
+   on if all workers are started again. The state is deleted when the training is complete. The
+   server deletes it earlier if a training needs the memory, unless it was stored on SIGTERM.
 8. A program may have several runs, such as two for a GAN. Their states are stored as one, because
    they must belong to the same moment: the beginning of an iteration of the program's loop.
 """
@@ -28,6 +30,8 @@ import torch
 
 from .. import errors
 from .._client import Client
+from .._job import Job, Node
+from .._operation import wait_any
 from ._exchange import Exchange, Results
 from ._meeting import Agreement, Meeting, Worker
 from ._parts import Parts
@@ -69,6 +73,8 @@ class Run:
         self._parts = Parts(job)
         self._sent = Register(client, self._parts.sent, timeout, exchange.beat, "memory")
         self._states = Register(store, self._parts.states, timeout)
+        self._states.expendable = True
+        self._loading = False  # this worker waits until all have loaded the state
         self._next_state = 0.0  # when the next state is stored; infinite: never
         self._together: List[Run] = []  # runs of one loop: the first one stores the states of all
         self._living = False
@@ -126,6 +132,7 @@ class Run:
         if self._exchange.first_round and self._rank == 0:  # earlier runs are over
             self._parts.runs.clear(self._client, but=self._number)
             self._parts.sent.clear(self._client, but=self._number)
+            self._parts.loaded.clear(self._client)
         self._exchange.next_round()
         self._exchanges += 1
         self._training.passes += 1
@@ -272,6 +279,7 @@ class Run:
             states = self._together[0]._states
             with contextlib.suppress(errors.Error):
                 states.finish()
+                states.expendable = False
                 states.write(*self._pack_all())
         stop_signal.end()
 
@@ -296,7 +304,7 @@ class Run:
     def _begin(self, agreement: Optional[Agreement]) -> bool:
         """Joins the new run. Returns True if this worker loaded the state of a worker that is one
         step ahead."""
-        behind = False
+        caught_up = False
         while agreement is not None:
             behind = self._living and self._exchanges < agreement.step
             if behind and self._exchanges < agreement.step - 1:
@@ -304,9 +312,36 @@ class Run:
                                    "it did not answer")
             self._number, self._place = agreement.run, agreement.place
             self._exchange.begin(self._parts.runs[self._number])
+            loaded = self._client.create_job(self._parts.loaded[self._number], [Node("", ())],
+                                             self._world_size, helper=True, durability="memory")
             agreement = self._share_state(agreement, behind)
+            if agreement is None:
+                caught_up |= behind
+                agreement = self._await_loaded(loaded)
         self._meeting.watch()
-        return behind
+        return caught_up
+
+    def _await_loaded(self, loaded: Job) -> Optional[Agreement]:
+        """Deletes the sent state when all workers have it. Returns a new agreement if there is one
+        meanwhile. The first exchange deals with a server that has lost the run."""
+        barrier = self._client.push_pull_async(loaded, 0, self._rank, 0, {}, timeout=math.inf)
+
+        def ready(seconds: float) -> bool:
+            with contextlib.suppress(TimeoutError):
+                wait_any([barrier], seconds)
+            return barrier.done
+
+        self._loading = True
+        try:
+            agreement = self._wait(ready, progress=self._exchange.progress)
+            if agreement is None:
+                with contextlib.suppress(errors.Error):
+                    barrier.wait()
+                    self._parts.sent.delete(self._client, self._number)
+            return agreement
+        finally:
+            self._loading = False
+            barrier.cancel()
 
     def _share_state(self, agreement: Agreement, behind: bool) -> Optional[Agreement]:
         """Sends or loads the newest state. Returns a new agreement if there is one meanwhile."""
@@ -398,7 +433,8 @@ class Run:
 
     def _missing(self) -> Optional[List[int]]:
         if self._number and self._living:
-            final = self._exchange.final_workers()
+            final = self._exchange.final_workers() if not self._loading else self._client.describe(
+                self._parts.loaded[self._number], _ANSWER_SECONDS).rounds[0].final_workers
             return [] if final is None else sorted(set(range(self._world_size)) - set(final))
         self._client.parts(self._job, _ANSWER_SECONDS)  # fails if the server is down
         return self._meeting.missing
