@@ -57,7 +57,8 @@ groups:
           description: "The server has no memory for their pushes. Increase --memory, or run fewer trainings at the same time."
 
       - alert: GradfoldMemoryNearlyFull
-        expr: gradfoldd_memory_used_bytes > 0.9 * gradfoldd_memory_limit_bytes
+        # An eighth is only for pushes, so all new jobs are refused from 0.875 on.
+        expr: gradfoldd_memory_used_bytes > 0.8 * gradfoldd_memory_limit_bytes
         for: 5m
         labels:
           severity: ticket

@@ -188,7 +188,7 @@ static enum code read_root(const char *folder, struct token *root, struct error 
     return code;
 }
 
-/* Strangers cause this check with each connection, so it must be cheap. */
+/* Unknown peers cause this check with each connection, so it must be cheap. */
 static bool files_changed(struct gate *gate)
 {
     char root[PATH_ROOM];

@@ -186,7 +186,7 @@ static void reclaim_memory(struct core *core, const struct event *event, struct 
 /* The pools keep free blocks for later. Frees them if the memory for tensors is short. */
 static void trim_pools(struct core *core)
 {
-    uint64_t left = core_memory_left(core);
+    uint64_t left = memory_unused(core);
     if (pool_kept(core->staging) + pool_kept(core->results) <= left)
         return;
     pool_trim(core->staging, left / 2);

@@ -249,7 +249,8 @@ bool core_idle(const struct core *core);
  * no progress should be closed soon. */
 bool core_readers_hurry(const struct core *core);
 
-/* What is left of core_config.memory_bytes. What jobs have reserved for sums counts as used. */
+/* What is left of core_config.memory_bytes. What jobs have reserved for sums counts as used, until
+ * they end. */
 uint64_t core_memory_left(const struct core *core);
 
 /* False: no later pull is answered with the segment of that number. */

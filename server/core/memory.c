@@ -26,7 +26,7 @@ uint64_t memory_for_pushes(const struct core *core)
     return left_of(core->config.memory_bytes, memory_used(core));
 }
 
-uint64_t core_memory_left(const struct core *core)
+uint64_t memory_unused(const struct core *core)
 {
     return left_of(memory_for_pushes(core), pool_used(core->staging));
 }
@@ -48,9 +48,9 @@ static uint64_t reclaimable(const struct core *core, bool expendable)
     return bytes;
 }
 
-uint64_t memory_of_ended(const struct core *core)
+uint64_t core_memory_left(const struct core *core)
 {
-    return reclaimable(core, false);
+    return memory_unused(core) + reclaimable(core, false);
 }
 
 struct part *memory_expendable_part(const struct core *core)

@@ -249,8 +249,8 @@ uint64_t memory_for_pushes(const struct core *core);
 /* What sums may use after their rounds are retired, because clients still read them. */
 uint64_t memory_for_readers(const struct core *core);
 
-/* What jobs that have ended keep until others need it. */
-uint64_t memory_of_ended(const struct core *core);
+/* What nobody uses or has reserved, not even a job that has ended. */
+uint64_t memory_unused(const struct core *core);
 
 /* What the part may still reserve for sums. Jobs that have ended give their memory, and expendable
  * parts give theirs to parts that are not. Staged pushes do not count: they are folded soon. */

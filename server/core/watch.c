@@ -109,7 +109,7 @@ void core_stats(const struct core *core, struct core_stats *stats)
 {
     *stats = core->stats;
     stats->memory_max = core->config.memory_bytes;
-    const uint64_t left = core_memory_left(core) + memory_of_ended(core);
+    const uint64_t left = core_memory_left(core);
     stats->memory_used = left < stats->memory_max ? stats->memory_max - left : 0;
     stats->staging_used = pool_used(core->staging);
     stats->staging_max = pool_max(core->staging);

@@ -118,7 +118,7 @@ tests:
       - series: gradfoldd_pushes_waiting{instance="a"}
         values: 2x120
       - series: gradfoldd_memory_used_bytes{instance="a"}
-        values: 80x30 95x90
+        values: 70x30 85x90
       - series: gradfoldd_memory_limit_bytes{instance="a"}
         values: 100x120
       - series: process_open_fds{job="gradfoldd", instance="a"}

@@ -117,6 +117,44 @@ class ReservedTest(ServerCase):
         self.pull_closed(job)
 
 
+class StarvingTest(ServerCase):
+    OPTIONS = ("--memory", "64MiB")
+
+    def create_until_refused(self, *arguments, **fields):
+        while True:
+            spec = self.spec(*arguments, **fields)
+            reply = self.conn.call("create_job", spec=spec)
+            if reply.code == RESOURCE_EXHAUSTED:
+                return
+            self.expect(reply, OK)
+            self.addCleanup(self.conn.call, "delete_job", job=spec.name)
+            yield spec.name
+
+    def test_empty_jobs_do_not_stop_a_training(self):
+        job = self.vector_job(4, 4)
+        for world_size in (4096, 256, 1):
+            list(self.create_until_refused([], world_size))
+        for round, worker, i in itertools.product(range(5), range(4), range(8)):
+            self.accept(job, [tensor(0, [1, 2, 3, 4])], round=round, worker=worker, final=i == 7)
+
+    def test_unfinished_pushes_do_not_stop_another_job(self):
+        job, sizes = self.vector_job(MIB // 4), (MIB, MIB // 8, 4096)
+        evil = self.create([wire.node(wire.F32, [size]) for size in sizes], 2, quorum=1)
+        for id, size in enumerate(sizes):
+            tensors = [tensor(id, data=bytes(4 * size))]
+            while (reply := self.conn.call("push", *push_message(evil, tensors))).code == OK:
+                pass
+            self.expect(reply, RESOURCE_EXHAUSTED)
+        self.accept(job, [tensor(0, data=bytes(MIB))], final=True)
+        self.pull_closed(job)
+
+    def test_the_alert_fires_when_small_jobs_are_refused(self):
+        for job in self.create_until_refused([wire.node(wire.F32, [MIB // 8])], retain_rounds=3):
+            self.accept(job, [tensor(0, data=bytes(MIB // 2))], final=True)
+        self.assertGreater(self.metric("memory_used_bytes"),
+                           0.8 * self.metric("memory_limit_bytes"))  # deploy/alerts.yml
+
+
 class HeaderTest(ServerCase):
     OPTIONS = ("--memory", "256MiB")
 

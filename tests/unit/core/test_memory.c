@@ -128,6 +128,7 @@ static void a_job_that_has_ended_gives_its_memory_to_the_next_one(void **state)
     }
     assert_false(exists(f, "a"));
     assert_int_equal(stats(f).jobs_removed, 4);
+    assert_int_equal(core_memory_left(f->rig.core), MEMORY);
     assert_int_equal(stats(f).memory_used, 0);
 }
 
