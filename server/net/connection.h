@@ -44,6 +44,7 @@ struct net {
     struct list again;       /* struct connection.again: a turn is due after the next poll */
     unsigned next_net;       /* the net that gets the next connection, if several have the fewest */
     unsigned rejects;        /* connections beyond the limit */
+    size_t n_buffers;        /* of all clients: the Unix socket belongs to one loop */
     uv_async_t wakeup;       /* another loop has mail or connections for this one */
     uv_prepare_t prepare;
     uv_idle_t idle; /* active while `again` has connections: then polling does not wait */
@@ -54,6 +55,7 @@ struct net {
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;
     struct description description;
+    const struct crowd_owner *resting; /* has had a long turn, and waits in `again`; NULL: nobody */
     uint64_t close_by_ms; /* when the last connections are closed; 0: net is not closing */
 
     /* Used with the core's mutex held, by all loops. */
@@ -114,6 +116,7 @@ struct connection {
     enum intake_state intake; /* the core's last decision about the current push */
     uint64_t read_ms;         /* when bytes were read last, or reading was resumed */
     size_t turn_bytes;        /* read in this turn */
+    uint64_t turn_end_ms;     /* when this turn ends; 0: the turn has had no request yet */
     size_t header_bytes;      /* of a header in pieces, charged to net_config.headers */
     bool reads_header;        /* the thread pool reads a long header, or will */
     struct list long_header;  /* net.long_headers.waiting */
@@ -139,6 +142,11 @@ static inline void connection_set_dirty(struct connection *c)
 {
     if (c->state != CONNECTION_CLOSED && list_empty(&c->dirty))
         list_append(&c->net->dirty, &c->dirty);
+}
+
+static inline bool connection_rests(const struct connection *c)
+{
+    return c->net->resting && c->net->resting == c->place.owner;
 }
 
 /* Gives an event to the core. */

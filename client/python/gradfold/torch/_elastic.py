@@ -6,7 +6,8 @@
 3. When no number is left, every process pulls the exact means. The means do not depend on who
    computed what.
 4. If the gradient of a claimed micro-batch does not come, another process computes it again. Both
-   gradients have the same bits and the same key, so they count once.
+   gradients have the same bits and the same key, so they count once. A process that joins a
+   training does not wait for that in its first step: all others may be dead.
 5. All micro-batches of a step begin with the same buffers. After the step, the buffers are those of
    micro-batch 0.
 6. The process that claims micro-batch 0 stores the state of the training every few steps. A process
@@ -34,7 +35,9 @@ from .._operation import Operation
 from . import _patience
 from ._checks import Checks, read_table, table_node, write_row
 from ._exchange import buckets_of
+from ._group import Group
 from ._joined import OneOrMore
+from ._launcher import job_name
 from ._local import choose_server
 from ._model import Model, claim, host_array, put_mean
 from ._parts import Parts
@@ -72,7 +75,8 @@ class ElasticOptimizer(WrappedOptimizer):
     address:       of gradfoldd; by default $GRADFOLD_SERVER, or 127.0.0.1:7433. If no server
                    answers there, the first process starts one for processes on this machine
     job:           the name of this training. Processes that start later under this name continue
-                   the training; a new training needs a new name.
+                   the training; a new training needs a new name. By default $GRADFOLD_JOB, or the
+                   name from Ray, SkyPilot or Slurm.
     micro_batches: gradients that one step averages. More processes than this do not help.
     stateful:      schedulers, a GradScaler and other objects with state_dict() that a new process
                    must load
@@ -89,15 +93,20 @@ class ElasticOptimizer(WrappedOptimizer):
 
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
                  address: Optional[str] = None, *,
-                 job: str, micro_batches: int, stateful: Iterable[Any] = (), patience: float = 10.0,
-                 state_every: int = 8, timeout: float = 300.0, **connect: Any):
+                 job: Optional[str] = None, micro_batches: int, stateful: Iterable[Any] = (),
+                 patience: float = 10.0, state_every: int = 8, timeout: float = 300.0,
+                 **connect: Any):
+        job, group = job_name(job), Group(model)
+        if group.size > 1:
+            raise ValueError("each process of ElasticOptimizer computes micro-batches by itself: "
+                             "use the model without DDP and FSDP2")
         super().__init__(optimizer, job)
         if micro_batches < 1 or state_every < 1:
             raise ValueError("micro_batches and state_every must be at least 1")
         claim(model, self)
         self._micro_batches, self._patience = micro_batches, patience
         self._state_every, self._timeout = state_every, timeout
-        self._model = Model(model, self._inner)
+        self._model = Model(group, self._inner)
         self._training = Training(self._model, self._inner, stateful)
         self._checks = Checks(self._training, "micro-batch")
         self._buffers = self._training.buffers
@@ -164,6 +173,8 @@ class ElasticOptimizer(WrappedOptimizer):
         self._first = state["first"]
         found = self._client.describe(self._part)
         made = found.open_round
+        # Claims of this round may belong to processes that were killed.
+        self._doubted = made if made > 0 else -1
         warn_of_earlier_run(self._job, found, self._first + made if made > 0 else 0, "steps")
 
     def _store_state(self) -> None:
@@ -292,6 +303,8 @@ class ElasticOptimizer(WrappedOptimizer):
         pull = self._client.pull_async(self._part, self._job_round,
                                        {**into, **self._buffers.targets()}, timeout=math.inf)
         try:
+            if self._job_round == self._doubted:
+                yield from self._compute_missing(self._missing())
             while True:
                 try:
                     result = pull.wait(self._patience)
@@ -299,12 +312,11 @@ class ElasticOptimizer(WrappedOptimizer):
                 except TimeoutError:
                     missing = self._missing()
                 if missing:
-                    j = _draw.choice(missing)
                     _log.warning(
                         "gradfold: step %d of job '%s' has waited %g s for micro-batch %s: its "
-                        "process is slow or dead. This process computes micro-batch %d",
-                        self.round, self._job, self._patience, ", ".join(map(str, missing)), j)
-                    yield from self._compute(j)
+                        "process is slow or dead. This process computes what is missing",
+                        self.round, self._job, self._patience, ", ".join(map(str, missing)))
+                yield from self._compute_missing(missing)
             self._finish_push()
         finally:
             pull.cancel()
@@ -315,6 +327,12 @@ class ElasticOptimizer(WrappedOptimizer):
         for slot in self._model.slots:
             put_mean(slot.tensor, means[slot.node], result.weights[slot.node],
                      int(table[:, -1].sum()), self._kept.get(slot.node))
+
+    def _compute_missing(self, missing: List[int]) -> Iterator[int]:
+        """The order is random, so that several processes share the work."""
+        while missing:
+            yield from self._compute(_draw.choice(missing))
+            missing = self._missing()
 
     def _fell_behind(self, error: errors.Error) -> None:
         """Handles a round that the server no longer keeps. steps() can skip it."""

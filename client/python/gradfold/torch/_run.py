@@ -33,6 +33,7 @@ from .._client import Client
 from .._job import Job, Node
 from .._operation import wait_any
 from ._exchange import Exchange, Results
+from ._launcher import restart_advice
 from ._meeting import Agreement, Meeting, Worker
 from ._parts import Parts
 from ._patience import Patience
@@ -247,7 +248,7 @@ class Run:
                          "begins anew if all workers are killed")
         now = time.monotonic()
         if self._rank != 0 or self._exchanges == 0 or now < self._next_state or \
-                runs[0]._states.busy or not self._is_exact():
+                not runs[0]._states.is_cheap or not self._is_exact():
             return
         version, data = self._pack_all()
         if self._next_state == 0:
@@ -352,14 +353,14 @@ class Run:
                                  "the time of this step, as SAM does. If a worker joins now, stop "
                                  "all and start all again", self._job)
                 data = self._pack()
-                while not self._sent.send(agreement.run, data):
+                while not self._sent.send(agreement.run, data, hashes=self._exchanges == 0):
                     # a lost answer hides that this worker has created the part
                     self._parts.sent.delete(self._client, agreement.run)
         elif behind or not self._living:
             sent = []
 
             def ready(seconds: float) -> bool:
-                data = self._sent.receive(agreement.run)
+                data = self._sent.receive(agreement.run, self._pack)
                 if data is None:
                     time.sleep(min(seconds, _POLL))
                 else:
@@ -377,7 +378,7 @@ class Run:
                            "and start all of them again")
             if problem:
                 raise RuntimeError(f"worker {self._rank} cannot join job '{self._job}'{problem}")
-            self._training.load(found, keep_settings=behind)
+            self._training.load(found, behind)
             self._exchanges = found["exchanges"]
         self._living = True
         return None
@@ -422,8 +423,8 @@ class Run:
         if not missing:
             return f"{me} data: the network or the server is slow"
         who = "worker" if len(missing) == 1 else "workers"
-        advice = ("A dead worker can be started again. If one has fewer batches, use opt.steps(). "
-                  f"If one needs longer, such as for an evaluation, pass more than "
+        advice = (f"{restart_advice(missing[0], self._world_size)}. If one has fewer batches, use "
+                  "opt.steps(). If one needs longer, such as for an evaluation, pass more than "
                   f"timeout={self._timeout:g}")
         if len(_open) > 1:
             advice = ("This program has several gradfold optimizers, so if a worker is dead, stop "

@@ -20,6 +20,8 @@ from typing import Any, Dict, List, Union
 import numpy as np
 import torch
 
+from ._shards import is_opaque, whole
+
 _LENGTH_BYTES = 8
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -40,7 +42,13 @@ def parts(state: Any) -> List[Union[bytes, np.ndarray]]:
     """Returns the bytes of pack() in parts, without a copy of the tensors in host memory."""
     writer = _Writer()
     text = json.dumps(writer.describe(state)).encode()
+    text += b" " * (-len(text) % _LENGTH_BYTES)
     return [len(text).to_bytes(_LENGTH_BYTES, "little"), text, *writer.tensors]
+
+
+def head_bytes(data: Union[bytes, np.ndarray]) -> int:
+    """The number of bytes before the first tensor. pack() makes it a multiple of 8."""
+    return _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
 
 
 def without_functions(state: Any) -> Any:
@@ -56,7 +64,7 @@ def without_functions(state: Any) -> Any:
 
 def unpack(data: Union[bytes, np.ndarray]) -> Any:
     """Returns the state from which pack() made the bytes. Its tensors are in host memory."""
-    end = _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
+    end = head_bytes(data)
     return _Reader(data, end).read(json.loads(bytes(data[_LENGTH_BYTES:end])))
 
 
@@ -68,7 +76,7 @@ def bytes_of(tensor: torch.Tensor) -> np.ndarray:
 
 def hash_of(tensor: torch.Tensor) -> int:
     """A 32-bit hash of the bits of a tensor, which may be composed of several ones."""
-    if hasattr(tensor, "__tensor_flatten__"):
+    if is_opaque(tensor):
         names, _ = tensor.__tensor_flatten__()
         return zlib.crc32(repr([hash_of(getattr(tensor, name)) for name in names]).encode())
     sums = [part.sum() for part in integers(tensor).split(_RUN)]
@@ -91,7 +99,7 @@ def hash_of_settings(state: Any) -> int:
 
 def integers(tensor: torch.Tensor) -> torch.Tensor:
     """The bits of a tensor as an array of integers."""
-    flat = tensor.detach().contiguous().reshape(-1)
+    flat = whole(tensor).detach().contiguous().reshape(-1)
     if flat.is_complex():
         flat = torch.view_as_real(flat).reshape(-1)
     return flat.view(_INTEGERS[flat.element_size()])
@@ -130,7 +138,8 @@ class _Writer:
         kind = type(value).__name__
         if type(value) is list:
             return [self.describe(item) for item in value]
-        if type(value) is _MAPPINGS.get(kind):
+        if isinstance(value, dict):
+            kind = kind if kind in _MAPPINGS else "dict"  # such as the hparams of Lightning
             return {kind: [[self.describe(key), self.describe(item)]
                            for key, item in value.items()]}
         if isinstance(value, tuple):
