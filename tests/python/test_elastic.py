@@ -155,6 +155,24 @@ def test_a_training_goes_on_under_its_name(address, name, caplog):
     assert all(torch.equal(a, b) for a, b in zip(other.parameters(), once.parameters()))
 
 
+@pytest.mark.parametrize("made", [0, 3])
+def test_after_a_restart_of_all_nobody_waits_for_the_dead(address, name, client, caplog, made):
+    """Step 0 must be older than the patience: processes that start together repeat no work."""
+    model, other, once = linear(), linear(), linear()
+    with wrap(address, name, model, state_every=2) as dead:
+        for _ in range(made):
+            list(_backward(model, dead))
+            dead.step()
+        next(dead.mine())
+        wait_until(lambda: client.describe(Parts(name).gradients).rounds[-1].age > 0.2, "old age")
+        with wrap(address, name, other, state_every=2, patience=5 if made else 0.2) as opt:
+            train(other, opt, 5)
+    assert "slow or dead" not in caplog.text
+    with wrap(address, f"{name}-once", once) as opt:
+        train(once, opt, 5)
+    assert all(torch.equal(a, b) for a, b in zip(other.parameters(), once.parameters()))
+
+
 def test_a_second_run_under_one_name_is_told(address, name, caplog):
     """Also if the first run was too short to store a state after its start."""
     model = linear()

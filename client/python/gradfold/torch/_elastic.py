@@ -173,8 +173,9 @@ class ElasticOptimizer(WrappedOptimizer):
         self._first = state["first"]
         found = self._client.describe(self._part)
         made = found.open_round
-        # Claims of this round may belong to processes that were killed.
-        self._doubted = made if made > 0 else -1
+        # Claims of this round may belong to processes that were killed. In a new training,
+        # they belong to processes that have started together with this one.
+        self._doubted = made if made > 0 or found.rounds[-1].age > self._patience else -1
         warn_of_earlier_run(self._job, found, self._first + made if made > 0 else 0, "steps")
 
     def _store_state(self) -> None:
