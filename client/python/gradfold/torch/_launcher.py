@@ -1,5 +1,6 @@
 """The rank, the world size and the job name of this process."""
 
+import logging
 import os
 import sys
 from typing import List, Optional, Tuple
@@ -9,12 +10,24 @@ _OWN = ("GRADFOLD_RANK", "GRADFOLD_WORLD_SIZE")
 _TORCHRUN = ("RANK", "WORLD_SIZE")  # also of Ray
 _CLUSTERS = [("SLURM_PROCID", "SLURM_NTASKS"), ("SKYPILOT_NODE_RANK", "SKYPILOT_NUM_NODES"),
              ("PET_NODE_RANK", "PET_NNODES")]  # PET: Kubeflow
+_NO_SRUN = "Slurm has started only this process: put srun before the command"
+_log = logging.getLogger("gradfold")
 
 
 def _first(*names: str) -> Optional[str]:
     """The first variable that is set. torchrun sets the run id to "none" without --rdzv_id."""
     return next((value for value in map(os.environ.get, names)
                  if value not in (None, "", "none")), None)
+
+
+def _several(*names: str) -> bool:
+    """True if one of the variables has another count than 1."""
+    return any(_first(name) not in (None, "1") for name in names)
+
+
+def is_spread() -> bool:
+    """True if a cluster has started this program on several machines."""
+    return _several("SLURM_STEP_NUM_NODES", "SKYPILOT_NUM_NODES", "PET_NNODES")
 
 
 def _variables(processes: int) -> List[Tuple[str, str]]:
@@ -33,6 +46,8 @@ def _ray_experiment() -> Optional[str]:
 
 def job_name(job: Optional[str], otherwise: Optional[str] = None) -> str:
     """Returns the given name, or one that all machines get, also after a restart."""
+    if _several("SLURM_NTASKS") and not _first("SLURM_STEP_ID", *_OWN, *_TORCHRUN):
+        _log.warning("gradfold: %s", _NO_SRUN)
     job = (job or _first("GRADFOLD_JOB") or _ray_experiment() or
            _first("SKYPILOT_TASK_ID", "SLURM_JOB_ID") or otherwise)
     if not job:
@@ -42,16 +57,22 @@ def job_name(job: Optional[str], otherwise: Optional[str] = None) -> str:
 
 def restart_advice(rank: int, world_size: int) -> str:
     """Says how a missing worker is started."""
-    if _first("SLURM_JOB_ID") is None:
-        return "A dead worker can be started again"
-    if _first("SLURM_STEP_ID") is None:
-        return "Slurm has started only this process: put srun before the command"
-    return (f"Slurm does not start a dead worker again: use GRADFOLD_RANK={rank} "
-            f"GRADFOLD_WORLD_SIZE={world_size} srun --overlap --ntasks 1")
+    job = _first("SLURM_JOB_ID")
+    if job and _first("WORLD_SIZE") != str(world_size):  # else torchrun or Ray starts the workers
+        if _first("SLURM_STEP_ID"):
+            return (f"Slurm does not start a dead worker again: use GRADFOLD_RANK={rank} "
+                    f"GRADFOLD_WORLD_SIZE={world_size} srun --jobid {job} --overlap --nodes 1 "
+                    "--ntasks 1 --nodelist NODE COMMAND")
+        if not _first(*_OWN):
+            return _NO_SRUN
+    return "A dead worker can be started again"
 
 
 def is_on_one_machine(world_size: int) -> bool:
     """Returns True if the launcher tells that all workers are on this machine."""
+    if is_spread() or _several("GRADFOLD_WORLD_SIZE", "SLURM_JOB_NUM_NODES") or \
+            _first("JOB_COMPLETION_INDEX") and not _first("PET_NNODES"):  # a Job of Kubernetes
+        return False
     return world_size == 1 or not _first(*_OWN) and str(world_size) == _first("WORLD_SIZE") and (
         _first("LOCAL_WORLD_SIZE") == str(world_size) or
         _first("MASTER_ADDR") in ("localhost", "127.0.0.1"))
@@ -81,6 +102,10 @@ def place_of(rank: Optional[int], world_size: Optional[int], job: Optional[str],
                 "GRADFOLD_RANK and GRADFOLD_WORLD_SIZE" + (
                     ", or start the program with torchrun or srun" if processes == 1 else
                     f". The {processes} processes of DDP or FSDP2 are one worker"))
+        if found[0] == _TORCHRUN and _first("GROUP_WORLD_SIZE") == "1" and is_spread():
+            raise ValueError(
+                "cannot determine the rank of this worker: torchrun has numbered only the "
+                "processes of this machine. Wrap the model in DDP, or pass rank and world_size")
         rank = int(os.environ[found[0][0]]) if rank is None else rank
         world_size = int(os.environ[found[0][1]]) if world_size is None else world_size
     if not 0 <= rank < world_size:

@@ -21,7 +21,7 @@ from typing import Iterator, Optional
 
 from .. import errors
 from .._client import DEFAULT_ADDRESS, Client
-from ._launcher import is_on_one_machine, run_name
+from ._launcher import is_on_one_machine, is_spread, run_name
 
 _CONNECT_SECONDS = 0.2
 _START_SECONDS = 30.0
@@ -30,9 +30,13 @@ _log = logging.getLogger("gradfold")
 
 def choose_server(address: Optional[str], job: str, world_size: int) -> Optional[str]:
     """Returns the address for the clients of this worker. None: the default of Client."""
-    if address is not None or os.environ.get("GRADFOLD_SERVER") or \
-            not is_on_one_machine(world_size):
+    if address is not None or os.environ.get("GRADFOLD_SERVER"):
         return address
+    if is_spread():
+        raise ValueError("cannot determine the server: this program runs on several machines. Set "
+                         "GRADFOLD_SERVER to the same address on all of them")
+    if not is_on_one_machine(world_size):
+        return None
     folders = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
     program = shutil.which("gradfoldd", path=os.pathsep.join(folders))
     if program is None:
