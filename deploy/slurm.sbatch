@@ -1,0 +1,11 @@
+#!/bin/sh
+# Runs one worker on each node. Set GRADFOLD_SERVER, GRADFOLD_TOKEN and GRADFOLD_JOB, and then:
+#
+#   sbatch deploy/slurm.sbatch python3 train.py
+#
+# The server runs outside of the Slurm job. So a requeued job continues without a checkpoint.
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=1
+#SBATCH --requeue
+#SBATCH --open-mode=append
+srun "$@"
