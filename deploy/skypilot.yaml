@@ -1,0 +1,13 @@
+# Trains on spot machines. The server runs elsewhere, and keeps the state when they are replaced.
+# The job name is SkyPilot's task id. Set GRADFOLD_SERVER, and run in the top folder:
+#
+#   eval "$(gradfold token new --job 'sky-*')"
+#   pip wheel --no-deps --wheel-dir client/examples ./client/python
+#   sky jobs launch deploy/skypilot.yaml --env GRADFOLD_SERVER --secret GRADFOLD_TOKEN
+num_nodes: 2
+resources: {use_spot: true} # add an instance_type: all machines need equal processors
+workdir: client/examples
+envs: {GRADFOLD_SERVER: null}
+secrets: {GRADFOLD_TOKEN: null}
+setup: pip install torch==2.16.0 gradfold-*.whl
+run: python3 elastic.py

@@ -1,0 +1,138 @@
+"""The examples for Ray Train, SkyPilot and Kubeflow Trainer. One process of each is killed.
+
+Ray runs its example. The other two libraries read theirs, and the test starts what they have read.
+"""
+
+import importlib.util
+import re
+import runpy
+import shlex
+
+import pytest
+from cluster import TOP, run_script, text_of
+
+torch = pytest.importorskip("torch")
+
+import gradfold  # noqa: E402
+
+DEATH = """
+            with contextlib.suppress(FileExistsError):
+                if step == 20:
+                    os.mkdir(os.path.expanduser("~/killed"))
+                    os.kill(os.getpid(), 9)
+        opt.step()"""
+
+
+def needs(library):
+    return pytest.mark.skipif(not importlib.util.find_spec(library), reason=f"needs {library}")
+
+
+@pytest.fixture
+def check(tmp_path, address, name, monkeypatch, capsys):
+    """Runs a script, in which two processes must get the weights of one undisturbed process."""
+    threads = torch.get_num_threads()
+    with monkeypatch.context() as patch:
+        patch.setenv("GRADFOLD_SERVER", address)
+        patch.setenv("GRADFOLD_JOB", name)
+        runpy.run_path(f"{TOP}/client/examples/elastic.py")["train"]()
+    torch.set_num_threads(threads)
+    alone = capsys.readouterr().out.strip()
+    program = text_of("client/examples/elastic.py").replace("\n        opt.step()", DEATH)
+    (tmp_path / "work").mkdir()
+    (tmp_path / "work/elastic.py").write_text("import contextlib, os\n" + program)
+
+    def run(script):
+        said = run_script(tmp_path, script)
+        assert (tmp_path / "killed").exists() and "which has made" in said, said
+        found = re.findall(r"weights -?\d\S+", said)
+        assert len(found) >= 2 and set(found) == {alone}, said
+    return run
+
+
+def two_nodes(rank, command):
+    """A script that starts two nodes, and starts a failed node again."""
+    return f"""
+        node() {{ export {rank}=$1; {command} || {command}; }}
+        cd work
+        node 0 >../0.out 2>&1 &
+        node 1 >../1.out 2>&1
+        wait $!"""
+
+
+@needs("ray")
+def test_ray_train(check):
+    check("""
+        serve elastic-1
+        mount -t tmpfs ray /dev/shm  # a short path, for Unix sockets
+        export RAY_TMPDIR=/dev/shm RAY_USAGE_STATS_ENABLED=0 RAY_DEDUP_LOGS=0
+        export RAY_worker_niceness=0 RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S=600  # for busy machines
+        ray get-auth-token --generate >/dev/null
+        env -u GRADFOLD_SERVER -u GRADFOLD_TOKEN ray start --head --num-cpus 2 \\
+            --include-dashboard false --object-store-memory 100000000
+        cd work
+        cp "$TOP/client/examples/ray_train.py" .
+        python3 ray_train.py >../driver 2>&1 || { cat ../driver; false; }
+        cat /dev/shm/ray/session_latest/logs/worker-*  # the driver may miss the last lines""")
+
+
+@needs("sky")
+def test_skypilot(check, tmp_path):
+    (tmp_path / "read.py").write_text("""
+import os, shlex, sky, yaml
+from sky.skylet import constants
+from sky.utils.common_utils import get_global_job_id
+os.chdir(os.environ["TOP"])
+server, token = ([(name, os.environ[name])] for name in ("GRADFOLD_SERVER", "GRADFOLD_TOKEN"))
+task = sky.Task.from_yaml_config(yaml.safe_load(open("deploy/skypilot.yaml")), server, token)
+task.expand_and_validate_workdir()
+job = get_global_job_id("sky-2026-01-01-00-00-00-000000", "task", "1", 0, is_managed_job=True)
+print(f"export {constants.TASK_ID_ENV_VAR}={job} {constants.SKYPILOT_NUM_NODES}={task.num_nodes}")
+print(f"rank={constants.SKYPILOT_NODE_RANK} run={shlex.quote(task.run)}")""")
+    [jobs] = re.findall(r"--job ('.*')", text_of("deploy/skypilot.yaml"))
+    check(f"""
+        serve {jobs}
+        SKYPILOT_DISABLE_USAGE_COLLECTION=1 python3 read.py >task
+        . ./task""" + two_nodes("$rank", "$run"))
+
+
+def pod_script(pod, job):
+    """A script that makes the volumes of a pod below the current folder, and sets its variables."""
+    [container], lines = pod["containers"], []
+    secrets = {volume["name"]: volume.get("secret") for volume in pod["volumes"]}
+    for mount in container["volumeMounts"]:
+        folder, secret = f"pod{mount['mountPath']}", secrets[mount["name"]]
+        lines.append(f"mkdir -p {folder}")
+        if secret:
+            mode = secret.get("defaultMode", 0o644)
+            lines.append(f"install -m {mode:o} {secret['secretName']}/* {folder}")
+    for variable in container["env"]:
+        value = re.sub(r"\((\w+)\)", r"{\1}", variable.get("value", job))
+        lines.append(f"export {variable['name']}={re.sub('^/', '$PWD/pod/', value)}")
+    return "; ".join(lines)
+
+
+@needs("kubeflow_trainer_api")
+def test_kubeflow_trainer(check):
+    import yaml
+    from kubeflow_trainer_api import models
+    text = text_of("deploy/kubernetes/kubeflow.yaml")
+    runtime, job = yaml.safe_load_all(text)
+    for thing in (runtime, job):  # from_dict() drops unknown fields
+        schema = getattr(models, f"TrainerV1alpha1{thing['kind']}")
+        assert schema.from_dict(thing).to_dict() == thing
+    assert job["spec"]["runtimeRef"] == {"kind": runtime["kind"], **runtime["metadata"]}
+    pods = {one["name"]: one["template"]["spec"]["template"]["spec"]
+            for one in runtime["spec"]["template"]["spec"]["replicatedJobs"]}
+    assert pods["server"]["containers"][0]["image"] == f"gradfoldd:{gradfold.__version__}"
+    commands = "\n".join(re.findall(r"^#   (.*)", text, re.MULTILINE))
+    called, trainer = job["metadata"]["name"], job["spec"]["trainer"]
+    check(f"""
+        kubectl() {{ test $1 = apply || {{ mkdir $4; find $6 -type f -exec cp -t $4 {{}} +; }}; }}
+        {commands}
+        ({pod_script(pods["server"], called)}; gradfoldd --listen 0.0.0.0:7433 --port-file ports) &
+        await test -e ports
+        echo 127.0.0.2 {called}-server-0-0.{called} >hosts
+        mount --bind hosts /etc/hosts
+        {pod_script(pods["node"], called)}
+        export PET_NNODES={trainer["numNodes"]}
+        """ + two_nodes("PET_NODE_RANK", shlex.join(trainer["command"])))
