@@ -107,15 +107,17 @@ def test_start_and_states_add_little_to_the_traffic(running, name, wire, size):
     assert 0.99 < proxy.bytes / (4 * 2 * rounds * np.prod(shape) * size) < 1.1
 
 
-def test_the_outer_momentum_begins_after_ten_rounds(address, name):
+@pytest.mark.parametrize("frozen, steps", [(1, [1] * 10 + [1.75, 1.875]), (2, [1.5, 1.75])])
+def test_the_outer_momentum_begins_late_but_for_adapters(address, name, frozen, steps):
     model = torch.nn.Linear(1, 1, bias=False)
+    model.base = torch.nn.Parameter(torch.ones(frozen), requires_grad=False)
     torch.nn.init.zeros_(model.weight).grad = -torch.ones(1, 1)
     (inner, outer), seen = wrap(address, name, model, lr=1, sync_every=1), [0]
     with outer:
-        for _ in range(12):
+        for _ in steps:
             inner.step()
             seen.append(model.weight.item())
-    assert np.diff(seen).tolist() == [1] * 10 + [1.75, 1.875]
+    assert np.diff(seen).tolist() == steps
 
 
 def test_a_worker_that_returns_does_not_wait_at_another_fragment(address, name):

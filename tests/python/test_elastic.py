@@ -164,7 +164,8 @@ def test_after_a_restart_of_all_nobody_waits_for_the_dead(address, name, client,
             list(_backward(model, dead))
             dead.step()
         next(dead.mine())
-        wait_until(lambda: client.describe(Parts(name).gradients).rounds[-1].age > 0.2, "old age")
+        old = 0.2 + 2 * client.describe(Parts(name).gradients).rounds[0].age
+        wait_until(lambda: client.describe(Parts(name).gradients).rounds[-1].age > old, "old age")
         with wrap(address, name, other, state_every=2, patience=5 if made else 0.2) as opt:
             train(other, opt, 5)
     assert "slow or dead" not in caplog.text

@@ -53,7 +53,8 @@ class DiLoCo:
     fragments:      parts of the model that are exchanged in turn, or together without overlap
     overlap:        False: wait for each result. Then the same workers get the same weights again.
     outer_lr, outer_momentum: of the outer step, SGD with Nesterov momentum. By default, the
-                    momentum is 0 in the first ten rounds, and then 0.5.
+                    momentum is 0 in the first ten rounds, and then 0.5. If most weights are
+                    frozen, as with LoRA, it is 0.5 from the start.
     wire:           dtype of the exchanged changes: "f32", "bf16", "int8" or "int4". What rounding
                     takes away is sent in the next round.
     min_workers:    a round needs so many workers
@@ -107,9 +108,12 @@ class DiLoCo:
         self.steps = 0  # of this worker
         self._clock: Callable[[], float] = time.monotonic if sync_seconds else lambda: self.steps
         self._overlap = overlap and not has_twins
+        self._model = Model(self.group, optimizer)
+        frozen = sum(parameter.numel() for parameter in self._model.frozen.values())
+        if outer_momentum is None and frozen > sum(s.tensor.numel() for s in self._model.slots):
+            outer_momentum = 0.5
         options = Options(rounds, sync_seconds or sync_every, self._overlap, has_twins,
                           outer_lr, outer_momentum, wire, min_workers, grace, state_every, timeout)
-        self._model = Model(self.group, optimizer)
         self._training = Training(self._model, optimizer, stateful)
         self._scalars = Scalars(7)  # and the weight
         self._positions = Positions(optimizer)

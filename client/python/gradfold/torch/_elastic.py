@@ -7,7 +7,7 @@
    computed what.
 4. If the gradient of a claimed micro-batch does not come, another process computes it again. Both
    gradients have the same bits and the same key, so they count once. A process that joins a
-   training does not wait for that in its first step: all others may be dead.
+   training that stands still does so at once: all others may be dead.
 5. All micro-batches of a step begin with the same buffers. After the step, the buffers are those of
    micro-batch 0.
 6. The process that claims micro-batch 0 stores the state of the training every few steps. A process
@@ -173,9 +173,10 @@ class ElasticOptimizer(WrappedOptimizer):
         self._first = state["first"]
         found = self._client.describe(self._part)
         made = found.open_round
-        # Claims of this round may belong to processes that were killed. In a new training,
-        # they belong to processes that have started together with this one.
-        self._doubted = made if made > 0 or found.rounds[-1].age > self._patience else -1
+        # If the open round takes longer than it should, its claims belong to dead processes.
+        *before, age = (one.age for one in found.rounds)
+        usual = 2 * (before[-1] - age) if before else math.inf
+        self._doubted = made if age > min(usual, self._patience) else -1
         warn_of_earlier_run(self._job, found, self._first + made if made > 0 else 0, "steps")
 
     def _store_state(self) -> None:

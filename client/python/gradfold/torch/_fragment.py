@@ -545,8 +545,9 @@ class Fragment:
         while self._exchange.is_alive():
             self._exchange.join(0.1)
             patience.report("round %d of job '%s' has waited %.0f s for other workers; it needs at "
-                            "least %d", self._newest.round, self._job, patience.waited,
-                            self._options.min_workers)
+                            "least %d, and then waits up to %g s for those of the round before",
+                            self._newest.round, self._job, patience.waited,
+                            self._options.min_workers, self._options.grace)
 
     # -- Local steps ------------------------------------------------------------------------------
 

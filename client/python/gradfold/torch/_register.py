@@ -128,13 +128,14 @@ class Register:
         own: returns the state of this process, whose chunks need not travel"""
         part = self._versions[version]
         with contextlib.suppress(errors.NotFound):
-            if _is_complete(self._client.describe(part)):
+            job = self._client.describe(part)
+            if _is_complete(job):
                 sizes, hashes = self._client.pull(part, 0, [0])[0].T
                 length, known, missing = int(sizes.sum()), {}, []
                 if own and hashes.any():
                     mine = own()
                     known = {_hash(chunk): chunk for chunk in _chunks(mine, head_bytes(mine))}
-                data = np.empty(-(-length // _WORD), np.int64)
+                data = np.empty(sum(node.shape[0] for node in job.nodes[1:]), np.int64)
                 chunks = np.split(data, sizes.cumsum()[:-1] // _WORD)
                 for node, (chunk, found) in enumerate(zip(chunks, hashes.tolist()), 1):
                     if found in known:
