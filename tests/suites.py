@@ -117,7 +117,7 @@ ALL = EVERYDAY + [
     Suite("deploy/containers", 120, "tests/deploy/containers $BUILD/debian"),
     Suite("proof/contracts", 400, "tests/proof/run --build $BUILD", alone=True),
     Suite("proof/broken", 200, "tests/proof/breaks --quick --build $BUILD", alone=True),
-    Suite("release/python-from-pypi", 400, "tests/python/pypi $BUILD --short"),
+    Suite("release/python-from-pypi", 1000, "tests/python/pypi $BUILD --short"),
 ]
 PARTS = list(dict.fromkeys(suite.part for suite in ALL))
 

@@ -1,6 +1,7 @@
 """A proxy that emulates slow links. Each link has its own rate and delay in both directions."""
 
 import asyncio
+import contextlib
 
 # The proxy reads ahead, so that a late wakeup does not slow the link down.
 _READ_AHEAD = 0.3  # seconds
@@ -31,7 +32,8 @@ async def serve(listener, target, megabits, delay):
 
     async def connect(reader, writer):
         far_reader, far_writer = await asyncio.open_connection(*target)
-        await asyncio.gather(_forward(reader, far_writer, rate, delay),
-                             _forward(far_reader, writer, rate, delay))
+        with contextlib.suppress(asyncio.CancelledError):  # Python 3.11.7 would print it
+            await asyncio.gather(_forward(reader, far_writer, rate, delay),
+                                 _forward(far_reader, writer, rate, delay))
 
     return await asyncio.start_server(connect, sock=listener)

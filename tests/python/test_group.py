@@ -17,7 +17,6 @@ SIZES = (2, 1)  # processes of the two machines
 STEPS, EVERY = 12, 3
 current = pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="needs PyTorch 2")
 both = pytest.mark.parametrize("inside", ["ddp", pytest.param("fsdp2", marks=current)])
-pytestmark = pytest.mark.training
 
 
 def network(norm=torch.nn.LayerNorm):
