@@ -10,7 +10,6 @@ import os
 import subprocess
 import sys
 import sysconfig
-import tempfile
 import zipfile
 
 HERE = os.path.dirname(os.path.abspath(__file__))

@@ -71,12 +71,12 @@ def test_diloco(address, name, running):
     model, inner = model_and_optimizer()
     with gt.DiLoCo(inner, model, address, sync_every=4, fragments=2, overlap=False, grace=0.1,
                    job=name) as outer:
-        for loss in range(6):
+        for loss in range(8):
             backward(model)
             outer.log(loss=loss)
             inner.step()
     assert [numbers for numbers in logged(running, name) if numbers] == [
-        {"loss": 0.5, "weight": 2}, {"loss": 3.5, "weight": 4}]
+        {"loss": 1.5, "weight": 4}, {"loss": 5.5, "weight": 4}]
 
 
 def log_curve(client, name):
