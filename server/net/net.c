@@ -35,19 +35,21 @@ static void net_on_closed(uv_handle_t *handle)
 static void net_on_idle(uv_idle_t *idle)
 {
     struct net *net = idle->data;
-    struct list again;
+    struct list again, rested, *link;
     list_init(&again);
+    list_init(&rested);
     list_move(&again, &net->again);
     net->resting = NULL;
-    list_each (link, &again) {
+    while ((link = list_first(&again))) {
         struct connection *c = list_entry(link, struct connection, again);
-        if (connection_rests(c))
-            continue;
         list_remove(link);
-        connection_turn(c, true);
+        if (connection_rests(c))
+            list_append(&rested, link);
+        else
+            connection_turn(c, true);
     }
-    list_move(&again, &net->again); /* connections that have rested come first next time */
-    list_move(&net->again, &again);
+    list_move(&rested, &net->again); /* connections that have rested come first next time */
+    list_move(&net->again, &rested);
 }
 
 void net_on_soon(uv_timer_t *timer)
