@@ -17,7 +17,8 @@ static void interrupt_note(int number)
 
 void interrupt_catch(void)
 {
-    struct sigaction action = {.sa_handler = interrupt_note};
+    /* A signal must not make a write to the terminal fail. ppoll() is never restarted. */
+    struct sigaction action = {.sa_handler = interrupt_note, .sa_flags = SA_RESTART};
     for (int i = 0; i < 3; i++)
         sigaction(interrupt_signals[i], &action, NULL);
 }
