@@ -5,7 +5,7 @@ usage: tests/run [quick|all|PART|PART/SUITE]... [--minutes N] [--no-install]
   (nothing)       the everyday suites: at most 10 minutes with two cores, installation and builds
                   included
   quick           style, unit tests and integration: under 2 minutes once the tree is built
-  all             everything, about 50 minutes
+  all             everything, more than an hour
   PART            only the suites of a part: PARTS
   PART/SUITE      only this suite, and the build that it needs
   --list          print the chosen suites with their commands, and exit

@@ -21,7 +21,7 @@ from ._servers import await_answer, check_list, check_size, end_job, warn_of_ear
 from ._training import Training
 
 # Rounds between two stored states, which have 12 bytes for a parameter. The sums of these rounds
-# have 16. So states add less than a tenth to the traffic of four workers.
+# have at least 16 bytes. So states add less than a tenth to the traffic of four workers.
 _STATE_EVERY = {"f32": 4, "bf16": 8, "int8": 16, "int4": 32}
 _STRANGE_STEPS = 3  # so many changes of the weights by others are no coincidence
 _log = logging.getLogger("gradfold")

@@ -6,8 +6,8 @@
 3. When no number is left, every process pulls the exact means. The means do not depend on who
    computed what.
 4. If the gradient of a claimed micro-batch does not come, another process computes it again. Both
-   gradients have the same bits and the same key, so they count once. A process that joins a
-   training that stands still does so at once: all others may be dead.
+   gradients have the same bits and the same key, so they count once. If a step is overdue when a
+   process joins, this process computes the missing micro-batches at once.
 5. All micro-batches of a step begin with the same buffers. After the step, the buffers are those of
    micro-batch 0.
 6. The process that claims micro-batch 0 stores the state of the training every few steps. A process

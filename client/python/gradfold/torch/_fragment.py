@@ -2,8 +2,9 @@
 
 1. A fragment has some of the parameters. It is a part of the job, with rounds of its own. All
    workers have the same common weights of each fragment after each round.
-2. A worker makes some local steps. Then it pushes how far its weights have moved. The number of
-   steps is the weight of the push. The push counts in the round that is open, so it is never late.
+2. A worker makes some local steps. Then it pushes how far its weights have moved. The weight of
+   the push is the number of steps times the worker's processes. The push counts in the round that
+   is open, so it is never late.
 3. A round closes when all workers have pushed that had pushed in the round before. Its result is
    the weighted mean of the changes.
 4. Each worker makes the outer step, SGD with Nesterov momentum, with this mean change.

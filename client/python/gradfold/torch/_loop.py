@@ -48,8 +48,8 @@ class EveryStep:
         optimizer.param_groups[0][ROUND] = step
         self._opt = opt = DistributedOptimizer(optimizer, model, **options)
         opt.accumulates = accumulates
-        opt.advice = ("Its batches before were skipped. Its callbacks have not seen these steps: "
-                      "its best model or an average of its weights can differ from the others'")
+        opt.advice = ("The worker has skipped earlier steps, also in its callbacks. So its best "
+                      "model or its average of the weights can differ from that of other workers")
         self._restore = replace_step(optimizer, opt.step_with)
         self.step, self.log, self._total, self._steps = opt.round, opt.log, total, opt.steps(total)
 

@@ -44,7 +44,8 @@ class DistributedOptimizer(WrappedOptimizer):
     rank, world_size: number of this worker, and of all workers; by default $GRADFOLD_RANK and
                   $GRADFOLD_WORLD_SIZE, or from torchrun, Slurm, Ray, SkyPilot or Kubeflow
     job:          a name that all workers use; by default $GRADFOLD_JOB, or from the launcher
-    accumulate:   number of backward passes per step. Accelerate and DDP's no_sync() need none.
+    accumulate:   number of backward passes per step. Leave it at 1 if Accelerate or DDP's
+                  no_sync() controls the accumulation.
     stateful:     schedulers, a GradScaler and other objects with state_dict() that a restarted
                   worker must load
     timeout:      seconds without progress that a worker waits for other workers
@@ -109,13 +110,14 @@ class DistributedOptimizer(WrappedOptimizer):
             raise ValueError(f"accumulate is {accumulate}, but must be at least 1")
         claim(model, self)
         self.rank, self.world_size = rank, world_size
+        # Accelerate counts the passes itself, and makes fewer at the end of an epoch.
         self._accumulate = 1 if hasattr(self._inner, "gradient_state") and \
             self._inner.gradient_state.num_steps == accumulate else accumulate
         self._weight = 1
         # A library that runs the loop sets the next three: see _loop.py.
         self.accumulates: Callable[[], bool] = accumulates
         self.machine_weight: Optional[int] = None  # replaces the weight of all processes together
-        self.advice = ""         # for a worker that continues a training
+        self.advice = ""         # ends the warning that this worker continues a training
         self._told = False       # about an exchange in step()
         self._passes = 0         # backward passes since the last step
         self._pass: Optional[weakref.ref] = None  # to the callback of the current backward pass
@@ -157,7 +159,7 @@ class DistributedOptimizer(WrappedOptimizer):
                         zlib.crc32(repr(alike).encode()), self._training, self._exchange, timeout)
         self._run.join()
         self._end = weakref.finalize(self, self._run.end_forgotten)
-        if self.group.size > 1:  # the processes may have other seeds, for example
+        if self.group.size > 1:  # all processes get the leader's state, with its seed
             self._training.load(self._training.state())
 
     @property
@@ -194,7 +196,7 @@ class DistributedOptimizer(WrappedOptimizer):
         return accumulator, accumulator.register_hook(lambda *_: on_gradient()(slot))
 
     def _watch_module(self, part: torch.nn.Module):
-        """Autograd never sees the sharded parameters of FSDP2. So outputs tell of a pass."""
+        """Detects backward passes at the module's outputs: FSDP2's shards are not in the graph."""
         on_gradient, slot = weakref.WeakMethod(self._on_gradient), self._model.slots[0]
 
         def watch(_module: Any, _inputs: Any, outputs: Any) -> None:
