@@ -60,6 +60,7 @@ QUICK = [
     Suite("source/style", 10,
           "tests/tidy/self_test && tests/tidy/run --strict && tests/bugs/run --places"),
     Suite("release/integration", 30, INTEGRATION),
+    Suite("release/upgrade", 5, "tests/upgrade/run $BUILD"),
 ]
 EVERYDAY = QUICK + [
     Suite("release/faults", 15, "tests/faults/run $BUILD --every 100", alone=True),

@@ -17,7 +17,7 @@
 #define GROW_BYTES      (UINT64_C(1) << 20)
 
 enum {
-    FORMAT = 6,
+    FORMAT = 6, /* a server must read all formats from 6 on: tests/upgrade has their states */
     PAGE_BYTES = 4096
 };
 

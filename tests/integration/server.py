@@ -49,11 +49,12 @@ class Server:
     end."""
 
     def __init__(self, *options, listen=("127.0.0.1:0",), unix=False, preexec=None,
-                 environment=None):
+                 environment=None, program=None):
         self.folder = tempfile.TemporaryDirectory(prefix="gradfold-")
         self.port_file = os.path.join(self.folder.name, "ports")
         self.log_path = os.path.join(self.folder.name, "log")
-        self.command = [binary(), "--admin", "127.0.0.1:0", "--port-file", self.port_file]
+        self.command = [program or binary(), "--admin", "127.0.0.1:0",
+                        "--port-file", self.port_file]
         for address in listen:
             self.command += ["--listen", address]
         if unix:
