@@ -140,6 +140,51 @@ static void logging_change(struct server *s, const struct reply *reply, const ch
              LOG_TEXT("peer", net_peer_name(reply->peer)));
 }
 
+/* -- The story of a push, at the level debug. These lines are not limited. -- */
+
+void logging_push_event(const struct server *s, const struct event *event)
+{
+    const struct push_offer *o = event->offer;
+    if (!log_wants(s->log, LOG_LEVEL_DEBUG))
+        return;
+    if (event->kind == EVENT_PUSH)
+        log_debug(s->log, LOG_GROUP_CORE, "push offered",
+                  LOG_TEXT("peer", net_peer_name(event->peer)), LOG_UINT("id", event->request_id),
+                  LOG_TEXT("job", o->job), LOG_TEXT("part", text_or_null(o->part)),
+                  LOG_UINT("worker", o->worker), LOG_UINT("sequence", o->sequence),
+                  LOG_UINT("final", o->final), LOG_UINT("bytes", o->body_bytes));
+    if (event->kind == EVENT_PUSH && event->peer->intake.state == INTAKE_WAITING)
+        logging_intake(s, event->peer, "push waits for staging, or for an in-place fold");
+    if (event->kind == EVENT_BODY_COMPLETE)
+        logging_intake(s, event->peer, "body received");
+}
+
+void logging_intake(const struct server *s, struct peer *peer, const char *message)
+{
+    if (log_wants(s->log, LOG_LEVEL_DEBUG))
+        log_debug(s->log, LOG_GROUP_CORE, message, LOG_TEXT("peer", net_peer_name(peer)));
+}
+
+static void logging_verdict(const struct server *s, const struct reply *reply)
+{
+    static const char *const messages[] = {[0] = "push must be offered again",
+                                           [VERDICT_ACCEPTED] = "push accepted",
+                                           [VERDICT_DUPLICATE] = "push is a duplicate"};
+    log_debug(s->log, LOG_GROUP_CORE, messages[reply->verdict],
+              LOG_TEXT("peer", net_peer_name(reply->peer)), LOG_UINT("id", reply->request_id),
+              LOG_TEXT("job", reply->job_name), LOG_UINT("round", reply->round));
+}
+
+void logging_fold(const struct server *s, const struct fold_task *task)
+{
+    struct round_status status;
+    if (!log_wants(s->log, LOG_LEVEL_DEBUG))
+        return;
+    round_status(fold_task_round(task), &status);
+    log_debug(s->log, LOG_GROUP_CORE, "task of a fold started", LOG_TEXT("job", status.job),
+              LOG_UINT("round", status.number));
+}
+
 void logging_reply(struct server *s, const struct reply *reply)
 {
     if (reply->error.code != CODE_OK)
@@ -148,6 +193,8 @@ void logging_reply(struct server *s, const struct reply *reply)
         return;
     if (reply->error.code != CODE_OK)
         logging_refusal(s, reply);
+    else if (reply->request == REQUEST_PUSH && log_wants(s->log, LOG_LEVEL_DEBUG))
+        logging_verdict(s, reply);
     else if (reply->request == REQUEST_CREATE_JOB && reply->created)
         logging_created(s, reply->part);
     else if (reply->request == REQUEST_DELETE_JOB)

@@ -109,6 +109,9 @@ void logging_start(const struct server *server);
 void logging_state(const struct server *server, const struct store_summary *summary, uint64_t ms);
 void logging_reply(struct server *server, const struct reply *reply);
 void logging_round(const struct server *server, const struct round *round);
+void logging_push_event(const struct server *server, const struct event *event);
+void logging_intake(const struct server *server, struct peer *peer, const char *message);
+void logging_fold(const struct server *server, const struct fold_task *task);
 
 /* loop: the struct io_loop of the net. */
 void logging_note(void *loop, const struct net_note *note);

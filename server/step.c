@@ -91,12 +91,14 @@ static void carry_out_action(struct io_loop *l, struct action *action)
             action_done(s, action);
         break;
     case ACTION_GRANT:
+        logging_intake(s, action->peer, "staging granted");
         net_notify(l->net, action->peer);
         break;
     case ACTION_ABANDON:
         net_abandon(l->net, action->peer);
         break;
     case ACTION_FOLD:
+        logging_fold(s, action->task);
         if (!start_fold(l, action->task)) {
             fold_task_run(action->task);
             action_done(s, action);
@@ -146,6 +148,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     struct stored_sums sums =
         event->kind == EVENT_STORED ? event->copy->stored : (struct stored_sums){0};
     core_step(s->core, event, &s->update);
+    logging_push_event(s, event);
     if (s->store)
         write_records(s);
     if (event->kind == EVENT_STORED) {

@@ -43,7 +43,7 @@ static enum exit_status use_token(struct http_client *http)
     char text[TOKEN_TEXT_MAX] = "";
     struct token token = {.has_pin = false};
     struct error error;
-    if (is_insecure(getenv("GRADFOLD_INSECURE")))
+    if (is_yes(getenv("GRADFOLD_INSECURE")))
         return STATUS_DONE;
     if (token_of_environment(text, &error) != CODE_OK ||
         (text[0] != '\0' && token_parse(text, &token, &error) != CODE_OK))

@@ -17,7 +17,7 @@ enum code token_of_environment(char text[static TOKEN_TEXT_MAX], struct error *e
     return CODE_OK;
 }
 
-bool is_insecure(const char *text)
+bool is_yes(const char *text)
 {
     return text != NULL && (strcmp(text, "1") == 0 || strcmp(text, "on") == 0 ||
                             strcmp(text, "true") == 0 || strcmp(text, "yes") == 0);

@@ -6,5 +6,5 @@
 /* Reads the token of GRADFOLD_TOKEN, else of the file GRADFOLD_TOKEN_FILE. "": there is none. */
 MUST_USE enum code token_of_environment(char text[static TOKEN_TEXT_MAX], struct error *error);
 
-/* Does this value of GRADFOLD_INSECURE turn TLS and tokens off? Only a clear yes does. NULL: no. */
-bool is_insecure(const char *text);
+/* Is the value of a variable such as GRADFOLD_INSECURE a clear yes: 1, on, true or yes? NULL: no. */
+bool is_yes(const char *text);

@@ -16,7 +16,8 @@
  * missing, comes in time. */
 enum {
     WAIT_MARGIN_MAX_MS = 50,
-    WAIT_MARGIN_SHARE = 8
+    WAIT_MARGIN_SHARE = 8,
+    TRACED_WAIT_MS = 2000 /* with GRADFOLD_TRACE, the server tells this often who is missing */
 };
 
 struct pull_request {
@@ -68,6 +69,8 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
     op.n_nodes = pull->n;
     op.has_wait_ms = true;
     op.wait_ms = pull_wait_ms(pull, clock_now_ms());
+    if (link->traced && op.wait_ms > TRACED_WAIT_MS)
+        op.wait_ms = TRACED_WAIT_MS;
     if (pull->origin == 0)
         request->skip = 0;
     if (request->skip > 0) { /* only the rest of these sums */
@@ -299,6 +302,8 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct req
     pull->view = args->view ? view_new() : NULL;
     request_begin(client_link(client, args->job, args->part), &pull->request,
                   client_timeout_ms(client, args->timeout_ms));
+    trace_request(&pull->request, "job %s, part '%s', round %" PRId64, args->job,
+                  part != NULL ? part : "", (int64_t)args->round);
     if (pull->job == NULL || (part != NULL && pull->part == NULL) ||
         (args->view && pull->view == NULL))
         code = report(error, GF_CLIENT_NO_MEMORY, "no memory for a pull");

@@ -437,6 +437,9 @@ gf_code push_request_new(gf_client *client, const gf_push_args *args, struct req
     push->request.kind = &push_kind;
     request_begin(client_link(client, args->job, args->part), &push->request,
                   client_timeout_ms(client, args->timeout_ms));
+    trace_request(&push->request, "job %s, part '%s', round %" PRId64 ", worker %" PRIu32 "%s",
+                  args->job, args->part != NULL && args->part->name != NULL ? args->part->name : "",
+                  (int64_t)args->round, args->worker, args->final ? ", final" : "");
     code = push_fill(client, push, args, error);
     if (code == GF_OK)
         *request = &push->request;

@@ -110,6 +110,8 @@ void requests_settle(struct link *link)
             continue;
         }
         heap_remove(&link->deadlines, &request->deadline);
+        trace_request(request, "ends with %s after %" PRIu64 " ms",
+                      gf_code_name(request->outcome.code), clock_now_ms() - request->begun_ms);
         request->ended(request);
     }
 }

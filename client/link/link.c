@@ -32,6 +32,7 @@ bool link_init(struct link *link, const struct address *address, const char *tex
     (void)got; /* without random bytes, the seed is address and time */
     *link = (struct link){.address = *address,
                           .epoch = 1,
+                          .traced = options->traced,
                           .no_shared_memory = options->no_shared_memory,
                           .dial.stream = stream_of(&transport_tcp, -1),
                           .stream = stream_of(&transport_tcp, -1),
@@ -92,6 +93,7 @@ void link_free(struct link *link)
 /* The server's Unix socket cannot be used. Closes it and continues over TCP. */
 static void link_stay_on_tcp(struct link *link)
 {
+    trace(link, "connected over TCP: the server's Unix socket does not answer as expected");
     stream_end(&link->stream);
     link->stream = link->tcp;
     link->tcp.fd = -1;
@@ -111,6 +113,8 @@ static void link_lose(struct link *link, uint64_t now_ms)
         link_stay_on_tcp(link);
         return;
     }
+    trace(link, "%s: %s", link->state == LINK_READY ? "connection lost" : "cannot connect",
+          link->fate == LINK_BROKE ? link->reason.message : "the client closes the connection");
     if (link->fate == LINK_BROKE) {
         bool no_answer = link->state == LINK_GREETING && link->reason.code == GF_CLIENT_UNREACHABLE;
         report(&link->trouble, link->reason.code, "%s: %s%s", link->text, link->reason.message,
@@ -174,6 +178,8 @@ static void link_greeting_ends(struct link *link, uint64_t now_ms)
     link->server = answer;
     if (link_change_to_unix(link, now_ms))
         return;
+    trace(link, "connected to gradfoldd %s, %s shared memory, %s TLS", answer.version,
+          link->shared ? "with" : "without", link->stream.tls != NULL ? "with" : "without");
     stream_end(&link->tcp);
     link->state = LINK_READY;
     link->timer_ms = NEVER;
@@ -253,6 +259,7 @@ static void link_notice_silence(struct link *link)
         return;
     report(&link->trouble, GF_CLIENT_UNREACHABLE, "%s: the server has sent no heartbeats",
            link->text);
+    trace(link, "the server has sent no heartbeats");
     link_drop(link);
 }
 

@@ -67,6 +67,7 @@ struct link {
     char *name;          /* NULL: none */
     char *token;         /* NULL: none */
     char *token_file;    /* is read again when the server refuses the token; NULL: none */
+    bool traced;         /* GRADFOLD_TRACE is set */
     bool no_shared_memory;
     bool insecure;       /* never use TLS, and never send the token */
     struct trust *trust; /* how the server is recognised; NULL: not decided, or plain */
@@ -130,8 +131,10 @@ struct link_options {
     const char *name;       /* copied; NULL: none */
     const char *token;      /* copied; NULL: the one in token_file */
     const char *token_file; /* copied; NULL: none */
+    bool traced;            /* GRADFOLD_TRACE is set */
+    /* gf_options explains the remaining fields. */
     bool no_shared_memory;
-    bool insecure; /* for these four: see gf_options */
+    bool insecure;
     const char *ca_file;
     const char *cert_file;
     const char *key_file;

@@ -92,6 +92,8 @@ static void reply_refuses(struct link *link, struct request *request, gf_error *
 {
     const struct request_kind *kind = request->kind;
     gf_error ok = {.code = GF_OK};
+    trace_request(request, "the server answers %s: %s", gf_code_name(reason->code),
+                  reason->message);
     if (reason->code == GF_UNAVAILABLE) {
         reply_unavailable(link, request, reason);
         return;

@@ -129,6 +129,8 @@ static uint64_t send_count(struct link *link, struct request *request, uint64_t 
         request->state = REQUEST_SENDING;
         return 0;
     }
+    trace_request(request, "sent%s, %" PRIu64 " bytes", request->sendings > 0 ? " again" : "",
+                  request->sent_bytes);
     request->state = REQUEST_AWAITING;
     request->sendings++;
     if (request == link->greeting)

@@ -1,6 +1,7 @@
 #include "core/pulls.h"
 
 #include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 
 #include "base/must.h"
@@ -159,14 +160,26 @@ void pull_refuse_all(struct core *core, struct update *update, struct round *rou
     }
 }
 
+/* Looks only at the first workers of a large part, because any client can cause many timeouts. */
+static void explain_timeout(const struct round *round, struct error *error)
+{
+    const uint32_t world_size = round->part->rules.world_size;
+    char missing[48] = "";
+    for (uint32_t w = 0; w < world_size && w < TRACED_WORKERS && missing[0] == '\0'; w++)
+        if (round->state == ROUND_OPEN && round_worker_missing(round, w))
+            snprintf(missing, sizeof missing, ", worker %" PRIu32 " is missing", w);
+    error_set(error, CODE_DEADLINE_EXCEEDED,
+              "cannot pull round %" PRIu64 ": it did not close within wait_ms; %" PRIu32
+              " of %" PRIu32 " workers are final%s",
+              round->number, round->n_final, world_size, missing);
+}
+
 void pull_expire(struct core *core, struct update *update, uint64_t now_ms)
 {
     struct heap_node *first;
     while ((first = heap_first(&core->pull_deadlines)) != NULL && first->key <= now_ms) {
         struct pull *pull = list_entry(first, struct pull, deadline);
-        error_set(&pull->reply.error, CODE_DEADLINE_EXCEEDED,
-                  "cannot pull round %" PRIu64 ": it did not close within wait_ms",
-                  pull->round->number);
+        explain_timeout(pull->round, &pull->reply.error);
         refuse_pull(core, update, pull);
     }
 }

@@ -314,6 +314,28 @@ class Listeners(unittest.TestCase):
         lines = [json.loads(line) for line in log.splitlines()]
         self.assertTrue(any("job" in json.dumps(line) for line in lines))
 
+    def test_only_the_debug_log_tells_the_story_of_a_push(self):
+        story = (r"push offered peer=(\S+) id=3 job=job worker=1 sequence=8 final=1 bytes=8\n"
+                 r".*staging granted peer=\1\n.*body received peer=\1\n"
+                 r".*push accepted peer=\1 id=3 job=job round=0\n"
+                 r".*fold started job=job round=0\n.*round closed job=job round=0 "
+                 r".*push is a duplicate peer=\1 id=5 ")
+        logs = {}
+        for level in ("info", "debug"):
+            with Server("--log-level", level) as server:
+                conn = server.connect()
+                make_job(conn)
+                pushes = [push_message("job", [tensor(0, [1, 2])], 8, worker=worker, final=True)
+                          for worker in (0, 1)]
+                for push in pushes:
+                    conn.call("push", *push)
+                conn.call("pull", job="job", round=0, wait_ms=LONG)
+                conn.call("push", *pushes[1])
+                conn.close()
+                logs[level] = server.log()
+        self.assertRegex(logs["debug"], re.compile(story, re.DOTALL))
+        self.assertNotIn("push", logs["info"])
+
     def test_refusals_that_the_log_leaves_out_are_counted(self):
         refusals = 1000
         with Server() as server, contextlib.closing(server.connect()) as conn:

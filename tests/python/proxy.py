@@ -21,6 +21,9 @@ class Proxy:
 
     def __exit__(self, *_):
         self._listener.shutdown(socket.SHUT_RDWR)
+        self.cut_all()
+
+    def cut_all(self):
         for pair in list(self._living):
             self._end(pair)
 

@@ -1,6 +1,7 @@
 """What happens behind networks that cut or forget connections."""
 
 import contextlib
+import re
 
 import numpy as np
 import pytest
@@ -74,3 +75,29 @@ def test_a_push_continues_though_the_server_has_not_noticed(nervous):
         proxy.forget()
         assert not push.wait().duplicate
         assert np.array_equal(client.pull("j", 0)["w"], weights["w"])
+
+
+def test_the_trace_tells_what_a_stuck_client_does(running, name, monkeypatch, capfd):
+    ones, lines = {"w": np.ones(4, np.float32)}, []
+
+    def traced(text):
+        lines.append(capfd.readouterr().err)
+        return text in "".join(lines)
+
+    with Proxy(running.address) as proxy, through(proxy) as silent:
+        silent.create_job(name, ones, world_size=2)
+        assert not traced("gradfold")
+        monkeypatch.setenv("GRADFOLD_TRACE", "1")
+        with through(proxy) as client:
+            waiting = client.push_pull_async(name, 0, 0, 1, ones)
+            server.wait_until(lambda: traced("1 of 2 workers are final, worker 1 is missing"),
+                              "a line about the missing worker")
+            proxy.cut_all()
+            server.wait_until(lambda: traced("connection lost: "), "a line about the connection")
+            silent.push(name, 0, 1, 1, ones, final=True)
+            waiting.wait()
+    traced("")
+    story = (rf"connected to gradfoldd .*push (\d+): job {name}, part '', round 0, worker 0, final"
+             r".*push \1: sent, .*push \1: ends with OK .*connection lost: "
+             r".*connected to gradfoldd .*pull (\d+): sent again, .*pull \2: ends with OK ")
+    assert re.search(story, "".join(lines), re.DOTALL), "".join(lines)
