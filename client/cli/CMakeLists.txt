@@ -8,7 +8,6 @@ add_executable(gradfold
     main.c
     output.c
     page_command.c
-    session.c
     snapshot.c
     spec_file.c
     token_command.c

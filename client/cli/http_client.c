@@ -13,7 +13,7 @@ static int http_progress(void *context, curl_off_t down_all, curl_off_t down, cu
                          curl_off_t up)
 {
     (void)context, (void)down_all, (void)down, (void)up_all, (void)up;
-    return interrupt_came();
+    return interrupt_wait(-1, 0) < 0;
 }
 
 /* The length of the host at the start of an address such as HOST:PORT/PATH or [IPV6]:PORT, with its
@@ -141,6 +141,50 @@ void http_clients_close(struct http_clients *all)
     }
 }
 
+/* -- One request -- */
+
+struct http_answer {
+    CURLcode result;
+    long status; /* the HTTP status; 0: there is no complete answer, and `result` says why */
+    char *text;  /* the body; the caller frees it */
+    char curl_error[CURL_ERROR_SIZE];
+};
+
+/* Returns NULL without memory. */
+static char *http_url(const struct http_client *http, const char *path)
+{
+    const char *scheme = strstr(http->address, "://") != NULL ? ""
+                         : http->is_secure                    ? "https://"
+                                                              : "http://";
+    char *url;
+    size_t n = strlen(http->address);
+    while (n > 0 && http->address[n - 1] == '/')
+        n--; /* the path begins with a slash */
+    return asprintf(&url, "%s%.*s%s", scheme, (int)n, http->address, path) < 0 ? NULL : url;
+}
+
+static void http_ask(struct http_client *http, const char *path, struct http_answer *answer)
+{
+    size_t size;
+    *answer = (struct http_answer){.result = CURLE_OUT_OF_MEMORY};
+    char *url = http_url(http, path);
+    FILE *body = url == NULL ? NULL : open_memstream(&answer->text, &size);
+    if (body != NULL) {
+        const bool may_send_token = strncmp(url, "https://", 8) == 0;
+        curl_easy_setopt(http->curl, CURLOPT_HTTPAUTH,
+                         may_send_token ? CURLAUTH_BEARER : CURLAUTH_NONE);
+        curl_easy_setopt(http->curl, CURLOPT_URL, url);
+        curl_easy_setopt(http->curl, CURLOPT_WRITEDATA, body);
+        curl_easy_setopt(http->curl, CURLOPT_ERRORBUFFER, answer->curl_error);
+        answer->result = curl_easy_perform(http->curl);
+        curl_easy_setopt(http->curl, CURLOPT_ERRORBUFFER, NULL);
+        fclose(body);
+    }
+    if (answer->result == CURLE_OK)
+        curl_easy_getinfo(http->curl, CURLINFO_RESPONSE_CODE, &answer->status);
+    free(url);
+}
+
 static enum exit_status status_of_curl(CURLcode code)
 {
     switch (code) {
@@ -158,91 +202,71 @@ static enum exit_status status_of_curl(CURLcode code)
     }
 }
 
-/* Writes the reason that the server gave: JSON, or one line of text. Returns false if the answer
- * may come from another program. */
-static bool read_reason(const char *text, long code, char why[static ERROR_MESSAGE_MAX])
+/* Writes why there was no answer. Returns true if the reason says what to do. */
+static bool explain_no_answer(const struct http_client *http, const struct http_answer *answer,
+                              struct error *why)
 {
-    json_error_t error;
-    json_t *json = json_loads(text, 0, &error);
-    const char *message = NULL;
-    const int line = (int)strcspn(text, "\r\n");
-    if (json != NULL)
-        json_unpack(json, "{s:{s:s}}", "error", "message", &message);
-    if (message != NULL)
-        snprintf(why, ERROR_MESSAGE_MAX, "%s", message);
-    else if (code == 426) /* gradfoldd wants TLS, or another port */
-        snprintf(why, ERROR_MESSAGE_MAX, "%.*s", line, text);
-    else
-        snprintf(why, ERROR_MESSAGE_MAX, "the server answered with HTTP status %ld%s%.*s", code,
-                 line == 0 ? "" : ": ", line, text);
-    utf8_clean(why);
-    const bool explained = message != NULL || code == 426;
-    json_decref(json);
-    return explained;
+    const struct error *distrust = http->trust != NULL ? trust_reason(http->trust) : NULL;
+    const char *said = answer->curl_error;
+    const char *advice = NULL;
+    if (distrust != NULL)
+        advice = distrust->message;
+    else if (strstr(said, "wrong version number") != NULL)
+        advice = "it " TLS_IS_MISSING;
+    else if (strstr(said, "SSL_ERROR_SYSCALL") != NULL) /* during the handshake */
+        advice = "it closed the connection; perhaps it " TLS_IS_MISSING;
+    if (said[0] == '\0')
+        said = curl_easy_strerror(answer->result);
+    error_set(why, CODE_UNAVAILABLE, "%s", advice != NULL ? advice : said);
+    return advice != NULL;
 }
 
-/* Writes why there was no answer. Returns false if curl does not know what to do. */
-static bool explain_failure(const struct http_client *http, CURLcode result,
-                            char why[static ERROR_MESSAGE_MAX])
+/* Writes the reason that the server gave: JSON, or one line of text. Returns false if the answer
+ * may come from another program than gradfoldd. */
+static bool explain_refusal(const struct http_answer *answer, struct error *why)
 {
-    const struct error *reason = http->trust != NULL ? trust_reason(http->trust) : NULL;
-    const bool is_plain = strstr(why, "wrong version number") != NULL;
-    const bool is_cut = strstr(why, "SSL_ERROR_SYSCALL") != NULL; /* during the handshake */
-    if (reason != NULL)
-        snprintf(why, ERROR_MESSAGE_MAX, "%s", reason->message);
-    else if (is_plain)
-        snprintf(why, ERROR_MESSAGE_MAX, "it " TLS_IS_MISSING);
-    else if (is_cut)
-        snprintf(why, ERROR_MESSAGE_MAX, "it closed the connection; perhaps it " TLS_IS_MISSING);
-    else if (why[0] == '\0')
-        snprintf(why, ERROR_MESSAGE_MAX, "%s", curl_easy_strerror(result));
-    return reason != NULL || is_plain || is_cut;
+    json_auto_t *json = json_loads(answer->text, 0, NULL);
+    const char *message =
+        json_string_value(json_object_get(json_object_get(json, "error"), "message"));
+    const int line = (int)strcspn(answer->text, "\r\n");
+    if (message != NULL)
+        error_set(why, CODE_UNAVAILABLE, "%s", message);
+    else if (answer->status == 426) /* gradfoldd wants TLS, or another port */
+        error_set(why, CODE_UNAVAILABLE, "%.*s", line, answer->text);
+    else
+        error_set(why, CODE_UNAVAILABLE, "the server answered with HTTP status %ld%s%.*s",
+                  answer->status, line == 0 ? "" : ": ", line, answer->text);
+    return message != NULL || answer->status == 426;
+}
+
+static void http_note_failure(struct http_client *http, const char *path,
+                              const struct http_answer *answer)
+{
+    struct error why;
+    http->status = status_of_curl(answer->result);
+    http->not_found = answer->status == 404 && strncmp(path, "/v1/jobs/", 9) == 0;
+    http->explained = answer->result == CURLE_OK ? explain_refusal(answer, &why)
+                                                 : explain_no_answer(http, answer, &why);
+    snprintf(http->error, sizeof http->error, "cannot get '%.200s' from '%.80s': %s", path,
+             http->address, http->not_found ? "NOT_FOUND: no such job" : why.message);
+    utf8_clean(http->error);
 }
 
 char *http_get(struct http_client *http, const char *path)
 {
-    char why[ERROR_MESSAGE_MAX] = ""; /* curl needs CURL_ERROR_SIZE, which is less */
-    char *url = NULL;
-    char *text = NULL;
-    size_t size = 0;
-    long code = 0;
-    size_t n = strlen(http->address);
-    while (n > 0 && http->address[n - 1] == '/')
-        n--; /* the path begins with a slash */
-    FILE *out = open_memstream(&text, &size);
-    const char *scheme = strstr(http->address, "://") != NULL ? ""
-                         : http->is_secure                    ? "https://"
-                                                              : "http://";
-    if (out == NULL || asprintf(&url, "%s%.*s%s", scheme, (int)n, http->address, path) < 0)
-        url = NULL;
-    /* A token is a secret. */
-    bool encrypts = url != NULL && strncmp(url, "https://", 8) == 0;
-    curl_easy_setopt(http->curl, CURLOPT_HTTPAUTH, encrypts ? CURLAUTH_BEARER : CURLAUTH_NONE);
-    curl_easy_setopt(http->curl, CURLOPT_URL, url);
-    curl_easy_setopt(http->curl, CURLOPT_ERRORBUFFER, why);
-    curl_easy_setopt(http->curl, CURLOPT_WRITEDATA, out);
-    CURLcode result = url == NULL ? CURLE_OUT_OF_MEMORY : curl_easy_perform(http->curl);
-    curl_easy_getinfo(http->curl, CURLINFO_RESPONSE_CODE, &code);
-    curl_easy_setopt(http->curl, CURLOPT_ERRORBUFFER, NULL);
-    free(url);
-    if (out != NULL)
-        fclose(out);
+    struct http_answer answer;
     http->error[0] = '\0';
-    if (result == CURLE_OK && code == 200)
-        return text;
-    if (result == CURLE_OK && code == 401 && http->has_token && !http->is_secure) {
-        free(text);
+    http->not_found = false;
+    http_ask(http, path, &answer);
+    if (answer.status == 401 && http->has_token && !http->is_secure) {
+        free(answer.text);
         http->is_secure = true; /* the server has --local token */
-        return http_get(http, path);
+        http_ask(http, path, &answer);
     }
-    http->not_found = result == CURLE_OK && code == 404 && strncmp(path, "/v1/jobs/", 9) == 0;
-    http->status = result == CURLE_OK ? STATUS_FAILED : status_of_curl(result);
-    http->explained =
-        result == CURLE_OK ? read_reason(text, code, why) : explain_failure(http, result, why);
-    free(text);
-    snprintf(http->error, sizeof http->error, "cannot get '%.200s' from '%.80s': %s", path,
-             http->address, http->not_found ? "NOT_FOUND: no such job" : why);
-    utf8_clean(http->error);
+    if (answer.status == 200)
+        return answer.text;
+    http_note_failure(http, path, &answer);
+    free(answer.text);
     return NULL;
 }
 
@@ -264,44 +288,20 @@ static void clean_strings(json_t *json)
     }
 }
 
-json_t *http_get_json(struct http_client *http, const char *path, const char *job, const char *part)
+json_t *http_get_json(struct http_client *http, const char *path)
 {
-    char *escaped = job == NULL ? NULL : curl_easy_escape(http->curl, job, 0);
-    char *escaped_part = part == NULL ? NULL : curl_easy_escape(http->curl, part, 0);
-    char *whole = NULL;
     json_error_t error;
-    if (asprintf(&whole, "%s%s%s%s%s", path, escaped == NULL ? "" : escaped,
-                 job == NULL ? "" : "?nodes=0", escaped_part == NULL ? "" : "&part=",
-                 escaped_part == NULL ? "" : escaped_part) < 0)
-        return NULL;
-    char *text = http_get(http, whole);
+    char *text = http_get(http, path);
     json_t *json = text == NULL ? NULL : json_loads(text, 0, &error);
     if (text != NULL && json == NULL) {
         http->status = STATUS_FAILED;
         snprintf(http->error, sizeof http->error, "cannot read '%.200s' from '%.80s': not JSON: %s",
-                 whole, http->address, error.text);
+                 path, http->address, error.text);
         utf8_clean(http->error); /* the reason quotes the answer */
     }
     clean_strings(json);
     free(text);
-    free(whole);
-    curl_free(escaped);
-    curl_free(escaped_part);
     return json;
-}
-
-/* The main part of a job has the lowest rank: it is no helper, and has the lowest number. */
-static json_int_t job_rank(const json_t *job)
-{
-    return json_integer_value(json_object_get(job, "number")) +
-           (json_is_true(json_object_get(job, "helper")) ? INT64_C(1) << 32 : 0);
-}
-
-void job_add(json_t *jobs, const char *key, json_t *job)
-{
-    const json_t *known = json_object_get(jobs, key);
-    if (known == NULL || job_rank(job) < job_rank(known))
-        json_object_set(jobs, key, job);
 }
 
 enum exit_status http_print_errors(const struct http_clients *all)

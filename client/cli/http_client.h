@@ -18,10 +18,10 @@
 
 struct http_client {
     CURL *curl;
-    const char *address; /* borrowed */
+    const char *address; /* as the user wrote it; borrowed */
     bool has_token;
     bool is_secure;      /* uses https, unless the address says http:// */
-    struct trust *trust; /* NULL: there is no token, and the address does not say https:// */
+    struct trust *trust; /* checks the server; NULL without a token and without https:// */
     /* The last failure. */
     char error[768]; /* "": the last request has succeeded */
     enum exit_status status;
@@ -44,14 +44,8 @@ void http_clients_close(struct http_clients *all);
  * failure. */
 char *http_get(struct http_client *http, const char *path);
 
-/* GETs JSON, which the caller frees. job: added to the path; NULL: none. part: one part of the job;
- * NULL: the main one. */
-json_t *http_get_json(struct http_client *http, const char *path, const char *job,
-                      const char *part);
-
-/* Adds the answer of a server about a job to an object. A job can be on several servers: of two
- * answers with the same key, the one about the job's main part stays. */
-void job_add(json_t *jobs, const char *key, json_t *job);
+/* Like http_get(), for JSON. */
+json_t *http_get_json(struct http_client *http, const char *path);
 
 /* Prints the failures of the last requests, and a hint. Returns the status of the most telling
  * one, or STATUS_DONE if there is none. */

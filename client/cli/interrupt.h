@@ -1,15 +1,12 @@
-/* Ctrl-C and other signals that end a wait instead of the process. */
+/* Time, and signals such as Ctrl-C that end a wait instead of the process. */
 #pragma once
 
-#include <poll.h>
-#include <stdbool.h>
+/* A monotonic clock. */
+double clock_seconds(void);
 
-/* From now on SIGINT, SIGTERM and SIGHUP only end waits. */
+/* From now on SIGINT, SIGTERM and SIGHUP only end waits. Call it before any thread starts. */
 void interrupt_catch(void);
 
-/* Did a signal come? */
-bool interrupt_came(void);
-
-/* Like poll(), but returns -1 also for a signal that came earlier, after interrupt_catch(). ms: -1
- * waits without a limit. */
-int interrupt_poll(struct pollfd *fds, nfds_t n, int ms);
+/* Returns 1 when fd can be read, 0 after ms, and -1 if a signal has come, also before the call.
+ * fd -1: none. ms -1: no limit. */
+int interrupt_wait(int fd, int ms);

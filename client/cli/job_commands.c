@@ -1,10 +1,65 @@
 /* gradfold create, describe, close, delete, jobs and ping: one request each. */
 #include <inttypes.h>
 #include <string.h>
-#include <time.h>
 
-#include "session.h"
+#include "base/servers.h"
+#include "command.h"
+#include "interrupt.h"
 #include "spec_file.h"
+
+/* -- Connections. All functions print their errors. -- */
+
+/* address: one server or a list. On STATUS_DONE the caller closes *client. */
+static enum exit_status connect_to(const char *address, const struct command_line *line,
+                                   gf_client **client)
+{
+    const uint32_t timeout_ms = (uint32_t)command_line_number(line, "timeout");
+    const gf_options options = {
+        .size = sizeof options,
+        .connect_timeout_ms = timeout_ms < 5000 ? timeout_ms : 0,
+        .call_timeout_ms = timeout_ms,
+        .name = "gradfold",
+    };
+    gf_error error;
+    gf_code code = gf_connect(address, &options, client, &error);
+    if (code == GF_INVALID_ARGUMENT)
+        return print_failure(STATUS_USAGE, "%s", error.message);
+    return print_call(code, &error, NULL, "connect to", address);
+}
+
+typedef enum exit_status server_task(const struct command_line *line, const char *address,
+                                     gf_client *client, json_t *found);
+
+/* Runs the task with each server of --server. A server that fails does not stop the others. The
+ * first error decides the exit status. */
+static enum exit_status ask_each_server(const struct command_line *line, server_task *task,
+                                        json_t *found)
+{
+    struct servers servers;
+    enum exit_status status = STATUS_DONE;
+    const char *list = command_line_text(line, "server");
+    const char *wrong = servers_read(list, &servers);
+    if (wrong != NULL)
+        return print_failure(STATUS_USAGE, "cannot use address '%.300s': %s", list, wrong);
+    for (size_t i = 0; i < servers.n; i++) {
+        gf_client *client = NULL;
+        enum exit_status one = connect_to(servers.text[i], line, &client);
+        if (one == STATUS_DONE)
+            one = task(line, servers.text[i], client, found);
+        gf_close(client);
+        if (status == STATUS_DONE)
+            status = one;
+    }
+    return status;
+}
+
+/* On STATUS_DONE the caller frees *job. */
+static enum exit_status fetch_job(gf_client *client, const char *name, gf_job **job)
+{
+    gf_error error;
+    gf_code code = gf_job_describe(client, name, NULL, GF_DEFAULT_TIMEOUT, job, &error);
+    return print_call(code, &error, NULL, "find job", name);
+}
 
 /* -- create -- */
 
@@ -38,14 +93,15 @@ enum exit_status create_command(const struct command_line *line)
     enum exit_status status =
         spec_file_read(line->operands[0], command_line_text(line, "name"), &file);
     if (status == STATUS_DONE)
-        status = session_open(line, &client);
+        status = connect_to(command_line_text(line, "server"), line, &client);
     if (status == STATUS_DONE) {
         gf_code code = gf_job_create(client, file.spec, GF_DEFAULT_TIMEOUT, &created, &job, &error);
         status = print_call(code, &error, file.name, "create job", file.name);
     }
     if (status == STATUS_DONE && command_line_on(line, "json"))
         status = print_json(json_pack("{s:s, s:b, s:I}", "job", file.name, "created", created,
-                                      "open_round", (json_int_t)gf_job_open_round(job)));
+                                      "open_round", (json_int_t)gf_job_open_round(job)),
+                            JSON_COMPACT);
     else if (status == STATUS_DONE && !command_line_on(line, "quiet"))
         print_created(&file, created, gf_job_open_round(job));
     gf_job_free(job);
@@ -85,7 +141,6 @@ static json_t *rounds_json(const gf_job *job)
 
 static void print_rules(const gf_job *job)
 {
-    char grace[TEXT_MAX];
     printf("job %s: %" PRIu32 " worker%s, %s, %s, %s NaN and infinity, keeps %" PRIu32
            " closed round%s\n",
            gf_job_name(job), gf_job_world_size(job), text_plural(gf_job_world_size(job)),
@@ -97,7 +152,7 @@ static void print_rules(const gf_job *job)
         printf("the job ends with the server\n");
     if (gf_job_quorum(job) < gf_job_world_size(job))
         printf("a round closes %s after %" PRIu32 " worker%s final\n",
-               text_ms(gf_job_grace_ms(job), grace), gf_job_quorum(job),
+               text_ms(gf_job_grace_ms(job)).text, gf_job_quorum(job),
                gf_job_quorum(job) == 1 ? " is" : "s are");
 }
 
@@ -110,14 +165,14 @@ static void print_nodes(const gf_job *job)
     printf("\n%6s  %-*s  %-8s  %-22s  %s\n", "NODE", width, "NAME", "DTYPE", "SUM IS READY",
            "SHAPE");
     for (uint64_t id = 0; gf_job_node(job, id, &node); id++) {
-        char ready[TEXT_MAX] = "at the end of a round";
+        struct short_text ready = {"at the end of a round"};
         if (!node.requires_grad)
-            snprintf(ready, sizeof ready, "never (frozen)");
+            ready = text_printf("never (frozen)");
         else if (node.expected > 0)
-            snprintf(ready, sizeof ready, "after %" PRIu32 " contribution%s", node.expected,
-                     text_plural(node.expected));
+            ready = text_printf("after %" PRIu32 " contribution%s", node.expected,
+                                text_plural(node.expected));
         printf("%6" PRIu64 "  %-*s  %-8s  %-22s  [", id, width, node.name,
-               gf_dtype_name(node.dtype), ready);
+               gf_dtype_name(node.dtype), ready.text);
         for (size_t i = 0; i < node.ndim; i++)
             printf("%s%" PRIu64, i > 0 ? "," : "", node.shape[i]);
         puts("]");
@@ -129,30 +184,26 @@ static void print_rounds(const gf_job *job)
     gf_round round;
     printf("\n%8s  %-8s  %13s  %8s  %10s  %s\n", "ROUND", "STATE", "FINAL WORKERS", "PUSHES",
            "BYTES", "AGE");
-    for (size_t i = 0; gf_job_round(job, i, &round); i++) {
-        char bytes[TEXT_MAX];
-        char age[TEXT_MAX];
-        char final[TEXT_MAX];
-        snprintf(final, sizeof final, "%zu/%" PRIu32, round.n_final_workers,
-                 gf_job_world_size(job));
+    for (size_t i = 0; gf_job_round(job, i, &round); i++)
         printf("%8" PRIu64 "  %-8s  %13s  %8" PRIu64 "  %10s  %s\n", round.round,
-               text_round_state(round.state), final, round.pushes, text_bytes(round.bytes, bytes),
-               text_ms(round.age_ms, age));
-    }
+               text_round_state(round.state),
+               text_printf("%zu/%" PRIu32, round.n_final_workers, gf_job_world_size(job)).text,
+               round.pushes, text_bytes(round.bytes).text, text_ms(round.age_ms).text);
 }
 
 enum exit_status describe_command(const struct command_line *line)
 {
     gf_client *client = NULL;
     gf_job *job = NULL;
-    enum exit_status status = session_open(line, &client);
+    enum exit_status status = connect_to(command_line_text(line, "server"), line, &client);
     if (status == STATUS_DONE)
-        status = session_describe(client, line->operands[0], &job);
+        status = fetch_job(client, line->operands[0], &job);
     if (status == STATUS_DONE && command_line_on(line, "spec")) {
-        status = print_json_indented(spec_file_json(job));
+        status = print_json(spec_file_json(job), JSON_INDENT(2));
     } else if (status == STATUS_DONE && command_line_on(line, "json")) {
         status = print_json(
-            json_pack("{s:o, s:o}", "spec", spec_file_json(job), "rounds", rounds_json(job)));
+            json_pack("{s:o, s:o}", "spec", spec_file_json(job), "rounds", rounds_json(job)),
+            JSON_COMPACT);
     } else if (status == STATUS_DONE) {
         print_rules(job);
         print_nodes(job);
@@ -186,9 +237,9 @@ enum exit_status close_command(const struct command_line *line)
     gf_job *job = NULL;
     gf_error error;
     gf_round_state state = GF_ROUND_OPEN;
-    enum exit_status status = session_open(line, &client);
+    enum exit_status status = connect_to(command_line_text(line, "server"), line, &client);
     if (status == STATUS_DONE && command_line_text(line, "round") == NULL) {
-        status = session_describe(client, name, &job);
+        status = fetch_job(client, name, &job);
         round = status == STATUS_DONE ? gf_job_open_round(job) : 0;
     }
     if (status == STATUS_DONE) {
@@ -216,7 +267,7 @@ const struct command_option delete_options[] = {
 enum exit_status delete_command(const struct command_line *line)
 {
     gf_client *client = NULL;
-    enum exit_status status = session_open(line, &client);
+    enum exit_status status = connect_to(command_line_text(line, "server"), line, &client);
     for (int i = 0; client != NULL && i < line->n_operands; i++) {
         const char *job = line->operands[i];
         gf_error error;
@@ -242,7 +293,7 @@ const struct command_option jobs_options[] = {
 
 /* Adds the jobs of a server. A job can be on several servers. */
 static enum exit_status jobs_of_server(const struct command_line *line, const char *address,
-                                       gf_client *client, void *jobs)
+                                       gf_client *client, json_t *jobs)
 {
     gf_job_names *names = NULL;
     gf_error error;
@@ -258,11 +309,11 @@ static enum exit_status jobs_of_server(const struct command_line *line, const ch
 
 enum exit_status jobs_command(const struct command_line *line)
 {
-    json_t *jobs = json_object(); /* its keys are the names of the jobs */
-    json_t *list = json_array();
+    json_auto_t *jobs = json_object(); /* its keys are the names of the jobs */
+    json_auto_t *list = json_array();
     const char *name;
     json_t *nothing;
-    enum exit_status status = session_each(line, jobs_of_server, jobs);
+    enum exit_status status = ask_each_server(line, jobs_of_server, jobs);
     json_object_foreach(jobs, name, nothing)
     {
         if (command_line_on(line, "json"))
@@ -271,9 +322,7 @@ enum exit_status jobs_command(const struct command_line *line)
             puts(name);
     }
     if (command_line_on(line, "json") && (status == STATUS_DONE || json_array_size(list) > 0))
-        print_json(json_incref(list));
-    json_decref(list);
-    json_decref(jobs);
+        print_json(json_incref(list), JSON_COMPACT);
     return status;
 }
 
@@ -301,48 +350,40 @@ static const char *const survivals[][2] = {
     [GF_SURVIVES_MACHINE] = {"machine", "jobs survive the server and the machine"},
 };
 
-static double ping_clock_us(void)
-{
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return (double)now.tv_sec * 1e6 + (double)now.tv_nsec / 1e3;
-}
-
 static enum exit_status ping_server(const struct command_line *line, const char *address,
-                                    gf_client *client, void *context)
+                                    gf_client *client, json_t *found)
 {
     const uint64_t count = command_line_number(line, "count");
     double min = 0;
     double max = 0;
     double sum = 0;
-    gf_server_info info;
-    gf_error error;
-    enum exit_status status = STATUS_DONE;
-    (void)context;
-    for (uint64_t i = 0; status == STATUS_DONE && i < count; i++) {
-        double begin = ping_clock_us();
+    gf_server_info info = {.protocol = 0};
+    gf_error error = {.code = GF_OK};
+    (void)found;
+    for (uint64_t i = 0; i < count; i++) {
+        const double begin_s = clock_seconds();
         gf_code code = gf_ping(client, GF_DEFAULT_TIMEOUT, &info, &error);
-        double us = ping_clock_us() - begin;
-        status = print_call(code, &error, NULL, "ping", address);
+        const double us = (clock_seconds() - begin_s) * 1e6;
+        if (code != GF_OK)
+            return print_call(code, &error, NULL, "ping", address);
         min = i == 0 || us < min ? us : min;
         max = us > max ? us : max;
         sum += us;
     }
-    if (status != STATUS_DONE)
-        return status;
     if (error.message[0] != '\0')
         print_failure(STATUS_DONE, "%s", error.message);
     if (command_line_on(line, "json"))
-        return print_json(json_pack(
-            "{s:s, s:s, s:I, s:I, s:I, s:b, s:s, s:I, s:f, s:f, s:f}", "server", address, "version",
-            info.version, "protocol", (json_int_t)info.protocol, "max_header_bytes",
-            (json_int_t)info.max_header_bytes, "max_body_bytes", (json_int_t)info.max_body_bytes,
-            "shared_memory", info.shared_memory, "survives", survivals[info.survives][0], "count",
-            (json_int_t)count, "min_us", min, "mean_us", sum / (double)count, "max_us", max));
-    char body[TEXT_MAX];
+        return print_json(
+            json_pack("{s:s, s:s, s:I, s:I, s:I, s:b, s:s, s:I, s:f, s:f, s:f}", "server", address,
+                      "version", info.version, "protocol", (json_int_t)info.protocol,
+                      "max_header_bytes", (json_int_t)info.max_header_bytes, "max_body_bytes",
+                      (json_int_t)info.max_body_bytes, "shared_memory", info.shared_memory,
+                      "survives", survivals[info.survives][0], "count", (json_int_t)count, "min_us",
+                      min, "mean_us", sum / (double)count, "max_us", max),
+            JSON_COMPACT);
     printf("gradfoldd %s at %s: protocol %" PRIu32 ", pushes of up to %s, %s, %s\n"
            "%" PRIu64 " request%s: min %.1f us, mean %.1f us, max %.1f us\n",
-           info.version, address, info.protocol, text_bytes(info.max_body_bytes, body),
+           info.version, address, info.protocol, text_bytes(info.max_body_bytes).text,
            info.shared_memory ? "shared memory" : "no shared memory", survivals[info.survives][1],
            count, text_plural(count), min, sum / (double)count, max);
     return STATUS_DONE;
@@ -350,5 +391,5 @@ static enum exit_status ping_server(const struct command_line *line, const char 
 
 enum exit_status ping_command(const struct command_line *line)
 {
-    return session_each(line, ping_server, NULL);
+    return ask_each_server(line, ping_server, NULL);
 }

@@ -11,7 +11,7 @@ struct command {
     const char *name;
     const char *summary;
     const char *operands; /* for the usage line; "": none */
-    const char *operand;  /* the operand that must be there; NULL: none */
+    const char *operand;  /* the name of the operand that is required; NULL: none */
     int operands_max;
     const char *about;
     const struct command_option *options;

@@ -80,26 +80,15 @@ enum exit_status print_no_memory(void)
 
 /* -- Results -- */
 
-static enum exit_status print_value(json_t *value, size_t flags)
+enum exit_status print_json(json_t *value, size_t layout)
 {
-    int failed = value == NULL ? -1
-                               : json_dumpf(value, stdout,
-                                            flags | JSON_ENSURE_ASCII | JSON_REAL_PRECISION(9));
+    const size_t flags = layout | JSON_ENSURE_ASCII | JSON_REAL_PRECISION(9);
+    const bool failed = value == NULL || json_dumpf(value, stdout, flags) != 0;
     json_decref(value);
     if (failed && !ferror(stdout)) /* print_finish() reports errors of the stream */
         return print_no_memory();
     putchar('\n');
     return STATUS_DONE;
-}
-
-enum exit_status print_json(json_t *value)
-{
-    return print_value(value, JSON_COMPACT);
-}
-
-enum exit_status print_json_indented(json_t *value)
-{
-    return print_value(value, JSON_INDENT(2));
 }
 
 enum exit_status print_finish(enum exit_status status)
@@ -110,31 +99,38 @@ enum exit_status print_finish(enum exit_status status)
     return status == STATUS_DONE ? STATUS_FILE : status;
 }
 
-const char *text_bytes(uint64_t bytes, char out[static TEXT_MAX])
+struct short_text text_printf(const char *format, ...)
+{
+    struct short_text out;
+    va_list args;
+    va_start(args, format);
+    vsnprintf(out.text, sizeof out.text, format, args);
+    va_end(args);
+    return out;
+}
+
+struct short_text text_bytes(uint64_t bytes)
 {
     static const char *const units[] = {"B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"};
     double value = (double)bytes;
     size_t unit = 0;
     for (; value >= 1024 && unit < 6; unit++)
         value /= 1024;
-    snprintf(out, TEXT_MAX, unit == 0 || value >= 100 ? "%.0f %s" : "%.1f %s", value, units[unit]);
-    return out;
+    return text_printf(unit == 0 || value >= 100 ? "%.0f %s" : "%.1f %s", value, units[unit]);
 }
 
-const char *text_ms(uint64_t ms, char out[static TEXT_MAX])
+struct short_text text_ms(uint64_t ms)
 {
     uint64_t s = ms / 1000;
     if (s == 0)
-        snprintf(out, TEXT_MAX, "%" PRIu64 " ms", ms);
-    else if (s < 60)
-        snprintf(out, TEXT_MAX, "%" PRIu64 ".%" PRIu64 " s", s, ms % 1000 / 100);
-    else if (s < 3600)
-        snprintf(out, TEXT_MAX, "%" PRIu64 " min %" PRIu64 " s", s / 60, s % 60);
-    else if (s < 86400)
-        snprintf(out, TEXT_MAX, "%" PRIu64 " h %" PRIu64 " min", s / 3600, s % 3600 / 60);
-    else
-        snprintf(out, TEXT_MAX, "%" PRIu64 " d %" PRIu64 " h", s / 86400, s % 86400 / 3600);
-    return out;
+        return text_printf("%" PRIu64 " ms", ms);
+    if (s < 60)
+        return text_printf("%" PRIu64 ".%" PRIu64 " s", s, ms % 1000 / 100);
+    if (s < 3600)
+        return text_printf("%" PRIu64 " min %" PRIu64 " s", s / 60, s % 60);
+    if (s < 86400)
+        return text_printf("%" PRIu64 " h %" PRIu64 " min", s / 3600, s % 3600 / 60);
+    return text_printf("%" PRIu64 " d %" PRIu64 " h", s / 86400, s % 86400 / 3600);
 }
 
 const char *text_plural(uint64_t n)
@@ -145,4 +141,20 @@ const char *text_plural(uint64_t n)
 const char *text_round_state(gf_round_state state)
 {
     return state == GF_ROUND_OPEN ? "open" : state == GF_ROUND_CLOSING ? "closing" : "closed";
+}
+
+long long member_integer(const json_t *object, const char *key)
+{
+    return json_integer_value(json_object_get(object, key));
+}
+
+double member_number(const json_t *object, const char *key)
+{
+    return json_number_value(json_object_get(object, key));
+}
+
+const char *member_text(const json_t *object, const char *key)
+{
+    const char *text = json_string_value(json_object_get(object, key));
+    return text == NULL ? "?" : text;
 }

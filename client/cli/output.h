@@ -42,25 +42,29 @@ enum exit_status print_no_memory(void);
 
 /* -- Results, on standard output -- */
 
-/* Prints the JSON value on one line, or indented, and frees it. NULL: there was no memory for
- * it. */
-enum exit_status print_json(json_t *value);
-enum exit_status print_json_indented(json_t *value);
+/* Prints the JSON value and frees it. NULL: there was no memory for it. layout: JSON_COMPACT or
+ * JSON_INDENT(). */
+enum exit_status print_json(json_t *value, size_t layout);
 
 /* Returns `status`, or STATUS_FILE if standard output failed. Call it last. */
 enum exit_status print_finish(enum exit_status status);
 
-enum {
-    TEXT_MAX = 32
+/* Is returned by value: printf("%s", text_ms(870).text). */
+struct short_text {
+    char text[48];
 };
 
-/* "917 B", "1.5 MiB" */
-const char *text_bytes(uint64_t bytes, char out[static TEXT_MAX]);
-
-/* "870 ms", "12.3 s", "3 min 10 s", "5 h 2 min", "3 d 4 h" */
-const char *text_ms(uint64_t ms, char out[static TEXT_MAX]);
+struct short_text text_bytes(uint64_t bytes); /* "917 B", "1.5 MiB" */
+struct short_text text_ms(uint64_t ms);       /* "870 ms", "12.3 s", "3 min 10 s", "3 d 4 h" */
+__attribute__((format(printf, 1, 2))) struct short_text text_printf(const char *format, ...);
 
 /* "s", or "" for 1 */
 const char *text_plural(uint64_t n);
 
 const char *text_round_state(gf_round_state state);
+
+/* -- Members of JSON objects. A missing member is 0, or "?". -- */
+
+long long member_integer(const json_t *object, const char *key);
+double member_number(const json_t *object, const char *key);
+const char *member_text(const json_t *object, const char *key);

@@ -20,14 +20,13 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>
-#include <time.h>
 
-#include "http_client.h"
 #include "interrupt.h"
 #include "page/page.h"
+#include "snapshot.h"
 
 enum {
-    PAUSE_MS = 1000, /* before a server that did not answer is asked again, at least */
+    PAUSE_S = 1, /* the shortest pause before a silent server is asked again */
     PATH_ROOM = 1024,
     ID_ROOM = 24,
     KEY_BYTES = 16
@@ -55,57 +54,39 @@ const struct command_option page_options[] = {
 };
 
 struct page {
-    char key[2 * KEY_BYTES + 2]; /* "/" and hexadecimal digits */
+    char key[2 * KEY_BYTES + 2]; /* the secret start of all paths: "/" and hexadecimal digits */
     struct http_clients http;
-    int64_t pause_ends_ms[SERVERS_MAX];
+    double pause_ends_s[SERVERS_MAX]; /* until then, a server that did not answer is not asked */
 };
-
-struct page_answer {
-    unsigned status;
-    json_t *json;
-};
-
-static int64_t monotonic_ms(void)
-{
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return (int64_t)now.tv_sec * 1000 + now.tv_nsec / 1000000;
-}
 
 /* -- Asking the servers -- */
-
-static int count_silent(const struct page *page, int64_t now_ms)
-{
-    int n = 0;
-    for (size_t i = 0; i < page->http.n; i++)
-        n += page->pause_ends_ms[i] > now_ms;
-    return n;
-}
 
 /* Returns NULL after a failure, which http.one[i] describes. */
 static json_t *ask_server(struct page *page, size_t i, const char *path)
 {
     struct http_client *server = &page->http.one[i];
-    const int64_t start_ms = monotonic_ms();
-    if (start_ms < page->pause_ends_ms[i])
+    const double start_s = clock_seconds();
+    if (start_s < page->pause_ends_s[i])
         return NULL;
-    json_t *json = http_get_json(server, path, NULL, NULL);
-    const int64_t now_ms = monotonic_ms();
-    const bool silent = server->status == STATUS_TIMEOUT || server->status == STATUS_UNREACHABLE;
-    if (json == NULL && silent && !server->not_found)
-        page->pause_ends_ms[i] =
-            now_ms + PAUSE_MS + 10 * (now_ms - start_ms) * (count_silent(page, now_ms) + 1);
-    return json;
+    json_t *json = http_get_json(server, path);
+    if (json != NULL || (server->status != STATUS_TIMEOUT && server->status != STATUS_UNREACHABLE))
+        return json;
+    const double now_s = clock_seconds();
+    int silent_servers = 1;
+    for (size_t other = 0; other < page->http.n; other++)
+        silent_servers += page->pause_ends_s[other] > now_s;
+    page->pause_ends_s[i] = now_s + PAUSE_S + 10 * (now_s - start_s) * silent_servers;
+    return NULL;
 }
 
-static struct page_answer refuse(unsigned status, const char *message)
+/* An answer with an HTTP status other than 200. */
+static json_t *refuse(int status, const char *message)
 {
-    return (struct page_answer){
-        status, json_pack("{s:{s:i, s:s}}", "error", "status", (int)status, "message", message)};
+    return json_pack("{s:{s:i, s:s}}", "error", "status", status, "message", message);
 }
 
 /* Tells why no server has an answer. */
-static struct page_answer explain_silence(const struct page *page)
+static json_t *explain_silence(const struct page *page)
 {
     for (size_t i = 0; i < page->http.n; i++)
         if (!page->http.one[i].not_found)
@@ -114,65 +95,52 @@ static struct page_answer explain_silence(const struct page *page)
 }
 
 /* parts: all parts of the jobs, not only the main ones. */
-static struct page_answer get_all_jobs(struct page *page, bool parts)
+static json_t *get_all_jobs(struct page *page, bool parts)
 {
-    char key[PATH_ROOM];
-    json_t *found = json_object(); /* by name and part */
-    json_t *jobs = json_array();
-    json_t *errors = json_array();
-    const char *name;
+    json_auto_t *found = json_object();
+    json_auto_t *jobs = json_array();
+    json_auto_t *errors = json_array();
+    const char *key;
     json_t *job;
     for (size_t i = 0; i < page->http.n; i++) {
-        json_t *answer = ask_server(page, i, parts ? "/v1/jobs?parts=1" : "/v1/jobs");
-        size_t at;
-        json_array_foreach(json_object_get(answer, "jobs"), at, job)
-        {
-            const char *part = json_string_value(json_object_get(job, "part"));
-            snprintf(key, sizeof key, "%s/%s", json_string_value(json_object_get(job, "name")),
-                     parts && part != NULL ? part : "");
-            job_add(found, key, job);
-        }
+        json_auto_t *answer = ask_server(page, i, parts ? "/v1/jobs?parts=1" : "/v1/jobs");
+        const json_t *listed = json_object_get(answer, "jobs");
+        for (size_t at = 0; at < json_array_size(listed); at++)
+            job_add(found, json_array_get(listed, at), parts);
         if (answer == NULL)
             json_array_append_new(errors, json_string(page->http.one[i].error));
-        json_decref(answer);
     }
-    json_object_foreach(found, name, job)
+    if (json_array_size(errors) == page->http.n)
+        return explain_silence(page);
+    json_object_foreach(found, key, job)
     {
         json_array_append(jobs, job);
     }
-    json_decref(found);
-    if (json_array_size(errors) < page->http.n)
-        return (struct page_answer){MHD_HTTP_OK,
-                                    json_pack("{s:o, s:o}", "jobs", jobs, "errors", errors)};
-    json_decref(jobs);
-    json_decref(errors);
-    return explain_silence(page);
+    return json_pack("{s:O, s:O}", "jobs", jobs, "errors", errors);
 }
 
-static struct page_answer get_one_job(struct page *page, const char *url, const char *nodes)
+static json_t *get_one_job(struct page *page, const char *url, const char *nodes)
 {
     char path[PATH_ROOM];
-    json_t *found = json_object();
+    json_auto_t *found = json_object();
     if (nodes == NULL)
         snprintf(path, sizeof path, "%s", url);
     else
         snprintf(path, sizeof path, "%s?nodes=%llu", url, strtoull(nodes, NULL, 10));
     for (size_t i = 0; i < page->http.n; i++) {
-        json_t *answer = ask_server(page, i, path);
+        json_auto_t *answer = ask_server(page, i, path);
         if (answer != NULL)
-            job_add(found, url, answer);
-        json_decref(answer);
+            job_add(found, answer, false);
     }
-    json_t *job = json_incref(json_object_get(found, url));
-    json_decref(found);
-    return job != NULL ? (struct page_answer){MHD_HTTP_OK, job} : explain_silence(page);
+    json_t *job = json_object_iter_value(json_object_iter(found));
+    return job != NULL ? json_incref(job) : explain_silence(page);
 }
 
 /* after: an id for each server, with commas between them, or one for all. */
-static struct page_answer get_history(struct page *page, const char *url, const char *after)
+static json_t *get_history(struct page *page, const char *url, const char *after)
 {
-    json_t *rounds = json_array();
-    json_t *events = json_array();
+    json_auto_t *rounds = json_array();
+    json_auto_t *events = json_array();
     char last[SERVERS_MAX * ID_ROOM] = "";
     uint64_t id = 0;
     bool more = false;
@@ -184,25 +152,19 @@ static struct page_answer get_history(struct page *page, const char *url, const 
             id = strtoull(after, &end, 10);
         after = end != NULL && *end == ',' ? end + 1 : NULL;
         snprintf(path, sizeof path, "%s?after=%" PRIu64, url, id);
-        json_t *answer = ask_server(page, i, path);
-        json_int_t newest = (json_int_t)id;
-        int has_more = 0;
-        json_unpack(answer, "{s:I, s:b}", "last", &newest, "more", &has_more);
+        json_auto_t *answer = ask_server(page, i, path);
         json_array_extend(rounds, json_object_get(answer, "rounds"));
         json_array_extend(events, json_object_get(answer, "events"));
-        more = more || has_more;
+        more = more || json_is_true(json_object_get(answer, "more"));
         found = found || answer != NULL;
         size_t n = strlen(last);
-        snprintf(last + n, sizeof last - n, "%s%" JSON_INTEGER_FORMAT, i == 0 ? "" : ",", newest);
-        json_decref(answer);
+        snprintf(last + n, sizeof last - n, "%s%lld", i == 0 ? "" : ",",
+                 answer != NULL ? member_integer(answer, "last") : (long long)id);
     }
-    if (found)
-        return (struct page_answer){MHD_HTTP_OK,
-                                    json_pack("{s:o, s:o, s:s, s:b}", "rounds", rounds, "events",
-                                              events, "last", last, "more", more)};
-    json_decref(rounds);
-    json_decref(events);
-    return explain_silence(page);
+    if (!found)
+        return explain_silence(page);
+    return json_pack("{s:O, s:O, s:s, s:b}", "rounds", rounds, "events", events, "last", last,
+                     "more", more);
 }
 
 /* -- Answering the browser -- */
@@ -220,8 +182,7 @@ static bool is_job_path(const char *url, bool *rounds)
     return strspn(name, ".") < n && n < PATH_ROOM / 2 && (*rounds || name[n] == '\0');
 }
 
-static struct page_answer answer_json(struct page *page, struct MHD_Connection *browser,
-                                      const char *url)
+static json_t *answer_json(struct page *page, struct MHD_Connection *browser, const char *url)
 {
     const char *after = MHD_lookup_connection_value(browser, MHD_GET_ARGUMENT_KIND, "after");
     const char *nodes = MHD_lookup_connection_value(browser, MHD_GET_ARGUMENT_KIND, "nodes");
@@ -234,74 +195,61 @@ static struct page_answer answer_json(struct page *page, struct MHD_Connection *
     return rounds ? get_history(page, url, after) : get_one_job(page, url, nodes);
 }
 
-static struct MHD_Response *json_response(json_t *json)
+/* response NULL: there was no memory for it. */
+static enum MHD_Result browser_send(struct MHD_Connection *browser, unsigned status,
+                                    struct MHD_Response *response)
 {
-    char *text = json == NULL ? NULL : json_dumps(json, JSON_COMPACT);
-    json_decref(json);
-    struct MHD_Response *response =
-        text == NULL ? NULL
-                     : MHD_create_response_from_buffer(strlen(text), text, MHD_RESPMEM_MUST_FREE);
-    if (response != NULL)
-        page_add_headers(response, "application/json");
-    else
-        free(text);
-    return response;
+    if (response == NULL)
+        return MHD_NO;
+    enum MHD_Result result = MHD_queue_response(browser, status, response);
+    MHD_destroy_response(response);
+    return result;
 }
 
-/* Returns the path behind the key. NULL: the key is wrong. */
-static const char *path_behind_key(const struct page *page, const char *url)
+/* Frees the JSON. */
+static enum MHD_Result browser_json(struct MHD_Connection *browser, json_t *json)
 {
-    const size_t n = sizeof page->key - 1;
-    return strlen(url) > n && CRYPTO_memcmp(url, page->key, n) == 0 ? url + n : NULL;
+    const long long refusal = member_integer(json_object_get(json, "error"), "status");
+    char *text = json_dumps(json, JSON_COMPACT);
+    struct MHD_Response *response =
+        text == NULL ? NULL
+                     : MHD_create_response_from_buffer(strlen(text), text, MHD_RESPMEM_MUST_COPY);
+    json_decref(json);
+    free(text);
+    if (response != NULL)
+        page_add_headers(response, "application/json");
+    return browser_send(browser, refusal >= 400 ? (unsigned)refusal : MHD_HTTP_OK, response);
 }
 
 static enum MHD_Result on_request(void *context, struct MHD_Connection *browser, const char *url,
                                   const char *method, const char *version, const char *upload,
                                   size_t *upload_size, void **request)
 {
+    struct page *page = context;
     const char *host = MHD_lookup_connection_value(browser, MHD_HEADER_KIND, "Host");
-    const char *path = path_behind_key(context, url);
-    struct page_answer answer = {MHD_HTTP_OK, NULL};
-    struct MHD_Response *response;
+    const size_t n = sizeof page->key - 1;
     (void)version, (void)upload, (void)upload_size, (void)request;
     if (strcmp(method, "GET") != 0)
         return MHD_NO;
-    if (host != NULL && !page_allows_host(host)) {
-        answer = refuse(MHD_HTTP_MISDIRECTED_REQUEST, "use 127.0.0.1 in the address");
-        response = json_response(answer.json);
-    } else if (path == NULL) {
-        answer = refuse(MHD_HTTP_NOT_FOUND, "use the whole address that 'gradfold page' prints");
-        response = json_response(answer.json);
-    } else if (page_has(path)) {
-        response = page_file(path);
-    } else {
-        answer = answer_json(context, browser, path);
-        response = json_response(answer.json);
-    }
-    if (response == NULL)
-        return MHD_NO;
-    enum MHD_Result result = MHD_queue_response(browser, answer.status, response);
-    MHD_destroy_response(response);
-    return result;
+    if (host != NULL && !page_allows_host(host))
+        return browser_json(browser,
+                            refuse(MHD_HTTP_MISDIRECTED_REQUEST, "use 127.0.0.1 in the address"));
+    if (strlen(url) <= n || CRYPTO_memcmp(url, page->key, n) != 0)
+        return browser_json(browser, refuse(MHD_HTTP_NOT_FOUND,
+                                            "use the whole address that 'gradfold page' prints"));
+    if (page_has(url + n))
+        return browser_send(browser, MHD_HTTP_OK, page_file(url + n));
+    return browser_json(browser, answer_json(page, browser, url + n));
 }
 
-/* All signals are for the main thread. */
 static struct MHD_Daemon *start_daemon(struct page *page, unsigned port)
 {
     const struct sockaddr_in address = {.sin_family = AF_INET,
                                         .sin_port = htons((uint16_t)port),
                                         .sin_addr = {htonl(INADDR_LOOPBACK)}};
-    sigset_t all;
-    sigset_t before;
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
-    struct MHD_Daemon *daemon =
-        MHD_start_daemon(MHD_USE_INTERNAL_POLLING_THREAD | MHD_USE_EPOLL, 0, NULL, NULL, on_request,
-                         page, MHD_OPTION_SOCK_ADDR, &address, MHD_OPTION_END);
-    const int failure = errno;
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
-    errno = failure;
-    return daemon;
+    signal(SIGPIPE, SIG_IGN); /* a closed connection must not end the command */
+    return MHD_start_daemon(MHD_USE_INTERNAL_POLLING_THREAD | MHD_USE_EPOLL, 0, NULL, NULL,
+                            on_request, page, MHD_OPTION_SOCK_ADDR, &address, MHD_OPTION_END);
 }
 
 static bool make_key(struct page *page)
@@ -328,7 +276,7 @@ static enum exit_status serve_page(struct page *page, unsigned port)
            MHD_get_daemon_info(daemon, MHD_DAEMON_INFO_BIND_PORT)->port, page->key, page->http.n,
            text_plural(page->http.n));
     fflush(stdout);
-    interrupt_poll(NULL, 0, -1);
+    interrupt_wait(-1, -1);
     MHD_stop_daemon(daemon);
     return STATUS_DONE;
 }

@@ -2,9 +2,9 @@
 
 #include <stdlib.h>
 #include <string.h>
-#include <time.h>
 
 #include "base/utf8.h"
+#include "interrupt.h"
 
 /* -- Metrics, in the text format of Prometheus -- */
 
@@ -35,18 +35,14 @@ static void read_metric(json_t *server, const char *line)
 
 double server_metric(const json_t *server, const char *name)
 {
-    return json_number_value(json_object_get(json_object_get(server, "metrics"), name));
+    return member_number(json_object_get(server, "metrics"), name);
 }
 
 double snapshot_metric(const struct snapshot *snapshot, const char *name)
 {
     double sum = 0;
-    size_t i;
-    json_t *server;
-    json_array_foreach(snapshot->servers, i, server)
-    {
-        sum += server_metric(server, name);
-    }
+    for (size_t i = 0; i < json_array_size(snapshot->servers); i++)
+        sum += server_metric(json_array_get(snapshot->servers, i), name);
     return sum;
 }
 
@@ -69,62 +65,76 @@ static json_t *read_server(struct http_client *http)
 
 /* -- Jobs -- */
 
+/* The main part of a job has the lowest rank: it is no helper, and has the lowest number. */
+static long long job_rank(const json_t *job)
+{
+    return member_integer(job, "number") +
+           (json_is_true(json_object_get(job, "helper")) ? 1LL << 32 : 0);
+}
+
+void job_add(json_t *found, json_t *job, bool parts)
+{
+    char key[600];
+    snprintf(key, sizeof key, "%s/%s", member_text(job, "name"),
+             parts ? member_text(job, "part") : "");
+    const json_t *known = json_object_get(found, key);
+    if (known == NULL || job_rank(job) < job_rank(known))
+        json_object_set(found, key, job);
+}
+
 /* Adds the jobs or parts of a server to `found`. Returns false if the server has not answered. */
 static bool find_jobs(json_t *found, struct http_clients *http, size_t server,
                       const struct snapshot_choice *choice)
 {
-    char key[600];
     size_t i;
     json_t *entry;
-    json_t *answer = http_get_json(&http->one[server],
-                                   choice->parts ? "/v1/jobs?parts=1" : "/v1/jobs", NULL, NULL);
+    json_auto_t *answer =
+        http_get_json(&http->one[server], choice->parts ? "/v1/jobs?parts=1" : "/v1/jobs");
     json_array_foreach(json_object_get(answer, "jobs"), i, entry)
     {
-        const char *name = json_string_value(json_object_get(entry, "name"));
-        const char *part = json_string_value(json_object_get(entry, "part"));
-        if (name == NULL || (choice->job != NULL && strcmp(name, choice->job) != 0))
+        if (json_object_set_new(entry, "server", json_integer((json_int_t)server)) != 0)
             continue;
-        snprintf(key, sizeof key, "%s/%s", name, choice->parts && part != NULL ? part : "");
-        json_object_set_new(entry, "server", json_integer((json_int_t)server));
-        job_add(found, key, entry);
+        if (choice->job == NULL || strcmp(member_text(entry, "name"), choice->job) == 0)
+            job_add(found, entry, choice->parts);
     }
-    const bool answered = answer != NULL;
-    json_decref(answer);
-    return answered;
+    return answer != NULL;
+}
+
+/* part NULL: the main part. Returns NULL if this or an earlier request to the server has failed. */
+static json_t *ask_for_job(struct http_client *server, const char *job, const char *part)
+{
+    char path[2048];
+    char *name = curl_easy_escape(server->curl, job, 0);
+    char *part_name = curl_easy_escape(server->curl, part != NULL ? part : "", 0);
+    const bool may_ask = server->error[0] == '\0' && name != NULL && part_name != NULL;
+    if (may_ask)
+        snprintf(path, sizeof path, "/v1/jobs/%s?nodes=0%s%s", name, part != NULL ? "&part=" : "",
+                 part_name);
+    curl_free(name);
+    curl_free(part_name);
+    return may_ask ? http_get_json(server, path) : NULL;
 }
 
 /* entry: of find_jobs() */
 static void read_job(struct snapshot *snapshot, struct http_clients *http, const json_t *entry)
 {
-    struct http_client *one = &http->one[json_integer_value(json_object_get(entry, "server"))];
-    if (one->error[0] != '\0') /* the server has stopped answering */
-        return;
-    json_t *job = http_get_json(one, "/v1/jobs/", json_string_value(json_object_get(entry, "name")),
-                                json_string_value(json_object_get(entry, "part")));
+    struct http_client *server = &http->one[member_integer(entry, "server")];
+    json_t *job = ask_for_job(server, member_text(entry, "name"),
+                              json_string_value(json_object_get(entry, "part")));
     if (job != NULL)
         json_array_append_new(snapshot->jobs, job);
-    else if (one->not_found) /* deleted meanwhile */
-        one->error[0] = '\0';
-}
-
-/* Asks each server for a job that none has listed. http_print_errors() prints the refusals. */
-static void ask_why(struct http_clients *http, const char *job)
-{
-    for (size_t i = 0; i < http->n; i++)
-        if (http->one[i].error[0] == '\0')
-            json_decref(http_get_json(&http->one[i], "/v1/jobs/", job, NULL));
+    else if (server->not_found) /* deleted meanwhile */
+        server->error[0] = '\0';
 }
 
 bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
                    const struct snapshot_choice *choice)
 {
-    struct timespec now;
     bool answered = false;
     const char *key;
     json_t *entry;
-    json_t *found = json_object();
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    *snapshot = (struct snapshot){.at_s = (double)now.tv_sec + (double)now.tv_nsec / 1e9,
+    json_auto_t *found = json_object();
+    *snapshot = (struct snapshot){.at_s = clock_seconds(),
                                   .parts = choice->parts,
                                   .servers = json_array(),
                                   .jobs = json_array()};
@@ -145,10 +155,10 @@ bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
         if (json_array_size(snapshot->jobs) < choice->jobs_max)
             read_job(snapshot, http, entry);
     }
-    json_decref(found);
     if (choice->job == NULL || snapshot->all_jobs > 0)
         return answered;
-    ask_why(http, choice->job);
+    for (size_t i = 0; i < http->n; i++) /* no server has listed the job: each says why */
+        json_decref(ask_for_job(&http->one[i], choice->job, NULL));
     return false;
 }
 
@@ -161,34 +171,30 @@ void snapshot_free(struct snapshot *snapshot)
 
 /* -- Rates -- */
 
-/* The number of the open round, which is the last one. */
-static json_int_t open_round(const json_t *job)
+const json_t *job_open_round(const json_t *job)
 {
     const json_t *rounds = json_object_get(job, "rounds");
-    const json_t *last = json_array_get(rounds, json_array_size(rounds) - 1);
-    return json_integer_value(json_object_get(last, "round"));
+    return json_array_get(rounds, json_array_size(rounds) - 1);
 }
 
 static json_t *job_rates(const struct snapshot *before, const struct snapshot *now, double s)
 {
     json_t *rates = json_object();
-    json_t *earlier = json_object(); /* name: open round */
+    json_auto_t *earlier = json_object(); /* the jobs by name */
     size_t i;
     json_t *job;
     json_array_foreach(before->jobs, i, job)
     {
-        json_object_set_new(earlier, json_string_value(json_object_get(job, "name")),
-                            json_integer(open_round(job)));
+        json_object_set(earlier, member_text(job, "name"), job);
     }
     json_array_foreach(now->jobs, i, job)
     {
-        const char *name = json_string_value(json_object_get(job, "name"));
-        const json_t *round = json_object_get(earlier, name);
-        json_int_t rounds = open_round(job) - json_integer_value(round);
-        if (round != NULL && rounds >= 0) /* else a new job has the name of a deleted one */
-            json_object_set_new(rates, name, json_real((double)rounds / s));
+        const json_t *old = json_object_get(earlier, member_text(job, "name"));
+        long long rounds = member_integer(job_open_round(job), "round") -
+                           member_integer(job_open_round(old), "round");
+        if (old != NULL && rounds >= 0) /* else a new job has the name of a deleted one */
+            json_object_set_new(rates, member_text(job, "name"), json_real((double)rounds / s));
     }
-    json_decref(earlier);
     return rates;
 }
 

@@ -4,9 +4,9 @@
 #include "http_client.h"
 
 struct snapshot {
-    double at_s;     /* monotonic clock */
-    bool parts;      /* `jobs` has all parts */
-    size_t all_jobs; /* `jobs` may have fewer */
+    double at_s;     /* when it was taken: clock_seconds() */
+    bool parts;      /* `jobs` lists all parts, not only the main ones */
+    size_t all_jobs; /* jobs that the servers have; `jobs` lists at most jobs_max */
     /* A list of {"address", "version", "kernels", "metrics": {…}, "replies": {…}}, or of
      * {"address", "error"} for servers that have not answered. */
     json_t *servers;
@@ -24,6 +24,12 @@ struct snapshot_choice {
 bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
                    const struct snapshot_choice *choice);
 void snapshot_free(struct snapshot *snapshot);
+
+/* Adds a server's answer about a job to the object `found`. parts false: of the answers of several
+ * servers about one job, only that about its main part stays. */
+void job_add(json_t *found, json_t *job, bool parts);
+
+const json_t *job_open_round(const json_t *job);
 
 /* The value of a metric, without "gradfoldd_" in its name; 0 if the server has no such metric. */
 double server_metric(const json_t *server, const char *name);

@@ -10,9 +10,8 @@ struct spec_file {
     size_t nodes;
 };
 
-/* Reads the file ("-": standard input). name: replaces the name in the file; NULL: keeps it. On
- * STATUS_DONE the caller frees file->spec; else an error was printed with line, column and
- * field. */
+/* Reads the file ("-": standard input). name: replaces the name in the file; NULL: keeps it. An
+ * error is printed with line, column and field. The caller frees file->spec, also after errors. */
 enum exit_status spec_file_read(const char *path, const char *name, struct spec_file *file);
 
 /* Returns the spec of a job; NULL without memory. */

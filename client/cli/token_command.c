@@ -84,11 +84,12 @@ static enum exit_status fail(enum exit_status status, const char *verb, const st
 
 /* -- Where the server's secrets are -- */
 
-static bool has_root_token(const char *folder)
+/* Returns the path, which is valid until the next call. */
+static const char *path_in(const char *folder, const char *name)
 {
-    char path[IDENTITY_PATH_MAX + 16];
-    snprintf(path, sizeof path, "%s/" ROOT_TOKEN_FILE, folder);
-    return access(path, F_OK) == 0;
+    static char path[IDENTITY_PATH_MAX + 16];
+    snprintf(path, sizeof path, "%s/%s", folder, name);
+    return path;
 }
 
 /* Finds the folder of --identity, of this user's server, or of the service. */
@@ -96,29 +97,23 @@ static enum exit_status find_folder(const struct command_line *line,
                                     char folder[static IDENTITY_PATH_MAX])
 {
     const char *given = command_line_text(line, "identity");
-    if (given != NULL) {
-        if (strlen(given) >= IDENTITY_PATH_MAX)
-            return print_failure(STATUS_USAGE, "--identity: the path is too long");
-        snprintf(folder, IDENTITY_PATH_MAX, "%s", given);
-        if (has_root_token(folder))
-            return STATUS_DONE;
-    } else if (!identity_default(folder) || !has_root_token(folder)) {
-        snprintf(folder, IDENTITY_PATH_MAX, "%s", SERVICE_FOLDER);
-        if (has_root_token(folder))
-            return STATUS_DONE;
-        if (access(folder, F_OK) == 0 && access(folder, X_OK) != 0) {
-            print_failure(STATUS_FILE, "cannot read the secrets in '%s': permission denied",
-                          folder);
-            print_hint("run the command with sudo");
-            return STATUS_FILE;
-        }
-    } else {
+    if (given == NULL && identity_default(folder) &&
+        access(path_in(folder, ROOT_TOKEN_FILE), F_OK) == 0)
         return STATUS_DONE;
+    if (snprintf(folder, IDENTITY_PATH_MAX, "%s", given != NULL ? given : SERVICE_FOLDER) >=
+        IDENTITY_PATH_MAX)
+        return print_failure(STATUS_USAGE, "--identity: the path is too long");
+    if (access(path_in(folder, ROOT_TOKEN_FILE), F_OK) == 0)
+        return STATUS_DONE;
+    if (given == NULL && access(folder, F_OK) == 0 && access(folder, X_OK) != 0) {
+        print_failure(STATUS_FILE, "cannot read the secrets in '%s': permission denied", folder);
+        print_hint("run the command with sudo");
+    } else {
+        print_failure(STATUS_FILE, "cannot find a server's secrets in '%s'", folder);
+        print_hint(
+            "start gradfoldd with an address such as --listen 0.0.0.0:7433, which makes them; "
+            "or set GRADFOLD_TOKEN");
     }
-    print_failure(STATUS_FILE, "cannot find a server's secrets in '%s'",
-                  given != NULL ? given : SERVICE_FOLDER);
-    print_hint("start gradfoldd with an address such as --listen 0.0.0.0:7433, which makes them; "
-               "or set GRADFOLD_TOKEN");
     return STATUS_FILE;
 }
 
@@ -136,7 +131,6 @@ static enum exit_status read_token(const struct command_line *line,
 {
     const char *file = command_line_text(line, "from");
     char folder[IDENTITY_PATH_MAX];
-    char path[IDENTITY_PATH_MAX + 16];
     struct error error;
     if (file != NULL)
         return read_file(file, text);
@@ -147,10 +141,7 @@ static enum exit_status read_token(const struct command_line *line,
             return STATUS_DONE;
     }
     enum exit_status status = find_folder(line, folder);
-    if (status != STATUS_DONE)
-        return status;
-    snprintf(path, sizeof path, "%s/" ROOT_TOKEN_FILE, folder);
-    return read_file(path, text);
+    return status == STATUS_DONE ? read_file(path_in(folder, ROOT_TOKEN_FILE), text) : status;
 }
 
 /* -- new -- */
@@ -269,13 +260,11 @@ static enum exit_status show_token(const struct command_line *line)
 /* A new root token has another key, so that no token of the old one is accepted. */
 static enum exit_status revoke_all(const char *folder)
 {
-    char path[IDENTITY_PATH_MAX + 16];
     char text[TOKEN_TEXT_MAX];
     unsigned char key[TOKEN_KEY_BYTES];
     struct token root;
     struct error error;
-    snprintf(path, sizeof path, "%s/" ROOT_TOKEN_FILE, folder);
-    enum exit_status status = read_file(path, text);
+    enum exit_status status = read_file(path_in(folder, ROOT_TOKEN_FILE), text);
     if (status != STATUS_DONE)
         return status;
     if (token_parse(text, &root, &error) != CODE_OK || RAND_bytes(key, sizeof key) != 1 ||
@@ -315,7 +304,6 @@ static enum exit_status revoke_tokens(const struct command_line *line)
 static enum exit_status init_folder(const struct command_line *line)
 {
     bool made;
-    char path[IDENTITY_PATH_MAX + 16];
     unsigned char pin[PIN_BYTES];
     struct error error;
     struct gate *gate = NULL;
@@ -324,7 +312,7 @@ static enum exit_status init_folder(const struct command_line *line)
     if (line->n_operands != 2)
         return print_failure(STATUS_USAGE, "DIR is missing: gradfold token init DIR");
     if (identity_open(folder, &made, &error) == CODE_OK) {
-        snprintf(path, sizeof path, "%s/" IDENTITY_FILE, folder);
+        const char *path = path_in(folder, IDENTITY_FILE);
         credentials =
             credentials_new(&(struct credentials_files){.certificate = path, .key = path}, &error);
     }

@@ -12,22 +12,16 @@
 #include "snapshot.h"
 
 enum {
-    PATIENCE_MS = 10000, /* a server that hangs must not hide the others for long */
+    PATIENCE_MS = 10000, /* default timeout: a silent server must not hide the others for long */
     LABEL_MAX = 512,
     SILENT_SHOWN = 10
 };
 
 /* -- Tables -- */
 
-static json_int_t member_integer(const json_t *object, const char *key)
+static struct short_text member_ms(const json_t *object, const char *key)
 {
-    return json_integer_value(json_object_get(object, key));
-}
-
-static const char *member_text(const json_t *object, const char *key)
-{
-    const char *text = json_string_value(json_object_get(object, key));
-    return text == NULL ? "?" : text;
+    return text_ms((uint64_t)member_integer(object, key));
 }
 
 static uint64_t refused_requests(const json_t *server)
@@ -44,7 +38,6 @@ static uint64_t refused_requests(const json_t *server)
 
 static void print_server(FILE *out, const json_t *server)
 {
-    char up[TEXT_MAX];
     const char *error = json_string_value(json_object_get(server, "error"));
     double up_s = (double)time(NULL) - server_metric(server, "process_start_time_seconds");
     if (error != NULL)
@@ -53,20 +46,17 @@ static void print_server(FILE *out, const json_t *server)
         fprintf(out, "gradfoldd %s at %s: %s, up %s, %s kernels, %.0f connections\n",
                 member_text(server, "version"), member_text(server, "address"),
                 server_metric(server, "ready") > 0 ? "ready" : "not ready",
-                text_ms(up_s > 0 ? (uint64_t)(up_s * 1000) : 0, up), member_text(server, "kernels"),
-                server_metric(server, "connections"));
+                text_ms(up_s > 0 ? (uint64_t)(up_s * 1000) : 0).text,
+                member_text(server, "kernels"), server_metric(server, "connections"));
 }
 
 /* A line for each server, and their sums. */
 static void print_servers(FILE *out, const struct snapshot *s)
 {
     uint64_t refused = 0;
-    size_t server;
-    json_t *at;
-    json_array_foreach(s->servers, server, at)
-    {
-        print_server(out, at);
-        refused += refused_requests(at);
+    for (size_t i = 0; i < json_array_size(s->servers); i++) {
+        print_server(out, json_array_get(s->servers, i));
+        refused += refused_requests(json_array_get(s->servers, i));
     }
     fprintf(out,
             "pushes: %.0f accepted, %.0f duplicate, %.0f discarded, %.0f waiting; pulls: %.0f "
@@ -75,11 +65,9 @@ static void print_servers(FILE *out, const struct snapshot *s)
             snapshot_metric(s, "pushes_duplicate_total"),
             snapshot_metric(s, "pushes_discarded_total"), snapshot_metric(s, "pushes_waiting"),
             snapshot_metric(s, "pulls_waiting"), refused);
-    char used[TEXT_MAX];
-    char limit[TEXT_MAX];
-    text_bytes((uint64_t)snapshot_metric(s, "memory_used_bytes"), used);
-    text_bytes((uint64_t)snapshot_metric(s, "memory_limit_bytes"), limit);
-    fprintf(out, "memory: %s of %s\n", used, limit);
+    fprintf(out, "memory: %s of %s\n",
+            text_bytes((uint64_t)snapshot_metric(s, "memory_used_bytes")).text,
+            text_bytes((uint64_t)snapshot_metric(s, "memory_limit_bytes")).text);
 }
 
 /* Prints workers as "0-3,7"; "..." replaces what does not fit. */
@@ -88,17 +76,17 @@ static void print_workers(FILE *out, const json_t *list)
     size_t n = json_array_size(list);
     int length = n == 0 ? fprintf(out, "-") : 0;
     for (size_t i = 0; i < n; i++) {
-        json_int_t first = json_integer_value(json_array_get(list, i));
-        json_int_t last = first;
+        long long first = json_integer_value(json_array_get(list, i));
+        long long last = first;
         while (i + 1 < n && json_integer_value(json_array_get(list, i + 1)) == last + 1)
             last = json_integer_value(json_array_get(list, ++i));
         if (length > 20) {
             fprintf(out, ",...");
             break;
         }
-        length += fprintf(out, "%s%" JSON_INTEGER_FORMAT, length > 0 ? "," : "", first);
+        length += fprintf(out, "%s%lld", length > 0 ? "," : "", first);
         if (last > first)
-            length += fprintf(out, "-%" JSON_INTEGER_FORMAT, last);
+            length += fprintf(out, "-%lld", last);
     }
 }
 
@@ -114,20 +102,12 @@ static void print_missing(FILE *out, const json_t *round)
     fputc('\n', out);
 }
 
-/* Until the workers have found each other, a job has only helper parts. */
-static bool is_starting(const struct snapshot *snapshot, const json_t *job)
-{
-    return !snapshot->parts && json_is_true(json_object_get(job, "helper"));
-}
-
 /* Prints the state of a job. If the open round has pushes, prints which workers it waits for. */
 static void print_state(FILE *out, const json_t *job, const json_t *open)
 {
     const char *state = member_text(job, "state");
-    char ago[TEXT_MAX];
-    text_ms((uint64_t)member_integer(job, "state_ms"), ago);
     if (strcmp(state, "finished") == 0)
-        fprintf(out, "finished %s ago\n", ago);
+        fprintf(out, "finished %s ago\n", member_ms(job, "state_ms").text);
     else if (strcmp(state, "idle") == 0)
         fprintf(out, "no push yet\n");
     else if (member_integer(open, "pushes") == 0) /* all workers compute */
@@ -137,12 +117,10 @@ static void print_state(FILE *out, const json_t *job, const json_t *open)
 }
 
 /* "3/12" final workers. */
-static const char *final_text(const json_t *job, const json_t *round, char out[static TEXT_MAX])
+static struct short_text final_text(const json_t *job, const json_t *round)
 {
-    snprintf(out, TEXT_MAX, "%" JSON_INTEGER_FORMAT "/%" JSON_INTEGER_FORMAT,
-             member_integer(round, "final"),
-             member_integer(json_object_get(job, "spec"), "world_size"));
-    return out;
+    return text_printf("%lld/%lld", member_integer(round, "final"),
+                       member_integer(json_object_get(job, "spec"), "world_size"));
 }
 
 /* "JOB", or "JOB/PART" if the snapshot has all parts. */
@@ -174,24 +152,22 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
             "ROUND", "FINAL WORKERS", "AGE", rates == NULL ? "" : "ROUNDS/S  ", "MISSING WORKERS");
     json_array_foreach(snapshot->jobs, i, job)
     {
-        const json_t *rounds = json_object_get(job, "rounds");
-        const json_t *open = json_array_get(rounds, json_array_size(rounds) - 1);
+        /* Until the workers have found each other, a job has only helper parts. */
+        const bool is_starting = !snapshot->parts && json_is_true(json_object_get(job, "helper"));
+        const json_t *open = job_open_round(job);
         const json_t *rate =
             json_object_get(json_object_get(rates, "jobs"), member_text(job, "name"));
-        char final[TEXT_MAX], age[TEXT_MAX], size[TEXT_MAX];
-        fprintf(out,
-                "%-*s  %7" JSON_INTEGER_FORMAT "  %9s  %8" JSON_INTEGER_FORMAT "  %13s  %12s  ",
-                width, job_label(snapshot, job, label),
+        fprintf(out, "%-*s  %7lld  %9s  %8lld  %13s  %12s  ", width,
+                job_label(snapshot, job, label),
                 member_integer(json_object_get(job, "spec"), "node_count"),
-                text_bytes((uint64_t)member_integer(job, "gradient_bytes"), size),
-                member_integer(open, "round"),
-                is_starting(snapshot, job) ? "-" : final_text(job, open, final),
-                text_ms((uint64_t)member_integer(open, "age_ms"), age));
+                text_bytes((uint64_t)member_integer(job, "gradient_bytes")).text,
+                member_integer(open, "round"), is_starting ? "-" : final_text(job, open).text,
+                member_ms(open, "age_ms").text);
         if (rate != NULL)
             fprintf(out, "%8.1f  ", json_number_value(rate));
         else if (rates != NULL)
             fprintf(out, "%8s  ", "");
-        if (is_starting(snapshot, job))
+        if (is_starting)
             fputs("waits for workers to join\n", out);
         else
             print_state(out, job, open);
@@ -203,13 +179,10 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
 /* An earlier server created the job. Its age counts from the restart. */
 static void print_restored(const json_t *job)
 {
-    char age[TEXT_MAX];
-    json_int_t pushes = member_integer(job, "restored_pushes");
+    long long pushes = member_integer(job, "restored_pushes");
     if (json_object_get(job, "restored_round") != NULL)
-        printf("\nrestored %s ago with %" JSON_INTEGER_FORMAT " push%s of round "
-               "%" JSON_INTEGER_FORMAT "\n",
-               text_ms((uint64_t)member_integer(job, "age_ms"), age), pushes,
-               pushes == 1 ? "" : "es", member_integer(job, "restored_round"));
+        printf("\nrestored %s ago with %lld push%s of round %lld\n", member_ms(job, "age_ms").text,
+               pushes, pushes == 1 ? "" : "es", member_integer(job, "restored_round"));
 }
 
 static void print_job_rounds(const json_t *job)
@@ -220,12 +193,11 @@ static void print_job_rounds(const json_t *job)
            "BYTES", "AGE", "MISSING WORKERS");
     json_array_foreach(json_object_get(job, "rounds"), i, round)
     {
-        char final[TEXT_MAX], age[TEXT_MAX], size[TEXT_MAX];
-        printf("%8" JSON_INTEGER_FORMAT "  %-8s  %13s  %8" JSON_INTEGER_FORMAT "  %10s  %12s  ",
-               member_integer(round, "round"), member_text(round, "state"),
-               final_text(job, round, final), member_integer(round, "pushes"),
-               text_bytes((uint64_t)member_integer(round, "bytes"), size),
-               text_ms((uint64_t)member_integer(round, "age_ms"), age));
+        printf("%8lld  %-8s  %13s  %8lld  %10s  %12s  ", member_integer(round, "round"),
+               member_text(round, "state"), final_text(job, round).text,
+               member_integer(round, "pushes"),
+               text_bytes((uint64_t)member_integer(round, "bytes")).text,
+               member_ms(round, "age_ms").text);
         print_missing(stdout, round);
     }
 }
@@ -239,13 +211,11 @@ static void print_silent_workers(const json_t *job)
         return;
     putchar('\n');
     for (size_t i = 0; i < n && i < SILENT_SHOWN; i++) {
-        char ago[TEXT_MAX];
         const json_t *worker = json_array_get(missing, i);
         const char *host = member_text(worker, "host");
-        printf("worker %" JSON_INTEGER_FORMAT "%s%s%s has sent nothing for %s\n",
-               member_integer(worker, "worker"), host[0] == '\0' ? "" : " (", host,
-               host[0] == '\0' ? "" : ")",
-               text_ms((uint64_t)member_integer(worker, "silent_ms"), ago));
+        printf("worker %lld%s%s%s has sent nothing for %s\n", member_integer(worker, "worker"),
+               host[0] == '\0' ? "" : " (", host, host[0] == '\0' ? "" : ")",
+               member_ms(worker, "silent_ms").text);
     }
     if (n > SILENT_SHOWN)
         printf("... and %zu more workers\n", n - SILENT_SHOWN);
@@ -284,7 +254,7 @@ enum exit_status status_command(const struct command_line *line)
     enum exit_status status = http_clients_open(&http, line);
     bool taken = status == STATUS_DONE && snapshot_take(&snapshot, &http, &choice);
     if (taken && command_line_on(line, "json")) {
-        status = print_json(snapshot_json(&snapshot));
+        status = print_json(snapshot_json(&snapshot), JSON_COMPACT);
     } else if (taken) {
         print_servers(stdout, &snapshot);
         print_jobs(stdout, &snapshot, NULL);
@@ -349,13 +319,12 @@ static void screen_draw(const char *text)
     fflush(stdout);
 }
 
-/* Returns true when the user pressed q, or a signal came, or the terminal is gone. */
-static bool screen_wait(int ms)
+/* Returns false if a signal came, the user pressed q, or the terminal is gone. */
+static bool wait_for_update(bool screen, int ms)
 {
-    struct pollfd input = {.fd = STDIN_FILENO, .events = POLLIN};
-    int ready = interrupt_poll(&input, 1, ms);
     char key = 0;
-    return ready < 0 || (ready > 0 && read(STDIN_FILENO, &key, 1) <= 0) || key == 'q' || key == 'Q';
+    const int ready = interrupt_wait(screen ? STDIN_FILENO : -1, ms);
+    return ready == 0 || (ready > 0 && read(STDIN_FILENO, &key, 1) > 0 && key != 'q' && key != 'Q');
 }
 
 /* -- top -- */
@@ -387,8 +356,8 @@ struct top {
     struct http_clients http;
     bool is_old; /* no server has answered since the last snapshot */
     struct snapshot last;
-    bool json;
-    bool screen;
+    bool json;   /* --json */
+    bool screen; /* the output goes to the second screen of a terminal */
 };
 
 static enum exit_status top_print(const struct top *top, json_t *rates)
@@ -398,7 +367,7 @@ static enum exit_status top_print(const struct top *top, json_t *rates)
     if (top->json) {
         json_t *all = snapshot_json(&top->last);
         json_object_set(all, "rates", rates);
-        enum exit_status status = print_json(all);
+        enum exit_status status = print_json(all, JSON_COMPACT);
         fflush(stdout);
         return status;
     }
@@ -410,10 +379,8 @@ static enum exit_status top_print(const struct top *top, json_t *rates)
     print_servers(out, &top->last);
     if (rates != NULL)
         fprintf(out, "rates: pushed %.3f GB/s, sent %.3f GB/s, %.1f pushes/s, %.1f rounds/s\n",
-                json_number_value(json_object_get(rates, "pushed_gb_per_s")),
-                json_number_value(json_object_get(rates, "sent_gb_per_s")),
-                json_number_value(json_object_get(rates, "pushes_per_s")),
-                json_number_value(json_object_get(rates, "rounds_per_s")));
+                member_number(rates, "pushed_gb_per_s"), member_number(rates, "sent_gb_per_s"),
+                member_number(rates, "pushes_per_s"), member_number(rates, "rounds_per_s"));
     print_jobs(out, &top->last, rates);
     fclose(out);
     if (top->screen)
@@ -430,7 +397,7 @@ static enum exit_status top_update(struct top *top)
     const size_t other_lines = 7 + top->http.n;
     const size_t rows = screen_size().ws_row;
     struct snapshot now;
-    json_t *rates = NULL;
+    json_auto_t *rates = NULL;
     const struct snapshot_choice choice = {.jobs_max = !top->screen         ? SIZE_MAX
                                                        : rows > other_lines ? rows - other_lines
                                                                             : 1};
@@ -445,38 +412,37 @@ static enum exit_status top_update(struct top *top)
             return http_print_errors(&top->http);
     }
     top->is_old = !taken;
-    enum exit_status status = top_print(top, rates);
-    json_decref(rates);
+    return top_print(top, rates);
+}
+
+/* count 0: one update, or no limit on a terminal. */
+static enum exit_status top_repeat(struct top *top, uint64_t count, int interval_ms)
+{
+    struct termios before;
+    enum exit_status status = STATUS_DONE;
+    if (!snapshot_take(&top->last, &top->http, &(struct snapshot_choice){.jobs_max = SIZE_MAX}))
+        return http_print_errors(&top->http);
+    top->screen = !top->json && screen_open(&before);
+    if (count == 0)
+        count = top->screen ? UINT64_MAX : 1;
+    if (top->screen)
+        top_print(top, NULL);
+    for (; count > 0 && status == STATUS_DONE && wait_for_update(top->screen, interval_ms); count--)
+        status = top_update(top);
+    if (top->screen)
+        screen_close(&before);
     return status;
 }
 
 enum exit_status top_command(const struct command_line *line)
 {
-    const int interval_ms = (int)command_line_number(line, "interval");
-    uint64_t count = command_line_number(line, "count");
-    struct termios before;
     static struct top top;
     top.json = command_line_on(line, "json");
     interrupt_catch();
     enum exit_status status = http_clients_open(&top.http, line);
-    if (status == STATUS_DONE &&
-        !snapshot_take(&top.last, &top.http, &(struct snapshot_choice){.jobs_max = SIZE_MAX}))
-        status = http_print_errors(&top.http);
-    if (status == STATUS_DONE) {
-        top.screen = !top.json && screen_open(&before);
-        if (top.screen)
-            top_print(&top, NULL);
-        else if (count == 0)
-            count = 1;
-        while (status == STATUS_DONE && !(top.screen ? screen_wait(interval_ms)
-                                                     : interrupt_poll(NULL, 0, interval_ms) < 0)) {
-            status = top_update(&top);
-            if (count > 0 && --count == 0)
-                break;
-        }
-        if (top.screen)
-            screen_close(&before);
-    }
+    if (status == STATUS_DONE)
+        status = top_repeat(&top, command_line_number(line, "count"),
+                            (int)command_line_number(line, "interval"));
     snapshot_free(&top.last);
     http_clients_close(&top.http);
     return status;

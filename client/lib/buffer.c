@@ -19,7 +19,7 @@ struct gf_buffer {
     uint8_t *data;
     uint64_t bytes;
     bool shared;         /* the server has made the memory; else it is ordinary memory */
-    uint64_t epoch;      /* of the connection over which the server was asked; 0: none */
+    uint64_t epoch;      /* the connection that asked the server for the memory; 0: none */
     struct request drop; /* DropBuffer; made in advance, so that no memory is needed later */
 };
 

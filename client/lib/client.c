@@ -17,7 +17,7 @@
 
 enum {
     CONNECT_TIMEOUT_MS = 5000,
-    REFUSED_TIMEOUT_MS = 1000, /* for a server that is starting */
+    REFUSED_TIMEOUT_MS = 1000, /* how long gf_connect() retries a refused connection */
     CALL_TIMEOUT_MS = 60 * 1000,
     ARGS_BYTES_MAX = 4096 /* a larger size is not valid */
 };

@@ -15,15 +15,15 @@
 
 struct gf_client {
     pthread_mutex_t lock;
-    pthread_cond_t changed; /* operations have ended, the driver has left, or bytes have moved */
+    pthread_cond_t changed; /* signals the end of operations, of a read or write, or of driving */
     struct driver driver;
     uint32_t call_timeout_ms;
 
-    struct list buffers; /* buffer.c */
+    struct list buffers; /* all gf_buffer that are not freed */
     atomic_uint n_buffers;
-    _Atomic uint64_t last_buffer;
-    struct list views;     /* view.c: views in the memory of the server */
-    struct mapping *zeros; /* view.c */
+    _Atomic uint64_t last_buffer; /* the number of the newest buffer */
+    struct list views;            /* all gf_view that read memory of the server */
+    struct mapping *zeros;        /* what views show for sums without contributions */
 
     size_t n_links;
     struct link links[];

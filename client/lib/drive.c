@@ -254,22 +254,27 @@ static bool background_has_work(gf_client *client)
     return client->driver.waiters == 0 && busy && !client->driver.background_stop;
 }
 
+/* Drives until all requests have ended, or until a thread of the program waits and takes over. */
+static void background_drive(gf_client *client)
+{
+    client->driver.driving = true;
+    while (background_has_work(client))
+        drive_turn(client, NEVER);
+    client->driver.driving = false;
+    if (client->driver.waiters > 0)
+        pthread_cond_broadcast(&client->changed);
+}
+
 static void *background_run(void *data)
 {
     gf_client *client = data;
     struct driver *driver = &client->driver;
     pthread_mutex_lock(&client->lock);
     while (!driver->background_stop) {
-        if (driver->driving || !background_has_work(client)) {
+        if (!driver->driving && background_has_work(client))
+            background_drive(client);
+        else
             pthread_cond_wait(&driver->background_wanted, &client->lock);
-            continue;
-        }
-        driver->driving = true;
-        while (background_has_work(client))
-            drive_turn(client, NEVER);
-        driver->driving = false;
-        if (driver->waiters > 0)
-            pthread_cond_broadcast(&client->changed);
     }
     pthread_mutex_unlock(&client->lock);
     return NULL;

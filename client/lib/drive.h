@@ -21,13 +21,13 @@
 struct gf_client;
 
 struct driver {
-    bool driving;       /* some thread drives */
+    bool driving;       /* a thread is the driver at the moment */
     bool polling;       /* the driver sleeps in poll(): wake_fd wakes it */
-    bool moving;        /* the driver moves bytes without the lock */
+    bool moving;        /* the driver is in a read or a write, without the lock */
     bool news;          /* operations have ended, and waiting threads are not woken yet */
     unsigned waiters;   /* threads in drive_until() */
     unsigned onlookers; /* threads in drive_settle() */
-    int wake_fd;
+    int wake_fd;        /* an eventfd that ends the poll() of the driver */
 
     bool background_started;
     bool background_stop;

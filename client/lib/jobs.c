@@ -15,7 +15,7 @@ struct gf_job_names {
     size_t n;
     struct job_entry {
         char *name;
-        uint32_t number; /* of the part, or of the main part of a job */
+        uint32_t number; /* the part's number; for a job, that of its main part */
     } list[];
 };
 

@@ -10,8 +10,8 @@
 #include "lib/client.h"
 
 struct gf_op {
-    gf_client *client;    /* may be closed, and must not be used, when the operation is complete */
-    atomic_bool complete; /* set as the last thing that is done to the operation */
+    gf_client *client;    /* must not be used once `complete` is set: it may be closed */
+    atomic_bool complete; /* once it is set, the library does not touch the operation */
     unsigned in_flight;   /* requests that have not ended */
     struct request *push;
     struct request *pull;

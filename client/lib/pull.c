@@ -29,9 +29,10 @@ struct pull_request {
     gf_gradient *gradients;
     size_t n;
     bool no_wait;
-    gf_view *view; /* until the caller takes the result; NULL: the sums go to the caller's memory */
+    gf_view *view; /* owned until the caller takes it; NULL: the sums go to the caller's memory */
     gf_pull_result result;
-    uint64_t origin; /* of sums that were received in part; 0: they cannot be continued */
+    uint64_t
+        origin; /* identifies partly received sums to the server; 0: they cannot be continued */
 };
 
 static struct pull_request *pull_of(struct request *request)

@@ -17,11 +17,11 @@
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "tensors travel as they lie in memory");
 
 enum {
-    COPIED_BYTES = 1024, /* a small body is copied behind its head */
+    COPIED_BYTES = 1024, /* a body up to this size is copied behind its head */
     FEW = 4,             /* up to this number of tensors, the header needs no allocation */
     SCALARS_MAX = 8,
     SKIP_BYTES_MIN = 1 << 20, /* smaller bodies are sent again as a whole */
-    SKIP_TAG = 24 << 3,       /* Request.skip, a varint */
+    SKIP_TAG = 24 << 3,       /* the protobuf tag of the field Request.skip */
     SKIP_FIELD_BYTES = 12,
 };
 
@@ -46,9 +46,9 @@ struct push_request {
     struct push_form with_body;
     struct push_form with_sources;
     struct push_form with_rest;
-    struct iovec *rest;  /* the vectors of the third form; NULL: not used yet */
-    struct iovec *all;   /* the vectors of the other forms; NULL: request.out has them */
-    gf_buffer **buffers; /* the buffers of the sources; NULL: the tensors are always sent */
+    struct iovec *rest;  /* the vectors of with_rest; NULL: not used yet */
+    struct iovec *all;   /* the vectors of with_body; NULL: they are in request.out */
+    gf_buffer **buffers; /* where the tensors lie; NULL: not all lie in buffers */
     size_t n_buffers;
 };
 
@@ -250,7 +250,7 @@ static gf_code push_checksum(const struct request *request, uint64_t *sum, gf_er
 struct contributions {
     Gradfold__V1__Contribution *messages;
     Gradfold__V1__Contribution **list;
-    Gradfold__V1__Contribution few_messages[FEW]; /* used for few tensors */
+    Gradfold__V1__Contribution few_messages[FEW]; /* saves an allocation for up to FEW tensors */
     Gradfold__V1__Contribution *few[FEW];
 };
 

@@ -6,7 +6,7 @@
 
 struct gf_spec {
     Gradfold__V1__JobSpec message; /* owns all that it points to */
-    size_t capacity;               /* of message.nodes */
+    size_t capacity;               /* nodes that message.nodes has room for */
     gf_error trouble;              /* the first error, which gf_job_create() returns */
 };
 

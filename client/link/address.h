@@ -6,7 +6,7 @@
 struct address {
     char host[256];
     char port[6];
-    char path[108]; /* of a Unix socket; "": the address is host and port */
+    char path[108]; /* the path of a Unix socket; "": host and port are used */
 };
 
 /* Reads "host:port", "1.2.3.4:port", "[::1]:port" or "unix:/path". The default port is 7433.

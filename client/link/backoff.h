@@ -9,7 +9,7 @@ struct backoff {
     uint32_t min_ms;
     uint32_t max_ms;
     unsigned failures; /* failures since the last success */
-    uint64_t random;   /* state of the generator */
+    uint64_t random;   /* state of the random numbers that vary the pauses */
 };
 
 void backoff_init(struct backoff *backoff, uint32_t min_ms, uint32_t max_ms, uint64_t seed);

@@ -18,10 +18,10 @@ enum dial_progress {
 };
 
 struct dial {
-    struct resolve *resolve;    /* NULL: no look-up runs */
-    struct addrinfo *addresses; /* NULL: none are known */
-    struct addrinfo *next;      /* the one to be tried next */
-    struct stream stream;       /* to the address that is being tried */
+    struct resolve *resolve;    /* the running look-up of the host's name; NULL: none */
+    struct addrinfo *addresses; /* the result of the look-up; NULL: none yet */
+    struct addrinfo *next;      /* the address to try next; NULL: none is left */
+    struct stream stream;       /* the socket of the current attempt */
 };
 
 /* If the connection succeeds, it is moved to *stream. DIAL_FAILED: `error` has the reason. */

@@ -13,8 +13,8 @@ struct hello_answer {
     bool shared;          /* the connection shares memory with the server */
     /* path of the server's Unix socket; "": there is none that this client can use */
     char unix_path[108];
-    char ticket[64]; /* for the greeting on that socket; "": there is none */
-    char proof[64];  /* shows that the same server answers there; "": there is none */
+    char ticket[64]; /* the client shows it on the Unix socket; "": there is none */
+    char proof[64];  /* the server must show it on the Unix socket; "": there is none */
     int survives;    /* enum gf_survives */
     /* While a request has no answer, the server sends something at least this often. 0: it need
      * not. */

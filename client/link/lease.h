@@ -26,7 +26,7 @@ struct segments {
 
 struct lease {
     struct request end; /* EndView; first, so that freeing the request frees the lease */
-    uint64_t epoch;     /* of the connection that the lease belongs to */
+    uint64_t epoch;     /* link.epoch of the connection that got the lease */
     struct mapping *segment;
 };
 

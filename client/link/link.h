@@ -46,7 +46,7 @@
 enum link_state {
     LINK_NONE,
     LINK_DIALLING,
-    LINK_SECURING, /* TLS only: the handshake */
+    LINK_SECURING, /* the TLS handshake is running */
     LINK_GREETING,
     LINK_READY,
     LINK_PAUSING
@@ -55,8 +55,8 @@ enum link_state {
 /* What link_tick() has to do with the connection. */
 enum link_fate {
     LINK_GOES_ON,
-    LINK_BROKE,  /* for link.reason: requests are sent again after a pause */
-    LINK_DROPPED /* by this side: the next connection is opened without a pause */
+    LINK_BROKE,  /* the connection failed (link.reason): connect again after a pause */
+    LINK_DROPPED /* the client closes the connection, and connects again at once */
 };
 
 struct link {
@@ -64,27 +64,27 @@ struct link {
     struct address address;
     char text[300];      /* the address as the user wrote it */
     bool is_one_of_many; /* the handle has several servers: errors name this one */
-    char *name;          /* NULL: none */
+    char *name;          /* the client's name for the server's log; NULL: none */
     char *token;         /* NULL: none */
     char *token_file;    /* is read again when the server refuses the token; NULL: none */
     bool traced;         /* GRADFOLD_TRACE is set */
     bool no_shared_memory;
     bool insecure;       /* never use TLS, and never send the token */
-    struct trust *trust; /* how the server is recognised; NULL: not decided, or plain */
+    struct trust *trust; /* checks the server's certificate; NULL: no TLS so far */
 
     /* The connection. */
     enum link_state state;
     uint64_t epoch; /* counts connections; buffers and leases belong to one epoch */
     struct dial dial;
     struct stream stream;
-    struct stream tcp;        /* kept open while the server's Unix socket is tried */
-    bool shared;              /* the server and this process share memory */
-    bool locked_out;          /* this user may not use the Unix socket of a server on this host */
-    bool send_blocked;        /* the socket accepts no more bytes at the moment */
-    bool proven;              /* the server has answered more than the greeting */
-    struct request *greeting; /* in no list; NULL outside GREETING */
-    struct hello_answer server;
-    uint64_t timer_ms;    /* end of an attempt or a pause; NEVER: there is none */
+    struct stream tcp;          /* kept open while the server's Unix socket is tried */
+    bool shared;                /* the server and this process share memory */
+    bool locked_out;            /* this user may not use the Unix socket of a server on this host */
+    bool send_blocked;          /* the socket accepts no more bytes at the moment */
+    bool proven;                /* the server has answered more than the greeting */
+    struct request *greeting;   /* the Hello request, in no list; NULL outside GREETING */
+    struct hello_answer server; /* the last answer to the greeting */
+    uint64_t timer_ms;    /* when the attempt to connect or the pause ends; NEVER: none runs */
     uint32_t greeting_ms; /* how long the server may take to answer the greeting */
     /* since when an answer is missing and the server has sent nothing; 0: no answer is missing, or
      * bytes have just come */
@@ -98,29 +98,29 @@ struct link {
     /* Notes for link_tick(). */
     struct list noted; /* requests that are DONE or to be sent AGAIN */
     enum link_fate fate;
-    gf_error reason;
-    bool dial_ready; /* the look-up, or the socket of the dial or of the handshake, is ready */
+    gf_error reason; /* why the fate is LINK_BROKE */
+    bool dial_ready; /* poll() has reported progress of connecting or of the TLS handshake */
 
     /* Requests. */
     /* requests to send, in the order of submission; only the first can be SENDING */
     struct list queue;
     struct list awaiting; /* sent requests without an answer, in the order of sending */
     struct heap deadlines;
-    _Atomic uint64_t last_id; /* ids are chosen without the lock */
-    uint64_t last_order;
+    _Atomic uint64_t last_id; /* id of the newest request; chosen without the lock */
+    uint64_t last_order;      /* request.order of the newest submitted request */
 
     /* Receiving. */
     struct frame_reader reader;
     struct arena arena; /* memory of the current answer */
     uint8_t *in;        /* LINK_IN_BYTES: received headers, and bodies without a destination */
-    size_t in_at;
-    size_t in_end;
+    size_t in_at;       /* the first byte of `in` that is not handled */
+    size_t in_end;      /* bytes that `in` contains */
     struct {
         uint64_t left;           /* bytes of the body that are not received yet */
         struct request *request; /* the body goes to request->into; NULL: it is dropped */
         struct iov_cursor at;
     } body;
-    uint64_t frame_at; /* the number of the current frame's first byte */
+    uint64_t frame_at; /* where the current frame begins, in bytes of the stream */
     struct segments segments;
     struct lease *lease; /* the lease of the current answer, until lease_take() */
 };

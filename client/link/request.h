@@ -22,8 +22,8 @@ enum request_state {
     REQUEST_QUEUED,
     REQUEST_SENDING,
     REQUEST_AWAITING,
-    REQUEST_AGAIN, /* noted: requests_settle() queues it again */
-    REQUEST_DONE   /* noted, or ended: requests_settle() calls ended() */
+    REQUEST_AGAIN, /* requests_settle() will queue the request again */
+    REQUEST_DONE   /* requests_settle() will call ended(), or has called it */
 };
 
 /* A position in several pieces of memory. */
@@ -70,17 +70,17 @@ struct request_kind {
 
 struct request {
     const struct request_kind *kind;
-    struct link *link; /* that sends the request */
+    struct link *link; /* the link that sends the request */
 
     /* requests_settle() calls this function once, when the request is DONE and in no list. The
      * function may free the request, and may note other requests as done. */
     void (*ended)(struct request *request);
-    void *owner; /* for ended() */
+    void *owner; /* what ended() needs, such as the operation */
 
     struct list entry; /* in link.queue, link.awaiting or link.noted */
     enum request_state state;
     uint64_t id;    /* the id in the protocol */
-    uint64_t order; /* number of the submission, for the order */
+    uint64_t order; /* counts submissions: repeated requests keep their place in the queue */
     uint64_t begun_ms;
     uint64_t deadline_ms; /* NEVER: no deadline */
     struct heap_node deadline;
@@ -89,7 +89,7 @@ struct request {
     size_t head_bytes;
     /* [0] is the head, followed by the body; an owned array that points to borrowed memory */
     struct iovec *out;
-    struct iovec few[REQUEST_FEW]; /* used as `out` if there are few */
+    struct iovec few[REQUEST_FEW]; /* memory for `out` with up to REQUEST_FEW vectors */
     size_t n_out;
     uint64_t body_bytes;
     struct iov_cursor sent;
@@ -98,7 +98,7 @@ struct request {
     /* After a lost connection: bytes at the beginning of the body that the next attempt leaves out.
      * Push: the server may have them. Pull: they are in the caller's memory. */
     uint64_t skip;
-    bool exclusive; /* may have to be sent again: later requests wait for the answer */
+    bool exclusive; /* later requests wait for the answer, which may ask for more bytes */
 
     /* destination of the reply's body; an owned array that points to borrowed memory */
     struct iovec *into;

@@ -57,21 +57,21 @@ typedef struct gf_options {
     /* The timeout of gf_connect(), which waits for a server that is starting. 0: 5,000, or 1,000 if
      * the address refuses connections. */
     uint32_t connect_timeout_ms;
-    uint32_t call_timeout_ms; /* of calls with GF_DEFAULT_TIMEOUT; 0: 60,000 */
+    uint32_t call_timeout_ms; /* the timeout of calls with GF_DEFAULT_TIMEOUT; 0: 60,000 */
     uint32_t retry_min_ms;    /* the first pause before connecting again; 0: 20 */
-    uint32_t retry_max_ms;    /* the longest pause; each is random, half to whole; 0: 2,000 */
-    const char *name;         /* of this client in the server's log, copied; NULL: none */
+    uint32_t retry_max_ms;    /* the longest pause before connecting again; 0: 2,000 */
+    const char *name;         /* the client's name in the server's log, copied; NULL: none */
     /* Says what this client may do, copied. NULL: $GRADFOLD_TOKEN, else the first line of the file
      * $GRADFOLD_TOKEN_FILE. If the server refuses the token, the library reads the file again. */
     const char *token;
-    bool no_shared_memory; /* send tensors, also to a server on this host */
+    bool no_shared_memory; /* send tensors through the socket, also to a server on this host */
     /* Use neither TLS nor the token, also to other machines. false: $GRADFOLD_INSECURE decides. */
     bool insecure;
     /* Files in PEM, read by gf_connect(). An authority that signs the certificates of servers, for
      * connections without a token; NULL: $GRADFOLD_CA, else those of the system. */
     const char *ca_file;
     const char *cert_file; /* certificate of this client; NULL: $GRADFOLD_CERT, else none */
-    const char *key_file;  /* its private key; NULL: $GRADFOLD_KEY, else it is in cert_file */
+    const char *key_file;  /* private key of cert_file; NULL: $GRADFOLD_KEY, else cert_file */
 } gf_options;
 
 /* Connects to a server. address: "host:port", "1.2.3.4:port", "[::1]:port" or "unix:/path", copied.
@@ -98,19 +98,19 @@ GF_API void gf_close(gf_client *client);
 
 /* What jobs, accepted pushes and sums survive. */
 typedef enum gf_survives {
-    GF_SURVIVES_NOTHING = 1, /* they end with the server */
-    GF_SURVIVES_SERVER = 2,  /* a crash or an upgrade of the server */
-    GF_SURVIVES_MACHINE = 3  /* a power failure, too */
+    GF_SURVIVES_NOTHING = 1, /* jobs end with the server */
+    GF_SURVIVES_SERVER = 2,  /* jobs survive a crash or an upgrade of the server */
+    GF_SURVIVES_MACHINE = 3  /* jobs also survive a power failure */
 } gf_survives;
 
 typedef struct gf_server_info {
     uint32_t protocol;
-    char version[64]; /* 0-terminated */
+    char version[64]; /* the server's version, 0-terminated */
     uint64_t max_header_bytes;
-    uint64_t max_body_bytes; /* of one push */
+    uint64_t max_body_bytes; /* the largest size of the tensors of one push */
     bool shared_memory;      /* tensors in buffers and views are not copied */
     gf_survives survives;
-    uint64_t servers;     /* in the list of this client */
+    uint64_t servers;     /* the number of servers in the client's address */
     uint64_t memory_left; /* bytes for tensors that no running job uses or has reserved */
     uint64_t reserved[1];
 } gf_server_info;
@@ -174,7 +174,7 @@ typedef struct gf_scalar {
 typedef struct gf_push_args {
     size_t size;     /* sizeof(gf_push_args) */
     const char *job; /* copied */
-    uint64_t round;  /* or GF_OPEN_ROUND */
+    uint64_t round;  /* the number of a round, or GF_OPEN_ROUND */
     uint32_t worker;
     uint64_t sequence;        /* another number for each push of this worker in this round */
     bool final;               /* the last push of this worker in this round */
@@ -191,7 +191,7 @@ typedef struct gf_push_args {
 
 typedef struct gf_push_result {
     gf_verdict verdict;
-    uint32_t ignored; /* tensors for nodes that require no gradient */
+    uint32_t ignored; /* the number of tensors for nodes that require no gradient */
     uint64_t round;
     uint64_t reserved[4];
 } gf_push_result;
@@ -229,10 +229,10 @@ typedef struct gf_gradient {
 typedef struct gf_pull_args {
     size_t size;            /* sizeof(gf_pull_args) */
     const char *job;        /* copied */
-    uint64_t round;         /* or GF_NEWEST_ROUND */
+    uint64_t round;         /* the number of a round, or GF_NEWEST_ROUND */
     gf_gradient *gradients; /* borrowed until the pull is complete; in any order */
     size_t n_gradients;     /* at least 1 */
-    bool no_wait;           /* GF_DEADLINE_EXCEEDED at once, unless all nodes are complete */
+    bool no_wait;           /* if a sum is not complete, return GF_DEADLINE_EXCEEDED at once */
     uint32_t timeout_ms;
     bool view;           /* sets each gradient's `data`, which can be read until gf_view_free() */
     const gf_part *part; /* copied; NULL: the job's only part */
@@ -241,7 +241,7 @@ typedef struct gf_pull_args {
 typedef struct gf_pull_result {
     uint64_t round;
     gf_round_state state; /* other nodes may be incomplete unless this is GF_ROUND_CLOSED */
-    gf_view *view;        /* the caller's; NULL for a pull without `view` */
+    gf_view *view;        /* the caller's until gf_view_free(); NULL for a pull without `view` */
     uint64_t reserved[3];
 } gf_pull_result;
 

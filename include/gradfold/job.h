@@ -108,23 +108,23 @@ GF_API void gf_spec_set_retain_rounds(gf_spec *spec, uint32_t rounds);
 typedef struct gf_job gf_job;
 
 typedef struct gf_node {
-    const char *name; /* never NULL */
+    const char *name; /* "" for a node without a name; never NULL */
     const uint64_t *shape;
     size_t ndim;
     gf_dtype dtype;
     bool requires_grad;
-    uint32_t expected;
+    uint32_t expected; /* contributions that complete the sum; 0: see gf_spec_expect() */
     uint64_t reserved[4];
 } gf_node;
 
 typedef struct gf_round {
     uint64_t round;
     gf_round_state state;
-    const uint32_t *final_workers; /* ascending */
+    const uint32_t *final_workers; /* workers that have sent their final push, ascending */
     size_t n_final_workers;
-    uint64_t pushes; /* accepted pushes */
-    uint64_t bytes;  /* of the accepted pushes */
-    uint64_t age_ms; /* since the round opened */
+    uint64_t pushes; /* the number of accepted pushes */
+    uint64_t bytes;  /* the size of the tensors of all accepted pushes */
+    uint64_t age_ms; /* time since the round opened */
     uint64_t reserved[4];
 } gf_round;
 
