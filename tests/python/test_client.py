@@ -366,6 +366,15 @@ def test_the_token_decides_what_a_client_may_do():
             gradfold.connect(address, token=token[:-9])
 
 
+def test_a_token_may_end_with_a_newline(monkeypatch):
+    """It does if a program has read it from a file, or from the output of `gradfold token new`."""
+    with SecureServer() as server:
+        address, token = "%s:%d" % server.address, gradfold.narrow(server.token() + "\n", job="a")
+        gradfold.connect(address, token=token + "\n").close()
+        monkeypatch.setenv("GRADFOLD_TOKEN", token + "\r\n")
+        gradfold.connect(address).close()
+
+
 def test_training_continues_with_a_new_token_in_the_same_file(tmp_path, monkeypatch):
     """The old token is revoked while the client is connected."""
     file = tmp_path / "token"

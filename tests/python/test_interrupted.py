@@ -280,7 +280,7 @@ def test_a_new_process_repeats_whole_steps(address, name, kind, moment):
 def test_two_optimizers_go_on_with_the_same_iteration(address, name, monkeypatch):
     """All workers stop after any step of any model. A state is stored as often as possible."""
     monkeypatch.setattr(_run, "_STORE_COST", 1e9)
-    monkeypatch.setattr(gt._register, "_LINK_COST", 1e9)
+    monkeypatch.setattr(gt._store, "_LINK_COST", 1e9)
     order, first = draw.sample([0, 1, 1], 3), draw.randrange(7, 18)  # one has two steps in each
 
     def play(job, stop):

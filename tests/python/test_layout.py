@@ -13,6 +13,7 @@ from gradfold import _arrays, _library, errors
 
 INCLUDE = os.path.join(HERE, "../../include")
 POINTER = "pointer"
+STRUCTURES = [thing for name, thing in vars(_library).items() if name.startswith("gf_")]
 SCALARS = {
     "uint32_t": ctypes.c_uint32, "uint64_t": ctypes.c_uint64, "size_t": ctypes.c_size_t,
     "bool": ctypes.c_bool, "void": None,
@@ -41,7 +42,7 @@ def compiled(folder, lines):
     return subprocess.run([program], check=True, capture_output=True, text=True).stdout.split()
 
 
-@pytest.mark.parametrize("structure", _library.STRUCTURES, ids=lambda s: s.__name__)
+@pytest.mark.parametrize("structure", STRUCTURES, ids=lambda s: s.__name__)
 def test_structures_have_the_sizes_and_offsets_of_the_header(structure, headers, tmp_path):
     name = structure.__name__
     body = re.search(rf"typedef struct {name} {{(.*?)}} {name};", headers, re.DOTALL).group(1)

@@ -211,6 +211,33 @@ def test_a_new_process_gets_the_attributes_that_the_program_has_changed():
     assert third.temperature == 0.9
 
 
+def shuffled(order):
+    """A model with a fixed permutation and a mask, as in normalizing flows and sparse training."""
+    model = torch.nn.Linear(3, 3)
+    model.order = torch.nn.Parameter(torch.tensor(order), requires_grad=False)
+    model.register_buffer("mask", torch.ones(3))
+    opt = torch.optim.SGD([model.weight, model.bias], lr=0.1)
+    return Training(Model(Group(model), opt), opt, [])
+
+
+def test_frozen_parameters_with_the_same_elements_in_another_order_differ():
+    state = unpack(shuffled([0, 1, 2]).pack())
+    assert shuffled([0, 1, 2]).difference(state) == ""
+    assert "frozen parameter order is another one" in shuffled([2, 0, 1]).difference(state)
+    del state["orders"]  # as in the states of earlier versions
+    assert shuffled([0, 1, 2]).difference(state) == ""
+
+
+def test_masks_with_equally_many_ones_at_other_places_differ():
+    def settings(zero):
+        training = shuffled([0, 1, 2])
+        training.model.module.mask[zero] = 0
+        training.buffers.adopt()
+        return training.settings()
+
+    assert settings(0) == settings(0) != settings(1)
+
+
 def test_a_process_with_a_model_that_was_not_pruned_is_told():
     def start():
         model = torch.nn.Sequential(torch.nn.Linear(3, 3))

@@ -156,4 +156,4 @@ def test_a_server_that_is_down_is_named(servers, name, caplog):
     address = f"{list_of(servers[:1])},127.0.0.1:9"
     with pytest.raises(gradfold.Error, match="127.0.0.1:9"):
         gt.DiLoCo(inner, model, address, job=name, timeout=0.1).__enter__()
-    assert "waits for the server" in caplog.text and "127.0.0.1:9" in caplog.text
+    assert "for an answer of the server" in caplog.text and "127.0.0.1:9" in caplog.text

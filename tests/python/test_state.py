@@ -1,8 +1,10 @@
 """The state that processes send to each other, and checkpoints."""
 
+import collections
 import math
 import os
 
+import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -19,6 +21,35 @@ def test_a_state_comes_back_as_it_was():
     assert rest == values and isinstance(rest[7], tuple)
     for a, b in zip(tensors, found):
         assert a.dtype == b.dtype and a.shape == b.shape and torch.equal(a, b)
+
+
+def test_an_array_without_dimensions_keeps_its_shape():
+    assert unpack(pack(np.zeros(()))).shape == ()
+    assert unpack(pack(np.arange(3)[::-1])).tolist() == [2, 1, 0]
+
+
+def test_a_window_of_old_values_keeps_its_length(tmp_path):
+    """Some optimizers keep their last gradients in a deque. PyTorch loads it without its limit."""
+    assert unpack(pack(collections.deque([1, 2], 3))).maxlen == 3
+    path, (model, opt) = str(tmp_path / "checkpoint"), training()
+    opt.state[model.bias]["window"] = collections.deque([torch.ones(2)], 2)
+    gradfold.torch.save_checkpoint(path, model, opt)
+    model, opt = training()
+    gradfold.torch.load_checkpoint(path, model, opt)
+    window = opt.state[model.bias]["window"]
+    assert window.maxlen == 2 and [item.tolist() for item in window] == [[1, 1]]
+
+
+def test_lists_and_texts_in_the_state_of_an_optimizer_are_loaded_as_they_were(tmp_path):
+    """SOAP and Shampoo keep lists of matrices, with more bits than the weights have."""
+    path, (model, opt) = str(tmp_path / "checkpoint"), training()
+    third = torch.tensor([1 / 3], dtype=torch.float64)
+    opt.state[model.bias].update(matrices=[third, []], side="left")
+    gradfold.torch.save_checkpoint(path, model, opt)
+    model, opt = training()
+    gradfold.torch.load_checkpoint(path, model, opt)
+    [matrix, empty], side = (opt.state[model.bias][key] for key in ("matrices", "side"))
+    assert (matrix.item(), empty, side) == (1 / 3, [], "left")
 
 
 def test_a_state_cannot_contain_code():

@@ -309,10 +309,10 @@ def test_a_missing_worker_is_named_and_the_step_can_be_repeated(address, name):
         model = linear()
         with wrap(address, name, model, rank, 2) as opt:
             if rank == 0:
-                opt._run._timeout = 0.3
+                opt._servers.timeout = 0.3
                 with pytest.raises(gradfold.DeadlineExceeded, match="for worker 1: slow, dead"):
                     loss_of(model, batch(0)).backward()
-                opt._run._timeout = 20
+                opt._servers.timeout = 20
                 told.set()
             else:
                 told.wait()

@@ -1,9 +1,10 @@
 """Arrays of the dtypes "i8_block" and "i4_block", with about 8 and 4 bits for an element."""
 
 import math
-from typing import Tuple
+from typing import Any, Optional, Tuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 FORMATS = {"i8_block": (2048, 8), "i4_block": (128, 4)}  # elements of a block, bits of a code
 
@@ -17,7 +18,8 @@ class Quantized:
     other array.
     """
 
-    def __init__(self, shape: Tuple[int, ...], memory: np.ndarray = None, dtype: str = "i8_block"):
+    def __init__(self, shape: Tuple[int, ...], memory: Optional[NDArray[Any]] = None,
+                 dtype: str = "i8_block"):
         """memory: the scales, then the codes, as uint8. By default they are zeros."""
         if dtype not in FORMATS:
             raise ValueError(f"dtype must be one of {', '.join(FORMATS)}, not {dtype!r}")
@@ -38,22 +40,22 @@ class Quantized:
         return 4 * -(-size // block) + -(-size * bits // 8)
 
     @property
-    def scales(self) -> np.ndarray:
+    def scales(self) -> NDArray[Any]:
         return self.memory[:4 * -(-self.size // self._block)].view(np.float32)
 
     @property
-    def codes(self) -> np.ndarray:
+    def codes(self) -> NDArray[Any]:
         """An int8 for each element. Of "i4_block", a read-only copy: assign all codes at once."""
         packed = self.memory[self.scales.nbytes:]
         if self._bits == 8:
             return packed.view(np.int8)
         pairs = packed.astype("<u2")
-        codes = (pairs << 8 | (pairs & 15) << 4).view(np.int8)[:self.size] >> 4
+        codes: NDArray[Any] = (pairs << 8 | (pairs & 15) << 4).view(np.int8)[:self.size] >> 4
         codes.flags.writeable = False
         return codes
 
     @codes.setter
-    def codes(self, codes) -> None:
+    def codes(self, codes: NDArray[Any]) -> None:
         packed = self.memory[self.scales.nbytes:]
         codes = np.asarray(codes, np.int8).view(np.uint8)
         if self._bits == 8:
@@ -63,29 +65,28 @@ class Quantized:
             packed[:self.size // 2] |= codes[1::2] << 4
 
     @property
-    def flags(self):
+    def flags(self) -> Any:
         return self.memory.flags
 
     @property
-    def ctypes(self):
+    def ctypes(self) -> Any:
         return self.memory.ctypes
 
-    def __array__(self, dtype=None, copy=None) -> np.ndarray:
+    def __array__(self, dtype: Any = None, copy: Any = None) -> NDArray[Any]:
         return dequantize(self).astype(dtype or np.float32, copy=False)
 
     def __repr__(self) -> str:
         return f"<gradfold.Quantized, {self.dtype}, shape {self.shape}>"
 
 
-def _parts(flat: np.ndarray, block: int):
-    """The whole blocks as rows, and the elements after them as one row."""
-    whole = flat.size // block * block
-    yield flat[:whole].reshape(-1, block)
-    if whole < flat.size:
-        yield flat[whole:].reshape(1, -1)
+def _rows(flat: NDArray[Any], block: int) -> NDArray[Any]:
+    """A copy in float32, with a row for each block. Zeros fill the last row."""
+    rows = np.zeros((-(-flat.size // block), block), np.float32)
+    rows.reshape(-1)[:flat.size] = flat
+    return rows
 
 
-def quantize(array, out: Quantized = None, dtype: str = None) -> Quantized:
+def quantize(array: Any, out: Optional[Quantized] = None, dtype: Optional[str] = None) -> Quantized:
     """Rounds an array by the rule that the server uses for sums. The error of an element is at most
     1/254 ("i8_block") or 1/14 ("i4_block") of the largest magnitude in its block.
 
@@ -99,28 +100,19 @@ def quantize(array, out: Quantized = None, dtype: str = None) -> Quantized:
     if dtype not in (None, out.dtype):
         raise ValueError(f"out has the dtype {out.dtype}, not {dtype}")
     limit = np.float32(2 ** (out._bits - 1) - 1)
-    all_codes = out.codes if out._bits == 8 else np.empty(out.size, np.int8)
-    row = 0
-    for part, codes in zip(_parts(array.reshape(-1), out._block), _parts(all_codes, out._block)):
-        scales = np.abs(part).max(axis=1) / limit
-        scales[~np.isfinite(scales)] = np.nan
-        out.scales[row:row + len(scales)] = scales
-        row += len(scales)
-        usable = scales > 0  # neither 0 nor NaN
-        values = part / np.where(usable, scales, 1)[:, None]
-        np.rint(values, out=values)
-        np.clip(values, -limit, limit, out=values)
-        values[~usable] = 0
-        codes[...] = values
-    out.codes = all_codes
+    rows = _rows(array.reshape(-1), out._block)
+    scales = np.abs(rows).max(axis=1) / limit
+    scales[~np.isfinite(scales)] = np.nan
+    usable = scales > 0  # neither 0 nor NaN
+    rows[~usable] = 0
+    rows /= np.where(usable, scales, 1)[:, None]
+    np.clip(np.rint(rows, out=rows), -limit, limit, out=rows)
+    out.scales[:], out.codes = scales, rows.reshape(-1)[:out.size]
     return out
 
 
-def dequantize(array: Quantized) -> np.ndarray:
+def dequantize(array: Quantized) -> NDArray[Any]:
     """Returns the values of a quantized array as float32."""
-    values = array.codes.astype(np.float32)
-    row = 0
-    for part in _parts(values, array._block):
-        part *= array.scales[row:row + len(part), None]
-        row += len(part)
-    return values.reshape(array.shape)
+    rows = _rows(array.codes, array._block)
+    rows *= array.scales[:, None]
+    return rows.reshape(-1)[:array.size].reshape(array.shape)

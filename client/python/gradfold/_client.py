@@ -2,15 +2,12 @@
 
 import contextlib
 import ctypes
-import logging
 import math
 import os
 import re
 import time
 from dataclasses import dataclass
-from typing import (
-    Any, Dict, Iterable, Iterator, List, Mapping, Optional, Tuple, Union
-)
+from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, Optional, Tuple, Union
 
 import numpy as np
 
@@ -21,17 +18,15 @@ from ._arrays import (
 )
 from ._guard import Guard, Owned
 from ._job import Job, Nodes, Part
-from ._library import (
-    NO_TIMEOUT, ROUND_STATES, gf_error, gf_options, gf_part, gf_server_info, lib
-)
+from ._library import NO_TIMEOUT, ROUND_STATES, gf_options, gf_part, gf_server_info, lib
+from ._log import warn
 from ._operation import Operation, PullResult, PushResult
 
-# Ctrl-C cannot interrupt a call into the library. So long calls are made in several parts.
+# Ctrl-C cannot interrupt a call into the library. So long calls are made in several slices.
 _CALL_SLICE_MS = 1000
 _CONNECT_SLICE_MS = 5000
 
 DEFAULT_ADDRESS = "127.0.0.1:7433"
-_log = logging.getLogger("gradfold")
 
 AnyJob = Union[str, Part, Job]
 
@@ -49,19 +44,19 @@ class ServerInfo:
     memory_left: int = 0
 
 
-def _in_slices(call, timeout_ms: int, slice_ms: int, again: int) -> Tuple[int, gf_error]:
-    """Repeats a call for as long as it returns the code `again` and the timeout has not expired."""
-    error = gf_error()
+def _in_slices(call: Callable[[int], None], timeout_ms: int, slice_ms: int, again: int) -> None:
+    """Repeats a call for as long as it fails with the code `again` and the timeout has not expired.
+    call: takes a timeout in milliseconds"""
     end = math.inf if timeout_ms == NO_TIMEOUT else time.monotonic() + timeout_ms / 1000
     while True:
-        left_ms = max(1.0, (end - time.monotonic()) * 1000)
-        code = call(math.ceil(min(left_ms, slice_ms)), ctypes.byref(error))
-        if code == again and time.monotonic() < end:
-            continue
-        if code == again:  # the message has the time of the last part
-            whole = b"within %d ms" % timeout_ms
-            error.message = re.sub(rb"within \d+ ms", whole, error.message, count=1)[:507]
-        return code, error
+        try:
+            return call(math.ceil(min(max(1.0, (end - time.monotonic()) * 1000), slice_ms)))
+        except errors.Error as error:
+            if error.code != again:
+                raise
+            if time.monotonic() >= end:  # the message has the time of the last slice
+                error.args = (re.sub(r"within \d+ ms", f"within {timeout_ms} ms", str(error)),)
+                raise
 
 
 def _place(job: AnyJob) -> Place:
@@ -95,11 +90,9 @@ def narrow(token: str, *, role: Optional[str] = None, job: Optional[str] = None,
     rules = {"job": job, "role": role, "worker": worker,
              "until": end and time.strftime("%Y-%m-%dT%H:%M:%SZ", end), "note": note}
     text = ",".join(f"{name}={value}" for name, value in rules.items() if value is not None)
-    narrowed, error = ctypes.create_string_buffer(4096), gf_error()
-    code = lib.gf_token_narrow(token.encode(), text.encode(), narrowed, len(narrowed),
-                               ctypes.byref(error))
-    if code:
-        raise errors.failure(code, error)
+    narrowed = ctypes.create_string_buffer(4096)
+    errors.checked(lib.gf_token_narrow, token.strip().encode(), text.encode(), narrowed,
+                   len(narrowed))
     return narrowed.value.decode()
 
 
@@ -143,33 +136,27 @@ class Client:
         self._guard = Guard()
         self._call_timeout_ms = milliseconds(call_timeout)
         self._jobs: Dict[Part, Job] = {}
-        handle = ctypes.c_void_p()
+        texts = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
+        options = gf_options(size=ctypes.sizeof(gf_options), call_timeout_ms=self._call_timeout_ms,
+                             no_shared_memory=not shared_memory, insecure=insecure,
+                             **{field: os.fsencode(text) for field, text in texts.items() if text})
 
-        def attempt(slice_ms, error):
-            options = gf_options(
-                size=ctypes.sizeof(gf_options), connect_timeout_ms=slice_ms,
-                call_timeout_ms=self._call_timeout_ms, name=name.encode() if name else None,
-                token=token.encode() if token else None, no_shared_memory=not shared_memory,
-                insecure=insecure, ca_file=os.fsencode(ca) if ca else None,
-                cert_file=os.fsencode(cert) if cert else None,
-                key_file=os.fsencode(key) if key else None)
-            return lib.gf_connect(address.encode(), ctypes.byref(options), ctypes.byref(handle),
-                                  error)
+        def attempt(slice_ms: int) -> None:
+            options.connect_timeout_ms, handle = slice_ms, ctypes.c_void_p()
+            said = errors.checked(lib.gf_connect, self.address.encode(), options, handle).message
+            self._guard.handle = handle
+            if said:
+                warn(said.decode(errors="replace"))
 
-        if connect_timeout is None:
-            error = gf_error()
-            code = attempt(0, ctypes.byref(error))
-        else:
-            code, error = _in_slices(attempt, milliseconds(connect_timeout), _CONNECT_SLICE_MS,
-                                     errors.Unreachable.code)
-        if code == errors.Unreachable.code:
-            raise errors.Unreachable(f"{error.message.decode(errors='replace')}. Start gradfoldd "
-                                     "there, or use its address")
-        if code:
-            raise errors.failure(code, error)
-        if error.message:
-            _log.warning("gradfold: %s", error.message.decode(errors="replace"))
-        self._guard.handle = handle
+        try:
+            if connect_timeout is None:
+                attempt(0)
+            else:
+                _in_slices(attempt, milliseconds(connect_timeout), _CONNECT_SLICE_MS,
+                           errors.Unreachable.code)
+        except errors.Unreachable as error:
+            raise errors.Unreachable(f"{error}. Start gradfoldd there, or use its "
+                                     "address") from None
 
     def close(self) -> None:
         """Closes the connection. Operations in progress fail with Cancelled. Arrays of buffers and
@@ -180,11 +167,11 @@ class Client:
     def __enter__(self) -> "Client":
         return self
 
-    def __exit__(self, *_) -> None:
+    def __exit__(self, *_: Any) -> None:
         self.close()
 
-    def __del__(self):
-        if hasattr(self, "_guard"):  # not if __init__() was called with wrong arguments
+    def __del__(self) -> None:
+        if hasattr(self, "_guard"):  # missing if __init__() was called with wrong arguments
             self.close()
 
     def __repr__(self) -> str:
@@ -192,22 +179,21 @@ class Client:
 
     # -- Jobs -------------------------------------------------------------------------------------
 
-    def _call(self, function, *arguments, timeout: Optional[float], results=()) -> None:
+    def _call(self, function: Callable[..., int], *arguments: Any, timeout: Optional[float],
+              results: Iterable[Any] = ()) -> None:
         """Runs function(handle, *arguments, timeout_ms, *results, error)."""
 
-        def attempt(slice_ms, error):
+        def attempt(slice_ms: int) -> None:
             with self._guard as handle:
-                return function(handle, *arguments, slice_ms, *results, error)
+                errors.checked(function, handle, *arguments, slice_ms, *results)
 
-        code, error = _in_slices(attempt, milliseconds(timeout, self._call_timeout_ms),
-                                 _CALL_SLICE_MS, errors.DeadlineExceeded.code)
-        if code:
-            raise errors.failure(code, error)
+        _in_slices(attempt, milliseconds(timeout, self._call_timeout_ms), _CALL_SLICE_MS,
+                   errors.DeadlineExceeded.code)
 
     def ping(self, timeout: Optional[float] = None) -> ServerInfo:
         """Checks that all servers answer."""
         info = gf_server_info()
-        self._call(lib.gf_ping, timeout=timeout, results=(ctypes.byref(info),))
+        self._call(lib.gf_ping, timeout=timeout, results=[info])
         return ServerInfo(info.version.decode(), info.max_header_bytes, info.max_body_bytes,
                           info.shared_memory, info.servers, info.memory_left)
 
@@ -244,25 +230,22 @@ class Client:
         connection was lost during the call.
         """
         nodes = _job.nodes_of(nodes)
-        for node in nodes:
-            unsigned(f"node {node.name!r}: expected", node.expected, 32)
-        for what, value in (("world_size", world_size), ("quorum", quorum),
-                            ("retain_rounds", retain_rounds)):
-            unsigned(what, value, 32)
-        unsigned("grace", round(grace * 1000), 64)
         job, part = _place(Part(name) if isinstance(name, str) else name)
-        spec = lib.gf_spec_new(job, world_size)
+        spec = lib.gf_spec_new(job, unsigned("world_size", world_size, 32))
         if not spec:
             raise errors.NoMemory("cannot create a spec: out of memory")
         try:
-            _job.set_rules(spec, quorum, grace, reduction, accumulation, non_finite, retain_rounds,
-                           durability, carry)
+            _job.set_policies(spec, reduction=reduction, accumulation=accumulation,
+                              non_finite=non_finite, durability=durability)
+            lib.gf_spec_set_quorum(spec, unsigned("quorum", quorum, 32),
+                                   unsigned("grace", round(grace * 1000), 64))
+            lib.gf_spec_set_retain_rounds(spec, unsigned("retain_rounds", retain_rounds, 32))
+            lib.gf_spec_set_carry(spec, carry)
             _job.add_nodes(spec, nodes)
             lib.gf_spec_set_part(spec, part, helper)
             lib.gf_spec_set_expendable(spec, expendable)
             created, handle = ctypes.c_bool(), ctypes.c_void_p()
-            self._call(lib.gf_job_create, spec, timeout=timeout,
-                       results=(ctypes.byref(created), ctypes.byref(handle)))
+            self._call(lib.gf_job_create, spec, timeout=timeout, results=[created, handle])
         finally:
             lib.gf_spec_free(spec)
         return self._remember(handle, part, nodes, bool(created))
@@ -272,10 +255,11 @@ class Client:
         several parts, returns the newest one that is no helper. Raises NotFound if there is no such
         job."""
         handle, place = ctypes.c_void_p(), _place(job)
-        self._call(lib.gf_job_describe, *place, timeout=timeout, results=(ctypes.byref(handle),))
+        self._call(lib.gf_job_describe, *place, timeout=timeout, results=[handle])
         return self._remember(handle, place[1])
 
-    def _remember(self, handle, part: Optional[gf_part], nodes=None, created: bool = False) -> Job:
+    def _remember(self, handle: Any, part: Optional[gf_part], nodes: Any = None,
+                  created: bool = False) -> Job:
         try:
             job = _job.job_of(handle, part.number if part else 0, nodes, created)
         finally:
@@ -294,7 +278,7 @@ class Client:
                        timeout=timeout)
         except errors.NotFound:
             if time.monotonic() - started < _CALL_SLICE_MS / 1000:
-                raise  # later, an earlier part of this call has deleted the job
+                raise  # after that time, an earlier slice of this call has deleted the job
 
     def end_job(self, name: str, timeout: Optional[float] = None) -> None:
         """Says that a job has ended. Its sums can still be pulled until other jobs need the memory,
@@ -314,22 +298,21 @@ class Client:
         the given `Part`, or would have it."""
         return self._names(lib.gf_job_list_parts, *_place(job), timeout=timeout)
 
-    def _names(self, function, *arguments, timeout: Optional[float]) -> List[str]:
+    def _names(self, function: Any, *arguments: Any, timeout: Optional[float]) -> List[str]:
         handle = ctypes.c_void_p()
-        self._call(function, *arguments, timeout=timeout, results=(ctypes.byref(handle),))
+        self._call(function, *arguments, timeout=timeout, results=[handle])
         try:
             return [lib.gf_job_names_get(handle, i).decode()
                     for i in range(lib.gf_job_names_count(handle))]
         finally:
             lib.gf_job_names_free(handle)
 
-    def close_round(self, job: AnyJob, round: int,
-                    timeout: Optional[float] = None) -> str:
+    def close_round(self, job: AnyJob, round: int, timeout: Optional[float] = None) -> str:
         """Closes a round without its missing workers, and opens the next round. Returns the state
         of the round: "closing" or "closed". Does nothing if the round is closed already."""
         state = ctypes.c_int()
         self._call(lib.gf_round_close, *_place(job), unsigned("round", round, 64), timeout=timeout,
-                   results=(ctypes.byref(state),))
+                   results=[state])
         return ROUND_STATES[state.value]
 
     # -- Push and pull ----------------------------------------------------------------------------
@@ -448,12 +431,8 @@ class Client:
         if nbytes == 0:
             return _arrays.empty(shape, dtype)
         owner = Owned(self._guard, ctypes.c_void_p(), lib.gf_buffer_free)
-        error = gf_error()
         with self._guard as handle:
-            code = lib.gf_buffer_new(handle, unsigned("bytes", nbytes, 64),
-                                     ctypes.byref(owner.handle), ctypes.byref(error))
-        if code:
-            raise errors.failure(code, error)
+            errors.checked(lib.gf_buffer_new, handle, unsigned("bytes", nbytes, 64), owner.handle)
         address = lib.gf_buffer_data(owner.handle)
         return _arrays.lent_array(owner, address, shape, dtype, readonly=False)
 

@@ -2,6 +2,7 @@
 
 import os
 import threading
+from typing import Any, Callable
 
 from ._library import lib
 
@@ -11,9 +12,9 @@ _CLOSE_SECONDS = 10  # longer than any call into the library takes
 class Guard:
     """`with guard as handle:` surrounds each call that uses the handle."""
 
-    def __init__(self):
+    def __init__(self) -> None:
         self.lock = threading.RLock()  # also held while buffers, views and operations are freed
-        self.handle = None
+        self.handle: Any = None
         self.closed = False
         self._closing = False
         self._calls = 0
@@ -28,7 +29,7 @@ class Guard:
         if self.forked:
             raise RuntimeError("cannot use a gradfold client after fork(): connect in the child")
 
-    def __enter__(self):
+    def __enter__(self) -> Any:
         self.check_fork()
         with self.lock:
             if self._closing:
@@ -36,7 +37,7 @@ class Guard:
             self._calls += 1
         return self.handle
 
-    def __exit__(self, *_):
+    def __exit__(self, *_: Any) -> None:
         with self.lock:
             self._calls -= 1
             if self._closing:
@@ -64,10 +65,10 @@ class Guard:
 class Owned:
     """A gf_buffer or gf_view that is freed together with this object."""
 
-    def __init__(self, guard: Guard, handle, free):
+    def __init__(self, guard: Guard, handle: Any, free: Callable[[Any], None]):
         self._guard, self.handle, self._free = guard, handle, free
 
-    def __del__(self):
+    def __del__(self) -> None:
         if self.handle and not self._guard.forked:
             with self._guard.lock:
                 self._free(self.handle)

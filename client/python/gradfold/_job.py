@@ -1,13 +1,11 @@
 """Jobs, their nodes and their rounds."""
 
-import ctypes
+import functools
 from dataclasses import dataclass, field
-from typing import Iterable, Mapping, Optional, Tuple, Union
-
-import numpy as np
+from typing import Any, Dict, Iterable, Iterator, Mapping, Optional, Tuple, Union
 
 from . import errors
-from ._arrays import CODES, NAMES, dtype_name, shape_array
+from ._arrays import CODES, NAMES, Array, dtype_name, shape_array, unsigned
 from ._library import ROUND_STATES, gf_node, gf_round, lib
 
 
@@ -44,9 +42,9 @@ class Node:
     dtype: str = "f32"
     requires_grad: bool = True
     expected: int = 0
-    auxiliary: bool = field(default=False, compare=False)  # describe() does not return it
+    auxiliary: bool = field(default=False, compare=False)  # always False after describe()
 
-    def __post_init__(self):
+    def __post_init__(self) -> None:
         object.__setattr__(self, "shape", tuple(int(n) for n in self.shape))
         object.__setattr__(self, "dtype", dtype_name(self.dtype))
         if any(n < 0 for n in self.shape):
@@ -87,11 +85,10 @@ class Job:
     rounds: Tuple[Round, ...]
     carry: bool = False
     created: bool = False
-    _ids: Mapping[str, int] = field(init=False, repr=False, compare=False, default=None)
 
-    def __post_init__(self):
-        ids = {node.name: i for i, node in enumerate(self.nodes) if node.name}
-        object.__setattr__(self, "_ids", ids)
+    @functools.cached_property
+    def _ids(self) -> Dict[str, int]:
+        return {node.name: i for i, node in enumerate(self.nodes) if node.name}
 
     @property
     def name(self) -> str:
@@ -118,7 +115,11 @@ class Job:
         return self.nodes[i]
 
 
-Nodes = Union[Iterable[Node], Mapping[str, np.ndarray]]
+Nodes = Union[Iterable[Node], Mapping[str, Array]]
+
+# The values of each policy, in the order of its C enum, which begins at 1.
+_POLICIES = {"reduction": ("sum", "mean"), "accumulation": ("exact", "in_order"),
+             "non_finite": ("reject", "propagate"), "durability": ("server", "memory")}
 
 
 def nodes_of(nodes: Nodes) -> Tuple[Node, ...]:
@@ -128,77 +129,51 @@ def nodes_of(nodes: Nodes) -> Tuple[Node, ...]:
     return tuple(nodes)
 
 
-# The names of the policies, in the order of the C enums, which begin at 1.
-_REDUCTIONS = ("sum", "mean")
-_ACCUMULATIONS = ("exact", "in_order")
-_NON_FINITES = ("reject", "propagate")
-_DURABILITIES = ("server", "memory")
-
-
-def _code(what: str, value: str, names: Tuple[str, str]) -> int:
-    if value not in names:
-        raise ValueError(f"{what} is {value!r}, but must be {names[0]!r} or {names[1]!r}")
-    return names.index(value) + 1
-
-
 def add_nodes(spec: int, nodes: Tuple[Node, ...]) -> None:
     for node in nodes:
         i = lib.gf_spec_add_node(spec, node.name.encode(), CODES[node.dtype],
                                  shape_array(node.shape), len(node.shape))
         if not node.requires_grad:
             lib.gf_spec_freeze_node(spec, i)
-        if node.expected:
+        if unsigned(f"node {node.name!r}: expected", node.expected, 32):
             lib.gf_spec_expect(spec, i, node.expected)
         if node.auxiliary:
             lib.gf_spec_mark_auxiliary(spec, i)
 
 
-def set_rules(spec: int, quorum: int, grace: float, reduction: str, accumulation: str,
-              non_finite: str, retain_rounds: int, durability: str, carry: bool) -> None:
-    lib.gf_spec_set_quorum(spec, quorum, round(grace * 1000))
-    lib.gf_spec_set_reduction(spec, _code("reduction", reduction, _REDUCTIONS))
-    lib.gf_spec_set_accumulation(spec, _code("accumulation", accumulation, _ACCUMULATIONS))
-    lib.gf_spec_set_non_finite(spec, _code("non_finite", non_finite, _NON_FINITES))
-    lib.gf_spec_set_retain_rounds(spec, retain_rounds)
-    lib.gf_spec_set_carry(spec, carry)
-    lib.gf_spec_set_durability(spec, _code("durability", durability, _DURABILITIES))
+def set_policies(spec: int, **policies: str) -> None:
+    for name, value in policies.items():
+        one, other = values = _POLICIES[name]
+        if value not in values:
+            raise ValueError(f"{name} is {value!r}, but must be {one!r} or {other!r}")
+        getattr(lib, f"gf_spec_set_{name}")(spec, values.index(value) + 1)
 
 
-def _nodes(handle: int):
+def _nodes(handle: Any) -> Iterator[Node]:
     found = gf_node()
     for i in range(lib.gf_job_node_count(handle)):
-        lib.gf_job_node(handle, i, ctypes.byref(found))
-        shape = tuple(found.shape[:found.ndim]) if found.ndim else ()
-        yield Node(found.name.decode(), shape, NAMES[found.dtype], found.requires_grad,
-                   found.expected)
+        lib.gf_job_node(handle, i, found)
+        yield Node(found.name.decode(), found.shape[:found.ndim], NAMES[found.dtype],
+                   found.requires_grad, found.expected)
 
 
-def _rounds(handle: int):
+def _rounds(handle: Any) -> Iterator[Round]:
     found = gf_round()
     for i in range(lib.gf_job_round_count(handle)):
-        lib.gf_job_round(handle, i, ctypes.byref(found))
-        final = tuple(found.final_workers[:found.n_final_workers]) if found.n_final_workers else ()
+        lib.gf_job_round(handle, i, found)
+        final = tuple(found.final_workers[:found.n_final_workers])
         yield Round(found.round, ROUND_STATES[found.state], final, found.pushes, found.bytes,
                     found.age_ms / 1000)
 
 
-def job_of(handle: int, number: int, nodes: Optional[Tuple[Node, ...]] = None,
-           created: bool = False) -> Job:
+def job_of(handle: Any, number: int, nodes: Optional[Tuple[Node, ...]], created: bool) -> Job:
     """Copies a gf_job. After gf_job_create(), the gf_job has no nodes: the caller passes them.
 
     number: of the part. A gf_job does not contain this number."""
-    return Job(
-        part=Part(lib.gf_job_name(handle).decode(), lib.gf_job_part(handle).decode(), number),
-        world_size=lib.gf_job_world_size(handle),
-        nodes=tuple(_nodes(handle)) if nodes is None else nodes,
-        quorum=lib.gf_job_quorum(handle),
-        grace=lib.gf_job_grace_ms(handle) / 1000,
-        reduction=_REDUCTIONS[lib.gf_job_reduction(handle) - 1],
-        accumulation=_ACCUMULATIONS[lib.gf_job_accumulation(handle) - 1],
-        non_finite=_NON_FINITES[lib.gf_job_non_finite(handle) - 1],
-        durability=_DURABILITIES[lib.gf_job_durability(handle) - 1],
-        retain_rounds=lib.gf_job_retain_rounds(handle),
-        rounds=tuple(_rounds(handle)),
-        carry=lib.gf_job_carry(handle),
-        created=created,
-    )
+    rules = {name: getattr(lib, f"gf_job_{name}")(handle)
+             for name in ("world_size", "quorum", "retain_rounds", "carry", *_POLICIES)}
+    rules.update((name, values[rules[name] - 1]) for name, values in _POLICIES.items())
+    return Job(Part(lib.gf_job_name(handle).decode(), lib.gf_job_part(handle).decode(), number),
+               nodes=tuple(_nodes(handle)) if nodes is None else nodes,
+               grace=lib.gf_job_grace_ms(handle) / 1000, rounds=tuple(_rounds(handle)),
+               created=created, **rules)

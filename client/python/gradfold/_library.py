@@ -165,11 +165,6 @@ class gf_round(Structure):
     ]
 
 
-STRUCTURES = (
-    gf_error, gf_options, gf_server_info, gf_part, gf_tensor, gf_scalar, gf_push_args,
-    gf_push_result, gf_gradient, gf_pull_args, gf_pull_result, gf_node, gf_round,
-)
-
 _handle = c_void_p  # gf_client *, gf_op *, gf_spec *, gf_job * and so on
 _out = POINTER(c_void_p)
 _error = POINTER(gf_error)
@@ -179,8 +174,6 @@ _code = c_int
 # name: (result, arguments)
 FUNCTIONS = {
     "gf_version": (c_char_p, ()),
-    "gf_code_name": (c_char_p, (_code,)),
-    "gf_code_text": (c_char_p, (_code,)),
     "gf_code_retryable": (c_bool, (_code,)),
     "gf_connect": (_code, (c_char_p, POINTER(gf_options), _out, _error)),
     "gf_token_narrow": (_code, (c_char_p, c_char_p, c_char_p, c_size_t, _error)),
@@ -230,7 +223,6 @@ FUNCTIONS = {
     "gf_job_node": (c_bool, (_handle, c_uint64, POINTER(gf_node))),
     "gf_job_round_count": (c_size_t, (_handle,)),
     "gf_job_round": (c_bool, (_handle, c_size_t, POINTER(gf_round))),
-    "gf_job_open_round": (c_uint64, (_handle,)),
     "gf_buffer_new": (_code, (_handle, c_uint64, _out, _error)),
     "gf_buffer_is_stale": (c_bool, (_handle,)),
     "gf_buffer_free": (None, (_handle,)),
@@ -249,29 +241,21 @@ FUNCTIONS = {
 }
 
 
-def _candidates():
-    """The library in GRADFOLD_LIBRARY, or else the one beside this package, or else the
-    system's."""
-    path = os.environ.get("GRADFOLD_LIBRARY")
-    if path:
-        return [path]
-    return [os.path.join(os.path.dirname(__file__), SONAME), SONAME]
-
-
-def _open():
-    failures = []
-    for path in _candidates():
+def _open() -> ctypes.CDLL:
+    """Opens the library in GRADFOLD_LIBRARY, or else the one in this package or the system's."""
+    chosen, failures = os.environ.get("GRADFOLD_LIBRARY"), ""
+    for path in [chosen] if chosen else [os.path.join(os.path.dirname(__file__), SONAME), SONAME]:
         try:
             return ctypes.CDLL(path)
         except OSError as failure:
-            failures.append(f"  {path}: {failure}")
+            failures += f"  {path}: {failure}\n"
     raise ImportError(
-        "cannot load the C library of gradfold:\n" + "\n".join(failures) + "\n"
+        f"cannot load the C library of gradfold:\n{failures}"
         "Install the library with `cmake --install build/release` and `ldconfig`, or set "
         f"GRADFOLD_LIBRARY to its path, for example build/release/client/{SONAME}")
 
 
-def _load():
+def _load() -> ctypes.CDLL:
     library = _open()
     for name, (result, arguments) in FUNCTIONS.items():
         try:

@@ -5,7 +5,7 @@ import math
 import time
 import warnings
 from dataclasses import dataclass
-from typing import Any, Callable, Dict, Iterable, Optional
+from typing import Any, Callable, Dict, Generic, Iterable, Optional, TypeVar
 
 import numpy as np
 
@@ -17,6 +17,8 @@ from ._library import ROUND_STATES, gf_error, gf_pull_result, gf_push_result, li
 _SLICE_MS = 100  # waiting is interrupted so often, for Ctrl-C and for close() in another thread
 _DUPLICATE = 2
 _DEADLINE_EXCEEDED = errors.DeadlineExceeded.code
+
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
@@ -54,7 +56,7 @@ class PullResult:
         return self.arrays[key]
 
 
-class Operation:
+class Operation(Generic[Result]):
     """A push, a pull, or both, in progress. `wait()` returns the result.
 
     The operation keeps its arrays alive. An operation that is deleted before it is complete is

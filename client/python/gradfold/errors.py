@@ -1,5 +1,7 @@
 """One exception class for each error code, all derived from `Error`."""
 
+from typing import Any, Callable
+
 from ._library import gf_error, lib
 
 
@@ -156,3 +158,12 @@ def failure(code: int, error: gf_error) -> Error:
     made = BY_CODE.get(code, Error)(error.message.decode(errors="replace"))
     made.code = code
     return made
+
+
+def checked(function: Callable[..., int], *arguments: Any) -> gf_error:
+    """Calls a function of the library whose last argument is a gf_error. Raises its failure."""
+    error = gf_error()
+    code = function(*arguments, error)
+    if code:
+        raise failure(code, error)
+    return error

@@ -74,7 +74,7 @@ class GradfoldCallback(_Callback):  # type: ignore[misc]
         def on_run_start(fetcher: Any) -> None:
             del loop.on_run_start
             loop.on_run_start(fetcher)
-            skipped = itertools.islice(iter(fetcher.__next__, None), batches)
+            skipped: Any = itertools.islice(iter(fetcher.__next__, None), batches)
             if sum(1 for _ in skipped) < batches:
                 raise RuntimeError(f"cannot skip {batches} batches: give the data set a length")
             loop.batch_progress.increment_by(batches)

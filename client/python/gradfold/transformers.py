@@ -3,14 +3,14 @@
 import os
 from typing import Any
 
-from transformers import TrainerCallback
+from transformers import TrainerCallback  # type: ignore[import]
 
 from .accelerate import open_prepared
 
 __all__ = ["GradfoldCallback"]
 
 
-class GradfoldCallback(TrainerCallback):
+class GradfoldCallback(TrainerCallback):  # type: ignore[misc]
     """Lets the Trainers of several machines train one model. Each needs its own part of the data.
 
         trainer.add_callback(GradfoldCallback(trainer, job="run-7"))

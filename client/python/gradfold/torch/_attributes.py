@@ -10,7 +10,6 @@ unless it is a float.
 
 import collections
 import itertools
-import logging
 import marshal
 import math
 from typing import Any, Dict, List, Mapping, Optional, Tuple
@@ -18,6 +17,7 @@ from typing import Any, Dict, List, Mapping, Optional, Tuple
 import numpy as np
 import torch
 
+from .._log import warn
 from ._state import pack, unpack
 
 _INTERNAL = frozenset(vars(torch.nn.Module()))
@@ -25,14 +25,13 @@ _PLAIN = (bool, int, float, str, type(None))
 _LISTS = (list, tuple, set, frozenset, collections.deque)
 _MOST = 1 << 20  # bytes of all lists, arrays and so on that are sent
 _ITEM = 64  # bytes that a number in a list counts
-_log = logging.getLogger("gradfold")
 
 Place = Tuple[Dict[str, Any], str, str]  # a dictionary of a module, its key, the name of the module
 Values = Tuple[List[Place], List[Any]]
 
 
 def _is_plain(value: Any) -> bool:
-    return type(value) in _PLAIN or isinstance(value, np.number)  # no Enum
+    return type(value) in _PLAIN or isinstance(value, np.number)  # an Enum is not plain
 
 
 def _size(value: Any) -> float:
@@ -50,7 +49,7 @@ def _size(value: Any) -> float:
         value = [*value, *value.values()]
     elif type(value) not in _LISTS:
         return math.inf
-    size = _ITEM
+    size: float = _ITEM
     for item in value:
         size += _size(item)
         if size > _MOST:
@@ -61,7 +60,7 @@ def _size(value: Any) -> float:
 def _bits(value: Any) -> bytes:
     """Returns something that changes with the content of a list, an array and so on."""
     if isinstance(value, torch.Tensor):
-        if value.device.type != "cpu":  # reading it would take time
+        if value.device.type != "cpu":  # a copy from a GPU would take too long
             return repr((value.data_ptr(), value._version)).encode()
         value = value.numpy() if value.dtype != torch.bfloat16 else value.float().numpy()
     try:
@@ -91,10 +90,10 @@ def _replace(old: Any, new: Any, device: torch.device) -> Any:
             (old.shape, old.dtype) == (new.shape, new.dtype):
         old[...] = new
     elif isinstance(new, dict):
-        items = {key: _replace((old or {}).get(key), item, device) for key, item in new.items()}
+        pairs = {key: _replace((old or {}).get(key), item, device) for key, item in new.items()}
         old = new if old is None else old
         old.clear()
-        old.update(items)
+        old.update(pairs)
     elif type(new) in (list, collections.deque):
         items = [_replace(was, item, device) for was, item in
                  zip(itertools.chain(old or (), itertools.repeat(None)), new)]
@@ -142,9 +141,9 @@ class Attributes:
         self._module = module
         self._places: List[Place] = []
         self._first: List[Any] = []
-        self._large: Dict[int, Any] = {}  # places of what is too large to be sent, and a sample
+        self._large: Dict[int, Any] = {}  # a sample of each value that is too large to be sent
         self._bits: Optional[bytes] = None
-        self._told = False  # about one of these
+        self._warned = False  # a warning has named an attribute that is too large
         self.find()
 
     def find(self) -> None:
@@ -157,7 +156,8 @@ class Attributes:
         self._count = sum(map(len, self._vars))
         self._places = [place for name, part in parts for place in _places_of(name, part)]
         self._objects = [place.get(key) for place, key, _ in self._places]
-        self._values, self._sizes, self._room = list(self._objects), {}, float(_MOST)
+        self._values, self._room = list(self._objects), float(_MOST)
+        self._sizes: Dict[int, float] = {}  # bytes of each value that can change in place
         self._large = {}
         for i in range(len(self._places)):
             self._look(i)
@@ -168,7 +168,7 @@ class Attributes:
         """Notes a value that is new, or whose content has changed."""
         value = self._values[i] = self._objects[i]
         self._room += self._sizes.pop(i, 0)
-        if _is_plain(value) or "_buffers" not in self._places[i][0]:  # buffers have their own way
+        if _is_plain(value) or "_buffers" not in self._places[i][0]:  # see _buffers.py for buffers
             return
         size = _size(value)
         if size <= self._room:
@@ -208,11 +208,11 @@ class Attributes:
     def _tell_large(self) -> None:
         """Warns once of a large array or list that changes."""
         for i, sample in self._large.items():
-            if not self._told and sample != _sample(self._objects[i]):
-                self._told = True
-                _log.warning("gradfold: the attribute %s changes, but is too large to be sent to a "
-                             "restarted process. If results depend on it, make it a buffer",
-                             "{2}.{1}".format(*self._places[i]).lstrip("."))
+            if not self._warned and sample != _sample(self._objects[i]):
+                self._warned = True
+                name = "{2}.{1}".format(*self._places[i]).lstrip(".")
+                warn(f"the attribute {name} changes, but is too large to be sent to a restarted "
+                     "process. If results depend on it, make it a buffer")
 
     def load(self, found: Mapping[str, Any]) -> None:
         """Takes over the result of changed() of another process."""
@@ -231,9 +231,8 @@ class Attributes:
         for (_, key, name), old, new in zip(places, before[1], values):
             tensors = isinstance(old, torch.Tensor) or isinstance(new, torch.Tensor)
             if places is before[0] and (tensors or _is_known(new)) and _differ(old, new):
-                _log.warning("gradfold: the forward pass changes the attribute %s, which processes "
-                             "do not share. If results depend on it, the weights depend on who "
-                             "computes which micro-batch: make it a buffer, or keep it constant",
-                             f"{name}.{key}".lstrip("."))
+                warn(f"the forward pass changes the attribute {f'{name}.{key}'.lstrip('.')}, which "
+                     "processes do not share. If results depend on it, the weights depend on who "
+                     "computes which micro-batch: make it a buffer, or keep it constant")
                 return True
         return False

@@ -13,7 +13,7 @@ too: a part of each tensor in the first steps, and then of one tensor in each st
 
 import collections
 import copy
-from typing import Any, Dict, List, Set, Tuple
+from typing import Any, Dict, List, Sequence, Set, Tuple
 
 import numpy as np
 import torch
@@ -21,8 +21,8 @@ import torch
 from ._shards import is_opaque, local
 from ._state import integers
 
-_WATCHED = 4  # times that something is kept: the weights of a step are kept twice
-_SAMPLE = 1024  # elements
+_WATCHED = 4  # in so many first calls, all tensors are sampled; a step makes two calls
+_SAMPLE = 1024  # elements of a tensor that are compared
 
 
 class Begin:
@@ -59,12 +59,12 @@ class Begin:
                        if i not in changed and not torch.equal(sample, self._sample(i)))
         if not changed <= self._moving:
             self._moving |= changed
-            self._count = 0  # others may follow
+            self._count = 0  # sample all tensors again, because more may change
         return changed <= self._copied
 
     def _watch(self) -> None:
         self._marks = self._mark()
-        places = range(len(self._tensors))
+        places: Sequence[int] = range(len(self._tensors))
         if self._count >= _WATCHED and places:
             places = [self._count // 2 % len(places)]
         self._samples = {i: self._sample(i).clone() for i in places if i not in self._copied}
@@ -77,7 +77,7 @@ class Begin:
         return integers(local(self._tensors[i]).detach().flatten()[:_SAMPLE])
 
     def _copy(self, value: Any) -> Any:
-        if is_opaque(value):  # an 8-bit weight: nobody trains these
+        if is_opaque(value):  # such as an 8-bit weight, which is not trained
             return value
         if isinstance(value, torch.Tensor):
             place = len(self._tensors)
@@ -90,7 +90,7 @@ class Begin:
             return [self._copy(item) for item in value]
         if not isinstance(value, (dict, set, collections.deque, np.ndarray)):
             return value
-        copied = copy.copy(value)
+        copied: Any = copy.copy(value)
         if isinstance(value, dict):
             copied.update((key, self._copy(item)) for key, item in value.items())
         return copied

@@ -4,7 +4,7 @@ The forward pass may change a buffer: averages, codebooks, ranges of quantizatio
 spectral norm. Each process has other data, so it would get other values. Therefore one worker sends
 the buffers that have changed, and all others take them over:
 
-1. All processes have the same buffers before a step. `_common` is a copy of them.
+1. All processes have the same buffers before a step. Each has a copy, `common`.
 2. The forward pass changes some of them. They are found by comparing them with the copy.
 3. changed() returns those of this process. One worker pushes them.
 4. take_result() sets all buffers to the pushed ones. Those that were not pushed get their old
@@ -14,109 +14,116 @@ The values of a buffer do not matter. So its bits are sent as integers, and infi
 """
 
 import zlib
-from typing import Callable, Dict, Iterable, List, Mapping, Set, Tuple
+from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, Tuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from .._job import Node
 from .._operation import PullResult
 from ._model import Model, node_name
-from ._state import bytes_of, hash_of
+from ._state import bytes_of
 
-_WORD = 4  # bytes
+_WORD = 4  # bytes in an element of a node
 _WATCHED_STEPS = 2  # in these first steps, each buffer is compared with its copy
+
+
+def _places(model: Model) -> Iterator[Tuple[str, torch.nn.Module, str]]:
+    """Yields the name, the module and the key of each buffer."""
+    for prefix, module in model.module.named_modules():
+        for key, buffer in module._buffers.items():
+            if buffer is not None:
+                yield f"{prefix}.{key}".lstrip("."), module, key
+
+
+class _Buffer:
+    """One buffer of a module. The module may replace the tensor at any time."""
+
+    def __init__(self, name: str, module: torch.nn.Module, key: str):
+        self.name, self._module, self._key = name, module, key
+        self.common: torch.Tensor = self.now.detach().clone()  # the value before the step
+        self.nbytes = self.common.numel() * self.common.element_size()
+        self.words = -(-self.nbytes // _WORD)
+        self.seen = self.mark()
+        self.moves = False  # the buffer has changed in any step
+
+    @property
+    def now(self) -> Any:
+        return self._module._buffers[self._key]
+
+    @property
+    def is_cache(self) -> bool:
+        """A buffer that is not saved may be made anew at any time."""
+        return self._key in self._module._non_persistent_buffers_set
+
+    def mark(self) -> List[Tuple[int, int]]:
+        """Changes with each ordinary write to a buffer of this module, but not with writes to
+        `buffer.data`. BatchNorm writes one of its buffers in the ordinary way, and hides others."""
+        return [(id(buffer), buffer._version) for buffer in self._module._buffers.values()
+                if buffer is not None]
+
+    def has_changed(self, due: bool) -> bool:
+        """Compares the buffer if it is due, if it was written, or if it has ever changed."""
+        now, common = self.now, self.common
+        if now is None or now.shape != common.shape or now.dtype != common.dtype:
+            if self.is_cache:
+                return False
+            raise RuntimeError(
+                f"the forward pass has changed the shape of the buffer {self.name}: call the model "
+                "once with some data before you create the gradfold optimizer")
+        if not (due or self.moves or self.mark() != self.seen) or torch.equal(now, common):
+            return False
+        self.moves = True
+        return True
 
 
 class Buffers:
     """The buffers of a model, and a node for each."""
 
     def __init__(self, model: Model):
-        self._places: List[Tuple[str, torch.nn.Module, str]] = []
-        for prefix, module in model.module.named_modules():
-            for key, buffer in module._buffers.items():
-                if buffer is not None:
-                    self._places.append((f"{prefix}.{key}".lstrip("."), module, key))
-        self._first, self._steps, self._model = len(model.nodes), 0, model
-        self._count = len(self._places)  # of the buffers that refuse_changes() knows
-        self._common = [self._now(i).detach().clone() for i in range(len(self._places))]
-        self._seen = [self._mark(i) for i in range(len(self._places))]
+        self._all = {node: _Buffer(*place)
+                     for node, place in enumerate(_places(model), len(model.nodes))}
+        self._model, self._steps = model, 0
+        self._count = len(self._all)  # the number of buffers at the last call of _new()
         self.set_by_program = 0  # a hash of the buffers that the program has set before this step
-        self.names_set: List[str] = []  # their names
-        self._moving: Set[int] = set()  # buffers that a forward pass has changed
-        self._expected: Set[int] = set()  # nodes that were pushed in the last step
+        self.names_set: List[str] = []  # the names of the buffers in `set_by_program`
+        self._expected: List[int] = []  # nodes that were pushed in the last step
         taken = {node.name for node in model.nodes}
-        self.nodes = [
-            Node(node_name(name, taken, self._first + i), (self._words(i),), "i32", auxiliary=True)
-            for i, (name, _, _) in enumerate(self._places)]
+        self.nodes = [Node(node_name(one.name, taken, node), (one.words,), "i32", auxiliary=True)
+                      for node, one in self._all.items()]
+        self.nbytes = sum(_WORD * one.words for one in self._all.values())
 
-    @property
-    def nbytes(self) -> int:
-        return sum(_WORD * self._words(i) for i in range(len(self._places)))
+    def _changed(self) -> Iterator[Tuple[int, _Buffer]]:
+        """Yields the buffers that differ from their copies. All are due in the first steps, and
+        then one in each step."""
+        for i, (node, one) in enumerate(self._all.items()):
+            if one.has_changed(self._steps < _WATCHED_STEPS or self._steps % len(self._all) == i):
+                yield node, one
 
-    def _now(self, i: int) -> torch.Tensor:
-        _, module, key = self._places[i]
-        return module._buffers[key]
-
-    def _mark(self, i: int) -> List[Tuple[int, int]]:
-        """Changes with each ordinary write to a buffer of this module, but not with writes to
-        `buffer.data`. BatchNorm writes one of its buffers in the ordinary way, and hides others."""
-        _, module, _ = self._places[i]
-        return [(id(buffer), buffer._version) for buffer in module._buffers.values()
-                if buffer is not None]
-
-    def _words(self, i: int) -> int:
-        common = self._common[i]
-        return -(-common.numel() * common.element_size() // _WORD)
-
-    def _has_changed(self, i: int) -> bool:
-        """Compares a buffer in the first steps, when it is its turn, if it was written, and always
-        after it has changed once."""
-        now, common = self._now(i), self._common[i]
-        if now is None or now.shape != common.shape or now.dtype != common.dtype:
-            if self._is_cache(i):
-                return False
-            raise RuntimeError(
-                f"the forward pass has changed the shape of the buffer {self._places[i][0]}: call "
-                "the model once with some data before you create the gradfold optimizer")
-        due = self._steps < _WATCHED_STEPS or self._steps % len(self._places) == i
-        if not (due or i in self._moving or self._mark(i) != self._seen[i]):
-            return False
-        if torch.equal(now, common):
-            return False
-        self._moving.add(i)
-        return True
-
-    def _is_cache(self, i: int) -> bool:
-        """A buffer that is not saved may be made anew at any time."""
-        _, module, key = self._places[i]
-        return key in module._non_persistent_buffers_set
+    def _see(self) -> None:
+        for one in self._all.values():
+            one.seen = one.mark()
 
     def adopt(self) -> None:
         """Takes over the buffers that the program has set since the last step."""
-        hashes = []
-        for i, common in enumerate(self._common):
-            if self._has_changed(i):
-                common.copy_(self._now(i))
-                hashes.append((i, hash_of(common)))
-        self._seen = [self._mark(i) for i in range(len(self._places))]
-        self.names_set = [self._places[i][0] for i, _ in hashes]
+        hashes = {one.name: zlib.crc32(bytes_of(one.common.copy_(one.now)).data)
+                  for _, one in self._changed()}
+        self._see()
+        self.names_set = list(hashes)
         self.set_by_program = zlib.crc32(repr(hashes).encode()) if hashes else 0
 
-    def changed(self) -> Dict[int, np.ndarray]:
+    def changed(self) -> Dict[int, NDArray[Any]]:
         """Returns the bits of the buffers that the forward pass has changed."""
         found = {}
-        for i in range(len(self._places)):
-            if self._has_changed(i):
-                found[self._first + i] = words = np.zeros(self._words(i), np.int32)
-                data = bytes_of(self._now(i))
-                words.view(np.uint8)[:len(data)] = data
+        for node, one in self._changed():
+            found[node] = np.zeros(one.words, np.int32)
+            found[node].view(np.uint8)[:one.nbytes] = bytes_of(one.now)
         return found
 
     def refuse_changes(self) -> None:
         """Raises an error if the forward pass has changed a buffer, or if there is a new one."""
-        names = [self._places[node - self._first][0] for node in self.changed()]
-        for name in names or self._new():
+        for name in [one.name for _, one in self._changed()] or self._new():
             raise ValueError(
                 f"the forward pass or the program changes the buffer {name}, which would differ "
                 "between machines. DiLoCo exchanges weights only. If the program sets it, as in "
@@ -126,26 +133,19 @@ class Buffers:
         self._steps += 1
 
     def _new(self) -> List[str]:
-        """The names of the buffers that the program has registered since the start, but for caches,
+        """The names of the buffers that the program has added since the start, but for caches,
         which are not saved."""
         count = sum(buffer is not None for some in self._model.buffers for buffer in some.values())
         if count == self._count:
             return []
-        self._count, known = count, {name for name, _, _ in self._places}
-        return [name for prefix, module in self._model.module.named_modules()
-                for key, buffer in module._buffers.items()
-                for name in [f"{prefix}.{key}".lstrip(".")]
-                if buffer is not None and name not in known
-                and key not in module._non_persistent_buffers_set]
+        self._count, known = count, self.state()
+        return [name for name, module, key in _places(self._model)
+                if name not in known and key not in module._non_persistent_buffers_set]
 
-    def _ids(self) -> range:
-        return range(self._first, self._first + len(self._places))
-
-    def targets(self) -> Dict[int, np.ndarray]:
+    def targets(self) -> Dict[int, NDArray[Any]]:
         """Returns arrays for the buffers that were pushed in the last step, because they will
         probably be pushed again."""
-        return {node: np.empty(self._words(node - self._first), np.int32)
-                for node in sorted(self._expected)}
+        return {node: np.empty(self._all[node].words, np.int32) for node in self._expected}
 
     @torch.no_grad()
     def take_result(self, result: PullResult, pushed: int,
@@ -154,40 +154,38 @@ class Buffers:
 
         result: of a pull with targets(); pushed: number of buffers that were pushed; pull: pulls
         other nodes of the same round"""
-        if pushed > sum(result.contributions.get(node, 0) for node in self._ids()):
-            result = pull(self._ids())
-        self._expected = {node for node in self._ids() if result.contributions.get(node)}
+        if pushed > sum(result.contributions.get(node, 0) for node in self._all):
+            result = pull(list(self._all))
+        self._expected = [node for node in self._all if result.contributions.get(node)]
         for node in self._expected:
-            common = self._common[node - self._first]
-            data = result[node].view(np.uint8)[:common.numel() * common.element_size()]
-            common.copy_(torch.from_numpy(data).view(common.dtype).view(common.shape))
-            self._moving.add(node - self._first)
+            one = self._all[node]
+            data = torch.from_numpy(result[node].view(np.uint8)[:one.nbytes])
+            one.common.copy_(data.view(one.common.dtype).view(one.common.shape))
+            one.moves = True
         self.restore()
         self._steps += 1
 
     @torch.no_grad()
     def restore(self) -> None:
         """Sets all buffers to their values before the step."""
-        for i, common in enumerate(self._common):
-            if self._has_changed(i):
-                self._now(i).copy_(common)
-        self._seen = [self._mark(i) for i in range(len(self._places))]
+        for _, one in self._changed():
+            one.now.copy_(one.common)
+        self._see()
 
     # -- As a part of the state of a training ------------------------------------------------------
 
     def state(self) -> Dict[str, torch.Tensor]:
         """The buffers before the current step."""
-        return {name: common for (name, _, _), common in zip(self._places, self._common)}
+        return {one.name: one.common for one in self._all.values()}
 
     def moving(self) -> Dict[str, torch.Tensor]:
         """The part of state() that a forward pass has ever changed."""
-        return {self._places[i][0]: self._common[i] for i in self._moving}
+        return {one.name: one.common for one in self._all.values() if one.moves}
 
     def difference(self, state: Mapping[str, torch.Tensor]) -> str:
         """Says why load() cannot load a state, or returns ""."""
-        mine = self.state()
-        caches = {name for i, (name, _, _) in enumerate(self._places) if self._is_cache(i)}
-        for name in {**mine, **state}.keys() - caches:
+        mine, caches = self.state(), {one.name for one in self._all.values() if one.is_cache}
+        for name in {*mine, *state} - caches:
             if name not in mine or name not in state or mine[name].shape != state[name].shape:
                 return (f", whose buffer {name} has another shape. If the forward pass makes the "
                         "buffer, call the model once with some data before you create the gradfold "
@@ -196,8 +194,7 @@ class Buffers:
 
     @torch.no_grad()
     def load(self, state: Mapping[str, torch.Tensor]) -> None:
-        for i, (name, _, _) in enumerate(self._places):
-            if name in state and state[name].shape == self._common[i].shape:
-                self._common[i].copy_(state[name])
-                self._now(i).copy_(self._common[i])
-        self._seen = [self._mark(i) for i in range(len(self._places))]
+        for one in self._all.values():
+            if one.name in state and state[one.name].shape == one.common.shape:
+                one.now.copy_(one.common.copy_(state[one.name]))
+        self._see()

@@ -9,7 +9,7 @@ import torch
 
 from ._joined import OneOrMore, as_one
 from ._state import parts, unpack, without_functions
-from ._training import ROUND, describe_optimizer, load_optimizer
+from ._training import describe_optimizer, load_optimizer, round_of
 from ._wrapped import WrappedOptimizer
 
 _PARTS = ("model", "optimizer")
@@ -40,7 +40,10 @@ def load_checkpoint(path: str, model: torch.nn.Module,
         raise TypeError(f"cannot load '{path}' now: load the checkpoint before you make the "
                         f"{type(optimizer).__name__}. The other workers may be ahead of the file")
     try:
-        content = _read(path)
+        data = np.memmap(path, np.uint8, "r")
+        if bytes(data[:len(_HEAD)]) != _HEAD:
+            raise ValueError("the file has another head")
+        content = unpack(data[len(_HEAD):])
     except FileNotFoundError:
         return None
     except (AttributeError, KeyError, RecursionError, RuntimeError, TypeError,
@@ -50,12 +53,5 @@ def load_checkpoint(path: str, model: torch.nn.Module,
     model.load_state_dict(content["model"])
     optimizer = as_one(optimizer)
     load_optimizer(model, optimizer, content["optimizer"])
-    return {"round": optimizer.param_groups[0].get(ROUND, 0),
+    return {"round": round_of(optimizer),
             **{key: value for key, value in content.items() if key not in _PARTS}}
-
-
-def _read(path: str) -> Dict[str, Any]:
-    data = np.memmap(path, np.uint8, "r")
-    if bytes(data[:len(_HEAD)]) != _HEAD:
-        raise ValueError("the file has another head")
-    return unpack(data[len(_HEAD):])

@@ -1,14 +1,13 @@
 """DiLoCo: counts the steps of an optimizer, and lets fragments exchange weights (_fragment.py)."""
 
 import heapq
-import logging
 import time
 from typing import Any, Callable, Dict, Iterable, List, Mapping, Optional, Tuple
 
 import torch
 
 from .. import errors
-from .._client import Client
+from .._log import warn
 from ._accumulation import ignores_step
 from ._fragment import WIRE, Fragment, LocalWeights, Options
 from ._group import Group, everywhere, has_peers
@@ -17,14 +16,13 @@ from ._launcher import job_name
 from ._model import Model, Slot, claim
 from ._positions import Positions
 from ._scalars import Scalars
-from ._servers import await_answer, check_list, check_size, end_job, warn_of_earlier_run
+from ._servers import Servers, warn_of_earlier_run
 from ._training import Training
 
 # Rounds between two stored states, which have 12 bytes for a parameter. The sums of these rounds
 # have at least 16 bytes. So states add less than a tenth to the traffic of four workers.
 _STATE_EVERY = {"f32": 4, "bf16": 8, "int8": 16, "int4": 32}
 _STRANGE_STEPS = 3  # so many changes of the weights by others are no coincidence
-_log = logging.getLogger("gradfold")
 
 
 class DiLoCo:
@@ -104,8 +102,8 @@ class DiLoCo:
         has_twins = self.group.size == 1 and has_peers()
         self._last = optimizer[-1] if isinstance(optimizer, (list, tuple)) else optimizer
         self._optimizer = optimizer = as_one(optimizer)
-        self._name, self._patience = job_name(job), timeout
-        self.steps = 0  # of this worker
+        self._name = job_name(job)
+        self.steps = 0  # the number of steps of this worker
         self._clock: Callable[[], float] = time.monotonic if sync_seconds else lambda: self.steps
         self._overlap = overlap and not has_twins
         self._model = Model(self.group, optimizer)
@@ -113,14 +111,14 @@ class DiLoCo:
         if outer_momentum is None and frozen > sum(s.tensor.numel() for s in self._model.slots):
             outer_momentum = 0.5
         options = Options(rounds, sync_seconds or sync_every, self._overlap, has_twins,
-                          outer_lr, outer_momentum, wire, min_workers, grace, state_every, timeout)
+                          outer_lr, outer_momentum, wire, min_workers, grace, state_every)
         self._training = Training(self._model, optimizer, stateful)
-        self._scalars = Scalars(7)  # and the weight
+        self._scalars = Scalars(7)  # the eighth scalar of a push is its weight
         self._positions = Positions(optimizer)
         self._parts = [LocalWeights(self.group, slots, self._positions)
                        for slots in _divide(self._model.slots, fragments)]
-        self._fragments: List[Fragment] = []  # only in the leader of the group
-        self._lead(lambda: self._connect(address, options, {"call_timeout": timeout, **connect}))
+        self._fragments: List[Fragment] = []  # empty, except in the leader of the group
+        self._lead(lambda: self._connect(Servers(address, self._name, timeout, connect), options))
 
     def _lead(self, work: Callable[[], None]) -> None:
         """Lets the leader of the group do some work, and tell all how far the training is."""
@@ -138,45 +136,43 @@ class DiLoCo:
                 self._fragments[0].common.total_steps,
                 all(fragment.done for fragment in self._fragments))
 
-    def _connect(self, address: Optional[str], options: Options, connect: Dict[str, Any]) -> None:
-        self._client = Client(address, **connect)
-        self._store = Client(address, **connect)  # so that no change waits behind a state
+    def _connect(self, servers: Servers, options: Options) -> None:
+        self._servers = servers
         self._fragments = [
-            Fragment(self._client, self._store, self._name, i, part,
-                     [self._model.nodes[slot.node] for slot in part.slots], options,
-                     None if i else self._scalars, None if i else self._training)
+            Fragment(servers, i, part, [self._model.nodes[slot.node] for slot in part.slots],
+                     options, None if i else self._scalars, None if i else self._training)
             for i, part in enumerate(self._parts)]
 
     def __enter__(self) -> "DiLoCo":
         claim(self._model.module, self)
         self._lead(self._join)
         self._restore = replace_step(self._last, self._step)
-        self._known = self._model.versions()  # after the last step of the optimizer
+        self._known = self._model.versions()  # the versions after the optimizer's last step
         self._seen, self._strange = (self._known, 0), 0
         self.is_open = True
         return self
 
     def _join(self) -> None:
-        servers = await_answer(self._client.ping, self._patience).servers
-        check_list(self._client, self._name)
-        check_size(self._client, max(fragment.nbytes for fragment in self._fragments),
-                   ", or use more fragments")
+        servers = self._servers.ask(self._servers.client.ping).servers
+        self._servers.check_list()
+        self._servers.check_size(max(fragment.nbytes for fragment in self._fragments),
+                                 ", or use more fragments")
         for i, fragment in enumerate(self._fragments):
             fragment.join(servers)
             phase = (i + 1) / len(self._fragments) if self._overlap else 1
             fragment.due = self._clock() + fragment.period * phase
             self._between_steps()
-        check_list(self._client, self._name)  # others may have started at the same time
+        self._servers.check_list()  # others may have started at the same time
         found = self._fragments[0].found
-        warn_of_earlier_run(self._name, found, found.open_round and self.round, "rounds")
+        warn_of_earlier_run(found, found.open_round and self.round, "rounds")
         if found.open_round and self._training.lacks_scheduler:
-            _log.warning("gradfold: the scheduler of this worker does not follow the others of job "
-                         "'%s': pass stateful=[scheduler]", self._name)
+            warn(f"the scheduler of this worker does not follow the others of job '{self._name}': "
+                 "pass stateful=[scheduler]")
 
     def _step(self, step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         if ignores_step(self._last):
             return step(*arguments, **keywords)
-        self.between_steps()  # if the program does not ask for `done`
+        self.between_steps()  # for programs that do not read `done`
         result = step(*arguments, **keywords)
         self.after_step()
         return result
@@ -247,14 +243,14 @@ class DiLoCo:
             self._lead(lambda: self._leave(failure))
         elif self.group.leads:  # the other processes may not answer
             self._disconnect(failure)
-            _log.warning("gradfold: this machine has left job '%s' early: its model has local "
-                         "weights, not the common ones", self._name)
+            warn(f"this machine has left job '{self._name}' early: its model has local weights, "
+                 "not the common ones")
 
     def _leave(self, failure: Optional[type]) -> None:
         if all(fragment.done for fragment in self._fragments):
             self._between_steps()
             self._fragments[0].finish()
-            end_job(self._client, self._name)
+            self._servers.end_job()
         self._disconnect(failure)
         changed = failure is None and self._model.versions() != self._known
         for fragment in self._fragments:
@@ -263,8 +259,7 @@ class DiLoCo:
     def _disconnect(self, failure: Optional[type]) -> None:
         for fragment in self._fragments if failure is errors.NotFound else ():
             fragment.withdraw()
-        self._client.close()
-        self._store.close()
+        self._servers.close()
 
     def _need_leader(self) -> None:
         if not self.group.leads:
@@ -297,7 +292,7 @@ class DiLoCo:
     def done(self) -> bool:
         """True after `rounds` rounds."""
         if self.is_open:
-            if self.group.size == 1:  # else only some of the processes may ask
+            if self.group.size == 1:  # in a group, not all processes may read `done`
                 self._between_steps()
             self._find_other_steps()
         return self._progress()[2]

@@ -15,24 +15,19 @@
    `.grad` is there at once, so the new process repeats the steps since then in its own loop.
 """
 
-import logging
 import math
 import os
-import random
 import sys
-import time
 import weakref
 import zlib
-from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional
+from typing import Any, Dict, Iterable, Iterator, List, Optional
 
 import numpy as np
 import torch
 
 from .. import errors
-from .._client import Client
-from .._job import Node
-from .._operation import Operation
-from . import _patience
+from .._log import warn
+from .._operation import Operation, PushResult
 from ._checks import Checks, read_table, table_node, write_row
 from ._exchange import buckets_of
 from ._group import Group
@@ -41,16 +36,12 @@ from ._launcher import job_name
 from ._local import choose_server
 from ._model import Model, claim, host_array, put_mean
 from ._parts import Parts
-from ._register import Register
+from ._patience import completes
 from ._seeds import seed_everything
-from ._servers import (check_list, check_size, end_forgotten_job, end_job,
-                       warn_of_earlier_run)
+from ._servers import Servers, draw, warn_of_earlier_run
 from ._state import unpack
 from ._training import ROUND, Training
 from ._wrapped import WrappedOptimizer, whole_weight
-
-_draw = random.SystemRandom()  # the seeds of the training may be the same everywhere
-_log = logging.getLogger("gradfold")
 
 
 class ElasticOptimizer(WrappedOptimizer):
@@ -105,7 +96,7 @@ class ElasticOptimizer(WrappedOptimizer):
             raise ValueError("micro_batches and state_every must be at least 1")
         claim(model, self)
         self._micro_batches, self._patience = micro_batches, patience
-        self._state_every, self._timeout = state_every, timeout
+        self._state_every = state_every
         self._model = Model(group, self._inner)
         self._training = Training(self._model, self._inner, stateful)
         self._checks = Checks(self._training, "micro-batch")
@@ -114,40 +105,28 @@ class ElasticOptimizer(WrappedOptimizer):
         self._check_node = len(nodes)
         self._means: Dict[int, int] = {}  # the addresses of the last means
         self._kept: Dict[int, torch.Tensor] = {}  # each .grad that the program has made itself
-        self._process = int.from_bytes(os.urandom(8), "little")
-        self._push: Optional[Operation] = None
-        self._averaged = False
-        self._told = False    # that the forward pass changes attributes
+        self._process = draw.getrandbits(64)  # the sequence number of this process's claims
+        self._push: Optional[Operation[PushResult]] = None
+        self._averaged = False  # .grad holds the means of this step
+        self._warned = False  # a warning has said that the forward pass changes attributes
         self._behind = False  # the sums of this step are deleted: steps() loads a newer state
-        connect = {"call_timeout": timeout, **connect}
         address = choose_server(address, job, int(os.environ.get("WORLD_SIZE", 1)))
-        self._client = Client(address, **connect)
-        self._store = Client(address, **connect)  # so that no gradient waits behind a state
+        self._servers = servers = Servers(address, job, timeout, connect)
+        self._client, self._ask, parts = servers.client, servers.ask, Parts(job)
         [self._bucket] = buckets_of(self._client, self._model.slots, sys.maxsize)
-        parts = Parts(job)
         self._part, self._claims = parts.gradients, parts.claims
-        self._states = Register(self._store, parts.states, timeout)
-        check_list(self._client, job)
-        size = sum(slot.nbytes for slot in self._model.slots)
-        check_size(self._client, size + self._buffers.nbytes)
-        self._place = table_node(micro_batches, 2)  # buffers, weight
-        self._create_jobs([*nodes, self._place])
-        check_list(self._client, job)  # others may have started at the same time
+        self._states = servers.store(parts.states)
+        servers.check_list()
+        servers.check_size(self._bucket.nbytes + self._buffers.nbytes)
+        self._place = table_node(micro_batches, 2)  # further columns: buffers, weight
+        servers.create(self._part, [*nodes, self._place], micro_batches, reduction="mean",
+                       retain_rounds=2 * state_every + 2,
+                       non_finite="propagate" if self._training.scales_gradients else "reject")
+        servers.create(self._claims, [], micro_batches, helper=True)
+        servers.check_list()  # others may have started at the same time
         self._join()
-        self._end = weakref.finalize(self, end_forgotten_job, self._client, job, self._states)
+        self._end = weakref.finalize(self, servers.end_forgotten_job, self._states)
         self.is_open = True
-
-    def _create_jobs(self, nodes: List[Node]) -> None:
-        try:
-            self._client.create_job(
-                self._part, nodes, self._micro_batches, reduction="mean",
-                retain_rounds=2 * self._state_every + 2,
-                non_finite="propagate" if self._training.scales_gradients else "reject")
-            self._client.create_job(self._claims, [], self._micro_batches, helper=True)
-        except errors.AlreadyExists as error:
-            raise errors.AlreadyExists(
-                f"cannot join job '{self._job}': {error}. All processes need the same model and "
-                "options; a new training needs a new job name") from error
 
     def load_state_dict(self, state: Dict[str, Any]) -> None:
         """Loads a state of the current step."""
@@ -170,14 +149,14 @@ class ElasticOptimizer(WrappedOptimizer):
             raise RuntimeError(f"this process cannot join job '{self._job}'{difference}. A new "
                                "training needs a new job name")
         self._training.load(state)
-        self._first = state["first"]
+        self._first: int = state["first"]
         found = self._client.describe(self._part)
         made = found.open_round
         # If the open round takes longer than it should, its claims belong to dead processes.
         *before, age = (one.age for one in found.rounds)
         usual = 2 * (before[-1] - age) if before else math.inf
         self._doubted = made if age > min(usual, self._patience) else -1
-        warn_of_earlier_run(self._job, found, self._first + made if made > 0 else 0, "steps")
+        warn_of_earlier_run(found, self._first + made if made > 0 else 0, "steps")
 
     def _store_state(self) -> None:
         """Stores the state before a step. The schedulers have made their last step at this time."""
@@ -203,7 +182,7 @@ class ElasticOptimizer(WrappedOptimizer):
                 self._averaged = False
                 self.round += 1
         self._states.finish()
-        end_job(self._client, self._job)
+        self._servers.end_job()
 
     # -- A step -----------------------------------------------------------------------------------
 
@@ -257,12 +236,12 @@ class ElasticOptimizer(WrappedOptimizer):
         self._buffers.restore()
         seed_everything(zlib.crc32(f"{self.round} {j}".encode()))
         versions, self.weight = self._model.versions(frozen=True), 1
-        attributes = None if self._told else self._model.attributes.now()
+        attributes = None if self._warned else self._model.attributes.now()
         yield j
         self.weight = whole_weight(self.weight)
         self._model.check()
         self._model.refuse_changes(versions)
-        self._told = self._told or self._model.attributes.tell_changes(attributes)
+        self._warned = attributes is None or self._model.attributes.tell_changes(attributes)
         gradients = {slot.node: host_array(slot.tensor.grad) for slot in self._model.slots
                      if slot.tensor.grad is not None}
         if not gradients:
@@ -286,7 +265,7 @@ class ElasticOptimizer(WrappedOptimizer):
             return
         try:
             self._ask(push.wait)
-        except errors.StaleRound:  # another process computed it again, and was faster
+        except errors.StaleRound:  # another process has computed the micro-batch faster
             pass
         except errors.Conflict as error:
             raise errors.Conflict(
@@ -300,25 +279,21 @@ class ElasticOptimizer(WrappedOptimizer):
         """Waits for the means. Yields micro-batches of slow or failed processes again."""
         means = self._bucket.targets()
         self._means = {number: mean.data_ptr() for number, mean in means.items()}
-        into: Dict[int, np.ndarray] = {n: host_array(mean) for n, mean in means.items()}
+        into = {number: host_array(mean) for number, mean in means.items()}
         into[self._check_node] = np.empty(self._place.shape)
         pull = self._client.pull_async(self._part, self._job_round,
                                        {**into, **self._buffers.targets()}, timeout=math.inf)
         try:
             if self._job_round == self._doubted:
                 yield from self._compute_missing(self._missing())
-            while True:
-                try:
-                    result = pull.wait(self._patience)
-                    break
-                except TimeoutError:
-                    missing = self._missing()
+            while not completes(pull, self._patience):
+                missing = self._missing()
                 if missing:
-                    _log.warning(
-                        "gradfold: step %d of job '%s' has waited %g s for micro-batch %s: its "
-                        "process is slow or dead. This process computes what is missing",
-                        self.round, self._job, self._patience, ", ".join(map(str, missing)))
+                    warn(f"step {self.round} of job '{self._job}' has waited {self._patience:g} s "
+                         f"for micro-batch {', '.join(map(str, missing))}: its process is slow or "
+                         "dead. This process computes what is missing")
                 yield from self._compute_missing(missing)
+            result = pull.wait()
             self._finish_push()
         finally:
             pull.cancel()
@@ -333,7 +308,7 @@ class ElasticOptimizer(WrappedOptimizer):
     def _compute_missing(self, missing: List[int]) -> Iterator[int]:
         """The order is random, so that several processes share the work."""
         while missing:
-            yield from self._compute(_draw.choice(missing))
+            yield from self._compute(draw.choice(missing))
             missing = self._missing()
 
     def _fell_behind(self, error: errors.Error) -> None:
@@ -341,30 +316,11 @@ class ElasticOptimizer(WrappedOptimizer):
         if isinstance(error, errors.FutureRound) or \
                 self._part.name not in self._client.parts(self._part):
             self._states.withdraw()
-            raise errors.NotFound(
-                f"the server has lost job '{self._job}': it was restarted, or the job was deleted. "
-                "Start all processes from a checkpoint, under a new job name") from error
+            raise self._servers.lost_job() from error
         if not self._in_step:
             raise errors.NotFound(f"{error}. This process is too far behind: write the loop as "
                                   "`for step in opt.steps(total)`, or start again") from error
         self._behind = True
-
-    def _ask(self, call: Callable, *arguments: Any, **keywords: Any) -> Any:
-        """Makes a call to the server, and repeats the call until there is an answer."""
-        began, pause = time.monotonic(), min(_patience.FIRST_REPORT, self._timeout)
-        while True:
-            try:
-                return call(*arguments, **keywords, timeout=pause)
-            except TimeoutError as error:
-                waited = time.monotonic() - began
-                if waited >= self._timeout:
-                    raise errors.DeadlineExceeded(
-                        f"cannot continue job '{self._job}': the server {self._client.address} has "
-                        f"not answered for {waited:.0f} s. Start this process again when the "
-                        "server is back") from error
-                _log.warning("gradfold: step %d of job '%s' has waited %.0f s for an answer of the "
-                             "server", self.round, self._job, waited)
-                pause = min(2 * waited, self._timeout - waited)
 
     def _missing(self) -> List[int]:
         """The micro-batches of this step whose gradients are missing."""
@@ -374,7 +330,7 @@ class ElasticOptimizer(WrappedOptimizer):
                 return sorted(set(range(self._micro_batches)) - set(found.final_workers))
         return []
 
-    def step(self, closure: None = None) -> None:
+    def step(self, closure: Any = None) -> None:
         """Updates the parameters with the mean gradients."""
         if closure is not None:
             raise TypeError("ElasticOptimizer does not support closures")
@@ -394,5 +350,4 @@ class ElasticOptimizer(WrappedOptimizer):
         if complete:
             self._end()
         self._end.detach()
-        self._client.close()
-        self._store.close()
+        self._servers.close()

@@ -22,9 +22,7 @@ change from the rounded weights with which it began, so that nobody pushes a rou
 the encoding takes away from a change is added to the next one. The server does the same with the
 means."""
 
-import logging
 import math
-import random
 import threading
 import time
 import zlib
@@ -34,19 +32,20 @@ from typing import Any, Dict, List, Optional, Union
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from .. import errors
-from .._arrays import outline
+from .._arrays import Array, outline
 from .._blocks import Quantized, dequantize, quantize
-from .._client import Client
 from .._job import Node, Part
+from .._log import warn
 from ._group import Group, everywhere
 from ._model import Slot, host_array
 from ._parts import Parts
-from ._patience import Patience
+from ._patience import POLL, Patience
 from ._positions import Positions
-from ._register import Register
 from ._scalars import Scalars
+from ._servers import CALL_SECONDS, Servers, draw
 from ._shards import shard_like, whole
 from ._state import pack, unpack
 from ._training import Training
@@ -56,13 +55,10 @@ WIRE = {"f32": "f32", "bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  #
 _FLOATS = {"f32": torch.float32, "bf16": torch.bfloat16}
 _SAMPLE = 4096  # elements of a change that are compared with those of other workers
 _EQUAL_ROUNDS = 3  # so many rounds with equal changes are no coincidence
-_JOIN_SECONDS = 1.0  # for which a new worker waits for the surroundings of a round that has begun
-
-_log = logging.getLogger("gradfold")
-_draw = random.SystemRandom()  # the seeds of the training may be the same everywhere
+_JOIN_SECONDS = 1.0  # how long a new worker waits for the surroundings of a round that has begun
 
 
-def _encode(values: np.ndarray, wire: str) -> Union[np.ndarray, Quantized]:
+def _encode(values: NDArray[Any], wire: str) -> Array:
     """Returns the f32 values as an array for a node of the dtype WIRE[wire]. Leaves in `values`
     what the encoding takes away, unless that is nothing."""
     if wire not in _FLOATS:
@@ -76,7 +72,7 @@ def _encode(values: np.ndarray, wire: str) -> Union[np.ndarray, Quantized]:
     return host_array(rounded)
 
 
-def _decode(sums: Union[np.ndarray, Quantized]) -> np.ndarray:
+def _decode(sums: Array) -> NDArray[Any]:
     """The f32 values of a pulled array."""
     if isinstance(sums, Quantized):
         return dequantize(sums)
@@ -85,11 +81,11 @@ def _decode(sums: Union[np.ndarray, Quantized]) -> np.ndarray:
     return sums
 
 
-def _narrow(weights: np.ndarray) -> torch.Tensor:
+def _narrow(weights: NDArray[Any]) -> torch.Tensor:
     """Returns f64 weights in the smallest dtype that holds them exactly."""
     exact = torch.from_numpy(weights)
     for dtype in (torch.bfloat16, torch.float16, torch.float32):
-        if all(torch.equal(part.to(dtype).double(), part) for part in exact.split(1 << 16)):
+        if all(torch.equal(part.to(dtype).double(), part) for part in torch.split(exact, 1 << 16)):
             return exact.to(dtype)
     return exact
 
@@ -108,12 +104,6 @@ class Options:
     min_workers: int
     grace: float
     state_every: int
-    timeout: float
-
-    def momentum_in(self, number: int) -> float:
-        """The outer momentum of a round. tests/bench/outer_step.txt has the reason for the default.
-        """
-        return (0.0 if number < 10 else 0.5) if self.momentum is None else self.momentum
 
 
 @dataclass(frozen=True)
@@ -121,21 +111,23 @@ class Common:
     """The state that all workers have after a round."""
 
     round: int
-    total_steps: int  # of all workers
-    weights: np.ndarray  # f64, so that small steps are not lost
-    velocity: np.ndarray  # f32
+    total_steps: int  # the number of steps of all workers
+    weights: NDArray[Any]  # f64, so that small steps are not lost
+    velocity: NDArray[Any]  # f32
 
-    def after(self, change: np.ndarray, steps: int, lr: float, momentum: float) -> "Common":
+    def after(self, change: NDArray[Any], steps: int, options: Options) -> "Common":
         """Makes the outer step with the mean change of so many steps.
 
         Each operation is rounded by itself. So all processors compute the same bits."""
-        weights, velocity = self.weights, self.velocity
+        weights, velocity, momentum = self.weights, self.velocity, options.momentum
+        if momentum is None:  # tests/bench/outer_step.txt has the reason for this default
+            momentum = 0.0 if self.round < 10 else 0.5
         if steps > 0:
             velocity = velocity * np.float32(momentum)
             velocity += change
             step = velocity * np.float32(momentum)
             step += change
-            step *= np.float32(lr)
+            step *= np.float32(options.lr)
             weights = weights - step
         return Common(self.round + 1, self.total_steps + steps, weights, velocity)
 
@@ -149,13 +141,13 @@ class LocalWeights:
         wide = any(slot.tensor.dtype == torch.float64 for slot in slots)
         self.dtype = np.float64 if wide else np.float32
 
-    def split(self, weights: np.ndarray) -> List[torch.Tensor]:
+    def split(self, weights: NDArray[Any]) -> List[torch.Tensor]:
         """Returns a view for each parameter."""
         return [torch.from_numpy(part).view(slot.tensor.shape)
                 for slot, part in zip(self.slots, np.split(weights, self.ends[:-1]))]
 
     @everywhere
-    def read(self) -> np.ndarray:
+    def read(self) -> NDArray[Any]:
         """Returns a copy."""
         weights = np.empty(self.ends[-1], self.dtype)
         for slot, part in zip(self.slots, self.split(weights)):
@@ -163,7 +155,7 @@ class LocalWeights:
         return weights
 
     @everywhere
-    def write(self, weights: np.ndarray, unite: bool) -> np.ndarray:
+    def write(self, weights: NDArray[Any], unite: bool) -> NDArray[Any]:
         """Sets the weights, and returns them as the model has rounded them.
 
         unite: the optimizer's own copies get the same values, instead of the same change"""
@@ -183,40 +175,38 @@ class LocalWeights:
 class Fragment:
     """Parameters that are exchanged together."""
 
-    def __init__(self, client: Client, store: Client, job: str, fragment: int, local: LocalWeights,
-                 nodes: List[Node], options: Options, scalars: Optional[Scalars],
-                 training: Optional[Training]):
-        self._client, self._options, self._scalars = client, options, scalars
-        self._training = training  # one fragment has the training
-        self._servers = 0  # how many servers this worker knows; all workers need the same
-        self._job, self._parts = job, Parts(job, fragment)
-        self._run = _draw.getrandbits(32)  # that of the first worker counts
-        self._local, self._slots = local, local.slots
-        self.origin = _draw.getrandbits(32)  # the same in all checkpoints of one training
+    def __init__(self, servers: Servers, fragment: int, local: LocalWeights, nodes: List[Node],
+                 options: Options, scalars: Optional[Scalars], training: Optional[Training]):
+        """Only the first fragment has scalars and the training."""
+        self._servers, self._client, self._job = servers, servers.client, servers.job
+        self._options, self._scalars, self._training = options, scalars, training
+        self._local, self._slots, self._parts = local, local.slots, Parts(self._job, fragment)
+        self._server_count = 0  # all workers need equally many servers
+        self._run = draw.getrandbits(32)  # all workers take the run number of the first worker
+        self.origin = draw.getrandbits(32)  # a number that all checkpoints of one training share
         self._replaced: List[int] = []  # runs that began without a checkpoint, or with an older one
-        self._states = Register(store, self._parts.states, options.timeout)
-        self._surroundings = Register(store, self._parts.surroundings, options.timeout)
+        self._states = servers.store(self._parts.states)
+        self._surroundings = servers.store(self._parts.surroundings)
         self._is_new = True  # this worker may have the surroundings of an earlier step
         self._stores = False  # it is the turn of this worker to store the state
-        self.news: Optional[Dict[str, Any]] = None  # surroundings of others, to load
-        self._number = _draw.randrange(_WORKERS)
-        weights = self._local.read()
-        self._began = weights  # the local weights without the steps that no push contains
-        self._rest: Union[np.ndarray, float] = 0.0  # what the encoding took away from a change
+        self._news: Any = None  # surroundings of another worker that this one has yet to load
+        self._number = draw.randrange(_WORKERS)
+        self._began = self._local.read()  # the local weights without the steps since the last push
+        self._rest: Union[NDArray[Any], float] = 0.0  # what the encoding took away from a change
         self._first = 0  # the round of the common weights in which the job began
-        self.common = Common(0, 0, weights.astype(np.float64),
-                             np.zeros(len(weights), np.float32))
-        self._newest = self.common  # the exchange changes only this one
+        self.common = Common(0, 0, self._began.astype(np.float64),
+                             np.zeros(len(self._began), np.float32))
+        self._newest = self.common  # the thread of an exchange sets this one, and never `common`
         self._steps = 0  # local steps that no push contains
         self._exchange: Optional[threading.Thread] = None
         self._failure: Optional[Exception] = None
-        self._round_steps = (0, 0)  # of all workers, in the last two rounds
-        self._equal_rounds = 0  # in a row, in which all workers have made the same steps
+        self._round_steps = (0, 0)  # the steps of all workers in each of the last two rounds
+        self._equal_rounds = 0  # consecutive rounds in which all workers have made the same steps
         self._frozen = 0  # a hash of the frozen weights of this worker
-        self._other_rounds = 0  # in a row, in which the workers had different frozen weights
-        self._late_seconds = 0.0
-        self._last_result = 0.0  # when the last exchange was complete
-        self.due = 0.0  # when the next exchange begins, by the clock of DiLoCo
+        self._other_rounds = 0  # consecutive rounds in which workers had different frozen weights
+        self._late_seconds = 0.0  # by how much the last push has missed the round of the others
+        self._last_result = 0.0  # the time at which the last exchange was complete
+        self.due = 0.0  # the time at which the next exchange begins, by the clock of DiLoCo
         self._nodes = [*(Node(node.name, node.shape, WIRE[options.wire]) for node in nodes),
                        Node("", (4,), "f64", auxiliary=True)]
 
@@ -231,7 +221,7 @@ class Fragment:
 
     # -- Weights ----------------------------------------------------------------------------------
 
-    def _move(self, kept: Optional[np.ndarray] = None, unite: bool = False) -> None:
+    def _move(self, kept: Optional[NDArray[Any]] = None, unite: bool = False) -> None:
         """Sets the local weights to the common ones and `kept`, the steps that no push contains."""
         weights = self.common.weights
         now = self._local.write(weights if kept is None else weights + kept, unite)
@@ -254,13 +244,10 @@ class Fragment:
     def load(self, state: List[Any]) -> None:
         settings, number, total_steps, weights, velocity = state
         if weights.shape != self.common.weights.shape:
-            raise errors.AlreadyExists(
-                f"cannot join job '{self._job}': its model is another one. All workers need the "
-                "same model and options; a new training needs a new job name")
+            raise self._servers.other_training("its model is another one")
         if settings != self._outer_settings():
-            raise errors.AlreadyExists(
-                f"cannot join job '{self._job}': its outer_lr and outer_momentum are "
-                f"{settings[0]} and {settings[1]}")
+            raise self._servers.other_training(
+                f"its outer_lr and outer_momentum are {settings[0]} and {settings[1]}")
         self._newest = Common(
             number, total_steps, torch.as_tensor(weights, device="cpu").double().numpy(),
             np.zeros(len(weights), np.float32) if velocity is None else
@@ -276,17 +263,18 @@ class Fragment:
         self.common = self._newest = replace(self.common, round=number)
         self.origin = 0
 
-    def _pack(self) -> np.ndarray:
-        return pack([self._run, self._replaced, self.origin, self._servers, self._first,
+    def _pack(self) -> NDArray[Any]:
+        return pack([self._run, self._replaced, self.origin, self._server_count, self._first,
                      self.state(self.common), self._training and self._training.surroundings()])
 
-    def _unpack(self, data: np.ndarray) -> Optional[Dict[str, Any]]:
+    def _unpack(self, data: NDArray[Any]) -> Any:
+        """Takes over the state, and returns its surroundings."""
         (self._run, self._replaced, self.origin, servers, self._first, state,
          surroundings) = unpack(data)
-        if servers != self._servers:
+        if servers != self._server_count:
             raise errors.AlreadyExists(
                 f"cannot join job '{self._job}': its workers use {servers} servers, and this one "
-                f"{self._servers} ({self._client.address})")
+                f"{self._server_count} ({self._client.address})")
         self.load(state)
         return surroundings
 
@@ -294,14 +282,16 @@ class Fragment:
 
     def join(self, servers: int) -> None:
         """Takes over the common weights. The first worker brings them, and the number of the run. A
-        worker that has missed a restart of the server uses the old number, and gets an error. Sets
-        `news` to Training.surroundings() of another worker."""
-        self._servers, self._first = servers, self.common.round
+        worker that has missed a restart of the server uses the old number, and gets an error."""
+        self._server_count, self._first = servers, self.common.round
         mine = self._run, self.origin
         while True:
             version, data = self._states.first(self._pack)
-            self.news = self._unpack(data)
-            self._create_job()
+            self._news = self._unpack(data)
+            self.found = self._servers.create(
+                self._part, self._nodes, _WORKERS, quorum=self._options.min_workers,
+                reduction="mean", carry=True, grace=self._options.grace,
+                retain_rounds=2 * self._options.state_every + 1)
             made = self.found.open_round
             if self.common.round <= (self._first + made if self.origin == mine[1] else 0):
                 break
@@ -310,21 +300,10 @@ class Fragment:
         self.common = self._newest
         self._joined = self.common.round
         if self._training and made > 0:
-            self.news.update(self._await_surroundings(self._joined, _JOIN_SECONDS, version) or {})
+            self._news.update(self._await_surroundings(self._joined, _JOIN_SECONDS, version) or {})
         self._steps = 0
         self._move()
         self._last_result = time.monotonic()
-
-    def _create_job(self) -> None:
-        try:
-            self.found = self._client.create_job(
-                self._part, self._nodes, _WORKERS, quorum=self._options.min_workers,
-                reduction="mean", carry=True, grace=self._options.grace,
-                retain_rounds=2 * self._options.state_every + 1)
-        except errors.AlreadyExists as error:
-            raise errors.AlreadyExists(
-                f"cannot join job '{self._job}': {error}. All workers need the same model and "
-                "options; a new training needs a new job name") from error
 
     def _replace(self, made: int, run: int, origin: int) -> None:
         """Lets all workers continue from the checkpoint of this one. The others have begun without
@@ -347,9 +326,9 @@ class Fragment:
         found = self._states.read()
         if found is None or self._run not in unpack(found[1])[1]:
             return False
-        self.news = self._unpack(found[1])
-        _log.warning("gradfold: another worker has brought a newer checkpoint to job '%s': this "
-                     "process continues from round %d", self._job, self._newest.round)
+        self._news = self._unpack(found[1])
+        warn(f"another worker has brought a newer checkpoint to job '{self._job}': this process "
+             f"continues from round {self._newest.round}")
         return True
 
     def leave(self) -> None:
@@ -374,34 +353,32 @@ class Fragment:
 
     # -- Rounds: these functions run in the thread of an exchange ----------------------------------
 
-    def _push(self, change: np.ndarray, steps: int) -> int:
+    def _push(self, change: NDArray[Any], steps: int) -> int:
         """Returns the round in which the change counts."""
         sample = change[::-(-len(change) // _SAMPLE)]
         # Hashes have 24 bits here, so that f64 holds their squares exactly.
         alike = self._options.has_twins
-        print_ = zlib.crc32(sample.tobytes()) >> 8 if sample.any() and not alike else 0
-        parts, encoded = np.split(change, self._local.ends[:-1]), {}
-        sent = [slot.tensor.requires_grad or part.any()  # else the parameter is frozen
-                for slot, part in zip(self._slots, parts)]
+        mark = zlib.crc32(sample.tobytes()) >> 8 if sample.any() and not alike else 0
+        parts = np.split(change, self._local.ends[:-1])
+        sent = [i for i, part in enumerate(parts)  # a frozen parameter without a change is not sent
+                if self._slots[i].tensor.requires_grad or part.any()]
         change += self._rest
-        for i, (slot, part) in enumerate(zip(self._slots, parts)):
-            if sent[i]:
-                encoded[i] = _encode(part.reshape(slot.tensor.shape), self._options.wire)
-        prints = np.array([print_, float(print_) ** 2, self._frozen, float(self._frozen) ** 2])
-        sequence = _draw.getrandbits(64)
+        encoded = {i: _encode(parts[i].reshape(self._nodes[i].shape), self._options.wire)
+                   for i in sent}
+        encoded[len(parts)] = np.array([mark, mark**2, self._frozen, self._frozen**2], np.float64)
+        sequence = draw.getrandbits(64)
         # The web page needs the weight as a scalar for its means.
-        scalars = {**self._scalars.take(), "weight": steps} if self._scalars else {}
+        scalars = {**self._scalars.take(), "weight": float(steps)} if self._scalars else {}
         while True:
             try:
-                counted = self._client.push(self._part, None, self._number, sequence,
-                                            {**encoded, len(self._slots): prints}, final=True,
-                                            weight=steps, scalars=scalars).round
+                counted = self._client.push(self._part, None, self._number, sequence, encoded,
+                                            final=True, weight=steps, scalars=scalars).round
                 self._rest = 0.0 if self._options.wire == "f32" else change
                 if counted == 0 and self._options.min_workers > 1:
                     self._end_first_round()
                 return self._first + counted
             except errors.InvalidArgument:  # another worker has the same number
-                self._number = _draw.randrange(_WORKERS)
+                self._number = draw.randrange(_WORKERS)
             except errors.NonFinite as error:
                 raise errors.NonFinite(f"this worker has diverged: {error}") from error
 
@@ -425,9 +402,9 @@ class Fragment:
                 continue
             except errors.DeadlineExceeded as error:
                 raise errors.DeadlineExceeded(self._complaint()) from error
-            *means, prints = found.arrays.values()
+            *means, hashes = found.arrays.values()
             *weights, steps = found.weights.values()
-            self._compare_changes(prints, list(found.contributions.values())[-1])
+            self._compare_changes(hashes, list(found.contributions.values())[-1])
             # a worker that has frozen a parameter has not changed it
             changes = [_decode(mean).reshape(-1) for mean in means]
             change = np.concatenate([part if weight == steps else part * np.float32(weight / steps)
@@ -438,34 +415,33 @@ class Fragment:
                 moves = np.repeat([weight > 0 for weight in weights],
                                   [slot.tensor.numel() for slot in self._slots])
                 newest = replace(newest, velocity=newest.velocity * moves)
-            self._newest = newest.after(change, steps, self._options.lr,
-                                        self._options.momentum_in(newest.round))
+            self._newest = newest.after(change, steps, self._options)
 
     def _complaint(self) -> str:
         """Says for whom the newest round has waited."""
-        *before, now = self._client.describe(self._part, timeout=5).rounds
+        *before, now = self._client.describe(self._part, CALL_SECONDS).rounds
         missing = set(before[-1].final_workers if before else ()) - set(now.final_workers)
         who = f"{', '.join(map(str, missing))} (see the web page)" if missing else "others"
-        return (f"job '{self._job}' has waited {self._options.timeout:g} s for worker {who}: its "
+        return (f"job '{self._job}' has waited {self._servers.timeout:g} s for worker {who}: its "
                 f"round has {len(now.final_workers)}, and min_workers is "
                 f"{self._options.min_workers}. If a machine may be away for longer, use a larger "
                 "timeout or a smaller min_workers")
 
-    def _compare_changes(self, prints: np.ndarray, workers: int) -> None:
-        """Warns if all workers have made the same steps. Then their prints are equal, and the mean
+    def _compare_changes(self, hashes: NDArray[Any], workers: int) -> None:
+        """Warns if all workers have made the same steps. Then their hashes are equal, and the mean
         of the squares is the square of the mean. Warns also if their frozen weights differ."""
-        mean, squares, frozen, frozen_squares = prints.tolist()
+        mean, squares, frozen, frozen_squares = hashes.tolist()
         equal = workers > 1 and mean > 0 and mean * mean == squares
         self._other_rounds = self._other_rounds + 1 if frozen * frozen != frozen_squares else 0
         if self._other_rounds == _EQUAL_ROUNDS:
-            _log.warning("gradfold: the program changes frozen weights of job '%s', which are not "
-                         "exchanged, so each worker has other ones. To exchange them, give them to "
-                         "the optimizer, and freeze them only after DiLoCo has begun", self._job)
+            warn(f"the program changes frozen weights of job '{self._job}', which are not "
+                 "exchanged, so each worker has other ones. To exchange them, give them to the "
+                 "optimizer, and freeze them only after DiLoCo has begun")
         self._equal_rounds = self._equal_rounds + 1 if equal else 0
         if self._equal_rounds == _EQUAL_ROUNDS:
-            _log.warning("gradfold: the %d workers of job '%s' made the same steps in %d rounds: "
-                         "they seem to read the same data. Each worker should have its own part of "
-                         "the data", workers, self._job, _EQUAL_ROUNDS)
+            warn(f"the {workers} workers of job '{self._job}' made the same steps in "
+                 f"{_EQUAL_ROUNDS} rounds: they seem to read the same data. Each worker should "
+                 "have its own part of the data")
 
     def _take_turns(self) -> None:
         """Finds out who stores the state after the newest round. A worker that is new waits for the
@@ -481,15 +457,13 @@ class Fragment:
         self._stores = bool(turns) and \
             turns[number // self._options.state_every % len(turns)] == self._number
         if self._training and self._is_new and old:
-            self.news = self._await_surroundings(number, max(self._options.grace, _JOIN_SECONDS))
-            if self.news is None:
-                _log.warning("gradfold: no other worker of job '%s' has sent the state of its "
-                             "schedulers after round %d: those of this worker may be up to one "
-                             "round behind", self._job, number)
+            self._news = self._await_surroundings(number, max(self._options.grace, _JOIN_SECONDS))
+            if self._news is None:
+                warn(f"no other worker of job '{self._job}' has sent the state of its schedulers "
+                     f"after round {number}: those of this worker may be up to one round behind")
         self._is_new = False
 
-    def _await_surroundings(self, number: int, seconds: float, after: Optional[int] = None
-                            ) -> Optional[Dict[str, Any]]:
+    def _await_surroundings(self, number: int, seconds: float, after: Optional[int] = None) -> Any:
         """Waits for the surroundings after so many rounds. Returns the newest ones since then, or
         at least since the round `after`."""
         end, data = time.monotonic() + seconds, None
@@ -500,11 +474,11 @@ class Fragment:
                 newest, data = found
             if newest >= number or time.monotonic() > end:
                 return None if data is None else unpack(data)
-            time.sleep(0.02)
+            time.sleep(POLL)
 
-    def between_steps(self) -> Optional[Dict[str, Any]]:
-        """Stores what new workers need, if it is the turn of this worker. Returns what it has got
-        from others. The program has just changed its schedulers and frozen weights."""
+    def between_steps(self) -> Any:
+        """Stores what new workers need, if it is the turn of this worker. Returns surroundings of
+        others, or None. The program has just changed its schedulers and frozen weights."""
         if self._exchange is not None:
             return None
         if self._stores:
@@ -512,14 +486,14 @@ class Fragment:
             if self._training:
                 self._surroundings.finish()  # a new worker may wait for this version
                 surroundings = self._training.surroundings()
-                del surroundings["buffers"]  # they never change, and masks can be large
+                del surroundings["buffers"]  # buffers never change, and masks can be large
                 self._surroundings.store(number, pack(surroundings))
             if number % self._options.state_every == 0 and not self.done:
                 self._states.store(number, self._pack())
-        news, self.news = self.news, None
+        news, self._news = self._news, None
         return news
 
-    def _run_exchange(self, change: np.ndarray, steps: int) -> None:
+    def _run_exchange(self, change: NDArray[Any], steps: int) -> None:
         try:
             try:
                 expected = self._newest.round
@@ -530,7 +504,7 @@ class Fragment:
             except errors.NotFound:
                 if not self._is_replaced():
                     raise
-        except Exception as failure:  # raised in the thread of the training
+        except Exception as failure:  # the thread of the training raises it
             self._failure = failure
 
     def _lateness(self, counted: int) -> float:
@@ -540,15 +514,6 @@ class Fragment:
         before, mine = self._round_steps
         rounds = self._client.describe(self._part).rounds if before >= mine else ()
         return next((found.age for found in rounds if self._first + found.round == counted), 0.0)
-
-    def _await_exchange(self) -> None:
-        patience = Patience(self._options.timeout)
-        while self._exchange.is_alive():
-            self._exchange.join(0.1)
-            patience.report("round %d of job '%s' has waited %.0f s for other workers; it needs at "
-                            "least %d, and then waits up to %g s for those of the round before",
-                            self._newest.round, self._job, patience.waited,
-                            self._options.min_workers, self._options.grace)
 
     # -- Local steps ------------------------------------------------------------------------------
 
@@ -563,8 +528,16 @@ class Fragment:
 
     def collect(self, now: float) -> None:
         """Ends an exchange that is complete. Without overlap, waits for that."""
-        if self._exchange is not None and not (self._options.overlap and self._exchange.is_alive()):
-            self._end_exchange(now)
+        if self._exchange is None or self._options.overlap and self._exchange.is_alive():
+            return
+        patience = Patience(self._servers.timeout)
+        while self._exchange.is_alive():
+            self._exchange.join(0.1)
+            patience.report(
+                f"round {self._newest.round} of job '{self._job}' has waited {patience.waited:.0f} "
+                f"s for other workers; it needs at least {self._options.min_workers}, and then "
+                f"waits up to {self._options.grace:g} s for those of the round before")
+        self._end_exchange(now)
 
     def _begin_exchange(self) -> None:
         self._sent, self._sent_steps = self._local.read(), self._steps
@@ -576,11 +549,10 @@ class Fragment:
         self._exchange.start()
 
     def _end_exchange(self, now: float) -> None:
-        self._await_exchange()
         self._exchange = None
         failure, self._failure = self._failure, None
         if failure is not None:
-            raise self._explained(failure)
+            raise self._servers.lost_job() if isinstance(failure, errors.NotFound) else failure
         self.common = self._newest
         self._steps -= self._sent_steps
         self._move(kept=self._local.read() - self._sent if self._steps else None)
@@ -596,27 +568,17 @@ class Fragment:
             return math.floor((number + 1) * period) - math.floor(number * period)
         return period
 
-    def _explained(self, failure: Exception) -> Exception:
-        if isinstance(failure, errors.NotFound):
-            return errors.NotFound(
-                f"the server has lost job '{self._job}': it was restarted, or the job was deleted. "
-                "Start all workers again under a new job name, from a checkpoint if there is one. "
-                "A restarted server keeps its jobs, unless --state-dir is off")
-        return failure
-
     def close(self, keep: bool) -> None:
         """Ends the exchange, whose client is closed. keep: the local weights remain"""
         if self._exchange is not None:
             self._exchange.join()
             self._exchange = None
         if keep and (self._steps or not np.array_equal(self._local.read(), self._began)):
-            _log.warning("gradfold: the weights of job '%s' have changed after the last step of "
-                         "its optimizer: the model keeps them, but they were not exchanged. "
-                         "Several optimizers must be in a list, and make their steps in this order",
-                         self._job)
+            warn(f"the weights of job '{self._job}' have changed after the last step of its "
+                 "optimizer: the model keeps them, but they were not exchanged. Several optimizers "
+                 "must be in a list, and make their steps in this order")
         elif self.common.round > self._joined or self._steps == 0:
             self.leave()
         else:
-            _log.warning("gradfold: job '%s' has ended before its first exchange: the model keeps "
-                         "the weights of its %d local steps. Use a smaller sync_every", self._job,
-                         self._steps)
+            warn(f"job '{self._job}' has ended before its first exchange: the model keeps the "
+                 f"weights of its {self._steps} local steps. Use a smaller sync_every")

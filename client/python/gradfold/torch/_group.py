@@ -17,7 +17,6 @@ import weakref
 from typing import Any, Callable, List, Optional, TypeVar, cast
 
 import torch
-import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from ._shards import is_sharded
@@ -25,6 +24,7 @@ from ._state import pack, unpack
 
 # A timeout would break the group for ever. The leader has timeouts of its own.
 _TIMEOUT = datetime.timedelta(days=7)
+dist: Any = torch.distributed  # most of its functions have no types
 
 Result = TypeVar("Result")
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -71,7 +71,7 @@ class Group:
         self.module = compiled.module if isinstance(compiled, DistributedDataParallel) else model
         ranks = self._ranks()
         self.size, self.leads, self._leader = len(ranks), True, ranks[0]
-        self._objects: List[Any] = []  # weak references, in the same order in all processes
+        self._objects: List[Any] = []  # weak references from add(), alike in all processes
         self._others_wait = False
         if self.size > 1:
             self.leads = dist.get_rank() == self._leader
@@ -102,7 +102,7 @@ class Group:
     @property
     def averages(self) -> bool:
         """False in DDP's no_sync(), where each process keeps its own gradients."""
-        return not self._copied or self._copied[0].require_backward_grad_sync
+        return not self._copied or bool(self._copied[0].require_backward_grad_sync)
 
     def agrees(self, number: int) -> bool:
         """Returns True if all processes call this method with the same number."""
@@ -140,7 +140,7 @@ class Group:
         if not self._others_wait:
             return method(owner, *arguments)
         number = self._objects.index(weakref.ref(owner))
-        self._others_wait = False  # also after an exception, which the others get themselves
+        self._others_wait = False  # stays False after an exception: the others get it, too
         self._broadcast(["call", [number, method.__name__, arguments]])
         result = method(owner, *arguments)
         self._others_wait = True

@@ -3,15 +3,14 @@
 import functools
 import itertools
 import types
-from collections.abc import MutableMapping
-from typing import Any, Callable, Dict, Iterator, List, Sequence, Tuple, Union
+from typing import Any, Callable, Dict, Iterator, List, MutableMapping, Sequence, Tuple, Union, cast
 
 import torch
 
 OneOrMore = Union[torch.optim.Optimizer, Sequence[torch.optim.Optimizer]]
 
 
-def as_one(optimizers: OneOrMore) -> torch.optim.Optimizer:
+def as_one(optimizers: Any) -> torch.optim.Optimizer:
     """Joins a list of optimizers. Returns an optimizer unchanged."""
     for optimizer in optimizers if isinstance(optimizers, (list, tuple)) else [optimizers]:
         if hasattr(optimizer, "consolidate_state_dict"):
@@ -25,7 +24,7 @@ def as_one(optimizers: OneOrMore) -> torch.optim.Optimizer:
         raise TypeError(f"cannot use this {type(optimizers).__name__}: its state_dict() has no "
                         "param_groups. If it contains several optimizers, pass them as a list, "
                         "such as [muon, adamw]")
-    return optimizers
+    return cast(torch.optim.Optimizer, optimizers)
 
 
 def replace_step(optimizer: Any, new: Callable[..., Any]) -> Callable[[], None]:
@@ -41,7 +40,7 @@ def replace_step(optimizer: Any, new: Callable[..., Any]) -> Callable[[], None]:
         optimizer.step = old
         calls.clear()
 
-    optimizer.step = types.MethodType(step, optimizer)  # as schedulers expect
+    optimizer.step = types.MethodType(step, optimizer)  # schedulers expect a bound method
     return restore
 
 
@@ -55,9 +54,9 @@ class JoinedOptimizer(torch.optim.Optimizer):
             raise ValueError("two optimizers of the list have the same parameter")
         super().__setstate__({"defaults": {}})  # prepares hooks, as in a loaded optimizer
 
-    param_groups = property(lambda self: tuple(
+    param_groups: Any = property(lambda self: tuple(
         group for optimizer in self.optimizers for group in optimizer.param_groups))
-    state = property(lambda self: _States(self.optimizers))
+    state: Any = property(lambda self: _States(self.optimizers))
 
     def __reduce__(self) -> Tuple[Any, ...]:
         return JoinedOptimizer, (self.optimizers,)
@@ -65,7 +64,7 @@ class JoinedOptimizer(torch.optim.Optimizer):
     def __setstate__(self, state: Dict[str, Any]) -> None:
         raise TypeError("cannot set the state of several optimizers at once: change that of each")
 
-    def step(self, closure: None = None) -> None:
+    def step(self, closure: Any = None) -> None:
         for optimizer in self.optimizers:
             optimizer.step()
 
@@ -93,7 +92,7 @@ class JoinedOptimizer(torch.optim.Optimizer):
             optimizer.load_state_dict({**more, "state": states, "param_groups": mine})
 
 
-class _States(MutableMapping):
+class _States(MutableMapping[torch.Tensor, Any]):
     """The states of all parameters. A change reaches the optimizer of the parameter."""
 
     def __init__(self, optimizers: List[torch.optim.Optimizer]):
@@ -101,7 +100,7 @@ class _States(MutableMapping):
                        for group in optimizer.param_groups for parameter in group["params"]}
 
     def __getitem__(self, parameter: torch.Tensor) -> Any:
-        if parameter not in self._place[parameter]:  # a defaultdict would add it
+        if parameter not in self._place[parameter]:  # a defaultdict would add the key
             raise KeyError(parameter)
         return self._place[parameter][parameter]
 

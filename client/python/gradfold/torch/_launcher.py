@@ -1,17 +1,17 @@
 """The rank, the world size and the job name of this process."""
 
-import logging
 import os
 import sys
 from typing import List, Optional, Tuple
 
+from .._log import warn
+
 # The variables for the rank and the world size.
 _OWN = ("GRADFOLD_RANK", "GRADFOLD_WORLD_SIZE")
-_TORCHRUN = ("RANK", "WORLD_SIZE")  # also of Ray
+_TORCHRUN = ("RANK", "WORLD_SIZE")  # Ray sets these, too
 _CLUSTERS = [("SLURM_PROCID", "SLURM_NTASKS"), ("SKYPILOT_NODE_RANK", "SKYPILOT_NUM_NODES"),
-             ("PET_NODE_RANK", "PET_NNODES")]  # PET: Kubeflow
+             ("PET_NODE_RANK", "PET_NNODES")]  # Kubeflow sets PET_…
 _NO_SRUN = "Slurm has started only this process: put srun before the command"
-_log = logging.getLogger("gradfold")
 
 
 def _first(*names: str) -> Optional[str]:
@@ -47,7 +47,7 @@ def _ray_experiment() -> Optional[str]:
 def job_name(job: Optional[str], otherwise: Optional[str] = None) -> str:
     """Returns the given name, or one that all machines get, also after a restart."""
     if _several("SLURM_NTASKS") and not _first("SLURM_STEP_ID", *_OWN, *_TORCHRUN):
-        _log.warning("gradfold: %s", _NO_SRUN)
+        warn(_NO_SRUN)
     job = (job or _first("GRADFOLD_JOB") or _ray_experiment() or
            _first("SKYPILOT_TASK_ID", "SLURM_JOB_ID") or otherwise)
     if not job:

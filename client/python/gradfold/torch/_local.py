@@ -10,22 +10,22 @@
 import contextlib
 import fcntl
 import hashlib
-import logging
 import os
 import shutil
 import subprocess
 import sysconfig
 import tempfile
 import time
+from pathlib import Path
 from typing import Iterator, Optional
 
 from .. import errors
 from .._client import DEFAULT_ADDRESS, Client
+from .._log import warn
 from ._launcher import is_on_one_machine, is_spread, run_name
 
 _CONNECT_SECONDS = 0.2
 _START_SECONDS = 30.0
-_log = logging.getLogger("gradfold")
 
 
 def choose_server(address: Optional[str], job: str, world_size: int) -> Optional[str]:
@@ -78,7 +78,7 @@ def _lock(folder: str) -> Iterator[None]:
 def _answers(address: str) -> bool:
     try:
         Client(address, connect_timeout=_CONNECT_SECONDS).close()
-    except (errors.Unreachable, errors.ProtocolError):  # nobody, or another program
+    except (errors.Unreachable, errors.ProtocolError):  # no answer, or not that of gradfoldd
         return False
     except errors.Error:  # the worker will get this error, too
         pass
@@ -87,8 +87,7 @@ def _answers(address: str) -> bool:
 
 def _start(program: str, folder: str, socket: str) -> None:
     ports, log = f"{socket}.ports", os.path.join(folder, "log")
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(ports)  # of a server that was killed
+    Path(ports).unlink(missing_ok=True)  # a server that was killed has left this file
     with open(log, "ab") as file:
         before = file.tell()
         server = subprocess.Popen(
@@ -98,13 +97,11 @@ def _start(program: str, folder: str, socket: str) -> None:
     end = time.monotonic() + _START_SECONDS
     while not os.path.exists(ports):
         if server.poll() is not None or time.monotonic() > end:
-            with open(log, "rb") as file:
-                file.seek(before)
-                said = file.read().decode(errors="replace").strip()
+            said = Path(log).read_bytes()[before:].decode(errors="replace").strip()
             raise errors.Unreachable(f"cannot start '{program}' for this training: {said}")
         time.sleep(0.01)
-    server.returncode = 0  # it outlives this process, and Popen would warn of that
-    with open(ports, encoding="utf-8") as file:
-        [page] = [line.split()[1] for line in file if line.startswith("admin")]
-    _log.warning("gradfold: this training has a server of its own, for workers on this machine. "
-                 "Watch the training at http://%s", page)
+    server.returncode = 0  # else Popen would warn that the server outlives this process
+    [page] = [line.split()[1] for line in Path(ports).read_text("utf-8").splitlines()
+              if line.startswith("admin")]
+    warn("this training has a server of its own, for workers on this machine. Watch the training "
+         f"at http://{page}")

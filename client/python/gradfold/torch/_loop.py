@@ -7,7 +7,6 @@
    schedulers have made their step. It stops when `done` is True.
 """
 
-import logging
 import math
 from fractions import Fraction
 from typing import Any, Callable, Dict, List, Mapping, Optional, Union
@@ -15,13 +14,12 @@ from typing import Any, Callable, Dict, List, Mapping, Optional, Union
 import numpy as np
 import torch
 
+from .._log import warn
 from ._diloco import DiLoCo
 from ._joined import replace_step
 from ._optimizer import DistributedOptimizer
 from ._seeds import Seeds
 from ._training import ROUND
-
-_log = logging.getLogger("gradfold")
 
 
 class Agreed:
@@ -96,8 +94,8 @@ class Rounds:
         lost = self.step - math.floor(outer.round * period)
         outer.steps += lost
         if lost:
-            _log.warning("gradfold: the checkpoint is of a step inside of a round, so up to %d "
-                         "steps of this machine are lost. Rounds have %g steps", lost, period)
+            warn(f"the checkpoint is of a step inside of a round, so up to {lost} steps of this "
+                 f"machine are lost. Rounds have {float(period):g} steps")
         self.log, self._steps = outer.log, outer.steps
 
     @property

@@ -1,17 +1,19 @@
 """The parameters of a model as nodes of a job, and its tensors as arrays."""
 
+import functools
 import importlib
-import logging
 import re
 import weakref
 import zlib
 from dataclasses import dataclass
-from typing import Any, Dict, List, Optional
+from typing import Any, Dict, List, Optional, Set
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from .._job import Node
+from .._log import warn
 from ._attributes import Attributes
 from ._group import Group, everywhere
 from ._shards import is_opaque, is_sharded, shard_like, whole
@@ -21,11 +23,9 @@ _DTYPES = {torch.float32: "f32", torch.float64: "f64", torch.float16: "f16", tor
 
 # Each gradfold optimizer, and the parameters that it exchanges, by their ids. A reference in a
 # parameter would make it impossible to save the model with torch.save().
-_owners: "weakref.WeakKeyDictionary" = weakref.WeakKeyDictionary()
-_seen: "weakref.WeakSet" = weakref.WeakSet()  # optimizers that _find_strangers() has checked
-_told: "weakref.WeakSet" = weakref.WeakSet()  # gradfold optimizers that it has warned of others
-_hooks: List[Any] = []
-_log = logging.getLogger("gradfold")
+_owners: "weakref.WeakKeyDictionary[Any, Any]" = weakref.WeakKeyDictionary()
+_seen: "weakref.WeakSet[Any]" = weakref.WeakSet()  # optimizers that _find_strangers() has checked
+_warned: "weakref.WeakSet[Any]" = weakref.WeakSet()  # owners for which it has logged a warning
 
 
 @dataclass(frozen=True)
@@ -47,22 +47,22 @@ def dense(gradient: torch.Tensor) -> torch.Tensor:
     return gradient.detach()
 
 
-def host_array(tensor: torch.Tensor) -> np.ndarray:
+def host_array(tensor: torch.Tensor) -> NDArray[Any]:
     """Returns the tensor as an array, without a copy if it is contiguous and in host memory."""
     tensor = dense(tensor).cpu().contiguous()
     if tensor.dtype == torch.bfloat16:  # NumPy has no bfloat16
-        return tensor.view(torch.int16).numpy().view(np.uint16)
-    return tensor.numpy()
+        return np.asarray(tensor.view(torch.int16).numpy()).view(np.uint16)
+    return np.asarray(tensor.numpy())
 
 
-def tensor_of(array: np.ndarray, dtype: torch.dtype) -> torch.Tensor:
+def tensor_of(array: NDArray[Any], dtype: torch.dtype) -> torch.Tensor:
     """The opposite of host_array()."""
     if dtype == torch.bfloat16:
         return torch.from_numpy(array.view(np.int16)).view(dtype)
     return torch.from_numpy(array)
 
 
-def node_name(name: str, taken: set, node: int) -> str:
+def node_name(name: str, taken: Set[str], node: int) -> str:
     """Replaces characters that the server does not allow, and makes the name unique."""
     allowed = re.sub(r"[^A-Za-z0-9._-]", "_", name)[:200]
     if allowed in taken:
@@ -100,15 +100,15 @@ def _open_owners() -> List[Any]:
     return [owner for owner in owners if owner is not None and owner.is_open]
 
 
+@functools.cache
 def _watch_steps() -> None:
-    """Lets PyTorch 2 call _find_strangers() after each step of any optimizer."""
+    """Lets PyTorch 2 call _find_strangers() after each step of any optimizer. Runs once."""
     module = importlib.import_module("torch.optim.optimizer")
-    register = getattr(module, "register_optimizer_step_post_hook", None)
-    if register and not _hooks:
-        _hooks.append(register(lambda optimizer, *_: _find_strangers(optimizer)))
+    if hasattr(module, "register_optimizer_step_post_hook"):
+        module.register_optimizer_step_post_hook(_find_strangers)
 
 
-def _find_strangers(optimizer: torch.optim.Optimizer) -> None:
+def _find_strangers(optimizer: torch.optim.Optimizer, *_: Any) -> None:
     """Warns if an optimizer trains parameters whose gradients no gradfold optimizer exchanges, such
     as those of a loss with weights."""
     owners = [owner for owner in _open_owners() if getattr(owner, "world_size", 2) > 1]
@@ -117,13 +117,12 @@ def _find_strangers(optimizer: torch.optim.Optimizer) -> None:
     _seen.add(optimizer)
     known = {id(p) for owner in owners for p in owner._model.module.parameters()}
     others = any(id(p) not in known for group in optimizer.param_groups for p in group["params"])
-    if others and not _told.intersection(owners):
-        _told.update(owners)
-        _log.warning(
-            "gradfold: an optimizer (%s) trains parameters outside of the model. Their gradients "
-            "are not exchanged, so they differ between workers. To train them together, put them "
-            "and the model into one ModuleList, and give gradfold all optimizers as a list",
-            type(optimizer).__name__)
+    if others and not _warned.intersection(owners):
+        _warned.update(owners)
+        warn(f"an optimizer ({type(optimizer).__name__}) trains parameters outside of the model. "
+             "Their gradients are not exchanged, so they differ between workers. To train them "
+             "together, put them and the model into one ModuleList, and give gradfold all "
+             "optimizers as a list")
 
 
 class Model:
@@ -134,7 +133,7 @@ class Model:
     """
 
     def __init__(self, group: Group, optimizer: torch.optim.Optimizer, expected: int = 0):
-        """expected: of the nodes"""
+        """expected: Node.expected for all nodes"""
         module = group.module
         self.group, self.module, self._optimizer = group.add(self), module, optimizer
         self.slots: List[Slot] = []
@@ -142,7 +141,7 @@ class Model:
         self.frozen: Dict[str, torch.nn.Parameter] = {}
         self._note_parts()
         self.attributes = Attributes(module)
-        taken: set = set()
+        taken: Set[str] = set()
         own = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
         for name, parameter in module.named_parameters():
             if parameter.is_meta:
@@ -173,17 +172,17 @@ class Model:
             raise ValueError("the model has no parameter that requires a gradient")
         if any(isinstance(part, torch.nn.SyncBatchNorm) for part in module.modules()) and not (
                 torch.distributed.is_available() and torch.distributed.is_initialized()):
-            _log.warning("gradfold: SyncBatchNorm shares its statistics only in a process group of "
-                         "torch.distributed. Without one, each process uses those of its own "
-                         "batch, as BatchNorm does")
+            warn("SyncBatchNorm shares its statistics only in a process group of "
+                 "torch.distributed. Without one, each process uses those of its own batch, as "
+                 "BatchNorm does")
         if any(name[0] == "?" for names in groups_of(module, optimizer) for name in names):
             raise ValueError("the optimizer has a parameter that does not belong to the model")
 
     def _note_parts(self) -> None:
         """Notes which objects the model consists of. They are kept, so that no id is used again."""
         self._known = {id(parameter) for parameter in self.module.parameters()}
-        self._contents = [contents for part in self.module.modules()
-                          for contents in (part._parameters, part._modules)]
+        self._contents: List[Any] = [contents for part in self.module.modules()
+                                     for contents in (part._parameters, part._modules)]
         self._parts = [part for contents in self._contents for part in contents.values()]
         self._ids = [id(part) for part in self._parts]
         self.buffers = [part._buffers for part in self.module.modules()]
@@ -210,7 +209,8 @@ class Model:
         self.group.reshard()
         self._follow_parts()
         found = next((name for name, p in self.frozen.items() if p.requires_grad), None)
-        if found is None and self._is_known():
+        if found is None and all(id(p) in self._known for group in self._optimizer.param_groups
+                                 for p in group["params"]):
             return
         raise RuntimeError(
             f"parameter {found or 'without a name in the model'} is trained now, but it was frozen "
@@ -244,12 +244,8 @@ class Model:
                     "sets weights from its first batch, as ActNorm does, call the model once "
                     "before you create the gradfold optimizer")
 
-    def _is_known(self) -> bool:
-        return all(id(p) in self._known for group in self._optimizer.param_groups
-                   for p in group["params"])
 
-
-def put_mean(parameter: torch.nn.Parameter, mean: torch.Tensor, weight: int, expected: int,
+def put_mean(parameter: torch.Tensor, mean: torch.Tensor, weight: int, expected: int,
              kept: Optional[torch.Tensor] = None) -> None:
     """Stores the mean of gradients with this total weight in the parameter's `.grad`. Missing
     gradients count as zero. Without any gradient, `.grad` does not change.
@@ -262,8 +258,8 @@ def put_mean(parameter: torch.nn.Parameter, mean: torch.Tensor, weight: int, exp
     grad = parameter.grad if kept is None else kept
     if is_sharded(parameter):
         parameter.grad = shard_like(mean.clone(), parameter)
-    elif kept is not None or (
-            grad is not None and not (grad.is_contiguous() and grad.device == mean.device)):
+    elif grad is not None and (grad is kept or grad.device != mean.device or
+                               not grad.is_contiguous()):
         grad.copy_(mean)
         parameter.grad = grad
     else:

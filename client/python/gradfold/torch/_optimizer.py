@@ -9,7 +9,6 @@ import torch
 from torch.utils._pytree import tree_flatten
 
 from .. import errors
-from .._client import Client
 from ._accumulation import accumulates, ignores_step
 from ._checks import Checks
 from ._exchange import Exchange
@@ -20,7 +19,7 @@ from ._local import choose_server
 from ._model import Model, Slot, claim, put_mean
 from ._run import Run, open_runs
 from ._seeds import Seeds
-from ._servers import check_list, check_size
+from ._servers import Servers
 from ._shards import whole
 from ._training import Training
 from ._wrapped import WrappedOptimizer, whole_weight
@@ -145,18 +144,18 @@ class DistributedOptimizer(WrappedOptimizer):
               connect: Dict[str, Any]) -> None:
         """Only the leader of the group has clients, an exchange and a run."""
         job, rank, world_size = self._job, self.rank, self.world_size
-        connect = {"name": f"{job}/{rank}"[:200], "call_timeout": timeout, **connect}
+        connect = {"name": f"{job}/{rank}"[:200], **connect}
         address = choose_server(address, job, world_size)
-        self._client = Client(address, **connect)
-        self._store = Client(address, **connect) if rank == 0 else self._client
-        check_list(self._client, job)
+        self._servers = Servers(address, job, timeout, connect, stores=rank == 0)
+        self._client = self._servers.client
+        self._servers.check_list()
         self._exchange = Exchange(self._client, rank, world_size, self._training, bucket_bytes)
-        check_size(self._client, max(bucket.nbytes for bucket in self._exchange.buckets))
+        self._servers.check_size(max(bucket.nbytes for bucket in self._exchange.buckets))
         self._ready: List[set] = [set() for _ in self._exchange.buckets]
         alike = (self._exchange.nodes, bucket_bytes,
                  [(name, p.shape) for name, p in self._model.frozen.items()])
-        self._run = Run(self._client, self._store, job, rank, world_size,
-                        zlib.crc32(repr(alike).encode()), self._training, self._exchange, timeout)
+        self._run = Run(self._servers, rank, world_size, zlib.crc32(repr(alike).encode()),
+                        self._training, self._exchange)
         self._run.join()
         self._end = weakref.finalize(self, self._run.end_forgotten)
         if self.group.size > 1:  # all processes get the leader's state, with its seed
@@ -425,5 +424,4 @@ class DistributedOptimizer(WrappedOptimizer):
         if complete:
             self._run.forget()
         self._run.close()
-        self._client.close()
-        self._store.close()
+        self._servers.close()

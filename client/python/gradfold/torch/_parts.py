@@ -47,11 +47,11 @@ class Parts:
     """The parts of a job, or of a fragment of DiLoCo. Only runs and gradients are no helpers."""
 
     def __init__(self, job: str, fragment: int = 0):
-        self.runs = Series(job, "run", fragment)      # gradients, or the changes of DiLoCo
+        self.runs = Series(job, "run", fragment)  # gradients, or the changes of DiLoCo
         self.states = Series(job, "state", fragment)  # versions of the state of the training
         self.surroundings = Series(job, "surroundings", fragment)  # schedulers, frozen weights
-        self.sent = Series(job, "sent", fragment)     # for each run: the state for new workers
-        self.loaded = Series(job, "loaded", fragment)  # for each run: who has that state
-        self.meeting = Part(job, "meeting")           # here workers find each other
-        self.gradients = Part(job)                    # of ElasticOptimizer
-        self.claims = Part(job, "claims")             # which process computes which micro-batch
+        self.sent = Series(job, "sent", fragment)  # for each run: the state for new workers
+        self.loaded = Series(job, "loaded", fragment)  # for each run: a barrier after the loading
+        self.rendezvous = Part(job, "meeting")  # running trainings use this name, so it stays
+        self.gradients = Part(job)  # the gradients of ElasticOptimizer
+        self.claims = Part(job, "claims")  # which process computes which micro-batch

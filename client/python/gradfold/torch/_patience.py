@@ -1,11 +1,21 @@
 """How long a process waits for others, and what it says meanwhile."""
 
-import logging
+import contextlib
 import time
 from typing import Any
 
+from .._log import warn
+from .._operation import Operation, wait_any
+
 FIRST_REPORT = 10.0  # seconds until a process says what it waits for
-_log = logging.getLogger("gradfold")
+POLL = 0.02  # seconds between two questions to the server
+
+
+def completes(operation: Operation[Any], seconds: float) -> bool:
+    """Returns True as soon as the operation is complete or has failed, or False after `seconds`."""
+    with contextlib.suppress(TimeoutError):
+        wait_any([operation], seconds)
+    return operation.done
 
 
 class Patience:
@@ -41,7 +51,7 @@ class Patience:
         self._report = self._began + 2 * self.waited
         return True
 
-    def report(self, text: str, *arguments: Any) -> None:
+    def report(self, text: str) -> None:
         """Logs a warning when it is time for one."""
         if self.start_report():
-            _log.warning(f"gradfold: {text}", *arguments)
+            warn(text)

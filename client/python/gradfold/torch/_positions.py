@@ -9,7 +9,7 @@ momentum and other states do not. It must belong to its parameter, as in `optimi
 copies are refused, because nothing tells which parameter they follow.
 """
 
-from typing import Any, Dict, Iterator, List, Mapping, Optional, Set, Tuple
+from typing import Any, Dict, Iterator, List, Mapping, Set, Tuple
 
 import numpy as np
 import torch
@@ -17,11 +17,11 @@ import torch
 from ._model import Slot
 from ._shards import is_opaque, shard_like, whole
 
-_NEAR = 0.25  # of the square of the larger norm
+_NEAR = 0.25  # largest squared distance of a position from its weight, relative to their norm
 
 
-def _tensors(thing: Any, owner: Optional[torch.Tensor], name: str, seen: Set[int]
-             ) -> Iterator[Tuple[Optional[torch.Tensor], str, torch.Tensor]]:
+def _tensors(thing: Any, owner: Any, name: str,
+             seen: Set[int]) -> Iterator[Tuple[Any, str, torch.Tensor]]:
     """Finds the tensors in an optimizer, also in optimizers that it contains. Yields the parameter
     to which the tensor belongs, if that is known, the name of the tensor, and the tensor."""
     if id(thing) in seen:
@@ -51,7 +51,7 @@ class Positions:
 
     def __init__(self, optimizer: torch.optim.Optimizer):
         self._optimizer = optimizer
-        self._names: Dict[str, bool] = {}  # of the tensors beside the weights: are they positions?
+        self._names: Dict[str, bool] = {}  # for each name of a state: True if it is a position
 
     @property
     def exist(self) -> bool:
@@ -63,7 +63,7 @@ class Positions:
         still where the weights are, and the gradients tell what is momentum."""
         places = {id(slot.tensor): slot for slot in slots}
         known = {id(p) for group in self._optimizer.param_groups for p in group["params"]}
-        sums: Dict[str, np.ndarray] = {}
+        sums: Dict[str, Any] = {}
         for owner, name, tensor in _tensors(self._optimizer, None, "", set()):
             if owner is None and id(tensor) not in known:
                 self._refuse_copy(name, tensor, slots)
@@ -84,7 +84,7 @@ class Positions:
             if tensor.shape == slot.tensor.shape:
                 weight = whole(slot.tensor).float()
                 apart = _square(whole(tensor).to(weight.device).float() - weight)
-                if apart < _NEAR * _square(weight - weight.mean()):  # no mask with equal elements
+                if apart < _NEAR * _square(weight - weight.mean()):  # equal elements may be a mask
                     raise ValueError(
                         f"the optimizer keeps a copy of {slot.name} in '{name}', so its next step "
                         "could undo an exchange. DiLoCo can move copies in optimizer.state only. "

@@ -1,16 +1,16 @@
-"""A run: the workers that train together, from a meeting until a worker is missing.
+"""A run: the workers that train together, from a rendezvous until a worker is missing.
 
 1. Every run has its own part of the job. So gradients of an earlier run cannot count.
 2. The worker with the newest state sends it to new workers. When all have loaded the state, it is
    deleted, so that the server does not need memory for the state and for gradients at once.
-3. A worker that has waited for a second goes to the meetings. When the missing worker is back, all
+3. A worker that has waited for a second joins the rendezvous. When the missing worker is back, all
    workers agree on a new run, and send the gradients of the interrupted step again.
 4. One worker may have received the last means of a run, and others not. This worker is one step
    ahead. The others load its state instead of making the step.
 5. If the server refuses a gradient that contains NaN, or a backward pass fails after some gradients
    were sent, no worker uses this round. The others wait until that worker has repeated the step or
    was started again.
-6. After a restart, the server has lost the run. All workers go to a meeting.
+6. After a restart, the server has lost the run. All workers join the rendezvous.
 7. Worker 0 stores its state on the server now and then. A launcher that stops all workers, because
    one has failed, sends them SIGTERM: they store their state before they end. So the training goes
    on if all workers are started again. The state is deleted when the training is complete. The
@@ -20,40 +20,34 @@
 """
 
 import contextlib
-import logging
 import math
 import time
 from typing import Any, Callable, Dict, List, Mapping, Optional, Sequence, Set, Tuple
 
-import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from .. import errors
-from .._client import Client
 from .._job import Job, Node
-from .._operation import wait_any
+from .._log import warn
 from ._exchange import Exchange, Results
 from ._launcher import restart_advice
-from ._meeting import Agreement, Meeting, Worker
 from ._parts import Parts
-from ._patience import Patience
-from ._register import Register
-from ._servers import await_answer, end_forgotten_job, end_job
+from ._patience import POLL, Patience, completes
+from ._rendezvous import Agreement, Member, Rendezvous
+from ._servers import Servers
 from ._state import pack, unpack
 from ._stop import stop_signal
+from ._store import Store
 from ._training import Training
 
-_PATIENCE = 1.0  # seconds until a worker goes to the meetings
-_POLL = 0.02
-_ANSWER_SECONDS = 2.0
-_LOOK_SECONDS = 2.0  # between two looks at the progress of others
+_PATIENCE = 1.0  # seconds until a worker that waits joins the rendezvous
+_ANSWER_SECONDS = 2.0  # the timeout of the question who is missing
+_PROGRESS_SECONDS = 2.0  # the time between two questions about the progress of other workers
 _STORE_COST = 0.01  # the part of the time that storing states may take
-_log = logging.getLogger("gradfold")
 _open: List["Run"] = []  # the runs of this process
 _loaded: Dict[str, Any] = {}  # states of further jobs that the first run of this process has found
 _begun: Set[str] = set()  # jobs that this process has trained
-
-Ready = Callable[[float], bool]  # waits at most this number of seconds
 
 
 def open_runs() -> int:
@@ -62,41 +56,39 @@ def open_runs() -> int:
 
 
 class Run:
-    """The part of one worker in the runs of a job.
+    """The part of one worker in the runs of a job. model: a hash that all workers must share"""
 
-    store: a client of its own for states, so that no gradient waits behind one"""
-
-    def __init__(self, client: Client, store: Client, job: str, rank: int, world_size: int,
-                 model: int, training: Training, exchange: Exchange, timeout: float):
-        self._client, self._job, self._rank, self._world_size = client, job, rank, world_size
-        self._training, self._exchange, self._timeout = training, exchange, timeout
-        self._meeting = Meeting(client, job, rank, world_size, model)
-        self._parts = Parts(job)
-        self._sent = Register(client, self._parts.sent, timeout, exchange.beat, "memory")
-        self._states = Register(store, self._parts.states, timeout)
+    def __init__(self, servers: Servers, rank: int, world_size: int, model: int,
+                 training: Training, exchange: Exchange):
+        self._servers, self._client, self._job = servers, servers.client, servers.job
+        self._rank, self._world_size = rank, world_size
+        self._training, self._exchange, self._parts = training, exchange, Parts(self._job)
+        self._name = f"worker {rank} of job '{self._job}'"
+        self._rendezvous = Rendezvous(self._client, self._job, rank, world_size, model)
+        self._sent = Store(self._client, self._parts.sent, servers.timeout, exchange.beat, "memory")
+        self._states = servers.store(self._parts.states)
         self._states.expendable = True
         self._loading = False  # this worker waits until all have loaded the state
-        self._next_state = 0.0  # when the next state is stored; infinite: never
+        self._next_state = 0.0  # the time at which the next state is stored; infinite: never
         self._together: List[Run] = []  # runs of one loop: the first one stores the states of all
-        self._living = False
-        self._exchanges = 0  # since the first run of this training
-        self._number = 0
-        self._place = ""
+        self._trains = False  # this process has had the common state
+        self._exchanges = 0  # the number of exchanges in all runs of this training
+        self._number, self._place = 0, ""  # Agreement.run and Agreement.place of the current run
 
     def join(self) -> None:
         """Waits for the other workers, and loads the newest state."""
         stored = ""
         if self._rank == 0:
-            await_answer(lambda seconds: self._client.parts(self._job, seconds), self._timeout)
+            self._servers.ask(self._client.parts, self._job)
             stored = self._load_stored()
-        agreement = self._meet()
-        if agreement.source == 0 and stored:
-            _log.warning("gradfold: %s", stored)
+        agreement = self._await_agreement()
+        if agreement and agreement.source == 0 and stored:
+            warn(stored)
         self._begin(agreement)
         _begun.add(self._job)
-        others = next((run._together for run in _open[::-1] if run._rank == self._rank), [])
-        if not any(run._training.stepped for run in others):  # else a training after another one
-            self._together = others
+        others = [run._together for run in _open if run._rank == self._rank]
+        if others and not any(run._training.stepped for run in others[-1]):
+            self._together = others[-1]  # both trainings belong to one loop
         self._together.append(self)
         _open.append(self)
         stop_signal.watch()
@@ -109,23 +101,21 @@ class Run:
         while True:
             if self.active:
                 self._exchange.send_all(gradients, weight, checks, scalars)
-                agreement = self._wait(self._exchange.wait, progress=self._exchange.progress)
+                agreement = self._wait(self._exchange.wait, self._exchange.progress)
             else:
-                agreement = self._meet()
+                agreement = self._await_agreement()
             if agreement is None:
                 try:
                     results = self._exchange.results()
+                    if results is not None:
+                        return results
                 except (errors.NotFound, errors.FutureRound, errors.StaleRound) as error:
                     self._check_server(error)
-                    results = None
                 except errors.Error:
                     self.leave()  # the step may be repeated with other gradients
                     raise
-                if results is not None:
-                    return results
                 self.leave()
-                continue
-            if self._begin(agreement):
+            elif self._begin(agreement):
                 return None
 
     def next_round(self) -> None:
@@ -156,16 +146,16 @@ class Run:
                 run._states.finish()
                 with contextlib.suppress(errors.Error):
                     run._parts.states.clear(run._client)
-            end_job(self._client, self._job)
+            self._servers.end_job()
         self._store_at(min(self._next_state, time.monotonic()))  # the program may go on
 
     def close(self) -> None:
-        self._leave()
+        self._release()
         self._states.finish()
 
-    def _leave(self) -> None:
+    def _release(self) -> None:
         self._exchange.cancel()
-        self._meeting.close()
+        self._rendezvous.close()
         if self in _open:
             _open.remove(self)
             self._together.remove(self)
@@ -177,9 +167,9 @@ class Run:
         """Called when the program has forgotten the optimizer. The states stay, because nothing
         tells whether the training is complete."""
         with contextlib.suppress(RuntimeError):  # in a forked child
-            self._leave()
+            self._release()
             if self._rank == 0:
-                end_forgotten_job(self._client, self._job, self._states)
+                self._servers.end_forgotten_job(self._states)
 
     # -- The state on the server ------------------------------------------------------------------
 
@@ -204,13 +194,13 @@ class Run:
         return (f"this training begins with step {self._training.round}, although job "
                 f"'{self._job}' has made {made} steps{difference}")
 
-    def _find_stored(self) -> Optional[Dict[str, Any]]:
-        """Returns the newest state of this job, which the first run of the program may have."""
+    def _find_stored(self) -> Any:
+        """Returns the newest state of this job, or None. The program's first run may have it."""
         stored, states = self._states.read(), [_loaded.pop(self._job, None)]
         if stored is not None:
             _loaded.update(unpack(stored[1]))
             states.append(_loaded.pop(self._job, None))
-        return max(filter(None, states), key=lambda state: state["exchanges"], default=None)
+        return max(states, key=lambda state: state["exchanges"] if state else -1)
 
     def _store_at(self, when: float) -> None:
         for run in self._together:
@@ -228,12 +218,12 @@ class Run:
     def _has_room(self, size: int) -> bool:
         """Returns False if states of so many bytes would take much of the memory that other jobs
         need."""
-        left = self._client.ping(self._timeout).memory_left
+        left = self._client.ping(self._servers.timeout).memory_left
         if size <= left / 4:
             return True
-        _log.warning("gradfold: the server has %d MB left, so it does not store the state of job "
-                     "'%s', which has %d MB. If all workers are killed, a new training must begin "
-                     "with a checkpoint", left // 10**6, self._job, size // 10**6)
+        warn(f"the server has {left // 10**6} MB left, so it does not store the state of job "
+             f"'{self._job}', which has {size // 10**6} MB. If all workers are killed, a new "
+             "training must begin with a checkpoint")
         self._store_at(math.inf)
         return False
 
@@ -243,9 +233,9 @@ class Run:
         if stop_signal.requested and self._is_exact():
             self._store_and_end()
         if len(runs) > 1 and self._exchanges == 1 and not any(run._training.began for run in runs):
-            _log.warning("gradfold: this program has several gradfold optimizers. So their states "
-                         "are stored only in a loop over opt.steps(). Without one, the training "
-                         "begins anew if all workers are killed")
+            warn("this program has several gradfold optimizers. So their states are stored only in "
+                 "a loop over opt.steps(). Without one, the training begins anew if all workers "
+                 "are killed")
         now = time.monotonic()
         if self._rank != 0 or self._exchanges == 0 or now < self._next_state or \
                 not runs[0]._states.is_cheap or not self._is_exact():
@@ -256,19 +246,19 @@ class Run:
             for run in runs:
                 if run is not runs[0] or max(run._parts.states.numbers(run._client),
                                              default=0) > version:
-                    run._parts.states.clear(run._client)  # they belong to an earlier training
+                    run._parts.states.clear(run._client)  # states of an earlier training
             if any(run._training.lacks_scheduler for run in runs):
-                _log.warning("gradfold: the learning rate follows a scheduler, whose state is not "
-                             "sent. So no worker can be started again: pass stateful=[scheduler]")
+                warn("the learning rate follows a scheduler, whose state is not sent. So no worker "
+                     "can be started again: pass stateful=[scheduler]")
             if not self._has_room(len(data)):
                 return
         runs[0]._states.store(version, data)
         self._store_at(now + (time.monotonic() - now) / _STORE_COST)
 
-    def _pack(self) -> np.ndarray:
+    def _pack(self) -> NDArray[Any]:
         return self._training.pack(exchanges=self._exchanges)
 
-    def _pack_all(self) -> Tuple[int, np.ndarray]:
+    def _pack_all(self) -> Tuple[int, NDArray[Any]]:
         """Returns the states of all runs of this worker, and the number of this version."""
         runs = self._together
         return sum(run._exchanges for run in runs), pack({
@@ -286,31 +276,29 @@ class Run:
 
     # -- To the next run --------------------------------------------------------------------------
 
-    def _meet(self) -> Agreement:
-        return self._wait(_sleep, patience=0)
+    def _await_agreement(self) -> Optional[Agreement]:
+        return self._wait(time.sleep, delay=0)
 
     def _check_server(self, error: errors.Error) -> None:
         """Finds out why the server does not have the run: a restart, or another process."""
-        if self._meeting.was_replaced(self._place):
-            raise errors.NotFound(
-                f"worker {self._rank} of job '{self._job}' was replaced: its run was deleted, or "
-                "another process was started with its rank") from error
-        if self._meeting.was_deleted():
+        if self._rendezvous.was_replaced(self._place):
+            raise errors.NotFound(f"{self._name} was replaced: its run was deleted, or another "
+                                  "process was started with its rank") from error
+        if self._rendezvous.was_deleted():
             self._states.withdraw()
             raise errors.NotFound(f"job '{self._job}' was deleted, so worker {self._rank} "
                                   "stops") from error
-        _log.warning("gradfold: the server was restarted and has lost job '%s': worker %d looks "
-                     "for the others", self._job, self._rank)
+        warn(f"the server was restarted and has lost job '{self._job}': worker {self._rank} looks "
+             "for the others")
 
     def _begin(self, agreement: Optional[Agreement]) -> bool:
         """Joins the new run. Returns True if this worker loaded the state of a worker that is one
         step ahead."""
         caught_up = False
         while agreement is not None:
-            behind = self._living and self._exchanges < agreement.step
+            behind = self._trains and self._exchanges < agreement.step
             if behind and self._exchanges < agreement.step - 1:
-                raise RuntimeError(f"worker {self._rank} of job '{self._job}' was replaced while "
-                                   "it did not answer")
+                raise RuntimeError(f"{self._name} was replaced while it did not answer")
             self._number, self._place = agreement.run, agreement.place
             self._exchange.begin(self._parts.runs[self._number])
             loaded = self._client.create_job(self._parts.loaded[self._number], [Node("", ())],
@@ -319,22 +307,17 @@ class Run:
             if agreement is None:
                 caught_up |= behind
                 agreement = self._await_loaded(loaded)
-        self._meeting.watch()
+        self._rendezvous.watch()
         return caught_up
 
     def _await_loaded(self, loaded: Job) -> Optional[Agreement]:
         """Deletes the sent state when all workers have it. Returns a new agreement if there is one
         meanwhile. The first exchange deals with a server that has lost the run."""
         barrier = self._client.push_pull_async(loaded, 0, self._rank, 0, {}, timeout=math.inf)
-
-        def ready(seconds: float) -> bool:
-            with contextlib.suppress(TimeoutError):
-                wait_any([barrier], seconds)
-            return barrier.done
-
         self._loading = True
         try:
-            agreement = self._wait(ready, progress=self._exchange.progress)
+            agreement = self._wait(lambda seconds: completes(barrier, seconds),
+                                   self._exchange.progress)
             if agreement is None:
                 with contextlib.suppress(errors.Error):
                     barrier.wait()
@@ -349,28 +332,26 @@ class Run:
         if agreement.source == self._rank:
             if self._world_size > 1:
                 if not self._training.is_exact():
-                    _log.warning("gradfold: the program of job '%s' has changed its weights for "
-                                 "the time of this step, as SAM does. If a worker joins now, stop "
-                                 "all and start all again", self._job)
-                data = self._pack()
-                while not self._sent.send(agreement.run, data, hashes=self._exchanges == 0):
+                    warn(f"the program of job '{self._job}' has changed its weights for the time "
+                         "of this step, as SAM does. If a worker joins now, stop all and start all "
+                         "again")
+                own = self._pack()
+                while not self._sent.send(agreement.run, own, hashes=self._exchanges == 0):
                     # a lost answer hides that this worker has created the part
                     self._parts.sent.delete(self._client, agreement.run)
-        elif behind or not self._living:
-            sent = []
+        elif behind or not self._trains:
+            data = None
 
-            def ready(seconds: float) -> bool:
+            def has_arrived(seconds: float) -> bool:
+                nonlocal data
                 data = self._sent.receive(agreement.run, self._pack)
-                if data is None:
-                    time.sleep(min(seconds, _POLL))
-                else:
-                    sent.append(data)
+                time.sleep(seconds if data is None else 0)
                 return data is not None
 
-            new = self._wait(ready, progress=lambda: self._sent.received(agreement.run))
-            if new is not None:
+            new = self._wait(has_arrived, lambda: self._sent.received(agreement.run))
+            if data is None:
                 return new
-            found = unpack(sent[0])
+            found = unpack(data)
             problem = self._training.difference(found)
             if found["passes"]:
                 problem = (f" now: the others are in pass {found['passes'] + 1} of a step with "
@@ -380,40 +361,42 @@ class Run:
                 raise RuntimeError(f"worker {self._rank} cannot join job '{self._job}'{problem}")
             self._training.load(found, behind)
             self._exchanges = found["exchanges"]
-        self._living = True
+        self._trains = True
         return None
 
     # -- Waiting ----------------------------------------------------------------------------------
 
-    def _wait(self, ready: Ready, patience: float = _PATIENCE,
-              progress: Callable[[], Any] = lambda: 0) -> Optional[Agreement]:
-        """Waits until ready() returns True, or until all workers agree to begin a new run."""
-        waiting, look = Patience(self._timeout), _LOOK_SECONDS
+    def _wait(self, ready: Callable[[float], Any], progress: Callable[[], Any] = lambda: 0,
+              delay: float = _PATIENCE) -> Optional[Agreement]:
+        """Waits until ready() returns True, or until all workers agree to begin a new run.
+
+        ready: waits at most the given seconds; delay: seconds until this worker joins the
+        rendezvous; progress: returns another value whenever others have sent something"""
+        patience, ask_at = Patience(self._servers.timeout), _PROGRESS_SECONDS
         try:
-            while not ready(_POLL):
-                if stop_signal.requested and (self._is_exact() or waiting.waited > _PATIENCE):
+            while not ready(POLL):
+                if stop_signal.requested and (self._is_exact() or patience.waited > _PATIENCE):
                     self._store_and_end()
-                if waiting.waited < patience:
+                if patience.waited < delay:
                     continue
-                step = self._exchanges if self._living else self._training.round
-                agreement = self._meeting.attend(Worker(self._living, step, self._number,
-                                                          self._place))
-                if agreement is not None:
-                    return agreement
-                if waiting.waited > look:
-                    look += _LOOK_SECONDS
+                step = self._exchanges if self._trains else self._training.round
+                found = self._rendezvous.poll(Member(self._trains, step, self._number, self._place))
+                if found is not None:
+                    return found
+                if patience.waited > ask_at:
+                    ask_at += _PROGRESS_SECONDS
                     with contextlib.suppress(errors.Error):
-                        waiting.see(progress())
-                if waiting.is_over:
-                    raise errors.DeadlineExceeded(self._complaint(waiting.waited))
-                if waiting.start_report():
-                    _log.warning("gradfold: %s", self._complaint(waiting.waited))
+                        patience.see(progress())
+                if patience.is_over:
+                    raise errors.DeadlineExceeded(self._complaint(patience.waited))
+                if patience.start_report():
+                    warn(self._complaint(patience.waited))
             return None
         finally:
-            self._meeting.leave()
+            self._rendezvous.leave()
 
     def _complaint(self, seconds: float) -> str:
-        me = f"worker {self._rank} of job '{self._job}' has waited {seconds:.0f} s for"
+        me = f"{self._name} has waited {seconds:.0f} s for"
         try:
             missing = self._missing()
         except errors.Error as error:
@@ -425,7 +408,7 @@ class Run:
         who = "worker" if len(missing) == 1 else "workers"
         advice = (f"{restart_advice(missing[0], self._world_size)}. If one has fewer batches, use "
                   "opt.steps(). If one needs longer, such as for an evaluation, pass more than "
-                  f"timeout={self._timeout:g}")
+                  f"timeout={self._servers.timeout:g}")
         if len(_open) > 1:
             advice = ("This program has several gradfold optimizers, so if a worker is dead, stop "
                       "all and start all again")
@@ -433,14 +416,9 @@ class Run:
                 f"this job name, this list of servers and world_size {self._world_size}. {advice}")
 
     def _missing(self) -> Optional[List[int]]:
-        if self._number and self._living:
+        if self._number and self._trains:
             final = self._exchange.final_workers() if not self._loading else self._client.describe(
                 self._parts.loaded[self._number], _ANSWER_SECONDS).rounds[0].final_workers
             return [] if final is None else sorted(set(range(self._world_size)) - set(final))
         self._client.parts(self._job, _ANSWER_SECONDS)  # fails if the server is down
-        return self._meeting.missing
-
-
-def _sleep(seconds: float) -> bool:
-    time.sleep(seconds)
-    return False
+        return self._rendezvous.missing

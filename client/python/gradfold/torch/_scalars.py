@@ -10,11 +10,11 @@ class Scalars:
     """Collects numbers until the next push takes them to the server."""
 
     def __init__(self, most: int = 8):
-        self._most = most  # a push can take 8 along
-        self._sums: Dict[str, Tuple[float, int]] = {}
+        self._most = most  # the largest number of names; a push can carry 8
+        self._sums: Dict[str, Tuple[float, int]] = {}  # the sum and the count of each name
 
     def add(self, scalars: Dict[str, float]) -> None:
-        if len({**self._sums, **scalars}) > self._most or not all(map(_NAME.fullmatch, scalars)):
+        if len({*self._sums, *scalars}) > self._most or not all(map(_NAME.fullmatch, scalars)):
             raise ValueError(f"log() takes up to {self._most} numbers. A name has 1 to 31 of the "
                              "characters A-Z a-z 0-9 . _ -")
         for name, value in scalars.items():

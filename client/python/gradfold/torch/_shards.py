@@ -1,5 +1,6 @@
 """Tensors of which each process has a shard: the DTensors of FSDP2. Other tensors pass through."""
 
+import importlib
 from typing import Any
 
 import torch
@@ -31,6 +32,6 @@ def shard_like(value: Any, parameter: Any) -> Any:
     if not (is_sharded(parameter) and type(value) is torch.Tensor and
             value.shape == parameter.shape):
         return value
-    from torch.distributed.tensor import distribute_tensor  # PyTorch 1 has no such module
-    return distribute_tensor(value.to(parameter.device), parameter.device_mesh,
-                             parameter.placements, src_data_rank=None)
+    tensors = importlib.import_module("torch.distributed.tensor")  # PyTorch 1 has no such module
+    return tensors.distribute_tensor(value.to(parameter.device), parameter.device_mesh,
+                                     parameter.placements, src_data_rank=None)

@@ -15,10 +15,11 @@ import json
 import math
 import sys
 import zlib
-from typing import Any, Dict, List, Union
+from typing import Any, Callable, Dict, List
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from ._shards import is_opaque, whole
 
@@ -30,15 +31,18 @@ _PLAIN = (bool, int, float, str)
 _MAPPINGS = {kind.__name__: kind for kind in (
     dict, collections.OrderedDict, collections.Counter, collections.defaultdict)}
 _SEQUENCES = {kind.__name__: kind for kind in (tuple, set, frozenset, collections.deque)}
+_CONVERSIONS: Dict[str, Callable[[Any], Any]] = {
+    "dtype": _DTYPES.__getitem__, "device": torch.device, "bytes": bytes.fromhex,
+    "complex": lambda pair: complex(*pair)}
 
 
-def pack(state: Any) -> np.ndarray:
+def pack(state: Any) -> NDArray[Any]:
     """Returns a copy of the state as bytes. The state may contain tensors, arrays, numbers, text
     and None, in the usual containers."""
     return np.concatenate([np.frombuffer(part, np.uint8) for part in parts(state)])
 
 
-def parts(state: Any) -> List[Union[bytes, np.ndarray]]:
+def parts(state: Any) -> List[Any]:
     """Returns the bytes of pack() in parts, without a copy of the tensors in host memory."""
     writer = _Writer()
     text = json.dumps(writer.describe(state)).encode()
@@ -46,7 +50,7 @@ def parts(state: Any) -> List[Union[bytes, np.ndarray]]:
     return [len(text).to_bytes(_LENGTH_BYTES, "little"), text, *writer.tensors]
 
 
-def head_bytes(data: Union[bytes, np.ndarray]) -> int:
+def head_bytes(data: Any) -> int:
     """The number of bytes before the first tensor. pack() makes it a multiple of 8."""
     return _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
 
@@ -62,25 +66,31 @@ def without_functions(state: Any) -> Any:
     return state
 
 
-def unpack(data: Union[bytes, np.ndarray]) -> Any:
+def unpack(data: Any) -> Any:
     """Returns the state from which pack() made the bytes. Its tensors are in host memory."""
     end = head_bytes(data)
     return _Reader(data, end).read(json.loads(bytes(data[_LENGTH_BYTES:end])))
 
 
-def bytes_of(tensor: torch.Tensor) -> np.ndarray:
+def bytes_of(tensor: torch.Tensor) -> NDArray[Any]:
     """The bytes of a tensor in row-major order, without a copy if it lies so in host memory."""
     flat = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous().reshape(-1)
-    return flat.view(torch.uint8).numpy()
+    return np.asarray(flat.view(torch.uint8).numpy())
 
 
-def hash_of(tensor: torch.Tensor) -> int:
-    """A 32-bit hash of the bits of a tensor, which may be composed of several ones."""
+def hash_of(tensor: Any) -> int:
+    """A 32-bit hash of the bits of a tensor, which may be composed of several ones. The hash
+    adds elements, so their order hardly counts: see hash_of_order()."""
     if is_opaque(tensor):
         names, _ = tensor.__tensor_flatten__()
         return zlib.crc32(repr([hash_of(getattr(tensor, name)) for name in names]).encode())
-    sums = [part.sum() for part in integers(tensor).split(_RUN)]
+    sums = [part.sum() for part in torch.split(integers(tensor), _RUN)]
     return zlib.crc32(repr(torch.stack(sums).tolist()).encode()) if sums else 0
+
+
+def hash_of_order(tensor: torch.Tensor) -> int:
+    """A hash of the first elements in their order. It tells two permutations or masks apart."""
+    return 0 if is_opaque(tensor) else zlib.crc32(bytes_of(integers(tensor)[:_RUN]).data)
 
 
 def hash_of_settings(state: Any) -> int:
@@ -99,22 +109,17 @@ def hash_of_settings(state: Any) -> int:
 
 def integers(tensor: torch.Tensor) -> torch.Tensor:
     """The bits of a tensor as an array of integers."""
-    flat = whole(tensor).detach().contiguous().reshape(-1)
+    flat: torch.Tensor = whole(tensor).detach().contiguous().reshape(-1)
     if flat.is_complex():
         flat = torch.view_as_real(flat).reshape(-1)
     return flat.view(_INTEGERS[flat.element_size()])
 
 
-def _memory_order(tensor: torch.Tensor) -> List[int]:
-    """The dimensions in the order in which the tensor lies in memory."""
-    return sorted(range(tensor.dim()), key=lambda i: -tensor.stride(i))
-
-
 class _Writer:
     """Describes a state for JSON, and collects the bytes of its tensors."""
 
-    def __init__(self):
-        self.tensors: List[np.ndarray] = []
+    def __init__(self) -> None:
+        self.tensors: List[NDArray[Any]] = []
         self._known: Dict[Any, int] = {}
 
     def describe(self, value: Any) -> Any:
@@ -131,7 +136,7 @@ class _Writer:
         if isinstance(value, np.generic) and value.dtype.kind in "biufc":
             return self.describe(value.item())
         if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
-            return {"array": self._tensor(torch.from_numpy(np.ascontiguousarray(value)))}
+            return {"array": self._tensor(torch.from_numpy(np.asarray(value, order="C")))}
         return self._container(value)
 
     def _container(self, value: Any) -> Any:
@@ -142,6 +147,8 @@ class _Writer:
             kind = kind if kind in _MAPPINGS else "dict"  # such as the hparams of Lightning
             return {kind: [[self.describe(key), self.describe(item)]
                            for key, item in value.items()]}
+        if type(value) is collections.deque and value.maxlen is not None:
+            return {"bounded": self.describe([list(value), value.maxlen])}
         if isinstance(value, tuple):
             kind = "tuple"
         if kind == "tuple" or type(value) is _SEQUENCES.get(kind):
@@ -163,11 +170,11 @@ class _Writer:
         if value.numel() and place in self._known:
             return {"same": self._known[place]}
         self._known[place] = len(self.tensors)
-        order = _memory_order(value)
+        order = sorted(range(value.dim()), key=lambda i: -value.stride(i))  # as in memory
         self.tensors.append(bytes_of(value.permute(order)))
         return {"tensor": [str(value.dtype), list(value.shape), order]}
 
-    def _composed(self, value: torch.Tensor) -> Any:
+    def _composed(self, value: Any) -> Any:
         """Describes a tensor that consists of others, such as an 8-bit state with its scales."""
         names, more = value.__tensor_flatten__()
         kind = type(value)
@@ -179,7 +186,7 @@ class _Writer:
 class _Reader:
     """Reads the tensors in the order in which the JSON names them."""
 
-    def __init__(self, data: Union[bytes, np.ndarray], at: int):
+    def __init__(self, data: Any, at: int):
         self._data, self._at = data, at
         self._tensors: List[torch.Tensor] = []
 
@@ -196,9 +203,15 @@ class _Reader:
             return _MAPPINGS[kind](pairs)
         if kind in _SEQUENCES:
             return _SEQUENCES[kind](self.read(item) for item in content)
-        return getattr(self, f"_read_{kind}")(content)
+        if kind == "same":
+            return self._tensors[content]
+        if kind == "array":
+            return self.read(content).numpy()
+        if kind == "bounded":
+            return collections.deque(*self.read(content))
+        return {**_CONVERSIONS, "tensor": self._tensor, "composed": self._composed}[kind](content)
 
-    def _read_tensor(self, content: List[Any]) -> torch.Tensor:
+    def _tensor(self, content: List[Any]) -> torch.Tensor:
         name, shape, order = content
         dtype, stored = _DTYPES[name], [shape[i] for i in order]
         size = math.prod(shape) * torch.empty(0, dtype=dtype, device="cpu").element_size()
@@ -210,13 +223,7 @@ class _Reader:
         self._tensors.append(tensor.view(stored).permute(inverse))
         return self._tensors[-1]
 
-    def _read_same(self, number: int) -> torch.Tensor:
-        return self._tensors[number]
-
-    def _read_array(self, content: Any) -> np.ndarray:
-        return self.read(content).numpy()
-
-    def _read_composed(self, content: List[Any]) -> torch.Tensor:
+    def _composed(self, content: List[Any]) -> Any:
         """Only classes of modules that this program has imported itself are used."""
         module, name, shape, stride, more, inner = content
         kind = getattr(sys.modules.get(module), name, None)
@@ -224,20 +231,4 @@ class _Reader:
             raise TypeError(f"cannot load a tensor of the type {module}.{name}: import {module} "
                             "before")
         tensors = {key: self.read(tensor) for key, tensor in inner}
-        return kind.__tensor_unflatten__(tensors, self.read(more), shape, stride)
-
-    @staticmethod
-    def _read_dtype(name: str) -> torch.dtype:
-        return _DTYPES[name]
-
-    @staticmethod
-    def _read_device(name: str) -> torch.device:
-        return torch.device(name)
-
-    @staticmethod
-    def _read_complex(parts_: List[float]) -> complex:
-        return complex(*parts_)
-
-    @staticmethod
-    def _read_bytes(text: str) -> bytes:
-        return bytes.fromhex(text)
+        return getattr(kind, "__tensor_unflatten__")(tensors, self.read(more), shape, stride)

@@ -5,14 +5,14 @@ import signal
 import threading
 from typing import Any
 
-_SECONDS = 10.0  # from SIGTERM until the process ends, whatever it does
+_SECONDS = 10.0  # the longest time from SIGTERM to the end of the process
 
 
 class StopSignal:
     """`requested` is True after SIGTERM. A handler that the program itself has set is left alone.
     There is one signal for the whole process: see `stop_signal`."""
 
-    def __init__(self):
+    def __init__(self) -> None:
         self.requested = False
         self._pid = 0
 
@@ -24,7 +24,7 @@ class StopSignal:
             signal.signal(signal.SIGTERM, self._handle)
 
     def _handle(self, *_: Any) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a second one ends the process at once
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a second SIGTERM ends the process at once
         if os.getpid() != self._pid:  # a fork, such as a worker of a DataLoader
             self.end()
         self.requested = True
@@ -38,7 +38,7 @@ class StopSignal:
         os.kill(os.getpid(), signal.SIGTERM)
 
     def forget(self) -> None:
-        """Stops watching the signal."""
+        """Gives the signal its default handler back."""
         if signal.getsignal(signal.SIGTERM) == self._handle and \
                 threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)

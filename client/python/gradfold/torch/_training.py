@@ -6,25 +6,31 @@ only if the program has changed them, as for a teacher that follows the trained 
 must begin with the same ones, which is checked.
 """
 
+import collections
 import itertools
-import logging
 import zlib
 from typing import Any, Dict, Iterable, List, Mapping, Optional
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
+from .._log import warn
 from ._begin import Begin
 from ._buffers import Buffers
 from ._group import everywhere
 from ._model import Model, groups_of
 from ._shards import is_sharded, shard_like, whole
-from ._state import hash_of_settings, hash_of, pack, without_functions
+from ._state import hash_of, hash_of_order, hash_of_settings, pack, without_functions
 
-_log = logging.getLogger("gradfold")
-_SAMPLE = 1024  # elements
+_SAMPLE = 1024  # elements of each first weight that are compared
 _moments = itertools.count(1)
-ROUND = "gradfold_round"  # in the first parameter group, so that every kind of checkpoint has it
+ROUND = "gradfold_round"  # a key of the first parameter group, so that every checkpoint has it
+
+
+def round_of(optimizer: torch.optim.Optimizer) -> int:
+    """The number of steps so far."""
+    return int(optimizer.param_groups[0].get(ROUND, 0))
 
 
 def describe_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> Dict[str, Any]:
@@ -72,13 +78,17 @@ def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
 
 
 def _exact(loaded: Any, saved: Any) -> Any:
-    """Returns `loaded` with the dtypes of `saved`."""
+    """Returns `loaded` with the dtypes, the texts and the limits of deques that `saved` has."""
+    if type(saved) in (list, tuple, collections.deque) and type(loaded) is type(saved) and \
+            len(loaded) == len(saved):
+        limit = [saved.maxlen] if isinstance(saved, collections.deque) else []
+        return type(saved)(map(_exact, loaded, saved), *limit)
     if isinstance(saved, torch.Tensor) and isinstance(loaded, torch.Tensor):
         return loaded if loaded.dtype == saved.dtype else saved.to(loaded.device)
     if isinstance(saved, dict) and isinstance(loaded, dict):
         for key in saved.keys() & loaded.keys():
             loaded[key] = _exact(loaded[key], saved[key])
-    return loaded
+    return saved if isinstance(saved, str) else loaded
 
 
 class Training:
@@ -102,11 +112,12 @@ class Training:
         self.group, self.buffers = model.group.add(self), Buffers(model)
         self.seed = torch.default_generator.initial_seed()
         self._begin = Begin()
-        self._begun: Optional[Dict[str, Any]] = None  # _changeable() when the step began
+        self._begun: Optional[Dict[str, Any]] = None  # _changeable() at the beginning of the step
         self._begin_weights = Begin()
         self._weights = self._trained = [slot.tensor for slot in model.slots]
         self.passes = 0  # backward passes since the step began whose means were dropped, as in SAM
         self._frozen = {name: hash_of(parameter) for name, parameter in model.frozen.items()}
+        self._orders = {name: hash_of_order(parameter) for name, parameter in model.frozen.items()}
         # A checkpoint can have changed the settings. Then they are not those of the program.
         self._settings = 0 if self.round > 0 else zlib.crc32(
             repr((self.settings(with_states=False),
@@ -123,8 +134,7 @@ class Training:
 
     @property
     def round(self) -> int:
-        """The number of steps so far."""
-        return self.optimizer.param_groups[0].get(ROUND, 0)
+        return round_of(self.optimizer)
 
     def settings(self, with_states: bool = True) -> int:
         """A hash of the step, the learning rates, all other options of the optimizer, the buffers
@@ -171,7 +181,7 @@ class Training:
             self._keep_weights()
 
     def _keep_weights(self) -> None:
-        self._weights = []  # the next copies can have their memory
+        self._weights = []  # frees the old copies before new ones are made
         self._weights, self.passes = self._begin_weights.keep_tensors(self._trained), 0
 
     def end_steps(self) -> None:
@@ -188,7 +198,7 @@ class Training:
                 "stateful": [without_functions(thing.state_dict()) for thing in self.stateful],
                 "attributes": self.model.attributes.changed()}
 
-    def pack(self, **more: Any) -> np.ndarray:
+    def pack(self, **more: Any) -> NDArray[Any]:
         """Returns the state and further numbers as bytes, for unpack() and load()."""
         return pack(self.state(**more))
 
@@ -202,16 +212,14 @@ class Training:
         state = optimizer["state"]
         groups = [{**now, **begun} for now, begun in zip(state["param_groups"],
                                                          surroundings["groups"])]
+        # A program can freeze BatchNorm with eval().
+        modes = {name: part.training for name, part in self.model.module.named_modules()}
         return whole({
             "weights": {slot.name: weight for slot, weight in zip(self.model.slots, self._weights)},
             "optimizer": {**optimizer, "state": {**state, "param_groups": groups}},
-            "settings": self._settings, "seed": self.seed, "modes": self._modes(),
+            "settings": self._settings, "seed": self.seed, "modes": modes,
             "passes": self.passes if self._begun else 0,
             **surroundings})
-
-    def _modes(self) -> Dict[str, bool]:
-        """Which modules are in training mode: a program can freeze BatchNorm with eval()."""
-        return {name: part.training for name, part in self.model.module.named_modules()}
 
     @everywhere
     def surroundings(self) -> Dict[str, Any]:
@@ -221,7 +229,7 @@ class Training:
                   self._frozen[name] for name, parameter in found["frozen"].items()}
         trained = {slot.name: slot.tensor.requires_grad for slot in self.model.slots}
         return {**found, "frozen": frozen, "trained": trained, "buffers": self.buffers.state(),
-                "first_weights": self._first_weights}
+                "first_weights": self._first_weights, "orders": self._orders}
 
     def _groups(self) -> List[Dict[str, Any]]:
         """The learning rates and other options of each group of parameters."""
@@ -245,10 +253,11 @@ class Training:
         return self.difference_of_surroundings(found)
 
     def difference_of_surroundings(self, found: Mapping[str, Any]) -> str:
-        frozen = found["frozen"]
+        frozen, orders = found["frozen"], found.get("orders", self._orders)  # old states have none
         other = [name for name in {**self._frozen, **frozen}
                  if not isinstance(frozen.get(name), torch.Tensor) and
-                 self._frozen.get(name) != frozen.get(name)]
+                 (self._frozen.get(name), self._orders.get(name)) !=
+                 (frozen.get(name), orders.get(name))]
         if other:
             return (f", whose frozen parameter {other[0]} is another one. Frozen parameters are "
                     "not exchanged: load or initialize them alike in all processes")
@@ -283,9 +292,9 @@ class Training:
             for key in mine.keys() & common.keys() if "initial_lr" not in mine else ():
                 values = _plain(mine[key]), _plain(common[key])
                 if values[0] != values[1] and all(isinstance(v, (int, float)) for v in values):
-                    _log.warning("gradfold: %s is %g, as in the training that goes on, not %g. To "
-                                 "change it, set it in the loop of all processes, or begin a new "
-                                 "job from the checkpoint", key, values[1], values[0])
+                    warn(f"{key} is {values[1]:g}, as in the training that goes on, not "
+                         f"{values[0]:g}. To change it, set it in the loop of all processes, or "
+                         "begin a new job from the checkpoint")
                     return
 
     def load_surroundings(self, found: Mapping[str, Any], keep_settings: bool = False) -> None:
@@ -305,10 +314,10 @@ class Training:
     def _take_first_weights(self, theirs: int) -> None:
         """Warns if the training began with other weights than those that this program has made."""
         if 0 not in (self._first_weights, theirs) and self._first_weights != theirs:
-            _log.warning("gradfold: the first weights of this process were replaced by those of "
-                         "another one. If the program has copied the model before, such as for an "
-                         "average, its copy differs: call torch.manual_seed() with the same number "
-                         "in all processes before you build the model")
+            warn("the first weights of this process were replaced by those of another one. If the "
+                 "program has copied the model before, such as for an average, its copy differs: "
+                 "call torch.manual_seed() with the same number in all processes before you build "
+                 "the model")
         self._first_weights = theirs
 
 

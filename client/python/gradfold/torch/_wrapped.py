@@ -2,13 +2,15 @@
 they wrap."""
 
 import operator
-from typing import Any, Dict, Iterator, Optional
+from typing import Any, Dict, Iterator, Optional, TypeVar
 
 import torch
 
 from ._joined import OneOrMore, as_one
 from ._scalars import Scalars
-from ._training import ROUND, Training
+from ._training import ROUND, Training, round_of
+
+Self = TypeVar("Self")
 
 
 class WrappedOptimizer(torch.optim.Optimizer):
@@ -16,7 +18,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
     state dictionaries and hooks work with both. A copy or a pickle contains the inner optimizer."""
 
     _step_supports_amp_scaling = False  # else a GradScaler would leave the scale to the inner one
-    weight = 1  # of the gradients of the current step, or micro-batch
+    weight = 1  # how much the gradients of the current step or micro-batch count in the mean
     is_open = False
     _training: Training
     _in_step = False  # the program is in a loop over steps()
@@ -29,16 +31,16 @@ class WrappedOptimizer(torch.optim.Optimizer):
                             "one. Use an optimizer that needs only gradients")
         self._inner.param_groups[0].setdefault(ROUND, 0)
 
-    param_groups = property(lambda self: self._inner.param_groups)
-    state = property(lambda self: self._inner.state)
-    defaults = property(lambda self: self._inner.defaults)
+    param_groups: Any = property(lambda self: self._inner.param_groups)
+    state: Any = property(lambda self: self._inner.state)
+    defaults: Any = property(lambda self: self._inner.defaults)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "_inner":  # not yet set: while an optimizer is made
+        if name == "_inner":  # __init__() has not set the attribute yet
             raise AttributeError(name)
         return getattr(self._inner, name)
 
-    def __reduce_ex__(self, protocol: int):
+    def __reduce_ex__(self, protocol: Any) -> Any:
         return _itself, (self._inner,)
 
     def __repr__(self) -> str:
@@ -48,7 +50,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
     def round(self) -> int:
         """The number of steps so far, including earlier runs. The training loop continues with
         it."""
-        return self._inner.param_groups[0].get(ROUND, 0)
+        return round_of(self._inner)
 
     @round.setter
     def round(self, value: int) -> None:
@@ -97,7 +99,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
             self._in_step = False
             self._training.end_steps()
 
-    def __enter__(self):
+    def __enter__(self: Self) -> Self:
         return self
 
     def __exit__(self, failure: Optional[type], *_: Any) -> None:

@@ -1,4 +1,4 @@
-"""Bytes on the server, which other processes can read: the states of trainings.
+"""The store: bytes on the server, which other processes can read: the states of trainings.
 
 1. Each version is a part of the job, with one worker and one round. The process that creates the
    part sends the bytes in chunks, and a table with the size of each chunk.
@@ -13,42 +13,41 @@ import contextlib
 import functools
 import hashlib
 import itertools
-import logging
 import threading
 import time
-from typing import Callable, Iterable, List, Optional, Tuple
+from typing import Any, Callable, Deque, Iterator, List, Optional, Tuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from .. import errors
 from .._client import Client
 from .._job import Job, Node, Part
+from .._log import warn
 from .._operation import Operation
 from ._parts import Series
-from ._patience import Patience
+from ._patience import POLL, Patience, completes
 from ._state import head_bytes
 
 CHUNK = 1 << 22  # bytes in one push: an interrupted transfer repeats only these
-_WORD = 8
-_UNDER_WAY = 4  # chunks
-_POLL = 0.02
+_WORD = 8  # bytes in an element of a node
+_UNDER_WAY = 5  # chunks that travel at the same time
 _LINK_COST = 0.1  # the part of the time in which optional states may use the link
-_SILENT_SECONDS = 5.0  # without progress, until the first writer counts as dead
+_SILENT_SECONDS = 5.0  # a first writer without progress for so long counts as dead
 _SLOWEST = 125_000  # bytes a second: the first writer also gets the time for a chunk at this rate
-_log = logging.getLogger("gradfold")
 
 
-def _chunks(data: np.ndarray, head: int) -> List[np.ndarray]:
+def _chunks(data: NDArray[Any], head: int) -> List[NDArray[Any]]:
     """Divides bytes into chunks. One of them begins after `head` bytes."""
     return [part[at:at + CHUNK] for part in (data[:head], data[head:])
             for at in range(0, len(part), CHUNK)]
 
 
-def _hash(chunk: np.ndarray) -> int:
-    return int.from_bytes(hashlib.sha256(chunk).digest()[:_WORD], "little", signed=True)
+def _hash(chunk: NDArray[Any]) -> int:
+    return int.from_bytes(hashlib.sha256(chunk.data).digest()[:_WORD], "little", signed=True)
 
 
-def _words(chunk: np.ndarray) -> np.ndarray:
+def _words(chunk: NDArray[Any]) -> NDArray[Any]:
     """The bytes as integers, because sums of integers keep all bits."""
     return (np.pad(chunk, (0, -chunk.size % _WORD)) if chunk.size % _WORD else chunk).view(np.int64)
 
@@ -57,7 +56,7 @@ def _is_complete(version: Job) -> bool:
     return version.open_round > 0 and bool(version.rounds[0].final_workers)
 
 
-class Register:
+class Store:
     """Keeps versions of some bytes on the server.
 
     patience:   seconds without progress until a transfer fails
@@ -68,15 +67,15 @@ class Register:
     def __init__(self, client: Client, versions: Series, patience: float = 300.0,
                  beat: Callable[[], None] = lambda: None, durability: str = "server"):
         self._client, self._versions, self._patience = client, versions, patience
-        self.expendable = False  # of the next versions, as for Client.create_job()
+        self.expendable = False  # True: the server may delete the next versions for their memory
         self._beat, self._durability = beat, durability
         self._storing: Optional[threading.Thread] = None
         self._stored: Optional[int] = None  # the last version of store()
-        self._rested = 0.0  # when the next store() is cheap
+        self._rested = 0.0  # the time from which the next store() is cheap
 
     # -- One version ------------------------------------------------------------------------------
 
-    def send(self, version: int, data: np.ndarray, hashes: bool = False) -> bool:
+    def send(self, version: int, data: NDArray[Any], hashes: bool = False) -> bool:
         """Returns False if another process sends this version.
 
         hashes: the bytes come from pack(), and readers may have the same tensors"""
@@ -94,35 +93,31 @@ class Register:
         if not job.created:
             return False
         with contextlib.suppress(errors.NotFound, errors.StaleRound):  # outdated, or abandoned
-            self._run("sends", len(data), (
+            self._transfer("sends", len(data), (
                 self._client.push_async(job, 0, 0, i, {i: array}, final=array is arrays[-1],
                                         timeout=self._patience) for i, array in enumerate(arrays)))
         return True
 
-    def _run(self, does: str, length: int, operations: Iterable[Operation]) -> None:
+    def _transfer(self, does: str, length: int, operations: Iterator[Operation[Any]]) -> None:
         """Runs operations, a few at a time. If one fails, cancels the others."""
-        complete, under_way, patience = 0, collections.deque(), Patience(self._patience)
-
+        under_way: Deque[Operation[Any]] = collections.deque()
+        patience = Patience(self._patience)
         try:
-            for operation in itertools.chain(operations, [None] * _UNDER_WAY):
-                under_way.append(operation)
-                while len(under_way) > _UNDER_WAY:
-                    try:
-                        under_way[0].wait(1.0)
-                        under_way.popleft()
-                        complete += 1
-                    except errors.DeadlineExceeded:  # the operation has failed, and not only wait()
-                        raise
-                    except TimeoutError:
-                        self._beat()
-                        patience.report("this process %s the state of a training: %d of %d MB",
-                                        does, complete * CHUNK // 10**6, length // 10**6)
+            for complete in itertools.count():
+                under_way.extend(itertools.islice(operations, _UNDER_WAY - len(under_way)))
+                if not under_way:
+                    return
+                while not completes(under_way[0], 1.0):
+                    self._beat()
+                    patience.report(f"this process {does} the state of a training: "
+                                    f"{complete * CHUNK // 10**6} of {length // 10**6} MB")
+                under_way.popleft().wait()
         finally:
-            for operation in filter(None, under_way):
+            for operation in under_way:
                 operation.cancel()
 
     def receive(self, version: int,
-                own: Optional[Callable[[], np.ndarray]] = None) -> Optional[np.ndarray]:
+                own: Optional[Callable[[], NDArray[Any]]] = None) -> Optional[NDArray[Any]]:
         """Returns the bytes of a version. Returns None if they are not complete.
 
         own: returns the state of this process, whose chunks need not travel"""
@@ -142,7 +137,7 @@ class Register:
                         chunk[:] = _words(known[found])
                     else:
                         missing.append({node: chunk})
-                self._run("reads", length, (
+                self._transfer("reads", length, (
                     self._client.pull_async(part, 0, into, timeout=self._patience)
                     for into in missing))
                 return data.view(np.uint8)[:length]
@@ -156,7 +151,7 @@ class Register:
 
     # -- The newest version -----------------------------------------------------------------------
 
-    def write(self, version: int, data: np.ndarray) -> bool:
+    def write(self, version: int, data: NDArray[Any]) -> bool:
         """Deletes all versions but the newest complete one, and sends the next one."""
         complete = False
         for old, job in self._versions.describe(self._client):
@@ -165,7 +160,7 @@ class Register:
             complete = complete or _is_complete(job)
         return self.send(version, data)
 
-    def store(self, version: int, data: np.ndarray) -> None:
+    def store(self, version: int, data: NDArray[Any]) -> None:
         """Writes a version in a thread, unless the last one is still being written. A failure is
         logged, because the training can go on without the new version."""
         if not self.busy:
@@ -173,7 +168,7 @@ class Register:
             self._storing = threading.Thread(target=self._store, args=(version, data), daemon=True)
             self._storing.start()
 
-    def _store(self, version: int, data: np.ndarray) -> None:
+    def _store(self, version: int, data: NDArray[Any]) -> None:
         began = time.monotonic()
         try:
             self.write(version, data)
@@ -181,8 +176,8 @@ class Register:
         except (errors.Cancelled, RuntimeError):  # the client is closed: this process leaves
             pass
         except errors.Error as error:
-            _log.warning("gradfold: cannot store the state of job '%s', which new processes need: "
-                         "%s", self._versions[version].job, error)
+            warn(f"cannot store the state of job '{self._versions[version].job}', which new "
+                 f"processes need: {error}")
 
     @property
     def busy(self) -> bool:
@@ -206,8 +201,8 @@ class Register:
             with contextlib.suppress(errors.Error):
                 self._versions.delete(self._client, self._stored)
 
-    def read(self, after: int = -1, own: Optional[Callable[[], np.ndarray]] = None
-             ) -> Optional[Tuple[int, np.ndarray]]:
+    def read(self, after: int = -1, own: Optional[Callable[[], NDArray[Any]]] = None
+             ) -> Optional[Tuple[int, NDArray[Any]]]:
         """Returns the newest complete version and its bytes. Returns None if there is none after
         the version `after`. own: as for receive()"""
         for number in self._versions.numbers(self._client):
@@ -217,7 +212,7 @@ class Register:
                 return version, data
         return None
 
-    def first(self, make: Callable[[], np.ndarray]) -> Tuple[int, np.ndarray]:
+    def first(self, make: Callable[[], NDArray[Any]]) -> Tuple[int, NDArray[Any]]:
         """Returns the result of read(). If there is no version, writes make() as version 0 first.
 
         After version 0 was abandoned, the next attempts have the numbers -1, -2 and so on. Each
@@ -228,7 +223,7 @@ class Register:
             if found is not None:
                 return found
             self.send(-attempt, own(), hashes=True)
-            with contextlib.suppress(errors.NotFound):  # a newer version has replaced it
+            with contextlib.suppress(errors.NotFound):  # a newer version has replaced the attempt
                 if not self._await_writer(attempt, len(own())):
                     attempt += 1
 
@@ -241,13 +236,13 @@ class Register:
             if found.open_round > 0:
                 return _is_complete(found)
             patience.see(found.rounds[0].bytes)
-            patience.report("another process sends the state of the training: %d of about %d MB",
-                            found.rounds[0].bytes // 10**6, length // 10**6)
+            patience.report("another process sends the state of the training: "
+                            f"{found.rounds[0].bytes // 10**6} of about {length // 10**6} MB")
             if patience.is_over:
                 self._client.close_round(part, 0)
-            time.sleep(_POLL)
+            time.sleep(POLL)
 
-    def next(self, version: int, trained: Part) -> Tuple[int, np.ndarray]:
+    def next(self, version: int, trained: Part) -> Tuple[int, NDArray[Any]]:
         """Waits for a newer version, as long as other processes make rounds of the part `trained`.
         Raises NotFound if there is no such part."""
         patience, told = Patience(self._patience), False
@@ -258,8 +253,8 @@ class Register:
                 return found
             if not told:
                 told = True
-                _log.warning("gradfold: this process waits for the next state of job '%s': the "
-                             "newest one is too old", trained.job)
+                warn(f"this process waits for the next state of job '{trained.job}': the newest "
+                     "one is too old")
             if patience.is_over:
                 raise errors.DeadlineExceeded(
                     f"cannot join job '{trained.job}': its newest state is of round {version}, "

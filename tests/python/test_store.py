@@ -1,4 +1,4 @@
-"""Registers: versions of some bytes at the server."""
+"""gradfold/torch/_store.py: versions of some bytes on the server."""
 
 import os
 import threading
@@ -12,48 +12,48 @@ from server import wait_until
 pytest.importorskip("torch")
 
 import gradfold  # noqa: E402
-from gradfold.torch import _register  # noqa: E402
+from gradfold.torch import _store  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
 from gradfold.torch._state import pack, unpack  # noqa: E402
 
 
 @pytest.fixture
-def register(client, name):
-    return _register.Register(client, Parts(name).states)
+def store(client, name):
+    return _store.Store(client, Parts(name).states)
 
 
-def read(register):
-    version, data = register.read()
+def read(store):
+    version, data = store.read()
     return version, bytes(data)
 
 
-def test_the_newest_complete_version_is_read(register, client, name):
-    assert register.read() is None
-    assert register.write(3, b"three") and read(register) == (3, b"three")
-    assert not register.write(3, b"other")  # the first write counts
-    register.store(12, b"")
-    register.finish()
-    assert read(register) == (12, b"")
+def test_the_newest_complete_version_is_read(store, client, name):
+    assert store.read() is None
+    assert store.write(3, b"three") and read(store) == (3, b"three")
+    assert not store.write(3, b"other")  # the first write counts
+    store.store(12, b"")
+    store.finish()
+    assert read(store) == (12, b"")
     # an incomplete version, as a killed process leaves it
     client.create_job(Parts(name).states[13], [gradfold.Node("", (2,), "i64")], 1)
-    assert read(register) == (12, b"")
+    assert read(store) == (12, b"")
 
 
-def test_old_versions_are_deleted(register, client, name):
+def test_old_versions_are_deleted(store, client, name):
     for version in range(5):
-        register.write(version, b"x")
+        store.write(version, b"x")
     assert Parts(name).states.numbers(client) == [4, 3]
 
 
-def test_large_content_goes_in_chunks(register, monkeypatch):
-    monkeypatch.setattr(_register, "CHUNK", 64)
+def test_large_content_goes_in_chunks(store, monkeypatch):
+    monkeypatch.setattr(_store, "CHUNK", 64)
     data = os.urandom(1001)
-    register.write(0, data)
-    version, found = register.read()
+    store.write(0, data)
+    version, found = store.read()
     assert version == 0 and bytes(found) == data
 
 
-def test_a_failed_transfer_leaves_no_operation(register, client, name):
+def test_a_failed_transfer_leaves_no_operation(store, client, name):
     job = client.create_job(name, [gradfold.Node("w", (2,))], 1)
     waiting = client.pull_async(job, 0, ["w"])
 
@@ -62,18 +62,18 @@ def test_a_failed_transfer_leaves_no_operation(register, client, name):
         raise gradfold.NotFound("deleted")
 
     with pytest.raises(gradfold.NotFound):
-        register._run("reads", 8, operations())
+        store._transfer("reads", 8, operations())
     assert waiting.done
 
 
-def test_a_transfer_without_an_answer_ends(register, client, name):
+def test_a_transfer_without_an_answer_ends(store, client, name):
     job = client.create_job(name, [gradfold.Node("w", (2,))], 1)
     with pytest.raises(gradfold.DeadlineExceeded):
-        register._run("reads", 8, [client.pull_async(job, 0, ["w"], timeout=0.1)])
+        store._transfer("reads", 8, iter([client.pull_async(job, 0, ["w"], timeout=0.1)]))
 
 
-def first(register, state):
-    return unpack(register.first(lambda: pack(state))[1])
+def first(store, state):
+    return unpack(store.first(lambda: pack(state))[1])
 
 
 def begin_to_write(client, part, chunks):
@@ -82,18 +82,18 @@ def begin_to_write(client, part, chunks):
     return client.create_job(part, [gradfold.Node("", a.shape, "i64") for a in arrays], 1), arrays
 
 
-def test_who_comes_first_decides(register):
-    assert [first(register, text) for text in ("mine", "late")] == ["mine", "mine"]
+def test_who_comes_first_decides(store):
+    assert [first(store, text) for text in ("mine", "late")] == ["mine", "mine"]
 
 
 def test_all_agree_on_one_state_after_a_dead_writer(client, name, monkeypatch):
     """They do not wait for their timeout, and the writer cannot complete its state later."""
-    monkeypatch.setattr(_register, "_SILENT_SECONDS", 0.001)
+    monkeypatch.setattr(_store, "_SILENT_SECONDS", 0.001)
     states, found = Parts(name).states, []
     dead, arrays = begin_to_write(client, states[0], 1)
     for i in range(6):
         threading.Thread(daemon=True, target=lambda i=i: found.append(
-            first(_register.Register(client, states, patience=3600), i))).start()
+            first(_store.Store(client, states, patience=3600), i))).start()
     wait_until(lambda: len(found) == 6, "all states")
     assert len(set(found)) == 1
     with pytest.raises(gradfold.StaleRound):
@@ -111,20 +111,20 @@ def test_a_slow_writer_is_not_replaced(client, name):
 
     thread = threading.Thread(target=write)
     thread.start()
-    other = _register.Register(client, Parts(name).states, patience=1.5)
+    other = _store.Store(client, Parts(name).states, patience=1.5)
     assert other.first(lambda: pack("new"))[1].view(np.int64).tolist() == list(range(20))
     thread.join()
 
 
 @pytest.mark.parametrize("changed", [0, 1, 3])
-def test_only_the_chunks_travel_that_a_reader_lacks(register, running, name, monkeypatch, changed):
-    monkeypatch.setattr(_register, "CHUNK", 1 << 16)
+def test_only_the_chunks_travel_that_a_reader_lacks(store, running, name, monkeypatch, changed):
+    monkeypatch.setattr(_store, "CHUNK", 1 << 16)
     weights = np.frombuffer(os.urandom(1_000_001), np.uint8).copy()
-    first(register, ["first", weights])
+    first(store, ["first", weights])
     mine = weights.copy()
     mine[200_000 * np.arange(changed)] ^= 1
     with Proxy(running.address) as proxy, \
             gradfold.connect(proxy.address, shared_memory=False) as far:
-        text, found = first(_register.Register(far, Parts(name).states), ["a longer text", mine])
+        text, found = first(_store.Store(far, Parts(name).states), ["a longer text", mine])
     assert text == "first" and np.array_equal(found, weights)
     assert proxy.bytes >> 16 == changed
