@@ -1,5 +1,6 @@
 #include "environment/environment.h"
 
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -11,7 +12,7 @@ enum code token_of_environment(char text[static TOKEN_TEXT_MAX], struct error *e
     if (given != NULL && strlen(given) >= TOKEN_TEXT_MAX)
         return error_set(error, CODE_INVALID_ARGUMENT, "GRADFOLD_TOKEN is too long");
     if (given != NULL && given[0] != '\0')
-        memcpy(text, given, strlen(given) + 1);
+        snprintf(text, TOKEN_TEXT_MAX, "%.*s", (int)strcspn(given, "\r\n"), given);
     else if (file != NULL && file[0] != '\0')
         return token_read(file, text, error);
     return CODE_OK;

@@ -49,7 +49,8 @@ bool link_init(struct link *link, const struct address *address, const char *tex
     arena_init(&link->arena, 0); /* reply_receive() sets the limit */
     link->in = malloc(LINK_IN_BYTES);
     link->name = options->name != NULL ? strdup(options->name) : NULL;
-    link->token = options->token != NULL ? strdup(options->token) : NULL;
+    if (options->token != NULL) /* A token that was read from a file ends with a newline. */
+        link->token = strndup(options->token, strcspn(options->token, "\r\n"));
     link->token_file = options->token_file != NULL ? strdup(options->token_file) : NULL;
     return link->in != NULL && (options->name == NULL || link->name != NULL) &&
            (options->token == NULL || link->token != NULL) &&

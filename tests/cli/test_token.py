@@ -31,6 +31,11 @@ class Tokens(Case):
     def may(self, token):
         return re.search("^may +(.*)$", self.show(token), re.M)[1]
 
+    def test_a_token_may_end_with_a_newline(self):
+        token = self.new()
+        self.assertEqual(self.id_of(token + "\n"), self.id_of(token))
+        self.run_tool("jobs", GRADFOLD_TOKEN=token + "\n")
+
     def test_a_new_token_is_for_one_training(self):
         line = self.output("token", "new", "--identity", self.server.identity, "--job", "digits-1")
         token = re.fullmatch(r"export GRADFOLD_TOKEN=(gf1,\S+,job=digits-1,role=\S+)\n", line)[1]
