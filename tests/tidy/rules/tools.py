@@ -1,4 +1,5 @@
-"""Rules that other programs check: clang-format for C, shellcheck for shell scripts."""
+"""Rules that other programs check: clang-format for C, shellcheck for shell scripts, and flake8
+for the Python package."""
 
 import os
 import re
@@ -40,3 +41,17 @@ def shellcheck(sources, top):
     for match in re.finditer(r"^(.+?):(\d+):\d+: \w+: (.*)$", done.stdout, re.MULTILINE):
         path, line, message = match.groups()
         yield by_path[os.path.normpath(path)].at(int(line), "shellcheck", message)
+
+
+def flake8(sources, top):
+    by_path = {s.path: s for s in sources
+               if s.path.startswith("client/python/") and s.path.endswith(".py")}
+    if not by_path:
+        return
+    # E501: line_columns checks the length of lines.
+    done = _run(["flake8", "--isolated", "--jobs=1", "--extend-ignore=E501", *sorted(by_path)], top)
+    for match in re.finditer(r"^(.+?):(\d+):\d+: (.*)$", done.stdout, re.MULTILINE):
+        path, line, message = match.groups()
+        yield by_path[path].at(int(line), "flake8", message)
+    if done.returncode != 0 and not done.stdout:
+        raise Missing(f"flake8 failed: {done.stderr}")
