@@ -16,6 +16,7 @@ gradfold_layer(proto
         descriptors.c
         frame.c
         header.c
+        ip_address.c
         transport.c
         ${generated}/gradfold.pb-c.c
         ${generated}/gradfold.pb-c.h

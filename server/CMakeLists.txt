@@ -6,7 +6,6 @@ endforeach()
 
 # A server as a library, and the process that runs one.
 add_library(gradfold_server STATIC
-    addresses.c
     default_state.c
     logging.c
     loops.c
@@ -19,5 +18,5 @@ target_include_directories(gradfold_server PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_link_libraries(gradfold_server PUBLIC net admin store access tls core fold log options base
     PkgConfig::UV Threads::Threads)
 
-add_executable(gradfoldd main.c notify.c)
+add_executable(gradfoldd main.c)
 target_link_libraries(gradfoldd PRIVATE gradfold_server m)

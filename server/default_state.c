@@ -1,14 +1,11 @@
-#include "default_state.h"
-
+/* The state directory of a server that was started without --state-dir. */
 #include <errno.h>
 #include <libgen.h>
 #include <limits.h>
 #include <stdio.h>
-#include <string.h>
-#include <sys/socket.h>
 #include <unistd.h>
 
-#include "store/store.h"
+#include "root.h"
 #include "tls/identity.h"
 
 enum {
@@ -17,16 +14,12 @@ enum {
 
 /* Does another server use the address? Then this one cannot start, and must not wait for the state
  * directory of the other one. */
-static bool is_in_use(const struct listen_address *address)
+static bool is_in_use(struct ip_address *address)
 {
-    int on = 1;
-    int fd = socket(address->any.sa_family, SOCK_STREAM | SOCK_CLOEXEC, 0);
-    if (fd < 0)
-        return false;
-    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
-    bool used = bind(fd, &address->any, address->length) != 0 && errno == EADDRINUSE;
-    close(fd);
-    return used;
+    const int fd = ip_address_bind(address, 0);
+    if (fd >= 0)
+        close(fd);
+    return fd < 0 && errno == EADDRINUSE;
 }
 
 static enum code choose_folder(const struct server_options *o, char path[static OPTIONS_PATH_MAX],
@@ -44,7 +37,7 @@ static enum code choose_folder(const struct server_options *o, char path[static 
 void default_state_choose(struct server_options *o, struct log *log)
 {
     struct error error;
-    if (listen_address_port(&o->listen[0]) == 0 || is_in_use(&o->listen[0]) ||
+    if (ip_address_port(&o->listen[0]) == 0 || is_in_use(&o->listen[0]) ||
         choose_folder(o, o->state_dir, &error) == CODE_OK)
         return;
     o->state_dir[0] = '\0';

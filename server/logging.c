@@ -2,7 +2,6 @@
  * refused request. Clients can cause any number of these lines. So the log has only LINES_A_SECOND,
  * after the first LINES_BURST, and one line that counts the others. */
 #include "access/gate.h"
-#include "core/watch.h"
 #include "root.h"
 
 enum {
@@ -18,15 +17,19 @@ static const char *const request_names[] = {[REQUEST_CREATE_JOB] = "create_job",
                                             [REQUEST_PULL] = "pull",
                                             [REQUEST_CLOSE_ROUND] = "close_round"};
 
+static const char *text_or_null(const char *text)
+{
+    return text[0] != '\0' ? text : NULL;
+}
+
 void logging_start(const struct server *s)
 {
-    struct listen_address address;
-    for (unsigned i = 0; server_address(s, i, &address); i++)
-        log_info(s->log, LOG_GROUP_NET, "listening", LOG_TEXT("address", address.text));
+    for (unsigned i = 0; i < s->options->n_listen; i++)
+        log_info(s->log, LOG_GROUP_NET, "listening", LOG_TEXT("address", s->listen[i].text));
     if (s->unix_path[0])
         log_info(s->log, LOG_GROUP_NET, "listening", LOG_TEXT("unix", s->unix_path));
-    if (server_admin_address(s, &address))
-        log_info(s->log, LOG_GROUP_ADMIN, "listening", LOG_TEXT("address", address.text));
+    if (s->admin)
+        log_info(s->log, LOG_GROUP_ADMIN, "listening", LOG_TEXT("address", s->admin_address.text));
     log_info(s->log, LOG_GROUP_SERVER, "started", LOG_TEXT("version", GRADFOLD_VERSION),
              LOG_TEXT("kernels", s->kernels), LOG_UINT("threads", s->options->threads),
              LOG_UINT("io_threads", s->n_loops), LOG_UINT("tensor_bytes", s->options->tensor_bytes),
@@ -85,14 +88,11 @@ static void logging_refusal(struct server *s, const struct reply *reply)
     enum log_level level = refusal_level(s, reply->error.code);
     if (!takes_line(s, level))
         return;
-    log_write(
-        s->log, level, LOG_GROUP_CORE, "request refused",
-        (const struct log_field[]){LOG_TEXT("request", request_names[reply->request]),
-                                   LOG_TEXT("code", code_name((int)reply->error.code)),
-                                   LOG_TEXT("reason", reply->error.message),
-                                   LOG_TEXT("job", reply->job_name[0] ? reply->job_name : NULL),
-                                   LOG_TEXT("peer", net_peer_name(reply->peer)),
-                                   LOG_UINT("id", reply->request_id), LOG_NONE});
+    log_at(s->log, level, LOG_GROUP_CORE, "request refused",
+           LOG_TEXT("request", request_names[reply->request]),
+           LOG_TEXT("code", code_name((int)reply->error.code)),
+           LOG_TEXT("reason", reply->error.message), LOG_TEXT("job", text_or_null(reply->job_name)),
+           LOG_TEXT("peer", net_peer_name(reply->peer)), LOG_UINT("id", reply->request_id));
 }
 
 /* Shows a refused push on the web page, unless clients handle this error themselves. */
@@ -111,22 +111,13 @@ static void logging_event(const struct server *s, const struct reply *reply)
 
 static void logging_created(struct server *s, const struct part *part)
 {
-    struct part_status status;
-    part_status(part, &status);
-    enum log_level level = status.helper ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO;
+    enum log_level level = part->helper ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO;
     if (!takes_line(s, level))
         return;
-    log_write(
-        s->log, level, LOG_GROUP_CORE, "job created",
-        (const struct log_field[]){
-            LOG_TEXT("job", status.job), LOG_TEXT("part", status.name[0] ? status.name : NULL),
-            LOG_UINT("nodes", status.tape->size), LOG_UINT("world_size", status.rules->world_size),
-            LOG_UINT("gradient_bytes", status.gradient_bytes), LOG_NONE});
-}
-
-static const char *text_or_null(const char *text)
-{
-    return text[0] != '\0' ? text : NULL;
+    log_at(s->log, level, LOG_GROUP_CORE, "job created", LOG_TEXT("job", part->job->name),
+           LOG_TEXT("part", text_or_null(part->name)), LOG_UINT("nodes", part->tape.size),
+           LOG_UINT("world_size", part->rules.world_size),
+           LOG_UINT("gradient_bytes", part->grads_bytes));
 }
 
 /* Writes who has changed a job by hand. */
@@ -198,19 +189,17 @@ void logging_reply(struct server *s, const struct reply *reply)
     else if (reply->request == REQUEST_CREATE_JOB && reply->created)
         logging_created(s, reply->part);
     else if (reply->request == REQUEST_DELETE_JOB)
-        logging_change(s, reply, part_round(reply->part, 0) ? "job ended" : "job deleted");
+        logging_change(s, reply, reply->part->deleted ? "job deleted" : "job ended");
     else if (reply->request == REQUEST_CLOSE_ROUND)
         logging_change(s, reply, "round closed without missing workers");
 }
 
 void logging_round(const struct server *s, const struct round *round)
 {
-    struct round_status status;
-    round_status(round, &status);
-    log_debug(s->log, LOG_GROUP_CORE, "round closed", LOG_TEXT("job", status.job),
-              LOG_UINT("round", status.number), LOG_UINT("final_workers", status.final_workers),
-              LOG_UINT("pushes", status.pushes), LOG_UINT("bytes", status.bytes),
-              LOG_UINT("ms", status.closed_ms - status.opened_ms));
+    log_debug(s->log, LOG_GROUP_CORE, "round closed", LOG_TEXT("job", round->part->job->name),
+              LOG_UINT("round", round->number), LOG_UINT("final_workers", round->n_final),
+              LOG_UINT("pushes", round->pushes), LOG_UINT("bytes", round->bytes),
+              LOG_UINT("ms", round->closed_ms - round->opened_ms));
 }
 
 static void logging_admitted(struct server *s, const struct net_note *note)
@@ -244,9 +233,8 @@ void logging_note(void *loop, const struct net_note *note)
     }
     enum log_level level = note->kind == NET_REFUSED ? LOG_LEVEL_INFO : LOG_LEVEL_WARN;
     if (takes_line(s, level))
-        log_write(s->log, level, LOG_GROUP_NET, messages[note->kind],
-                  (const struct log_field[]){LOG_TEXT("code", code_name((int)note->error->code)),
-                                             LOG_TEXT("reason", note->error->message),
-                                             LOG_TEXT("peer", note->peer),
-                                             LOG_UINT("id", note->request_id), LOG_NONE});
+        log_at(s->log, level, LOG_GROUP_NET, messages[note->kind],
+               LOG_TEXT("code", code_name((int)note->error->code)),
+               LOG_TEXT("reason", note->error->message), LOG_TEXT("peer", note->peer),
+               LOG_UINT("id", note->request_id));
 }

@@ -18,12 +18,13 @@
 #include <sys/signalfd.h>
 #include <unistd.h>
 #if defined(__x86_64__)
+#include <stddef.h>
+#include <sys/socket.h>
+#include <sys/un.h>
 #include <xmmintrin.h>
 #endif
 
-#include "default_state.h"
 #include "fold/fold.h"
-#include "notify.h"
 #include "server.h"
 #include "store/store.h"
 
@@ -109,6 +110,26 @@ static int process_open_signals(void)
     return signalfd(-1, &set, SFD_NONBLOCK | SFD_CLOEXEC);
 }
 
+/* Tells systemd the state of a service with Type=notify. A lost datagram does no harm: systemd then
+ * restarts the service. */
+static void notify_systemd(const char *state)
+{
+    struct sockaddr_un address = {.sun_family = AF_UNIX};
+    const char *path = getenv("NOTIFY_SOCKET");
+    const size_t n = path == NULL ? 0 : strlen(path);
+    const int fd = n == 0 || n >= sizeof address.sun_path
+                       ? -1
+                       : socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
+    if (fd < 0)
+        return;
+    memcpy(address.sun_path, path, n);
+    if (path[0] == '@') /* an abstract address */
+        address.sun_path[0] = '\0';
+    (void)!sendto(fd, state, strlen(state), MSG_NOSIGNAL, (const struct sockaddr *)&address,
+                  (socklen_t)(offsetof(struct sockaddr_un, sun_path) + n));
+    close(fd);
+}
+
 static void process_stop(struct process *p)
 {
     notify_systemd("STOPPING=1");
@@ -146,7 +167,8 @@ static void process_on_stopped(void *ctx)
 /* systemd waits for READY=1 without a limit, because a large state needs time. */
 static void process_report(struct process *p)
 {
-    const uint64_t watchdog_ms = notify_watchdog_ms();
+    const char *watchdog_us = getenv("WATCHDOG_USEC");
+    const uint64_t watchdog_ms = watchdog_us == NULL ? 0 : strtoull(watchdog_us, NULL, 10) / 1000;
     notify_systemd("READY=1");
     if (watchdog_ms > 0)
         uv_timer_start(&p->watchdog, process_on_watchdog, watchdog_ms / 3, watchdog_ms / 3);

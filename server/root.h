@@ -1,11 +1,11 @@
-/* What server.c, loops.c, step.c, logging.c and addresses.c share. */
+/* What the files of this folder share. */
 #pragma once
 
 #include <limits.h>
 
 #include "admin/admin.h"
 #include "admin/history.h"
-#include "core/core.h"
+#include "core/round.h"
 #include "net/handshake.h"
 #include "net/net.h"
 #include "server.h"
@@ -33,6 +33,8 @@ struct server {
     const struct server_options *options;
     const char *kernels;
     struct log *log;
+    struct ip_address listen[OPTIONS_LISTEN_MAX]; /* as in the options, with the chosen ports */
+    struct ip_address admin_address;
     char unix_path[PATH_MAX + OPTIONS_UNIX_PATH_MAX]; /* absolute; "": none */
 
     atomic_uint lines; /* that clients have caused: see logging.c. Used by all threads */
@@ -92,16 +94,10 @@ void server_numbers(void *server, struct admin_numbers *numbers);
 MUST_USE enum code secrets_open(struct server *server, struct error *error);
 void secrets_free(struct server *server);
 
-/* Reads the files of the credentials again, if they have changed. server: a struct server. Any
- * thread can call this function. */
-void secrets_refresh(void *server);
+/* -- default_state.c -- */
 
-/* -- addresses.c -- */
-
-/* Writes one line for each address: "listen ADDR:PORT", "admin ADDR:PORT" or "unix PATH". Readers
- * see the whole file or none. */
-MUST_USE enum code port_file_write(const struct server *server, const char *path,
-                                   struct error *error);
+/* Deletes the empty state directory, and the folders above it that were made for it. */
+void default_state_delete(const struct server_options *options);
 
 /* -- logging.c: lines in the log -- */
 
@@ -128,10 +124,8 @@ uint64_t server_now_ms(void);
  * the loop, which is a struct io_loop. */
 void server_submit(void *loop, const struct event *event);
 
-void server_on_tick(uv_timer_t *timer);
-
-/* Sets the timer to wake_at_ms. In the first loop's thread. */
-void server_set_tick(struct server *server);
+/* Sets the timer of the next tick to wake_at_ms, which another loop has changed. */
+void server_on_wakeup(uv_async_t *wakeup);
 
 /* -- writers.c: threads that write the state to a disk -- */
 

@@ -11,6 +11,7 @@
 #include <unistd.h>
 
 #include "access/gate.h"
+#include "proto/transport.h"
 #include "root.h"
 #include "store/owner.h"
 #include "tls/credentials.h"
@@ -18,9 +19,9 @@
 
 static bool are_needed(const struct server_options *o)
 {
-    bool reachable = o->has_admin && !listen_address_is_loopback(&o->admin);
+    bool reachable = o->has_admin && !address_is_loopback(&o->admin.any);
     for (unsigned i = 0; i < o->n_listen; i++)
-        reachable = reachable || !listen_address_is_loopback(&o->listen[i]);
+        reachable = reachable || !address_is_loopback(&o->listen[i].any);
     return reachable || o->local_needs_token || o->tls_cert[0];
 }
 
@@ -84,9 +85,8 @@ static void refresh_tokens(struct server *s)
                   LOG_TEXT("reason", error.message));
 }
 
-void secrets_refresh(void *server)
+void server_refresh(struct server *s)
 {
-    struct server *s = server;
     if (!s->handshakes.gate)
         return;
     refresh_certificate(s);
@@ -122,8 +122,8 @@ enum code secrets_open(struct server *s, struct error *error)
     credentials_pin(s->handshakes.credentials, pin);
     s->handshakes.gate = gate_new(folder, pin, error);
     s->handshakes.local_needs_token = o->local_needs_token;
-    s->handshakes.refresh = secrets_refresh;
-    s->handshakes.ctx = s;
+    s->handshakes.refresh = server_refresh;
+    s->handshakes.server = s;
     return s->handshakes.gate ? CODE_OK : error->code;
 }
 

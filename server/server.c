@@ -23,7 +23,6 @@
 #include <unistd.h>
 
 #include "base/segment.h"
-#include "default_state.h"
 #include "root.h"
 #include "tls/credentials.h"
 
@@ -44,11 +43,6 @@ static bool make_absolute(const char *path, char *absolute, size_t room)
         return false;
     snprintf(absolute, room, "%s%s%s", folder, relative ? "/" : "", path);
     return true;
-}
-
-static void server_on_wakeup(uv_async_t *wakeup)
-{
-    server_set_tick(wakeup->data);
 }
 
 static bool make_core(struct server *s)
@@ -110,13 +104,10 @@ static void make_handles(struct server *s)
 /* Does a later server need the state? */
 static bool has_jobs(const struct server *s)
 {
-    struct part_status status;
     for (const struct job *job = NULL; (job = core_next_job(s->core, job)) != NULL;)
-        for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;) {
-            part_status(part, &status);
-            if (status.ended_ms == 0 && status.rules->durability == DURABILITY_SERVER)
+        for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;)
+            if (job->ended_ms == 0 && part->rules.durability == DURABILITY_SERVER)
                 return true;
-        }
     return false;
 }
 
@@ -151,12 +142,8 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
     s->wake_at_ms = NO_WAKE;
     list_init(&s->done_actions);
     list_init(&s->held);
-    must(uv_cond_init(&s->writes) == 0); /* cannot fail on Linux */
     list_init(&s->tickets);
-    if (uv_mutex_init(&s->mutex) != 0) {
-        free(s);
-        return NULL;
-    }
+    must(uv_cond_init(&s->writes) == 0 && uv_mutex_init(&s->mutex) == 0); /* cannot fail on Linux */
     if (!make_core(s) || !loops_new(s, loop)) {
         free_parts(s);
         return NULL;
@@ -167,17 +154,6 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
 
 /* -- Start -- */
 
-static void state_numbers(const struct server *s, struct admin_numbers *numbers)
-{
-    if (!s->store)
-        return;
-    numbers->has_state = true;
-    numbers->state_restored_jobs = s->restored.jobs;
-    numbers->state_restored_pushes = s->restored.pushes;
-    numbers->state_deleted = s->handshakes.forgets;
-    store_space(s->store, &numbers->state_free_bytes, &numbers->state_size_bytes);
-}
-
 void server_numbers(void *server, struct admin_numbers *numbers)
 {
     const struct server *s = server;
@@ -185,7 +161,11 @@ void server_numbers(void *server, struct admin_numbers *numbers)
         (struct admin_numbers){.now_ms = server_now_ms(),
                                .connections_max = s->options->max_connections,
                                .insecure = s->options->insecure,
-                               .certificate_end_s = credentials_end_s(s->handshakes.credentials)};
+                               .certificate_end_s = credentials_end_s(s->handshakes.credentials),
+                               .has_state = s->store,
+                               .state_restored_jobs = s->restored.jobs,
+                               .state_restored_pushes = s->restored.pushes,
+                               .state_deleted = s->handshakes.forgets};
     for (unsigned i = 0; i < s->n_loops; i++) {
         const struct net_counters *c = &s->loops[i].counters;
         numbers->connections += atomic_load(&c->connections_open);
@@ -200,7 +180,8 @@ void server_numbers(void *server, struct admin_numbers *numbers)
         numbers->unauthenticated += counter_get(&c->unauthenticated);
         numbers->permission_denied += counter_get(&c->permission_denied);
     }
-    state_numbers(s, numbers);
+    if (s->store)
+        store_space(s->store, &numbers->state_free_bytes, &numbers->state_size_bytes);
 }
 
 /* Continues with the state of an earlier server. */
@@ -240,7 +221,6 @@ static enum code start_store(struct server *s, struct error *error)
 static enum code start_admin(struct server *s, struct error *error)
 {
     struct admin_config config = {
-        .address = &s->options->admin.any,
         .core = s->core,
         .mutex = &s->mutex,
         .fill = server_numbers,
@@ -255,7 +235,8 @@ static enum code start_admin(struct server *s, struct error *error)
     };
     if (!s->options->has_admin)
         return CODE_OK;
-    s->admin = admin_new(s->loops[0].uv, &config, error);
+    s->admin_address = s->options->admin;
+    s->admin = admin_new(s->loops[0].uv, &s->admin_address, &config, error);
     if (s->admin)
         return CODE_OK;
     error_prefix(error, "cannot serve HTTP on %s, see --admin: ", s->options->admin.text);
@@ -265,13 +246,34 @@ static enum code start_admin(struct server *s, struct error *error)
 static enum code start_listeners(struct server *s, struct error *error)
 {
     for (unsigned i = 0; i < s->options->n_listen; i++) {
-        enum code code = net_listen(s->nets[0], &s->options->listen[i].any, error);
-        if (code != CODE_OK)
-            return code;
+        s->listen[i] = s->options->listen[i];
+        if (net_listen(s->nets[0], &s->listen[i], error) != CODE_OK)
+            return error->code;
     }
     if (s->options->unix_path[0] == '\0')
         return CODE_OK;
     return net_listen_unix(s->nets[0], s->options->unix_path, (mode_t)s->options->unix_mode, error);
+}
+
+/* Writes one line for each address. Readers see the whole file or none. */
+static enum code write_port_file(const struct server *s, const char *path, struct error *error)
+{
+    char temporary[OPTIONS_PATH_MAX + 32];
+    snprintf(temporary, sizeof temporary, "%s.%ld.new", path, (long)getpid());
+    FILE *file = fopen(temporary, "we");
+    if (!file)
+        return error_system(error, "write port file '%s'", path);
+    for (unsigned i = 0; i < s->options->n_listen; i++)
+        fprintf(file, "listen %s\n", s->listen[i].text);
+    if (s->admin)
+        fprintf(file, "admin %s\n", s->admin_address.text);
+    if (s->unix_path[0])
+        fprintf(file, "unix %s\n", s->unix_path);
+    if (fclose(file) == 0 && rename(temporary, path) == 0)
+        return CODE_OK;
+    error_system(error, "write port file '%s'", path);
+    unlink(temporary);
+    return error->code;
 }
 
 /* The server can go on, but must not promise more than it can keep. */
@@ -303,7 +305,7 @@ static void server_on_second(uv_timer_t *timer)
     struct server *s = timer->data;
     if (s->options->idle_exit_ms > 0)
         check_idle(s);
-    secrets_refresh(s);
+    server_refresh(s);
     check_store(s);
     logging_count(s);
     if (!s->history)
@@ -331,7 +333,7 @@ enum code server_start(struct server *s, struct error *error)
     if (code == CODE_OK)
         code = start_admin(s, error);
     if (code == CODE_OK && port_file[0])
-        code = port_file_write(s, port_file, error);
+        code = write_port_file(s, port_file, error);
     if (code != CODE_OK)
         return code;
     if (s->admin)
@@ -340,11 +342,6 @@ enum code server_start(struct server *s, struct error *error)
     uv_timer_start(&s->second, server_on_second, SECOND_MS, SECOND_MS);
     logging_start(s);
     return CODE_OK;
-}
-
-void server_refresh(struct server *s)
-{
-    secrets_refresh(s);
 }
 
 bool server_turns(struct server *s)

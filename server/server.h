@@ -26,8 +26,7 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
  * CODE_INTERNAL: the state was damaged and is put aside. A new server can start. */
 MUST_USE enum code server_start(struct server *server, struct error *error);
 
-/* Reads certificates again, if their files have changed. That also happens when a client connects.
- */
+/* Reads certificates and tokens again, if their files have changed. Any thread can call this. */
 void server_refresh(struct server *server);
 
 /* Has each I/O loop made a turn since this function returned true? Call it from the first loop, at
@@ -39,8 +38,7 @@ bool server_turns(struct server *server);
  * call does nothing. */
 void server_stop(struct server *server);
 
-/* The address of the i-th listener, with its real port. Returns false if there is none. */
-bool server_address(const struct server *server, unsigned i, struct listen_address *address);
-
-/* The address of the admin interface. Returns false if there is none. */
-bool server_admin_address(const struct server *server, struct listen_address *address);
+/* Sets options->state_dir to a folder below the identity: one for each address, so that the servers
+ * of a user do not share one. Sets "" if the port is free to choose, because nobody finds such a
+ * server again, or if the folder cannot be used. */
+void default_state_choose(struct server_options *options, struct log *log);

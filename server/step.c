@@ -181,6 +181,15 @@ static uint64_t step_until_done(struct io_loop *l, const struct event *first)
 
 /* -- Ticks: one too many does no harm, so the timer is only ever set to an earlier time -- */
 
+static void server_on_tick(uv_timer_t *timer)
+{
+    struct server *s = timer->data;
+    uv_mutex_lock(&s->mutex);
+    s->wake_at_ms = NO_WAKE;
+    uv_mutex_unlock(&s->mutex);
+    server_submit(s->loops, &(struct event){.kind = EVENT_TICK});
+}
+
 static void set_tick(struct server *s)
 {
     uint64_t now_ms = uv_now(s->loops[0].uv);
@@ -189,8 +198,9 @@ static void set_tick(struct server *s)
                        s->wake_at_ms > now_ms ? s->wake_at_ms - now_ms : 0, 0);
 }
 
-void server_set_tick(struct server *s)
+void server_on_wakeup(uv_async_t *wakeup)
 {
+    struct server *s = wakeup->data;
     uv_mutex_lock(&s->mutex);
     set_tick(s);
     uv_mutex_unlock(&s->mutex);
@@ -206,15 +216,6 @@ static void need_tick(struct io_loop *l, uint64_t at_ms)
         set_tick(s);
     else
         uv_async_send(&s->wakeup);
-}
-
-void server_on_tick(uv_timer_t *timer)
-{
-    struct server *s = timer->data;
-    uv_mutex_lock(&s->mutex);
-    s->wake_at_ms = NO_WAKE;
-    uv_mutex_unlock(&s->mutex);
-    server_submit(s->loops, &(struct event){.kind = EVENT_TICK});
 }
 
 /* -- Events -- */

@@ -10,102 +10,21 @@
  *   The address is in use                   admin_new() fails.
  *   The process has no descriptors left     The server accepts again after 100 ms.
  *   A client does not read its answer       Step 4 begins after limits.stop_ms anyway. */
-#include "admin/admin.h"
-
 #include <errno.h>
 #include <stdlib.h>
-#include <string.h>
 #include <time.h>
 #include <unistd.h>
 
-#include "admin/tunnel.h"
+#include "admin/http.h"
 
 enum {
     BACKLOG = 128,
     ACCEPTS_PER_TURN = 16,
-    RETRY_MS = 100
+    RETRY_MS = 100,
+    STOP_CHECK_MS = 10
 };
 
-struct admin {
-    struct admin_context context;
-    struct http_server http;
-    struct tunnels tunnels;
-    int fd;
-    uv_poll_t listener;
-    uv_timer_t retry;      /* runs while accepting is paused, because descriptors are lacking */
-    uv_timer_t stop_timer; /* limits the time for answers in progress */
-    bool stopping;
-    unsigned open; /* the HTTP server, the tunnels and the handles that are not closed yet */
-    void (*closed)(void *context);
-    void *closed_context;
-};
-
-/* -- Stop -- */
-
-static void admin_release(struct admin *admin)
-{
-    if (--admin->open > 0)
-        return;
-    void (*closed)(void *) = admin->closed;
-    void *context = admin->closed_context;
-    free(admin);
-    if (closed != NULL)
-        closed(context);
-}
-
-static void admin_on_handle_closed(uv_handle_t *handle)
-{
-    admin_release(handle->data);
-}
-
-static void admin_on_http_closed(struct http_server *http)
-{
-    admin_release(list_entry(http, struct admin, http));
-}
-
-static void admin_on_tunnels_closed(struct tunnels *tunnels)
-{
-    admin_release(list_entry(tunnels, struct admin, tunnels));
-}
-
-static void admin_on_stop_timer(uv_timer_t *timer)
-{
-    struct admin *admin = timer->data;
-    uv_close((uv_handle_t *)&admin->stop_timer, admin_on_handle_closed);
-    tunnels_close(&admin->tunnels);
-    http_close(&admin->http);
-}
-
-void admin_stop(struct admin *admin, void (*closed)(void *context), void *context)
-{
-    must(!admin->stopping);
-    admin->closed = closed;
-    admin->closed_context = context;
-    admin->stopping = true;
-    admin->context.state = ADMIN_STOPPING;
-    uv_close((uv_handle_t *)&admin->listener, admin_on_handle_closed);
-    uv_close((uv_handle_t *)&admin->retry, admin_on_handle_closed);
-    close(admin->fd);
-    uint64_t wait_ms = admin->http.answering > 0 ? admin->context.config.limits.stop_ms : 0;
-    uv_timer_start(&admin->stop_timer, admin_on_stop_timer, wait_ms, 0);
-}
-
-/* -- Accept connections -- */
-
-static void admin_on_connection(uv_poll_t *poll, int status, int events);
-
-static void admin_poll(struct admin *admin)
-{
-    if (uv_is_active((uv_handle_t *)&admin->retry))
-        uv_poll_stop(&admin->listener);
-    else
-        uv_poll_start(&admin->listener, UV_READABLE, admin_on_connection);
-}
-
-static void admin_on_retry(uv_timer_t *timer)
-{
-    admin_poll(timer->data);
-}
+static void admin_on_retry(uv_timer_t *timer);
 
 static void admin_on_connection(uv_poll_t *poll, int status, int events)
 {
@@ -113,127 +32,108 @@ static void admin_on_connection(uv_poll_t *poll, int status, int events)
     (void)status;
     (void)events;
     for (int i = 0; i < ACCEPTS_PER_TURN; i++) {
-        struct sockaddr_storage peer;
-        socklen_t length = sizeof peer;
-        int fd =
-            accept4(admin->fd, (struct sockaddr *)&peer, &length, SOCK_NONBLOCK | SOCK_CLOEXEC);
-        if (fd >= 0 && admin->context.http_connections >= admin->context.config.limits.connections)
-            http_drop_oldest(&admin->http);
-        if (fd >= 0 && admin->tunnels.credentials)
-            tunnels_add(&admin->tunnels, fd, (const struct sockaddr *)&peer, length);
-        else if (fd >= 0)
-            http_add(&admin->http, fd, (const struct sockaddr *)&peer, length);
-        else if (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM)
-            uv_timer_start(&admin->retry, admin_on_retry, RETRY_MS, 0);
-        if (fd < 0 && errno != ECONNABORTED && errno != EINTR)
-            break;
+        struct ip_address peer = {.length = sizeof peer.v6};
+        int fd = accept4(admin->fd, &peer.any, &peer.length, SOCK_NONBLOCK | SOCK_CLOEXEC);
+        if (fd < 0 && (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM)) {
+            uv_poll_stop(poll);
+            uv_timer_start(&admin->timer, admin_on_retry, RETRY_MS, 0);
+        }
+        if (fd < 0)
+            return; /* the loop calls again if other clients wait */
+        if (admin->n_connections >= admin->config.limits.connections)
+            http_drop_oldest(admin);
+        if (admin->config.credentials)
+            tunnels_add(admin, fd, &peer);
+        else
+            http_add(admin, fd, &peer);
     }
-    admin_poll(admin);
 }
 
-static void admin_on_http_changed(struct http_server *http)
+static void admin_on_retry(uv_timer_t *timer)
 {
-    struct admin *admin = list_entry(http, struct admin, http);
-    if (admin->stopping && http->answering == 0)
-        uv_timer_start(&admin->stop_timer, admin_on_stop_timer, 0, 0);
+    struct admin *admin = timer->data;
+    uv_poll_start(&admin->listener, UV_READABLE, admin_on_connection);
 }
 
-/* -- Start -- */
-
-/* An IPv6 socket accepts IPv6 only, so that 0.0.0.0 and [::] are different addresses. */
-static int admin_listen(const struct sockaddr *address)
+static void admin_configure(struct admin *admin, const struct admin_config *config)
 {
-    int on = 1;
-    bool ipv6 = address->sa_family == AF_INET6;
-    int fd = socket(address->sa_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
-    if (fd < 0)
-        return -1;
-    if (setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on) == 0 &&
-        (!ipv6 || setsockopt(fd, IPPROTO_IPV6, IPV6_V6ONLY, &on, sizeof on) == 0) &&
-        bind(fd, address, ipv6 ? sizeof(struct sockaddr_in6) : sizeof(struct sockaddr_in)) == 0 &&
-        listen(fd, BACKLOG) == 0)
-        return fd;
-    int reason = errno;
-    close(fd);
-    errno = reason;
-    return -1;
-}
-
-static void admin_configure(struct admin_context *context, const struct admin_config *config)
-{
-    struct admin_limits *limits = &context->config.limits;
+    struct admin_limits *limits = &admin->config.limits;
     struct timespec now;
     clock_gettime(CLOCK_REALTIME, &now);
-    context->started_s = (double)now.tv_sec + (double)now.tv_nsec / 1e9;
-    context->config = *config;
-    context->config.address = NULL;
+    admin->started_s = (double)now.tv_sec + (double)now.tv_nsec / 1e9;
+    admin->config = *config;
     limits->connections = limits->connections == 0 ? 64 : limits->connections;
     limits->idle_s = limits->idle_s == 0 ? 10 : limits->idle_s;
     limits->request_ms = limits->request_ms == 0 ? 60000 : limits->request_ms;
     limits->stop_ms = limits->stop_ms == 0 ? 1000 : limits->stop_ms;
+    list_init(&admin->tunnels);
+    uv_random(NULL, NULL, &admin->crowd.seed, sizeof admin->crowd.seed, 0, NULL);
 }
 
 /* Returns an error of libuv. The admin is then freed, or will be by the loop. */
 static int admin_start(struct admin *admin, uv_loop_t *loop)
 {
-    admin->http.changed = admin_on_http_changed;
-    admin->http.closed = admin_on_http_closed;
-    int status = http_start(&admin->http, loop, &admin->context);
+    int status = http_start(admin, loop);
     if (status < 0) {
         free(admin);
         return status;
     }
     status = uv_poll_init(loop, &admin->listener, admin->fd);
     if (status < 0) {
-        admin->open = 1;
-        http_close(&admin->http);
+        http_close(admin);
         return status;
     }
-    uv_timer_init(loop, &admin->retry);
-    uv_timer_init(loop, &admin->stop_timer);
-    admin->listener.data = admin->retry.data = admin->stop_timer.data = admin;
-    admin->tunnels = (struct tunnels){.http = &admin->http,
-                                      .credentials = admin->context.config.credentials,
-                                      .loop = loop,
-                                      .max = admin->context.config.limits.connections,
-                                      .closed = admin_on_tunnels_closed};
-    list_init(&admin->tunnels.open);
-    uv_random(NULL, NULL, &admin->tunnels.crowd.seed, sizeof admin->tunnels.crowd.seed, 0, NULL);
-    admin->open = 5;
-    admin_poll(admin);
+    uv_timer_init(loop, &admin->timer);
+    admin->listener.data = admin->timer.data = admin;
+    admin->open += 2;
+    uv_poll_start(&admin->listener, UV_READABLE, admin_on_connection);
     return 0;
 }
 
-struct admin *admin_new(uv_loop_t *loop, const struct admin_config *config, struct error *error)
+struct admin *admin_new(uv_loop_t *loop, struct ip_address *address,
+                        const struct admin_config *config, struct error *error)
 {
-    int fd = admin_listen(config->address);
+    int fd = ip_address_bind(address, BACKLOG);
     if (fd < 0) {
-        error_set(error, CODE_UNAVAILABLE, "cannot listen: %s", strerror(errno));
+        error_system(error, "listen");
         return NULL;
     }
     struct admin *admin = calloc(1, sizeof *admin);
     int status = UV_ENOMEM;
     if (admin != NULL) {
         admin->fd = fd;
-        admin_configure(&admin->context, config);
+        admin_configure(admin, config);
         status = admin_start(admin, loop);
     }
-    if (status < 0) {
-        error_set(error, CODE_UNAVAILABLE, "cannot start the HTTP server: %s", uv_strerror(status));
-        close(fd);
-        return NULL;
-    }
-    return admin;
+    if (status == 0)
+        return admin;
+    error_set(error, CODE_UNAVAILABLE, "cannot start the HTTP server: %s", uv_strerror(status));
+    close(fd);
+    return NULL;
 }
 
 void admin_set_state(struct admin *admin, enum admin_state state)
 {
-    admin->context.state = state;
+    admin->state = state;
 }
 
-bool admin_address(const struct admin *admin, struct sockaddr_storage *address)
+static void admin_on_stop_check(uv_timer_t *timer)
 {
-    socklen_t length = sizeof *address;
-    memset(address, 0, sizeof *address);
-    return getsockname(admin->fd, (struct sockaddr *)address, &length) == 0;
+    struct admin *admin = timer->data;
+    if (admin->answering > 0 && uv_now(timer->loop) < admin->stop_by_ms)
+        return;
+    uv_close((uv_handle_t *)timer, http_on_closed);
+    tunnels_close(admin);
+    http_close(admin);
+}
+
+void admin_stop(struct admin *admin, void (*closed)(void *context), void *context)
+{
+    admin->closed = closed;
+    admin->closed_context = context;
+    admin->state = ADMIN_STOPPING;
+    admin->stop_by_ms = uv_now(admin->timer.loop) + admin->config.limits.stop_ms;
+    uv_close((uv_handle_t *)&admin->listener, http_on_closed);
+    close(admin->fd);
+    uv_timer_start(&admin->timer, admin_on_stop_check, 0, STOP_CHECK_MS);
 }

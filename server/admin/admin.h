@@ -6,19 +6,19 @@
  *   /v1/jobs        all jobs as JSON
  *   /v1/jobs/NAME   one job as JSON: spec, rounds, final and missing workers; ?nodes=0 omits nodes
  *
- * With credentials, clients on other machines must use TLS (tunnel.h).
+ * With credentials, clients on other machines must use TLS (tunnel.c).
  *
  * The admin server runs on a libuv loop. It locks the core for a short part of an answer at a time,
  * so that a slow client delays nobody else. */
 #pragma once
 
-#include <netinet/in.h>
 #include <uv.h>
 
 #include "base/error.h"
 #include "base/must.h"
 #include "core/core.h"
 #include "log/log.h"
+#include "proto/ip_address.h"
 
 /* Limits for HTTP clients. 0 selects the default. */
 struct admin_limits {
@@ -49,14 +49,12 @@ struct credentials;
 struct gate;
 struct history;
 
-/* All pointers except `address` are borrowed until the admin server is closed. */
+/* All pointers are borrowed until the admin server is closed. */
 struct admin_config {
-    const struct sockaddr *address; /* borrowed for the call; port 0 selects a free port */
     const struct core *core;
-    uv_mutex_t *mutex; /* protects the core; may be NULL */
+    uv_mutex_t *mutex; /* protects the core */
     const struct history *history;
-    void (*fill)(void *context,
-                 struct admin_numbers *numbers); /* all numbers are 0 before the call */
+    void (*fill)(void *context, struct admin_numbers *numbers); /* sets all numbers */
     void *context;
     struct log *log; /* may be NULL */
     /* For https. Clients on other machines must use it, and need a token. NULL: they need not. */
@@ -77,15 +75,13 @@ enum admin_state {
 struct admin;
 
 /* Listens and answers requests from the next turn of the loop on, in the state ADMIN_STARTING.
- * Returns NULL on failure. The loop must run once more then, to close handles. */
-MUST_USE struct admin *admin_new(uv_loop_t *loop, const struct admin_config *config,
-                                 struct error *error);
+ * Replaces port 0 of the address by the chosen port. Returns NULL on failure.
+ * The loop must run once more then, to close handles. */
+MUST_USE struct admin *admin_new(uv_loop_t *loop, struct ip_address *address,
+                                 const struct admin_config *config, struct error *error);
 
 /* Sets the answer of /readyz. */
 void admin_set_state(struct admin *admin, enum admin_state state);
-
-/* Gets the address with the port that the system selected. */
-bool admin_address(const struct admin *admin, struct sockaddr_storage *address);
 
 /* Stops accepting connections, waits for answers in progress, and frees the admin server. Then
  * calls closed(context) from the loop. */

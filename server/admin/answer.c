@@ -1,14 +1,14 @@
-#include "admin/answer.h"
-
+/* Answers that are written in pieces. */
 #include <string.h>
+
+#include "admin/http.h"
 
 static ssize_t answer_read(void *context, uint64_t position, char *out, size_t room)
 {
-    struct answer *a = context;
+    struct long_answer *a = context;
     (void)position;
     while (a->sent == a->text.length && !a->complete && !a->text.failed) {
-        text_clear(&a->text);
-        a->sent = 0;
+        a->text.length = a->sent = 0;
         a->write(a);
     }
     if (a->text.failed)
@@ -24,12 +24,12 @@ static ssize_t answer_read(void *context, uint64_t position, char *out, size_t r
 
 static void answer_free(void *context)
 {
-    struct answer *a = context;
+    struct long_answer *a = context;
     text_free(&a->text);
     a->free(a);
 }
 
-struct MHD_Response *answer_response(struct answer *answer)
+struct MHD_Response *answer_response(struct long_answer *answer)
 {
     struct MHD_Response *response = MHD_create_response_from_callback(
         MHD_SIZE_UNKNOWN, PIECE_BYTES, answer_read, answer, answer_free);

@@ -18,8 +18,6 @@
 #include <string.h>
 #include <sys/socket.h>
 
-#include "admin/route.h"
-
 enum {
     CONNECTION_BYTES = 16384 /* memory of one connection for its request and answer */
 };
@@ -30,59 +28,12 @@ struct http_connection {
     int fd;
 };
 
-static void http_run(struct http_server *http);
-
-/* -- Deadlines -- */
-
-static void http_on_deadline(uv_timer_t *timer);
-
-static void http_set_timer(struct http_server *http)
-{
-    struct list *first = list_first(&http->connections);
-    if (http->closing)
-        return;
-    if (first == NULL) {
-        uv_timer_stop(&http->deadline);
-        return;
-    }
-    uint64_t now = uv_now(http->deadline.loop);
-    uint64_t deadline = list_entry(first, struct http_connection, link)->deadline_ms;
-    uv_timer_start(&http->deadline, http_on_deadline, deadline > now ? deadline - now : 0, 0);
-}
-
 /* All connections get the same time, so the list stays sorted when c moves to its end. */
-static void http_renew_deadline(struct http_server *http, struct http_connection *c)
+static void http_renew_deadline(struct admin *admin, struct http_connection *c)
 {
     list_remove(&c->link);
-    c->deadline_ms = uv_now(http->deadline.loop) + http->context->config.limits.request_ms;
-    list_append(&http->connections, &c->link);
-    http_set_timer(http);
-}
-
-/* libmicrohttpd notices the shutdown and closes the connection. */
-static void http_on_deadline(uv_timer_t *timer)
-{
-    struct http_server *http = timer->data;
-    struct list *first = list_first(&http->connections);
-    if (first == NULL)
-        return;
-    struct http_connection *c = list_entry(first, struct http_connection, link);
-    if (c->deadline_ms <= uv_now(timer->loop)) {
-        shutdown(c->fd, SHUT_RDWR);
-        http_renew_deadline(http, c);
-    }
-    http_set_timer(http);
-}
-
-void http_drop_oldest(struct http_server *http)
-{
-    struct list *first = list_first(&http->connections);
-    if (first == NULL)
-        return;
-    shutdown(list_entry(first, struct http_connection, link)->fd, SHUT_RDWR);
-    list_remove(first);
-    http_set_timer(http);
-    http_run(http);
+    c->deadline_ms = uv_now(admin->wakeup.loop) + admin->config.limits.request_ms;
+    list_append(&admin->connections, &c->link);
 }
 
 /* -- Callbacks of libmicrohttpd -- */
@@ -90,19 +41,19 @@ void http_drop_oldest(struct http_server *http)
 static void http_on_connection(void *context, struct MHD_Connection *connection,
                                void **socket_context, enum MHD_ConnectionNotificationCode what)
 {
-    struct http_server *http = context;
+    struct admin *admin = context;
     struct http_connection *c = *socket_context;
     if (what == MHD_CONNECTION_NOTIFY_STARTED) {
-        http->context->http_connections++;
+        admin->n_connections++;
         *socket_context = c = calloc(1, sizeof *c);
         if (c == NULL)
             return; /* this connection has only the idle timeout of libmicrohttpd */
         c->fd = MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
         list_init(&c->link);
-        http_renew_deadline(http, c);
+        http_renew_deadline(admin, c);
         return;
     }
-    http->context->http_connections--;
+    admin->n_connections--;
     if (c != NULL) {
         list_remove(&c->link);
         free(c);
@@ -116,32 +67,32 @@ static enum MHD_Result http_on_request(void *context, struct MHD_Connection *con
                                        const char *url, const char *method, const char *version,
                                        const char *upload, size_t *upload_size, void **request)
 {
-    struct http_server *http = context;
+    struct admin *admin = context;
     (void)version;
     (void)upload;
     if (*request != NULL)
-        return *upload_size > 0 ? MHD_NO : route_request(http->context, connection, method, url);
-    *request = http; /* not NULL, so that http_on_answered() counts the request */
-    http->answering++;
-    http->context->http_requests++;
-    log_debug(http->context->config.log, LOG_GROUP_ADMIN, "request", LOG_TEXT("method", method),
+        return *upload_size > 0 ? MHD_NO : route_request(admin, connection, method, url);
+    *request = admin; /* not NULL, so that http_on_answered() counts the request */
+    admin->answering++;
+    admin->requests++;
+    log_debug(admin->config.log, LOG_GROUP_ADMIN, "request", LOG_TEXT("method", method),
               LOG_TEXT("path", url));
-    return route_allows(method) ? MHD_YES : route_request(http->context, connection, method, url);
+    return route_allows(method) ? MHD_YES : route_request(admin, connection, method, url);
 }
 
 static void http_on_answered(void *context, struct MHD_Connection *connection, void **request,
                              enum MHD_RequestTerminationCode how)
 {
-    struct http_server *http = context;
+    struct admin *admin = context;
     (void)how;
     if (*request == NULL)
         return;
     *request = NULL;
-    http->answering--;
+    admin->answering--;
     const union MHD_ConnectionInfo *info =
         MHD_get_connection_info(connection, MHD_CONNECTION_INFO_SOCKET_CONTEXT);
     if (info != NULL && info->socket_context != NULL)
-        http_renew_deadline(http, info->socket_context);
+        http_renew_deadline(admin, info->socket_context);
 }
 
 /* Disables the decoding of %XX in libmicrohttpd. route.c decodes names, because it must refuse %00
@@ -157,32 +108,48 @@ static void http_on_message(void *context, const char *format, va_list args)
     __attribute__((format(printf, 2, 0)));
 static void http_on_message(void *context, const char *format, va_list args)
 {
-    struct http_server *http = context;
+    struct admin *admin = context;
     char message[256];
-    if (!log_wants(http->context->config.log, LOG_LEVEL_DEBUG))
+    if (!log_wants(admin->config.log, LOG_LEVEL_DEBUG))
         return;
     vsnprintf(message, sizeof message, format, args);
-    log_debug(http->context->config.log, LOG_GROUP_ADMIN, "message of libmicrohttpd",
+    log_debug(admin->config.log, LOG_GROUP_ADMIN, "message of libmicrohttpd",
               LOG_TEXT("detail", message));
 }
 
 /* -- Run libmicrohttpd -- */
 
+/* Shuts down the connections whose deadline is over; libmicrohttpd then closes them. Returns the
+ * time to the next deadline. UINT64_MAX: there is none. */
+static uint64_t http_expire(struct admin *admin)
+{
+    const uint64_t now_ms = uv_now(admin->wakeup.loop);
+    list_each (link, &admin->connections) {
+        const struct http_connection *c = list_entry(link, struct http_connection, link);
+        if (c->deadline_ms > now_ms)
+            return c->deadline_ms - now_ms;
+        shutdown(c->fd, SHUT_RDWR);
+        list_remove(link);
+    }
+    return UINT64_MAX;
+}
+
 static void http_on_wakeup(uv_timer_t *timer);
 static void http_on_turn(uv_idle_t *idle);
 
-static void http_run(struct http_server *http)
+static void http_run(struct admin *admin)
 {
     MHD_UNSIGNED_LONG_LONG wait_ms = 0;
-    MHD_run(http->daemon);
-    const bool waits = MHD_get_timeout(http->daemon, &wait_ms) == MHD_YES;
-    uv_timer_stop(&http->wakeup);
-    uv_idle_stop(&http->again);
-    if (waits && wait_ms == 0)
-        uv_idle_start(&http->again, http_on_turn);
-    else if (waits)
-        uv_timer_start(&http->wakeup, http_on_wakeup, wait_ms, 0);
-    http->changed(http);
+    MHD_run(admin->daemon);
+    const uint64_t deadline_ms = http_expire(admin);
+    if (MHD_get_timeout(admin->daemon, &wait_ms) != MHD_YES || deadline_ms < wait_ms)
+        wait_ms = deadline_ms;
+    uv_timer_stop(&admin->wakeup);
+    uv_idle_stop(&admin->again);
+    if (wait_ms == 0)
+        uv_idle_start(&admin->again, http_on_turn);
+    else if (wait_ms != UINT64_MAX)
+        uv_timer_start(&admin->wakeup, http_on_wakeup, wait_ms, 0);
 }
 
 static void http_on_wakeup(uv_timer_t *timer)
@@ -202,55 +169,64 @@ static void http_on_events(uv_poll_t *poll, int status, int events)
     http_run(poll->data);
 }
 
-int http_start(struct http_server *http, uv_loop_t *loop, struct admin_context *context)
+int http_start(struct admin *admin, uv_loop_t *loop)
 {
-    const struct admin_limits *limits = &context->config.limits;
-    http->context = context;
-    list_init(&http->connections);
-    http->daemon = MHD_start_daemon(
+    const struct admin_limits *limits = &admin->config.limits;
+    list_init(&admin->connections);
+    admin->daemon = MHD_start_daemon(
         MHD_USE_EPOLL | MHD_USE_NO_LISTEN_SOCKET | MHD_USE_ERROR_LOG, 0, NULL, NULL,
-        http_on_request, http, MHD_OPTION_EXTERNAL_LOGGER, http_on_message, http,
+        http_on_request, admin, MHD_OPTION_EXTERNAL_LOGGER, http_on_message, admin,
         MHD_OPTION_CONNECTION_LIMIT, limits->connections + 1, MHD_OPTION_CONNECTION_TIMEOUT,
         limits->idle_s, MHD_OPTION_CONNECTION_MEMORY_LIMIT, (size_t)CONNECTION_BYTES,
-        MHD_OPTION_NOTIFY_CONNECTION, http_on_connection, http, MHD_OPTION_NOTIFY_COMPLETED,
-        http_on_answered, http, MHD_OPTION_UNESCAPE_CALLBACK, http_keep_escapes, NULL,
+        MHD_OPTION_NOTIFY_CONNECTION, http_on_connection, admin, MHD_OPTION_NOTIFY_COMPLETED,
+        http_on_answered, admin, MHD_OPTION_UNESCAPE_CALLBACK, http_keep_escapes, NULL,
         MHD_OPTION_END);
-    if (http->daemon == NULL)
+    if (admin->daemon == NULL)
         return UV_ENOMEM;
-    const union MHD_DaemonInfo *info = MHD_get_daemon_info(http->daemon, MHD_DAEMON_INFO_EPOLL_FD);
-    int status = info == NULL ? UV_ENOTSUP : uv_poll_init(loop, &http->events, info->epoll_fd);
+    const union MHD_DaemonInfo *info = MHD_get_daemon_info(admin->daemon, MHD_DAEMON_INFO_EPOLL_FD);
+    int status = info == NULL ? UV_ENOTSUP : uv_poll_init(loop, &admin->events, info->epoll_fd);
     if (status < 0) {
-        MHD_stop_daemon(http->daemon);
+        MHD_stop_daemon(admin->daemon);
         return status;
     }
-    uv_idle_init(loop, &http->again);
-    uv_timer_init(loop, &http->wakeup);
-    uv_timer_init(loop, &http->deadline);
-    http->events.data = http->again.data = http->wakeup.data = http->deadline.data = http;
-    http->open = 4;
-    uv_poll_start(&http->events, UV_READABLE, http_on_events);
+    uv_idle_init(loop, &admin->again);
+    uv_timer_init(loop, &admin->wakeup);
+    admin->events.data = admin->again.data = admin->wakeup.data = admin;
+    admin->open = 3;
+    uv_poll_start(&admin->events, UV_READABLE, http_on_events);
     return 0;
 }
 
-void http_add(struct http_server *http, int fd, const struct sockaddr *peer, socklen_t length)
+void http_drop_oldest(struct admin *admin)
 {
-    MHD_add_connection(http->daemon, fd, peer, length); /* closes fd on failure */
-    http_run(http);
+    struct list *first = list_first(&admin->connections);
+    if (first == NULL)
+        return;
+    shutdown(list_entry(first, struct http_connection, link)->fd, SHUT_RDWR);
+    list_remove(first);
+    http_run(admin);
 }
 
-static void http_on_handle_closed(uv_handle_t *handle)
+void http_add(struct admin *admin, int fd, const struct ip_address *peer)
 {
-    struct http_server *http = handle->data;
-    if (--http->open == 0)
-        http->closed(http);
+    MHD_add_connection(admin->daemon, fd, &peer->any, peer->length); /* closes fd on failure */
+    http_run(admin);
 }
 
-void http_close(struct http_server *http)
+void http_on_closed(uv_handle_t *handle)
 {
-    http->closing = true;
-    uv_close((uv_handle_t *)&http->events, http_on_handle_closed);
-    uv_close((uv_handle_t *)&http->again, http_on_handle_closed);
-    uv_close((uv_handle_t *)&http->wakeup, http_on_handle_closed);
-    uv_close((uv_handle_t *)&http->deadline, http_on_handle_closed);
-    MHD_stop_daemon(http->daemon);
+    struct admin *admin = handle->data;
+    if (--admin->open > 0)
+        return;
+    if (admin->closed != NULL)
+        admin->closed(admin->closed_context);
+    free(admin);
+}
+
+void http_close(struct admin *admin)
+{
+    uv_close((uv_handle_t *)&admin->events, http_on_closed);
+    uv_close((uv_handle_t *)&admin->again, http_on_closed);
+    uv_close((uv_handle_t *)&admin->wakeup, http_on_closed);
+    MHD_stop_daemon(admin->daemon);
 }

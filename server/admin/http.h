@@ -1,37 +1,146 @@
-/* libmicrohttpd on a libuv loop, without a thread of its own. */
+/* What the files of this folder share. They call each other in one direction:
+ * admin.c → tunnel.c → http.c → route.c → metrics.c, history.c → job_json.c →
+ * answer.c, activity.c. */
 #pragma once
 
 #include <microhttpd.h>
-#include <stdbool.h>
-#include <uv.h>
 
-#include "admin/context.h"
-#include "base/list.h"
+#include "access/crowd.h"
+#include "access/gate.h"
+#include "admin/admin.h"
+#include "admin/text.h"
+#include "core/round.h"
 
-struct http_server {
-    struct admin_context *context; /* borrowed */
+struct admin {
+    struct admin_config config;
+    enum admin_state state;
+    double started_s;       /* seconds since 1970 */
+    struct visitor visitor; /* the client whose request is handled now */
+    unsigned open;          /* libuv handles and tunnels; the last one frees the admin */
+    void (*closed)(void *context);
+    void *closed_context;
+
+    int fd; /* the listening socket */
+    uv_poll_t listener;
+    uv_timer_t timer;    /* ends a pause of accepting, or continues a stop */
+    uint64_t stop_by_ms; /* when a stop does not wait for answers any more */
+
     struct MHD_Daemon *daemon;
     uv_poll_t events;        /* the epoll descriptor of libmicrohttpd */
     uv_idle_t again;         /* active while libmicrohttpd has more to do at once */
-    uv_timer_t wakeup;       /* the time at which libmicrohttpd wants to run again */
-    uv_timer_t deadline;     /* the earliest deadline of a connection */
-    struct list connections; /* struct http_connection, by deadline */
-    unsigned answering;      /* requests in progress */
-    unsigned open;           /* handles that are not closed yet */
-    bool closing;
-    /* The owner sets these callbacks. The loop calls them. */
-    void (*changed)(struct http_server *http); /* connections or requests began or ended */
-    void (*closed)(struct http_server *http);
+    uv_timer_t wakeup;       /* the next deadline, of libmicrohttpd or of a connection */
+    struct list connections; /* struct http_connection.link, by deadline */
+    unsigned n_connections;
+    unsigned answering; /* requests in progress */
+    uint64_t requests;  /* all requests since the start */
+
+    struct list tunnels; /* struct tunnel.link */
+    struct crowd crowd;  /* the tunnels, by the address of their client */
 };
 
-/* Returns 0 or an error of libuv. After an error there is nothing to close. */
-MUST_USE int http_start(struct http_server *http, uv_loop_t *loop, struct admin_context *context);
+/* Handlers hold the lock while they read the core. */
+static inline void admin_lock(const struct admin *admin)
+{
+    uv_mutex_lock(admin->config.mutex);
+}
 
-/* Closes the connection that has waited longest for a complete request. */
-void http_drop_oldest(struct http_server *http);
+static inline void admin_unlock(const struct admin *admin)
+{
+    uv_mutex_unlock(admin->config.mutex);
+}
+
+/* The time from since_ms to now_ms, or 0 if since_ms is later. */
+static inline uint64_t age_at(uint64_t now_ms, uint64_t since_ms)
+{
+    return now_ms > since_ms ? now_ms - since_ms : 0;
+}
+
+/* -- tunnel.c -- */
+
+/* Takes a new connection that may use TLS. */
+void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer);
+void tunnels_close(struct admin *admin);
+
+/* -- http.c -- */
+
+/* Returns 0 or an error of libuv. After an error there is nothing to close. */
+MUST_USE int http_start(struct admin *admin, uv_loop_t *loop);
 
 /* Serves a connection, and closes its descriptor at the end. */
-void http_add(struct http_server *http, int fd, const struct sockaddr *peer, socklen_t length);
+void http_add(struct admin *admin, int fd, const struct ip_address *peer);
 
-/* Closes all connections. The loop calls closed() later. */
-void http_close(struct http_server *http);
+/* Closes the connection that has waited longest for a complete request. */
+void http_drop_oldest(struct admin *admin);
+
+/* Closes all connections. */
+void http_close(struct admin *admin);
+
+/* Counts down admin.open. The data of the handle is the admin. */
+void http_on_closed(uv_handle_t *handle);
+
+/* -- route.c -- */
+
+/* Queues the answer. Returns MHD_NO, which closes the connection, if memory is exhausted.
+ * url: the path as the client sent it, without the query. */
+enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connection,
+                              const char *method, const char *url);
+
+/* Only GET and HEAD are allowed. */
+bool route_allows(const char *method);
+
+/* -- metrics.c and job_json.c: each response is NULL if memory is exhausted -- */
+
+/* All metrics in the text format 0.0.4 of Prometheus. */
+struct MHD_Response *metrics_response(const struct admin *admin);
+
+/* Lists all jobs as JSON. parts: all parts of each job, not only the main one. */
+struct MHD_Response *jobs_response(const struct admin *admin, bool parts);
+
+/* Describes a part of a job as JSON, with its first nodes_max nodes. part: NULL for the main one.
+ * found: false if there is no such job or part; the response is NULL then. */
+struct MHD_Response *job_response(const struct admin *admin, const char *name, const char *part,
+                                  uint64_t nodes_max, bool *found);
+
+/* Writes one node as JSON. id: the index of the node in its job. */
+void job_write_node(struct text *out, const struct node *node, size_t id);
+
+enum {
+    MISSING_SHOWN = 6,  /* missing workers that a summary names */
+    PIECE_BYTES = 16384 /* about the length of a piece of an answer */
+};
+
+/* Writes the numbers of at most `most` workers for which `is` returns true, separated by commas. */
+void workers_write(struct text *out, const struct round *round, uint32_t most,
+                   bool is(const struct round *, uint32_t));
+
+/* -- answer.c -- */
+
+/* The answer to an HTTP request, written in pieces, whenever the client has taken the previous one.
+ * The I/O loop serves other clients between two pieces. */
+struct long_answer {
+    struct text text; /* a piece; the first one is written before answer_response() */
+    size_t sent;      /* bytes of the piece that the client has taken */
+    bool complete;    /* no piece follows */
+    void (*write)(struct long_answer *answer); /* writes the next piece into the empty text */
+    void (*free)(struct long_answer *answer);  /* frees all but the text */
+};
+
+/* Takes the answer, and calls free() at its end. */
+struct MHD_Response *answer_response(struct long_answer *answer);
+
+/* -- activity.c -- */
+
+struct activity {
+    /* "running"
+     * "waiting"   some workers have pushed, and the others need longer than usual
+     * "finished"  the job has ended; or rounds have closed, and nobody has pushed for much longer
+     *             than a round takes
+     * "idle"      nobody has pushed yet */
+    const char *state;
+    uint64_t since_ms; /* when the state began, on the core's clock */
+    bool is_silent;    /* not ended, and the last push is much longer ago than a round takes */
+    bool is_waiting;   /* the state is "waiting" */
+};
+
+/* Needs the core's mutex. */
+struct activity activity_of(const struct part *part, uint64_t now_ms);

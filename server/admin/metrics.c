@@ -8,10 +8,7 @@
 #include <sys/resource.h>
 #include <unistd.h>
 
-#include "admin/activity.h"
-#include "admin/answer.h"
-#include "admin/pages.h"
-#include "core/watch.h"
+#include "admin/http.h"
 
 /* A metric without labels: one uint64_t in a struct. */
 struct metric {
@@ -149,24 +146,23 @@ static void write_metrics(struct text *out, const struct metric *metrics, size_t
     }
 }
 
-static void write_server(struct text *out, const struct admin_context *context)
+static void write_server(struct text *out, const struct admin *admin)
 {
-    const struct admin_config *config = &context->config;
+    const struct admin_config *config = &admin->config;
     write_metric_head(
         out, "gradfoldd_build_info", "gauge",
         "Version and CPU instructions (--kernels) of the server; the value is always 1.");
-    text_format(out, "gradfoldd_build_info{version=\"%s\",kernels=\"%s\"} 1\n",
-                config->version == NULL ? "" : config->version,
-                config->kernels == NULL ? "" : config->kernels);
+    text_format(out, "gradfoldd_build_info{version=\"%s\",kernels=\"%s\"} 1\n", config->version,
+                config->kernels);
     write_metric(out, "gradfoldd_ready", "gauge", "1 while the server accepts requests, else 0.",
-                 context->state == ADMIN_READY);
+                 admin->state == ADMIN_READY);
     write_metric(out, "gradfoldd_log_lines_lost_total", "counter",
                  "Log lines lost because standard error was not read fast enough.",
                  config->log == NULL ? 0 : log_lost(config->log));
     write_metric(out, "gradfoldd_http_requests_total", "counter",
-                 "HTTP requests on the admin address.", context->http_requests);
+                 "HTTP requests on the admin address.", admin->requests);
     write_metric(out, "gradfoldd_http_connections", "gauge",
-                 "Open HTTP connections on the admin address.", context->http_connections);
+                 "Open HTTP connections on the admin address.", admin->n_connections);
 }
 
 static void write_replies(struct text *out, const struct core_stats *stats)
@@ -176,13 +172,6 @@ static void write_replies(struct text *out, const struct core_stats *stats)
     for (int code = 0; code < CODE_COUNT; code++)
         text_format(out, "gradfoldd_replies_total{code=\"%s\"} %" PRIu64 "\n", code_name(code),
                     stats->replies[code]);
-}
-
-/* Time since the last push, if it is unusually long and the job has not ended. */
-static uint64_t silent_s(const struct part *part, uint64_t now_ms)
-{
-    const struct activity activity = activity_of(part, now_ms);
-    return activity.is_silent ? (now_ms - activity.since_ms) / 1000 : 0;
 }
 
 /* -- Jobs -- */
@@ -206,30 +195,29 @@ struct job_figures {
 
 static void read_figures(const struct job *job, uint64_t now_ms, struct job_figures *figures)
 {
-    struct round_status open;
-    const struct part *main = job_main_part(job);
-    round_status(part_open_round(main), &open);
-    memcpy(figures->name, job_name(job), strlen(job_name(job)) + 1);
-    figures->values[0] = open.world_size;
-    figures->values[1] = open.number;
-    figures->values[2] = open.final_workers;
-    figures->values[3] = now_ms < open.opened_ms ? 0 : (now_ms - open.opened_ms) / 1000;
-    figures->values[4] = silent_s(main, now_ms);
+    const struct round *open = round_open(job_main_part(job));
+    const struct activity activity = activity_of(open->part, now_ms);
+    memcpy(figures->name, job->name, sizeof job->name);
+    figures->values[0] = open->part->rules.world_size;
+    figures->values[1] = open->number;
+    figures->values[2] = open->n_final;
+    figures->values[3] = age_at(now_ms, open->opened_ms) / 1000;
+    figures->values[4] = activity.is_silent ? age_at(now_ms, activity.since_ms) / 1000 : 0;
     for (size_t i = 0; i < COUNT(faults); i++)
-        figures->refused[i] = job_refused(job, faults[i]);
+        figures->refused[i] = job->refused[faults[i]];
 }
 
 /* Reads at most `most` jobs that the client may see. Returns how many. */
-static size_t read_jobs(const struct admin_context *context, uint64_t now_ms,
-                        struct job_figures *jobs, size_t most)
+static size_t read_jobs(const struct admin *admin, uint64_t now_ms, struct job_figures *jobs,
+                        size_t most)
 {
     const struct job *job = NULL;
     size_t n = 0;
-    context_lock(context);
-    while (n < most && (job = core_next_job(context->config.core, job)) != NULL)
-        if (context_shows(context, job_name(job)))
+    admin_lock(admin);
+    while (n < most && (job = core_next_job(admin->config.core, job)) != NULL)
+        if (visitor_sees(&admin->visitor, job->name))
             read_figures(job, now_ms, &jobs[n++]);
-    context_unlock(context);
+    admin_unlock(admin);
     return n;
 }
 
@@ -251,7 +239,7 @@ static void write_job_value(struct text *out, const char *metric, const char *jo
 
 /* The metrics of jobs have too much text for one turn of the I/O loop. */
 struct job_metrics {
-    struct answer answer;
+    struct long_answer answer;
     size_t n;
     size_t next; /* of the n + 1 steps of each metric: its head, and each job */
     struct job_figures jobs[];
@@ -263,7 +251,7 @@ static void write_refusals(struct text *out, const char *metric, const struct jo
         write_job_value(out, metric, job->name, code_name((int)faults[i]), job->refused[i]);
 }
 
-static void job_metrics_write(struct answer *answer)
+static void job_metrics_write(struct long_answer *answer)
 {
     static const char *const metrics[JOB_METRICS + 1][3] = {
         {"gradfoldd_job_workers", "gauge", "Number of workers of the job."},
@@ -294,7 +282,7 @@ static void job_metrics_write(struct answer *answer)
     answer->complete = m->next == COUNT(metrics) * (m->n + 1);
 }
 
-static void job_metrics_free(struct answer *answer)
+static void job_metrics_free(struct long_answer *answer)
 {
     free(list_entry(answer, struct job_metrics, answer));
 }
@@ -334,7 +322,7 @@ static void write_descriptors(struct text *out)
                  limit.rlim_cur);
 }
 
-static void write_times(struct text *out, const struct admin_context *context)
+static void write_times(struct text *out, const struct admin *admin)
 {
     struct rusage usage = {0};
     getrusage(RUSAGE_SELF, &usage);
@@ -345,22 +333,23 @@ static void write_times(struct text *out, const struct admin_context *context)
                     (double)(usage.ru_utime.tv_usec + usage.ru_stime.tv_usec) / 1e6);
     write_metric_head(out, "process_start_time_seconds", "gauge",
                       "Start time of the server, in seconds since 1970-01-01 UTC.");
-    text_format(out, "process_start_time_seconds %.3f\n", context->started_s);
+    text_format(out, "process_start_time_seconds %.3f\n", admin->started_s);
 }
 
-struct MHD_Response *metrics_response(const struct admin_context *context)
+struct MHD_Response *metrics_response(const struct admin *admin)
 {
     struct core_stats stats;
-    struct admin_numbers numbers = context_numbers(context);
-    context_lock(context);
-    core_stats(context->config.core, &stats);
-    context_unlock(context);
+    struct admin_numbers numbers;
+    admin->config.fill(admin->config.context, &numbers);
+    admin_lock(admin);
+    core_stats(admin->config.core, &stats);
+    admin_unlock(admin);
     struct job_metrics *m = malloc(sizeof *m + stats.jobs * sizeof m->jobs[0]);
     if (m == NULL)
         return NULL;
     *m = (struct job_metrics){.answer = {.write = job_metrics_write, .free = job_metrics_free}};
     struct text *out = &m->answer.text;
-    write_server(out, context);
+    write_server(out, admin);
     write_metrics(out, core_metrics, COUNT(core_metrics), &stats);
     write_replies(out, &stats);
     write_metrics(out, network_metrics, COUNT(network_metrics), &numbers);
@@ -368,7 +357,7 @@ struct MHD_Response *metrics_response(const struct admin_context *context)
         write_metrics(out, state_metrics, COUNT(state_metrics), &numbers);
     write_memory(out);
     write_descriptors(out);
-    write_times(out, context);
-    m->n = read_jobs(context, numbers.now_ms, m->jobs, stats.jobs);
+    write_times(out, admin);
+    m->n = read_jobs(admin, numbers.now_ms, m->jobs, stats.jobs);
     return answer_response(&m->answer);
 }

@@ -1,32 +1,38 @@
-#include "admin/route.h"
-
+/* Finds the answer to an HTTP request, and checks who asks.
+ *
+ * - Clients on other machines need a token: "Authorization: Bearer TOKEN", or any user name with
+ *   the token as the password, for browsers.
+ * - Clients on this machine need none, but must use a name of this machine. So a web page cannot
+ *   read the pages through a name that leads to this machine (DNS rebinding). */
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
-#include "admin/caller.h"
 #include "admin/history.h"
-#include "admin/pages.h"
-#include "core/limits.h"
+#include "admin/http.h"
 #include "page/page.h"
+#include "proto/transport.h"
 
 #define TYPE_TEXT    "text/plain; charset=utf-8"
 #define TYPE_METRICS "text/plain; version=0.0.4; charset=utf-8"
 #define TYPE_JSON    "application/json"
 
 struct http_request {
-    struct admin_context *context;
+    struct admin *admin;
     struct MHD_Connection *connection;
     const char *url;
     const char *name; /* the part of the path after the route */
 };
 
-/* Takes the response. NULL means that memory is exhausted. */
+/* Takes the response. NULL means that memory is exhausted. type: NULL if it has its headers. */
 static enum MHD_Result send_response(const struct http_request *r, unsigned status,
                                      const char *type, struct MHD_Response *response)
 {
     if (response == NULL)
         return MHD_NO;
-    page_add_headers(response, type);
+    if (type != NULL)
+        page_add_headers(response, type);
     if (status == MHD_HTTP_METHOD_NOT_ALLOWED)
         MHD_add_response_header(response, "Allow", "GET, HEAD");
     if (status == MHD_HTTP_UNAUTHORIZED) /* a browser then asks for a password */
@@ -66,6 +72,56 @@ static enum MHD_Result send_word(const struct http_request *r, unsigned status, 
     return send_text(r, status, TYPE_TEXT, &text);
 }
 
+/* -- Who asks -- */
+
+/* "": the request has no such header. */
+static const char *header_of(const struct http_request *r, const char *name)
+{
+    const char *value = MHD_lookup_connection_value(r->connection, MHD_HEADER_KIND, name);
+    return value == NULL ? "" : value;
+}
+
+static enum code admit_token(const struct http_request *r, struct error *error)
+{
+    static const char bearer[] = "Bearer ";
+    const char *given = header_of(r, "Authorization");
+    char *password = NULL;
+    char *user = MHD_basic_auth_get_username_password(r->connection, &password);
+    const bool is_bearer = strncasecmp(given, bearer, sizeof bearer - 1) == 0;
+    enum code code =
+        gate_admit(r->admin->config.gate, is_bearer ? given + sizeof bearer - 1 : password,
+                   (uint64_t)time(NULL), &r->admin->visitor, error);
+    free(user);
+    free(password);
+    return code;
+}
+
+/* Sets admin.visitor. Returns 0, or the status of the refusal; `error` says why. */
+static unsigned find_visitor(const struct http_request *r, struct error *error)
+{
+    const struct admin_config *config = &r->admin->config;
+    const union MHD_ConnectionInfo *info =
+        MHD_get_connection_info(r->connection, MHD_CONNECTION_INFO_CLIENT_ADDRESS);
+    const bool near = info != NULL && address_is_loopback(info->client_addr);
+    const char *host = header_of(r, "Host");
+    visitor_trusted(&r->admin->visitor);
+    /* A page of another site can load answers as pictures or frames, and see whether that works.
+     * Its links may lead here. */
+    if (strcmp(header_of(r, "Sec-Fetch-Site"), "cross-site") == 0 &&
+        strcmp(header_of(r, "Sec-Fetch-Dest"), "document") != 0) {
+        error_set(error, CODE_PERMISSION_DENIED, "pages of other sites cannot read answers");
+        return MHD_HTTP_FORBIDDEN;
+    }
+    if (config->gate != NULL &&
+        (header_of(r, "Authorization")[0] != '\0' || !near || config->local_needs_token))
+        return admit_token(r, error) == CODE_OK ? 0 : MHD_HTTP_UNAUTHORIZED;
+    if (!near || host[0] == '\0' || page_allows_host(host))
+        return 0;
+    error_set(error, CODE_PERMISSION_DENIED,
+              "'%.100s' is not a name of this machine; use localhost or 127.0.0.1", host);
+    return MHD_HTTP_MISDIRECTED_REQUEST;
+}
+
 /* -- Routes -- */
 
 static enum MHD_Result get_healthz(const struct http_request *r)
@@ -75,20 +131,17 @@ static enum MHD_Result get_healthz(const struct http_request *r)
 
 static enum MHD_Result get_readyz(const struct http_request *r)
 {
-    switch (r->context->state) {
-    case ADMIN_READY:
-        return send_word(r, MHD_HTTP_OK, "ready\n");
-    case ADMIN_STARTING:
-        return send_word(r, MHD_HTTP_SERVICE_UNAVAILABLE, "starting\n");
-    case ADMIN_STOPPING:
-        break;
-    }
-    return send_word(r, MHD_HTTP_SERVICE_UNAVAILABLE, "stopping\n");
+    static const char *const words[] = {[ADMIN_STARTING] = "starting\n",
+                                        [ADMIN_READY] = "ready\n",
+                                        [ADMIN_STOPPING] = "stopping\n"};
+    const enum admin_state state = r->admin->state;
+    return send_word(r, state == ADMIN_READY ? MHD_HTTP_OK : MHD_HTTP_SERVICE_UNAVAILABLE,
+                     words[state]);
 }
 
 static enum MHD_Result get_metrics(const struct http_request *r)
 {
-    return send_response(r, MHD_HTTP_OK, TYPE_METRICS, metrics_response(r->context));
+    return send_response(r, MHD_HTTP_OK, TYPE_METRICS, metrics_response(r->admin));
 }
 
 /* An argument of the address, such as ?nodes=0. NULL: it is not there. */
@@ -100,57 +153,32 @@ static const char *argument(const struct http_request *r, const char *name)
 static enum MHD_Result get_jobs(const struct http_request *r)
 {
     return send_response(r, MHD_HTTP_OK, TYPE_JSON,
-                         jobs_response(r->context, argument(r, "parts") != NULL));
-}
-
-static int hex_digit(char c)
-{
-    static const char digits[] = "0123456789abcdef0123456789ABCDEF";
-    const char *found = c == '\0' ? NULL : strchr(digits, c);
-    return found == NULL ? -1 : (int)((found - digits) % 16);
+                         jobs_response(r->admin, argument(r, "parts") != NULL));
 }
 
 /* Decodes %XX. Returns false if no job can have the name. Sets *rounds if /rounds follows it. */
 static bool decode_name(const char *from, char name[static LIMIT_NAME + 1], bool *rounds)
 {
-    size_t n = 0;
-    *rounds = false;
-    for (; *from != '\0'; from++) {
-        if (strcmp(from, "/rounds") == 0) {
-            *rounds = true;
-            break;
-        }
-        char c = *from;
-        if (c == '%') {
-            int high = hex_digit(from[1]);
-            int low = high < 0 ? -1 : hex_digit(from[2]);
-            if (low < 0 || (high == 0 && low == 0))
-                return false;
-            c = (char)(high << 4 | low);
-            from += 2;
-        }
-        if (n == LIMIT_NAME)
-            return false;
-        name[n++] = c;
-    }
-    name[n] = '\0';
-    return n > 0; /* "" would be all jobs */
+    char coded[3 * LIMIT_NAME + 1];
+    const size_t n = strcspn(from, "/");
+    *rounds = strcmp(from + n, "/rounds") == 0;
+    if (n >= sizeof coded || (from[n] != '\0' && !*rounds))
+        return false;
+    snprintf(coded, sizeof coded, "%.*s", (int)n, from);
+    const size_t length = MHD_http_unescape(coded);
+    snprintf(name, LIMIT_NAME + 1, "%.255s", coded);
+    return length > 0 && length == strlen(name); /* "" would be all jobs */
 }
 
 static enum MHD_Result get_file(const struct http_request *r)
 {
-    struct MHD_Response *response = page_file(r->url);
-    enum MHD_Result result =
-        response == NULL ? MHD_NO : MHD_queue_response(r->connection, MHD_HTTP_OK, response);
-    if (response != NULL)
-        MHD_destroy_response(response);
-    return result;
+    return send_response(r, MHD_HTTP_OK, NULL, page_file(r->url));
 }
 
 /* The server may not show the job to this client. */
 static enum MHD_Result hide_job(const struct http_request *r, const char *name)
 {
-    const struct visitor *v = &r->context->visitor;
+    const struct visitor *v = &r->admin->visitor;
     struct error error;
     access_explain(DENIED_JOB, &v->rights, v->id, VERB_READ, name, 0, 0, &error);
     return send_http_error(r, MHD_HTTP_FORBIDDEN, error.message);
@@ -173,10 +201,10 @@ static enum MHD_Result get_rounds(const struct http_request *r, const char *name
     if (!argument_number(r, "after", &id))
         return send_http_error(r, MHD_HTTP_BAD_REQUEST, "the argument 'after' must be an id");
     struct text text = {0};
-    context_lock(r->context);
-    bool found = history_write(r->context->config.history, name, id, &text) ||
-                 core_find_job(r->context->config.core, name) != NULL;
-    context_unlock(r->context);
+    admin_lock(r->admin);
+    bool found = history_write(r->admin->config.history, name, id, &text) ||
+                 core_find_job(r->admin->config.core, name) != NULL;
+    admin_unlock(r->admin);
     if (found)
         return send_text(r, MHD_HTTP_OK, TYPE_JSON, &text);
     text_free(&text);
@@ -187,28 +215,26 @@ static enum MHD_Result get_job(const struct http_request *r)
 {
     char name[LIMIT_NAME + 1];
     uint64_t nodes = UINT64_MAX;
+    bool rounds, found;
     if (!argument_number(r, "nodes", &nodes))
         return send_http_error(r, MHD_HTTP_BAD_REQUEST, "the argument 'nodes' must be a number");
-    bool found = false;
-    struct MHD_Response *response = NULL;
-    bool rounds;
-    const bool valid = decode_name(r->name, name, &rounds);
-    if (valid && !context_shows(r->context, name))
-        return hide_job(r, name);
-    if (valid && rounds)
-        return get_rounds(r, name);
-    if (valid)
-        response = job_response(r->context, name, argument(r, "part"), nodes, &found);
-    if (!found)
+    if (!decode_name(r->name, name, &rounds))
         return send_http_error(r, MHD_HTTP_NOT_FOUND, "no such job");
-    return send_response(r, MHD_HTTP_OK, TYPE_JSON, response);
+    if (!visitor_sees(&r->admin->visitor, name))
+        return hide_job(r, name);
+    if (rounds)
+        return get_rounds(r, name);
+    struct MHD_Response *response =
+        job_response(r->admin, name, argument(r, "part"), nodes, &found);
+    return found ? send_response(r, MHD_HTTP_OK, TYPE_JSON, response)
+                 : send_http_error(r, MHD_HTTP_NOT_FOUND, "no such job");
 }
 
-static const struct {
+static const struct route {
     const char *path;
     bool has_name;  /* the name of a job follows the path */
     bool is_public; /* health checks need no token */
-    enum verb verb; /* what others need */
+    enum verb verb; /* the right that a token needs */
     enum MHD_Result (*get)(const struct http_request *r);
 } routes[] = {
     {"/healthz", false, true, VERB_METRICS, get_healthz},
@@ -218,44 +244,40 @@ static const struct {
     {"/v1/jobs/", true, false, VERB_READ, get_job},
 };
 
-static enum MHD_Result get_private(const struct http_request *r, enum verb verb,
-                                   enum MHD_Result (*get)(const struct http_request *r))
-{
-    struct error error;
-    struct visitor *visitor = &r->context->visitor;
-    const struct access asked = {verb, "", 0};
-    unsigned status = caller_find(r->context, r->connection, visitor, &error);
-    if (status == 0 && gate_decide(r->context->config.gate, visitor, &asked, 0, &error) != CODE_OK)
-        status = MHD_HTTP_FORBIDDEN;
-    return status == 0 ? get(r) : send_http_error(r, status, error.message);
-}
-
 bool route_allows(const char *method)
 {
     return strcmp(method, "GET") == 0 || strcmp(method, "HEAD") == 0;
 }
 
-enum MHD_Result route_request(struct admin_context *context, struct MHD_Connection *connection,
+static const struct route *find_route(const char *url)
+{
+    static const struct route file = {"", false, false, VERB_READ, get_file};
+    for (size_t i = 0; i < sizeof routes / sizeof *routes; i++) {
+        size_t n = strlen(routes[i].path);
+        if (strncmp(url, routes[i].path, n) == 0 && (url[n] != '\0') == routes[i].has_name)
+            return &routes[i];
+    }
+    return page_has(url) ? &file : NULL;
+}
+
+enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connection,
                               const char *method, const char *url)
 {
-    struct http_request r = {.context = context, .connection = connection, .url = url};
-    bool is_public = false;
-    enum verb verb = VERB_READ;
-    enum MHD_Result (*get)(const struct http_request *) = page_has(url) ? get_file : NULL;
-    for (size_t i = 0; i < sizeof routes / sizeof *routes && get == NULL; i++) {
-        size_t n = strlen(routes[i].path);
-        if (strncmp(url, routes[i].path, n) != 0 || (url[n] != '\0') != routes[i].has_name)
-            continue;
-        get = routes[i].get;
-        is_public = routes[i].is_public;
-        verb = routes[i].verb;
-        r.name = url + n;
-    }
-    if (get == NULL)
+    const struct route *route = find_route(url);
+    const struct http_request r = {admin, connection, url, route ? url + strlen(route->path) : ""};
+    struct error error;
+    if (route == NULL)
         return send_http_error(&r, MHD_HTTP_NOT_FOUND,
                                "no such page; the pages are /, /healthz, /readyz, /metrics, "
                                "/v1/jobs, /v1/jobs/NAME and /v1/jobs/NAME/rounds");
     if (!route_allows(method))
         return send_http_error(&r, MHD_HTTP_METHOD_NOT_ALLOWED, "use GET or HEAD");
-    return is_public ? get(&r) : get_private(&r, verb, get);
+    if (route->is_public)
+        return route->get(&r);
+    const struct access asked = {route->verb, "", 0};
+    unsigned status = find_visitor(&r, &error);
+    if (status == 0 &&
+        gate_decide(admin->config.gate, &admin->visitor, &asked, 0, &error) != CODE_OK)
+        status = MHD_HTTP_FORBIDDEN;
+    return status == 0 ? route->get(&r) : send_http_error(&r, status, error.message);
 }

@@ -1,6 +1,5 @@
 #include "admin/text.h"
 
-#include <inttypes.h>
 #include <math.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -102,16 +101,16 @@ void text_number(struct text *text, const char *key, uint64_t value)
     text_uint(text, value);
 }
 
+void text_bool(struct text *text, const char *key, bool value)
+{
+    text_key(text, key);
+    text_add(text, value ? "true" : "false");
+}
+
 void text_string(struct text *text, const char *key, const char *value)
 {
     text_key(text, key);
     text_json(text, value);
-}
-
-void text_clear(struct text *text)
-{
-    text->length = 0;
-    text->failed = false;
 }
 
 void text_free(struct text *text)

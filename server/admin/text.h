@@ -31,9 +31,7 @@ void text_real(struct text *text, double number);
 /* Add a member behind another one of a JSON object: ,"key":value */
 void text_key(struct text *text, const char *key); /* without the value */
 void text_number(struct text *text, const char *key, uint64_t value);
+void text_bool(struct text *text, const char *key, bool value);
 void text_string(struct text *text, const char *key, const char *value);
-
-/* Empties the text and keeps its memory. */
-void text_clear(struct text *text);
 
 void text_free(struct text *text);

@@ -1,4 +1,5 @@
-/* One connection, from its first byte to its last.
+/* TLS in front of libmicrohttpd. That library could use TLS itself, but with a second TLS library,
+ * which would need certificates, limits and messages of its own.
  *
  * 1. The first byte tells whether the client uses TLS. A plain client on this machine goes to
  *    libmicrohttpd. A plain client on another machine is told to use https.
@@ -10,14 +11,13 @@
  *   1, 2  the client is slow: the connection is closed after ARRIVAL_MS
  *   3     the client stops: libmicrohttpd closes its socket after its own timeout
  *   4     the client does not take the rest: the connection is closed after END_MS */
-#include "admin/tunnel.h"
 
 #include <errno.h>
 #include <stdlib.h>
-#include <string.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
+#include "admin/http.h"
 #include "tls/channel.h"
 #include "tls/credentials.h"
 #include "tls/trust.h"
@@ -44,14 +44,13 @@ struct lane {
 struct tunnel {
     struct list link;
     struct crowd_place place;
-    struct tunnels *tunnels;
+    struct admin *admin;
     struct stream outer; /* to the client */
     struct stream inner; /* to libmicrohttpd; closed before step 3 */
     uv_poll_t outer_poll, inner_poll;
     uv_timer_t timer;
     unsigned handles; /* that are not closed yet */
-    struct sockaddr_storage peer;
-    socklen_t peer_length;
+    struct ip_address peer;
     struct lane in, out;
 };
 
@@ -60,15 +59,11 @@ struct tunnel {
 static void tunnel_on_closed(uv_handle_t *handle)
 {
     struct tunnel *t = handle->data;
-    struct tunnels *all = t->tunnels;
     if (--t->handles > 0)
         return;
+    handle->data = t->admin;
+    http_on_closed(handle);
     free(t);
-    all->n--;
-    if (!all->closing)
-        all->http->changed(all->http);
-    else if (all->n == 0)
-        all->closed(all);
 }
 
 static void tunnel_close(struct tunnel *t)
@@ -161,7 +156,7 @@ static void begin_carrying(struct tunnel *t)
         tunnel_close(t);
         return;
     }
-    if (uv_poll_init(t->tunnels->loop, &t->inner_poll, pair[0]) != 0) {
+    if (uv_poll_init(t->timer.loop, &t->inner_poll, pair[0]) != 0) {
         close(pair[0]);
         close(pair[1]);
         tunnel_close(t);
@@ -171,16 +166,15 @@ static void begin_carrying(struct tunnel *t)
     t->inner_poll.data = t;
     t->handles++;
     uv_timer_stop(&t->timer);
-    http_add(t->tunnels->http, pair[1], (const struct sockaddr *)&t->peer, t->peer_length);
+    http_add(t->admin, pair[1], &t->peer);
     tunnel_carry(t);
 }
 
 /* Gives a plain connection away. */
 static void leave_plain(struct tunnel *t)
 {
-    const struct sockaddr *peer = (const struct sockaddr *)&t->peer;
     int fd = t->outer.fd;
-    if (!address_is_loopback(peer)) {
+    if (!address_is_loopback(&t->peer.any)) {
         char request[LANE_BYTES];
         /* the kernel would reset the connection if the request stayed unread */
         ssize_t n = recv(fd, request, sizeof request, 0);
@@ -191,7 +185,7 @@ static void leave_plain(struct tunnel *t)
     }
     t->outer.fd = -1;
     tunnel_close(t); /* frees it later */
-    http_add(t->tunnels->http, fd, peer, t->peer_length);
+    http_add(t->admin, fd, &t->peer);
 }
 
 static void tunnel_arrive(struct tunnel *t)
@@ -208,7 +202,7 @@ static void tunnel_arrive(struct tunnel *t)
             leave_plain(t);
             return;
         }
-        if (n <= 0 || credentials_accept(t->tunnels->credentials, &t->outer) != 0) {
+        if (n <= 0 || credentials_accept(t->admin->config.credentials, &t->outer) != 0) {
             tunnel_close(t);
             return;
         }
@@ -233,38 +227,34 @@ static void tunnel_on_ready(uv_poll_t *poll, int status, int events)
         tunnel_arrive(t);
 }
 
-void tunnels_add(struct tunnels *tunnels, int fd, const struct sockaddr *peer, socklen_t length)
+void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
 {
-    struct crowd *crowd = &tunnels->crowd;
-    if (tunnels->n >= tunnels->max && crowd->n > 0)
+    struct crowd *crowd = &admin->crowd;
+    if (crowd->n >= admin->config.limits.connections)
         tunnel_close(
             list_entry(crowd_most(crowd, crowd->n / 2)->places.next, struct tunnel, place.link));
     struct tunnel *t = calloc(1, sizeof *t);
-    if (!t || uv_poll_init(tunnels->loop, &t->outer_poll, fd) != 0) {
+    if (!t || uv_poll_init(admin->timer.loop, &t->outer_poll, fd) != 0) {
         close(fd);
         free(t);
         return;
     }
-    uv_timer_init(tunnels->loop, &t->timer);
+    uv_timer_init(admin->timer.loop, &t->timer);
     t->outer_poll.data = t->timer.data = t;
     t->handles = 2;
-    t->tunnels = tunnels;
+    t->admin = admin;
     t->outer = stream_of(&transport_tcp, fd);
     t->inner = stream_of(&transport_tcp, -1);
-    memcpy(&t->peer, peer, length);
-    t->peer_length = length;
-    list_append(&tunnels->open, &t->link);
-    crowd_enter(crowd, crowd_address(crowd, peer), &t->place);
-    tunnels->n++;
+    t->peer = *peer;
+    list_append(&admin->tunnels, &t->link);
+    crowd_enter(crowd, crowd_address(crowd, &peer->any), &t->place);
+    admin->open++;
     uv_timer_start(&t->timer, tunnel_on_timer, ARRIVAL_MS, 0);
     tunnel_arrive(t);
 }
 
-void tunnels_close(struct tunnels *tunnels)
+void tunnels_close(struct admin *admin)
 {
-    tunnels->closing = true;
-    list_each (link, &tunnels->open)
+    list_each (link, &admin->tunnels)
         tunnel_close(list_entry(link, struct tunnel, link));
-    if (tunnels->n == 0)
-        tunnels->closed(tunnels);
 }

@@ -1,5 +1,6 @@
 #include "base/error.h"
 
+#include <errno.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <string.h>
@@ -32,6 +33,17 @@ void error_prefix(struct error *e, const char *format, ...)
     memcpy(e->message, prefix, n);
     snprintf(e->message + n, sizeof e->message - n, "%s", rest);
     utf8_clean(e->message); /* a character may have been cut */
+}
+
+enum code error_system(struct error *e, const char *format, ...)
+{
+    const int reason = errno;
+    char what[ERROR_MESSAGE_MAX];
+    va_list args;
+    va_start(args, format);
+    vsnprintf(what, sizeof what, format, args);
+    va_end(args);
+    return error_set(e, CODE_UNAVAILABLE, "cannot %s: %s", what, strerror(reason));
 }
 
 void error_clear(struct error *e)

@@ -20,6 +20,11 @@ struct error {
 enum code error_set(struct error *e, enum code code, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 
+/* Sets CODE_UNAVAILABLE and "cannot WHAT: REASON" after a system call has failed. The format gives
+ * WHAT, and errno the REASON. Returns the code. */
+enum code error_system(struct error *e, const char *format, ...)
+    __attribute__((format(printf, 2, 3)));
+
 /* Puts text in front of the message. The end of a message that is too long is cut off. */
 void error_prefix(struct error *e, const char *format, ...) __attribute__((format(printf, 2, 3)));
 

@@ -11,7 +11,6 @@ gradfold_layer(core
         part_check.c
         jobs.c
         keys.c
-        members.c
         memory.c
         offer.c
         pulls.c

@@ -18,7 +18,6 @@
 #include "base/shape.h"
 #include "core/in_place.h"
 #include "core/interrupted.h"
-#include "core/members.h"
 #include "core/state.h"
 #include "core/traces.h"
 
@@ -270,7 +269,7 @@ static enum code check_offer(struct core *core, struct update *update, const str
                          "the push has %zu tensors; the limit is %d", offer->n_contributions,
                          LIMIT_NODES);
     job_goes_on(part->job, part->helper);
-    members_heard(part->members, event->peer, offer->worker, event->now_ms);
+    traces_heard(part, event->peer, offer->worker, event->now_ms);
     if (check_weight(part, offer->weight, error) != CODE_OK)
         return error->code;
     *number = offer->has_round ? offer->round : round_open(part)->number;

@@ -5,7 +5,6 @@
 #include <string.h>
 
 #include "base/shape.h"
-#include "core/members.h"
 #include "core/state.h"
 
 /* The rules with defaults and limits. */
@@ -19,27 +18,6 @@ static struct part_rules effective_rules(const struct part_spec *spec)
     return rules;
 }
 
-/* Allocates memory for all shapes together, and for all names together. */
-static bool allocate_tape(const struct part_spec *spec, struct node **nodes, uint64_t **shapes,
-                          char **names)
-{
-    size_t n_dims = 0;
-    size_t n_chars = 0;
-    for (size_t i = 0; i < spec->n_nodes; i++) {
-        n_dims += spec->nodes[i].ndim;
-        n_chars += strlen(spec->nodes[i].name) + 1;
-    }
-    *nodes = calloc(spec->n_nodes + 1, sizeof **nodes);
-    *shapes = malloc((n_dims + 1) * sizeof **shapes);
-    *names = malloc(n_chars + 1);
-    if (*nodes != NULL && *shapes != NULL && *names != NULL)
-        return true;
-    free(*nodes);
-    free(*shapes);
-    free(*names);
-    return false;
-}
-
 /* Clients can read sums in a segment, so each node is aligned. */
 static uint64_t aligned(uint64_t offset, enum dtype dtype)
 {
@@ -47,16 +25,21 @@ static uint64_t aligned(uint64_t offset, enum dtype dtype)
     return (offset + size - 1) / size * size;
 }
 
-/* free_tape() finds the memory of all shapes and names in node 0, which always exists. */
+/* Nodes, shapes and names share one allocation. */
 static bool build_tape(struct part *part, const struct part_spec *spec)
 {
-    struct node *nodes;
-    uint64_t *shapes;
-    char *names;
-    if (!allocate_tape(spec, &nodes, &shapes, &names))
+    size_t n_dims = 0;
+    size_t n_chars = 1;
+    for (size_t i = 0; i < spec->n_nodes; i++) {
+        n_dims += spec->nodes[i].ndim;
+        n_chars += strlen(spec->nodes[i].name) + 1;
+    }
+    part->tape_bytes = spec->n_nodes * sizeof(struct node) + n_dims * sizeof(uint64_t) + n_chars;
+    struct node *nodes = malloc(part->tape_bytes);
+    if (nodes == NULL)
         return false;
-    nodes[0].shape = shapes;
-    nodes[0].name = names;
+    uint64_t *shapes = (void *)(nodes + spec->n_nodes);
+    char *names = (void *)(shapes + n_dims);
     uint64_t offset = 0;
     for (size_t i = 0; i < spec->n_nodes; i++) {
         const struct node_spec *s = &spec->nodes[i];
@@ -83,20 +66,8 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
         names += name_size;
     }
     part->tape = (struct tape){.nodes = nodes, .size = spec->n_nodes};
-    part->tape_bytes = (spec->n_nodes + 1) * sizeof *nodes +
-                       (uint64_t)(shapes - nodes[0].shape) * sizeof *shapes +
-                       (uint64_t)(names - nodes[0].name);
     part->grads_bytes = offset;
     return true;
-}
-
-static void free_tape(struct tape *tape)
-{
-    if (tape->nodes == NULL)
-        return;
-    free((void *)(uintptr_t)tape->nodes[0].shape);
-    free((void *)(uintptr_t)tape->nodes[0].name);
-    free((void *)(uintptr_t)tape->nodes);
 }
 
 enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, struct part **part,
@@ -108,19 +79,6 @@ enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, st
     struct part *p = calloc(1, sizeof *p);
     if (p == NULL)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-    p->name = strdup(spec->name);
-    p->retired_pushes = calloc(spec->rules.world_size, sizeof *p->retired_pushes);
-    p->members = members_new(spec->rules.world_size);
-    if (p->name == NULL || p->retired_pushes == NULL || p->members == NULL ||
-        !build_tape(p, spec)) {
-        free(p->members);
-        free(p->retired_pushes);
-        free(p->name);
-        free(p);
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-    }
-    p->tape_bytes +=
-        spec->rules.world_size * sizeof *p->retired_pushes + members_bytes(spec->rules.world_size);
     p->number = spec->number;
     p->helper = spec->helper;
     p->expendable = spec->expendable;
@@ -133,6 +91,16 @@ enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, st
     list_init(&p->waiting);
     list_init(&p->turn);
     list_init(&p->spare);
+    p->name = strdup(spec->name);
+    p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
+    p->members = calloc(part_traced_workers(p), sizeof *p->members);
+    if (p->name == NULL || p->retired_pushes == NULL || p->members == NULL ||
+        !build_tape(p, spec)) {
+        part_unref(p);
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    }
+    p->tape_bytes += p->rules.world_size * sizeof *p->retired_pushes +
+                     part_traced_workers(p) * sizeof *p->members;
     *part = p;
     return CODE_OK;
 }
@@ -272,7 +240,7 @@ void part_unref(struct part *part)
     if (part->budget != NULL)
         budget_discharge(part->budget, overhead_bytes(part));
     list_remove(&part->turn);
-    free_tape(&part->tape);
+    free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);
     free(part->members);
     free(part->name);

@@ -79,8 +79,15 @@ struct part {
     unsigned refs; /* of the core, pushes, pulls, running folds and watchers */
 
     struct retired_push *retired_pushes; /* one for each worker */
-    struct members *members;
+    struct member *members; /* the first TRACED_WORKERS workers that have offered a push */
+    uint32_t n_members;
 };
+
+/* The number of workers that part.members and the traces of a round have room for. */
+static inline uint32_t part_traced_workers(const struct part *part)
+{
+    return part->rules.world_size < TRACED_WORKERS ? part->rules.world_size : TRACED_WORKERS;
+}
 
 /* Checks the spec against the rules of the protocol (proto/README.md). model_bytes_max: the limit
  * for the sums of one round. */

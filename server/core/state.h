@@ -7,8 +7,7 @@
  *   schedule.c                                decides what is folded, and closes rounds
  *   commit.c, pulls.c, interrupted.c          count a push, answer a pull, continue a push
  *   intake.c, in_place.c, batch.c             the ways of a push to its fold
- *   push_check.c, round.c, pushes.c, results.c, record.c, members.c, reply.c,
- *   memory.c */
+ *   push_check.c, round.c, pushes.c, results.c, record.c, reply.c, memory.c */
 #pragma once
 
 #include "base/heap.h"

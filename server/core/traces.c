@@ -9,14 +9,9 @@ enum {
     SCALARS_BYTES = LIMIT_SCALARS * sizeof(struct kept_scalar)
 };
 
-static uint32_t places(const struct part *part)
-{
-    return part->rules.world_size < TRACED_WORKERS ? part->rules.world_size : TRACED_WORKERS;
-}
-
 uint64_t traces_bytes(const struct part *part)
 {
-    return sizeof(struct traces) + places(part) * sizeof(struct worker_trace);
+    return sizeof(struct traces) + part_traced_workers(part) * sizeof(struct worker_trace);
 }
 
 struct traces *traces_new(const struct part *part)
@@ -42,7 +37,7 @@ uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t w
     for (i = 0; i < traces->n_workers; i++)
         if (traces->workers[i].worker == worker)
             return i;
-    if (i == places(part))
+    if (i == part_traced_workers(part))
         return TRACED_WORKERS;
     traces->workers[i].worker = worker;
     traces->n_workers++;
@@ -108,6 +103,20 @@ bool scalars_copy(struct push *push, const struct push_offer *offer)
 }
 
 /* -- Pushes -- */
+
+void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms)
+{
+    uint32_t i = worker; /* where it is if all workers come in their order */
+    if (i >= part->n_members || part->members[i].worker != worker)
+        for (i = 0; i < part->n_members && part->members[i].worker != worker;)
+            i++;
+    if (i == part_traced_workers(part))
+        return;
+    part->n_members += i == part->n_members;
+    part->members[i].worker = worker;
+    part->members[i].heard_ms = now_ms;
+    memcpy(part->members[i].host, peer->host, sizeof peer->host);
+}
 
 void traces_push(struct traces *traces, struct push *push, uint64_t now_ms)
 {

@@ -14,6 +14,9 @@ void traces_free(struct traces *traces, struct part *part); /* NULL is allowed *
 /* Returns the place of the worker in traces.workers, or TRACED_WORKERS if it has none. */
 uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker);
 
+/* The peer has offered a push as this worker: updates part.members. */
+void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms);
+
 /* The push counts from now on. Takes its scalars, unless the part has no memory for them. */
 void traces_push(struct traces *traces, struct push *push, uint64_t now_ms);
 

@@ -78,18 +78,12 @@ struct log_field {
  * log_info(log, LOG_GROUP_NET, "stopped", LOG_NONE); without fields
  *
  * log: NULL writes nothing. */
-#define log_error(log, group, message, ...)               \
-    log_write((log), LOG_LEVEL_ERROR, (group), (message), \
-              (const struct log_field[]){__VA_ARGS__, LOG_NONE})
-#define log_warn(log, group, message, ...)               \
-    log_write((log), LOG_LEVEL_WARN, (group), (message), \
-              (const struct log_field[]){__VA_ARGS__, LOG_NONE})
-#define log_info(log, group, message, ...)               \
-    log_write((log), LOG_LEVEL_INFO, (group), (message), \
-              (const struct log_field[]){__VA_ARGS__, LOG_NONE})
-#define log_debug(log, group, message, ...)               \
-    log_write((log), LOG_LEVEL_DEBUG, (group), (message), \
-              (const struct log_field[]){__VA_ARGS__, LOG_NONE})
+#define log_at(log, level, group, message, ...) \
+    log_write(log, level, group, message, (const struct log_field[]){__VA_ARGS__, LOG_NONE})
+#define log_error(log, ...) log_at(log, LOG_LEVEL_ERROR, __VA_ARGS__)
+#define log_warn(log, ...)  log_at(log, LOG_LEVEL_WARN, __VA_ARGS__)
+#define log_info(log, ...)  log_at(log, LOG_LEVEL_INFO, __VA_ARGS__)
+#define log_debug(log, ...) log_at(log, LOG_LEVEL_DEBUG, __VA_ARGS__)
 
 /* Lines of less serious levels than `level` are not written. fd is borrowed. */
 void log_init(struct log *log, int fd, enum log_level level, enum log_format format);

@@ -28,7 +28,6 @@ enum {
  * without the core's mutex. */
 struct description {
     struct part *part; /* referenced; NULL: nobody has asked */
-    const struct tape *tape;
     struct arena arena;
     struct encoded parts;
     uint64_t needed; /* the batch of records that the reply waits for */

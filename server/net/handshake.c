@@ -192,7 +192,7 @@ static bool is_http(const char start[static METHOD_BYTES])
 static void begin_tls(struct connection *c)
 {
     const struct handshakes *a = c->net->config.handshakes;
-    a->refresh(a->ctx);
+    a->refresh(a->server);
     if (credentials_accept(a->credentials, &c->socket.stream) != 0)
         c->must_close = true;
 }

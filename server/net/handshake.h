@@ -13,6 +13,7 @@
 struct connection;
 struct credentials;
 struct net;
+struct server;
 struct stream;
 
 enum {
@@ -25,12 +26,12 @@ struct handshakes {
     atomic_bool forgets; /* the state directory is deleted, and jobs end with the server */
 
     /* Set before the first listener. */
-    struct credentials *credentials; /* for TLS; NULL: all connections are plain, and all clients
+    struct credentials *credentials;  /* for TLS; NULL: all connections are plain, and all clients
                                         are known */
-    struct gate *gate;               /* for tokens; NULL with `credentials` */
-    bool local_needs_token;          /* clients on this machine must authenticate, too */
-    void (*refresh)(void *ctx);      /* reads changed files; called before a handshake */
-    void *ctx;
+    struct gate *gate;                /* for tokens; NULL with `credentials` */
+    bool local_needs_token;           /* clients on this machine must authenticate, too */
+    void (*refresh)(struct server *); /* reads changed files; called before a handshake */
+    struct server *server;
 
     /* The connections of all nets. Used with the core's mutex held. */
     struct crowd unknown; /* by address: IPv4, or the network part of IPv6 */

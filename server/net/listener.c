@@ -14,8 +14,6 @@
 
 #include <errno.h>
 #include <limits.h>
-#include <netinet/in.h>
-#include <netinet/tcp.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -140,81 +138,48 @@ void listener_resume(struct listener *l)
     uv_poll_start(&l->poll, UV_READABLE, listener_on_readable);
 }
 
-static int listening_socket(const struct sockaddr *address)
+/* Takes the socket and its file. Returns 0 or an errno. */
+static int listener_start(struct net *net, int fd, const struct transport *transport,
+                          struct unix_file *file)
 {
-    socklen_t size =
-        address->sa_family == AF_INET6 ? sizeof(struct sockaddr_in6) : sizeof(struct sockaddr_in);
-    int fd = socket(address->sa_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
-    if (fd < 0)
-        return -1;
-    int on = 1;
-    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
-    if (address->sa_family == AF_INET6)
-        setsockopt(fd, IPPROTO_IPV6, IPV6_V6ONLY, &on, sizeof on);
-    if (bind(fd, address, size) == 0 && listen(fd, BACKLOG) == 0)
-        return fd;
-    int reason = errno;
-    close(fd);
-    errno = reason;
-    return -1;
-}
-
-static enum code refuse_address(const struct sockaddr *address, int reason, struct error *error)
-{
-    char name[NET_NAME_MAX];
-    return error_set(error, CODE_UNAVAILABLE, "cannot listen on %s: %s",
-                     net_address_name(address, name), strerror(reason));
-}
-
-/* Takes l. Returns 0, or libuv's error; l is then freed. */
-static int listener_start(struct net *net, struct listener *l)
-{
-    int err = uv_poll_init(net->loop, &l->poll, l->fd);
-    if (err) {
-        unix_file_remove(&l->file);
-        close(l->fd);
+    struct listener *l = malloc(sizeof *l);
+    if (l)
+        *l = (struct listener){.net = net, .fd = fd, .transport = transport, .file = *file};
+    const int failure = l ? -uv_poll_init(net->loop, &l->poll, fd) : ENOMEM;
+    if (failure != 0) {
+        unix_file_remove(file);
+        close(fd);
         free(l);
-        return err;
+        return failure;
     }
-    l->net = net;
     l->poll.data = l;
     list_append(&net->listeners, &l->link);
     uv_poll_start(&l->poll, UV_READABLE, listener_on_readable);
     return 0;
 }
 
-enum code net_listen(struct net *net, const struct sockaddr *address, struct error *error)
+enum code net_listen(struct net *net, struct ip_address *address, struct error *error)
 {
-    struct listener *l = calloc(1, sizeof *l);
-    if (!l)
-        return refuse_address(address, ENOMEM, error);
-    l->transport = &transport_tcp;
-    l->fd = listening_socket(address);
-    if (l->fd < 0) {
-        int reason = errno;
-        free(l);
-        return refuse_address(address, reason, error);
-    }
-    int err = listener_start(net, l);
-    return err ? refuse_address(address, -err, error) : CODE_OK;
+    struct unix_file none = {.path = ""};
+    const int fd = ip_address_bind(address, BACKLOG);
+    const int failure = fd < 0 ? errno : listener_start(net, fd, &transport_tcp, &none);
+    if (failure == 0)
+        return CODE_OK;
+    return error_set(error, CODE_UNAVAILABLE, "cannot listen on %s: %s", address->text,
+                     strerror(failure));
 }
 
 enum code net_listen_unix(struct net *net, const char *path, mode_t mode, struct error *error)
 {
-    struct listener *l = calloc(1, sizeof *l);
-    if (!l)
-        return error_set(error, CODE_UNAVAILABLE, "cannot listen on unix:%s: no memory", path);
-    l->transport = &transport_unix_server;
-    enum code code = unix_file_listen(&l->file, path, mode, BACKLOG, &l->fd, error);
-    if (code != CODE_OK) {
-        free(l);
-        return code;
-    }
-    int err = listener_start(net, l);
-    if (err)
-        return error_set(error, CODE_UNAVAILABLE, "cannot listen on unix:%s: %s", path,
-                         uv_strerror(err));
-    return CODE_OK;
+    struct unix_file file;
+    int fd;
+    if (unix_file_listen(&file, path, mode, BACKLOG, &fd, error) != CODE_OK)
+        return error->code;
+    const int failure = listener_start(net, fd, &transport_unix_server, &file);
+    if (failure == 0)
+        return CODE_OK;
+    return error_set(error, CODE_UNAVAILABLE, "cannot listen on unix:%s: %s", path,
+                     strerror(failure));
 }
 
 static void listener_on_closed(uv_handle_t *handle)

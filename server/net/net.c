@@ -209,14 +209,3 @@ const struct visitor *net_peer_visitor(const struct peer *peer)
 {
     return &connection_with(peer)->visitor;
 }
-
-bool net_address(const struct net *net, unsigned i, struct sockaddr_storage *address)
-{
-    list_each (link, &net->listeners) {
-        const struct listener *l = list_entry(link, struct listener, link);
-        socklen_t size = sizeof *address;
-        if (l->transport == &transport_tcp && i-- == 0)
-            return getsockname(l->fd, (struct sockaddr *)address, &size) == 0;
-    }
-    return false;
-}

@@ -9,11 +9,11 @@
 
 #include <stdbool.h>
 #include <stdint.h>
-#include <sys/socket.h>
 #include <uv.h>
 
 #include "base/counter.h"
 #include "core/core.h"
+#include "proto/ip_address.h"
 #include "wire/buffers.h"
 #include "wire/encode.h"
 
@@ -94,18 +94,15 @@ void net_start(struct net *net, uv_loop_t *loop);
 /* Frees a net that was not started. net may be NULL. */
 void net_free(struct net *net);
 
-/* Binds and listens. Port 0 takes a free port. An IPv6 listener takes no IPv4 connections.
- * CODE_UNAVAILABLE: the system refuses. */
-MUST_USE enum code net_listen(struct net *net, const struct sockaddr *address, struct error *error);
+/* Listens on the address, and replaces port 0 by the chosen port. CODE_UNAVAILABLE: the system
+ * refuses. */
+MUST_USE enum code net_listen(struct net *net, struct ip_address *address, struct error *error);
 
 /* Listens on a Unix socket whose file gets this mode. The file is removed when the net stops
  * listening. CODE_INVALID_ARGUMENT: the path is too long. CODE_UNAVAILABLE: another server
  * listens there, the file is not a socket, or the system refuses. */
 MUST_USE enum code net_listen_unix(struct net *net, const char *path, mode_t mode,
                                    struct error *error);
-
-/* The address of TCP listener i, in the order of net_listen(). False: there is none. */
-bool net_address(const struct net *net, unsigned i, struct sockaddr_storage *address);
 
 /* -- For server/step.c, which holds the mutex. `here` is the net of the calling loop. -- */
 

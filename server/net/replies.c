@@ -19,8 +19,8 @@
  *         retry gets the right answer. */
 #include <unistd.h>
 
+#include "core/part.h"
 #include "core/pulls.h"
-#include "core/watch.h"
 #include "net/authorize.h"
 #include "net/connection.h"
 #include "net/sharing.h"
@@ -185,18 +185,15 @@ static enum code begin_description(struct connection *c, const struct reply *rep
         arena_reset(&d->arena);
         return code;
     }
-    struct part_status status;
-    part_status(reply->part, &status);
     part_ref(reply->part);
     d->part = reply->part;
-    d->tape = status.tape;
     d->needed = c->sender.queue.needed;
     return CODE_OK;
 }
 
 static enum code queue_description(struct connection *c, struct description *d, struct error *error)
 {
-    if (!encode_nodes(&d->arena, d->tape, &d->parts))
+    if (!encode_nodes(&d->arena, &d->part->tape, &d->parts))
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "the response is too large");
     return send_queue_add(&c->sender.queue, &d->parts.response, NULL, 0, NO_DESCRIPTOR, error);
 }
@@ -269,7 +266,7 @@ void net_forget(struct peer *peer)
 static enum code queue_refusal(struct connection *c, struct send_queue *queue,
                                const struct reply *reply, struct error *error)
 {
-    const char *job = reply->largest ? job_name(reply->largest) : "";
+    const char *job = reply->largest ? reply->largest->name : "";
     if (job[0] == '\0' || !visitor_sees(&c->visitor, job))
         return queue_reply(c, queue, reply, NULL, error);
     struct reply named = *reply;

@@ -2,9 +2,9 @@
  * libuv keeps polling until a byte comes. That saves two system calls. */
 #include "net/socket.h"
 
-#include <arpa/inet.h>
-#include <netinet/in.h>
 #include <stdio.h>
+
+#include "proto/ip_address.h"
 
 static void on_poll(uv_poll_t *poll, int status, int events);
 
@@ -58,38 +58,16 @@ void socket_close(struct socket *s, uv_close_cb closed)
     s->wanted = s->polled = 0;
 }
 
-/* -- Names -- */
-
-const char *net_address_name(const struct sockaddr *address, char name[static NET_NAME_MAX])
-{
-    char host[INET6_ADDRSTRLEN] = "?";
-    union {
-        const struct sockaddr *any;
-        const struct sockaddr_in *v4;
-        const struct sockaddr_in6 *v6;
-    } u = {address};
-    if (address->sa_family == AF_INET6) {
-        inet_ntop(AF_INET6, &u.v6->sin6_addr, host, sizeof host);
-        snprintf(name, NET_NAME_MAX, "[%s]:%u", host, ntohs(u.v6->sin6_port));
-    } else {
-        inet_ntop(AF_INET, &u.v4->sin_addr, host, sizeof host);
-        snprintf(name, NET_NAME_MAX, "%s:%u", host, ntohs(u.v4->sin_port));
-    }
-    return name;
-}
-
 void socket_name(const struct socket *s, char name[static NET_NAME_MAX])
 {
-    struct sockaddr_storage address = {.ss_family = AF_INET};
+    struct ip_address address = {.length = sizeof address.v6, .text = "?"};
     struct ucred process;
-    socklen_t size = sizeof address;
-    socklen_t process_size = sizeof process;
-    int fd = s->stream.fd;
-    if (getpeername(fd, (struct sockaddr *)&address, &size) != 0)
-        snprintf(name, NET_NAME_MAX, "?");
-    else if (address.ss_family != AF_UNIX)
-        net_address_name((struct sockaddr *)&address, name);
-    else if (getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &process, &process_size) != 0)
+    const int fd = s->stream.fd;
+    if (getpeername(fd, &address.any, &address.length) == 0 && address.any.sa_family != AF_UNIX)
+        ip_address_name(&address);
+    if (address.any.sa_family != AF_UNIX)
+        snprintf(name, NET_NAME_MAX, "%s", address.text);
+    else if (getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &process, &(socklen_t){sizeof process}) != 0)
         snprintf(name, NET_NAME_MAX, "unix");
     else
         snprintf(name, NET_NAME_MAX, "unix:pid=%d,uid=%u", process.pid, process.uid);

@@ -28,9 +28,6 @@ enum {
     NET_NAME_MAX = 64
 };
 
-/* Writes "127.0.0.1:40000" into name, which is returned. */
-const char *net_address_name(const struct sockaddr *address, char name[static NET_NAME_MAX]);
-
 /* Writes the peer's address into name: "127.0.0.1:40000", or "unix:pid=7,uid=0". */
 void socket_name(const struct socket *socket, char name[static NET_NAME_MAX]);
 

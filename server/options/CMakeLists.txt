@@ -1,1 +1,1 @@
-gradfold_layer(options SOURCES listen_address.c options.c LINKS core log base)
+gradfold_layer(options SOURCES options.c LINKS proto core log base)

@@ -306,9 +306,9 @@ static bool read_mode(const char *text, unsigned *mode)
     return *end == '\0' && end - text <= 4 && *mode <= 0777;
 }
 
-static bool same_port(const struct listen_address *a, const struct listen_address *b)
+static bool same_port(const struct ip_address *a, const struct ip_address *b)
 {
-    return listen_address_port(a) != 0 && listen_address_equal(a, b);
+    return ip_address_port(a) != 0 && strcmp(a->text, b->text) == 0;
 }
 
 /* Adds the addresses of a list that is separated by commas. */
@@ -316,14 +316,14 @@ static enum command_line_outcome add_listeners(struct command_line *line, const 
                                                struct server_options *o)
 {
     for (const char *at = list;; at++) {
-        char one[LISTEN_ADDRESS_TEXT_MAX];
+        char one[IP_ADDRESS_TEXT_MAX];
         size_t n = strcspn(at, ",");
-        struct listen_address *address = &o->listen[o->n_listen];
+        struct ip_address *address = &o->listen[o->n_listen];
         if (o->n_listen == OPTIONS_LISTEN_MAX)
             return command_line_refuse(line, "listen", at,
                                        "the server listens on 16 addresses at most");
         snprintf(one, sizeof one, "%.*s", (int)n, at);
-        if (n >= sizeof one || !listen_address_parse(one, address))
+        if (n >= sizeof one || !ip_address_parse(one, address))
             return command_line_refuse(line, "listen", list, address_expected);
         o->n_listen++;
         at += n;
@@ -342,7 +342,7 @@ static enum command_line_outcome read_addresses(struct command_line *line, struc
             return outcome;
     }
     o->has_admin = strcmp(admin, "off") != 0;
-    if (o->has_admin && !listen_address_parse(admin, &o->admin))
+    if (o->has_admin && !ip_address_parse(admin, &o->admin))
         return command_line_refuse(line, "admin", admin, address_expected);
     for (unsigned i = 0; i < o->n_listen; i++) {
         for (unsigned j = 0; j < i; j++) {

@@ -7,7 +7,7 @@
 
 #include "base/command_line.h"
 #include "log/log.h"
-#include "options/listen_address.h"
+#include "proto/ip_address.h"
 
 enum {
     OPTIONS_LISTEN_MAX = 16,
@@ -16,10 +16,10 @@ enum {
 };
 
 struct server_options {
-    struct listen_address listen[OPTIONS_LISTEN_MAX];
+    struct ip_address listen[OPTIONS_LISTEN_MAX];
     unsigned n_listen; /* at least 1 */
     bool has_admin;
-    struct listen_address admin;
+    struct ip_address admin;
     char unix_path[OPTIONS_UNIX_PATH_MAX]; /* "": no Unix socket */
     bool unix_is_default;                  /* no --unix: main() makes a folder for the socket */
     unsigned unix_mode;                    /* file mode of the Unix socket */

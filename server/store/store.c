@@ -25,6 +25,7 @@
 #include <unistd.h>
 
 #include "base/folders.h"
+#include "core/round.h"
 #include "store/disk_store.h"
 #include "store/memory_store.h"
 #include "store/owner.h"
@@ -220,13 +221,11 @@ enum code store_open(struct store *s, const char *path, uint64_t tensor_bytes, u
 
 static void summarize(struct store_summary *summary, const struct core *core)
 {
-    struct round_status open;
     for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
         summary->jobs++;
         for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;) {
-            round_status(part_open_round(part), &open);
-            summary->pushes += open.pushes;
-            summary->push_bytes += open.bytes;
+            summary->pushes += round_open(part)->pushes;
+            summary->push_bytes += round_open(part)->bytes;
         }
     }
 }

@@ -4,7 +4,7 @@
 
 #include "base/checked.h"
 #include "core/pulls.h"
-#include "core/watch.h"
+#include "core/round.h"
 #include "proto/descriptors.h"
 #include "proto/header.h"
 
@@ -124,20 +124,18 @@ static bool end_messages(struct arena *arena, const struct messages *messages, P
 static Gradfold__V1__RoundStatus *encode_round(struct arena *arena, const struct round *round,
                                                uint64_t now_ms)
 {
-    struct round_status status;
-    round_status(round, &status);
     Gradfold__V1__RoundStatus *to = arena_alloc(arena, sizeof *to);
-    uint32_t *workers = arena_alloc(arena, status.final_workers * sizeof *workers);
+    uint32_t *workers = arena_alloc(arena, round->n_final * sizeof *workers);
     if (!to || !workers)
         return NULL;
     gradfold__v1__round_status__init(to);
-    SET(to, round, status.number);
-    SET(to, state, (Gradfold__V1__RoundState)status.state);
-    SET(to, pushes, status.pushes);
-    SET(to, bytes, status.bytes);
-    SET(to, age_ms, now_ms - status.opened_ms);
+    SET(to, round, round->number);
+    SET(to, state, (Gradfold__V1__RoundState)round->state);
+    SET(to, pushes, round->pushes);
+    SET(to, bytes, round->bytes);
+    SET(to, age_ms, now_ms - round->opened_ms);
     to->final_workers = workers;
-    for (uint32_t w = 0; to->n_final_workers < status.final_workers; w++)
+    for (uint32_t w = 0; to->n_final_workers < round->n_final; w++)
         if (round_worker_final(round, w))
             workers[to->n_final_workers++] = w;
     return to;
@@ -172,20 +170,20 @@ bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *
 static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct part *part,
                                             uint64_t now_ms)
 {
-    struct part_status status;
-    part_status(part, &status);
-    const struct part_rules *rules = status.rules;
+    const struct part_rules *rules = &part->rules;
+    const struct round *oldest = list_entry(part->rounds.next, struct round, link);
+    const uint64_t n_rounds = round_open(part)->number - oldest->number + 1;
     Gradfold__V1__JobStatus *to = arena_alloc(arena, sizeof *to);
     Gradfold__V1__JobSpec *spec = arena_alloc(arena, sizeof *spec);
-    Gradfold__V1__RoundStatus **rounds = arena_alloc(arena, status.n_rounds * sizeof *rounds);
+    Gradfold__V1__RoundStatus **rounds = arena_alloc(arena, n_rounds * sizeof *rounds);
     if (!to || !spec || !rounds)
         return NULL;
     gradfold__v1__job_spec__init(spec);
-    spec->name = unconst_text(status.job);
-    spec->part = unconst_text(status.name);
-    SET(spec, number, status.number);
-    SET(spec, helper, status.helper);
-    if (status.expendable)
+    spec->name = unconst_text(part->job->name);
+    spec->part = unconst_text(part->name);
+    SET(spec, number, part->number);
+    SET(spec, helper, part->helper);
+    if (part->expendable)
         SET(spec, expendable, true);
     SET(spec, world_size, rules->world_size);
     SET(spec, quorum, rules->quorum);
@@ -199,10 +197,9 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     gradfold__v1__job_status__init(to);
     to->spec = spec;
     to->rounds = rounds;
-    const struct round *round = part_round(part, 0);
-    for (; round; round = part_round(part, to->rounds[to->n_rounds++]->round + 1)) {
-        rounds[to->n_rounds] = encode_round(arena, round, now_ms);
-        if (!rounds[to->n_rounds])
+    list_each (link, &part->rounds) {
+        rounds[to->n_rounds] = encode_round(arena, list_entry(link, struct round, link), now_ms);
+        if (!rounds[to->n_rounds++])
             return NULL;
     }
     return to;
@@ -210,10 +207,8 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
 
 static void add_name(Gradfold__V1__ListJobsResult *to, const char *name, const struct part *part)
 {
-    struct part_status status;
-    part_status(part, &status);
-    to->numbers[to->n_numbers++] = status.number;
-    to->jobs[to->n_jobs++] = unconst_text(name ? name : status.name);
+    to->numbers[to->n_numbers++] = part->number;
+    to->jobs[to->n_jobs++] = unconst_text(name ? name : part->name);
 }
 
 /* Lists the parts of the job, or all jobs if job is "". */
@@ -229,7 +224,7 @@ static bool encode_names(struct arena *arena, const struct core *core, const cha
     for (const struct part *part = NULL; found && (part = job_next_part(found, part));)
         add_name(to, NULL, part);
     for (const struct job *next = NULL; !job[0] && (next = core_next_job(core, next));)
-        add_name(to, job_name(next), job_main_part(next));
+        add_name(to, next->name, job_main_part(next));
     return true;
 }
 

@@ -224,7 +224,7 @@ void rig_audit(struct rig *rig)
 
 /* -- Connections without the client library -- */
 
-static int bare_socket(const struct listen_address *address, int patience_ms)
+static int bare_socket(const struct ip_address *address, int patience_ms)
 {
     struct timeval patience = {.tv_sec = patience_ms / 1000, .tv_usec = patience_ms % 1000 * 1000};
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);

@@ -99,8 +99,9 @@ static bool start_server(struct rig *rig)
     if (rig->server == NULL)
         return false;
     enum code code = server_start(rig->server, &error);
-    bool named = code == CODE_OK && server_address(rig->server, 0, &rig->address) &&
-                 (!rig->options.has_admin || server_admin_address(rig->server, &rig->admin));
+    bool named = code == CODE_OK;
+    rig->address = rig->server->listen[0];
+    rig->admin = rig->server->admin_address;
     if (code != CODE_OK && (error.code != code || error.message[0] == '\0'))
         rig_fail(rig, "server_start: %d without a message", (int)code);
     return named;

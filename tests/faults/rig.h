@@ -69,8 +69,8 @@ struct rig {
     bool made;    /* the server was created */
     bool serving; /* the server was started */
     bool asked;   /* the server was asked to stop */
-    struct listen_address address;
-    struct listen_address admin;
+    struct ip_address address;
+    struct ip_address admin;
     struct core_stats stats;
     struct admin_numbers numbers;
 

@@ -25,9 +25,8 @@ struct scene {
     uv_loop_t loop;
     struct core *core;
     struct history *history;
-    struct admin_context context;
-    struct http_server http;
-    bool closed;
+    struct admin *admin;
+    uv_mutex_t mutex;
     int fd;
     bool eof;
     size_t n;
@@ -42,15 +41,10 @@ int LLVMFuzzerInitialize(int *argc, char ***argv)
     return 0;
 }
 
-static void on_changed(struct http_server *http)
+static void fill(void *context, struct admin_numbers *numbers)
 {
-    (void)http;
-}
-
-static void on_closed(struct http_server *http)
-{
-    struct scene *s = list_entry(http, struct scene, http);
-    s->closed = true;
+    (void)context;
+    *numbers = (struct admin_numbers){.now_ms = 0};
 }
 
 static void make_jobs(struct core *core)
@@ -86,34 +80,34 @@ static void scene_begin(struct scene *s)
                                               .result_bytes = 1 << 20,
                                               .accumulator_bytes = 1 << 20,
                                               .fold_tasks = 2};
-    static const struct sockaddr_in nobody = {.sin_family = AF_INET};
+    static const struct ip_address nobody = {.v4.sin_family = AF_INET, .length = sizeof nobody.v4};
     int fds[2];
     must(uv_loop_init(&s->loop) == 0);
     must((s->core = core_new(&config)) != NULL);
     must((s->history = history_new()) != NULL);
     make_jobs(s->core);
     history_add_event(s->history, job_main_part(core_next_job(s->core, NULL)), "fuzz", "\"");
-    s->context = (struct admin_context){
-        .config = {.core = s->core,
+    must(uv_mutex_init(&s->mutex) == 0);
+    must((s->admin = malloc(sizeof *s->admin)) != NULL);
+    *s->admin = (struct admin){
+        .config = {.mutex = &s->mutex,
+                   .fill = fill,
+                   .core = s->core,
                    .history = s->history,
                    .version = "fuzz",
                    .kernels = "none",
                    .limits = {.connections = 8, .idle_s = 10, .request_ms = 60000, .stop_ms = 100}},
         .state = ADMIN_READY};
-    s->http.changed = on_changed;
-    s->http.closed = on_closed;
-    must(http_start(&s->http, &s->loop, &s->context) == 0);
+    must(http_start(s->admin, &s->loop) == 0);
     must(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0, fds) == 0);
     s->fd = fds[0];
-    http_add(&s->http, fds[1], (const struct sockaddr *)&nobody, sizeof nobody);
+    http_add(s->admin, fds[1], &nobody);
 }
 
 static void scene_end(struct scene *s)
 {
     close(s->fd);
-    http_close(&s->http);
-    while (!s->closed)
-        uv_run(&s->loop, UV_RUN_ONCE);
+    http_close(s->admin);
     uv_run(&s->loop, UV_RUN_DEFAULT);
     must(uv_loop_close(&s->loop) == 0);
     core_free(s->core);

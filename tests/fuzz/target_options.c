@@ -38,13 +38,13 @@ static void split(char *text, size_t n, struct lines *lines)
     }
 }
 
-static void check_address(const struct listen_address *address)
+static void check_address(const struct ip_address *address)
 {
-    struct listen_address again;
+    struct ip_address again;
     must(memchr(address->text, '\0', sizeof address->text) != NULL);
-    must(listen_address_parse(address->text, &again));
-    must(listen_address_equal(address, &again) &&
-         listen_address_port(address) == listen_address_port(&again));
+    must(ip_address_parse(address->text, &again));
+    must(strcmp(address->text, again.text) == 0 &&
+         ip_address_port(address) == ip_address_port(&again));
 }
 
 static void check_options(const struct server_options *o)

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/must.h"
+#include "core/part.h"
 
 struct core_config rig_config(void)
 {
@@ -69,7 +70,7 @@ static struct pull *keep_reply(struct rig *rig, const struct reply *reply)
                             .ignored = reply->ignored};
     snprintf(r->job, sizeof r->job, "%.31s", reply->job_name);
     if (reply->largest != NULL)
-        snprintf(r->largest, sizeof r->largest, "%.31s", job_name(reply->largest));
+        snprintf(r->largest, sizeof r->largest, "%.31s", reply->largest->name);
     if (reply->pull != NULL && reply->error.code == CODE_OK)
         copy_sums(r, reply->pull);
     else

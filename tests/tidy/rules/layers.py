@@ -17,7 +17,7 @@ MAY_SEE = {
     "server/log": {"log", "base"},
     "server/tls": {"tls", "proto", "base"},
     "server/access": {"access", "tls", "base"},
-    "server/options": {"options", "core", "log", "base"},
+    "server/options": {"options", "proto", "core", "log", "base"},
     "proto": {"proto", "base"},
     "server/wire": {"wire", "proto", "core", "fold", "base"},
     "server/net": {"net", "access", "tls", "wire", "proto", "core", "fold", "base", "log"},
@@ -54,7 +54,7 @@ SYSTEM_ONLY = {
     "server/core": PURE_HEADERS | {"xxhash.h"},
     # sockets, but no event loop
     "proto": PURE_HEADERS | {"protobuf-c/protobuf-c.h", "netinet/in.h", "netinet/tcp.h",
-                             "sys/socket.h", "sys/types.h", "sys/uio.h", "unistd.h"},
+                             "arpa/inet.h", "sys/socket.h", "sys/types.h", "sys/uio.h", "unistd.h"},
 }
 # Libraries that only some folders may use.
 LIBRARY_OF = {

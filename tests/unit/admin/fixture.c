@@ -30,22 +30,19 @@ void fixture_restart(struct fixture *f, const struct admin_limits *limits)
 {
     if (f->admin != NULL)
         assert_true(fixture_stop(f, DEADLINE_MS));
-    struct sockaddr_in any = {.sin_family = AF_INET, .sin_addr = {htonl(INADDR_LOOPBACK)}};
-    struct admin_config config = {.address = (const struct sockaddr *)&any,
-                                  .core = f->rig.core,
-                                  .fill = fill,
-                                  .context = f,
-                                  .version = "1.2.3",
-                                  .kernels = "scalar"};
+    assert_true(ip_address_parse("127.0.0.1:0", &f->address));
+    f->config = (struct admin_config){.mutex = &f->mutex,
+                                      .core = f->rig.core,
+                                      .fill = fill,
+                                      .context = f,
+                                      .version = "1.2.3",
+                                      .kernels = "scalar"};
     if (limits != NULL)
-        config.limits = *limits;
+        f->config.limits = *limits;
     struct error error;
-    f->admin = admin_new(&f->loop, &config, &error);
+    f->admin = admin_new(&f->loop, &f->address, &f->config, &error);
     assert_non_null(f->admin);
-    struct sockaddr_storage bound;
-    admin_address(f->admin, &bound);
-    memcpy(&f->address, &bound, sizeof f->address);
-    assert_int_not_equal(f->address.sin_port, 0);
+    assert_int_not_equal(ip_address_port(&f->address), 0);
 }
 
 int set_up(void **state)
@@ -53,7 +50,7 @@ int set_up(void **state)
     struct fixture *f = test_calloc(1, sizeof *f);
     struct core_config config = rig_config();
     config.result_bytes = 64 << 20; /* for jobs of many nodes */
-    if (uv_loop_init(&f->loop) != 0 || !rig_init(&f->rig, &config))
+    if (uv_loop_init(&f->loop) != 0 || uv_mutex_init(&f->mutex) != 0 || !rig_init(&f->rig, &config))
         return -1;
     fixture_restart(f, NULL);
     *state = f;
@@ -117,7 +114,7 @@ int fixture_connect(struct fixture *f)
 {
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
     assert_true(fd >= 0);
-    assert_int_equal(connect(fd, (const struct sockaddr *)&f->address, sizeof f->address), 0);
+    assert_int_equal(connect(fd, &f->address.any, f->address.length), 0);
     return fd;
 }
 

@@ -15,8 +15,10 @@ struct fixture {
     struct rig rig;
     struct admin *admin; /* NULL once it has closed */
     struct admin_numbers numbers;
-    struct sockaddr_in address; /* of the admin */
-    unsigned turns;             /* of the loop so far */
+    struct ip_address address; /* of the admin */
+    uv_mutex_t mutex;
+    struct admin_config config;
+    unsigned turns; /* of the loop so far */
 };
 
 /* The data that a client received until the connection was closed. */

@@ -193,10 +193,8 @@ static void a_request_that_is_too_large_is_refused(void **state)
 static void an_address_that_is_taken_is_an_error(void **state)
 {
     struct fixture *f = *state;
-    struct admin_config config = {.address = (const struct sockaddr *)&f->address,
-                                  .core = f->rig.core};
     struct error error;
-    assert_null(admin_new(&f->loop, &config, &error));
+    assert_null(admin_new(&f->loop, &f->address, &f->config, &error));
     assert_int_equal(error.code, CODE_UNAVAILABLE);
     assert_non_null(strstr(error.message, "cannot listen"));
     expect(f, "GET /healthz", 200, "ok", NULL);
@@ -210,17 +208,15 @@ static void closed_flag(void *context)
 static void two_admins_in_one_process_one_on_ipv6(void **state)
 {
     struct fixture *f = *state;
-    struct sockaddr_in6 any = {.sin6_family = AF_INET6, .sin6_addr = IN6ADDR_LOOPBACK_INIT};
-    struct admin_config config = {.address = (const struct sockaddr *)&any, .core = f->rig.core};
+    struct ip_address bound;
+    assert_true(ip_address_parse("[::1]:0", &bound));
     struct error error;
-    struct admin *other = admin_new(&f->loop, &config, &error);
+    struct admin *other = admin_new(&f->loop, &bound, &f->config, &error);
     if (other == NULL)
         skip(); /* this machine has no IPv6 */
-    struct sockaddr_storage bound;
-    admin_address(other, &bound);
-    assert_int_equal(bound.ss_family, AF_INET6);
+    assert_int_equal(bound.any.sa_family, AF_INET6);
     int fd = socket(AF_INET6, SOCK_STREAM | SOCK_CLOEXEC, 0);
-    assert_int_equal(connect(fd, (const struct sockaddr *)&bound, sizeof any), 0);
+    assert_int_equal(connect(fd, &bound.any, bound.length), 0);
     fixture_send(f, fd, "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     struct answer a;
     assert_true(fixture_receive(f, fd, 5000, &a));

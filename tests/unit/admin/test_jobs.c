@@ -10,7 +10,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "admin/pages.h"
+#include "admin/http.h"
 #include "core/part.h"
 #include "fixture.h"
 

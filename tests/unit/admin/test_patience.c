@@ -229,7 +229,7 @@ static void a_client_that_does_not_read_delays_the_stop_by_stop_ms(void **state)
 static void no_connection_is_accepted_after_the_stop(void **state)
 {
     struct fixture *f = *state;
-    struct sockaddr_in address = f->address;
+    struct sockaddr_in address = f->address.v4;
     assert_true(fixture_stop(f, 8000));
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
     assert_int_equal(connect(fd, (const struct sockaddr *)&address, sizeof address), -1);

@@ -115,7 +115,7 @@ static void the_seed_of_the_config_is_used(void **state)
     rig_create(&f->rig, 0, &f->spec);
     for (uint64_t round = 0; round < 3; round++) {
         const struct part *job = job_main_part(core_find_job(f->rig.core, "job"));
-        assert_int_equal(part_open_round(job)->keys.seed, 99);
+        assert_int_equal(round_open(job)->keys.seed, 99);
         rig_close(&f->rig, 0, "job", round);
     }
 }

@@ -1,12 +1,13 @@
 /* What a round remembers about its workers: scalars, norms, and who has pushed. */
 #include <stdio.h>
 
+#include "core/round.h"
 #include "core/watch.h"
 #include "fixture.h"
 
 static const struct traces *traces_of(struct fixture *f, uint64_t round)
 {
-    return round_traces(part_round(job_main_part(core_find_job(f->rig.core, "job")), round));
+    return round_find(job_main_part(core_find_job(f->rig.core, "job")), round)->traces;
 }
 
 static struct rig_reply *push_with(struct fixture *f, uint32_t worker, uint64_t sequence, float v,

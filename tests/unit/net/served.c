@@ -87,7 +87,7 @@ void served_start(struct served *t, unsigned n)
         t->server[i] = server_new(&t->loop, &t->options, "test", NULL, on_stopped, t);
         assert_non_null(t->server[i]);
         assert_int_equal(server_start(t->server[i], &error), CODE_OK);
-        assert_true(server_address(t->server[i], 0, &t->address[i]));
+        t->address[i] = t->server[i]->listen[0];
     }
     assert_int_equal(pthread_create(&t->thread, NULL, run, t), 0);
 }

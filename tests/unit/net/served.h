@@ -29,7 +29,7 @@ struct served {
     struct server_options options;
     unsigned n;
     struct server *server[SERVERS_MAX];
-    struct listen_address address[SERVERS_MAX];
+    struct ip_address address[SERVERS_MAX];
     unsigned running; /* of the loop's thread */
     char port_file[64];
 };

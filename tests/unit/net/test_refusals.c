@@ -223,7 +223,7 @@ static void connections_cut_anywhere_in_a_push_apply_nothing(void **state)
     wire_create(&f->a, "cut", 2, 1);
     for (size_t cut = 0;; cut++) {
         struct wire b;
-        struct listen_address *address = &f->served.address[0];
+        struct ip_address *address = &f->served.address[0];
         wire_connect(&b, address);
         if (cut < sizeof values) {
             wire_push_header(&b, "cut", 2, 0, 1, true);

@@ -115,7 +115,7 @@ static void new_connections_are_not_accepted(void **state)
     wire_expect_end(&f->a);
     served_join(&f->served);
     int fd = socket(AF_INET, SOCK_STREAM, 0);
-    const struct listen_address *address = &f->served.address[0];
+    const struct ip_address *address = &f->served.address[0];
     assert_int_equal(connect(fd, &address->any, address->length), -1);
     close(fd);
 }

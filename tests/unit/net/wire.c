@@ -21,7 +21,7 @@ enum {
     ARENA_BYTES = 64 << 20
 };
 
-void wire_connect(struct wire *w, const struct listen_address *address)
+void wire_connect(struct wire *w, const struct ip_address *address)
 {
     struct timeval deadline = {.tv_sec = DEADLINE_S};
     int on = 1;

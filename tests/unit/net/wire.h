@@ -8,7 +8,7 @@
 
 #include "base/arena.h"
 #include "gradfold.pb-c.h"
-#include "options/listen_address.h"
+#include "proto/ip_address.h"
 
 typedef Gradfold__V1__Request wire_request;
 typedef Gradfold__V1__Response wire_response;
@@ -23,7 +23,7 @@ struct wire {
     size_t body_bytes;
 };
 
-void wire_connect(struct wire *wire, const struct listen_address *address);
+void wire_connect(struct wire *wire, const struct ip_address *address);
 void wire_close(struct wire *wire);
 
 /* Sends all bytes. */

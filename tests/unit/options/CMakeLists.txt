@@ -1,5 +1,4 @@
 gradfold_test(test_command_line SOURCES test_command_line.c LINKS base)
-gradfold_test(test_listen_address SOURCES test_listen_address.c LINKS options)
 gradfold_test(test_options SOURCES test_options.c fixture.c LINKS options)
 gradfold_test(test_options_refused SOURCES test_options_refused.c fixture.c LINKS options)
 gradfold_test(test_options_documented SOURCES test_options_documented.c LINKS options)

@@ -10,3 +10,4 @@ add_test(NAME test_proto_readme
 add_test(NAME test_proto_schema
     COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/test_schema.py
             ${CMAKE_CURRENT_SOURCE_DIR}/../../../proto/gradfold.proto)
+gradfold_test(test_ip_address SOURCES test_ip_address.c LINKS proto)

@@ -7,6 +7,7 @@
 
 #include <cmocka.h>
 
+#include "core/part.h"
 #include "core/watch.h"
 #include "proto/header.h"
 #include "wire/decode.h"
@@ -237,9 +238,8 @@ static void a_described_job_has_its_nodes(void **state)
     build(f, ask(f));
     const Gradfold__V1__JobSpec *spec = f->encoded.response.describe_job->job->spec;
     assert_int_equal(spec->n_nodes, 0);
-    struct part_status status;
-    part_status(job_main_part(core_find_job(f->core, "small")), &status);
-    assert_true(encode_nodes(&f->arena, status.tape, &f->encoded));
+    const struct part *part = job_main_part(core_find_job(f->core, "small"));
+    assert_true(encode_nodes(&f->arena, &part->tape, &f->encoded));
     uint8_t packed[256];
     size_t n = gradfold__v1__response__pack(&f->encoded.response, packed);
     Gradfold__V1__Response *response;

@@ -8,14 +8,15 @@
 #include <arpa/inet.h>
 #include <string.h>
 
-#include "options/listen_address.h"
+#include "proto/ip_address.h"
+#include "proto/transport.h"
 
 static void expect(const char *text, const char *shown, bool loopback)
 {
-    struct listen_address a;
-    assert_true(listen_address_parse(text, &a));
+    struct ip_address a;
+    assert_true(ip_address_parse(text, &a));
     assert_string_equal(a.text, shown);
-    assert_int_equal(listen_address_is_loopback(&a), loopback);
+    assert_int_equal(address_is_loopback(&a.any), loopback);
 }
 
 static void ipv4_and_ipv6_and_localhost_are_read(void **state)
@@ -36,7 +37,7 @@ static void loopback_is_what_only_this_machine_reaches(void **state)
     expect("127.255.255.254:1", "127.255.255.254:1", true);
     expect("128.0.0.1:1", "128.0.0.1:1", false);
     expect("126.0.0.1:1", "126.0.0.1:1", false);
-    expect("[::ffff:127.0.0.1]:1", "[::ffff:127.0.0.1]:1", true);
+    expect("[::ffff:127.0.0.1]:1", "[::ffff:127.0.0.1]:1", false); /* nobody can listen there */
     expect("[::ffff:10.0.0.1]:1", "[::ffff:10.0.0.1]:1", false);
     expect("[::2]:1", "[::2]:1", false);
 }
@@ -44,18 +45,18 @@ static void loopback_is_what_only_this_machine_reaches(void **state)
 static void the_socket_address_is_what_bind_wants(void **state)
 {
     (void)state;
-    struct listen_address a;
-    assert_true(listen_address_parse("10.1.2.3:258", &a));
+    struct ip_address a;
+    assert_true(ip_address_parse("10.1.2.3:258", &a));
     assert_int_equal(a.any.sa_family, AF_INET);
     assert_int_equal(a.length, sizeof a.v4);
     assert_int_equal(ntohl(a.v4.sin_addr.s_addr), 0x0A010203);
     assert_int_equal(ntohs(a.v4.sin_port), 258);
-    assert_true(listen_address_parse("[::1]:258", &a));
+    assert_true(ip_address_parse("[::1]:258", &a));
     assert_int_equal(a.any.sa_family, AF_INET6);
     assert_int_equal(a.length, sizeof a.v6);
-    assert_int_equal(listen_address_port(&a), 258);
+    assert_int_equal(ip_address_port(&a), 258);
     a.v6.sin6_port = htons(4711); /* as getsockname() does after bind() */
-    listen_address_name(&a);
+    ip_address_name(&a);
     assert_string_equal(a.text, "[::1]:4711");
 }
 
@@ -96,27 +97,14 @@ static void nonsense_is_refused_and_changes_nothing(void **state)
         "1111111111111111111111111111111111111111111111111111111111111"
         "11111111111111111111:1",
     };
-    struct listen_address before;
+    struct ip_address before;
     memset(&before, 0x5A, sizeof before);
     for (size_t i = 0; i < sizeof nonsense / sizeof *nonsense; i++) {
-        struct listen_address a = before;
-        if (listen_address_parse(nonsense[i], &a))
+        struct ip_address a = before;
+        if (ip_address_parse(nonsense[i], &a))
             fail_msg("\"%s\" was read as %s", nonsense[i], a.text);
         assert_memory_equal(&a, &before, sizeof a);
     }
-}
-
-static void equal_means_family_address_and_port(void **state)
-{
-    (void)state;
-    struct listen_address a;
-    struct listen_address b;
-    assert_true(listen_address_parse("localhost:1", &a) && listen_address_parse("127.0.0.1:1", &b));
-    assert_true(listen_address_equal(&a, &b));
-    assert_true(listen_address_parse("127.0.0.1:2", &b));
-    assert_false(listen_address_equal(&a, &b));
-    assert_true(listen_address_parse("[::1]:1", &b));
-    assert_false(listen_address_equal(&a, &b));
 }
 
 int main(void)
@@ -126,7 +114,6 @@ int main(void)
         cmocka_unit_test(loopback_is_what_only_this_machine_reaches),
         cmocka_unit_test(the_socket_address_is_what_bind_wants),
         cmocka_unit_test(nonsense_is_refused_and_changes_nothing),
-        cmocka_unit_test(equal_means_family_address_and_port),
     };
-    return cmocka_run_group_tests_name("listen_address", tests, NULL, NULL);
+    return cmocka_run_group_tests_name("ip_address", tests, NULL, NULL);
 }
