@@ -2,6 +2,7 @@
  * refused request. Clients can cause any number of these lines. So the log has only LINES_A_SECOND,
  * after the first LINES_BURST, and one line that counts the others. */
 #include "access/gate.h"
+#include "core/batch.h"
 #include "root.h"
 
 enum {
@@ -168,12 +169,9 @@ static void logging_verdict(const struct server *s, const struct reply *reply)
 
 void logging_fold(const struct server *s, const struct fold_task *task)
 {
-    struct round_status status;
-    if (!log_wants(s->log, LOG_LEVEL_DEBUG))
-        return;
-    round_status(fold_task_round(task), &status);
-    log_debug(s->log, LOG_GROUP_CORE, "task of a fold started", LOG_TEXT("job", status.job),
-              LOG_UINT("round", status.number));
+    const struct round *round = task->batch->round;
+    log_debug(s->log, LOG_GROUP_CORE, "task of a fold started",
+              LOG_TEXT("job", round->part->job->name), LOG_UINT("round", round->number));
 }
 
 void logging_reply(struct server *s, const struct reply *reply)

@@ -76,11 +76,6 @@ static void fold_item_blocks(struct batch *batch, struct fold_item *item, uint64
     }
 }
 
-const struct round *fold_task_round(const struct fold_task *task)
-{
-    return task->batch->round;
-}
-
 void fold_task_run(struct fold_task *task)
 {
     struct batch *batch = task->batch;

@@ -243,8 +243,6 @@ MUST_USE enum code core_end_restore(struct core *core, uint64_t newest_part, str
 /* Does the work of ACTION_FOLD, on any thread. */
 void fold_task_run(struct fold_task *task);
 
-const struct round *fold_task_round(const struct fold_task *task);
-
 /* True if a stopping server may end: no fold and no round that closes. */
 bool core_idle(const struct core *core);
 

@@ -234,7 +234,7 @@ class WaitingHeaderTest(ServerCase):
     OPTIONS = ("--io-threads", "1", "--idle-timeout", "400ms")
 
     def test_a_client_whose_long_header_waits_gets_heartbeats(self):
-        request, conns = long_request("evil", last="0"), [self.connect() for _ in range(20)]
+        request, conns = long_request("evil", last="0"), [self.connect() for _ in range(50)]
         conns[-1].call("hello", protocol=1, heartbeats=True)
         for conn in conns:
             conn.send_raw(request)
