@@ -319,11 +319,13 @@ class Page(unittest.TestCase):
 
     def test_page_is_small(self):
         self.open("digits", text="loss")
-        paint, size = self.browser.run("""
-            const files = performance.getEntries().filter((entry) =>
-              entry.initiatorType !== "fetch");
-            return [performance.getEntriesByName("first-contentful-paint")[0].startTime,
-                    files.reduce((sum, file) => sum + (file.transferSize ?? 0), 0)]""")
+        # The text is in the document before the browser has painted it.
+        paints = "return performance.getEntriesByName('first-contentful-paint')"
+        wait_until(lambda: self.browser.run(paints), "the first paint", 30 * SCALE, 0.1)
+        paint = self.browser.run(paints)[0]["startTime"]
+        size = self.browser.run("""
+            return performance.getEntries().filter((entry) => entry.initiatorType !== "fetch")
+              .reduce((sum, file) => sum + (file.transferSize ?? 0), 0)""")
         self.figure("first paint", f"{paint:.0f} ms")
         self.figure("size", f"{size / 1000:.0f} kB")
         self.assertGreater(size, 10_000)
