@@ -108,3 +108,9 @@ def test_dtypes_states_and_limits_are_those_of_the_header(tmp_path):
     assert limits == [str(_library.NEWEST_ROUND), str(_library.NO_TIMEOUT), "2", "1", "2", "3",
                       gradfold.__version__]
     assert {1: "open", 2: "closing", 3: "closed"} == _library.ROUND_STATES
+
+
+def test_the_fast_reader_of_gradients_has_their_layout():
+    fields = (2**40, 3, 2**41, 2**42, 5, 6)
+    entries = (_library.gf_gradient * 2)(fields, fields)
+    assert list(_library.GRADIENT_FIELDS.iter_unpack(entries)) == [fields, fields]

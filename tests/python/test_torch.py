@@ -13,6 +13,7 @@ torch = pytest.importorskip("torch")
 from conftest import die_with_the_tests  # noqa: E402
 from loops import run_workers  # noqa: E402
 from server import SCALE, Server, wait_until  # noqa: E402
+from test_memory import mapping_of  # noqa: E402
 
 import gradfold  # noqa: E402
 import gradfold.torch as gt  # noqa: E402
@@ -108,6 +109,21 @@ def test_gradients_in_shared_memory_are_those_of_this_process(address, name, set
         return all(same(*pair) for pair in kept)
 
     assert run_workers(2, work) == [True, True]
+
+
+def test_means_that_the_program_writes_to_are_copied_as_a_whole(address, name):
+    """A write to the memory of the server would copy one page after the other."""
+    model, places = torch.nn.Linear(200, 200), []
+    with wrap(address, name, model) as opt:
+        for clips in (False, True, True, False, False):
+            opt.zero_grad(set_to_none=True)
+            model(torch.ones(200)).sum().backward()
+            assert torch.equal(model.weight.grad, torch.ones(200, 200))
+            places.append("gradfold-buffer" in mapping_of(model.weight.grad.numpy()))
+            if clips:
+                torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            opt.step()
+    assert places == [False, False, True, True, False]
 
 
 def test_training_goes_on_as_with_the_mean_loss_of_all_workers(address, name):

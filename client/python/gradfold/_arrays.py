@@ -3,7 +3,7 @@
 import ctypes
 import functools
 import math
-from typing import Callable, Dict, Iterable, Mapping, Optional, Tuple, Union
+from typing import Any, Callable, Dict, Iterable, Mapping, Optional, Tuple, Union
 
 import numpy as np
 
@@ -30,6 +30,7 @@ NUMPY = {  # NumPy has no bfloat16: uint16 holds its bits. For blocks, see Quant
     "bf16": np.dtype(np.uint16), "i32": np.dtype(np.int32), "i64": np.dtype(np.int64),
 }
 _OF_NUMPY = {dtype: name for name, dtype in NUMPY.items()}
+_TYPESTRS = {name: dtype.str for name, dtype in NUMPY.items()}
 
 
 # -- Checks and conversions -----------------------------------------------------------------------
@@ -97,6 +98,22 @@ def check(array, what: str, writeable: bool = False) -> Array:
 #
 # The arguments borrow the memory of the arrays. `id_of` returns the id of a node from its key.
 
+class Repeated(Dict[Key, Array]):
+    """Arrays for many pushes, or for many pulls. They are described for the library only once, so
+    the dictionary must not change."""
+
+    entries: Any = None
+
+
+def _entries(arrays: Any, describe: Callable[[], Any]) -> Any:
+    """Returns describe(). The library writes to the entries of a pull, so each call gets a copy."""
+    if not isinstance(arrays, Repeated):
+        return describe()
+    if arrays.entries is None:
+        arrays.entries = describe()
+    return type(arrays.entries).from_buffer_copy(arrays.entries)
+
+
 def _part_of(place: Place):
     """A simple job has one part, which needs no gf_part. The server reads such pushes faster."""
     part = place[1]
@@ -112,21 +129,16 @@ def push_arguments(place: Place, id_of: Callable[[Key], int], round: Optional[in
     numbers = (gf_scalar * len(scalars))(
         *((name.encode(), float(value)) for name, value in scalars.items()))
     pairs = list(tensors.items() if isinstance(tensors, Mapping) else tensors)
-    entries = (gf_tensor * len(pairs))()
-    for entry, (key, array) in zip(entries, pairs):
-        check(array, f"push: node {key!r}")
-        entry.node = id_of(key)
-        entry.dtype = CODES[dtype_name(array.dtype)]
-        entry.shape = shape_array(array.shape)
-        entry.ndim = array.ndim
-        entry.data = array.ctypes.data
+    entries = _entries(tensors, lambda: (gf_tensor * len(pairs))(*(
+        (id_of(key), CODES[dtype_name(check(array, f"push: node {key!r}").dtype)],
+         shape_array(array.shape), array.ndim, array.ctypes.data) for key, array in pairs)))
     arguments = gf_push_args(
         size=ctypes.sizeof(gf_push_args), job=place[0], part=_part_of(place),
         round=OPEN_ROUND if round is None else unsigned("round", round, 64),
         worker=unsigned("worker", worker, 32), sequence=unsigned("sequence", sequence, 64),
         final=final, checksum=checksum, tensors=entries, n_tensors=len(pairs),
         timeout_ms=milliseconds(timeout), scalars=numbers, n_scalars=len(numbers), weight=weight)
-    return arguments, pairs
+    return arguments, (tensors, pairs)
 
 
 def pull_arguments(place: Place, id_of: Callable[[Key], int], round: Optional[int],
@@ -135,12 +147,9 @@ def pull_arguments(place: Place, id_of: Callable[[Key], int], round: Optional[in
     """Returns a gf_pull_args and its gf_gradients. They must exist until the pull is complete."""
     if not arrays:
         raise ValueError("pull: no node is given")
-    entries = (gf_gradient * len(arrays))()
-    for entry, (key, array) in zip(entries, arrays.items()):
-        entry.node = id_of(key)
-        entry.dtype = CODES[dtype_name(array.dtype)]
-        entry.data = None if view else array.ctypes.data
-        entry.bytes = array.nbytes
+    entries = _entries(arrays, lambda: (gf_gradient * len(arrays))(*(
+        (id_of(key), CODES[dtype_name(array.dtype)], None if view else array.ctypes.data,
+         array.nbytes) for key, array in arrays.items())))
     arguments = gf_pull_args(
         size=ctypes.sizeof(gf_pull_args), job=place[0], part=_part_of(place),
         round=NEWEST_ROUND if round is None else unsigned("round", round, 64),
@@ -153,13 +162,11 @@ class Lent:
     """Memory of the library as an argument of numpy.asarray(). The array and all its slices keep
     this object, and with it the owner of the memory."""
 
-    def __init__(self, owner: Owned, address: int, shape: Tuple[int, ...], dtype: np.dtype,
+    def __init__(self, owner: Owned, address: int, shape: Tuple[int, ...], typestr: str,
                  readonly: bool):
         self.owner = owner
         self.__array_interface__ = {
-            "version": 3, "data": (address, readonly), "shape": shape,
-            "typestr": dtype.str,
-        }
+            "version": 3, "data": (address, readonly), "shape": shape, "typestr": typestr}
 
 
 def lent_array(owner: Owned, address: int, shape: Tuple[int, ...], dtype: str,
@@ -167,16 +174,17 @@ def lent_array(owner: Owned, address: int, shape: Tuple[int, ...], dtype: str,
     """An array in memory of the library."""
     if dtype in FORMATS:
         bytes_ = (Quantized.bytes_of(shape, dtype),)
-        memory = np.asarray(Lent(owner, address, bytes_, np.dtype(np.uint8), readonly))
+        memory = np.asarray(Lent(owner, address, bytes_, "|u1", readonly))
         return Quantized(shape, memory, dtype)
-    return np.asarray(Lent(owner, address, shape, NUMPY[dtype], readonly))
+    return np.asarray(Lent(owner, address, shape, _TYPESTRS[dtype], readonly))
 
 
 def view_arrays(guard: Guard, view: int, arrays: Dict[Key, Array], entries,
                 readonly: bool) -> Dict[Key, Array]:
     """Arrays that show the memory of a gf_view, with the shapes of `arrays`. All sums without
-    contributions share their zeros, which are always read-only."""
+    contributions share their zeros, which are always read-only.
+
+    entries: the fields of each gf_gradient"""
     owner = Owned(guard, ctypes.c_void_p(view), lib.gf_view_free)
-    return {key: lent_array(owner, entry.data or 0, array.shape, dtype_name(array.dtype),
-                            readonly or entry.contributions == 0)
-            for (key, array), entry in zip(arrays.items(), entries)}
+    return {key: lent_array(owner, data, array.shape, NAMES[dtype], readonly or contributions == 0)
+            for (key, array), (_, dtype, data, _, contributions, _) in zip(arrays.items(), entries)}

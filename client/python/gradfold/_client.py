@@ -392,7 +392,8 @@ class Client:
 
         view: True returns the sums as pull_view() does, for the nodes in `into`. The program may
               change them: other processes do not see that."""
-        arrays = self._outlines(job, into) if view else self._targets(job, into)
+        arrays = into if isinstance(into, _arrays.Repeated) else \
+            self._outlines(job, into) if view else self._targets(job, into)
         push, keep = push_arguments(_place(job), self._id_of(job), round, worker, sequence, tensors,
                                     final, checksum, timeout, scalars, weight)
         pull, entries = pull_arguments(_place(job), self._id_of(job), round, arrays, True, timeout,

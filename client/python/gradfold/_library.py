@@ -6,6 +6,7 @@ and compares every size, offset and signature.
 
 import ctypes
 import os
+import struct
 from ctypes import (
     POINTER, Structure, c_bool, c_char, c_char_p, c_double, c_int, c_size_t, c_uint32, c_uint64,
     c_void_p
@@ -115,6 +116,9 @@ class gf_gradient(Structure):
         ("contributions", c_uint32),
         ("weight", c_uint32),
     ]
+
+
+GRADIENT_FIELDS = struct.Struct("@QiPQII")  # reads many gf_gradients faster than ctypes
 
 
 class gf_pull_args(Structure):

@@ -12,7 +12,7 @@ import numpy as np
 from . import errors
 from ._arrays import Key, view_arrays
 from ._guard import Guard
-from ._library import ROUND_STATES, gf_error, gf_pull_result, gf_push_result, lib
+from ._library import GRADIENT_FIELDS, ROUND_STATES, gf_error, gf_pull_result, gf_push_result, lib
 
 _SLICE_MS = 100  # waiting is interrupted so often, for Ctrl-C and for close() in another thread
 _DUPLICATE = 2
@@ -144,12 +144,12 @@ class Operation(Generic[Result]):
         if self._arrays is not None:
             raw = gf_pull_result()
             lib.gf_op_pull_result(self._handle, ctypes.byref(raw))
-            arrays = self._arrays
+            arrays, entries = self._arrays, list(GRADIENT_FIELDS.iter_unpack(self._entries))
             if self._view:
-                arrays = view_arrays(self._guard, raw.view, arrays, self._entries,
+                arrays = view_arrays(self._guard, raw.view, arrays, entries,
                                      readonly=not self._pushes)
-            counts = {key: entry.contributions for key, entry in zip(arrays, self._entries)}
-            weights = {key: entry.weight for key, entry in zip(arrays, self._entries)}
+            *_, counts, weights = zip(*entries)
+            counts, weights = dict(zip(arrays, counts)), dict(zip(arrays, weights))
             pulled = PullResult(raw.round, ROUND_STATES[raw.state], arrays, counts, weights)
         return (pushed, pulled) if pushed and pulled else pushed or pulled
 

@@ -5,6 +5,8 @@ If the server shares memory with this process:
    buffer. So autograd can use its own memory again, which is still in the cache.
 2. After the backward pass, one push names the buffer. The server adds the gradients where they lie.
 3. `.grad` shows the means in memory of the server, until nobody uses that `.grad` any more.
+4. If the program writes to the means, as gradient clipping does, the system copies each page, which
+   is slow. So the means of the next step are copied into the buffer, and `.grad` shows them there.
 
 Otherwise parameters are grouped into buckets. Each bucket is one push and one pull, which begins
 during the backward pass.
@@ -21,9 +23,10 @@ import numpy as np
 import torch
 
 from .. import errors
+from .._arrays import Repeated, outline
 from .._client import Client
 from .._job import Node, Part
-from .._operation import Operation, wait_any
+from .._operation import Operation, PullResult, wait_any
 from ._checks import read_table, table_node, write_row
 from ._model import Slot, dense, host_array, tensor_of
 from ._training import Training
@@ -124,7 +127,7 @@ class Exchange:
     def __init__(self, client: Client, rank: int, world_size: int, training: Training,
                  bucket_bytes: int):
         self._client, self._rank, self._world_size = client, rank, world_size
-        self._buffers = training.buffers
+        self._slots, self._buffers = training.model.slots, training.buffers
         self._check_node = len(training.model.nodes) + len(training.buffers.nodes)
         self._place = table_node(world_size, 3)  # gradients, buffers, weight
         self.nodes = [*training.model.nodes, *training.buffers.nodes, self._place]
@@ -142,8 +145,11 @@ class Exchange:
         self._large = {slot.node for slot in training.model.slots if slot.nbytes >= _SMALL}
         self.shares_memory = False
         self._shared: Dict[int, torch.Tensor] = {}  # a place for each tensor of a push
-        self._arrays: Dict[int, np.ndarray] = {}  # the same places
         self._placed: Set[int] = set()  # gradients of this round that are there
+        self._pushed = Repeated()  # the places of the last push
+        self._outlines = Repeated(enumerate(outline(node.shape, node.dtype) for node in self.nodes))
+        self._version = 0  # of the means when the program got them
+        self._is_written = False  # the program has written to the means of the last step
         self._is_read = False  # the server may read them later, because a push was cancelled
         self._sent: Dict[int, Operation] = {}
         self._gradients = 0  # of this round, sent by this worker
@@ -184,19 +190,17 @@ class Exchange:
         if slot.node not in self._large:
             return
         gradient = slot.tensor.grad
-        self._share(slot.node, gradient)
+        self._share(slot.node, gradient.detach())
         place = self._shared[slot.node]
         if not kept and gradient.device == place.device and gradient.is_contiguous():
             slot.tensor.grad = place
 
-    def _share(self, node: int, tensor: torch.Tensor) -> np.ndarray:
-        """Copies a tensor into shared memory. Returns the copy."""
-        if not self._placed and self._all.is_stale:
-            self._shared = self._all.targets()
-            self._arrays = {i: host_array(place) for i, place in self._shared.items()}
+    def _share(self, node: int, tensor: torch.Tensor) -> None:
+        """Copies a tensor into shared memory."""
+        if not self._placed and (not self._shared or self._all.is_stale):
+            self._shared, self._pushed = self._all.targets(), Repeated()
         self._shared[node].copy_(dense(tensor))
         self._placed.add(node)
-        return self._arrays[node]
 
     def send(self, bucket: int, tensors: Mapping[int, torch.Tensor], weight: int) -> None:
         """Starts to push the tensors of a bucket and to pull their means. The tensors must not
@@ -219,20 +223,31 @@ class Exchange:
         for bucket in range(0 if self.shares_memory else len(self.buckets)):
             if not self.is_sent(bucket):
                 self.send(bucket, tensors, weight)
-        rest = {node: self._arrays[node] if node in self._placed else self._share(node, tensor)
-                for node, tensor in tensors.items() if self.shares_memory and weight != 0}
+        left = tensors if self.shares_memory and weight != 0 else {}
         buffers = self._buffers.changed()
         table = write_row(self._place, self._rank,
-                          (*checks, self._gradients + len(rest), len(buffers), weight))
-        into = range(len(self.nodes)) if self.shares_memory else {
-            self._check_node: np.empty_like(table), **self._buffers.targets()}
-        for node, array in {self._check_node: table,
-                            **(buffers if self._rank == 0 else {})}.items():
-            rest[node] = (self._share(node, torch.from_numpy(array)) if self.shares_memory
-                          else array)
+                          (*checks, self._gradients + len(left), len(buffers), weight))
+        rest = {self._check_node: table, **(buffers if self._rank == 0 else {})}
+        if self.shares_memory:
+            rest, into = self._share_all(left, rest), self._outlines
+        else:
+            into = {self._check_node: np.empty_like(table), **self._buffers.targets()}
         self._final = self._client.push_pull_async(
             self._part, self._round, self._rank, len(self.buckets), rest, into, final=True,
             scalars=scalars, weight=weight or 1, view=self.shares_memory, timeout=math.inf)
+
+    def _share_all(self, gradients: Mapping[int, torch.Tensor],
+                   arrays: Mapping[int, np.ndarray]) -> Repeated:
+        """Copies what is not in shared memory yet. Returns all copies."""
+        for node, gradient in gradients.items():
+            if node not in self._placed:
+                self._share(node, gradient)
+        for node, array in arrays.items():
+            self._share(node, torch.from_numpy(array))
+        nodes = [*gradients, *arrays]
+        if nodes != list(self._pushed):
+            self._pushed = Repeated((node, host_array(self._shared[node])) for node in nodes)
+        return self._pushed
 
     def wait(self, seconds: float) -> bool:
         """Waits until all operations are complete or have failed. Returns False after `seconds`."""
@@ -256,12 +271,24 @@ class Exchange:
         if gradients.sum() != sum(means.contributions[node] for means in pulled
                                   for node in means.weights if node in self.bucket_of):
             return None
-        for node in self.bucket_of if self.shares_memory else ():
-            if weights[node]:
-                self.means[node] = tensor_of(last[node], self._shared[node].dtype)
+        if self.shares_memory:
+            self._show_means(last)
         self._buffers.take_result(last, buffers[0], lambda nodes: self._client.pull(
             self._part, self._round, nodes))
         return Results(weights, int(weight.sum()), table)
+
+    def _show_means(self, pulled: PullResult) -> None:
+        self.means = {slot.node: tensor_of(pulled.arrays[slot.node], slot.tensor.dtype)
+                      for slot in self._slots if pulled.weights[slot.node]}
+        if self._is_written and self._shared:
+            self.means = {node: self._shared[node].copy_(mean) for node, mean in self.means.items()}
+            self._shared, self._pushed = {}, Repeated()  # the program may keep these tensors
+            self._placed.clear()
+        self._version = self._means_version()
+
+    def _means_version(self) -> int:
+        """Changes with each ordinary write to a mean."""
+        return sum(mean._version for mean in self.means.values())
 
     def progress(self) -> Tuple[int, int]:
         """Changes while other workers send something."""
@@ -279,6 +306,7 @@ class Exchange:
         return list(latest.final_workers) if latest.round == self._round else None
 
     def next_round(self) -> None:
+        self._is_written = self._means_version() != self._version
         self.cancel()
         self._round += 1
 

@@ -44,12 +44,12 @@ class Slot:
 def dense(gradient: torch.Tensor) -> torch.Tensor:
     if gradient.is_sparse:
         raise TypeError("gradfold does not support sparse gradients: use sparse=False")
-    return gradient.detach()
+    return gradient
 
 
 def host_array(tensor: torch.Tensor) -> NDArray[Any]:
     """Returns the tensor as an array, without a copy if it is contiguous and in host memory."""
-    tensor = dense(tensor).cpu().contiguous()
+    tensor = dense(tensor).detach().cpu().contiguous()
     if tensor.dtype == torch.bfloat16:  # NumPy has no bfloat16
         return np.asarray(tensor.view(torch.int16).numpy()).view(np.uint16)
     return np.asarray(tensor.numpy())

@@ -191,8 +191,8 @@ class DistributedOptimizer(WrappedOptimizer):
         with torch.enable_grad():
             accumulator = slot.tensor.expand_as(slot.tensor).grad_fn.next_functions[0][0]
         slot.tensor.requires_grad_(trained)
-        on_gradient = weakref.WeakMethod(self._on_gradient)  # else no optimizer would go away
-        return accumulator, accumulator.register_hook(lambda *_: on_gradient()(slot))
+        me = weakref.proxy(self)  # else no optimizer would go away
+        return accumulator, accumulator.register_hook(lambda _, __: me._on_gradient(slot))
 
     def _watch_module(self, part: torch.nn.Module):
         """Detects backward passes at the module's outputs: FSDP2's shards are not in the graph."""
