@@ -132,6 +132,9 @@ void server_on_wakeup(uv_async_t *wakeup);
 /* Does nothing without a state directory on a disk. */
 MUST_USE enum code writers_start(struct server *server, struct error *error);
 
+/* Wakes a thread if there is something to write. Needs the mutex. */
+void writers_wake(struct server *server);
+
 /* Ends the threads when everything is written, or the disk is full. */
 void writers_stop(struct server *server);
 

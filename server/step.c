@@ -128,8 +128,6 @@ static void write_records(struct server *s)
                   "cannot write the state: the file system of --state-dir is full",
                   LOG_TEXT("dir", s->options->state_dir));
     must(written);
-    if (s->store->progress) /* only a directory on a disk has writers */
-        uv_cond_signal(&s->writes);
 }
 
 /* The peer's push has counted, or it does not need its memory any more. */
@@ -228,6 +226,7 @@ void server_submit(void *loop, const struct event *event)
     if (l->net)
         net_collect(l->net);
     need_tick(l, step_until_done(l, event));
+    writers_wake(s);
     if (event->peer)
         net_notify(l->net, event->peer);
     if (s->stopping && l != s->loops)

@@ -21,6 +21,12 @@ enum {
     SLOW_MS = 1000      /* a write that takes longer gets a line in the log */
 };
 
+void writers_wake(struct server *s)
+{
+    if (s->n_writers > 0 && disk_store_has_task(s->store))
+        uv_cond_signal(&s->writes);
+}
+
 static void disk_is_broken(const struct server *s, int error)
 {
     log_error(s->log, LOG_GROUP_SERVER,
@@ -44,7 +50,7 @@ static void wait_for_space(struct server *s)
 
 static void run_task(struct server *s, struct disk_task *task)
 {
-    uv_cond_signal(&s->writes); /* there may be another one */
+    writers_wake(s); /* there may be another task */
     uv_mutex_unlock(&s->mutex);
     uint64_t start_ms = server_now_ms();
     disk_task_run(task);
@@ -134,7 +140,7 @@ bool writers_keep_body(void *loop, struct peer *peer, bool drop)
     struct server *s = ((struct io_loop *)loop)->server;
     uv_mutex_lock(&s->mutex);
     bool written = disk_store_keep_body(s->store, peer, drop);
-    uv_cond_signal(&s->writes);
+    writers_wake(s);
     uv_mutex_unlock(&s->mutex);
     return written;
 }

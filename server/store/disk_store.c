@@ -393,11 +393,21 @@ static bool renew_copy(struct disk_store *w, struct state_log *old, struct error
     return true;
 }
 
+static bool has_batch(const struct disk_store *w)
+{
+    bool look_again = w->almost_full && w->asked; /* there may be space now */
+    return !w->writing && (w->renews || look_again || state_log_end(&w->copy) != w->taken);
+}
+
+bool disk_store_has_task(struct store *store)
+{
+    return has_batch(on_disk(store)) || !list_empty(&on_disk(store)->queue);
+}
+
 static bool take_batch(struct disk_store *w, struct disk_task *task)
 {
     struct error error;
-    bool look_again = w->almost_full && w->asked; /* there may be space now */
-    if (w->writing || (!w->renews && !look_again && state_log_end(&w->copy) == w->taken))
+    if (!has_batch(w))
         return false;
     if (!w->renews && state_log_end(&w->copy) > w->renew_at && !renew_copy(w, &w->copy, &error))
         w->renew_at += w->sizes.renew; /* no memory or space; the old log goes on */

@@ -63,7 +63,8 @@ enum disk_news {
     DISK_BROKEN,     /* task.error: the process must end, and must not send anything before */
 };
 
-/* Returns false if there is nothing to do. */
+/* Both return false if there is nothing to do. */
+bool disk_store_has_task(struct store *store);
 MUST_USE bool disk_store_take_task(struct store *store, struct disk_task *task);
 void disk_task_run(struct disk_task *task);
 enum disk_news disk_store_end_task(struct store *store, struct disk_task *task);
