@@ -299,6 +299,20 @@ def test_memory_that_is_not_in_order_or_shared_by_gradients(address, name):
     run_workers(2, work)
 
 
+def test_a_mean_has_the_strides_of_its_parameter_without_an_own_gradient(address, name):
+    """Fused optimizers pair elements in the order of the memory: see
+    findings/fused_optimizers_ignore_strides.sh. Only worker 0 uses the convolution."""
+    def work(rank):
+        model = torch.nn.Conv2d(2, 3, 2).to(memory_format=torch.channels_last)
+        factors = torch.arange(24.).view(3, 2, 2, 2)
+        with wrap(address, name, model, rank, 2):
+            (model.bias.sum() + ((model.weight * factors).sum() if rank == 0 else 0)).backward()
+        assert torch.equal(model.weight.grad, factors / 2)
+        assert model.weight.grad.stride() == model.weight.stride()
+
+    run_workers(2, work)
+
+
 def test_a_mean_is_never_pulled_to_where_its_push_may_still_be_read(client):
     """zero_grad() may keep the last mean as .grad, and the next push reads this memory."""
     parameters = [torch.nn.Parameter(torch.zeros(shape, dtype=dtype)) for shape, dtype in (

@@ -262,5 +262,7 @@ def put_mean(parameter: torch.Tensor, mean: torch.Tensor, weight: int, expected:
                                not grad.is_contiguous()):
         grad.copy_(mean)
         parameter.grad = grad
-    else:
+    elif parameter.is_contiguous():
         parameter.grad = mean.to(parameter.device)
+    else:  # fused optimizers need the strides of the parameter
+        parameter.grad = torch.empty_like(parameter).copy_(mean)
