@@ -16,6 +16,10 @@ add_library(definition STATIC proof/definition/grads.c)
 target_include_directories(definition PUBLIC proof/definition)
 target_link_libraries(definition PUBLIC fold)
 
+# Starts a gradfoldd for programs in C. integration/server.py does that for those in Python.
+add_library(test_server STATIC support/gradfoldd.c)
+target_include_directories(test_server PUBLIC support)
+
 foreach(area base tls access log options fold core store proto client wire net admin)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/unit/${area}/CMakeLists.txt)
         add_subdirectory(unit/${area})

@@ -4,15 +4,15 @@ import ctypes
 import json
 import os
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
 import tempfile
-import time
 
-START_SECONDS = 10
-STOP_SECONDS = 10
+sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../integration"))
+
+import server  # noqa: E402  (after the path is set)
+
 RUN_SECONDS = 300
 
 # An argument of a server that stands for a new folder in memory.
@@ -35,50 +35,28 @@ class Failed(Exception):
     """A process that failed. The text has the command and its output."""
 
 
-class Server:
-    """A gradfoldd on free ports, which runs inside a `with` statement. tcp and unix are its
-    addresses. With wants_token, clients need the token in the file `token`, and so use TLS."""
+class Server(server.Server):
+    """The server of a contestant, for a `with` statement. tcp and unix are its addresses. With
+    wants_token, clients need the token in the file `token`, and so use TLS."""
 
     def __init__(self, program, arguments, serves_unix, wants_token=False):
-        self.program, self.arguments = program, arguments
-        self.serves_unix, self.wants_token = serves_unix, wants_token
+        super().__init__("--log-level", "warn", unix=serves_unix, preexec=end_with_parent,
+                         environment={"GRADFOLDD_UNIX": "off"}, program=program)
+        self.state = tempfile.TemporaryDirectory(prefix="gradfold-bench-", dir="/dev/shm")
+        secrets = os.path.join(self.folder.name, "identity")
+        self.token, self.tcp = os.path.join(secrets, "root.token"), None
+        if wants_token:
+            self.command += ["--local", "token", "--identity", secrets]
+        self.command += [self.state.name if word == FOLDER_IN_MEMORY else word
+                         for word in arguments]
 
     def __enter__(self):
-        self.folder = tempfile.mkdtemp(prefix="gradfold-bench-")
-        self.state = tempfile.mkdtemp(prefix="gradfold-bench-", dir="/dev/shm")
-        ports = os.path.join(self.folder, "ports")
-        path = os.path.join(self.folder, "socket")
-        secrets = os.path.join(self.folder, "identity")
-        self.token = os.path.join(secrets, "root.token")
-        self.command = [self.program, "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0",
-                        "--port-file", ports, "--log-level", "warn",
-                        "--unix", path if self.serves_unix else "off",
-                        *(["--local", "token", "--identity", secrets] if self.wants_token else []),
-                        *(self.state if word == FOLDER_IN_MEMORY else word
-                          for word in self.arguments)]
-        self.log = tempfile.TemporaryFile(mode="w+", prefix="gradfold-bench-")
-        self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=self.log,
-                                        stderr=self.log, preexec_fn=end_with_parent)
-        self.unix = f"unix:{path}"
-        self.tcp = self._address(ports)
-        if self.tcp is None:
-            said = self._said()
-            self.__exit__()
-            raise Failed(f"the server did not start: {shlex.join(self.command)}\n{said}")
+        try:
+            self.start()
+        except AssertionError as why:
+            raise Failed(f"the server did not start: {shlex.join(self.command)}\n{why}") from None
+        self.tcp, self.unix = "%s:%d" % self.address, f"unix:{self.unix}"
         return self
-
-    def _address(self, ports):
-        until = time.monotonic() + START_SECONDS
-        while time.monotonic() < until and self.process.poll() is None:
-            if os.path.exists(ports):
-                with open(ports, encoding="utf-8") as f:
-                    return dict(line.split(maxsplit=1) for line in f.read().splitlines())["listen"]
-            time.sleep(0.005)
-        return None
-
-    def _said(self):
-        self.log.seek(0)
-        return self.log.read()
 
     def memory(self):
         with open(f"/proc/{self.process.pid}/status", encoding="utf-8") as f:
@@ -86,18 +64,13 @@ class Server:
         return {name: int(status[key].split()[0]) * 1024 for name, key in MEMORY.items()}
 
     def __exit__(self, *_):
-        self.process.terminate()
-        try:
-            self.process.wait(STOP_SECONDS)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            self.process.wait()
-        said = self._said()
-        if said:
+        if said := self.log():
             print(f"bench: the output of the server: {said}", file=sys.stderr)
-        self.log.close()
-        shutil.rmtree(self.folder)
-        shutil.rmtree(self.state)
+        with self.state:
+            try:
+                self.stop()
+            except AssertionError as why:
+                raise Failed(f"{shlex.join(self.command)}: {why}") from None
 
 
 def end_group(process):

@@ -220,14 +220,9 @@ static void start_server(struct killing *k)
 {
     char state[80];
     snprintf(state, sizeof state, "%s/state", k->folder);
-    k->pid = fork();
-    if (k->pid != 0)
-        return;
-    setenv("GRADFOLDD_UNIX", "off", 0);
-    execl(k->program, k->program, "--listen", k->address, "--admin", "off", "--state-dir", state,
-          "--memory", "768MiB", "--log-level", "error", k->shared ? "--unix" : NULL, k->unix_path,
-          (char *)NULL);
-    _exit(127);
+    k->pid = gradfoldd_spawn((const char *[]){
+        k->program, "--listen", k->address, "--admin", "off", "--state-dir", state, "--memory",
+        "768MiB", "--log-level", "error", k->shared ? "--unix" : NULL, k->unix_path, NULL});
 }
 
 /* Returns false if the server has ended by itself, or not as it should. */

@@ -1,5 +1,3 @@
-gradfold_test(test_stories SOURCES test_stories.c stories.c stage.c tell.c
-    ${PROJECT_SOURCE_DIR}/tests/support/record_store.c LINKS core fold base)
+gradfold_test(test_stories SOURCES test_stories.c stories.c stage.c tell.c LINKS core_rig)
 target_compile_definitions(test_stories PRIVATE STORIES_FOLDER="${CMAKE_CURRENT_SOURCE_DIR}")
-target_include_directories(test_stories PRIVATE ${CMAKE_CURRENT_SOURCE_DIR}
-    ${PROJECT_SOURCE_DIR}/tests/support)
+target_include_directories(test_stories PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})

@@ -4,15 +4,10 @@
 
 #include <stdio.h>
 
-#include "core/batch.h"
-#include "core/core.h"
-#include "core/pulls.h"
-#include "core/pushes.h"
-#include "record_store.h"
+#include "core_rig.h"
 
 enum {
     STAGE_ACTORS = 6,
-    STAGE_EVENTS = 64,
     W = 0,      /* f32 [4] */
     B = 1,      /* i32 [2] */
     FROZEN = 2, /* f32 [3], without a gradient */
@@ -22,28 +17,19 @@ enum {
 
 struct actor {
     const char *name;
-    struct peer peer;
+    int peer;                /* its index in the rig */
     struct push_offer offer; /* of the push that it is sending */
     struct contribution contribution;
     float value; /* of all its elements */
 };
 
 struct stage {
+    struct rig rig; /* the first member; with rig.hold_folds, folds wait for stage_pool() */
     FILE *out;
-    struct core *core;
-    struct update update;
-    uint64_t now_ms;
-    uint64_t wake_at_ms;
     struct node_spec nodes[STAGE_NODES];
     struct part_spec spec; /* the job "train" of two workers; a story may change it first */
     struct actor actors[STAGE_ACTORS];
     unsigned n_actors;
-    uint64_t last_request;
-    struct event queue[STAGE_EVENTS];
-    size_t queue_n;
-    bool slow_pool;    /* until stage_pool() */
-    struct list folds; /* struct fold_task.action */
-    struct record_store store;
 };
 
 void stage_open(struct stage *stage, FILE *out);

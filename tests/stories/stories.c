@@ -83,7 +83,7 @@ static void staging_full_folded_early(struct stage *s)
     stage_create(s, w0);
     stage_push(s, w0, (struct line){.worker = 0, .sequence = 1, .node = BIG, .value = 1});
     stage_push(s, w0, (struct line){.worker = 0, .sequence = 2, .node = BIG, .value = 2});
-    s->slow_pool = true;
+    s->rig.hold_folds = true;
     stage_header(s, w1, (struct line){.worker = 1, .sequence = 1, .node = BIG, .value = 4});
     stage_tell(
         s, "Worker 1 waits: the server does not read its connection until staging memory is free.");
@@ -159,7 +159,7 @@ static void server_killed(struct stage *s)
     stage_kill(s);
     stage_tell(
         s, "The new server has the accepted push. Worker 1 has no answer, so it repeats its push.");
-    s->slow_pool = true;
+    s->rig.hold_folds = true;
     stage_push(s, w1, (struct line){.worker = 1, .sequence = 1, .final = true, .value = 2});
     stage_wait(s, 10);
     stage_kill(s);
@@ -176,7 +176,7 @@ static void slow_fold(struct stage *s)
     struct actor *w0 = stage_actor(s, "worker 0");
     s->spec.rules.world_size = 1;
     stage_create(s, w0);
-    s->slow_pool = true;
+    s->rig.hold_folds = true;
     stage_push(s, w0, (struct line){.worker = 0, .sequence = 1, .final = true, .value = 1});
     stage_tell(s, "Round 0 is being folded, and round 1 is already open.");
     stage_push(s, w0,

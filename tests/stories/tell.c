@@ -9,10 +9,8 @@
 void tell(struct stage *s, const char *who, const char *arrow, const char *format, ...)
 {
     va_list args;
-    if (s->out == NULL)
-        return;
     va_start(args, format);
-    fprintf(s->out, "%6" PRIu64 " ms  %-12s %s  ", s->now_ms, who, arrow);
+    fprintf(s->out, "%6" PRIu64 " ms  %-12s %s  ", s->rig.now_ms, who, arrow);
     vfprintf(s->out, format, args);
     fprintf(s->out, "\n");
     va_end(args);
@@ -26,7 +24,7 @@ void stage_tell(struct stage *s, const char *sentence)
 static const char *name_of(const struct stage *s, const struct peer *peer)
 {
     for (unsigned i = 0; i < s->n_actors; i++)
-        if (&s->actors[i].peer == peer)
+        if (&s->rig.peers[s->actors[i].peer] == peer)
             return s->actors[i].name;
     return "?";
 }
@@ -45,9 +43,7 @@ static void tell_sums(struct stage *s, const char *who, const struct pull *pull)
             memcpy(&f, g.data, sizeof f);
             memcpy(&n, g.data, sizeof n);
         }
-        if (s->out != NULL)
-            fprintf(
-                s->out, "                                 %s = %g, contributions: %" PRIu32 "\n",
+        fprintf(s->out, "                                 %s = %g, contributions: %" PRIu32 "\n",
                 g.node->name, g.node->dtype == DTYPE_I32 ? (double)n : (double)f, g.contributions);
     }
 }

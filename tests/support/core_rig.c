@@ -109,6 +109,8 @@ static void carry_out(struct rig *rig, struct update *update, struct follow_ups 
     list_each (link, &update->actions) {
         struct action *action = list_entry(link, struct action, link);
         list_remove(link);
+        if (rig->watch != NULL && !rig->killed)
+            rig->watch(rig, action);
         if (action->kind == ACTION_REPLY) {
             struct pull *pull = keep_reply(rig, action->reply);
             if (pull != NULL)
@@ -160,6 +162,8 @@ void rig_run_folds(struct rig *rig)
         struct fold_task *task = list_entry(link, struct action, link)->task;
         list_remove(link);
         fold_task_run(task);
+        if (rig->watch != NULL && !rig->killed)
+            rig->watch(rig, NULL);
         step_once(rig, (struct event){.kind = EVENT_FOLDED, .task = task});
     }
 }

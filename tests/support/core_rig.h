@@ -52,6 +52,8 @@ struct rig {
     size_t n_viewed;
     uint64_t rounds_closed;
     uint64_t next_id;
+    /* Is called before each action, and with NULL after each fold task. NULL: nobody watches. */
+    void (*watch)(struct rig *rig, const struct action *action);
 };
 
 struct core_config rig_config(void);

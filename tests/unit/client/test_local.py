@@ -9,44 +9,22 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
+
+sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../integration"))
+
+from server import Server  # noqa: E402  (after the path is set)
 
 SECONDS = 60
 ROUNDS = 4
 SIZES = (4096, 256 << 10)    # below and above what a server keeps in segments
 
 
-class Server:
-    """gradfoldd in a folder, on the same port and socket however often it starts."""
-
-    def __init__(self, gradfoldd, folder):
-        self.ports = os.path.join(folder, "ports")
-        self.socket = os.path.join(folder, "socket")
-        self.gradfoldd = gradfoldd
-        self.tcp = "127.0.0.1:0"
-        self.start()
-
-    def start(self):
-        if os.path.exists(self.ports):
-            os.unlink(self.ports)
-        self.process = subprocess.Popen(
-            [self.gradfoldd, "--listen", self.tcp, "--admin", "127.0.0.1:0", "--unix", self.socket,
-             "--port-file", self.ports, "--state-dir", "off"], stderr=subprocess.DEVNULL)
-        end = time.monotonic() + SECONDS
-        while time.monotonic() < end and self.process.poll() is None:
-            if os.path.exists(self.ports):
-                with open(self.ports, encoding="ascii") as f:
-                    for line in f:
-                        if line.startswith("listen "):
-                            self.tcp = line.split()[1]
-                            return
-            time.sleep(0.02)
-        sys.exit("gradfoldd did not start")
-
-    def stop(self):
-        self.process.terminate()
-        if self.process.wait(SECONDS) != 0:
-            sys.exit("gradfoldd did not end well")
+def start(gradfoldd, listen, socket):
+    server = Server("--state-dir", "off", "--unix", socket, listen=[listen], program=gradfoldd)
+    server.start()
+    server.tcp = "%s:%d" % server.address
+    return server
 
 
 def worker(program, address, job, number, world_size, size, mode):
@@ -76,9 +54,9 @@ def same_bits_on_every_way(program, server):
     for size in SIZES:
         ways = {"tcp": [(server.tcp, "tcp")] * 3,
                 "changed": [(server.tcp, "shared")] * 3,
-                "socket": [(f"unix:{server.socket}", "shared")] * 3,
+                "socket": [(f"unix:{server.unix}", "shared")] * 3,
                 "mixed": [(server.tcp, "tcp"), (server.tcp, "shared"),
-                          (f"unix:{server.socket}", "shared")]}
+                          (f"unix:{server.unix}", "shared")]}
         for way, workers in ways.items():
             got = bits([worker(program, address, f"{way}-{size}", i, len(workers), size, mode)
                         for i, (address, mode) in enumerate(workers)])
@@ -100,14 +78,13 @@ def a_killed_worker_harms_nobody(program, server, expected):
             sys.exit(f"after a kill, {size} bytes: {got!r} instead of {expected[size]!r}")
 
 
-def a_restarted_server_finds_views_and_buffers(program, server):
+def a_restarted_server_finds_views_and_buffers(program, server, restart):
     waiting = [worker(program, server.tcp, f"restart-{size}", 0, 1, size, "waits")
                for size in SIZES]
     for process in waiting:
         if process.stdout.readline() != "ready\n":
             sys.exit("a worker did not get through its first round")
-    server.stop()
-    server.start()
+    restart()
     for process in waiting:
         if process.communicate("go\n", timeout=SECONDS)[0] != "same\n":
             sys.exit("what a view showed has changed")
@@ -116,11 +93,17 @@ def a_restarted_server_finds_views_and_buffers(program, server):
 def main():
     gradfoldd, program = sys.argv[1:]
     with tempfile.TemporaryDirectory() as folder:
-        server = Server(gradfoldd, folder)
+        server = start(gradfoldd, "127.0.0.1:0", os.path.join(folder, "socket"))
+
+        def restart():
+            nonlocal server
+            server.stop()
+            server = start(gradfoldd, server.tcp, server.unix)
+
         try:
             expected = same_bits_on_every_way(program, server)
             a_killed_worker_harms_nobody(program, server, expected)
-            a_restarted_server_finds_views_and_buffers(program, server)
+            a_restarted_server_finds_views_and_buffers(program, server, restart)
         finally:
             server.stop()
 

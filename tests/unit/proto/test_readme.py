@@ -5,10 +5,12 @@ usage: test_readme.py GRADFOLDD README.md"""
 import os
 import re
 import socket
-import subprocess
 import sys
-import tempfile
-import time
+
+sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../integration"))
+
+from server import Server  # noqa: E402  (after the path is set)
 
 SECONDS = 30
 
@@ -20,20 +22,6 @@ def conversation(readme):
     for line in block.splitlines():
         if line[0] in "<>":
             yield line[0], None if "*" in line else bytes.fromhex(line[1:])
-
-
-def start(gradfoldd, folder):
-    port_file = os.path.join(folder, "ports")
-    server = subprocess.Popen([gradfoldd, "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0",
-                               "--port-file", port_file], stderr=subprocess.DEVNULL)
-    end = time.monotonic() + SECONDS
-    while not os.path.exists(port_file):
-        if time.monotonic() > end or server.poll() is not None:
-            sys.exit("gradfoldd did not start")
-        time.sleep(0.02)
-    with open(port_file, encoding="ascii") as f:
-        listen = next(line.split()[1] for line in f if line.startswith("listen "))
-    return server, int(listen.rpartition(":")[2])
 
 
 def receive_frame(connection):
@@ -58,14 +46,9 @@ def talk(connection, lines):
 
 def main():
     gradfoldd, readme = sys.argv[1:]
-    with tempfile.TemporaryDirectory() as folder:
-        server, port = start(gradfoldd, folder)
-        try:
-            with socket.create_connection(("127.0.0.1", port), SECONDS) as connection:
-                answers = talk(connection, conversation(readme))
-        finally:
-            server.terminate()
-            server.wait(SECONDS)
+    with Server(program=gradfoldd) as server, \
+            socket.create_connection(server.address, SECONDS) as connection:
+        answers = talk(connection, conversation(readme))
     if answers != 2:
         sys.exit(f"{answers} answers compared instead of 2")
 

@@ -52,8 +52,19 @@ static const char *path_of(const struct gradfoldd *d, const char *name, char pat
     return path;
 }
 
-static void become(const struct gradfoldd *d, const char *program, bool tls,
-                   const char *const *options)
+pid_t gradfoldd_spawn(const char *const *command)
+{
+    pid_t pid = fork();
+    if (pid != 0)
+        return pid;
+    setenv("GRADFOLDD_UNIX", "off", 0); /* clients stay on TCP, unless the test asks for --unix */
+    execv(command[0], (char *const *)command);
+    perror(command[0]);
+    _exit(127);
+}
+
+static pid_t spawn_on_free_ports(const struct gradfoldd *d, const char *program, bool tls,
+                                 const char *const *options)
 {
     char ports[PATH_ROOM], identity[PATH_ROOM];
     const char *arguments[ARGUMENTS_MAX] = {program,
@@ -68,12 +79,9 @@ static void become(const struct gradfoldd *d, const char *program, bool tls,
                                             "--local",
                                             tls ? "token" : "open"};
     size_t n = 11;
-    setenv("GRADFOLDD_UNIX", "off", 0); /* workers would leave the proxy */
     for (; *options != NULL && n < ARGUMENTS_MAX - 1; options++)
         arguments[n++] = *options;
-    execv(program, (char *const *)arguments);
-    perror(program);
-    _exit(127);
+    return gradfoldd_spawn(arguments);
 }
 
 static bool read_ports(struct gradfoldd *d)
@@ -108,16 +116,14 @@ bool gradfoldd_start(struct gradfoldd *d, const char *program, bool tls, const c
         perror(d->folder);
         return false;
     }
-    d->pid = fork();
-    if (d->pid == 0)
-        become(d, program, tls, options);
+    d->pid = spawn_on_free_ports(d, program, tls, options);
     int64_t deadline = now_ms() + START_MS;
     while (d->pid > 0 && now_ms() < deadline && !gradfoldd_died(d)) {
         if (read_ports(d))
             return !tls || take_token(d);
         poll(NULL, 0, 10);
     }
-    fprintf(stderr, "%s did not start within 10 s\n", program);
+    fprintf(stderr, "%s did not start within 60 s\n", program);
     return false;
 }
 
@@ -144,7 +150,7 @@ int gradfoldd_stop(struct gradfoldd *d)
         while ((got = waitpid(d->pid, &status, WNOHANG)) == 0 && now_ms() < deadline)
             poll(NULL, 0, 10);
         if (got == 0) {
-            fprintf(stderr, "gradfoldd did not stop within 15 s\n");
+            fprintf(stderr, "gradfoldd did not stop within 60 s\n");
             kill(d->pid, SIGKILL);
             waitpid(d->pid, &status, 0);
         }

@@ -14,11 +14,15 @@ struct gradfoldd {
 
 /* program: a path. tls: clients need TLS and a token, which is then in the environment for the
  * library and for child processes. options: more options of gradfoldd; the list ends with NULL.
- * Returns false and prints the reason if the server is not ready within 10 s. */
+ * Returns false and prints the reason if the server is not ready within 60 s. */
 bool gradfoldd_start(struct gradfoldd *d, const char *program, bool tls,
                      const char *const *options);
 
-/* Sends SIGTERM and returns the wait status: 0 after a normal stop. Kills the server after 15 s. */
+/* Starts a server and does not wait, for tests that kill it at any moment. command: the program and
+ * its options; the list ends with NULL. */
+pid_t gradfoldd_spawn(const char *const *command);
+
+/* Sends SIGTERM and returns the wait status: 0 after a normal stop. Kills the server after 60 s. */
 int gradfoldd_stop(struct gradfoldd *d);
 
 /* Has the server ended by itself? */
