@@ -1,5 +1,10 @@
 cmake_minimum_required(VERSION 3.25)
-project(gradfold VERSION 0.1.0 LANGUAGES C
+# The public header defines the version. deploy/release changes it.
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS include/gradfold/types.h)
+file(STRINGS include/gradfold/types.h version REGEX "^#define GF_VERSION_")
+string(REGEX MATCHALL "[0-9]+" version "${version}")
+list(JOIN version . version)
+project(gradfold VERSION ${version} LANGUAGES C
     DESCRIPTION "A summation service for distributed training")
 
 include(GNUInstallDirs)

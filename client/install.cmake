@@ -28,7 +28,7 @@ configure_package_config_file(client/gradfoldConfig.cmake.in client/gradfoldConf
     INSTALL_DESTINATION ${GRADFOLD_PACKAGE_DIR}
     PATH_VARS CMAKE_INSTALL_LIBDIR CMAKE_INSTALL_INCLUDEDIR)
 write_basic_package_version_file(${CMAKE_CURRENT_BINARY_DIR}/client/gradfoldConfigVersion.cmake
-    COMPATIBILITY SameMinorVersion)
+    COMPATIBILITY SameMajorVersion)
 install(FILES ${CMAKE_CURRENT_BINARY_DIR}/client/gradfold.pc
     DESTINATION ${CMAKE_INSTALL_LIBDIR}/pkgconfig COMPONENT development)
 install(FILES ${CMAKE_CURRENT_BINARY_DIR}/client/gradfoldConfig.cmake

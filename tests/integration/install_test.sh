@@ -51,7 +51,7 @@ END
     cat >"$work/program/CMakeLists.txt" <<'END'
 cmake_minimum_required(VERSION 3.25)
 project(outside LANGUAGES C)
-find_package(gradfold 0.1 REQUIRED)
+find_package(gradfold ${WANTED} REQUIRED)
 add_executable(shared main.c)
 target_link_libraries(shared PRIVATE gradfold::gradfold)
 add_executable(static main.c)
@@ -85,14 +85,15 @@ with_pkg_config_static()
 
 with_find_package()
 {
-    cmake -S "$work/program" -B "$work/outside" -DCMAKE_PREFIX_PATH="$prefix" &&
+    cmake -S "$work/program" -B "$work/outside" -DCMAKE_PREFIX_PATH="$prefix" \
+        -DWANTED="$("$prefix/bin/gradfoldd" --version | grep -oE ' [0-9]+\.[0-9]+' | tr -d ' ')" &&
         cmake --build "$work/outside" && "$work/outside/shared" && "$work/outside/static"
 }
 
 version_is_refused()
 {
-    sed -i 's/gradfold 0.1/gradfold 7.0/' "$work/program/CMakeLists.txt"
-    ! cmake -S "$work/program" -B "$work/other" -DCMAKE_PREFIX_PATH="$prefix" 2>"$work/said" &&
+    ! cmake -S "$work/program" -B "$work/other" -DCMAKE_PREFIX_PATH="$prefix" -DWANTED=99.0 \
+        2>"$work/said" &&
         grep -q 'compatible with requested version' "$work/said"
 }
 

@@ -79,7 +79,7 @@ def test_a_library_that_does_not_fit_is_refused(tmp_path):
     for name, text, words in (
             ("older", "", "has no function gf_version(): the library is older"),
             ("newer", f"{functions}const char *gf_version(void) {{ return \"9.8.7\"; }}\n",
-             "is version 9.8.7, but this package needs 0.1")):
+             f"is version 9.8.7, but this package needs {gradfold.__version__}")):
         source, library = tmp_path / f"{name}.c", tmp_path / f"{name}.so"
         source.write_text(text)
         run("cc", "-shared", "-fPIC", "-w", "-o", str(library), str(source))

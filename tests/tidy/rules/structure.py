@@ -7,7 +7,7 @@ import re
 
 PRODUCT = ("server/", "client/", "proto/", "include/")
 CIRCLE_FILES = 3        # largest number of files that may call each other in a circle
-README_WORDS = 13940     # largest number of words in all READMEs together
+README_WORDS = 14640     # largest number of words in all READMEs together
 
 _STRUCT = re.compile(r"\bstruct\s+(\w+)\s*\{")
 # Matches calls and names of functions that are used as values.

@@ -212,7 +212,9 @@ static void a_newer_program_may_not_use_fields_that_the_library_lacks(void **sta
     assert_ok(f, gf_push(f->client, &newer.push, NULL, &f->error));
     newer.bytes[sizeof(gf_push_args)] = 1;
     assert_int_equal(gf_push(f->client, &newer.push, NULL, &f->error), GF_INVALID_ARGUMENT);
-    assert_non_null(strstr(f->error.message, "gf_push_args: libgradfold 0.1.0 does not support"));
+    assert_non_null(strstr(f->error.message, "gf_push_args: libgradfold "));
+    assert_non_null(strstr(f->error.message, gf_version()));
+    assert_non_null(strstr(f->error.message, " does not support"));
 
     memset(&newer, 0, sizeof newer);
     newer.pull = pull_of(f, 3);
