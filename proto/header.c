@@ -28,37 +28,33 @@ static void unpacking_free(void *data, void *p)
     (void)p;
 }
 
-static enum code unpacking_error(const struct unpacking *unpacking, size_t n, struct error *error)
+/* NULL: see the error. */
+static void *unpack(const ProtobufCMessageDescriptor *kind, struct arena *arena,
+                    const uint8_t *bytes, size_t n, struct error *error)
 {
-    if (unpacking->exhausted)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "the header of %zu bytes needs more than %zu bytes of memory", n,
-                         unpacking->arena->limit);
-    return error_set(error, CODE_MALFORMED, "the header of %zu bytes is not a valid message", n);
+    struct unpacking unpacking = {.arena = arena};
+    ProtobufCAllocator allocator = {unpacking_alloc, unpacking_free, &unpacking};
+    ProtobufCMessage *message = protobuf_c_message_unpack(kind, &allocator, n, bytes);
+    if (message == NULL && unpacking.exhausted)
+        error_set(error, CODE_RESOURCE_EXHAUSTED,
+                  "the header of %zu bytes needs more than %zu bytes of memory", n, arena->limit);
+    else if (message == NULL)
+        error_set(error, CODE_MALFORMED, "the header of %zu bytes is not a valid message", n);
+    return message;
 }
 
 enum code header_unpack_request(struct arena *arena, const uint8_t *bytes, size_t n,
                                 Gradfold__V1__Request **request, struct error *error)
 {
-    struct unpacking unpacking = {.arena = arena};
-    ProtobufCAllocator allocator = {unpacking_alloc, unpacking_free, &unpacking};
-    Gradfold__V1__Request *unpacked = gradfold__v1__request__unpack(&allocator, n, bytes);
-    if (unpacked == NULL)
-        return unpacking_error(&unpacking, n, error);
-    *request = unpacked;
-    return CODE_OK;
+    *request = unpack(&gradfold__v1__request__descriptor, arena, bytes, n, error);
+    return *request != NULL ? CODE_OK : error->code;
 }
 
 enum code header_unpack_response(struct arena *arena, const uint8_t *bytes, size_t n,
                                  Gradfold__V1__Response **response, struct error *error)
 {
-    struct unpacking unpacking = {.arena = arena};
-    ProtobufCAllocator allocator = {unpacking_alloc, unpacking_free, &unpacking};
-    Gradfold__V1__Response *unpacked = gradfold__v1__response__unpack(&allocator, n, bytes);
-    if (unpacked == NULL)
-        return unpacking_error(&unpacking, n, error);
-    *response = unpacked;
-    return CODE_OK;
+    *response = unpack(&gradfold__v1__response__descriptor, arena, bytes, n, error);
+    return *response != NULL ? CODE_OK : error->code;
 }
 
 /* -- Reading the bytes themselves -- */

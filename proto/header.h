@@ -16,7 +16,7 @@ enum {
 };
 
 /* CODE_MALFORMED: the bytes are no such message. CODE_RESOURCE_EXHAUSTED: the message does not fit
- * into the arena. *request and *response are set on success only. */
+ * into the arena. *request and *response are NULL then. */
 MUST_USE enum code header_unpack_request(struct arena *arena, const uint8_t *bytes, size_t n,
                                          Gradfold__V1__Request **request, struct error *error);
 MUST_USE enum code header_unpack_response(struct arena *arena, const uint8_t *bytes, size_t n,

@@ -11,9 +11,9 @@
 #include <unistd.h>
 
 #include "access/gate.h"
+#include "base/folders.h"
 #include "proto/transport.h"
 #include "root.h"
-#include "store/owner.h"
 #include "tls/credentials.h"
 #include "tls/identity.h"
 

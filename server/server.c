@@ -22,7 +22,6 @@
 #include <sys/resource.h>
 #include <unistd.h>
 
-#include "base/segment.h"
 #include "root.h"
 #include "tls/credentials.h"
 
@@ -67,22 +66,19 @@ static bool make_core(struct server *s)
         .accumulator_bytes = o->accumulator_bytes,
         .fold_tasks = (unsigned)o->threads,
         .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,
-        .segment_new = o->unix_path[0] != '\0' ? segment_new : NULL,
-        .segment_free = segment_free,
+        .shares = o->unix_path[0] != '\0',
     };
     if (o->state_dir[0] != '\0') {
         s->store = store_new(o->state_dir);
         if (!s->store)
             return false;
         s->store->lazy = o->state_is_default;
-        const struct store_calls *calls = s->store->calls;
         core.records = true;
         core.store = s->store;
         core.area = s->store->area;
         core.store_copies = core.area == NULL;
-        core.has_room = calls->has_room;
-        core.segment_new = core.segment_new ? calls->segment_new : NULL;
-        core.segment_free = calls->segment_free;
+        core.has_room = s->store->calls->has_room;
+        core.segments = s->store->segments;
     }
     s->core = core_new(&core);
     s->history = o->has_admin ? history_new() : NULL;

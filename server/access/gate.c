@@ -1,6 +1,6 @@
 /* 1. gate_new() reads root.token. If the file is missing, it is made with a random key. link()
  *    gives it its name, so two servers with one folder agree on the key.
- * 2. gate_refresh() reads the files again. If something has changed, the version changes.
+ * 2. gate_refresh() reads the files again. If one has changed, the version changes.
  * 3. gate_decide() sees the new version, and looks for the token among the revoked ones. */
 #include "access/gate.h"
 
@@ -13,10 +13,10 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
+#include "base/folders.h"
 #include "tls/stamp.h"
 #include "tls/trust.h"
 
@@ -33,6 +33,7 @@ struct revoked {
 
 struct gate {
     char folder[PATH_ROOM - 40];
+    char root_path[PATH_ROOM], revoked_path[PATH_ROOM];
     pthread_mutex_t lock; /* for the fields up to `revoked` */
     bool has_pin;
     unsigned char pin[PIN_BYTES];
@@ -45,43 +46,19 @@ struct gate {
 
 /* -- Files -- */
 
-static enum code refuse_file(const char *what, const char *path, struct error *error)
-{
-    return error_set(error, CODE_UNAVAILABLE, "cannot %s '%s': %s", what, path, strerror(errno));
-}
-
 enum code token_read(const char *path, char text[static TOKEN_TEXT_MAX], struct error *error)
 {
     FILE *file = fopen(path, "re");
     if (file == NULL)
-        return refuse_file("read", path, error);
+        return error_system(error, "read '%s'", path);
     text[0] = '\0';
     if (fgets(text, TOKEN_TEXT_MAX, file) == NULL && ferror(file)) {
         fclose(file);
-        return refuse_file("read", path, error);
+        return error_system(error, "read '%s'", path);
     }
     fclose(file);
     text[strcspn(text, " \t\r\n")] = '\0';
     return CODE_OK;
-}
-
-/* If root has made the file, the user of the server must still be able to read it. */
-static bool give_to_owner(int fd, const char *folder)
-{
-    struct stat owner;
-    return geteuid() != 0 ||
-           (stat(folder, &owner) == 0 && fchown(fd, owner.st_uid, owner.st_gid) == 0);
-}
-
-/* Writes `text` to a new file with mode 0600. path: gets the name of the file. */
-static bool write_temporary(char *path, const char *text, const char *folder)
-{
-    int fd = mkostemp(path, O_CLOEXEC);
-    if (fd < 0)
-        return false;
-    size_t n = strlen(text);
-    bool written = give_to_owner(fd, folder) && write(fd, text, n) == (ssize_t)n && fsync(fd) == 0;
-    return close(fd) == 0 && written;
 }
 
 /* replace: false leaves a file that exists. */
@@ -89,22 +66,14 @@ static enum code write_root(const char *folder, const unsigned char *pin,
                             const unsigned char key[static TOKEN_KEY_BYTES], bool replace,
                             struct error *error)
 {
-    char path[PATH_ROOM];
-    char temporary[PATH_ROOM + 8];
     char text[TOKEN_TEXT_MAX + 1];
-    snprintf(path, sizeof path, "%s/" ROOT_TOKEN_FILE, folder);
-    snprintf(temporary, sizeof temporary, "%s.XXXXXX", path);
     token_root(pin, key, text);
-    size_t n = strlen(text);
-    memcpy(text + n, "\n", 2);
-    bool written = write_temporary(temporary, text, folder) &&
-                   (replace ? rename(temporary, path) == 0 : link(temporary, path) == 0);
-    int reason = errno;
+    memcpy(text + strlen(text), "\n", 2);
+    const bool written = folder_write_file(folder, ROOT_TOKEN_FILE, text, replace);
     OPENSSL_cleanse(text, sizeof text);
-    if (!written || !replace)
-        unlink(temporary);
-    errno = reason;
-    return written || (!replace && reason == EEXIST) ? CODE_OK : refuse_file("write", path, error);
+    if (written || (!replace && errno == EEXIST))
+        return CODE_OK;
+    return error_system(error, "write '%s/" ROOT_TOKEN_FILE "'", folder);
 }
 
 enum code root_token_write(const char *folder, const unsigned char *pin,
@@ -123,10 +92,11 @@ enum code token_revoke(const char *folder, uint32_t id, struct error *error)
         snprintf(line, sizeof line, "%08x revoked %s\n", id, time_text((uint64_t)time(NULL), now));
     int fd = open(path, O_WRONLY | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0600);
     if (fd < 0)
-        return refuse_file("write", path, error);
-    bool written = give_to_owner(fd, folder) && write(fd, line, (size_t)n) == n && fsync(fd) == 0;
+        return error_system(error, "write '%s'", path);
+    bool written =
+        folder_give_to_owner(folder, fd) && write(fd, line, (size_t)n) == n && fsync(fd) == 0;
     if (!written)
-        refuse_file("write", path, error);
+        error_system(error, "write '%s'", path);
     close(fd);
     return written ? CODE_OK : error->code;
 }
@@ -138,8 +108,10 @@ static enum code read_revoked_line(const char *line, struct revoked *revoked)
     if (end != line + TOKEN_ID_MAX - 1)
         return line[strspn(line, " \t\r\n")] == '\0' || line[0] == '#' ? CODE_OK : CODE_MALFORMED;
     if (revoked->n % 64 == 0) {
-        uint32_t *more = realloc(revoked->ids, (revoked->n + 64) * sizeof *more);
-        if (more == NULL || revoked->n >= REVOKED_MAX)
+        uint32_t *more = revoked->n < REVOKED_MAX
+                             ? realloc(revoked->ids, (revoked->n + 64) * sizeof *more)
+                             : NULL;
+        if (more == NULL)
             return CODE_RESOURCE_EXHAUSTED;
         revoked->ids = more;
     }
@@ -147,19 +119,17 @@ static enum code read_revoked_line(const char *line, struct revoked *revoked)
     return CODE_OK;
 }
 
-static enum code read_revoked(const char *folder, struct revoked *revoked, struct error *error)
+static enum code read_revoked(const char *path, struct revoked *revoked, struct error *error)
 {
-    char path[PATH_ROOM];
     char line[LINE_ROOM];
     enum code code = CODE_OK;
-    snprintf(path, sizeof path, "%s/" REVOKED_FILE, folder);
     FILE *file = fopen(path, "re");
     if (file == NULL)
-        return errno == ENOENT ? CODE_OK : refuse_file("read", path, error);
+        return errno == ENOENT ? CODE_OK : error_system(error, "read '%s'", path);
     while (code == CODE_OK && fgets(line, sizeof line, file) != NULL)
         code = read_revoked_line(line, revoked);
     if (code == CODE_OK && ferror(file))
-        code = refuse_file("read", path, error);
+        code = error_system(error, "read '%s'", path);
     else if (code == CODE_RESOURCE_EXHAUSTED)
         error_set(error, code, "cannot read '%s': it has more than %d lines", path, REVOKED_MAX);
     else if (code != CODE_OK)
@@ -171,11 +141,9 @@ static enum code read_revoked(const char *folder, struct revoked *revoked, struc
 
 /* -- The gate -- */
 
-static enum code read_root(const char *folder, struct token *root, struct error *error)
+static enum code read_root(const char *path, struct token *root, struct error *error)
 {
-    char path[PATH_ROOM];
     char text[TOKEN_TEXT_MAX];
-    snprintf(path, sizeof path, "%s/" ROOT_TOKEN_FILE, folder);
     enum code code = token_read(path, text, error);
     if (code != CODE_OK)
         return code;
@@ -188,38 +156,22 @@ static enum code read_root(const char *folder, struct token *root, struct error 
     return code;
 }
 
-/* Unknown peers cause this check with each connection, so it must be cheap. */
-static bool files_changed(struct gate *gate)
-{
-    char root[PATH_ROOM];
-    char revoked[PATH_ROOM];
-    snprintf(root, sizeof root, "%s/" ROOT_TOKEN_FILE, gate->folder);
-    snprintf(revoked, sizeof revoked, "%s/" REVOKED_FILE, gate->folder);
-    bool changed = stamp_renew(&gate->root_stamp, root);
-    return stamp_renew(&gate->revoked_stamp, revoked) || changed;
-}
-
 /* The gate is locked. */
 static enum code read_token_files(struct gate *gate, struct error *error)
 {
     struct token root;
     struct revoked revoked = {NULL, 0};
-    enum code code = read_root(gate->folder, &root, error);
+    enum code code = read_root(gate->root_path, &root, error);
     if (code == CODE_OK)
-        code = read_revoked(gate->folder, &revoked, error);
+        code = read_revoked(gate->revoked_path, &revoked, error);
     if (code == CODE_OK) {
-        bool same = CRYPTO_memcmp(gate->key, root.key, sizeof root.key) == 0 &&
-                    gate->revoked.n == revoked.n &&
-                    (revoked.n == 0 || memcmp(gate->revoked.ids, revoked.ids,
-                                              revoked.n * sizeof revoked.ids[0]) == 0);
         memcpy(gate->key, root.key, sizeof root.key);
         memcpy(gate->pin, root.pin, sizeof root.pin);
         gate->has_pin = root.has_pin;
         struct revoked old = gate->revoked;
         gate->revoked = revoked;
         revoked = old;
-        if (!same)
-            atomic_fetch_add(&gate->version, 1);
+        atomic_fetch_add(&gate->version, 1);
     }
     free(revoked.ids);
     OPENSSL_cleanse(&root, sizeof root);
@@ -230,7 +182,9 @@ enum code gate_refresh(struct gate *gate, struct error *error)
 {
     enum code code = CODE_OK;
     pthread_mutex_lock(&gate->lock);
-    if (files_changed(gate))
+    /* Unknown peers cause this check with each connection, so it must be cheap. */
+    const bool root_changed = stamp_renew(&gate->root_stamp, gate->root_path);
+    if (stamp_renew(&gate->revoked_stamp, gate->revoked_path) || root_changed)
         code = read_token_files(gate, error);
     if (code != CODE_OK)
         gate->root_stamp.size = -1; /* no file has this size: the next call reads them again */
@@ -257,7 +211,6 @@ struct gate *gate_new(const char *folder, const unsigned char pin[static PIN_BYT
                       struct error *error)
 {
     unsigned char key[TOKEN_KEY_BYTES];
-    char path[PATH_ROOM];
     struct gate *gate = calloc(1, sizeof *gate);
     if (gate == NULL || RAND_bytes(key, sizeof key) != 1) {
         error_set(error, CODE_UNAVAILABLE, "no memory for tokens");
@@ -265,10 +218,11 @@ struct gate *gate_new(const char *folder, const unsigned char pin[static PIN_BYT
         return NULL;
     }
     snprintf(gate->folder, sizeof gate->folder, "%s", folder);
-    snprintf(path, sizeof path, "%s/" ROOT_TOKEN_FILE, gate->folder);
+    snprintf(gate->root_path, PATH_ROOM, "%s/" ROOT_TOKEN_FILE, folder);
+    snprintf(gate->revoked_path, PATH_ROOM, "%s/" REVOKED_FILE, folder);
     pthread_mutex_init(&gate->lock, NULL);
     enum code code = CODE_OK;
-    if (access(path, F_OK) != 0)
+    if (access(gate->root_path, F_OK) != 0)
         code = write_root(gate->folder, pin, key, false, error);
     OPENSSL_cleanse(key, sizeof key);
     if (code == CODE_OK)

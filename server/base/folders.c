@@ -1,10 +1,16 @@
 #include "base/folders.h"
 
 #include <errno.h>
+#include <fcntl.h>
+#include <grp.h>
 #include <limits.h>
+#include <stdint.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
+#include <unistd.h>
 
 bool folders_make(const char *path, bool *made)
 {
@@ -18,4 +24,69 @@ bool folders_make(const char *path, bool *made)
     }
     *made = mkdir(path, 0700) == 0;
     return *made || errno == EEXIST;
+}
+
+static bool group_has_members(gid_t gid)
+{
+    char names[4096];
+    struct group group;
+    struct group *found = NULL;
+    int failure = getgrgid_r(gid, &group, names, sizeof names, &found);
+    return failure == ERANGE || (found != NULL && found->gr_mem[0] != NULL);
+}
+
+enum code folder_check_owner(int folder, struct error *error)
+{
+    struct stat file;
+    struct statvfs system;
+    if (fstat(folder, &file) != 0 || fstatvfs(folder, &system) != 0)
+        return error_set(error, CODE_UNAVAILABLE, "%s", strerror(errno));
+    if (system.f_flag & ST_RDONLY)
+        return CODE_OK;
+    if (file.st_uid != geteuid() && file.st_uid != 0)
+        return error_set(error, CODE_PERMISSION_DENIED,
+                         "it belongs to user %ju, and the server runs as user %ju",
+                         (uintmax_t)file.st_uid, (uintmax_t)geteuid());
+    if ((file.st_mode & S_IWOTH) || ((file.st_mode & S_IWGRP) && group_has_members(file.st_gid)))
+        return error_set(error, CODE_PERMISSION_DENIED,
+                         "other users can write to it; use a directory with mode 700");
+    return CODE_OK;
+}
+
+DIR *folder_list(int folder)
+{
+    const int fd = openat(folder, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    DIR *names = fd < 0 ? NULL : fdopendir(fd);
+    if (names == NULL && fd >= 0)
+        close(fd);
+    return names;
+}
+
+bool folder_give_to_owner(const char *folder, int fd)
+{
+    struct stat owner;
+    return geteuid() != 0 ||
+           (stat(folder, &owner) == 0 && fchown(fd, owner.st_uid, owner.st_gid) == 0);
+}
+
+bool folder_write_file(const char *folder, const char *name, const char *text, bool replace)
+{
+    char path[PATH_MAX];
+    char temporary[PATH_MAX + 8];
+    const size_t n = strlen(text);
+    snprintf(path, sizeof path, "%s/%s", folder, name);
+    snprintf(temporary, sizeof temporary, "%s.XXXXXX", path);
+    const int fd = mkostemp(temporary, O_CLOEXEC);
+    if (fd < 0)
+        return false;
+    errno = ENOSPC; /* the reason of a short write */
+    const bool written = folder_give_to_owner(folder, fd) && write(fd, text, n) == (ssize_t)n &&
+                         fsync(fd) == 0 &&
+                         (replace ? rename(temporary, path) : link(temporary, path)) == 0;
+    const int reason = errno;
+    close(fd);
+    if (!written || !replace)
+        unlink(temporary);
+    errno = reason;
+    return written;
 }

@@ -23,7 +23,7 @@
 
 struct area;
 struct budget;
-struct segment;
+struct segment_folder;
 struct store;
 
 struct core_config {
@@ -47,11 +47,9 @@ struct core_config {
     struct area *area; /* memory of large bodies and sums; NULL: anonymous memory */
     /* Is there room for records of so many bytes? NULL: always. */
     bool (*has_room)(struct store *store, uint64_t bytes);
-    struct store *store; /* for the functions here */
-    /* Make and free memory that clients can map. The core numbers the segments. NULL: results are
-     * never shared. */
-    struct segment *(*segment_new)(struct store *store, uint64_t id, uint64_t bytes);
-    void (*segment_free)(struct store *store, struct segment *segment);
+    struct store *store;             /* for the functions here */
+    bool shares;                     /* large sums lie in segments, which clients can map */
+    struct segment_folder *segments; /* where segments survive the process; NULL: they do not */
 };
 
 /* -- Actions -- */

@@ -27,7 +27,7 @@ bool core_segment_exists(const struct core *core, uint64_t id)
 
 static bool is_shared(const struct core *core, const struct part *part)
 {
-    return core->config.segment_new != NULL && core->n_segments < core->config.segments_max &&
+    return core->config.shares && core->n_segments < core->config.segments_max &&
            part->grads_bytes >= core->config.share_bytes_min;
 }
 
@@ -61,7 +61,7 @@ static void discharge_results(struct core *core, struct results *r)
 static void take_segment(struct core *core, struct results *r)
 {
     uint64_t id = core->segments_made + 1;
-    r->segment = core->config.segment_new(core->config.store, id, r->bytes + OFFSETS * OFFSET_STEP);
+    r->segment = segment_new(core->config.segments, id, r->bytes + OFFSETS * OFFSET_STEP);
     if (r->segment == NULL)
         return;
     core->n_segments++;
@@ -79,7 +79,7 @@ static void results_free(struct core *core, struct results *r)
         core->unread_bytes -= pool_cost(r->bytes);
     if (r->segment != NULL) {
         core->n_segments--;
-        core->config.segment_free(core->config.store, r->segment);
+        segment_free(core->config.segments, r->segment);
         discharge_results(core, r);
     } else if (r->data != NULL) {
         if (r->charged)

@@ -398,6 +398,30 @@ static bool needs_wide(const struct readout *r, uint64_t block)
     return r->divisor > DIVISOR_MAX;
 }
 
+/* Takes the contributions from *next on, as many as fit. After the last one, the group is empty. */
+static void next_group(const struct readout *r, struct block_span span, uint64_t *next,
+                       struct group *g)
+{
+    g->count = 0;
+    if (*next < r->n)
+        *next = group_take(g, r->terms, *next, r->n, span);
+}
+
+/* The group has all contributions. Returns false if no kernel can sum them in one pass. */
+static bool read_whole_group(const struct readout *r, uint64_t block, struct block_span span,
+                             const struct group *g, void *out)
+{
+    struct code_sums codes = {.unit = INT_MAX};
+    if (g->dtype == r->rule->dtype && !g->scaled)
+        read_one_pass(r, block, span, g, out);
+    else if (r->rule->dtype == DTYPE_F32 && r->divisor == 1 && code_sums_are_exact(&codes, g))
+        kernels_chosen()->of[g->dtype].sum_codes(g, out, span_padded(span));
+    else
+        return false;
+    return true;
+}
+
+/* Chooses one of the three ways of reading that the head of this file describes. */
 static bool read_floats(const struct readout *r, uint64_t block, struct block_span span, void *out)
 {
     if (needs_wide(r, block)) {
@@ -407,29 +431,13 @@ static bool read_floats(const struct readout *r, uint64_t block, struct block_sp
     }
     struct group g;
     struct scratch s;
-    uint64_t number = readout_held(r, block);
-    bool fresh = number == 0;
-    if (number < r->n)
-        number = group_take(&g, r->terms, number, r->n, span);
-    else
-        g.count = 0;
-    if (fresh && number == r->n && g.dtype == r->rule->dtype && !g.scaled) {
-        read_one_pass(r, block, span, &g, out);
+    uint64_t next = readout_held(r, block);
+    next_group(r, span, &next, &g);
+    if (readout_held(r, block) == 0 && next == r->n && read_whole_group(r, block, span, &g, out))
         return true;
-    }
-    struct code_sums codes = {.unit = INT_MAX};
-    if (fresh && number == r->n && r->rule->dtype == DTYPE_F32 && r->divisor == 1 &&
-        code_sums_are_exact(&codes, &g)) {
-        kernels_chosen()->of[g.dtype].sum_codes(&g, out, span_padded(span));
-        return true;
-    }
     scratch_init(&s, r, block, span);
-    while (g.count > 0) {
+    for (; g.count > 0; next_group(r, span, &next, &g))
         scratch_add(&s, &g, span_padded(span));
-        g.count = 0;
-        if (number < r->n)
-            number = group_take(&g, r->terms, number, r->n, span);
-    }
     scratch_read(&s, r, block, span, out);
     return true;
 }

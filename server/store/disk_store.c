@@ -37,7 +37,6 @@
 #include <xxhash.h>
 
 #include "base/pool.h"
-#include "base/segment.h"
 
 enum {
     PART_LISTS = 64,
@@ -79,10 +78,11 @@ struct disk_store {
     struct disk_store_sizes sizes;
     struct state_log copy; /* of the log, in memory */
     struct record_progress progress;
-    bool restored;    /* the log and the core have the same state */
-    bool full;        /* the disk, when the log was written last: the batch did not fit */
-    bool almost_full; /* the same, but the batch fitted */
-    bool asked;       /* for room since then */
+    struct pool *restoring; /* gives the memory of bodies while they are restored */
+    bool restored;          /* the log and the core have the same state */
+    bool full;              /* the disk, when the log was written last: the batch did not fit */
+    bool almost_full;       /* the same, but the batch fitted */
+    bool asked;             /* for room since then */
 
     struct list bodies; /* struct disk_body.place, ascending */
     struct list *next;  /* of `bodies`: where to look for space */
@@ -115,6 +115,12 @@ static bool disk_has_room(struct store *store, uint64_t bytes)
 }
 
 /* -- Space for bodies -- */
+
+/* Records lend a body as const, because the core must not change it. NULL is allowed. */
+static struct disk_body *disk_body_of(const struct stored_body *stored)
+{
+    return (struct disk_body *)(uintptr_t)stored;
+}
 
 static struct disk_body *body_at(struct list *place)
 {
@@ -192,29 +198,35 @@ static bool body_is_written(const struct disk_body *body)
     return body->running == 0 && (body->begun == body->length || body->full);
 }
 
+/* Gives the peer's body a range of the file. Returns NULL if the body needs none, because it is not
+ * recorded or goes to the log. Without memory, returns NULL and notes that the push is refused. */
+static struct disk_body *begin_body(struct disk_store *w, struct peer *peer)
+{
+    uint64_t length;
+    const unsigned char *data = body_staging(&peer->intake, &length);
+    if (peer->intake.check.unrecorded || length < w->sizes.body_min)
+        return NULL;
+    struct disk_body *body = body_new(w, length);
+    peer->intake.check.not_stored = body == NULL;
+    if (body == NULL)
+        return NULL;
+    body->peer = peer;
+    body->data = data;
+    place_body(w, body);
+    peer->intake.stored = &body->stored;
+    return body;
+}
+
 bool disk_store_keep_body(struct store *store, struct peer *peer, bool drop)
 {
     struct disk_store *w = on_disk(store);
     struct intake *intake = &peer->intake;
-    struct disk_body *body = (struct disk_body *)(void *)intake->stored;
-    uint64_t length;
-    if (body == NULL && (drop || intake->check.unrecorded))
+    struct disk_body *body = disk_body_of(intake->stored);
+    if (body == NULL && !drop)
+        body = begin_body(w, peer);
+    if (body == NULL)
         return true;
-    const unsigned char *data = body_staging(intake, &length);
-    if (body == NULL) {
-        if (length < w->sizes.body_min)
-            return true;
-        body = body_new(w, length);
-        if (body == NULL) {
-            intake->check.not_stored = true;
-            return true;
-        }
-        body->peer = peer;
-        body->data = data;
-        place_body(w, body);
-        intake->stored = &body->stored;
-    }
-    if (drop) {
+    if (drop) { /* the body ends with the pieces that tasks have already */
         list_remove(&body->list);
         body->length = body->begun;
     }
@@ -228,7 +240,7 @@ bool disk_store_keep_body(struct store *store, struct peer *peer, bool drop)
 void disk_store_forget_body(struct store *store, struct peer *peer)
 {
     struct disk_store *w = on_disk(store);
-    struct disk_body *body = (struct disk_body *)(void *)peer->intake.stored;
+    struct disk_body *body = disk_body_of(peer->intake.stored);
     if (body == NULL)
         return;
     must(body->running == 0);
@@ -271,7 +283,7 @@ bool disk_store_keep_sums(struct store *store, struct sums_copy *copy)
 
 static void forget_copy(struct store *store, struct stored_body *stored)
 {
-    struct disk_body *body = (struct disk_body *)(void *)stored;
+    struct disk_body *body = disk_body_of(stored);
     if (body != NULL && body->part == 0)
         free_body(on_disk(store), body);
 }
@@ -284,26 +296,30 @@ void disk_store_forget_sums(struct store *store, struct stored_sums stored)
 
 /* -- Records -- */
 
-/* The record lends the copy as const, because the core must not change it. */
-static void keep_stored(struct disk_store *w, const struct record *record,
-                        const struct stored_body *stored)
+/* The body is kept until the round of the record is over. */
+static void name_body(struct disk_store *w, const struct record *record, struct disk_body *body)
 {
-    struct disk_body *body = (struct disk_body *)(uintptr_t)stored;
     body->part = record->part;
     body->round = record->round;
     body->is_rests = record->kind == RECORD_RESTS;
     list_append(&w->parts[record->part % PART_LISTS], &body->list);
-    w->has_bodies = true;
 }
 
+/* Takes over the body, sums or rests that a new record names. */
 static void take_over_body(struct disk_store *w, const struct record *record)
 {
-    struct disk_body *body = (struct disk_body *)(uintptr_t)record->push.stored;
-    if (body == NULL || record->push.n_terms == 0)
+    struct disk_body *body = NULL;
+    if (record->kind == RECORD_PUSH && record->push.n_terms > 0)
+        body = disk_body_of(record->push.stored);
+    else if (record->kind == RECORD_SUMS || record->kind == RECORD_RESTS)
+        body = disk_body_of(record->sums.stored);
+    if (body == NULL)
         return;
-    body->peer->intake.stored = NULL;
+    if (body->peer != NULL)
+        body->peer->intake.stored = NULL;
     body->peer = NULL;
-    keep_stored(w, record, &body->stored);
+    name_body(w, record, body);
+    w->has_bodies = true;
 }
 
 /* The rounds of the part before this one do not need their bodies, or only their rests. */
@@ -345,16 +361,12 @@ static bool disk_write_records(struct store *store, const struct list *records)
     state_log_commit(&w->copy, &room);
     list_each (link, records) {
         const struct record *record = list_entry(link, struct record, link);
-        if (record->kind == RECORD_PUSH)
-            take_over_body(w, record);
-        else if (record->kind == RECORD_SUMS) {
-            if (record->sums.stored != NULL)
-                keep_stored(w, record, record->sums.stored);
+        take_over_body(w, record);
+        if (record->kind == RECORD_SUMS)
             end_bodies(w, record->part, record->sums.first_round, false);
-        } else if (record->kind == RECORD_RESTS && record->sums.stored != NULL) {
-            keep_stored(w, record, record->sums.stored);
+        else if (record->kind == RECORD_RESTS && record->sums.stored != NULL)
             end_bodies(w, record->part, record->round, true);
-        } else if (record->kind == RECORD_GONE)
+        else if (record->kind == RECORD_GONE)
             end_bodies(w, record->part, UINT64_MAX, false);
         /* Without this record, a restart folds the round again. So no reply has to wait for it. */
         if (!can_fold_again(record))
@@ -567,77 +579,51 @@ static bool claim_range(struct disk_store *w, struct disk_body *body)
 }
 
 /* Reads a body or sums to memory that the core can take over. */
-static enum code load(struct disk_store *w, struct pool *pool, const struct record *record,
+static enum code load(struct disk_store *w, const struct record *record,
                       const struct stored_body *stored, uint64_t length, unsigned char **to,
                       struct error *error)
 {
     struct disk_body *body = body_new(w, length);
-    unsigned char *data = pool_take(pool, length);
+    unsigned char *data = pool_take(w->restoring, length);
     if (body == NULL || data == NULL) {
         free(body);
-        pool_give(pool, data, length);
+        pool_give(w->restoring, data, length);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
     body->stored = *stored;
-    body->part = record->part;
-    body->round = record->round;
-    body->is_rests = record->kind == RECORD_RESTS;
     const char *why = "another body has the same place";
     if (claim_range(w, body)) {
-        list_append(&w->parts[record->part % PART_LISTS], &body->list);
+        name_body(w, record, body);
         why = read_body(w, body, data);
     } else {
         free(body);
     }
-    if (why != NULL) {
-        pool_give(pool, data, length);
-        return error_set(error, CODE_INTERNAL,
-                         "cannot read a body at byte %" PRIu64 " of the file 'tensors': %s",
-                         stored->offset, why);
+    if (why == NULL) {
+        pool_discharge(w->restoring, pool_cost(length));
+        *to = data;
+        return CODE_OK;
     }
-    pool_discharge(pool, pool_cost(length));
-    *to = data;
-    return CODE_OK;
+    pool_give(w->restoring, data, length);
+    return error_set(error, CODE_INTERNAL,
+                     "cannot read a body at byte %" PRIu64 " of the file 'tensors': %s",
+                     stored->offset, why);
 }
 
-static enum code feed_entry(struct disk_store *w, struct core *core, uint64_t now_ms,
-                            const struct entry *entry, struct arena *scratch, struct pool *pool,
-                            struct error *error)
+static enum code restore_from_disk(struct feeding *feeding, const struct entry *entry,
+                                   struct record *record, struct error *error)
 {
-    struct record record;
-    const char *why = entry_read(entry, NULL, scratch, &record);
-    if (why != NULL)
-        return error_set(error, CODE_INTERNAL, "%s", why);
-    if (record.kind == RECORD_SUMS)
-        record.sums.fold_again = record.sums.nodes == NULL;
-    if (record.kind == RECORD_PUSH && record.push.stored != NULL &&
-        load(w, pool, &record, record.push.stored, record.push.key.print.body_bytes,
-             &record.push.body, error) != CODE_OK)
-        return error->code;
-    if ((record.kind == RECORD_SUMS || record.kind == RECORD_RESTS) && record.sums.stored != NULL &&
-        load(w, pool, &record, record.sums.stored, record.sums.bytes, &record.sums.data, error) !=
-            CODE_OK)
-        return error->code;
-    return core_restore(core, &record, now_ms, error);
-}
-
-/* Gives all records to the core. */
-static enum code feed_entries(struct disk_store *w, struct core *core, uint64_t now_ms,
-                              struct error *error)
-{
-    struct arena scratch;
-    struct pool *pool = pool_new(UINT64_MAX / 2, NULL);
-    if (pool == NULL)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-    arena_init(&scratch, SIZE_MAX / 2);
-    for (const struct entry *e = NULL; (e = state_log_next(&w->copy, e, error)) != NULL;) {
-        if (feed_entry(w, core, now_ms, e, &scratch, pool, error) != CODE_OK)
-            break;
-        arena_reset(&scratch);
-    }
-    arena_free(&scratch);
-    pool_free(pool);
-    return error->code == CODE_OK ? core_end_restore(core, 0, error) : error->code;
+    struct disk_store *w = feeding->store;
+    (void)entry;
+    if (record->kind == RECORD_SUMS)
+        record->sums.fold_again = record->sums.nodes == NULL;
+    if (record->kind == RECORD_PUSH && record->push.stored != NULL)
+        load(w, record, record->push.stored, record->push.key.print.body_bytes, &record->push.body,
+             error);
+    if ((record->kind == RECORD_SUMS || record->kind == RECORD_RESTS) &&
+        record->sums.stored != NULL)
+        load(w, record, record->sums.stored, record->sums.bytes, &record->sums.data, error);
+    return error->code != CODE_OK ? error->code
+                                  : core_restore(feeding->core, record, feeding->now_ms, error);
 }
 
 /* Runs all tasks in this thread. */
@@ -680,7 +666,11 @@ static enum code disk_restore(struct store *store, struct core *core, uint64_t n
         (void)renew_copy(w, code == CODE_OK ? &old : NULL, error);
     }
     state_log_close(&old);
-    if (error->code != CODE_OK || feed_entries(w, core, now_ms, error) != CODE_OK)
+    w->restoring = pool_new(UINT64_MAX / 2, NULL);
+    if (w->restoring == NULL)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    struct feeding feeding = {core, now_ms, NULL, restore_from_disk, w, 0};
+    if (error->code != CODE_OK || state_log_feed(&w->copy, &feeding, error) != CODE_OK)
         return error->code;
     trim_bodies(w); /* a full disk may need this space for the log */
     int failure = run_tasks(w);
@@ -702,6 +692,7 @@ static void disk_free(struct store *store)
     list_each (link, &w->bodies)
         free_body(w, body_at(link));
     state_log_close(&w->copy);
+    pool_free(w->restoring);
     disk_close(w->disk);
     free(w);
 }
@@ -712,8 +703,6 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes)
                                              .restore = disk_restore,
                                              .has_room = disk_has_room,
                                              .write = disk_write_records,
-                                             .segment_new = segment_new,
-                                             .segment_free = segment_free,
                                              .free = disk_free};
     struct disk_store *w = calloc(1, sizeof *w);
     if (w == NULL)

@@ -392,26 +392,32 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
     return NULL;
 }
 
-/* Sets *data to a block with the tensors, which lie in the area or follow in the entry. */
-static const char *read_tensors(struct entry_rest *rest, struct area *area, uint64_t offset,
-                                uint64_t bytes, unsigned char **data)
+/* Where an entry has its tensors. */
+struct entry_tensors {
+    uint64_t offset; /* in the area or on the disk; AREA_NONE: they follow in the entry */
+    uint64_t hash;   /* of tensors on the disk */
+    uint64_t bytes;
+};
+
+/* Sets *stored if the tensors lie on a disk, else sets *data to a block with them. */
+static const char *read_tensors(struct entry_rest *rest, struct area *area, struct arena *scratch,
+                                struct entry_tensors t, const struct stored_body **stored,
+                                unsigned char **data)
 {
-    const void *copy = offset == AREA_NONE ? get_bytes(rest, bytes) : NULL;
-    if (offset == AREA_NONE && copy == NULL)
+    if (area == NULL && t.offset != AREA_NONE) {
+        struct stored_body *body = arena_alloc(scratch, sizeof *body);
+        if (body != NULL)
+            *body = (struct stored_body){.offset = t.offset, .hash = t.hash};
+        *stored = body;
+        return body != NULL ? NULL : no_scratch;
+    }
+    const void *copy = t.offset == AREA_NONE ? get_bytes(rest, t.bytes) : NULL;
+    if (t.offset == AREA_NONE && copy == NULL)
         return too_short;
-    *data = pool_restore(area, offset, copy, bytes);
+    *data = pool_restore(area, t.offset, copy, t.bytes);
     return *data != NULL  ? NULL
            : copy != NULL ? no_scratch
                           : "two entries have the same memory, or memory that does not exist";
-}
-
-/* Of tensors that lie on a disk. Returns NULL without memory. */
-static const struct stored_body *read_stored(struct arena *scratch, uint64_t offset, uint64_t hash)
-{
-    struct stored_body *stored = arena_alloc(scratch, sizeof *stored);
-    if (stored != NULL)
-        *stored = (struct stored_body){.offset = offset, .hash = hash};
-    return stored;
 }
 
 static const char *read_push(struct entry_rest *rest, struct area *area, struct arena *scratch,
@@ -433,8 +439,6 @@ static const char *read_push(struct entry_rest *rest, struct area *area, struct 
                                .final = push->final != 0,
                                .weight = (uint32_t)push->weight}};
     record->push.n_terms = (uint32_t)push->n_terms;
-    record->push.body = NULL;
-    record->push.stored = NULL;
     if (push->n_terms == 0)
         return NULL;
     struct term *terms = arena_alloc(scratch, push->n_terms * sizeof *terms);
@@ -444,26 +448,12 @@ static const char *read_push(struct entry_rest *rest, struct area *area, struct 
         terms[i] = (struct term){
             .offset = from[i].offset, .node = from[i].node, .dtype = (enum dtype)from[i].dtype};
     record->push.terms = terms;
-    if (area == NULL && push->offset != AREA_NONE) {
-        record->push.stored = read_stored(scratch, push->offset, push->hash);
-        return record->push.stored != NULL ? NULL : no_scratch;
-    }
-    if (push->body_bytes > PUSH_INLINE_BYTES)
-        return read_tensors(rest, area, push->offset, push->body_bytes, &record->push.body);
+    const struct entry_tensors tensors = {push->offset, push->hash, push->body_bytes};
+    if (push->body_bytes > PUSH_INLINE_BYTES || (area == NULL && push->offset != AREA_NONE))
+        return read_tensors(rest, area, scratch, tensors, &record->push.stored, &record->push.body);
     const void *body = get_bytes(rest, push->body_bytes);
     record->push.body = (unsigned char *)(uintptr_t)body; /* the core only reads a small body */
     return body == NULL ? too_short : NULL;
-}
-
-/* Finds the bytes of sums or rests that are in no segment. */
-static const char *read_data(struct entry_rest *rest, struct area *area, struct arena *scratch,
-                             const struct entry_sums *sums, struct record *record)
-{
-    if (area == NULL && sums->offset != AREA_NONE) {
-        record->sums.stored = read_stored(scratch, sums->offset, sums->hash);
-        return record->sums.stored != NULL ? NULL : no_scratch;
-    }
-    return read_tensors(rest, area, sums->offset, sums->bytes, &record->sums.data);
 }
 
 static const char *read_sums(struct entry_rest *rest, struct area *area, struct arena *scratch,
@@ -474,11 +464,9 @@ static const char *read_sums(struct entry_rest *rest, struct area *area, struct 
         sums == NULL ? NULL : get_array(rest, sums->n_nodes, sizeof *from);
     if (from == NULL)
         return too_short;
-    record->sums.data = NULL;
-    record->sums.nodes = NULL;
     record->sums.bytes = sums->bytes;
     record->sums.n_nodes = sums->n_nodes;
-    if (sums->n_nodes == 0)
+    if (sums->n_nodes == 0 && record->kind == RECORD_SUMS)
         return NULL;
     struct node_sum *nodes = arena_alloc(scratch, sums->n_nodes * sizeof *nodes);
     if (nodes == NULL)
@@ -488,34 +476,28 @@ static const char *read_sums(struct entry_rest *rest, struct area *area, struct 
                                      .weight = from[i].weight,
                                      .out_of_range = from[i].out_of_range != 0};
     record->sums.nodes = nodes;
-    return sums->segment != 0 ? NULL : read_data(rest, area, scratch, sums, record);
-}
-
-static const char *read_rests(struct entry_rest *rest, struct area *area, struct arena *scratch,
-                              struct record *record)
-{
-    const struct entry_sums *sums = get_bytes(rest, sizeof *sums);
-    if (sums == NULL)
-        return too_short;
-    record->sums.bytes = sums->bytes;
-    return read_data(rest, area, scratch, sums, record);
+    if (sums->segment != 0 && record->kind == RECORD_SUMS)
+        return NULL;
+    const struct entry_tensors tensors = {sums->offset, sums->hash, sums->bytes};
+    return read_tensors(rest, area, scratch, tensors, &record->sums.stored, &record->sums.data);
 }
 
 const char *entry_read(const struct entry *entry, struct area *area, struct arena *scratch,
                        struct record *record)
 {
     struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
-    *record = (struct record){
-        .kind = (enum record_kind)entry->kind, .part = entry->part, .round = entry->round};
+    memset(record, 0, sizeof *record); /* an initializer would clear only one member of the union */
+    record->kind = (enum record_kind)entry->kind;
+    record->part = entry->part;
+    record->round = entry->round;
     switch (entry->kind) {
     case RECORD_PART:
         return read_part_spec(&rest, scratch, record);
     case RECORD_PUSH:
         return read_push(&rest, area, scratch, record);
     case RECORD_SUMS:
-        return read_sums(&rest, area, scratch, record);
     case RECORD_RESTS:
-        return read_rests(&rest, area, scratch, record);
+        return read_sums(&rest, area, scratch, record);
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:

@@ -2,7 +2,7 @@
  *
  *   log      the records of the core (store/state_log.h)
  *   tensors  large bodies and sums, at the offsets that the log names (base/area.h)
- *   sums-N   large sums that clients can map (store/sums_file.h)
+ *   sums-N   large sums that clients can map (base/segment.h)
  *
  * 1. store_restore() gives the records of the log to the core, without what is over.
  * 2. The core's pools take large memory from the file `tensors`. So a body is stored as soon as it
@@ -18,24 +18,21 @@
  *   4    killed while copying    the old log is complete until rename() replaces it
  *   2    the memory is full      the push waits, or is refused
  *   3    the memory is full      the core asked for room before, and refuses pushes and parts */
-#include "store/memory_store.h"
 
-#include <dirent.h>
-#include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <string.h>
 #include <unistd.h>
 
+#include "base/folders.h"
+#include "base/segment.h"
 #include "store/state_log.h"
-#include "store/sums_file.h"
+#include "store/store.h"
 
-#define RENEW_BYTES   (UINT64_C(16) << 20)  /* a log that is shorter is not worth a copy */
-#define SPARE_BYTES   (UINT64_C(256) << 20) /* more memory is not kept for the next copy */
-#define GROUP_BYTES   (UINT64_C(1) << 20)   /* more memory for records that did not fit */
-#define TENSORS_MAX   (UINT64_C(1) << 44)   /* address space for the file */
-#define SCRATCH_BYTES (SIZE_MAX / 2)
+#define RENEW_BYTES (UINT64_C(16) << 20)  /* a log that is shorter is not worth a copy */
+#define SPARE_BYTES (UINT64_C(256) << 20) /* more memory is not kept for the next copy */
+#define GROUP_BYTES (UINT64_C(1) << 20)   /* more memory for records that did not fit */
+#define TENSORS_MAX (UINT64_C(1) << 44)   /* address space for the file */
 
 static const char log_name[] = "log";
 static const char new_log_name[] = "log.new";
@@ -46,10 +43,10 @@ struct memory_store {
     int tensors; /* -1: not open */
     struct state_log log;
     struct state_log spare; /* the log before the last copy; closed: none */
-    struct list freed;      /* struct segment.link: the log still names them */
-    bool restored;          /* the log and the core have the same state */
-    uint64_t copied;        /* length of the log after it was copied */
-    uint64_t renew_at;      /* length of the log at which it is copied again */
+    struct segment_folder segments;
+    bool restored;     /* the log and the core have the same state */
+    uint64_t copied;   /* length of the log after it was copied */
+    uint64_t renew_at; /* length of the log at which it is copied again */
 };
 
 static struct memory_store *in_memory(struct store *store)
@@ -57,18 +54,14 @@ static struct memory_store *in_memory(struct store *store)
     return list_entry(store, struct memory_store, store);
 }
 
-static enum code memory_failure(struct error *error, const char *what)
-{
-    return error_set(error, CODE_UNAVAILABLE, "cannot %s: %s", what, strerror(errno));
-}
-
 static enum code memory_open(struct store *store, uint64_t bytes, struct error *error)
 {
     struct memory_store *s = in_memory(store);
+    s->segments.fd = store->folder;
     s->tensors =
         openat(s->store.folder, tensors_name, O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0600);
     if (s->tensors < 0)
-        return memory_failure(error, "open the file 'tensors'");
+        return error_system(error, "open the file 'tensors'");
     /* Twice the memory, because free ranges between used ones can be too short. */
     if (area_open(s->store.area, s->tensors, bytes < TENSORS_MAX / 2 ? 2 * bytes : TENSORS_MAX,
                   error) != CODE_OK)
@@ -104,10 +97,10 @@ static enum code copy_log(struct memory_store *s, uint64_t room, struct error *e
     if (!first && state_log_copy(&s->log, &s->spare, error) != CODE_OK)
         return error->code;
     if (!state_log_reserve(&s->spare, room))
-        return memory_failure(error, "reserve memory for the log");
+        return error_system(error, "reserve memory for the log");
     if (renameat2(s->store.folder, new_log_name, s->store.folder, log_name,
                   first ? 0 : RENAME_EXCHANGE) != 0)
-        return memory_failure(error, "replace the log");
+        return error_system(error, "replace the log");
     return CODE_OK;
 }
 
@@ -133,51 +126,18 @@ static enum code renew_log(struct memory_store *s, uint64_t room, struct error *
     return code;
 }
 
-/* -- Segments -- */
-
-static struct segment *memory_segment_new(struct store *store, uint64_t id, uint64_t bytes)
-{
-    return sums_file_new(store->folder, id, bytes);
-}
-
-static void memory_segment_free(struct store *store, struct segment *segment)
-{
-    list_remove(&segment->link);
-    list_append(&in_memory(store)->freed, &segment->link);
-}
-
-static void remove_sums(const struct memory_store *s, uint64_t id)
-{
-    char name[SUMS_NAME_MAX];
-    sums_file_name(name, id);
-    unlinkat(s->store.folder, name, 0);
-}
-
-static void end_freed_segments(struct memory_store *s, bool remove)
-{
-    list_each (link, &s->freed) {
-        struct segment *segment = list_entry(link, struct segment, link);
-        if (remove)
-            remove_sums(s, segment->id);
-        segment_free(NULL, segment);
-    }
-}
+/* -- Restoring -- */
 
 /* The earlier server was killed before it could remove them. */
-static void remove_unused_sums(const struct memory_store *s, const struct core *core)
+static void remove_unused_sums(int folder, const struct core *core)
 {
-    int fd = openat(s->store.folder, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-    DIR *names = fd < 0 ? NULL : fdopendir(fd);
+    DIR *names = folder_list(folder);
     const struct dirent *file;
-    while (names != NULL && (file = readdir(names)) != NULL) {
-        uint64_t id = sums_file_id(file->d_name);
-        if (id != 0 && !core_segment_exists(core, id))
-            remove_sums(s, id);
-    }
+    while (names != NULL && (file = readdir(names)) != NULL)
+        if (segment_id(file->d_name) != 0 && !core_segment_exists(core, segment_id(file->d_name)))
+            unlinkat(folder, file->d_name, 0);
     if (names != NULL)
         closedir(names);
-    else if (fd >= 0)
-        close(fd);
 }
 
 /* Opens the segment of restored sums. */
@@ -192,65 +152,23 @@ static const char *find_sums(const struct memory_store *s, const struct core *co
         return "two rounds have the same sums";
     if (offset > UINT64_MAX - record->sums.bytes)
         return "sums lie outside their file";
-    record->sums.segment = sums_file_open(s->store.folder, id, offset + record->sums.bytes);
+    record->sums.segment = segment_open(&s->segments, id, offset + record->sums.bytes);
     if (record->sums.segment == NULL)
         return "a file with sums is missing, too short or cannot be mapped";
     record->sums.data = record->sums.segment->data + offset;
     return NULL;
 }
 
-/* A body that is over must not be read: its memory may have other contents now. */
-static const struct entry *remove_body(const struct survivor *survivor, struct arena *scratch)
+static enum code restore_in_memory(struct feeding *feeding, const struct entry *entry,
+                                   struct record *record, struct error *error)
 {
-    const uint64_t bytes = survivor->entry->bytes;
-    unsigned char *copy = arena_alloc(scratch, bytes);
-    if (copy == NULL)
-        return NULL;
-    struct entry_room room = {.at = copy, .end = copy + bytes};
-    entry_copy(&room, survivor->entry, survivor->round, true, 0);
-    return room.full ? NULL : (const void *)copy;
-}
-
-static enum code feed_survivor(struct memory_store *s, struct core *core, uint64_t now_ms,
-                               const struct survivor *survivor, struct arena *scratch,
-                               struct error *error)
-{
-    struct record record;
-    const struct entry *entry =
-        survivor->without_body ? remove_body(survivor, scratch) : survivor->entry;
-    const char *why =
-        entry == NULL ? "memory is exhausted" : entry_read(entry, s->store.area, scratch, &record);
-    if (why == NULL)
-        why = find_sums(s, core, entry, &record);
+    const char *why = find_sums(feeding->store, feeding->core, entry, record);
     if (why != NULL)
         return error_set(error, CODE_INTERNAL, "%s", why);
-    record.round = survivor->round;
-    if (core_restore(core, &record, now_ms, error) != CODE_OK && record.kind == RECORD_SUMS)
-        segment_free(NULL, record.sums.segment);
+    if (core_restore(feeding->core, record, feeding->now_ms, error) != CODE_OK &&
+        record->kind == RECORD_SUMS)
+        segment_free(NULL, record->sums.segment);
     return error->code;
-}
-
-/* Gives the records that are not over to the core. */
-static enum code feed_core(struct memory_store *s, struct core *core, uint64_t now_ms,
-                           struct error *error)
-{
-    struct part_lives lives;
-    struct arena scratch;
-    struct survivor survivor = {.entry = NULL};
-    uint64_t bytes = 0;
-    arena_init(&scratch, SCRATCH_BYTES);
-    enum code code = state_log_survey(&s->log, &lives, error);
-    while (code == CODE_OK && state_log_next_survivor(&s->log, &lives, &survivor)) {
-        code = feed_survivor(s, core, now_ms, &survivor, &scratch, error);
-        bytes += survivor.without_body ? 0 : survivor.entry->bytes;
-        arena_reset(&scratch);
-    }
-    if (code == CODE_OK)
-        code = core_end_restore(core, lives.newest, error);
-    arena_free(&scratch);
-    part_lives_free(&lives);
-    set_copied(s, bytes);
-    return code;
 }
 
 static enum code memory_restore(struct store *store, struct core *core, uint64_t now_ms,
@@ -263,13 +181,15 @@ static enum code memory_restore(struct store *store, struct core *core, uint64_t
         code = renew_log(s, 0, error);
     } else if (code == CODE_OK) {
         summary->log_bytes = state_log_end(&s->log);
-        code = feed_core(s, core, now_ms, error);
+        struct feeding feeding = {core, now_ms, store->area, restore_in_memory, s, 0};
+        code = state_log_feed(&s->log, &feeding, error);
+        set_copied(s, feeding.bytes);
     }
     if (code != CODE_OK)
         return code;
     unlinkat(s->store.folder, new_log_name, 0); /* of an earlier server that was killed */
     area_trim(s->store.area);
-    remove_unused_sums(s, core);
+    remove_unused_sums(store->folder, core);
     s->restored = true;
     return CODE_OK;
 }
@@ -299,7 +219,7 @@ static bool memory_write(struct store *store, const struct list *records)
         renewed = true;
     }
     area_reuse(s->store.area);
-    end_freed_segments(s, true);
+    segments_end_freed(&s->segments, true);
     if (state_log_end(&s->log) > s->renew_at && renew_log(s, log_room(s), &error) != CODE_OK)
         s->renew_at += RENEW_BYTES; /* the file system is full; the old log goes on */
     return true;
@@ -327,7 +247,7 @@ static void trim_tensors(struct memory_store *s)
 static void memory_free(struct store *store)
 {
     struct memory_store *s = in_memory(store);
-    end_freed_segments(s, false);
+    segments_end_freed(&s->segments, false);
     if (s->restored)
         trim_tensors(s);
     area_free(s->store.area);
@@ -344,8 +264,6 @@ struct store *memory_store_new(void)
                                              .restore = memory_restore,
                                              .has_room = memory_has_room,
                                              .write = memory_write,
-                                             .segment_new = memory_segment_new,
-                                             .segment_free = memory_segment_free,
                                              .free = memory_free};
     struct memory_store *s = malloc(sizeof *s);
     if (s == NULL)
@@ -354,7 +272,8 @@ struct store *memory_store_new(void)
                                .tensors = -1,
                                .log.fd = -1,
                                .spare.fd = -1};
-    list_init(&s->freed);
+    list_init(&s->segments.freed);
+    s->store.segments = &s->segments;
     s->store.area = area_new();
     if (s->store.area != NULL)
         return &s->store;

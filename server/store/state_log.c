@@ -293,7 +293,7 @@ void state_log_commit(struct state_log *log, const struct entry_room *room)
     must(!room->full);
     atomic_store_explicit(&log->head->end, (uint64_t)(room->at - (unsigned char *)log->head),
                           memory_order_release);
-    (void)note_entries(log, false, NULL); /* without memory, state_log_survey() tries again */
+    (void)note_entries(log, false, NULL); /* without memory, survey() tries again */
 }
 
 bool state_log_append(struct state_log *log, const struct list *records, const struct area *area)
@@ -318,6 +318,20 @@ struct part_life {
     /* For each worker: where its last final push in a retired round lies; 0: there is none. NULL:
      * no worker has one. */
     uint64_t *last_final;
+};
+
+struct part_lives {
+    struct part_life *table; /* ascending by part */
+    size_t n;
+    size_t room;
+    uint64_t newest; /* the highest id of a part */
+};
+
+struct survivor {
+    const struct entry *entry; /* NULL: before the first one */
+    size_t run;                /* index of the entry's run in state_log.runs */
+    uint64_t round;            /* replaces the round of the entry */
+    bool without_body;         /* a push has lost its contributions and its body */
 };
 
 static struct part_life *find_life(const struct part_lives *lives, uint64_t part)
@@ -407,7 +421,8 @@ static bool run_is_alive(const struct part_life *life, const struct log_run *run
            life->last_final[run->worker] == run->at;
 }
 
-enum code state_log_survey(struct state_log *log, struct part_lives *lives, struct error *error)
+/* Call part_lives_free() also after an error. */
+static enum code survey(struct state_log *log, struct part_lives *lives, struct error *error)
 {
     *lives = (struct part_lives){.n = 0};
     error_clear(error);
@@ -416,15 +431,16 @@ enum code state_log_survey(struct state_log *log, struct part_lives *lives, stru
     return error->code;
 }
 
-void part_lives_free(struct part_lives *lives)
+static void part_lives_free(struct part_lives *lives)
 {
     for (size_t i = 0; i < lives->n; i++)
         free(lives->table[i].last_final);
     free(lives->table);
 }
 
-bool state_log_next_survivor(const struct state_log *log, const struct part_lives *lives,
-                             struct survivor *survivor)
+/* Sets *survivor to the next entry that a new core needs. Returns false behind the last one. */
+static bool next_survivor(const struct state_log *log, const struct part_lives *lives,
+                          struct survivor *survivor)
 {
     const struct entry *last = survivor->entry;
     uint64_t next = last == NULL ? sizeof *log->head : offset_of(log, last) + last->bytes;
@@ -450,7 +466,7 @@ static enum code copy_survivors(const struct state_log *from, struct state_log *
 {
     struct entry_room room = state_log_room(to);
     struct survivor s = {.entry = NULL};
-    while (state_log_next_survivor(from, lives, &s)) {
+    while (next_survivor(from, lives, &s)) {
         if (!entry_is_valid(s.entry, entries_end(from), from->head->seed))
             return refuse_entry(from, s.entry, error);
         entry_copy(&room, s.entry, s.round, s.without_body, to->head->seed);
@@ -468,9 +484,48 @@ static enum code copy_survivors(const struct state_log *from, struct state_log *
 enum code state_log_copy(struct state_log *from, struct state_log *to, struct error *error)
 {
     struct part_lives lives;
-    enum code code = state_log_survey(from, &lives, error);
+    enum code code = survey(from, &lives, error);
     if (code == CODE_OK)
         code = copy_survivors(from, to, &lives, error);
+    part_lives_free(&lives);
+    return code;
+}
+
+static enum code feed_survivor(const struct survivor *survivor, struct feeding *feeding,
+                               struct arena *scratch, struct error *error)
+{
+    struct record record;
+    const struct entry *entry = survivor->entry;
+    _Alignas(struct entry) unsigned char copy[RECORD_OWN_BYTES];
+    if (survivor->without_body) { /* the memory of the body may have other contents now */
+        struct entry_room room = {.at = copy, .end = copy + sizeof copy};
+        entry_copy(&room, entry, survivor->round, true, 0);
+        must(!room.full);
+        entry = (const void *)copy;
+    } else {
+        feeding->bytes += entry->bytes;
+    }
+    const char *why = entry_read(entry, feeding->area, scratch, &record);
+    if (why != NULL)
+        return error_set(error, CODE_INTERNAL, "%s", why);
+    record.round = survivor->round;
+    return feeding->restore(feeding, entry, &record, error);
+}
+
+enum code state_log_feed(struct state_log *log, struct feeding *feeding, struct error *error)
+{
+    struct part_lives lives;
+    struct arena scratch;
+    struct survivor survivor = {.entry = NULL};
+    arena_init(&scratch, SIZE_MAX / 2);
+    enum code code = survey(log, &lives, error);
+    while (code == CODE_OK && next_survivor(log, &lives, &survivor)) {
+        code = feed_survivor(&survivor, feeding, &scratch, error);
+        arena_reset(&scratch);
+    }
+    if (code == CODE_OK)
+        code = core_end_restore(feeding->core, lives.newest, error);
+    arena_free(&scratch);
     part_lives_free(&lives);
     return code;
 }

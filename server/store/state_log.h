@@ -5,6 +5,7 @@
  * all. Everything in front of `end` must be valid, or the file is damaged. */
 #pragma once
 
+#include "core/core.h"
 #include "store/entry.h"
 
 struct state_log_head;
@@ -86,29 +87,21 @@ const struct entry *state_log_next(const struct state_log *log, const struct ent
 /* -- What a new core needs: nothing of deleted parts and retired rounds, and no bodies of closed
  * rounds -- */
 
-/* How far the parts of a log have come. */
-struct part_lives {
-    struct part_life *table; /* ascending */
-    size_t n;
-    size_t room;
-    uint64_t newest; /* the highest number of a part */
+/* How state_log_feed() restores a core. */
+struct feeding {
+    struct core *core;
+    uint64_t now_ms;
+    struct area *area; /* as for entry_read() */
+    /* Finds the tensors that entry_read() leaves to its caller, and calls core_restore(). */
+    enum code (*restore)(struct feeding *feeding, const struct entry *entry, struct record *record,
+                         struct error *error);
+    void *store;    /* for `restore` */
+    uint64_t bytes; /* is set: about the length of a copy of the log */
 };
 
-struct survivor {
-    const struct entry *entry; /* NULL: before the first one */
-    size_t run;                /* in which the entry lies */
-    uint64_t round;            /* replaces the one of the entry */
-    bool without_body;         /* a push has lost its contributions and its body */
-};
-
-/* Call part_lives_free() also after an error. */
-MUST_USE enum code state_log_survey(struct state_log *log, struct part_lives *lives,
-                                    struct error *error);
-void part_lives_free(struct part_lives *lives);
-
-/* Sets *survivor to the next entry that a new core needs. Returns false behind the last one. */
-MUST_USE bool state_log_next_survivor(const struct state_log *log, const struct part_lives *lives,
-                                      struct survivor *survivor);
+/* Gives what a new core needs to feeding->core. */
+MUST_USE enum code state_log_feed(struct state_log *log, struct feeding *feeding,
+                                  struct error *error);
 
 /* Copies what a new core needs to an empty log. */
 MUST_USE enum code state_log_copy(struct state_log *from, struct state_log *to,

@@ -10,7 +10,6 @@
  *    safe. */
 #include "store/store.h"
 
-#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
@@ -25,11 +24,9 @@
 #include <unistd.h>
 
 #include "base/folders.h"
+#include "base/segment.h"
 #include "core/round.h"
 #include "store/disk_store.h"
-#include "store/memory_store.h"
-#include "store/owner.h"
-#include "store/sums_file.h"
 
 static const char lock_name[] = "lock";
 static const char log_name[] = "log";
@@ -75,11 +72,6 @@ struct store *store_new(const char *path)
 
 /* -- Opening -- */
 
-static enum code system_failure(struct error *error, const char *what)
-{
-    return error_set(error, CODE_UNAVAILABLE, "cannot %s: %s", what, strerror(errno));
-}
-
 static bool is_own_name(const char *name)
 {
     const char *const names[] = {".",           "..",          boot_name,        lock_name,
@@ -88,21 +80,16 @@ static bool is_own_name(const char *name)
     for (size_t i = 0; i < sizeof names / sizeof *names; i++)
         if (strcmp(name, names[i]) == 0)
             return true;
-    return sums_file_id(name) != 0;
+    return segment_id(name) != 0;
 }
 
 /* A wrong path must not put files between those of another program. */
 static enum code check_names(int folder, struct error *error)
 {
-    int fd = openat(folder, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-    DIR *names = fd < 0 ? NULL : fdopendir(fd);
+    DIR *names = folder_list(folder);
     const struct dirent *file;
-    if (names == NULL) {
-        system_failure(error, "read it");
-        if (fd >= 0)
-            close(fd);
-        return error->code;
-    }
+    if (names == NULL)
+        return error_system(error, "read it");
     error_clear(error);
     while (error->code == CODE_OK && (file = readdir(names)) != NULL)
         if (!is_own_name(file->d_name))
@@ -117,21 +104,17 @@ static enum code check_names(int folder, struct error *error)
 /* Locks and syncs of network file systems cannot be relied on. */
 static bool is_remote(__fsword_t type)
 {
-    const __fsword_t remote[] = {NFS_SUPER_MAGIC, SMB_SUPER_MAGIC, CIFS_SUPER_MAGIC,
-                                 SMB2_SUPER_MAGIC, V9FS_MAGIC};
-    for (size_t i = 0; i < sizeof remote / sizeof *remote; i++)
-        if (type == remote[i])
-            return true;
-    return false;
+    return type == NFS_SUPER_MAGIC || type == SMB_SUPER_MAGIC || type == CIFS_SUPER_MAGIC ||
+           type == SMB2_SUPER_MAGIC || type == V9FS_MAGIC;
 }
 
-/* The name of a new directory must survive, too. */
-static bool sync_parent(int folder)
+/* name: of a file or a folder */
+static bool sync_name(int folder, const char *name)
 {
-    int parent = openat(folder, "..", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-    bool synced = parent >= 0 && fsync(parent) == 0;
-    if (parent >= 0)
-        close(parent);
+    const int fd = openat(folder, name, O_RDONLY | O_CLOEXEC);
+    const bool synced = fd >= 0 && fsync(fd) == 0;
+    if (fd >= 0)
+        close(fd);
     return synced;
 }
 
@@ -140,16 +123,16 @@ static enum code open_folder(struct store *s, const char *path, struct error *er
     struct statfs system;
     bool made;
     if (!folders_make(path, &made))
-        return system_failure(error, "create it");
+        return error_system(error, "create it");
     s->folder = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (s->folder < 0 || fstatfs(s->folder, &system) != 0)
-        return system_failure(error, "open it");
+        return error_system(error, "open it");
     if (is_remote(system.f_type) || (system.f_type != TMPFS_MAGIC) != (s->area == NULL))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "it must be in memory (tmpfs) or on a local disk");
     /* An earlier server may have made the directory just before the power was lost. */
-    if (s->area == NULL && !sync_parent(s->folder) && made)
-        return system_failure(error, "sync the directory above it");
+    if (s->area == NULL && !sync_name(s->folder, "..") && made)
+        return error_system(error, "sync the directory above it");
     if (folder_check_owner(s->folder, error) != CODE_OK)
         return error->code;
     return check_names(s->folder, error);
@@ -162,7 +145,7 @@ enum code store_check(const char *path, struct error *error)
     if (s == NULL)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "not enough memory");
     if (open_folder(s, path, error) == CODE_OK && access(path, W_OK) != 0)
-        system_failure(error, "write to it");
+        error_system(error, "write to it");
     store_free(s, false);
     if (error->code != CODE_OK)
         error_prefix(error, "cannot use '%.200s': ", path);
@@ -176,10 +159,10 @@ static enum code lock_folder(struct store *s, uint64_t wait_ms, struct error *er
     char owner[24] = "";
     s->lock = openat(s->folder, lock_name, O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0600);
     if (s->lock < 0)
-        return system_failure(error, "open the file 'lock'");
+        return error_system(error, "open the file 'lock'");
     for (uint64_t ms = 0; fcntl(s->lock, F_OFD_SETLK, &all) != 0; ms += LOCK_RETRY_MS) {
         if (errno != EAGAIN && errno != EACCES)
-            return system_failure(error, "lock it");
+            return error_system(error, "lock it");
         if (ms >= wait_ms) {
             ssize_t n = pread(s->lock, owner, sizeof owner - 1, 0);
             owner[n > 0 ? n : 0] = '\0';
@@ -190,7 +173,7 @@ static enum code lock_folder(struct store *s, uint64_t wait_ms, struct error *er
     }
     int n = snprintf(owner, sizeof owner, "%jd", (intmax_t)getpid());
     if (ftruncate(s->lock, 0) != 0 || pwrite(s->lock, owner, (size_t)n, 0) != n)
-        return system_failure(error, "write the file 'lock'");
+        return error_system(error, "write the file 'lock'");
     return CODE_OK;
 }
 
@@ -244,14 +227,8 @@ static void read_boot(int folder, const char *name, char text[static BOOT_MAX])
 /* Makes the files safe, and then deletes the file `boot`. */
 static void unmark(int folder)
 {
-    const char *const names[] = {log_name, "tensors"};
-    for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
-        int fd = openat(folder, names[i], O_RDONLY | O_CLOEXEC);
-        if (fd < 0)
-            continue;
-        fsync(fd);
-        close(fd);
-    }
+    sync_name(folder, log_name);
+    sync_name(folder, "tensors");
     fsync(folder);
     unlinkat(folder, boot_name, 0);
 }
@@ -273,7 +250,7 @@ static enum code mark(struct store *s, struct error *error)
     s->marked =
         fd >= 0 && write(fd, now, strlen(now)) > 0 && fsync(fd) == 0 && fsync(s->folder) == 0;
     if (!s->marked)
-        system_failure(error, "write the file 'boot'");
+        error_system(error, "write the file 'boot'");
     if (fd >= 0)
         close(fd);
     return error->code;
@@ -320,8 +297,7 @@ bool store_is_deleted(const struct store *s)
 
 static void delete_files(int folder)
 {
-    int fd = openat(folder, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-    DIR *names = fd < 0 ? NULL : fdopendir(fd);
+    DIR *names = folder_list(folder);
     const struct dirent *file;
     while (names != NULL && (file = readdir(names)) != NULL)
         if (is_own_name(file->d_name))

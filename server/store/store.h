@@ -25,6 +25,7 @@ struct store {
     /* For core_config.area, until store_free(). NULL: the directory is on a disk, and the core
      * needs core_config.store_copies instead. */
     struct area *area;
+    struct segment_folder *segments;        /* for core_config.segments; NULL on a disk */
     const struct record_progress *progress; /* NULL: in memory, where no reply has to wait */
 };
 
@@ -39,9 +40,10 @@ struct store_calls {
     void (*free)(struct store *store);
     /* For the core_config. */
     bool (*has_room)(struct store *store, uint64_t bytes);
-    struct segment *(*segment_new)(struct store *store, uint64_t id, uint64_t bytes);
-    void (*segment_free)(struct store *store, struct segment *segment);
 };
+
+/* A store in memory, which survives the process. memory_store.c tells how. NULL: no memory. */
+struct store *memory_store_new(void);
 
 /* Returns the size of the file system of a state directory, which may be created later. UINT64_MAX:
  * unknown. */

@@ -1,6 +1,6 @@
 #include "tls/credentials.h"
 
-#include <errno.h>
+#include <limits.h>
 #include <openssl/err.h>
 #include <openssl/pem.h>
 #include <openssl/x509v3.h>
@@ -18,7 +18,7 @@ enum {
 };
 
 struct credentials {
-    char *path[FILES]; /* certificate, key, client_ca */
+    char path[FILES][PATH_MAX]; /* certificate, key, client_ca; "": none */
     pthread_mutex_t lock;
     struct stamp stamp[FILES];
     SSL_CTX *context;
@@ -48,8 +48,7 @@ static enum code check_mode(const char *path, struct error *error)
 {
     struct stat file;
     if (stat(path, &file) != 0)
-        return error_set(error, CODE_UNAVAILABLE, "cannot read the private key '%s': %s", path,
-                         strerror(errno));
+        return error_system(error, "read the private key '%s'", path);
     mode_t forbidden = file.st_uid == 0 ? 037 : 077;
     if ((file.st_mode & forbidden) == 0)
         return CODE_OK;
@@ -68,8 +67,7 @@ static enum code use_key(SSL_CTX *context, const char *path, const char *certifi
     ERR_clear_error();
     FILE *file = fopen(path, "re");
     if (!file)
-        return error_set(error, CODE_UNAVAILABLE, "cannot read the private key '%s': %s", path,
-                         strerror(errno));
+        return error_system(error, "read the private key '%s'", path);
     EVP_PKEY *key = PEM_read_PrivateKey(file, NULL, on_passphrase, &asked);
     fclose(file);
     if (!key && asked)
@@ -141,7 +139,7 @@ static SSL_CTX *make_context(void)
     return context;
 }
 
-static enum code read_files(char *const path[static FILES], SSL_CTX **made, struct error *error)
+static enum code read_files(char path[static FILES][PATH_MAX], SSL_CTX **made, struct error *error)
 {
     ERR_clear_error();
     SSL_CTX *context = make_context();
@@ -153,7 +151,7 @@ static enum code read_files(char *const path[static FILES], SSL_CTX **made, stru
                          path[0], openssl_reason());
     if (code == CODE_OK)
         code = use_key(context, path[1], path[0], error);
-    if (code == CODE_OK && path[2])
+    if (code == CODE_OK && path[2][0])
         code = use_client_ca(context, path[2], error);
     if (code == CODE_OK)
         *made = context;
@@ -252,20 +250,16 @@ struct credentials *credentials_new(const struct credentials_files *files, struc
 {
     const char *const path[FILES] = {files->certificate, files->key, files->client_ca};
     struct credentials *c = calloc(1, sizeof *c);
-    bool copied = c;
-    for (int i = 0; c && i < FILES; i++) {
-        c->path[i] = path[i] ? strdup(path[i]) : NULL;
-        copied = copied && (c->path[i] || !path[i]);
-    }
-    if (!copied)
+    if (!c) {
         error_set(error, CODE_UNAVAILABLE, "no memory for TLS");
-    if (c)
-        pthread_mutex_init(&c->lock, NULL);
-    if (copied) {
-        renew_stamps(c);
-        if (replace(c, error) == CREDENTIALS_REPLACED)
-            return c;
+        return NULL;
     }
+    for (int i = 0; i < FILES; i++)
+        snprintf(c->path[i], PATH_MAX, "%s", path[i] ? path[i] : "");
+    pthread_mutex_init(&c->lock, NULL);
+    renew_stamps(c);
+    if (replace(c, error) == CREDENTIALS_REPLACED)
+        return c;
     credentials_free(c);
     return NULL;
 }
@@ -274,8 +268,6 @@ void credentials_free(struct credentials *c)
 {
     if (!c)
         return;
-    for (int i = 0; i < FILES; i++)
-        free(c->path[i]);
     SSL_CTX_free(c->context);
     pthread_mutex_destroy(&c->lock);
     free(c);

@@ -1,13 +1,12 @@
 /* 1. The folder and its parents are made. The folder gets mode 0700.
- * 2. A new key and its certificate are written to a temporary file.
- * 3. link() gives the file its name. It fails if another server was faster, and that file is used.
+ * 2. A new key and its certificate are written to identity.pem. If another server was faster, its
+ *    file is used.
  *
  * Clients check the key, not the certificate (tls/trust.c). So the names and dates in the
  * certificate mean nothing to them, and it never has to be renewed. */
 #include "tls/identity.h"
 
 #include <errno.h>
-#include <fcntl.h>
 #include <openssl/evp.h>
 #include <openssl/pem.h>
 #include <openssl/rand.h>
@@ -87,31 +86,29 @@ static X509 *sign_own(EVP_PKEY *key)
 
 /* -- The files -- */
 
-/* path: a template for mkostemp(), which makes the file with mode 0600. */
-static bool write_identity(char *path)
+/* Returns false and sets errno if that fails. */
+static bool write_identity(const char *folder)
 {
-    int fd = mkostemp(path, O_CLOEXEC);
-    FILE *file = fd < 0 ? NULL : fdopen(fd, "w");
-    if (!file) {
-        if (fd >= 0)
-            close(fd);
-        return false;
-    }
+    char *pem = NULL;
+    BIO *memory = BIO_new(BIO_s_secmem());
     EVP_PKEY *key = EVP_EC_gen("P-256");
     X509 *certificate = key ? sign_own(key) : NULL;
-    errno = ENOMEM; /* the only reason why the lines above fail */
-    bool written = certificate && PEM_write_PrivateKey(file, key, NULL, NULL, 0, NULL, NULL) == 1 &&
-                   PEM_write_X509(file, certificate) == 1 && fflush(file) == 0 &&
-                   fsync(fileno(file)) == 0;
+    const bool is_ready = memory && certificate &&
+                          PEM_write_bio_PrivateKey(memory, key, NULL, NULL, 0, NULL, NULL) == 1 &&
+                          PEM_write_bio_X509(memory, certificate) == 1 &&
+                          BIO_write(memory, "", 1) == 1 && BIO_get_mem_data(memory, &pem) > 0;
+    const bool written = is_ready && folder_write_file(folder, IDENTITY_FILE, pem, false);
+    const int reason = is_ready ? errno : ENOMEM;
     X509_free(certificate);
     EVP_PKEY_free(key);
-    return fclose(file) == 0 && written;
+    BIO_free(memory);
+    errno = reason;
+    return written;
 }
 
 enum code identity_open(const char *folder, bool *made, struct error *error)
 {
     char path[IDENTITY_PATH_MAX + 16];
-    char temporary[IDENTITY_PATH_MAX + 32];
     bool new;
     *made = false;
     if (strlen(folder) >= IDENTITY_PATH_MAX)
@@ -119,14 +116,10 @@ enum code identity_open(const char *folder, bool *made, struct error *error)
     snprintf(path, sizeof path, "%s/" IDENTITY_FILE, folder);
     if (access(path, F_OK) == 0)
         return CODE_OK;
-    snprintf(temporary, sizeof temporary, "%s.XXXXXX", path);
-    if (folders_make(folder, &new) && write_identity(temporary) && link(temporary, path) == 0)
-        *made = true;
-    int reason = errno;
-    unlink(temporary);
-    if (*made || reason == EEXIST)
+    *made = folders_make(folder, &new) && write_identity(folder);
+    if (*made || errno == EEXIST)
         return CODE_OK;
     return error_set(error, CODE_UNAVAILABLE,
                      "cannot make an identity in '%s': %s; choose another folder with --identity",
-                     folder, strerror(reason));
+                     folder, strerror(errno));
 }

@@ -7,7 +7,7 @@ bool stamp_renew(struct stamp *stamp, const char *path)
     struct stat file;
     struct stamp now;
     memset(&now, 0, sizeof now);
-    if (path != NULL && stat(path, &file) == 0) {
+    if (stat(path, &file) == 0) {
         now.device = file.st_dev;
         now.inode = file.st_ino;
         now.size = file.st_size;

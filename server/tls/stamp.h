@@ -13,5 +13,5 @@ struct stamp {
     struct timespec changed;
 };
 
-/* Takes the stamp of the file again. Returns true if it is another one. path: NULL for no file. */
+/* Takes the stamp of the file again. Returns true if it is another one.   */
 bool stamp_renew(struct stamp *stamp, const char *path);

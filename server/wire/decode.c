@@ -1,12 +1,6 @@
 #include "wire/decode.h"
 
-#include <string.h>
-
-enum {
-    DEFAULT_RETAIN_ROUNDS = 2
-};
-
-/* The value of an optional field, or the default. */
+/* protobuf-c gives an absent field the default of the schema. For enums, the schema has none. */
 #define FIELD(message, name, absent) ((message)->has_##name ? (message)->name : (absent))
 
 static const char *text_or_empty(const char *text)
@@ -35,28 +29,28 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
             .dtype = (int)FIELD(node, dtype, 0),
             .shape = node->shape,
             .ndim = node->n_shape,
-            .requires_grad = FIELD(node, requires_grad, true),
-            .expected = FIELD(node, expected, 0),
-            .auxiliary = FIELD(node, auxiliary, false),
+            .requires_grad = node->requires_grad,
+            .expected = node->expected,
+            .auxiliary = node->auxiliary,
         };
     }
     to->spec = (struct part_spec){
         .job = text_or_empty(from->name),
         .name = text_or_empty(from->part),
-        .number = FIELD(from, number, 0),
-        .helper = FIELD(from, helper, false),
-        .expendable = FIELD(from, expendable, false),
+        .number = from->number,
+        .helper = from->helper,
+        .expendable = from->expendable,
         .nodes = nodes,
         .n_nodes = from->n_nodes,
-        .rules = {.world_size = FIELD(from, world_size, 0),
-                  .quorum = FIELD(from, quorum, 0),
-                  .grace_ms = FIELD(from, grace_ms, 0),
+        .rules = {.world_size = from->world_size,
+                  .quorum = from->quorum,
+                  .grace_ms = from->grace_ms,
                   .reduction = (enum reduction)FIELD(from, reduction, REDUCTION_SUM),
                   .accumulation = (enum accumulation)FIELD(from, accumulation, ACCUMULATION_EXACT),
                   .non_finite = (enum non_finite)FIELD(from, non_finite, NON_FINITE_REJECT),
                   .durability = (enum durability)FIELD(from, durability, DURABILITY_SERVER),
-                  .retain_rounds = FIELD(from, retain_rounds, DEFAULT_RETAIN_ROUNDS),
-                  .carry = FIELD(from, carry, false)},
+                  .retain_rounds = from->retain_rounds,
+                  .carry = from->carry},
     };
     to->event.spec = &to->spec;
     return CODE_OK;
@@ -67,7 +61,7 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
                              struct error *error)
 {
     const Gradfold__V1__Push *from = message->push;
-    uint64_t skip = FIELD(message, skip, 0);
+    uint64_t skip = message->skip;
     size_t n = from->n_contributions;
     struct contribution *contributions = arena_alloc(arena, n * sizeof *contributions);
     if (!contributions)
@@ -82,7 +76,7 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
             return error_set(error, CODE_INVALID_ARGUMENT,
                              "all tensors of a push must lie in buffers, or none");
         contributions[i] = (struct contribution){
-            .node = FIELD(c, node, 0),
+            .node = c->node,
             .dtype = (int)FIELD(c, dtype, 0),
             .shape = c->shape,
             .ndim = c->n_shape,
@@ -91,7 +85,7 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
             sources[i] = (struct source){
                 .mapping = buffers ? buffers_find(buffers, c->buffer) : NULL,
                 .buffer = c->buffer,
-                .offset = FIELD(c, offset, 0),
+                .offset = c->offset,
             };
     }
     struct scalar *scalars = arena_alloc(arena, from->n_scalars * sizeof *scalars);
@@ -99,19 +93,19 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
         return refuse_header_size(error);
     for (size_t i = 0; i < from->n_scalars; i++)
         scalars[i] = (struct scalar){.name = text_or_empty(from->scalars[i]->name),
-                                     .value = FIELD(from->scalars[i], value, 0)};
+                                     .value = from->scalars[i]->value};
     to->push = (struct push_offer){
         .job = text_or_empty(from->job),
         .part = text_or_empty(from->part),
         .has_round = from->has_round,
-        .round = FIELD(from, round, 0),
-        .any_round = FIELD(from, any_round, false),
-        .worker = FIELD(from, worker, 0),
-        .sequence = FIELD(from, sequence, 0),
-        .final = FIELD(from, final, false),
-        .weight = FIELD(from, weight, 1),
+        .round = from->round,
+        .any_round = from->any_round,
+        .worker = from->worker,
+        .sequence = from->sequence,
+        .final = from->final,
+        .weight = from->weight,
         .has_checksum = from->has_body_checksum,
-        .checksum = FIELD(from, body_checksum, 0),
+        .checksum = from->body_checksum,
         .contributions = contributions,
         .n_contributions = n,
         .body_bytes = skip <= UINT64_MAX - body_bytes ? skip + body_bytes : UINT64_MAX,
@@ -131,13 +125,13 @@ static void decode_pull(const Gradfold__V1__Request *message, bool can_share, st
         .job = text_or_empty(from->job),
         .part = text_or_empty(from->part),
         .has_round = from->has_round,
-        .round = FIELD(from, round, 0),
+        .round = from->round,
         .nodes = from->nodes,
         .n_nodes = from->n_nodes,
-        .wait_ms = FIELD(from, wait_ms, 0),
-        .view = can_share && FIELD(from, view, false),
-        .skip = FIELD(message, skip, 0),
-        .origin = FIELD(from, origin, 0),
+        .wait_ms = from->wait_ms,
+        .view = can_share && from->view,
+        .skip = message->skip,
+        .origin = from->origin,
     };
     to->event.ask = &to->pull;
 }
@@ -148,7 +142,7 @@ static void decode_close_round(const Gradfold__V1__CloseRound *from, struct deco
         .job = text_or_empty(from->job),
         .part = from->part,
         .has_round = from->has_round,
-        .round = FIELD(from, round, 0),
+        .round = from->round,
     };
     to->event.close = &to->close;
 }
@@ -158,7 +152,7 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
                          struct error *error)
 {
     struct event *event = &to->event;
-    *event = (struct event){.request_id = FIELD(message, id, 0)};
+    *event = (struct event){.request_id = message->id};
     switch (message->op_case) {
     case GRADFOLD__V1__REQUEST__OP_CREATE_JOB:
         event->kind = EVENT_CREATE_JOB;
@@ -176,7 +170,7 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
         event->kind = EVENT_DELETE_JOB;
         event->job = text_or_empty(message->delete_job->job);
         event->part = message->delete_job->part;
-        event->when_needed = FIELD(message->delete_job, when_needed, false);
+        event->when_needed = message->delete_job->when_needed;
         return CODE_OK;
     case GRADFOLD__V1__REQUEST__OP_PUSH:
         event->kind = EVENT_PUSH;

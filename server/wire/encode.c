@@ -1,3 +1,4 @@
+/* The fields of protobuf-c's structures are not const, but packing only reads them. */
 #include "wire/encode.h"
 
 #include <string.h>
@@ -15,25 +16,6 @@
 #define RESULT(to, member, MEMBER, init)                         \
     (init(&(to)->member), (to)->response.member = &(to)->member, \
      (to)->response.result_case = GRADFOLD__V1__RESPONSE__RESULT_##MEMBER)
-
-/* The fields of protobuf-c's structures are not const, but packing only reads them. */
-static char *unconst_text(const char *text)
-{
-    union {
-        const char *from;
-        char *to;
-    } u = {text};
-    return u.to;
-}
-
-static uint64_t *unconst_numbers(const uint64_t *numbers)
-{
-    union {
-        const uint64_t *from;
-        uint64_t *to;
-    } u = {numbers};
-    return u.to;
-}
 
 /* -- Written by hand: protobuf-c needs 0.1 s for a long list of nodes -- */
 
@@ -179,8 +161,8 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     if (!to || !spec || !rounds)
         return NULL;
     gradfold__v1__job_spec__init(spec);
-    spec->name = unconst_text(part->job->name);
-    spec->part = unconst_text(part->name);
+    spec->name = (char *)part->job->name;
+    spec->part = (char *)part->name;
     SET(spec, number, part->number);
     SET(spec, helper, part->helper);
     if (part->expendable)
@@ -208,7 +190,7 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
 static void add_name(Gradfold__V1__ListJobsResult *to, const char *name, const struct part *part)
 {
     to->numbers[to->n_numbers++] = part->number;
-    to->jobs[to->n_jobs++] = unconst_text(name ? name : part->name);
+    to->jobs[to->n_jobs++] = (char *)(name ? name : part->name);
 }
 
 /* Lists the parts of the job, or all jobs if job is "". */
@@ -276,7 +258,7 @@ static bool encode_pull(struct arena *arena, const struct pull *pull, const stru
     if (view->fd != NO_DESCRIPTOR)
         SET(to, segment_bytes, view->segment->bytes);
     to->n_retired = view->n_retired;
-    to->retired = unconst_numbers(view->retired);
+    to->retired = (uint64_t *)view->retired;
     return true;
 }
 
@@ -289,7 +271,7 @@ static void encode_status(struct encoded *to, uint64_t id, enum code code, const
     SET(&to->response, id, id);
     to->response.status = &to->status;
     SET(&to->status, code, (Gradfold__V1__Code)code);
-    to->status.message = message[0] ? unconst_text(message) : NULL;
+    to->status.message = message[0] ? (char *)message : NULL;
 }
 
 /* False: the arena is full. */
@@ -352,13 +334,13 @@ void encode_hello(struct encoded *to, uint64_t request_id, const struct hello_fa
     encode_status(to, request_id, CODE_OK, "");
     RESULT(to, hello, HELLO, gradfold__v1__hello_result__init);
     SET(&to->hello, protocol, PROTOCOL_VERSION);
-    to->hello.server_version = unconst_text(facts->version);
+    to->hello.server_version = (char *)facts->version;
     SET(&to->hello, max_header_bytes, LIMIT_HEADER_BYTES);
     SET(&to->hello, max_body_bytes, facts->max_body_bytes);
     SET(&to->hello, memory_left, facts->memory_left);
-    to->hello.unix_path = facts->unix_path ? unconst_text(facts->unix_path) : NULL;
-    to->hello.ticket = facts->ticket ? unconst_text(facts->ticket) : NULL;
-    to->hello.proof = facts->proof ? unconst_text(facts->proof) : NULL;
+    to->hello.unix_path = (char *)facts->unix_path;
+    to->hello.ticket = (char *)facts->ticket;
+    to->hello.proof = (char *)facts->proof;
     SET(&to->hello, survives, facts->survives);
     if (facts->heartbeat_ms > 0)
         SET(&to->hello, heartbeat_ms, facts->heartbeat_ms);

@@ -541,8 +541,7 @@ static bool start_server(void)
                                        .store_copies = true,
                                        .store = p.store,
                                        .has_room = p.store->calls->has_room,
-                                       .segment_new = below(4) == 0 ? segment_new : NULL,
-                                       .segment_free = segment_free};
+                                       .shares = below(4) == 0};
     struct store_summary summary = {.jobs = 0};
     struct error error;
     p.core = core_new(&config);

@@ -165,8 +165,7 @@ void plan_make(struct plan *plan, struct random *r)
     plan->repeat = (unsigned)random_below(r, 3) * 25;
     plan->shares = (unsigned)random_below(r, 3) * 50;
     plan->views = (unsigned)random_below(r, 3) * 50;
-    plan->config.segment_new = plan->views > 0 ? segment_new : NULL;
-    plan->config.segment_free = segment_free;
+    plan->config.shares = plan->views > 0;
     plan->config.share_bytes_min = random_one_in(r, 4) ? 200 : 1;
     plan->mischief_ms = 4 + (unsigned)random_below(r, 100);
     for (size_t i = 0; i < sizeof plan->weights / sizeof *plan->weights; i++)

@@ -231,6 +231,19 @@ static void rights_of_a_certificate_use_the_same_rules(void **state)
                      CODE_INVALID_ARGUMENT);
 }
 
+static void too_many_revoked_tokens_are_an_error(void **state)
+{
+    const struct place *p = *state;
+    struct error error;
+    char path[128];
+    snprintf(path, sizeof path, "%s/" REVOKED_FILE, p->folder);
+    FILE *file = fopen(path, "w");
+    for (unsigned id = 0; id < 101000; id++)
+        fprintf(file, "%08x\n", id);
+    fclose(file);
+    assert_int_equal(gate_refresh(p->gate, &error), CODE_RESOURCE_EXHAUSTED);
+}
+
 #define IN_A_PLACE(test) cmocka_unit_test_setup_teardown(test, setup, teardown)
 
 int main(void)
@@ -243,6 +256,7 @@ int main(void)
         IN_A_PLACE(a_new_root_token_ends_all_tokens),
         IN_A_PLACE(a_new_certificate_changes_the_pin_and_no_key),
         IN_A_PLACE(broken_files_change_nothing),
+        IN_A_PLACE(too_many_revoked_tokens_are_an_error),
         cmocka_unit_test(rights_of_a_certificate_use_the_same_rules),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -23,8 +23,7 @@ static int setup_jobs(void **state, unsigned jobs, bool segments)
     rig_free(&f->rig);
     config = rig_config();
     config.records = true;
-    config.segment_new = segments ? segment_new : NULL;
-    config.segment_free = segment_free;
+    config.shares = segments;
     config.result_bytes = jobs * (ROUNDS_KEPT + 1) * pool_cost(sizeof(float) * (BIG + 2));
     f->nodes[W].shape = big;
     f->spec.rules.world_size = 1;

@@ -11,7 +11,7 @@
 
 #include <cmocka.h>
 
-#include "store/owner.h"
+#include "base/folders.h"
 
 enum {
     EMPTY_GROUP = 54321
