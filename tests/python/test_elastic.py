@@ -353,3 +353,18 @@ def test_copies_and_state_are_the_inner_optimizers(address, name, tmp_path):
         assert type(copy.deepcopy(opt)) is type(found["opt"]) is torch.optim.SGD
         opt.load_state_dict(copy.deepcopy(opt.state_dict()))
         assert isinstance(opt, torch.optim.Optimizer)
+
+
+def test_on_one_machine_gradients_and_means_do_not_pass_the_socket(running, address, name):
+    def traffic():
+        found = re.findall(r"^gradfoldd_(?:sent|received)_bytes_total (\d+)",
+                           running.http("/metrics"), re.M)
+        assert len(found) == 2
+        return sum(map(int, found))
+
+    model = torch.nn.Linear(3, 200_000)
+    with wrap(address, name, model, state_every=63) as opt:
+        train(model, opt, 1)  # the first state is stored
+        before = traffic()
+        train(model, opt, 4)
+        assert traffic() - before < 4 * model.bias.numel()

@@ -377,11 +377,15 @@ class Client:
         return Operation(self._guard, True, keep)._submit(lib.gf_push_submit, push)
 
     def pull_async(self, job: AnyJob, round: Optional[int] = None, into: Into = None, *,
-                   wait: bool = True, timeout: Optional[float] = None) -> Operation:
-        """Starts a pull and returns at once. `.wait()` returns the result."""
-        arrays = self._targets(job, into)
-        pull, entries = pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout)
-        operation = Operation(self._guard, False, pull, arrays, entries)
+                   wait: bool = True, view: bool = False,
+                   timeout: Optional[float] = None) -> Operation:
+        """Starts a pull and returns at once. `.wait()` returns the result.
+
+        view: True returns the sums as pull_view() does, for the nodes in `into`"""
+        arrays = self._outlines(job, into) if view else self._targets(job, into)
+        pull, entries = pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout,
+                                       view)
+        operation = Operation(self._guard, False, pull, arrays, entries, view)
         return operation._submit(lib.gf_pull_submit, pull)
 
     def push_pull_async(self, job: AnyJob, round: int, worker: int, sequence: int,
@@ -412,12 +416,8 @@ class Client:
         The server keeps the memory until the end of the `with` block, or longer if an array is
         still in use. A client can have 64 views at a time.
         """
-        arrays = self._outlines(job, nodes)
-        pull, entries = pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout,
-                                       view=True)
-        operation = Operation(self._guard, False, pull, arrays, entries, view=True)
-        result = self._run(operation._submit(lib.gf_pull_submit, pull))
-        del operation
+        result = self._run(self.pull_async(job, round, nodes, wait=wait, view=True,
+                                           timeout=timeout))
         try:
             yield result
         finally:

@@ -92,7 +92,6 @@ class Buffers:
         taken = {node.name for node in model.nodes}
         self.nodes = [Node(node_name(one.name, taken, node), (one.words,), "i32", auxiliary=True)
                       for node, one in self._all.items()]
-        self.nbytes = sum(_WORD * one.words for one in self._all.values())
 
     def _changed(self) -> Iterator[Tuple[int, _Buffer]]:
         """Yields the buffers that differ from their copies. All are due in the first steps, and
@@ -159,7 +158,7 @@ class Buffers:
         self._expected = [node for node in self._all if result.contributions.get(node)]
         for node in self._expected:
             one = self._all[node]
-            data = torch.from_numpy(result[node].view(np.uint8)[:one.nbytes])
+            data = torch.from_numpy(result[node].view(np.uint8)[:one.nbytes].copy())  # writable
             one.common.copy_(data.view(one.common.dtype).view(one.common.shape))
             one.moves = True
         self.restore()

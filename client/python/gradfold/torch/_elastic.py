@@ -17,7 +17,6 @@
 
 import math
 import os
-import sys
 import weakref
 import zlib
 from typing import Any, Dict, Iterable, Iterator, List, Optional
@@ -29,12 +28,12 @@ from .. import errors
 from .._log import warn
 from .._operation import Operation, PushResult
 from ._checks import Checks, read_table, table_node, write_row
-from ._exchange import buckets_of
+from ._exchange import Bucket
 from ._group import Group
 from ._joined import OneOrMore
 from ._launcher import job_name
 from ._local import choose_server
-from ._model import Model, claim, host_array, put_mean
+from ._model import Model, claim, dense, host_array, put_mean
 from ._parts import Parts
 from ._patience import completes
 from ._seeds import seed_everything
@@ -92,8 +91,8 @@ class ElasticOptimizer(WrappedOptimizer):
             raise ValueError("each process of ElasticOptimizer computes micro-batches by itself: "
                              "use the model without DDP and FSDP2")
         super().__init__(optimizer, job)
-        if micro_batches < 1 or state_every < 1:
-            raise ValueError("micro_batches and state_every must be at least 1")
+        if micro_batches < 1 or not 1 <= state_every <= 63:  # a server keeps at most 128 rounds
+            raise ValueError("micro_batches must be at least 1, and state_every 1 to 63")
         claim(model, self)
         self._micro_batches, self._patience = micro_batches, patience
         self._state_every = state_every
@@ -113,12 +112,13 @@ class ElasticOptimizer(WrappedOptimizer):
         address = choose_server(address, job, int(os.environ.get("WORLD_SIZE", 1)))
         self._servers = servers = Servers(address, job, timeout, connect)
         self._client, self._ask, parts = servers.client, servers.ask, Parts(job)
-        [self._bucket] = buckets_of(self._client, self._model.slots, sys.maxsize)
         self._part, self._claims = parts.gradients, parts.claims
         self._states = servers.store(parts.states)
         servers.check_list()
-        servers.check_size(self._bucket.nbytes + self._buffers.nbytes)
         self._place = table_node(micro_batches, 2)  # further columns: buffers, weight
+        # The memory for a push, and after the last push of a step for the means.
+        self._bucket = Bucket(self._client, self._model.slots, [*self._buffers.nodes, self._place])
+        servers.check_size(self._bucket.nbytes)
         servers.create(self._part, [*nodes, self._place], micro_batches, reduction="mean",
                        retain_rounds=2 * state_every + 2,
                        non_finite="propagate" if self._training.scales_gradients else "reject")
@@ -242,7 +242,7 @@ class ElasticOptimizer(WrappedOptimizer):
         self._model.check()
         self._model.refuse_changes(versions)
         self._warned = attributes is None or self._model.attributes.tell_changes(attributes)
-        gradients = {slot.node: host_array(slot.tensor.grad) for slot in self._model.slots
+        gradients = {slot.node: dense(slot.tensor.grad).detach() for slot in self._model.slots
                      if slot.tensor.grad is not None}
         if not gradients:
             raise RuntimeError("there is no gradient: call backward() for every number that "
@@ -250,14 +250,15 @@ class ElasticOptimizer(WrappedOptimizer):
                                "again")
         buffers = self._buffers.changed() if j == 0 else {}
         table = write_row(self._place, j, (*self._checks.row(), len(buffers), self.weight))
-        if self.weight == 0:
-            gradients = {}
-            self._clear()
+        self._clear()
         self._finish_push()
+        tensors = {**(gradients if self.weight else {}), self._check_node: torch.from_numpy(table),
+                   **{node: torch.from_numpy(bits) for node, bits in buffers.items()}}
+        places = self._bucket.targets()
+        arrays = {node: host_array(places[node].copy_(tensor)) for node, tensor in tensors.items()}
         self._push = self._client.push_async(
-            self._part, self._job_round, j, 0, {**gradients, **buffers, self._check_node: table},
-            final=True, checksum=True, weight=self.weight or 1, scalars=self._scalars.take(),
-            timeout=math.inf)
+            self._part, self._job_round, j, 0, arrays, final=True, checksum=True,
+            weight=self.weight or 1, scalars=self._scalars.take(), timeout=math.inf)
 
     def _finish_push(self) -> None:
         push, self._push = self._push, None
@@ -277,12 +278,9 @@ class ElasticOptimizer(WrappedOptimizer):
 
     def _collect(self) -> Iterator[int]:
         """Waits for the means. Yields micro-batches of slow or failed processes again."""
-        means = self._bucket.targets()
-        self._means = {number: mean.data_ptr() for number, mean in means.items()}
-        into = {number: host_array(mean) for number, mean in means.items()}
-        into[self._check_node] = np.empty(self._place.shape)
-        pull = self._client.pull_async(self._part, self._job_round,
-                                       {**into, **self._buffers.targets()}, timeout=math.inf)
+        nodes = [*range(len(self._model.slots)), self._check_node, *self._buffers.targets()]
+        pull = self._client.pull_async(self._part, self._job_round, nodes, view=True,
+                                       timeout=math.inf)
         try:
             if self._job_round == self._doubted:
                 yield from self._compute_missing(self._missing())
@@ -301,7 +299,10 @@ class ElasticOptimizer(WrappedOptimizer):
         self._checks.compare(table, self._checks.row(), self._job)
         self._buffers.take_result(result, table[0, -2], lambda nodes: self._ask(
             self._client.pull, self._part, self._job_round, nodes))
+        means = self._bucket.targets()
+        self._means = {node: mean.data_ptr() for node, mean in means.items()}
         for slot in self._model.slots:
+            np.copyto(host_array(means[slot.node]), result[slot.node])
             put_mean(slot.tensor, means[slot.node], result.weights[slot.node],
                      int(table[:, -1].sum()), self._kept.get(slot.node))
 

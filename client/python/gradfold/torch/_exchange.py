@@ -51,8 +51,11 @@ class Bucket:
     They need memory of their own, because autograd may give several gradients the same memory. The
     memory is a buffer, so that a server on the same machine reads it without a copy."""
 
-    def __init__(self, client: Client):
-        self.slots: List[Slot] = []
+    def __init__(self, client: Client, slots: Sequence[Slot] = (), others: Sequence[Node] = ()):
+        """others: the nodes that follow those of the slots, and are no parameters"""
+        self.slots = [*slots, *(
+            Slot(i, node.name, torch.empty(node.shape, dtype=_DTYPES[node.dtype], device="meta"))
+            for i, node in enumerate(others, len(slots)))]
         self._client = client
         self._memory: List[np.ndarray] = []
 
@@ -112,12 +115,6 @@ class Results(NamedTuple):
     table: np.ndarray
 
 
-def _outline(node: int, described: Node) -> Slot:
-    """A slot for a tensor that is no parameter."""
-    return Slot(node, described.name, torch.empty(
-        described.shape, dtype=_DTYPES[described.dtype], device="meta"))
-
-
 class Exchange:
     """The pushes and pulls of this worker. The last push of a round is final: it has this worker's
     row of the check node, the buffers of worker 0, and all gradients that were not sent before.
@@ -136,9 +133,7 @@ class Exchange:
         self.buckets = buckets_of(client, training.model.slots, bucket_bytes)
         self.bucket_of = {slot.node: i for i, bucket in enumerate(self.buckets)
                           for slot in bucket.slots}
-        self._all = Bucket(client)
-        self._all.slots = [*training.model.slots, *(
-            _outline(i, node) for i, node in enumerate(self.nodes) if node.auxiliary)]
+        self._all = Bucket(client, self._slots, self.nodes[len(self._slots):])
         # glibc gives free memory back to the system, and gets new one for the next gradient, until
         # the program has freed a block of this size. The system would need longer than the copies.
         torch.empty(_LARGE, dtype=torch.uint8)
