@@ -19,16 +19,13 @@ struct stream stream_of(const struct transport *transport, int fd)
 
 bool address_is_loopback(const struct sockaddr *address)
 {
-    union {
-        const struct sockaddr *any;
-        const struct sockaddr_in *v4;
-        const struct sockaddr_in6 *v6;
-    } u = {address};
+    const struct sockaddr_in *v4 = (const void *)address;
+    const struct sockaddr_in6 *v6 = (const void *)address;
     if (address->sa_family == AF_UNIX)
         return true;
     if (address->sa_family == AF_INET)
-        return ntohl(u.v4->sin_addr.s_addr) >> 24 == IN_LOOPBACKNET;
-    return address->sa_family == AF_INET6 && IN6_IS_ADDR_LOOPBACK(&u.v6->sin6_addr);
+        return ntohl(v4->sin_addr.s_addr) >> 24 == IN_LOOPBACKNET;
+    return address->sa_family == AF_INET6 && IN6_IS_ADDR_LOOPBACK(&v6->sin6_addr);
 }
 
 /* -- Plain sockets -- */

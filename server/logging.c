@@ -1,14 +1,7 @@
-/* Writes a log line for each client that is admitted, each job that is created or deleted, and each
- * refused request. Clients can cause any number of these lines. So the log has only LINES_A_SECOND,
- * after the first LINES_BURST, and one line that counts the others. */
+/* Writes log lines for the start of the server, and for what the core does. */
 #include "access/gate.h"
 #include "core/batch.h"
 #include "root.h"
-
-enum {
-    LINES_BURST = 300,
-    LINES_A_SECOND = 10
-};
 
 static const char *const request_names[] = {[REQUEST_CREATE_JOB] = "create_job",
                                             [REQUEST_DESCRIBE_JOB] = "describe_job",
@@ -17,11 +10,6 @@ static const char *const request_names[] = {[REQUEST_CREATE_JOB] = "create_job",
                                             [REQUEST_PUSH] = "push",
                                             [REQUEST_PULL] = "pull",
                                             [REQUEST_CLOSE_ROUND] = "close_round"};
-
-static const char *text_or_null(const char *text)
-{
-    return text[0] != '\0' ? text : NULL;
-}
 
 void logging_start(const struct server *s)
 {
@@ -64,35 +52,15 @@ static enum log_level refusal_level(const struct server *s, enum code code)
     return code == CODE_DEADLINE_EXCEEDED ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO;
 }
 
-/* Does the log take this line, which a client has caused? It takes all errors, which are faults of
- * the server. */
-static bool takes_line(struct server *s, enum log_level level)
-{
-    if (!log_wants(s->log, level))
-        return false;
-    return level == LOG_LEVEL_ERROR || atomic_fetch_add(&s->lines, 1) < LINES_BURST;
-}
-
-void logging_count(struct server *s)
-{
-    unsigned n = atomic_load(&s->lines);
-    unsigned left_out = n > LINES_BURST ? n - LINES_BURST : 0;
-    unsigned written = n - left_out;
-    atomic_fetch_sub(&s->lines, left_out + (written < LINES_A_SECOND ? written : LINES_A_SECOND));
-    if (left_out > 0)
-        log_warn(s->log, LOG_GROUP_NET, "clients have caused too many lines; some are left out",
-                 LOG_UINT("suppressed", left_out));
-}
-
 static void logging_refusal(struct server *s, const struct reply *reply)
 {
     enum log_level level = refusal_level(s, reply->error.code);
-    if (!takes_line(s, level))
+    if (!log_takes(s->log, level))
         return;
     log_at(s->log, level, LOG_GROUP_CORE, "request refused",
            LOG_TEXT("request", request_names[reply->request]),
            LOG_TEXT("code", code_name((int)reply->error.code)),
-           LOG_TEXT("reason", reply->error.message), LOG_TEXT("job", text_or_null(reply->job_name)),
+           LOG_TEXT("reason", reply->error.message), LOG_TEXT("job", log_if_set(reply->job_name)),
            LOG_TEXT("peer", net_peer_name(reply->peer)), LOG_UINT("id", reply->request_id));
 }
 
@@ -113,10 +81,10 @@ static void logging_event(const struct server *s, const struct reply *reply)
 static void logging_created(struct server *s, const struct part *part)
 {
     enum log_level level = part->helper ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO;
-    if (!takes_line(s, level))
+    if (!log_takes(s->log, level))
         return;
     log_at(s->log, level, LOG_GROUP_CORE, "job created", LOG_TEXT("job", part->job->name),
-           LOG_TEXT("part", text_or_null(part->name)), LOG_UINT("nodes", part->tape.size),
+           LOG_TEXT("part", log_if_set(part->name)), LOG_UINT("nodes", part->tape.size),
            LOG_UINT("world_size", part->rules.world_size),
            LOG_UINT("gradient_bytes", part->grads_bytes));
 }
@@ -125,10 +93,10 @@ static void logging_created(struct server *s, const struct part *part)
 static void logging_change(struct server *s, const struct reply *reply, const char *change)
 {
     const struct visitor *v = net_peer_visitor(reply->peer);
-    if (!takes_line(s, LOG_LEVEL_INFO))
+    if (!log_takes(s->log, LOG_LEVEL_INFO))
         return;
     log_info(s->log, LOG_GROUP_ACCESS, change, LOG_TEXT("job", reply->job_name),
-             LOG_TEXT("who", text_or_null(v->note)), LOG_TEXT("token", text_or_null(v->id)),
+             LOG_TEXT("who", log_if_set(v->note)), LOG_TEXT("token", log_if_set(v->id)),
              LOG_TEXT("peer", net_peer_name(reply->peer)));
 }
 
@@ -142,7 +110,7 @@ void logging_push_event(const struct server *s, const struct event *event)
     if (event->kind == EVENT_PUSH)
         log_debug(s->log, LOG_GROUP_CORE, "push offered",
                   LOG_TEXT("peer", net_peer_name(event->peer)), LOG_UINT("id", event->request_id),
-                  LOG_TEXT("job", o->job), LOG_TEXT("part", text_or_null(o->part)),
+                  LOG_TEXT("job", o->job), LOG_TEXT("part", log_if_set(o->part)),
                   LOG_UINT("worker", o->worker), LOG_UINT("sequence", o->sequence),
                   LOG_UINT("final", o->final), LOG_UINT("bytes", o->body_bytes));
     if (event->kind == EVENT_PUSH && event->peer->intake.state == INTAKE_WAITING)
@@ -198,41 +166,4 @@ void logging_round(const struct server *s, const struct round *round)
               LOG_UINT("round", round->number), LOG_UINT("final_workers", round->n_final),
               LOG_UINT("pushes", round->pushes), LOG_UINT("bytes", round->bytes),
               LOG_UINT("ms", round->closed_ms - round->opened_ms));
-}
-
-static void logging_admitted(struct server *s, const struct net_note *note)
-{
-    char may[RIGHTS_TEXT_MAX];
-    const struct visitor *v = note->visitor;
-    if (!takes_line(s, LOG_LEVEL_INFO))
-        return;
-    log_info(s->log, LOG_GROUP_ACCESS, "admitted", LOG_TEXT("who", text_or_null(v->note)),
-             LOG_TEXT("token", text_or_null(v->id)), LOG_TEXT("may", rights_text(&v->rights, may)),
-             LOG_TEXT("peer", note->peer));
-}
-
-void logging_note(void *loop, const struct net_note *note)
-{
-    static const char *const messages[] = {
-        [NET_REFUSED] = "request refused",
-        [NET_REJECTED] = "connection refused",
-        [NET_UNSAFE] = "client not admitted",
-        [NET_STALLED] = "connection timed out",
-    };
-    struct server *s = ((const struct io_loop *)loop)->server;
-    if (note->kind == NET_ADMITTED) {
-        logging_admitted(s, note);
-        return;
-    }
-    if (note->kind == NET_ACCEPT_PAUSED) {
-        log_warn(s->log, LOG_GROUP_NET, "new connections have to wait",
-                 LOG_TEXT("reason", note->error->message));
-        return;
-    }
-    enum log_level level = note->kind == NET_REFUSED ? LOG_LEVEL_INFO : LOG_LEVEL_WARN;
-    if (takes_line(s, level))
-        log_at(s->log, level, LOG_GROUP_NET, messages[note->kind],
-               LOG_TEXT("code", code_name((int)note->error->code)),
-               LOG_TEXT("reason", note->error->message), LOG_TEXT("peer", note->peer),
-               LOG_UINT("id", note->request_id));
 }

@@ -44,7 +44,7 @@ static bool make_net(struct server *s, struct io_loop *l)
         .tickets = &s->tickets,
         .submit = server_submit,
         .keep_body = s->store && s->store->progress ? writers_keep_body : NULL,
-        .note = logging_note,
+        .log = s->log,
         .ctx = l,
     };
     l->net = s->nets[l - s->loops] = net_new(&config);

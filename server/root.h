@@ -37,8 +37,6 @@ struct server {
     struct ip_address admin_address;
     char unix_path[PATH_MAX + OPTIONS_UNIX_PATH_MAX]; /* absolute; "": none */
 
-    atomic_uint lines; /* that clients have caused: see logging.c. Used by all threads */
-
     uv_mutex_t mutex; /* for the fields up to `threads`, and for the mail between nets */
     struct core *core;
     struct history *history;       /* NULL: no admin interface */
@@ -108,12 +106,6 @@ void logging_round(const struct server *server, const struct round *round);
 void logging_push_event(const struct server *server, const struct event *event);
 void logging_intake(const struct server *server, struct peer *peer, const char *message);
 void logging_fold(const struct server *server, const struct fold_task *task);
-
-/* loop: the struct io_loop of the net. */
-void logging_note(void *loop, const struct net_note *note);
-
-/* Begins a new second of the log. Writes how many lines the last one left out, if any. */
-void logging_count(struct server *server);
 
 /* -- step.c: steps of the core -- */
 

@@ -303,7 +303,7 @@ static void server_on_second(uv_timer_t *timer)
         check_idle(s);
     server_refresh(s);
     check_store(s);
-    logging_count(s);
+    log_count(s->log);
     if (!s->history)
         return;
     uv_mutex_lock(&s->mutex);
@@ -359,7 +359,7 @@ static void server_on_handle_closed(uv_handle_t *handle)
         return;
     void (*stopped)(void *ctx) = s->stopped;
     void *ctx = s->ctx;
-    logging_count(s);
+    log_count(s->log);
     log_info(s->log, LOG_GROUP_SERVER, "stopped", LOG_NONE);
     free_parts(s);
     stopped(ctx);

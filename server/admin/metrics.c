@@ -158,7 +158,7 @@ static void write_server(struct text *out, const struct admin *admin)
                  admin->state == ADMIN_READY);
     write_metric(out, "gradfoldd_log_lines_lost_total", "counter",
                  "Log lines lost because standard error was not read fast enough.",
-                 config->log == NULL ? 0 : log_lost(config->log));
+                 config->log == NULL ? 0 : config->log->lost);
     write_metric(out, "gradfoldd_http_requests_total", "counter",
                  "HTTP requests on the admin address.", admin->requests);
     write_metric(out, "gradfoldd_http_connections", "gauge",

@@ -7,6 +7,11 @@
 #include "base/must.h"
 #include "log/line.h"
 
+enum {
+    LINES_BURST = 300,
+    LINES_A_SECOND = 10
+};
+
 static void wall_clock(struct timespec *now)
 {
     clock_gettime(CLOCK_REALTIME, now);
@@ -14,18 +19,33 @@ static void wall_clock(struct timespec *now)
 
 void log_init(struct log *log, int fd, enum log_level level, enum log_format format)
 {
-    log->fd = fd;
-    log->level = level;
-    log->format = format;
-    log->clock = wall_clock;
+    *log = (struct log){.fd = fd, .level = level, .format = format, .clock = wall_clock};
     pthread_mutex_init(&log->writing, NULL);
-    atomic_init(&log->lost, 0);
-    atomic_init(&log->torn, false);
 }
 
 bool log_wants(const struct log *log, enum log_level level)
 {
     return log != NULL && level <= log->level;
+}
+
+bool log_takes(struct log *log, enum log_level level)
+{
+    return log_wants(log, level) &&
+           (level == LOG_LEVEL_ERROR || atomic_fetch_add(&log->caused, 1) < LINES_BURST);
+}
+
+void log_count(struct log *log)
+{
+    if (log == NULL)
+        return;
+    unsigned n = atomic_load(&log->caused);
+    unsigned left_out = n > LINES_BURST ? n - LINES_BURST : 0;
+    unsigned written = n - left_out;
+    atomic_fetch_sub(&log->caused,
+                     left_out + (written < LINES_A_SECOND ? written : LINES_A_SECOND));
+    if (left_out > 0)
+        log_warn(log, LOG_GROUP_NET, "clients have caused too many lines; some are left out",
+                 LOG_UINT("suppressed", left_out));
 }
 
 /* Can the descriptor take bytes now? A write to a full pipe would block the server. O_NONBLOCK is
@@ -72,9 +92,4 @@ void log_write(struct log *log, enum log_level level, enum log_group group, cons
         atomic_fetch_add(&log->lost, 1);
     pthread_mutex_unlock(&log->writing);
     errno = saved;
-}
-
-uint64_t log_lost(const struct log *log)
-{
-    return atomic_load(&log->lost);
 }

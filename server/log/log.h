@@ -48,7 +48,8 @@ struct log {
     enum log_format format;
     void (*clock)(struct timespec *now); /* tests replace it */
     pthread_mutex_t writing;
-    atomic_uint_fast64_t lost; /* dropped lines */
+    atomic_uint_fast64_t lost; /* number of dropped lines */
+    atomic_uint caused;        /* lines that clients have caused lately; see log_takes() */
     atomic_bool torn;          /* the last line was written in part */
 };
 
@@ -74,6 +75,12 @@ struct log_field {
     ((struct log_field){.key = (name), .kind = LOG_KIND_UINT, .uint = (value)})
 #define LOG_NONE ((struct log_field){.key = NULL})
 
+/* For LOG_TEXT: leaves out the field if the text is empty. */
+static inline const char *log_if_set(const char *text)
+{
+    return text[0] != '\0' ? text : NULL;
+}
+
 /* log_info(log, LOG_GROUP_NET, "listening", LOG_TEXT("address", text), LOG_UINT("backlog", 128));
  * log_info(log, LOG_GROUP_NET, "stopped", LOG_NONE); without fields
  *
@@ -91,9 +98,13 @@ void log_init(struct log *log, int fd, enum log_level level, enum log_format for
 /* Would a line of this level be written? Check this before you compute expensive fields. */
 bool log_wants(const struct log *log, enum log_level level);
 
+/* The same question for a line that a client has caused. Clients can cause any number of them. So
+ * the log takes a burst, then a few a second, and all errors, which are faults of the server. */
+bool log_takes(struct log *log, enum log_level level);
+
+/* Call it once a second. Writes how many lines log_takes() has left out, if any. */
+void log_count(struct log *log);
+
 /* `fields` ends with LOG_NONE. */
 void log_write(struct log *log, enum log_level level, enum log_group group, const char *message,
                const struct log_field *fields);
-
-/* The number of dropped lines. */
-uint64_t log_lost(const struct log *log);

@@ -1,5 +1,4 @@
-#include "net/authorize.h"
-
+/* What the client of a connection may do. */
 #include <time.h>
 
 #include "net/connection.h"
@@ -43,12 +42,13 @@ static enum code admit(struct connection *c, const char *token, struct error *er
 
 enum code authorize_hello(struct connection *c, const char *token, struct error *error)
 {
-    const struct net_config *config = &c->net->config;
+    const struct visitor *v = &c->visitor;
+    char may[RIGHTS_TEXT_MAX];
     enum code code = admit(c, token, error);
-    if (code == CODE_OK && c->must_authenticate && config->note)
-        config->note(
-            config->ctx,
-            &(struct net_note){.kind = NET_ADMITTED, .peer = c->name, .visitor = &c->visitor});
+    if (code == CODE_OK && c->must_authenticate && log_takes(c->net->config.log, LOG_LEVEL_INFO))
+        log_info(c->net->config.log, LOG_GROUP_ACCESS, "admitted",
+                 LOG_TEXT("who", log_if_set(v->note)), LOG_TEXT("token", log_if_set(v->id)),
+                 LOG_TEXT("may", rights_text(&v->rights, may)), LOG_TEXT("peer", c->name));
     return code;
 }
 
@@ -66,7 +66,6 @@ static struct access access_of(const struct event *event)
     case EVENT_CREATE_JOB:
         return (struct access){VERB_CREATE, event->spec->job, 0};
     case EVENT_DESCRIBE_JOB:
-        return (struct access){VERB_READ, event->job, 0};
     case EVENT_LIST_JOBS:
         return (struct access){VERB_READ, event->job, 0};
     case EVENT_DELETE_JOB:

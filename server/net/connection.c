@@ -31,17 +31,14 @@
 #include "net/connection.h"
 
 #include <errno.h>
-#include <netinet/in.h>
+#include <inttypes.h>
 #include <poll.h>
-#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
 
 #include "core/limits.h"
-#include "net/authorize.h"
 #include "net/handshake.h"
-#include "net/heartbeat.h"
 #include "net/sharing.h"
 #include "proto/header.h"
 
@@ -164,6 +161,14 @@ static bool drop_body(struct connection *c)
     return take_body(c, c->body_left) > 0;
 }
 
+/* n more bytes of the body are in the staging. */
+static void body_arrived(struct connection *c, uint64_t n)
+{
+    const uint64_t before = c->peer.intake.check.received;
+    body_received(&c->peer.intake, n);
+    connection_keep_pieces(c, before);
+}
+
 static bool fill_staging(struct connection *c)
 {
     uint64_t room;
@@ -183,9 +188,7 @@ static bool fill_staging(struct connection *c)
     if (n == 0)
         return false;
     memcpy(to, from, n);
-    uint64_t before = c->peer.intake.check.received;
-    body_received(&c->peer.intake, n);
-    connection_keep_pieces(c, before);
+    body_arrived(c, n);
     return true;
 }
 
@@ -199,7 +202,7 @@ static bool take_step(struct connection *c)
     }
     if (is_copying(c)) {
         if (c->intake == INTAKE_REFUSED)
-            sharing_cancel(c->sharing);
+            c->sharing->is_cancelled = true;
         return false;
     }
     if (c->reads_header) {
@@ -256,9 +259,7 @@ static bool read_some(struct connection *c)
     c->turn_bytes += (size_t)n;
     c->read_ms = uv_now(c->net->loop);
     if (in_staging) {
-        uint64_t before = c->peer.intake.check.received;
-        body_received(&c->peer.intake, (uint64_t)n);
-        connection_keep_pieces(c, before);
+        body_arrived(c, (uint64_t)n);
         c->body_left -= (uint64_t)n;
     } else {
         free(c->input.held);
@@ -346,7 +347,7 @@ static bool is_over(struct connection *c)
 static bool leave_core(struct connection *c)
 {
     if (is_copying(c)) {
-        sharing_cancel(c->sharing);
+        c->sharing->is_cancelled = true;
         return false;
     }
     if (!incoming_drop(c))
@@ -365,12 +366,14 @@ static bool leave_core(struct connection *c)
 static void connection_free(struct connection *c)
 {
     must(list_empty(&c->mailed) && list_empty(&c->held));
-    ticket_end(c);
+    uv_mutex_lock(c->net->config.mutex);
+    list_remove(&c->ticket.link);
+    crowd_leave(&c->place);
+    uv_mutex_unlock(c->net->config.mutex);
     if (c->rejected)
         c->net->rejects--;
     else
         atomic_fetch_sub(&c->net->config.counters->connections_open, 1);
-    handshake_leave(c);
     release_header(c);
     frame_reader_free(&c->reader);
     sharing_free(c->sharing);
@@ -437,8 +440,13 @@ static bool is_in_frame(const struct connection *c)
     return c->body_left > 0 || frame_reader_in_frame(&c->reader);
 }
 
+/* Arranges the next turn. reads: the connection wants more bytes. */
 static void wait(struct connection *c, bool reads)
 {
+    const struct stream *stream = &c->socket.stream;
+    const bool has_bytes = c->state != CONNECTION_ARRIVING && stream->transport->pending(stream);
+    if (reads && has_bytes && list_empty(&c->again))
+        list_append(&c->net->again, &c->again);
     if (reads && !c->sharing && is_in_frame(c))
         tcp_acknowledge(c->socket.stream.fd);
     if (reads && !(c->socket.wanted & UV_READABLE))
@@ -456,19 +464,12 @@ static void wait(struct connection *c, bool reads)
     }
 }
 
-void connection_turn(struct connection *c, bool readable)
+/* Reads and handles bytes until the socket has none or the turn has had its share. */
+static void receive(struct connection *c, bool readable)
 {
     struct stream *stream = &c->socket.stream;
     c->turn_bytes = 0;
     c->turn_end_ms = 0;
-    if (c->state == CONNECTION_ARRIVING && !c->must_close) {
-        if (!handshake_continue(c)) {
-            list_remove(&c->dirty);
-            wait(c, true);
-            return;
-        }
-        readable = true;
-    }
     readable |= c->abandoned;
     handle_input(c);
     while (wants_bytes(c) && (readable || stream->transport->pending(stream)) &&
@@ -479,25 +480,33 @@ void connection_turn(struct connection *c, bool readable)
     hold_input(c);
     if (!c->visitor.trusted && c->turn_end_ms > 0 && coarse_now_ms() >= c->turn_end_ms)
         c->net->resting = c->place.owner;
-    if (c->abandoned && !readable)
+    if (c->abandoned && !readable) /* everything that had arrived is read */
         c->must_close = true;
-    if (c->state == CONNECTION_GOODBYE)
-        say_goodbye(c);
-    if (is_over(c) && leave_core(c)) {
-        connection_close(c);
+}
+
+/* Each part of a turn acts on what the parts before it have noted. */
+void connection_turn(struct connection *c, bool readable)
+{
+    const bool arrives = c->state == CONNECTION_ARRIVING && !c->must_close;
+    if (arrives && !handshake_continue(c)) {
+        list_remove(&c->dirty);
+        wait(c, true);
         return;
     }
-    bool reads = wants_bytes(c);
-    if (reads && stream->transport->pending(stream) && list_empty(&c->again))
-        list_append(&c->net->again, &c->again);
-    wait(c, reads);
+    receive(c, readable || arrives); /* a request can follow the handshake at once */
+    if (c->state == CONNECTION_GOODBYE)
+        say_goodbye(c);
+    if (is_over(c) && leave_core(c))
+        connection_close(c);
+    else
+        wait(c, wants_bytes(c));
 }
 
 static void connection_on_ready(struct socket *socket, bool readable, bool writable)
 {
     struct connection *c = list_entry(socket, struct connection, socket);
     if (writable)
-        sender_unblock(&c->sender);
+        c->sender.blocked = false;
     connection_turn(c, readable);
 }
 
@@ -542,30 +551,41 @@ static bool keeps_headers_from_others(const struct connection *c)
            budget_left(budget) < budget->bytes_max / 2;
 }
 
-void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
+/* Notes that the connection must close if a request or a response stands still or is too slow. */
+static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
 {
     const struct net_config *config = &c->net->config;
-    bool waits = c->state == CONNECTION_OPEN && is_in_frame(c) && (c->socket.wanted & UV_READABLE);
-    uint64_t idle_ms = config->idle_ms;
-    bool in_hurry = (hurry && c->sender.queue.pulls > 0) || keeps_headers_from_others(c);
-    uint64_t send_ms = in_hurry && HURRY_MS < idle_ms ? HURRY_MS : idle_ms;
+    const bool waits =
+        c->state == CONNECTION_OPEN && is_in_frame(c) && (c->socket.wanted & UV_READABLE);
+    const bool sends = !sender_idle(&c->sender) && !sender_held(&c->sender);
+    const bool in_hurry = (hurry && c->sender.queue.pulls > 0) || keeps_headers_from_others(c);
+    const uint64_t idle_ms = config->idle_ms;
+    const uint64_t send_ms = in_hurry && HURRY_MS < idle_ms ? HURRY_MS : idle_ms;
+    const uint64_t rate = config->min_rate;
+    const bool receives_slowly =
+        is_too_slow(&c->receiving, waits, c->socket.stream.received, now_ms, idle_ms, rate);
+    const bool sends_slowly =
+        is_too_slow(&c->sending, sends, c->sender.sent, now_ms, send_ms, rate);
+    struct error error;
+    if (receives_slowly || sends_slowly)
+        error_set(&error, CODE_DEADLINE_EXCEEDED,
+                  "less than %" PRIu64 " bytes a second (--min-rate)", rate);
+    else if (sender_stalled(&c->sender, now_ms, send_ms) ||
+             (waits && now_ms - c->read_ms >= idle_ms))
+        error_set(&error, CODE_DEADLINE_EXCEEDED, "no progress for %" PRIu64 " ms", idle_ms);
+    else
+        return;
+    counter_add(&config->counters->connections_timed_out, 1);
+    net_warn(c->net, "connection timed out", c->name, &error);
+    c->must_close = true;
+}
+
+/* The checks only note what they find. The next turn acts on it. */
+void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
+{
     if (c->state == CONNECTION_CLOSED)
         return;
-    bool slow = is_too_slow(&c->receiving, waits, c->socket.stream.received, now_ms, idle_ms,
-                            config->min_rate);
-    slow |= is_too_slow(&c->sending, !sender_idle(&c->sender) && !sender_held(&c->sender),
-                        c->sender.sent, now_ms, send_ms, config->min_rate);
-    if (slow || sender_stalled(&c->sender, now_ms, send_ms) ||
-        (waits && now_ms - c->read_ms >= idle_ms)) {
-        struct error error;
-        error_set(&error, CODE_DEADLINE_EXCEEDED,
-                  slow ? "less than %llu bytes a second (--min-rate)" : "no progress for %llu ms",
-                  (unsigned long long)(slow ? config->min_rate : idle_ms));
-        counter_add(&config->counters->connections_timed_out, 1);
-        if (config->note)
-            config->note(config->ctx, &(struct net_note){NET_STALLED, c->name, 0, &error, NULL});
-        c->must_close = true;
-    }
+    check_progress(c, now_ms, hurry);
     heartbeat_sweep(c, now_ms);
     handshake_sweep(c, now_ms);
     authorize_sweep(c);

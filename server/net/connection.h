@@ -17,7 +17,6 @@
 #include "net/net.h"
 #include "net/sender.h"
 #include "net/socket.h"
-#include "net/ticket.h"
 #include "proto/frame.h"
 
 enum {
@@ -76,6 +75,17 @@ enum connection_state {
     CONNECTION_CLOSED
 };
 
+enum {
+    TICKET_CHARS = 32 /* 128 random bits as hexadecimal digits */
+};
+
+/* The ticket of a TCP connection. Used with the core's mutex held, by all loops. */
+struct ticket {
+    struct list link; /* net_config.tickets; empty: there is no ticket, or it was used */
+    char ticket[TICKET_CHARS + 1];
+    char proof[TICKET_CHARS + 1];
+};
+
 /* How much of a frame has moved since a time. */
 struct pace {
     uint64_t since_ms; /* 0: no frame is in progress */
@@ -124,7 +134,7 @@ struct connection {
     /* Writing. */
     struct sender sender;
     struct pace sending;
-    struct pace silence;     /* while the server sends nothing; see heartbeat.h */
+    struct pace silence;     /* while the server sends nothing; see heartbeat.c */
     bool takes_heartbeats;   /* the client has asked for heartbeats */
     struct sharing *sharing; /* NULL on TCP */
 
@@ -199,14 +209,53 @@ void connection_farewell(struct connection *connection);
 /* Ends the connection if it made too little progress. hurry: see core_readers_hurry(). */
 void connection_sweep(struct connection *connection, uint64_t now_ms, bool hurry);
 
+/* -- authorize.c -- */
+
+/* The client has said who it is. token: NULL for none. CODE_UNAUTHENTICATED: the token is missing
+ * or wrong. */
+MUST_USE enum code authorize_hello(struct connection *connection, const char *token,
+                                   struct error *error);
+
+/* Checks a request before the core sees it. */
+MUST_USE enum code authorize_request(struct connection *connection, const struct event *event,
+                                     struct error *error);
+
+/* Checks a request about shared memory. */
+MUST_USE enum code authorize_sharing(struct connection *connection, struct error *error);
+
+/* Removes the jobs that the client may not read. */
+void authorize_list(const struct connection *connection, Gradfold__V1__ListJobsResult *result);
+
+/* Ends the connection if its token has expired or was revoked. */
+void authorize_sweep(struct connection *connection);
+
+/* -- heartbeat.c -- */
+
+/* The longest time without a byte from the server, while a request has no answer. */
+uint32_t heartbeat_ms(const struct connection *connection);
+
+/* Sends a Heartbeat if it is time. */
+void heartbeat_sweep(struct connection *connection, uint64_t now_ms);
+
+/* -- ticket.c -- */
+
+/* Adds ticket and proof to the facts that answer a Hello. proof: space for the facts. */
+void ticket_answer(struct connection *connection, const Gradfold__V1__Hello *hello,
+                   struct hello_facts *facts, char proof[static TICKET_CHARS + 1]);
+
 /* -- replies.c -- */
 
 /* Queues the description of a job, if the last event of the connection has asked for one. */
 void connection_describe(struct connection *connection);
 
-/* Queue responses that do not come from the core. */
-void connection_answer(struct connection *connection, const Gradfold__V1__Response *response);
-/* Takes the descriptor, which is sent along. */
-void connection_give(struct connection *connection, const Gradfold__V1__Response *response, int fd);
+/* Queues a response that does not come from the core. Takes fd, which is sent along. */
+void connection_answer(struct connection *connection, const Gradfold__V1__Response *response,
+                       int fd);
+
+/* Queues an error that does not come from the core. */
 void connection_refuse(struct connection *connection, uint64_t request_id,
                        const struct error *error);
+
+/* Writes to the log why the server closes the connection with this name. */
+void net_warn(const struct net *net, const char *message, const char *peer,
+              const struct error *why);

@@ -21,7 +21,6 @@
 #include <string.h>
 
 #include "core/limits.h"
-#include "net/authorize.h"
 #include "net/connection.h"
 #include "proto/header.h"
 #include "tls/channel.h"
@@ -35,18 +34,12 @@ enum {
     METHOD_BYTES = 4
 };
 
+static const char not_admitted[] = "client not admitted";
 static const char http_answer[] = "HTTP/1.1 426 Upgrade Required\r\n"
                                   "Connection: close\r\n"
                                   "Content-Type: text/plain\r\n\r\n"
                                   "This is the port of gradfoldd for workers. The server answers "
                                   "HTTP on its --admin port.\n";
-
-static void note(const struct net *net, enum net_note_kind kind, const char *name,
-                 const struct error *error)
-{
-    if (net->config.note)
-        net->config.note(net->config.ctx, &(struct net_note){kind, name, 0, error, NULL});
-}
 
 /* -- Step 1: room -- */
 
@@ -99,7 +92,7 @@ static void enter(struct connection *c, const struct sockaddr *address)
         return;
     error_set(&error, CODE_RESOURCE_EXHAUSTED,
               "too many clients have not said who they are, and this one is the oldest");
-    note(c->net, NET_UNSAFE, name, &error);
+    net_warn(c->net, not_admitted, name, &error);
 }
 
 /* A client can add rules to its token, but cannot change the first one. */
@@ -138,7 +131,7 @@ static bool take_place(const struct net *net, const struct visitor *visitor, str
               "closed to make room for another client: clients of the same job have most of the %u "
               "connections (--max-connections)",
               net->config.max_connections);
-    note(net, NET_REJECTED, name, &error);
+    net_warn(net, "connection refused", name, &error);
     return true;
 }
 
@@ -169,13 +162,6 @@ void handshake_begin(struct connection *c)
     c->must_authenticate = true;
     c->reader.limits = (struct frame_limits){HELLO_HEADER_BYTES, 0};
     enter(c, (const struct sockaddr *)&address);
-}
-
-void handshake_leave(struct connection *c)
-{
-    uv_mutex_lock(c->net->config.mutex);
-    crowd_leave(&c->place);
-    uv_mutex_unlock(c->net->config.mutex);
 }
 
 /* -- Steps 2 and 3: the protocol -- */
@@ -228,7 +214,7 @@ bool handshake_continue(struct connection *c)
     if (failure == 0) {
         c->state = c->rejected ? CONNECTION_GOODBYE : CONNECTION_OPEN;
     } else {
-        note(c->net, NET_UNSAFE, c->name, &error);
+        net_warn(c->net, not_admitted, c->name, &error);
         c->must_close = true;
     }
     return true;
@@ -278,6 +264,6 @@ void handshake_sweep(struct connection *c, uint64_t now_ms)
     if ((!c->must_authenticate && !arrives) || now_ms - c->opened_ms < patience_ms(c))
         return;
     error_set(&error, CODE_UNAUTHENTICATED, "no Hello in time");
-    note(c->net, NET_UNSAFE, c->name, &error);
+    net_warn(c->net, not_admitted, c->name, &error);
     c->must_close = true;
 }

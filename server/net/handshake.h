@@ -47,9 +47,6 @@ MUST_USE bool handshake_has_room(const struct net *net, const struct stream *str
  * function. */
 void handshake_begin(struct connection *connection);
 
-/* The connection is gone. */
-void handshake_leave(struct connection *connection);
-
 /* Continues with the first byte and the handshake. Returns true when requests can be read, or when
  * the connection must end. */
 MUST_USE bool handshake_continue(struct connection *connection);

@@ -1,7 +1,10 @@
-#include "net/heartbeat.h"
-
+/* Shows waiting clients that their connection works.
+ *
+ * A tunnel or a load balancer can forget a connection: it accepts bytes and delivers none. A client
+ * cannot tell this from a server that waits for other workers. So while a request has no answer,
+ * the server sends a Heartbeat now and then. A client that receives nothing for longer connects
+ * again. */
 #include "net/connection.h"
-#include "wire/encode.h"
 
 enum {
     HEARTBEAT_MS_MAX = 3000,

@@ -17,10 +17,8 @@
 #include <stdio.h>
 
 #include "core/limits.h"
-#include "net/authorize.h"
 #include "net/connection.h"
 #include "net/handshake.h"
-#include "net/heartbeat.h"
 #include "net/sharing.h"
 #include "proto/header.h"
 #include "wire/encode.h"
@@ -43,13 +41,12 @@ static bool is_for_core(const Gradfold__V1__Request *message)
 /* Any thread can do this. */
 static void read_request(struct incoming *r, const struct core *core)
 {
-    r->message = NULL;
     r->code = header_unpack_request(&r->arena, r->header, r->n, &r->message, &r->error);
     if (r->code != CODE_OK) { /* in a malformed message, even the id is not reliable */
         r->id = r->code == CODE_MALFORMED ? 0 : header_request_id(r->header, r->n);
         return;
     }
-    r->id = r->message->has_id ? r->message->id : 0;
+    r->id = r->message->id;
     if (!header_request_strings_ok(r->header, r->n)) {
         r->message = NULL;
         r->code = error_set(&r->error, CODE_INVALID_ARGUMENT,
@@ -72,10 +69,9 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
                               struct error *error)
 {
     struct encoded parts;
-    uint32_t protocol = hello->has_protocol ? hello->protocol : 0;
-    if (protocol != PROTOCOL_VERSION)
+    if (hello->protocol != PROTOCOL_VERSION)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "protocol %u is not supported; this server supports %d", protocol,
+                         "protocol %u is not supported; this server supports %d", hello->protocol,
                          PROTOCOL_VERSION);
     struct hello_facts facts = c->net->config.hello;
     char proof[TICKET_CHARS + 1];
@@ -83,7 +79,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     if (hello->host)
         snprintf(c->peer.host, sizeof c->peer.host, "%.*s", (int)name_span(hello->host),
                  hello->host);
-    c->takes_heartbeats = hello->has_heartbeats && hello->heartbeats;
+    c->takes_heartbeats = hello->heartbeats;
     uv_mutex_lock(c->net->config.mutex);
     facts.memory_left = core_memory_left(c->net->config.core);
     uv_mutex_unlock(c->net->config.mutex);
@@ -91,7 +87,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
         facts.survives = GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING;
     facts.heartbeat_ms = c->takes_heartbeats ? heartbeat_ms(c) : 0;
     encode_hello(&parts, id, &facts);
-    connection_answer(c, &parts.response);
+    connection_answer(c, &parts.response, NO_DESCRIPTOR);
     return CODE_OK;
 }
 
@@ -136,7 +132,7 @@ static void handle_incoming(struct connection *c, struct incoming *r)
         connection_refuse(c, r->id, &r->error);
     else if (act(c, r, &error) != CODE_OK)
         connection_refuse(c, r->id, &error);
-    if (c->must_authenticate) /* a stranger has one request */
+    if (c->must_authenticate) /* an unknown client has only one request */
         c->state = CONNECTION_GOODBYE;
 }
 
@@ -229,17 +225,6 @@ bool incoming_drop(struct connection *c)
     if (h->is_read)
         end_long_header(h);
     return h->connection != c;
-}
-
-void long_headers_init(struct long_headers *h)
-{
-    arena_init(&h->request.arena, LIMIT_HEADER_ARENA_BYTES);
-    list_init(&h->waiting);
-}
-
-void long_headers_free(struct long_headers *h)
-{
-    arena_free(&h->request.arena);
 }
 
 /* -- All headers -- */

@@ -37,9 +37,6 @@ struct long_headers {
     struct list waiting; /* struct connection.long_header */
 };
 
-void long_headers_init(struct long_headers *headers);
-void long_headers_free(struct long_headers *headers);
-
 /* Handles the header that connection.reader has found. Returns false if it is long: then the
  * connection gets a turn when incoming_continue() can succeed. */
 MUST_USE bool incoming_handle(struct connection *connection);

@@ -32,11 +32,8 @@ static void pause_accepting(struct listener *l, int reason)
     uv_poll_stop(&l->poll);
     l->paused = true;
     counter_add(&net->config.counters->accept_pauses, 1);
-    struct error error;
-    error_set(&error, CODE_RESOURCE_EXHAUSTED, "cannot accept connections: %s", strerror(reason));
-    if (net->config.note)
-        net->config.note(net->config.ctx,
-                         &(struct net_note){NET_ACCEPT_PAUSED, NULL, 0, &error, NULL});
+    log_warn(net->config.log, LOG_GROUP_NET, "new connections have to wait",
+             LOG_TEXT("reason", strerror(reason)));
 }
 
 /* Returns the net with the fewest connections. Nets with equal numbers take turns. */

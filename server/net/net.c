@@ -139,7 +139,8 @@ struct net *net_new(const struct net_config *config)
     list_init(&net->mailed);
     list_init(&net->accepted);
     arena_init(&net->request.arena, LIMIT_HEADER_ARENA_BYTES);
-    long_headers_init(&net->long_headers);
+    arena_init(&net->long_headers.request.arena, LIMIT_HEADER_ARENA_BYTES);
+    list_init(&net->long_headers.waiting);
     arena_init(&net->replies, LIMIT_HEADER_ARENA_BYTES);
     arena_init(&net->description.arena, LIMIT_HEADER_ARENA_BYTES);
     return net;
@@ -150,7 +151,7 @@ void net_free(struct net *net)
     if (!net)
         return;
     arena_free(&net->request.arena);
-    long_headers_free(&net->long_headers);
+    arena_free(&net->long_headers.request.arena);
     arena_free(&net->replies);
     arena_free(&net->description.arena);
     free(net);
@@ -192,20 +193,12 @@ void net_close(struct net *net, uint64_t farewell_ms, void (*closed)(void *ctx),
     uv_mutex_unlock(net->config.mutex);
 }
 
-/* -- Read access -- */
-
-static const struct connection *connection_with(const struct peer *peer)
-{
-    const char *from = (const char *)peer - offsetof(struct connection, peer);
-    return (const void *)from;
-}
-
 const char *net_peer_name(const struct peer *peer)
 {
-    return connection_with(peer)->name;
+    return list_entry(peer, struct connection, peer)->name;
 }
 
 const struct visitor *net_peer_visitor(const struct peer *peer)
 {
-    return &connection_with(peer)->visitor;
+    return &list_entry(peer, struct connection, peer)->visitor;
 }

@@ -13,6 +13,7 @@
 
 #include "base/counter.h"
 #include "core/core.h"
+#include "log/log.h"
 #include "proto/ip_address.h"
 #include "wire/buffers.h"
 #include "wire/encode.h"
@@ -35,28 +36,11 @@ struct net_counters {
     struct counter sweeps; /* four a second, or more */
 };
 
-enum net_note_kind {
-    NET_REFUSED,       /* a request was answered with `error` before the core saw it */
-    NET_REJECTED,      /* there are too many connections: this one is closed because of `error` */
-    NET_STALLED,       /* a connection made no progress and was closed */
-    NET_UNSAFE,        /* a TLS handshake failed, or a client did not say who it is */
-    NET_ADMITTED,      /* a client has shown its token */
-    NET_ACCEPT_PAUSED, /* no connection can be accepted for lack of descriptors or memory */
-};
-
-/* An event for the log. Borrowed for the call. */
-struct net_note {
-    enum net_note_kind kind;
-    const char *peer;              /* "127.0.0.1:40000"; NULL: no connection is concerned */
-    uint64_t request_id;           /* of NET_REFUSED; 0: unknown */
-    const struct error *error;     /* NULL only for NET_ADMITTED */
-    const struct visitor *visitor; /* of NET_ADMITTED */
-};
-
 /* All pointers must stay valid until the net is closed; counters until all nets are closed. */
 struct net_config {
     const struct core *core; /* read while replies are encoded */
     uv_mutex_t *mutex;
+    struct log *log; /* NULL: none */
     struct net_counters *counters;
     struct net *const *nets; /* all nets of the server */
     unsigned n_nets;
@@ -80,8 +64,6 @@ struct net_config {
      * Returns false if the staging is still needed; net_notify() follows then. Called without the
      * mutex. NULL: nothing has to be written. */
     bool (*keep_body)(void *ctx, struct peer *peer, bool drop);
-    /* Called from the thread of any loop. NULL: there is no log. */
-    void (*note)(void *ctx, const struct net_note *note);
     void *ctx;
 };
 

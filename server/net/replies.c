@@ -21,7 +21,6 @@
 
 #include "core/part.h"
 #include "core/pulls.h"
-#include "net/authorize.h"
 #include "net/connection.h"
 #include "net/sharing.h"
 #include "wire/encode.h"
@@ -66,19 +65,33 @@ void net_collect(struct net *net)
 
 /* -- Errors, and responses that do not come from the core -- */
 
+static void log_refusal(struct log *log, enum log_level level, const char *message,
+                        const char *peer, uint64_t request_id, const struct error *error)
+{
+    if (log_takes(log, level))
+        log_at(log, level, LOG_GROUP_NET, message, LOG_TEXT("code", code_name((int)error->code)),
+               LOG_TEXT("reason", error->message), LOG_TEXT("peer", peer),
+               LOG_UINT("id", request_id));
+}
+
+void net_warn(const struct net *net, const char *message, const char *peer, const struct error *why)
+{
+    log_refusal(net->config.log, LOG_LEVEL_WARN, message, peer, 0, why);
+}
+
 static void queue_error(struct connection *c, struct send_queue *queue, uint64_t request_id,
                         const struct error *error)
 {
-    const struct net_config *config = &c->net->config;
-    struct net_note note = {c->rejected ? NET_REJECTED : NET_REFUSED, c->name, request_id, error,
-                            NULL};
     struct encoded parts;
     struct error trouble;
     encode_error(&parts, request_id, error);
     if (send_queue_add(queue, &parts.response, NULL, 0, NO_DESCRIPTOR, &trouble) != CODE_OK)
         c->must_close = true;
-    if (config->note)
-        config->note(config->ctx, &note);
+    if (c->rejected)
+        net_warn(c->net, "connection refused", c->name, error);
+    else
+        log_refusal(c->net->config.log, LOG_LEVEL_INFO, "request refused", c->name, request_id,
+                    error);
 }
 
 /* A refused token or right counts for the job of the token. */
@@ -105,7 +118,7 @@ void connection_refuse(struct connection *c, uint64_t request_id, const struct e
     queue_error(c, &c->sender.queue, request_id, error);
 }
 
-void connection_give(struct connection *c, const Gradfold__V1__Response *response, int fd)
+void connection_answer(struct connection *c, const Gradfold__V1__Response *response, int fd)
 {
     struct error trouble;
     if (send_queue_add(&c->sender.queue, response, NULL, 0, fd, &trouble) == CODE_OK)
@@ -113,11 +126,6 @@ void connection_give(struct connection *c, const Gradfold__V1__Response *respons
     c->must_close = true;
     if (fd != NO_DESCRIPTOR)
         close(fd);
-}
-
-void connection_answer(struct connection *c, const Gradfold__V1__Response *response)
-{
-    connection_give(c, response, NO_DESCRIPTOR);
 }
 
 /* -- Replies of the core -- */
@@ -162,14 +170,14 @@ static enum code queue_view(struct connection *c, struct send_queue *queue,
 {
     struct views *views = &c->sharing->views;
     enum code code = CODE_RESOURCE_EXHAUSTED;
-    if (views_full(views))
+    if (views->n == LIMIT_VIEWS)
         error_set(error, code, "a connection can hold %d views at most", LIMIT_VIEWS);
     else
         code = queue_reply(c, queue, reply, view, error);
     if (code == CODE_OK)
         views_hold(views, view, reply->request_id, reply->pull);
-    else
-        views_cancel(view);
+    else if (view->fd != NO_DESCRIPTOR)
+        close(view->fd);
     return code;
 }
 
@@ -191,13 +199,6 @@ static enum code begin_description(struct connection *c, const struct reply *rep
     return CODE_OK;
 }
 
-static enum code queue_description(struct connection *c, struct description *d, struct error *error)
-{
-    if (!encode_nodes(&d->arena, &d->part->tape, &d->parts))
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "the response is too large");
-    return send_queue_add(&c->sender.queue, &d->parts.response, NULL, 0, NO_DESCRIPTOR, error);
-}
-
 void connection_describe(struct connection *c)
 {
     struct description *d = &c->net->description;
@@ -205,7 +206,11 @@ void connection_describe(struct connection *c)
     if (!d->part)
         return;
     c->sender.queue.needed = d->needed;
-    if (queue_description(c, d, &error) != CODE_OK)
+    const enum code code =
+        encode_nodes(&d->arena, &d->part->tape, &d->parts)
+            ? send_queue_add(&c->sender.queue, &d->parts.response, NULL, 0, NO_DESCRIPTOR, &error)
+            : error_set(&error, CODE_RESOURCE_EXHAUSTED, "the response is too large");
+    if (code != CODE_OK)
         queue_error(c, &c->sender.queue, d->parts.response.id, &error);
     uv_mutex_lock(c->net->config.mutex);
     part_unref(d->part);

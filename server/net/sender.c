@@ -177,11 +177,7 @@ static bool load_has_room(const struct load *load)
 
 static void load_add(struct load *load, const uint8_t *bytes, uint64_t n)
 {
-    union { /* the fields of struct iovec are not const, but writing only reads them */
-        const uint8_t *from;
-        void *to;
-    } u = {bytes};
-    load->runs[load->n++] = (struct iovec){u.to, n};
+    load->runs[load->n++] = (struct iovec){(uint8_t *)bytes, n}; /* writing only reads them */
     load->bytes += n;
 }
 
@@ -304,11 +300,6 @@ int sender_flush(struct sender *s, struct stream *stream, uint64_t now_ms,
     if (sender_idle(s) || sender_held(s))
         s->moved_ms = 0;
     return 0;
-}
-
-void sender_unblock(struct sender *s)
-{
-    s->blocked = false;
 }
 
 struct pull *sender_take_done(struct sender *s)

@@ -26,10 +26,10 @@ struct send_queue {
 
 struct sender {
     struct send_queue queue;
-    struct list done;             /* parcels with pulls for sender_take_done() */
-    bool blocked;                 /* the socket takes nothing until it is writable */
-    bool full;                    /* see sender_full() */
-    bool passing;                 /* the client may not have received the last descriptor yet */
+    struct list done; /* parcels with pulls for sender_take_done() */
+    bool blocked; /* the socket takes nothing; the owner clears it when the socket is writable */
+    bool full;    /* see sender_full() */
+    bool passing; /* the client may not have received the last descriptor yet */
     const _Atomic uint64_t *safe; /* the last batch that is safe; NULL: no frame has to wait */
     bool begun;                   /* sender_begin() has sent the first byte of the next frame */
     uint64_t sent;                /* bytes */
@@ -64,9 +64,6 @@ MUST_USE int sender_flush(struct sender *sender, struct stream *stream, uint64_t
  * socket, its kernel then resets the connection. The sender must be idle. Returns 0 or a negative
  * errno. */
 MUST_USE int sender_begin(struct sender *sender, struct stream *stream);
-
-/* The stream can be written to again. */
-void sender_unblock(struct sender *sender);
 
 /* Returns a pull whose sums are not needed any more. NULL: there is none. */
 struct pull *sender_take_done(struct sender *sender);

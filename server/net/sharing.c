@@ -23,7 +23,6 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
-#include "net/authorize.h"
 #include "net/connection.h"
 #include "wire/encode.h"
 
@@ -64,11 +63,6 @@ void sharing_copy(struct sharing *s)
         on_copy(&s->work);
 }
 
-void sharing_cancel(struct sharing *s)
-{
-    s->is_cancelled = true;
-}
-
 /* -- Requests -- */
 
 static struct budget *budget_of(struct sharing *s)
@@ -77,11 +71,9 @@ static struct budget *budget_of(struct sharing *s)
 }
 
 /* *fd: for the client. */
-static enum code add_buffer(struct sharing *s, const Gradfold__V1__AddBuffer *m, int *fd,
+static enum code add_buffer(struct sharing *s, uint64_t number, uint64_t bytes, int *fd,
                             struct error *error)
 {
-    uint64_t number = m->has_buffer ? m->buffer : 0;
-    uint64_t bytes = m->has_bytes ? m->bytes : 0;
     struct net *net = s->connection->net;
     enum code code = net->n_buffers < LIMIT_ALL_BUFFERS
                          ? buffers_reserve(&s->buffers, budget_of(s), number, bytes, error)
@@ -102,10 +94,8 @@ static enum code add_buffer(struct sharing *s, const Gradfold__V1__AddBuffer *m,
     return code;
 }
 
-static enum code drop_buffer(struct sharing *s, const Gradfold__V1__DropBuffer *m,
-                             struct error *error)
+static enum code drop_buffer(struct sharing *s, uint64_t number, struct error *error)
 {
-    uint64_t number = m->has_buffer ? m->buffer : 0;
     if (buffers_drop(&s->buffers, budget_of(s), number)) {
         s->connection->net->n_buffers--;
         return CODE_OK;
@@ -113,9 +103,8 @@ static enum code drop_buffer(struct sharing *s, const Gradfold__V1__DropBuffer *
     return error_set(error, CODE_INVALID_ARGUMENT, "there is no buffer %" PRIu64, number);
 }
 
-static enum code end_view(struct sharing *s, const Gradfold__V1__EndView *m, struct error *error)
+static enum code end_view(struct sharing *s, uint64_t id, struct error *error)
 {
-    uint64_t id = m->has_pull ? m->pull : 0;
     uv_mutex_t *mutex = s->connection->net->config.mutex;
     uv_mutex_lock(mutex);
     struct pull *pull = views_end(&s->views, id);
@@ -146,15 +135,16 @@ enum code sharing_request(struct connection *c, const Gradfold__V1__Request *mes
     if (code != CODE_OK)
         return code;
     if (message->op_case == GRADFOLD__V1__REQUEST__OP_ADD_BUFFER)
-        code = add_buffer(c->sharing, message->add_buffer, &fd, error);
+        code = add_buffer(c->sharing, message->add_buffer->buffer, message->add_buffer->bytes, &fd,
+                          error);
     else if (message->op_case == GRADFOLD__V1__REQUEST__OP_DROP_BUFFER)
-        code = drop_buffer(c->sharing, message->drop_buffer, error);
+        code = drop_buffer(c->sharing, message->drop_buffer->buffer, error);
     else
-        code = end_view(c->sharing, message->end_view, error);
+        code = end_view(c->sharing, message->end_view->pull, error);
     if (code != CODE_OK)
         return code;
-    encode_done(&parts, message->has_id ? message->id : 0, message->op_case);
-    connection_give(c, &parts.response, fd);
+    encode_done(&parts, message->id, message->op_case);
+    connection_answer(c, &parts.response, fd);
     return CODE_OK;
 }
 
@@ -168,26 +158,21 @@ struct sharing *sharing_new(struct connection *connection)
     return s;
 }
 
+/* The core has forgotten the peer, so no other loop uses the views any more. */
 void sharing_lose_views(struct sharing *s)
 {
-    uv_mutex_t *mutex = s->connection->net->config.mutex;
-    for (;;) {
-        uv_mutex_lock(mutex);
-        struct pull *pull = views_take(&s->views);
-        uv_mutex_unlock(mutex);
-        if (!pull)
-            return;
-        connection_submit(s->connection, (struct event){.kind = EVENT_VIEW_LOST, .pull = pull});
-    }
+    while (s->views.n > 0)
+        connection_submit(s->connection, (struct event){.kind = EVENT_VIEW_LOST,
+                                                        .pull = s->views.held[--s->views.n].pull});
 }
 
 void sharing_free(struct sharing *s)
 {
     if (!s)
         return;
-    must(!s->copying);
+    must(!s->copying && s->views.n == 0);
     s->connection->net->n_buffers -= s->buffers.n;
     buffers_free(&s->buffers, budget_of(s));
-    views_free(&s->views);
+    free(s->views.known);
     free(s);
 }

@@ -5,18 +5,30 @@
 #include <uv.h>
 
 #include "gradfold.pb-c.h"
-#include "net/views.h"
 #include "wire/buffers.h"
+#include "wire/encode.h"
 
 struct connection;
+
+/* The views of a connection, and the segments that its client has mapped. */
+struct views {
+    struct view {
+        uint64_t id; /* of the pull's request */
+        struct pull *pull;
+    } held[LIMIT_VIEWS];
+    unsigned n;
+    uint64_t *known; /* ids of the segments whose descriptor the client has */
+    size_t n_known;
+    size_t capacity; /* of `known` */
+};
 
 struct sharing {
     struct connection *connection;
     struct buffers buffers;
-    struct views views; /* used with the core's mutex held, by all loops */
-    uv_work_t work;     /* the thread pool copies a push from buffers into staging */
-    bool copying;
-    _Atomic bool is_cancelled;
+    struct views views;        /* used with the core's mutex held, by all loops */
+    uv_work_t work;            /* the thread pool copies a push from buffers into staging */
+    bool copying;              /* `work` runs */
+    _Atomic bool is_cancelled; /* makes the thread pool end the copy early */
 };
 
 /* NULL: there is no memory. */
@@ -37,8 +49,19 @@ MUST_USE enum code sharing_request(struct connection *connection,
  * large: then `copying` is set, and the connection gets a turn when the copy ends. */
 void sharing_copy(struct sharing *sharing);
 
-/* Makes the thread pool end the copy early. */
-void sharing_cancel(struct sharing *sharing);
-
 /* Reports all views as lost to the core, because a client that is gone cannot end them. */
 void sharing_lose_views(struct sharing *sharing);
+
+/* -- views.c -- */
+
+/* Prepares the reply to a pull whose sums lie in the segment. *view borrows from the views and the
+ * core. False: there is no memory or no descriptor, so the sums must be sent. */
+MUST_USE bool views_show(struct views *views, const struct core *core,
+                         const struct segment *segment, struct view_reply *view);
+
+/* The prepared reply is queued. The client reads the pull's sums until it ends the view with the id
+ * of the pull's request. There must be space. */
+void views_hold(struct views *views, const struct view_reply *view, uint64_t id, struct pull *pull);
+
+/* Removes the view and returns its pull. NULL: there is no such view. */
+struct pull *views_end(struct views *views, uint64_t id);

@@ -4,6 +4,7 @@
 
 #include <stdio.h>
 
+#include "base/list.h"
 #include "proto/ip_address.h"
 
 static void on_poll(uv_poll_t *poll, int status, int events);
@@ -19,7 +20,7 @@ static int set_poll(struct socket *s)
 
 static void on_poll(uv_poll_t *poll, int status, int events)
 {
-    struct socket *s = (struct socket *)(void *)((char *)poll - offsetof(struct socket, poll));
+    struct socket *s = list_entry(poll, struct socket, poll);
     if (status < 0) { /* libuv has stopped polling; the next read or write returns the error */
         s->polled = 0;
         events = s->wanted;

@@ -1,5 +1,13 @@
-#include "net/ticket.h"
-
+/* A ticket lets a client on this host change from TCP to the server's Unix socket.
+ *
+ * 1. Over TCP, the answer to Hello names the Unix socket, a ticket and a proof. The last two are
+ *    random texts.
+ * 2. The client connects to the Unix socket. Its Hello contains the ticket.
+ * 3. The server recognises the ticket, and answers with the proof.
+ *
+ * What can go wrong:
+ *   2  another program listens there: it has no proof, so the client stays on TCP
+ *   3  the ticket is unknown, or was used before: the answer has no proof */
 #include <openssl/crypto.h>
 #include <stdio.h>
 #include <string.h>
@@ -55,11 +63,4 @@ void ticket_answer(struct connection *c, const Gradfold__V1__Hello *hello,
         facts->proof = memcpy(proof, t->proof, sizeof t->proof);
     }
     uv_mutex_unlock(config->mutex);
-}
-
-void ticket_end(struct connection *c)
-{
-    uv_mutex_lock(c->net->config.mutex);
-    list_remove(&c->ticket.link);
-    uv_mutex_unlock(c->net->config.mutex);
 }

@@ -13,54 +13,38 @@
 _Static_assert(UNIX_PATH_MAX == sizeof(((struct sockaddr_un *)0)->sun_path),
                "UNIX_PATH_MAX is the size of sun_path");
 
-static enum code unix_file_error(const char *path, const char *why, struct error *error)
-{
-    return error_set(error, CODE_UNAVAILABLE, "cannot listen on unix:%s: %s", path, why);
-}
-
 static int unix_socket(void)
 {
     return socket(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
 }
 
-/* Can the file be replaced, because no server listens there? If not, sets *error. */
-static bool is_abandoned(const struct sockaddr_un *address, struct error *error)
+/* Returns why the file must not be replaced. NULL: no server listens there. */
+static const char *why_in_use(const struct sockaddr_un *address)
 {
     struct stat file;
-    const char *path = address->sun_path;
-    if (lstat(path, &file) == 0 && !S_ISSOCK(file.st_mode)) {
-        unix_file_error(path, "the file exists and is not a socket", error);
-        return false;
-    }
+    if (lstat(address->sun_path, &file) == 0 && !S_ISSOCK(file.st_mode))
+        return "the file exists and is not a socket";
     int fd = unix_socket();
-    if (fd < 0) {
-        unix_file_error(path, strerror(errno), error);
-        return false;
-    }
+    if (fd < 0)
+        return strerror(errno);
     int reason = connect(fd, (const struct sockaddr *)address, sizeof *address) == 0 ? 0 : errno;
     close(fd);
     if (reason == 0 || reason == EAGAIN) /* EAGAIN: its queue is full */
-        unix_file_error(path, "another server listens there", error);
-    else if (reason != ECONNREFUSED && reason != ENOENT)
-        unix_file_error(path, strerror(reason), error);
-    return reason == ECONNREFUSED || reason == ENOENT;
+        return "another server listens there";
+    return reason == ECONNREFUSED || reason == ENOENT ? NULL : strerror(reason);
 }
 
-static int bind_to(int fd, const struct sockaddr_un *address)
+/* Returns why the socket cannot be bound, or NULL. */
+static const char *bind_to(int fd, const struct sockaddr_un *address)
 {
-    return bind(fd, (const struct sockaddr *)address, sizeof *address) == 0 ? 0 : errno;
-}
-
-/* Listens on a bound socket. Returns 0 or an errno. */
-static int listen_at(int fd, const char *path, mode_t mode, int backlog, struct unix_file *file)
-{
-    struct stat now;
-    if (chmod(path, mode) != 0 || listen(fd, backlog) != 0 || stat(path, &now) != 0)
-        return errno;
-    file->device = now.st_dev;
-    file->inode = now.st_ino;
-    memcpy(file->path, path, strlen(path) + 1);
-    return 0;
+    if (bind(fd, (const struct sockaddr *)address, sizeof *address) == 0)
+        return NULL;
+    const char *why = errno == EADDRINUSE ? why_in_use(address) : strerror(errno);
+    if (why != NULL)
+        return why;
+    unlink(address->sun_path);
+    return bind(fd, (const struct sockaddr *)address, sizeof *address) == 0 ? NULL
+                                                                            : strerror(errno);
 }
 
 enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode, int backlog,
@@ -73,30 +57,24 @@ enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode
                          "cannot listen on unix:%s: the path has %zu bytes; the limit is %zu", path,
                          n, sizeof address.sun_path - 1);
     memcpy(address.sun_path, path, n + 1);
-    int s = unix_socket();
-    if (s < 0)
-        return unix_file_error(path, strerror(errno), error);
-    fchmod(s, mode); /* bind() creates the file with at most this mode */
-    int reason = bind_to(s, &address);
-    if (reason == EADDRINUSE) {
-        if (!is_abandoned(&address, error)) {
-            close(s);
-            return error->code;
-        }
+    struct stat now;
+    *fd = unix_socket();
+    if (*fd < 0)
+        return error_system(error, "listen on unix:%s", path);
+    fchmod(*fd, mode); /* bind() creates the file with at most this mode */
+    const char *why = bind_to(*fd, &address);
+    if (why == NULL && chmod(path, mode) == 0 && listen(*fd, backlog) == 0 &&
+        stat(path, &now) == 0) {
+        *file = (struct unix_file){.device = now.st_dev, .inode = now.st_ino};
+        memcpy(file->path, path, n + 1);
+        return CODE_OK;
+    }
+    error_set(error, CODE_UNAVAILABLE, "cannot listen on unix:%s: %s", path,
+              why ? why : strerror(errno));
+    if (why == NULL)
         unlink(path);
-        reason = bind_to(s, &address);
-    }
-    if (reason == 0) {
-        reason = listen_at(s, path, mode, backlog, file);
-        if (reason != 0)
-            unlink(path);
-    }
-    if (reason != 0) {
-        close(s);
-        return unix_file_error(path, strerror(reason), error);
-    }
-    *fd = s;
-    return CODE_OK;
+    close(*fd);
+    return CODE_UNAVAILABLE;
 }
 
 void unix_file_remove(struct unix_file *file)

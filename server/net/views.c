@@ -1,19 +1,11 @@
-#include "net/views.h"
-
+/* Views need the core's mutex, because any loop can answer a pull. */
 #include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
-#include <unistd.h>
 
-#include "core/core.h"
 #include "core/pulls.h"
+#include "net/sharing.h"
 #include "proto/descriptors.h"
-#include "wire/encode.h"
-
-bool views_full(const struct views *v)
-{
-    return v->n == LIMIT_VIEWS;
-}
 
 /* -- Segments -- */
 
@@ -71,15 +63,9 @@ bool views_show(struct views *v, const struct core *core, const struct segment *
     return true;
 }
 
-void views_cancel(const struct view_reply *view)
-{
-    if (view->fd != NO_DESCRIPTOR)
-        close(view->fd);
-}
-
 void views_hold(struct views *v, const struct view_reply *view, uint64_t id, struct pull *pull)
 {
-    must(!views_full(v));
+    must(v->n < LIMIT_VIEWS);
     v->n_known -= view->n_retired; /* the retired ones are at the front */
     memmove(v->known, v->known + view->n_retired, v->n_known * sizeof *v->known);
     if (view->fd != NO_DESCRIPTOR)
@@ -97,15 +83,4 @@ struct pull *views_end(struct views *v, uint64_t id)
         return pull;
     }
     return NULL;
-}
-
-struct pull *views_take(struct views *v)
-{
-    return v->n == 0 ? NULL : v->held[--v->n].pull;
-}
-
-void views_free(struct views *v)
-{
-    must(v->n == 0);
-    free(v->known);
 }

@@ -152,8 +152,8 @@ static void a_full_pipe_loses_lines_and_does_not_block(void **state)
     for (int i = 0; i < 5000; i++) /* more lines than the pipe can hold */
         log_info(&f->log, LOG_GROUP_CORE, "a line of some forty bytes or more",
                  LOG_UINT("i", (uint64_t)i));
-    assert_true(log_lost(&f->log) > 0);
-    assert_true(log_lost(&f->log) < 5000);
+    assert_true(f->log.lost > 0);
+    assert_true(f->log.lost < 5000);
     const char *got = read_all(f);
     assert_int_equal(got[strlen(got) - 1], '\n'); /* whole lines only */
     while (*read_all(f) != '\0')
@@ -208,7 +208,7 @@ static void threads_share_the_last_room_of_a_pipe_and_none_blocks(void **state)
         pthread_join(threads[t], NULL);
     alarm(0);
     pthread_barrier_destroy(&w.turn);
-    assert_int_equal(log_lost(&f->log), TURNS * (WRITERS - 1));
+    assert_int_equal(f->log.lost, TURNS * (WRITERS - 1));
 }
 
 static void a_closed_pipe_does_not_stop_the_server(void **state)
@@ -220,10 +220,10 @@ static void a_closed_pipe_does_not_stop_the_server(void **state)
     close(f->read_fd);
     f->read_fd = -1;
     log_info(&f->log, LOG_GROUP_CORE, "m", LOG_NONE);
-    assert_int_equal(log_lost(&f->log), 1);
+    assert_int_equal(f->log.lost, 1);
     f->log.fd = -1;
     log_info(&f->log, LOG_GROUP_CORE, "m", LOG_NONE);
-    assert_int_equal(log_lost(&f->log), 2);
+    assert_int_equal(f->log.lost, 2);
     sigaction(SIGPIPE, &before, NULL);
 }
 
@@ -250,7 +250,7 @@ static void after_a_torn_line_the_next_starts_anew(void **state)
     setrlimit(RLIMIT_FSIZE, &limit);
     log_info(&f->log, LOG_GROUP_CORE, "third", LOG_NONE);
     sigaction(SIGXFSZ, &before, NULL);
-    assert_int_equal(log_lost(&f->log), 2);
+    assert_int_equal(f->log.lost, 2);
     ssize_t n = pread(fd, f->got, sizeof f->got - 1, 0);
     assert_true(n > 0);
     f->got[n] = '\0';

@@ -15,7 +15,6 @@
 struct fixture {
     struct log log;
     struct server server;
-    struct io_loop loop;
     int fds[2];
     char got[65536];
 };
@@ -23,7 +22,7 @@ struct fixture {
 static int setup(void **state)
 {
     static struct fixture f;
-    f = (struct fixture){.server.log = &f.log, .loop.server = &f.server};
+    f = (struct fixture){.server.log = &f.log};
     if (pipe2(f.fds, O_CLOEXEC | O_NONBLOCK) != 0)
         return -1;
     log_init(&f.log, f.fds[1], LOG_LEVEL_INFO, LOG_FORMAT_TEXT);
@@ -37,11 +36,13 @@ static int teardown(void **state)
     return close(f->fds[0]) + close(f->fds[1]);
 }
 
-static void note(struct fixture *f, enum net_note_kind kind, unsigned times)
+static void refuse(struct fixture *f, unsigned times)
 {
+    static struct net net;
     const struct error error = {.code = CODE_RESOURCE_EXHAUSTED, .message = "too many"};
+    net.config.log = &f->log;
     for (unsigned i = 0; i < times; i++)
-        logging_note(&f->loop, &(struct net_note){kind, "127.0.0.1:40000", 7, &error, NULL});
+        net_warn(&net, "connection refused", "127.0.0.1:40000", &error);
 }
 
 /* Returns the number of new lines, which are in f->got. */
@@ -61,22 +62,20 @@ static void lines_that_clients_cause_are_limited_and_the_others_counted(void **s
     static struct connection client;
     const struct reply closed = {.peer = &client.peer, .request = REQUEST_CLOSE_ROUND};
     struct fixture *f = *state;
-    note(f, NET_REFUSED, 100);
-    note(f, NET_REJECTED, 100);
-    note(f, NET_UNSAFE, 95);
+    refuse(f, 295);
     for (int i = 0; i < 20; i++)
         logging_reply(&f->server, &closed);
     assert_int_equal(new_lines(f), 300);
-    logging_count(&f->server);
+    log_count(&f->log);
     assert_int_equal(new_lines(f), 1);
     assert_non_null(strstr(f->got, " suppressed=15\n"));
-    note(f, NET_REFUSED, 10);
+    refuse(f, 10);
     assert_int_equal(new_lines(f), 10);
-    logging_count(&f->server);
+    log_count(&f->log);
     assert_int_equal(new_lines(f), 0);
     for (int i = 0; i < 100; i++)
-        logging_count(&f->server);
-    note(f, NET_REFUSED, 301);
+        log_count(&f->log);
+    refuse(f, 301);
     assert_int_equal(new_lines(f), 300);
 }
 
@@ -85,9 +84,10 @@ static void troubles_of_the_server_are_always_written(void **state)
     static struct connection client;
     struct fixture *f = *state;
     const struct reply reply = {.peer = &client.peer, .error.code = CODE_INTERNAL};
-    note(f, NET_REFUSED, 400);
+    refuse(f, 400);
     assert_int_equal(new_lines(f), 300);
-    note(f, NET_ACCEPT_PAUSED, 20);
+    for (int i = 0; i < 20; i++)
+        log_warn(&f->log, LOG_GROUP_NET, "new connections have to wait", LOG_NONE);
     assert_int_equal(new_lines(f), 20);
     logging_reply(&f->server, &reply);
     assert_int_equal(new_lines(f), 1);

@@ -118,7 +118,7 @@ static void turn(struct fixture *f)
 {
     if (sender_idle(&f->sender) || poll(&(struct pollfd){f->stream.fd, POLLOUT, 0}, 1, 0) != 1)
         return;
-    sender_unblock(&f->sender);
+    f->sender.blocked = false;
     flush(f);
 }
 
