@@ -74,6 +74,7 @@ enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode
     if (why == NULL)
         unlink(path);
     close(*fd);
+    *fd = -1;
     return CODE_UNAVAILABLE;
 }
 
