@@ -58,7 +58,6 @@ static bool make_core(struct server *s)
     getrlimit(RLIMIT_NOFILE, &descriptors);
     struct core_config core = {
         .memory_bytes = o->tensor_bytes,
-        .shared = &s->buffers,
         .job_bytes = o->job_bytes,
         .hash_seed = hash_seed,
         .staging_bytes = o->staging_bytes,
@@ -79,6 +78,7 @@ static bool make_core(struct server *s)
         core.store_copies = core.area == NULL;
         core.has_room = s->store->calls->has_room;
         core.segments = s->store->segments;
+        store_divide(o->state_dir, &core);
     }
     s->core = core_new(&core);
     s->history = o->has_admin ? history_new() : NULL;

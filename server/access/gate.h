@@ -17,6 +17,7 @@
 struct visitor {
     bool trusted; /* may do everything without a token */
     struct rights rights;
+    size_t scope_bytes;        /* as in struct token */
     char id[TOKEN_ID_MAX];     /* of the token; "": there is none */
     char note[TOKEN_NOTE_MAX]; /* of the token; "": none */
     struct token_ids ids;      /* none without a token */

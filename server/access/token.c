@@ -141,6 +141,8 @@ static enum code parse_rule(struct token *token, const struct token_rule *rule, 
         if (token->wider.n == 0 && is_wider(&rights, &token->rights))
             token->wider = *rule;
         rights_narrow(&token->rights, &rights);
+        if (token->scope_bytes == 0)
+            token->scope_bytes = token->rights.job_bytes + !token->rights.job_goes_on;
         return CODE_OK;
     }
     if (token->unknown.n == 0)

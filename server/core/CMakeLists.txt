@@ -24,6 +24,7 @@ gradfold_layer(core
         round.c
         sample.c
         schedule.c
+        shares.c
         slots.c
         sources.c
         staging.c

@@ -157,6 +157,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces,
                                         &core->in_place_waits};
     uint64_t wake = interrupted_wake_ms(core);
+    if (core->staging_wake_ms < wake && !list_empty(&core->staging_queue))
+        wake = core->staging_wake_ms;
     if ((core->push_needs_memory || memory_is_short(core)) &&
         (memory_ended_job(core, UINT64_MAX) != NULL || memory_expendable_part(core) != NULL))
         return now_ms;
@@ -214,7 +216,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     interrupted_expire(core, event->now_ms);
     handle_event(core, event, update);
     schedule_run(core, update, event->now_ms);
-    staging_grant(core, update);
+    staging_grant(core, update, event->now_ms);
     trim_pools(core);
     list_move(&update->records, &core->records);
     update->wake_at_ms = next_wake(core, event->now_ms);

@@ -22,21 +22,19 @@
 #include "core/watch.h"
 
 struct area;
-struct budget;
 struct segment_folder;
 struct store;
 
 struct core_config {
-    uint64_t memory_bytes;       /* for bodies, sums and `shared` together; 0: no such limit */
-    const struct budget *shared; /* buffers of clients; NULL: none */
-    uint64_t staging_bytes;      /* budget for bodies of pushes, until they are folded */
-    uint64_t result_bytes;       /* budget for the sums of rounds */
-    uint64_t accumulator_bytes;  /* budget for sums of rounds that are still open */
-    uint64_t job_bytes;          /* budget for nodes, rounds and keys; 0: DEFAULT_JOB_BYTES */
-    uint64_t hash_seed;          /* random: clients must not know it */
-    unsigned fold_tasks;         /* one fold is cut into at most so many tasks (1 …) */
-    uint64_t share_bytes_min;    /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
-    uint64_t segments_max;       /* each needs a descriptor; 0 or too many: LIMIT_SEGMENTS */
+    uint64_t memory_bytes;      /* for bodies and sums together; 0: no such limit */
+    uint64_t staging_bytes;     /* budget for bodies of pushes, until they are folded */
+    uint64_t result_bytes;      /* budget for the sums of rounds */
+    uint64_t accumulator_bytes; /* budget for sums of rounds that are still open */
+    uint64_t job_bytes;         /* budget for nodes, rounds and keys; 0: DEFAULT_JOB_BYTES */
+    uint64_t hash_seed;         /* random: clients must not know it */
+    unsigned fold_tasks;        /* one fold is cut into at most so many tasks (1 …) */
+    uint64_t share_bytes_min;   /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
+    uint64_t segments_max;      /* each needs a descriptor; 0 or too many: LIMIT_SEGMENTS */
     /* Smaller pushes do not continue after a lost connection. 0: DEFAULT_CONTINUE_BYTES_MIN */
     uint64_t continue_bytes_min;
     /* Fill update.records for a store. A push then keeps its staging until its round is closed. */
@@ -44,7 +42,9 @@ struct core_config {
     /* With records: the store has its own copies of all bodies, so staging is freed early. It gets
      * ACTION_STORE for sums that cannot be folded again. */
     bool store_copies;
-    struct area *area; /* memory of large bodies and sums; NULL: anonymous memory */
+    uint64_t log_bytes;  /* what tokens share of a store: for records with small tensors */
+    uint64_t disk_bytes; /* and for its copies of large tensors */
+    struct area *area;   /* memory of large bodies and sums; NULL: anonymous memory */
     /* Is there room for records of so many bytes? NULL: always. */
     bool (*has_room)(struct store *store, uint64_t bytes);
     struct store *store;             /* for the functions here */
@@ -132,10 +132,18 @@ struct intake {
     struct stored_body *stored; /* for the store; the core only passes it on. NULL: none */
 };
 
+/* The jobs that have one share: those whose names begin with the same n bytes as `job`. The bytes
+ * can include the final NUL. n is 0: all jobs, without a limit. */
+struct scope {
+    const char *job;
+    size_t n;
+};
+
 /* Part of the connection's own structure. Call peer_init() first. */
 struct peer {
     struct intake intake;
-    struct list pulls; /* waiting ones */
+    struct scope scope; /* of the client's token */
+    struct list pulls;  /* waiting ones */
     unsigned n_pulls;
     uint64_t n_pull_nodes;     /* of the waiting pulls */
     char host[LIMIT_HOST + 1]; /* of the client, as it says; for people */

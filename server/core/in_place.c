@@ -59,7 +59,8 @@ static bool may_join(const struct core *core, const struct round *round, const s
     const struct part *part = push->part;
     const struct in_place *p = round->in_place;
     return push->sources != NULL && push->final && push->n_terms > 0 && !push->print.has_checksum &&
-           !push->repeats && !push->any_round && push->body_bytes >= core->config.share_bytes_min &&
+           !push->repeats && !push->any_round && !push->lacks_results &&
+           push->body_bytes >= core->config.share_bytes_min &&
            part->rules.quorum == part->rules.world_size &&
            (p == NULL || (p->state == IN_PLACE_WAITING &&
                           (p->workers[push->worker / 64] & worker_bit(push->worker)) == 0));

@@ -88,12 +88,12 @@ static const struct job *largest_job(const struct core *core)
     return largest == NULL ? NULL : largest->job;
 }
 
-static enum code check_results(const struct core *core, const struct part *part, uint64_t need,
-                               struct reply *reply)
+static enum code check_results(struct core *core, const struct scope *scope,
+                               const struct part *part, uint64_t need, struct reply *reply)
 {
     const uint64_t left = memory_for_sums(core, part);
     if (need <= left)
-        return CODE_OK;
+        return share_check(core, scope, part, RESOURCE_SUMS, need, &reply->error);
     reply->largest = largest_job(core);
     return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
                      "the sums of the job's rounds need %" PRIu64 " bytes more, and %" PRIu64
@@ -115,13 +115,18 @@ static void reserve_results(struct core *core, struct part *part, uint64_t more)
         part->has_fitted = false;
 }
 
-enum code parts_reserve_results(struct core *core, struct part *part, struct reply *reply)
+enum code parts_reserve_results(struct core *core, const struct scope *scope, struct push *push,
+                                struct reply *reply)
 {
+    struct part *part = push->part;
     const uint64_t more = more_results(part);
-    if (more > 0 && check_results(core, part, more, reply) != CODE_OK)
+    if (more > 0 && check_results(core, scope, part, more, reply) != CODE_OK)
         return reply->error.code;
-    reserve_results(core, part, more);
-    return CODE_OK;
+    push->lacks_results = more > 0 && share_check(core, scope, part, RESOURCE_STAGING, more,
+                                                  &reply->error) != CODE_OK;
+    if (!push->lacks_results)
+        reserve_results(core, part, more);
+    return reply->error.code;
 }
 
 void parts_restore_results(struct core *core, struct part *part)
@@ -192,6 +197,30 @@ void draft_free(struct draft *draft)
     draft->part = NULL;
 }
 
+static void forget_stored(struct core *core, const struct part *part)
+{
+    for (int r = 0; r < STORED_COUNT; r++)
+        core->stored_peak[r] -= part->stored_peak[r];
+}
+
+/* Adds the part that the event asks for, if there is room for it. */
+static enum code admit_part(struct core *core, const struct event *event, struct part *part,
+                            bool is_first, struct reply *reply)
+{
+    const struct scope *scope = &event->peer->scope;
+    const uint64_t lists = part->tape_bytes + rounds_overhead(part);
+    struct error *error = &reply->error;
+    if (check_results(core, scope, part, needed_results(part, 0), reply) != CODE_OK ||
+        (is_first && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
+        share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK ||
+        record_part_fits(core, part, error) != CODE_OK ||
+        record_charge_part(core, scope, part, error) != CODE_OK ||
+        parts_add(core, event->spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
+            CODE_OK)
+        forget_stored(core, part);
+    return error->code;
+}
+
 /* Returns a new part, or the one that exists with the same spec. NULL: see the error. */
 static struct part *find_or_create(struct core *core, const struct event *event,
                                    struct reply *reply)
@@ -201,8 +230,8 @@ static struct part *find_or_create(struct core *core, const struct event *event,
     struct draft own = {.part = NULL};
     struct draft *draft = event->draft == NULL ? &own : event->draft;
     struct job *job = core_find_job(core, spec->job);
-    if (job != NULL)
-        job_goes_on(job, spec->helper);
+    if (job != NULL && share_resume(core, &event->peer->scope, job, spec->helper, error) != CODE_OK)
+        return NULL;
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
     if (known != NULL && part_compare(known, spec, error) == CODE_OK)
         return known;
@@ -224,10 +253,7 @@ static struct part *find_or_create(struct core *core, const struct event *event,
     }
     struct part *part = draft->part;
     draft->part = NULL;
-    if (check_results(core, part, needed_results(part, 0), reply) != CODE_OK ||
-        record_part_fits(core, part, error) != CODE_OK ||
-        parts_add(core, spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
-            CODE_OK) {
+    if (admit_part(core, event, part, job == NULL, reply) != CODE_OK) {
         part_unref(part);
         return NULL;
     }
@@ -265,6 +291,7 @@ void parts_remove(struct core *core, struct part *part)
     list_remove(&part->of_job);
     core->reserved_result_bytes -= part->result_bytes;
     core->kept_record_bytes -= record_room_kept(part);
+    forget_stored(core, part);
     core->stats.parts--;
     if (--job->n_parts > 0)
         return;

@@ -36,6 +36,12 @@ enum {
  * exist already. So no job can stop the others. */
 #define KEPT_FOR_OTHERS(bytes) ((bytes) / 8)
 
+/* What the jobs of one token may have of the bytes that other jobs leave: see core/shares.h. */
+#define SHARE_OF(bytes) ((bytes) / 3 * 2)
+
+/* Records that are not over. The log grows to a multiple of them, and has 4 GiB at most. */
+#define LIMIT_LOG_BYTES (UINT64_C(1) << 30)
+
 enum {
     LIMIT_JOBS = 4096,
     LIMIT_PARTS = 1024, /* of a job */
@@ -82,6 +88,7 @@ enum {
 #define LIMIT_KEYS_PER_ROUND         (UINT32_C(1) << 22) /* accepted pushes */
 #define LIMIT_CONTRIBUTIONS_PER_NODE UINT32_MAX
 enum {
+    LATE_WORKER_MS = 60000, /* other jobs wait this long for the staging of a silent round */
     IN_PLACE_WAIT_MS = 100 /* a push that could be folded in place waits this long for the others */
 };
 

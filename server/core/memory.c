@@ -1,14 +1,6 @@
-/* One memory for the tensors of all jobs: the sums that parts have reserved, the pushes that are
- * not folded yet, and the buffers of clients. Each may use what the others leave. An eighth is kept
- * for pushes. */
-#include <stdatomic.h>
-
+/* One memory for the tensors of all jobs: the sums that parts have reserved, and the pushes that
+ * are not folded yet. Each may use what the other leaves. An eighth is kept for pushes. */
 #include "core/state.h"
-
-static uint64_t left_of(uint64_t bytes, uint64_t used)
-{
-    return used < bytes ? bytes - used : 0;
-}
 
 /* Everything but pushes. */
 static uint64_t memory_used(const struct core *core)
@@ -16,8 +8,6 @@ static uint64_t memory_used(const struct core *core)
     uint64_t used = pool_used(core->results);
     if (used < core->reserved_result_bytes)
         used = core->reserved_result_bytes;
-    if (core->config.shared != NULL)
-        used += atomic_load(&core->config.shared->bytes_used);
     return used + core->retired_bytes;
 }
 

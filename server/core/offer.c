@@ -206,6 +206,17 @@ static bool charge_lists(struct push *push)
     return push->list_bytes > 0;
 }
 
+/* The keys of many pushes need more than the part has reserved. */
+static enum code check_shares(struct core *core, const struct scope *scope, struct push *push,
+                              struct error *error)
+{
+    const struct part *part = push->part;
+    if (part->used_bytes > part->reserved_bytes && !push->repeats &&
+        share_check(core, scope, part, RESOURCE_LISTS, 0, error) != CODE_OK)
+        return error->code;
+    return record_charge_push(core, scope, push, error);
+}
+
 static enum code begin_intake(struct core *core, const struct event *event, struct push *push,
                               struct error *error)
 {
@@ -218,6 +229,8 @@ static enum code begin_intake(struct core *core, const struct event *event, stru
                          "the body of %" PRIu64 " bytes can never fit the staging of %" PRIu64
                          " bytes (--memory)",
                          push->body_bytes, core->config.staging_bytes);
+    else if (check_shares(core, &event->peer->scope, push, error) != CODE_OK)
+        code = error->code;
     else if (!charge_lists(push))
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the pushes that are arriving have too many tensors (--memory)");
@@ -268,7 +281,9 @@ static enum code check_offer(struct core *core, struct update *update, const str
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the push has %zu tensors; the limit is %d", offer->n_contributions,
                          LIMIT_NODES);
-    job_goes_on(part->job, part->helper);
+    const struct scope *scope = &event->peer->scope;
+    if (share_resume(core, scope, part->job, part->helper, error) != CODE_OK)
+        return error->code;
     traces_heard(part, event->peer, offer->worker, event->now_ms);
     if (check_weight(part, offer->weight, error) != CODE_OK)
         return error->code;
@@ -297,8 +312,10 @@ static enum code check_offer(struct core *core, struct update *update, const str
     if (code == CODE_OK && *repeated == NULL)
         code = check_contributions(part, round, offer, &summary, error);
     if (code == CODE_OK && summary.n_terms > 0 && !probe.repeats)
-        code = parts_reserve_results(core, part, reply);
-    if (code != CODE_OK || *repeated != NULL)
+        code = parts_reserve_results(core, scope, &probe, reply);
+    if (probe.lacks_results) /* staging.c tries again */
+        error_clear(error);
+    else if (code != CODE_OK || *repeated != NULL)
         return code;
     if (offer->skip > 0) {
         interrupted_continue(core, update, event, &probe, &reply->received);

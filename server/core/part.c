@@ -179,8 +179,7 @@ void part_ref(struct part *part)
     part->refs++;
 }
 
-/* What the part takes from the budget. */
-static uint64_t overhead_bytes(const struct part *part)
+uint64_t part_overhead_bytes(const struct part *part)
 {
     bool exceeds = part->used_bytes > part->reserved_bytes;
     return part->tape_bytes + (exceeds ? part->used_bytes : part->reserved_bytes);
@@ -206,9 +205,9 @@ enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget,
 
 bool part_charge(struct part *part, uint64_t bytes)
 {
-    uint64_t before = overhead_bytes(part);
+    uint64_t before = part_overhead_bytes(part);
     part->used_bytes += bytes;
-    uint64_t more = overhead_bytes(part) - before;
+    uint64_t more = part_overhead_bytes(part) - before;
     if (more == 0)
         return true;
     uint64_t beyond = part->job->unreserved_bytes + more;
@@ -223,9 +222,9 @@ bool part_charge(struct part *part, uint64_t bytes)
 
 void part_discharge(struct part *part, uint64_t bytes)
 {
-    uint64_t before = overhead_bytes(part);
+    uint64_t before = part_overhead_bytes(part);
     part->used_bytes -= bytes;
-    uint64_t less = before - overhead_bytes(part);
+    uint64_t less = before - part_overhead_bytes(part);
     if (less == 0)
         return;
     budget_discharge(part->budget, less);
@@ -238,7 +237,7 @@ void part_unref(struct part *part)
         return;
     must(list_empty(&part->rounds) && list_empty(&part->spare) && part->used_bytes == 0);
     if (part->budget != NULL)
-        budget_discharge(part->budget, overhead_bytes(part));
+        budget_discharge(part->budget, part_overhead_bytes(part));
     list_remove(&part->turn);
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);

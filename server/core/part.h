@@ -7,6 +7,7 @@
 #include "base/must.h"
 #include "core/record.h"
 #include "core/requests.h"
+#include "core/shares.h"
 #include "core/watch.h"
 #include "fold/fold.h"
 #include "fold/tape.h"
@@ -70,6 +71,9 @@ struct part {
     struct list spare;    /* struct results, for later rounds */
     struct record record; /* RECORD_PART, RECORD_ENDED or RECORD_GONE */
 
+    uint64_t stored[STORED_COUNT];      /* bytes that a store keeps, by enum resource */
+    uint64_t stored_peak[STORED_COUNT]; /* counts in the share, so a steady part is never refused */
+
     /* Memory for everything but tensors. */
     struct budget *budget;   /* NULL: nothing is reserved */
     uint64_t tape_bytes;     /* of the nodes, retired_pushes and members */
@@ -107,6 +111,9 @@ MUST_USE enum code part_compare(const struct part *part, const struct part_spec 
  * budget has too little left. */
 MUST_USE enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget,
                                 struct error *error);
+
+/* What the part takes from the budget. */
+uint64_t part_overhead_bytes(const struct part *part);
 
 /* Charges the budget for a round, or for keys. A part can use all that it has reserved. Beyond
  * that, its job gets at most as much as it leaves to others. False: that is too little. */

@@ -82,6 +82,8 @@ void push_end(struct core *core, struct push *push)
         pool_discharge(core->staging, push->own_bytes);
         push->part->job->staged_bytes -= push_cost(push);
     }
+    for (int r = 0; r < STORED_COUNT; r++)
+        push->part->stored[r] -= push->stored[r];
     sources_free(push->sources, push->n_sources);
     free(push->scalars);
     list_remove(&push->link);

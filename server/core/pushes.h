@@ -16,19 +16,21 @@ struct push {
     uint32_t worker;
     uint32_t ignored; /* contributions to frozen nodes */
     bool final;
-    bool repeats; /* the key was used: the tensors are only compared with those of print */
-    bool sampled; /* print.checksum is complete */
+    bool repeats;       /* the key was used: the tensors are only compared with those of print */
+    bool lacks_results; /* the part has not reserved memory for its sums yet */
+    bool sampled;       /* print.checksum is complete */
     struct key_print print;
     struct in_place *in_place;     /* where the push waits or is being folded */
     struct pinned_source *sources; /* where to copy the tensors from; NULL: they are the body */
     size_t n_sources;
     unsigned char *body; /* staging */
     uint64_t body_bytes;
-    uint64_t own_bytes;          /* of this structure, the terms and an inlined body */
-    uint64_t list_bytes;         /* charged to the part for long lists, while the push arrives */
-    bool granted;                /* charged to the staging budget */
-    bool without_body;           /* folded in place */
-    struct kept_scalar *scalars; /* until the push counts; NULL: none */
+    uint64_t own_bytes;            /* of this structure, the terms and an inlined body */
+    uint64_t list_bytes;           /* charged to the part for long lists, while the push arrives */
+    uint64_t stored[STORED_COUNT]; /* bytes in part.stored, until the round takes them over */
+    bool granted;                  /* charged to the staging budget */
+    bool without_body;             /* folded in place */
+    struct kept_scalar *scalars;   /* until the push counts; NULL: none */
     uint32_t n_scalars;
     uint32_t place; /* of the worker in the round's traces, once the push counts */
     uint32_t n_terms;

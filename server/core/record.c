@@ -52,12 +52,14 @@ enum code record_part_fits(const struct core *core, const struct part *part, str
     return need_room(core, part, bytes + record_room_kept(part), error);
 }
 
+static uint64_t push_room(const struct push *push)
+{
+    return RECORD_OWN_BYTES + push->n_terms * sizeof(struct term) + tensor_room(push->body_bytes);
+}
+
 enum code record_push_fits(const struct core *core, const struct push *push, struct error *error)
 {
-    return need_room(core, push->part,
-                     RECORD_OWN_BYTES + push->n_terms * sizeof(struct term) +
-                         tensor_room(push->body_bytes),
-                     error);
+    return need_room(core, push->part, push_room(push), error);
 }
 
 enum code record_pushes_fit(const struct core *core, const struct part *part, uint64_t n,
@@ -69,4 +71,48 @@ enum code record_pushes_fit(const struct core *core, const struct part *part, ui
 enum code record_end_fits(const struct core *core, const struct part *part, struct error *error)
 {
     return need_room(core, part, record_room_of_end(part), error);
+}
+
+/* -- Shares -- */
+
+static enum code charge_stored(struct core *core, const struct scope *scope, struct part *part,
+                               const uint64_t bytes[static STORED_COUNT], struct error *error)
+{
+    uint64_t more[STORED_COUNT];
+    for (enum resource r = 0; r <= RESOURCE_DISK; r++) {
+        more[r] = left_of(part->stored[r] + bytes[r], part->stored_peak[r]);
+        if (more[r] > 0 && share_check(core, scope, part, r, more[r], error) != CODE_OK)
+            return CODE_RESOURCE_EXHAUSTED;
+    }
+    for (int r = 0; r < STORED_COUNT; r++) {
+        part->stored[r] += bytes[r];
+        part->stored_peak[r] += more[r];
+        core->stored_peak[r] += more[r];
+    }
+    return CODE_OK;
+}
+
+/* The nodes, the last push of each worker, and the sums of all rounds. */
+enum code record_charge_part(struct core *core, const struct scope *scope, struct part *part,
+                             struct error *error)
+{
+    const uint64_t rounds = part->rules.retain_rounds + 2;
+    const bool copies = core->config.store_copies && part->rules.carry;
+    const uint64_t bytes[] = {
+        [RESOURCE_LOG] = 2 * part->tape_bytes + rounds * record_room_kept(part),
+        [RESOURCE_DISK] = copies ? rounds * part->grads_bytes + 2 * part->rests_bytes : 0};
+    return is_recorded(core, part) ? charge_stored(core, scope, part, bytes, error) : CODE_OK;
+}
+
+enum code record_charge_push(struct core *core, const struct scope *scope, struct push *push,
+                             struct error *error)
+{
+    if (!is_recorded(core, push->part) || push->repeats)
+        return CODE_OK;
+    const uint64_t bytes[] = {[RESOURCE_LOG] = push_room(push),
+                              [RESOURCE_DISK] = core->config.store_copies ? push->body_bytes : 0};
+    const enum code code = charge_stored(core, scope, push->part, bytes, error);
+    if (code == CODE_OK)
+        memcpy(push->stored, bytes, sizeof bytes);
+    return code;
 }

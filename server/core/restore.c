@@ -10,6 +10,8 @@
 
 #include "core/state.h"
 
+static const struct scope all_jobs = {.n = 0}; /* what an earlier core had is never refused */
+
 static enum code no_memory(struct error *error)
 {
     return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
@@ -49,6 +51,7 @@ static enum code restore_part(struct core *core, const struct record *record, ui
         return code;
     }
     job_goes_on(part->job, part->helper);
+    record_charge_part(core, &all_jobs, part, error);
     /* The store keeps room for the end of the part. */
     return record_pushes_fit(core, part, 0, error);
 }
@@ -80,6 +83,7 @@ static enum code restore_push(struct core *core, const struct record *record, st
         push->terms[i].push = push;
         push->terms[i].next = NULL;
     }
+    record_charge_push(core, &all_jobs, push, error);
     push_restore_staging(core, push, record->push.body);
     if (n_terms > 0)
         parts_restore_results(core, round->part);

@@ -239,7 +239,9 @@ void results_retire(struct core *core, struct results *results)
         return;
     uint64_t cost = pool_cost(results->bytes);
     const bool unread = results->views == 0 && results->refs > 1; /* a reply reads from them */
-    if (unread && cost > lendable_bytes(core))
+    if (unread &&
+        (cost > lendable_bytes(core) ||
+         core->unread_bytes + 2 * cost > memory_for_readers(core))) /* half is for others */
         return;
     if (unread) {
         core->unread_bytes += cost;

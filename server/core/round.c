@@ -188,6 +188,8 @@ void round_free(struct core *core, struct round *round)
         end_closing(core, round);
     part_discharge(round->part, round->keys.n_buckets * (uint64_t)KEY_BYTES);
     keys_free(&round->keys);
+    for (int r = 0; r < STORED_COUNT; r++)
+        round->part->stored[r] -= round->stored[r];
     results_retire(core, round->results);
     results_unref(core, round->results);
     results_unref(core, round->rests);
@@ -364,6 +366,10 @@ const struct key *round_count_push(struct round *round, const struct push *push)
 void round_take_push(struct core *core, struct round *round, struct push *push, uint64_t now_ms)
 {
     uint32_t worker = push->worker;
+    for (int r = 0; r < STORED_COUNT; r++) {
+        round->stored[r] += push->stored[r];
+        push->stored[r] = 0;
+    }
     traces_push(round->traces, push, now_ms);
     bool all_final = push->final && set_final(core, round, worker, now_ms);
     bool held = has_quorum_rule(round->part) && !round_worker_final(round, worker);

@@ -23,8 +23,9 @@ struct round {
     uint64_t opened_ms;
     uint64_t closing_ms;
     uint64_t closed_ms;
-    uint64_t pushes; /* accepted */
-    uint64_t bytes;  /* bodies of accepted pushes */
+    uint64_t pushes;               /* accepted */
+    uint64_t bytes;                /* bodies of accepted pushes */
+    uint64_t stored[STORED_COUNT]; /* bytes in part.stored, for accepted pushes */
 
     uint64_t *final;  /* one bit for each worker that is final */
     uint64_t *pushed; /* one bit for each worker with an accepted push */

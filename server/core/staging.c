@@ -9,9 +9,15 @@
  *
  * If the first waiting push does not fit, interrupted pushes are dropped, and then jobs that have
  * ended. Then staged pushes are folded early, and then expendable parts are deleted. If nothing can
- * free staging, the push is refused: it would wait for ever. */
+ * free staging, the push is refused: it would wait for ever. But a job that has less there than
+ * another one first waits for the late workers of that job.
+ *
+ * A push that exceeds the share of its token (shares.h) delays no push of another token. */
+#include <string.h>
+
 #include "core/interrupted.h"
 #include "core/state.h"
+#include "core/traces.h"
 
 /* A repeated push is only compared. An empty one may be the final push that lets others go on. So
  * both overtake all pushes that wait. */
@@ -48,6 +54,32 @@ static bool push_fits(const struct core *core, const struct push *push, bool mod
     return needs_no_staging(push) || ((little || !modest) && used <= max && cost <= max - used);
 }
 
+/* The first push of a part also reserves memory for the sums here, if it has not done so yet. If a
+ * scope exceeds its share, its later pushes wait without a further check. */
+static bool is_within_share(struct core *core, struct peer *peer)
+{
+    struct reply *reply = &peer->intake.reply; /* gets the reason */
+    const struct scope *scope = &peer->scope;
+    const struct scope *over = core->over_share;
+    struct push *push = peer->intake.push;
+    if (scope->n == 0 || needs_no_staging(push))
+        return true;
+    if (over != NULL && over->n == scope->n && memcmp(over->job, scope->job, scope->n) == 0)
+        return false;
+    error_clear(&reply->error);
+    if ((!push->lacks_results || parts_reserve_results(core, scope, push, reply) == CODE_OK) &&
+        share_check(core, scope, push->part, RESOURCE_STAGING, push_cost(push), &reply->error) ==
+            CODE_OK)
+        return true;
+    core->over_share = scope;
+    return false;
+}
+
+static struct peer *first_waiting(const struct part *part)
+{
+    return list_entry(list_entry(part->waiting.next, struct intake, wait), struct peer, intake);
+}
+
 /* A job gets at most as much as it leaves for the guarantees of others. */
 static void raise_guarantee(struct core *core, struct job *job)
 {
@@ -79,9 +111,8 @@ static bool grant_staging(struct core *core, struct update *update, struct peer 
 /* Grants staging to the first push of the part, if it fits. Then it is the turn of others. */
 static bool grant_first(struct core *core, struct update *update, struct part *part, bool modest)
 {
-    struct intake *intake = list_entry(list_first(&part->waiting), struct intake, wait);
-    if (!push_fits(core, intake->push, modest) ||
-        !grant_staging(core, update, list_entry(intake, struct peer, intake)))
+    struct peer *peer = first_waiting(part);
+    if (!push_fits(core, peer->intake.push, modest) || !grant_staging(core, update, peer))
         return false;
     list_remove(&part->turn);
     if (!list_empty(&part->waiting))
@@ -94,38 +125,81 @@ static void grant_modest(struct core *core, struct update *update)
 {
     list_each (turn, &core->staging_queue) {
         struct part *part = list_entry(turn, struct part, turn);
-        while (!list_empty(&part->waiting) && grant_first(core, update, part, true))
+        while (!list_empty(&part->waiting) && is_within_share(core, first_waiting(part)) &&
+               grant_first(core, update, part, true))
             ;
     }
 }
 
-void staging_grant(struct core *core, struct update *update)
+/* Returns the most staging that a job has whose last push is recent: its late workers may still
+ * come. Sets when that ends. */
+static uint64_t most_staged_lately(struct core *core, uint64_t now_ms)
 {
-    struct list *turn;
-    while ((turn = list_first(&core->staging_queue)) != NULL) {
-        struct part *part = list_entry(turn, struct part, turn);
-        struct list *first = list_first(&part->waiting);
-        if (first == NULL) {
-            list_remove(turn);
-        } else if (grant_first(core, update, part, false) || interrupted_end_first(core)) {
-            continue;
-        } else if (memory_ended_job(core, UINT64_MAX) != NULL) {
-            core->push_needs_memory = true;
-            return;
-        } else if (schedule_early(core, update)) {
-            grant_modest(core, update);
-            return;
-        } else if (memory_expendable_part(core) != NULL) {
-            core->push_needs_memory = true;
-            return;
-        } else {
-            struct intake *intake = list_entry(first, struct intake, wait);
-            bool fits = push_fits(core, intake->push, false);
-            intake_refuse(core, update, list_entry(intake, struct peer, intake),
-                          CODE_RESOURCE_EXHAUSTED,
-                          fits ? "memory for the body is exhausted"
-                               : "the staging is full and nothing in progress can free it "
-                                 "(--memory)");
+    uint64_t most = 0;
+    list_each (link, &core->parts) {
+        const struct part *part = list_entry(link, struct part, link);
+        const struct round *round = round_open(part);
+        const uint64_t until_ms = round->traces->pushed_ms + LATE_WORKER_MS;
+        if (round->pushes > 0 && now_ms < until_ms && part->job->staged_bytes > most) {
+            most = part->job->staged_bytes;
+            core->staging_wake_ms = until_ms;
         }
     }
+    return most;
+}
+
+/* The first push of the part exceeds its share. It waits behind all others, if staging can become
+ * free. */
+static void put_off(struct core *core, struct update *update, struct part *part, struct list *later)
+{
+    if (!list_empty(later) || schedule_early(core, update)) {
+        list_remove(&part->turn);
+        list_append(later, &part->turn);
+        return;
+    }
+    struct peer *peer = first_waiting(part);
+    const struct error why = peer->intake.reply.error;
+    core->over_share = NULL;
+    if (!interrupted_end_first(core))
+        intake_refuse(core, update, peer, why.code, why.message);
+}
+
+void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
+{
+    struct list *turn;
+    struct list later; /* struct part.turn: parts that let all others go first */
+    uint64_t most = 0;
+    list_init(&later);
+    core->over_share = NULL;
+    core->staging_wake_ms = NO_WAKE;
+    while ((turn = list_first(&core->staging_queue)) != NULL) {
+        struct part *part = list_entry(turn, struct part, turn);
+        if (list_empty(&part->waiting)) {
+            list_remove(turn);
+        } else if (!is_within_share(core, first_waiting(part))) {
+            put_off(core, update, part, &later);
+        } else if (grant_first(core, update, part, false) || interrupted_end_first(core)) {
+            continue;
+        } else if (part->job->staged_bytes < most) {
+            list_remove(turn);
+            list_append(&later, turn);
+        } else if (memory_ended_job(core, UINT64_MAX) != NULL) {
+            core->push_needs_memory = true;
+            break;
+        } else if (schedule_early(core, update)) {
+            grant_modest(core, update);
+            break;
+        } else if (memory_expendable_part(core) != NULL) {
+            core->push_needs_memory = true;
+            break;
+        } else if ((most = most_staged_lately(core, now_ms)) <= part->job->staged_bytes) {
+            struct peer *peer = first_waiting(part);
+            intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
+                          push_fits(core, peer->intake.push, false)
+                              ? "memory for the body is exhausted"
+                              : "the staging is full and nothing in progress can free it "
+                                "(--memory)");
+        }
+    }
+    list_move(&core->staging_queue, &later);
 }

@@ -7,7 +7,7 @@
  *   schedule.c                                decides what is folded, and closes rounds
  *   commit.c, pulls.c, interrupted.c          count a push, answer a pull, continue a push
  *   intake.c, in_place.c, batch.c             the ways of a push to its fold
- *   push_check.c, round.c, pushes.c, results.c, record.c, reply.c, memory.c */
+ *   push_check.c, round.c, pushes.c, results.c, record.c, reply.c, shares.c, memory.c */
 #pragma once
 
 #include "base/heap.h"
@@ -38,6 +38,7 @@ struct core {
     uint64_t reserved_result_bytes;        /* for the rounds of all parts: part.result_bytes */
     uint64_t guaranteed_bytes;             /* staging of all jobs: job.guaranteed_bytes */
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
+    uint64_t stored_peak[STORED_COUNT];    /* of all parts: part.stored_peak */
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
     uint64_t n_segments;
     uint64_t segments_made;
@@ -50,10 +51,12 @@ struct core {
     struct list job_buckets[JOB_BUCKETS]; /* struct job.bucket, by name */
     struct list parts;                    /* struct part.link, oldest first */
 
-    struct list staging_queue; /* struct part.turn: parts with pushes that wait for staging */
-    bool push_needs_memory;    /* the next step deletes an ended job or an expendable part */
-    struct list interrupted;   /* struct interrupted.link */
-    struct list due_rounds;    /* struct round.due: rounds that may have something to fold */
+    struct list staging_queue;      /* struct part.turn: parts with pushes that wait for staging */
+    bool push_needs_memory;         /* the next step deletes an ended job or an expendable part */
+    uint64_t staging_wake_ms;       /* until when pushes wait for the late workers of another job */
+    const struct scope *over_share; /* in staging_grant(): its pushes wait; NULL: none is known */
+    struct list interrupted;        /* struct interrupted.link */
+    struct list due_rounds;         /* struct round.due: rounds that may have something to fold */
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
     struct heap in_place_waits; /* struct in_place.deadline */
@@ -68,6 +71,11 @@ struct core {
     unsigned closing;        /* rounds */
     struct core_stats stats; /* core_stats() adds the state of the budgets */
 };
+
+static inline uint64_t left_of(uint64_t bytes, uint64_t used)
+{
+    return used < bytes ? bytes - used : 0;
+}
 
 /* False: no store hears of the part. */
 static inline bool is_recorded(const struct core *core, const struct part *part)
@@ -116,6 +124,13 @@ enum code record_refuse(struct error *error);
 
 enum code record_part_fits(const struct core *core, const struct part *part, struct error *error);
 enum code record_push_fits(const struct core *core, const struct push *push, struct error *error);
+
+/* Counts what a store keeps of a new part or of a push, if the share of the scope has room. Else
+ * returns CODE_RESOURCE_EXHAUSTED. */
+enum code record_charge_part(struct core *core, const struct scope *scope, struct part *part,
+                             struct error *error);
+enum code record_charge_push(struct core *core, const struct scope *scope, struct push *push,
+                             struct error *error);
 
 /* For pushes without a body. */
 enum code record_pushes_fit(const struct core *core, const struct part *part, uint64_t n,
@@ -212,7 +227,7 @@ static inline void staging_wait_all(struct core *core, struct part *part, struct
 }
 
 /* Grants staging to waiting pushes. Parts take turns. Refuses those that would wait for ever. */
-void staging_grant(struct core *core, struct update *update);
+void staging_grant(struct core *core, struct update *update, uint64_t now_ms);
 
 /* -- jobs.c -- */
 
@@ -232,8 +247,10 @@ MUST_USE enum code parts_add(struct core *core, const char *job, struct part *pa
 
 /* Reserves memory for the sums of all rounds that the part may have at the same time, before its
  * first contribution. So no fold waits for the memory of another part, and a part that nobody uses
- * keeps no memory from others. CODE_RESOURCE_EXHAUSTED: other parts have reserved too much. */
-MUST_USE enum code parts_reserve_results(struct core *core, struct part *part, struct reply *reply);
+ * keeps no memory from others. CODE_RESOURCE_EXHAUSTED: other parts have reserved too much. If the
+ * reason is only that the staging is too full for now, push.lacks_results is set. */
+MUST_USE enum code parts_reserve_results(struct core *core, const struct scope *scope,
+                                         struct push *push, struct reply *reply);
 
 /* The same for a restored contribution or sum. Without results, no round of the part could ever
  * close, so the budget grows if it is too small. */

@@ -45,6 +45,7 @@ enum code authorize_hello(struct connection *c, const char *token, struct error 
     const struct visitor *v = &c->visitor;
     char may[RIGHTS_TEXT_MAX];
     enum code code = admit(c, token, error);
+    c->peer.scope = (struct scope){v->rights.job, v->scope_bytes};
     if (code == CODE_OK && c->must_authenticate && log_takes(c->net->config.log, LOG_LEVEL_INFO))
         log_info(c->net->config.log, LOG_GROUP_ACCESS, "admitted",
                  LOG_TEXT("who", log_if_set(v->note)), LOG_TEXT("token", log_if_set(v->id)),

@@ -268,7 +268,7 @@ static void divide_memory(struct server_options *o, uint64_t given, uint64_t mac
                            : sixteenth / 2 < enough ? enough
                                                     : sixteenth / 2;
     o->tensor_bytes = o->staging_bytes = o->result_bytes = 14 * sixteenth - 2 * lists;
-    o->shared_bytes = 4 * sixteenth;
+    o->shared_bytes = o->tensor_bytes; /* extra: the system charges whoever writes a page first */
     o->accumulator_bytes = 2 * sixteenth;
     o->job_bytes = lists;
     o->connection_bytes = lists;

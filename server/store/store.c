@@ -18,6 +18,7 @@
 #include <linux/magic.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/param.h>
 #include <sys/stat.h>
 #include <sys/vfs.h>
 #include <time.h>
@@ -63,6 +64,23 @@ uint64_t store_capacity(const char *path)
     return !find_system(path, &system) || system.f_type != TMPFS_MAGIC || system.f_blocks == 0
                ? UINT64_MAX
                : system.f_blocks * (uint64_t)system.f_bsize;
+}
+
+/* The log grows to four times its records before it is copied, and a disk store has it in memory,
+ * too. The file of bodies can be twice as long as the bodies. */
+void store_divide(const char *path, struct core_config *config)
+{
+    struct statfs system;
+    struct stat tensors;
+    char name[PATH_MAX];
+    uint64_t room = store_capacity(path);
+    snprintf(name, sizeof name, "%s/tensors", path);
+    if (is_on_disk(path) && find_system(path, &system))
+        room = system.f_bavail * (uint64_t)system.f_bsize +
+               (stat(name, &tensors) == 0 ? (uint64_t)tensors.st_size : 0);
+    const uint64_t log = MIN(room / 32, config->memory_bytes / 8);
+    config->log_bytes = MIN(log, LIMIT_LOG_BYTES);
+    config->disk_bytes = room / 16 * 7;
 }
 
 struct store *store_new(const char *path)

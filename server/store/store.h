@@ -49,6 +49,9 @@ struct store *memory_store_new(void);
  * unknown. */
 uint64_t store_capacity(const char *path);
 
+/* Sets config->log_bytes and config->disk_bytes from the room that the directory has now. */
+void store_divide(const char *path, struct core_config *config);
+
 /* Makes a store for the directory, which is not touched yet. NULL: no memory. */
 struct store *store_new(const char *path);
 

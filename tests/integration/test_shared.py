@@ -214,21 +214,21 @@ class Buffers(SharedCase):
             self.assertIsNotNone(self.expect(self.local.wait(id), OK).fd)
 
     def test_buffers_and_their_bytes_are_limited(self):
-        self.add(32 << 20, 1)
-        self.add(32 << 20, 2)
-        reply = self.add(32 << 20, 3, RESOURCE_EXHAUSTED, conn=self.connect_local())
+        self.add(96 << 20, 1)
+        self.add(96 << 20, 2)
+        reply = self.add(96 << 20, 3, RESOURCE_EXHAUSTED, conn=self.connect_local())
         self.assertRegex(reply.message, "--memory")
         self.expect(self.local.call("drop_buffer", buffer=2), OK)
-        self.add(32 << 20, 2)
+        self.add(96 << 20, 2)
         self.expect(self.local.call("drop_buffer", buffer=1), OK)
         for number in range(3, 258):
             self.add(1, number)
         self.add(1, 258, RESOURCE_EXHAUSTED)
         other = self.connect_local()
-        self.local.close()  # the server then unmaps 32 MiB
+        self.local.close()  # the server then unmaps 96 MiB
 
         def added():
-            return other.call("add_buffer", buffer=1, bytes=64 << 20).code == OK
+            return other.call("add_buffer", buffer=1, bytes=192 << 20).code == OK
 
         wait_until(added, "the budget is free again")
 

@@ -1,4 +1,6 @@
-"""check_size() of gradfold/torch/_servers.py: a model that is too large is refused at the start."""
+"""Models that are large for their server."""
+
+import threading
 
 import pytest
 from conftest import die_with_the_tests, list_of
@@ -6,8 +8,8 @@ from server import Server
 
 torch = pytest.importorskip("torch")
 
-import gradfold  # noqa: E402
-from loops import KINDS, train  # noqa: E402
+import gradfold.torch  # noqa: E402
+from loops import KINDS, run_workers, train  # noqa: E402
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -18,3 +20,29 @@ def test_the_refusal_names_the_option_before_the_first_step(name, kind):
         with pytest.raises(gradfold.TooLarge, match="start gradfoldd with --max-body-bytes"):
             train(kind, list_of([server]), name, 0, 1, model, inner, 2, before=steps.append)
     assert not steps
+
+
+def test_three_trainings_at_a_time_share_memory_with_a_small_server(name):
+    """The proportions of GPT-2's smallest model and a server with 6 GiB, divided by 64."""
+    trainings, steps = 3, 4
+    everybody = threading.Barrier(2 * trainings)
+
+    def work(number):
+        job, rank = divmod(number, 2)
+        model = torch.nn.ParameterList(torch.zeros(124_000_000 // 64 // 12) for _ in range(12))
+        inner = torch.optim.SGD(model.parameters(), lr=1.0)
+        try:
+            with gradfold.torch.DistributedOptimizer(inner, model, list_of([server]), rank=rank,
+                                                     job=f"{name}-{job}", world_size=2) as opt:
+                for _ in range(steps):
+                    opt.zero_grad()
+                    sum(p.sum() for p in model).backward()
+                    opt.step()
+                    everybody.wait()
+        except BaseException:
+            everybody.abort()
+            raise
+        return model[0][0].item()
+
+    with Server("--memory", "86MiB", unix=True, preexec=die_with_the_tests) as server:
+        assert run_workers(2 * trainings, work) == [-steps] * 2 * trainings

@@ -1,5 +1,6 @@
 /* Checks that do not depend on the event: after each step, and at the end of a history. */
 #include <inttypes.h>
+#include <sys/param.h>
 
 #include "core/round.h"
 #include "sim.h"
@@ -101,12 +102,27 @@ static void check_quiet(struct sim *sim, const struct core_stats *s)
     }
 }
 
+/* True if each job with a waiting push has less staging than another one, and the wait will end. */
+static bool wait_for_other_jobs(const struct sim *sim)
+{
+    uint64_t most = 0;
+    uint64_t most_waiting = 0;
+    for (const struct job *job = NULL; (job = core_next_job(sim->core, job)) != NULL;)
+        for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;) {
+            most = MAX(most, job->staged_bytes);
+            if (!list_empty(&part->waiting))
+                most_waiting = MAX(most_waiting, job->staged_bytes);
+        }
+    return most_waiting < most && sim->update.wake_at_ms <= sim->now_ms + LATE_WORKER_MS;
+}
+
 /* A push may only wait for staging while something can free staging or close its round. */
 static void check_waiting_pushes(struct sim *sim, const struct core_stats *s)
 {
     if (s->pushes_waiting_in_place > 0 && sim->update.wake_at_ms > sim->now_ms + IN_PLACE_WAIT_MS)
         sim_fail(sim, "pushes wait for an in-place fold, but the core needs no tick");
-    if (s->pushes_waiting == 0 || s->bodies_receiving > 0 || s->pushes_waiting_in_place > 0)
+    if (s->pushes_waiting == 0 || s->bodies_receiving > 0 || s->pushes_waiting_in_place > 0 ||
+        wait_for_other_jobs(sim))
         return;
     for (struct model_job *job = sim->model.jobs; job != NULL; job = job->next)
         if (!job->deleted && (model_open(job)->grace_at_ms != NO_WAKE ||

@@ -1,7 +1,6 @@
 /* One memory for the sums and the pushes of all jobs. */
 #include <stdio.h>
 
-#include "base/budget.h"
 #include "base/pool.h"
 #include "fixture.h"
 
@@ -12,17 +11,16 @@ enum {
 };
 
 static const uint64_t shape[] = {ELEMENTS};
-static struct budget shared; /* buffers of clients */
 
-static int setup_memory(void **state)
+static int setup_with(void **state, bool has_disk)
 {
     if (setup(state) != 0)
         return -1;
     struct fixture *f = *state;
     struct core_config config = rig_config();
     rig_free(&f->rig);
-    budget_init(&shared, MEMORY);
-    config.shared = &shared;
+    config.records = config.store_copies = has_disk;
+    config.log_bytes = config.disk_bytes = MEMORY;
     config.memory_bytes = config.staging_bytes = config.result_bytes = MEMORY;
     f->nodes[W].shape = shape;
     f->spec.rules.world_size = 1;
@@ -30,6 +28,16 @@ static int setup_memory(void **state)
         return -1;
     rig_advance(&f->rig, 1); /* no job can end at time 0 */
     return 0;
+}
+
+static int setup_memory(void **state)
+{
+    return setup_with(state, false);
+}
+
+static int setup_disk(void **state)
+{
+    return setup_with(state, true);
 }
 
 static enum code create(struct fixture *f, const char *job, uint32_t retain_rounds)
@@ -214,14 +222,178 @@ static void an_ended_job_is_deleted_before_a_request_is_answered(void **state)
     assert_int_equal(create(f, "job", 5), CODE_OK);
     assert_int_equal(push(f, "job", 0, true), CODE_OK);
     rig_end(&f->rig, 0, "job");
-    assert_true(budget_charge(&shared, MEMORY));
+    assert_int_equal(create(f, "next", 7), CODE_OK);
+    struct update update;
+    struct push_offer offer = offer_of("next", 0, false);
+    offer.skip = 1; /* only reserves memory for the sums */
+    core_step(
+        f->rig.core,
+        &(struct event){
+            .kind = EVENT_PUSH, .now_ms = f->rig.now_ms, .peer = f->rig.peers, .offer = &offer},
+        &update);
+    assert_int_equal(stats(f).jobs, 2);
     rig_close(&f->rig, 0, "job", 1);
     assert_int_equal(rig_last(&f->rig)->error.code, CODE_NOT_FOUND);
     assert_int_equal(f->rig.rounds_closed, 1);
-    budget_discharge(&shared, MEMORY);
 }
 
-#define TEST(f) cmocka_unit_test_setup_teardown(f, setup_memory, teardown)
+/* The job "full" has all staging, and waits for its worker 0. A push of another job is offered. */
+static void offer_behind_a_late_worker(struct fixture *f)
+{
+    struct push_offer offer = offer_of("other", 0, true);
+    const struct contribution w = offer.contributions[0];
+    const struct contribution three[] = {w, w, w};
+    assert_int_equal(create(f, "other", 1), CODE_OK);
+    f->spec.rules.world_size = 2;
+    f->spec.rules.quorum = 1;
+    assert_int_equal(create(f, "full", 1), CODE_OK);
+    for (uint64_t i = 0; push(f, "full", i, false) == CODE_OK; i++)
+        ;
+    offer.contributions = three;
+    offer.n_contributions = 3;
+    offer.body_bytes *= 3;
+    rig_offer(&f->rig, 1, &offer);
+    rig_advance(&f->rig, LATE_WORKER_MS - 1);
+    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_WAITING);
+}
+
+static void a_push_waits_for_the_staging_of_a_job_with_a_late_worker(void **state)
+{
+    struct fixture *f = *state;
+    offer_behind_a_late_worker(f);
+    rig_close(&f->rig, 0, "full", 0);
+    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_GRANTED);
+    rig_lose(&f->rig, 1);
+}
+
+static void a_push_is_refused_if_the_late_worker_of_another_job_never_comes(void **state)
+{
+    struct fixture *f = *state;
+    offer_behind_a_late_worker(f);
+    assert_int_equal(f->rig.wake_at_ms, f->rig.now_ms + 1);
+    rig_advance(&f->rig, 1);
+    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_NONE);
+    assert_int_equal(rig_last(&f->rig)->error.code, CODE_RESOURCE_EXHAUSTED);
+}
+
+/* -- The shares of tokens -- */
+
+static void use_token(struct fixture *f, const char *prefix)
+{
+    for (int p = 0; p < RIG_PEERS; p++)
+        f->rig.peers[p].scope = (struct scope){prefix, strlen(prefix)};
+}
+
+/* How many pushes of the open round the server accepts. */
+static int count_accepted(struct fixture *f, const char *job)
+{
+    int n = 0;
+    for (; n < 100 && push(f, job, (uint64_t)n, false) == CODE_OK; n++)
+        rig_forget(&f->rig);
+    return n;
+}
+
+static void a_token_gets_two_thirds_of_the_disk_that_others_leave(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    assert_int_equal(create(f, "x1", 1), CODE_OK);
+    assert_int_equal(create(f, "x2", 1), CODE_OK);
+    assert_int_equal(count_accepted(f, "x1"), 10); /* of 16 */
+    assert_non_null(strstr(rig_last(&f->rig)->error.message, "720896 bytes of the disk"));
+    assert_int_equal(count_accepted(f, "x2"), 0);
+    use_token(f, "y");
+    assert_int_equal(create(f, "y", 1), CODE_OK);
+    assert_int_equal(count_accepted(f, "y"), 4);
+}
+
+static void a_job_keeps_the_room_on_the_disk_that_it_has_needed(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    assert_int_equal(create(f, "x", 3), CODE_OK);
+    for (int round = 0; round < 5; round++)
+        assert_int_equal(push(f, "x", 0, true), CODE_OK);
+    use_token(f, "");
+    assert_int_equal(create(f, "all", 1), CODE_OK);
+    assert_int_equal(count_accepted(f, "all"), 100);
+    use_token(f, "x");
+    for (int round = 0; round < 5; round++)
+        assert_int_equal(push(f, "x", 0, true), CODE_OK);
+}
+
+static void ended_jobs_give_their_room_on_the_disk(void **state)
+{
+    static const char *const names[] = {"xa", "xb", "xc"};
+    struct fixture *f = *state;
+    use_token(f, "x");
+    for (int i = 0; i < 3; i++) {
+        assert_int_equal(create(f, names[i], 1), CODE_OK);
+        assert_int_equal(count_accepted(f, names[i]), 10);
+        rig_end(&f->rig, 0, names[i]);
+        assert_int_equal(stats(f).jobs, 1);
+    }
+}
+
+static void an_ended_job_goes_on_only_within_the_share(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    assert_int_equal(create(f, "x1", 1), CODE_OK);
+    assert_int_equal(push(f, "x1", 0, true), CODE_OK);
+    rig_end(&f->rig, 0, "x1");
+    assert_int_equal(create(f, "x2", 5), CODE_OK);
+    assert_int_equal(push(f, "x2", 0, true), CODE_OK);
+    assert_int_equal(push(f, "x1", 1, true), CODE_RESOURCE_EXHAUSTED);
+    rig_delete(&f->rig, 0, "x2");
+    assert_int_equal(push(f, "x1", 1, true), CODE_OK);
+}
+
+static void pushes_beyond_a_share_wait_and_delay_no_other_token(void **state)
+{
+    struct fixture *f = *state;
+    const int other = RIG_PEERS - 1;
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+    assert_int_equal(create(f, "y", 1), CODE_OK);
+    use_token(f, "x");
+    f->rig.peers[other].scope.job = f->rig.peers[other - 1].scope.job = "y";
+    for (int p = 0; p < RIG_PEERS; p++) {
+        struct push_offer offer = offer_of(f->rig.peers[p].scope.job, (uint64_t)p, false);
+        if (p == other)
+            rig_lose(&f->rig, other - 1);
+        rig_offer(&f->rig, p, &offer);
+    }
+    assert_int_equal(f->rig.peers[other - 2].intake.state, INTAKE_WAITING);
+    assert_int_equal(f->rig.peers[other].intake.state, INTAKE_GRANTED);
+    for (int p = RIG_PEERS - 1; p >= 0; p--)
+        rig_lose(&f->rig, p);
+}
+
+/* Otherwise pushes and sums together could take all memory. */
+static void sums_are_reserved_when_the_staging_of_the_token_has_room(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    assert_int_equal(create(f, "x1", 1), CODE_OK);
+    assert_int_equal(create(f, "x2", 3), CODE_OK);
+    for (int p = 1; p < 8; p++) {
+        struct push_offer offer = offer_of("x1", (uint64_t)p, false);
+        rig_offer(&f->rig, p, &offer);
+    }
+    const uint64_t used = stats(f).memory_used;
+    struct push_offer offer = offer_of("x2", 0, true);
+    rig_offer(&f->rig, 0, &offer);
+    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_WAITING);
+    assert_int_equal(stats(f).memory_used, used);
+    for (int p = 1; p < 8; p++)
+        rig_lose(&f->rig, p);
+    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_GRANTED);
+    assert_true(stats(f).memory_used >= 7 * ELEMENTS * sizeof(float));
+    rig_lose(&f->rig, 0);
+}
+
+#define TEST(f)      cmocka_unit_test_setup_teardown(f, setup_memory, teardown)
+#define DISK_TEST(f) cmocka_unit_test_setup_teardown(f, setup_disk, teardown)
 
 int main(void)
 {
@@ -235,6 +407,14 @@ int main(void)
         TEST(helpers_do_not_make_an_ended_job_go_on),
         TEST(an_ended_job_is_deleted_after_a_week),
         TEST(an_ended_job_is_deleted_before_a_request_is_answered),
+        TEST(a_push_waits_for_the_staging_of_a_job_with_a_late_worker),
+        TEST(a_push_is_refused_if_the_late_worker_of_another_job_never_comes),
+        DISK_TEST(a_token_gets_two_thirds_of_the_disk_that_others_leave),
+        DISK_TEST(a_job_keeps_the_room_on_the_disk_that_it_has_needed),
+        DISK_TEST(ended_jobs_give_their_room_on_the_disk),
+        TEST(an_ended_job_goes_on_only_within_the_share),
+        TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
+        TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
     };
     return cmocka_run_group_tests_name("core: memory", tests, NULL, NULL);
 }

@@ -1,0 +1,94 @@
+#include <inttypes.h>
+#include <string.h>
+
+#include "core/state.h"
+
+static uint64_t part_uses(const struct part *part, enum resource resource)
+{
+    if (resource == RESOURCE_LISTS)
+        return part_overhead_bytes(part);
+    if (resource == RESOURCE_JOBS)
+        return 0;
+    return resource <= RESOURCE_DISK ? part->stored_peak[resource] : part->result_bytes;
+}
+
+/* Adds what the job uses to *kept, or to *given as far as `asking` may take it away. Of sums, only
+ * those that are given count for the staging. */
+static void count_job(const struct job *job, const struct part *asking, enum resource resource,
+                      uint64_t *kept, uint64_t *given)
+{
+    const bool ended = job->ended_ms != 0;
+    const bool expends =
+        !asking->expendable && (resource == RESOURCE_SUMS || resource == RESOURCE_STAGING);
+    *(ended ? given : kept) +=
+        resource == RESOURCE_STAGING ? job->staged_bytes : resource == RESOURCE_JOBS;
+    list_each (link, &job->parts) {
+        const struct part *part = list_entry(link, struct part, of_job);
+        if (ended || (expends && part->expendable))
+            *given += part_uses(part, resource);
+        else if (resource != RESOURCE_STAGING)
+            *kept += part_uses(part, resource);
+    }
+}
+
+enum code share_check(struct core *core, const struct scope *scope, const struct part *part,
+                      enum resource resource, uint64_t need, struct error *error)
+{
+    if (scope->n == 0)
+        return CODE_OK;
+    const uint64_t memory = core->config.memory_bytes;
+    const uint64_t lists = core->overhead.bytes_max;
+    const struct {
+        const char *unit;
+        uint64_t max;
+        uint64_t used;
+    } all[] = {
+        [RESOURCE_LOG] = {"bytes of the log in --state-dir", core->config.log_bytes,
+                          core->stored_peak[RESOURCE_LOG]},
+        [RESOURCE_DISK] = {"bytes of the disk of --state-dir", core->config.disk_bytes,
+                           core->stored_peak[RESOURCE_DISK]},
+        [RESOURCE_SUMS] = {"bytes of --memory for sums", memory - KEPT_FOR_OTHERS(memory),
+                           core->reserved_result_bytes},
+        [RESOURCE_STAGING] = {"bytes of --memory for pushes", memory, memory - memory_unused(core)},
+        [RESOURCE_LISTS] = {"bytes of --memory for nodes and keys", lists - KEPT_FOR_OTHERS(lists),
+                            atomic_load(&core->overhead.bytes_used)},
+        [RESOURCE_JOBS] = {"jobs", LIMIT_JOBS, core->stats.jobs},
+    };
+    const uint64_t max = all[resource].max;
+    const uint64_t used = all[resource].used;
+    if (used + need <= SHARE_OF(max))
+        return CODE_OK;
+    uint64_t own = 0;
+    uint64_t given = 0;
+    list_each (link, &core->jobs) {
+        const struct job *job = list_entry(link, struct job, link);
+        if (job->ended_ms != 0 || strncmp(job->name, scope->job, scope->n) == 0)
+            count_job(job, part, resource, &own, &given);
+    }
+    uint64_t share = SHARE_OF(left_of(max, left_of(used, own + given)));
+    if (resource == RESOURCE_STAGING && part->has_fitted && share < part->job->guaranteed_bytes)
+        share = part->job->guaranteed_bytes;
+    if (own + need > share)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "the jobs of this token need %" PRIu64 " %s, and their share is %" PRIu64
+                         ": two thirds of what others leave. Delete a job, retain fewer rounds, or "
+                         "use a token for all jobs",
+                         own + need, all[resource].unit, share);
+    if (used + need > max - KEPT_FOR_OTHERS(max) && memory_ended_job(core, UINT64_MAX) != NULL)
+        core->push_needs_memory = true;
+    return CODE_OK;
+}
+
+enum code share_resume(struct core *core, const struct scope *scope, struct job *job, bool helper,
+                       struct error *error)
+{
+    const struct part *part = list_entry(job->parts.next, struct part, of_job);
+    const uint64_t ended_ms = job->ended_ms;
+    job_goes_on(job, helper);
+    for (enum resource r = 0; r < RESOURCE_COUNT && job->ended_ms != ended_ms; r++)
+        if (share_check(core, scope, part, r, 0, error) != CODE_OK) {
+            job->ended_ms = ended_ms;
+            return error->code;
+        }
+    return CODE_OK;
+}
