@@ -40,6 +40,7 @@ def test_a_window_of_old_values_keeps_its_length(tmp_path):
     assert window.maxlen == 2 and [item.tolist() for item in window] == [[1, 1]]
 
 
+@pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")
 def test_lists_and_texts_in_the_state_of_an_optimizer_are_loaded_as_they_were(tmp_path):
     """SOAP and Shampoo keep lists of matrices, with more bits than the weights have."""
     path, (model, opt) = str(tmp_path / "checkpoint"), training()
