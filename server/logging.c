@@ -3,13 +3,13 @@
 #include "core/batch.h"
 #include "root.h"
 
-static const char *const request_names[] = {[REQUEST_CREATE_JOB] = "create_job",
-                                            [REQUEST_DESCRIBE_JOB] = "describe_job",
-                                            [REQUEST_LIST_JOBS] = "list_jobs",
-                                            [REQUEST_DELETE_JOB] = "delete_job",
-                                            [REQUEST_PUSH] = "push",
-                                            [REQUEST_PULL] = "pull",
-                                            [REQUEST_CLOSE_ROUND] = "close_round"};
+static const char *const request_names[] = {[EVENT_CREATE_JOB] = "create_job",
+                                            [EVENT_DESCRIBE_JOB] = "describe_job",
+                                            [EVENT_LIST_JOBS] = "list_jobs",
+                                            [EVENT_DELETE_JOB] = "delete_job",
+                                            [EVENT_PUSH] = "push",
+                                            [EVENT_PULL] = "pull",
+                                            [EVENT_CLOSE_ROUND] = "close_round"};
 
 void logging_start(const struct server *s)
 {
@@ -72,7 +72,7 @@ static void logging_event(const struct server *s, const struct reply *reply)
         [CODE_DTYPE_MISMATCH] = true, [CODE_NON_FINITE] = true,
         [CODE_CONFLICT] = true,       [CODE_CHECKSUM_MISMATCH] = true,
         [CODE_OUT_OF_RANGE] = true,   [CODE_RESOURCE_EXHAUSTED] = true};
-    if (!s->history || reply->request != REQUEST_PUSH || !events[reply->error.code])
+    if (!s->history || reply->request != EVENT_PUSH || !events[reply->error.code])
         return;
     if (reply->part)
         history_add_event(s->history, reply->part, "push refused", reply->error.message);
@@ -150,13 +150,13 @@ void logging_reply(struct server *s, const struct reply *reply)
         return;
     if (reply->error.code != CODE_OK)
         logging_refusal(s, reply);
-    else if (reply->request == REQUEST_PUSH && log_wants(s->log, LOG_LEVEL_DEBUG))
+    else if (reply->request == EVENT_PUSH && log_wants(s->log, LOG_LEVEL_DEBUG))
         logging_verdict(s, reply);
-    else if (reply->request == REQUEST_CREATE_JOB && reply->created)
+    else if (reply->request == EVENT_CREATE_JOB && reply->created)
         logging_created(s, reply->part);
-    else if (reply->request == REQUEST_DELETE_JOB)
+    else if (reply->request == EVENT_DELETE_JOB)
         logging_change(s, reply, reply->part->deleted ? "job deleted" : "job ended");
-    else if (reply->request == REQUEST_CLOSE_ROUND)
+    else if (reply->request == EVENT_CLOSE_ROUND)
         logging_change(s, reply, "round closed without missing workers");
 }
 

@@ -26,13 +26,11 @@ static bool make_net(struct server *s, struct io_loop *l)
         .counters = &l->counters,
         .nets = s->nets,
         .n_nets = s->n_loops,
-        .hello = {.version = GRADFOLD_VERSION,
-                  .max_body_bytes = s->options->max_body_bytes,
-                  .unix_path = s->unix_path[0] != '\0' ? s->unix_path : NULL,
-                  .survives = !s->store ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING
-                              : s->store->area || s->store->lazy
-                                  ? GRADFOLD__V1__SURVIVES__SURVIVES_SERVER
-                                  : GRADFOLD__V1__SURVIVES__SURVIVES_MACHINE},
+        .max_body_bytes = s->options->max_body_bytes,
+        .unix_path = s->unix_path[0] != '\0' ? s->unix_path : NULL,
+        .survives = !s->store                          ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING
+                    : s->store->area || s->store->lazy ? GRADFOLD__V1__SURVIVES__SURVIVES_SERVER
+                                                       : GRADFOLD__V1__SURVIVES__SURVIVES_MACHINE,
         .max_connections = (unsigned)s->options->max_connections,
         .idle_ms = s->options->idle_ms,
         .min_rate = s->options->min_rate,

@@ -73,10 +73,8 @@ static bool make_core(struct server *s)
             return false;
         s->store->lazy = o->state_is_default;
         core.records = true;
-        core.store = s->store;
         core.area = s->store->area;
         core.store_copies = core.area == NULL;
-        core.has_room = s->store->calls->has_room;
         core.segments = s->store->segments;
         store_divide(o->state_dir, &core);
     }

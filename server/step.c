@@ -145,6 +145,8 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     struct server *s = l->server;
     struct stored_sums sums =
         event->kind == EVENT_STORED ? event->copy->stored : (struct stored_sums){0};
+    const uint64_t room = s->store ? core_room_needed(s->core, event) : 0;
+    event->store_is_full = room > 0 && !s->store->calls->has_room(s->store, room);
     core_step(s->core, event, &s->update);
     logging_push_event(s, event);
     if (s->store)

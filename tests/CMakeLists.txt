@@ -1,3 +1,5 @@
+include_directories(support)
+
 add_compile_options(-fno-lto)
 add_link_options(-fno-lto)
 

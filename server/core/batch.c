@@ -95,10 +95,7 @@ void fold_task_run(struct fold_task *task)
 /* What rounding took away from the round before, which is closed. NULL: nothing is carried on. */
 static struct results *rests_before(const struct round *round)
 {
-    const struct list *before = round->link.prev;
-    if (before == &round->part->rounds)
-        return NULL;
-    return list_entry(before, struct round, link)->rests;
+    return round_before(round) == NULL ? NULL : round_before(round)->rests;
 }
 
 /* all: nodes without contributions take part, too, if they carry on what rounding took away. */
@@ -137,29 +134,19 @@ static void count_items(const struct round *round, enum batch_purpose purpose, b
     }
 }
 
-static void batch_free(struct batch *batch)
-{
-    free(batch->items);
-    free(batch->tensors);
-    free(batch->places);
-    free(batch->tasks);
-    free(batch);
-}
-
+/* The batch and its arrays share one allocation. */
 static struct batch *batch_new(size_t items, size_t tensors, unsigned tasks)
 {
-    struct batch *batch = calloc(1, sizeof *batch);
+    struct batch *batch =
+        calloc(1, sizeof *batch + items * sizeof *batch->items + tasks * sizeof *batch->tasks +
+                      tensors * (sizeof *batch->tensors + sizeof *batch->places));
     if (batch == NULL)
         return NULL;
-    batch->items = calloc(items, sizeof *batch->items);
-    batch->tensors = malloc((tensors + 1) * sizeof *batch->tensors);
-    batch->places = malloc((tensors + 1) * sizeof *batch->places);
-    batch->tasks = calloc(tasks, sizeof *batch->tasks);
-    if (batch->items != NULL && batch->tensors != NULL && batch->places != NULL &&
-        batch->tasks != NULL)
-        return batch;
-    batch_free(batch);
-    return NULL;
+    batch->items = (void *)(batch + 1);
+    batch->tasks = (void *)(batch->items + items);
+    batch->tensors = (void *)(batch->tasks + tasks);
+    batch->places = (void *)(batch->tensors + tensors);
+    return batch;
 }
 
 /* Lists the slot's staged contributions at `tensors`. */
@@ -274,40 +261,46 @@ static void reduce_weights(struct batch *batch, struct fold_item *item)
     item->terms.weight /= divisor;
 }
 
-static uint64_t item_work(const struct fold_item *item)
+/* The work of one block: each tensor is read, and the sum is written. */
+static uint64_t block_work(const struct fold_item *item)
 {
     return item->terms.count + 1;
 }
 
-/* Cuts the items into tasks of equal work, at block boundaries. */
-static void cut_into_tasks(struct batch *batch, unsigned tasks_max)
+/* The work of one task. A batch has fewer tasks than tasks_max if it is small. */
+static uint64_t task_work(const struct batch *batch, unsigned tasks_max)
 {
+    const uint64_t tasks = batch->bytes / TASK_BYTES_MIN + 1;
     uint64_t total = 0;
     for (size_t i = 0; i < batch->n_items; i++)
-        total += fold_blocks(batch->items[i].elements) * item_work(&batch->items[i]);
-    uint64_t tasks = batch->bytes / TASK_BYTES_MIN + 1;
-    tasks = tasks < tasks_max ? tasks : tasks_max;
-    uint64_t share = total / tasks + 1;
-    size_t item = 0;
-    uint64_t block = 0;
-    do {
-        struct fold_task *task = &batch->tasks[batch->n_tasks++];
-        *task = (struct fold_task){.batch = batch, .item = item, .block = block};
-        for (uint64_t done = 0; done < share && item < batch->n_items;) {
-            uint64_t work = item_work(&batch->items[item]);
-            uint64_t left = fold_blocks(batch->items[item].elements) - block;
-            uint64_t want = (share - done + work - 1) / work;
-            uint64_t n = left < want ? left : want;
-            task->blocks += n;
-            done += n * work;
-            block += n;
-            if (n == left) {
-                item++;
-                block = 0;
+        total += fold_blocks(batch->items[i].elements) * block_work(&batch->items[i]);
+    return total / (tasks < tasks_max ? tasks : tasks_max) + 1;
+}
+
+/* Gives the blocks of all items to a task until it has its work, and then to the next task. */
+static void cut_into_tasks(struct batch *batch, unsigned tasks_max)
+{
+    const uint64_t share = task_work(batch, tasks_max);
+    struct fold_task *task = batch->tasks;
+    uint64_t given = 0; /* work of this task */
+    *task = (struct fold_task){.batch = batch};
+    for (size_t i = 0; i < batch->n_items; i++) {
+        const uint64_t work = block_work(&batch->items[i]);
+        const uint64_t blocks = fold_blocks(batch->items[i].elements);
+        for (uint64_t block = 0, n; block < blocks; block += n) {
+            if (given >= share) {
+                task++;
+                must(task < batch->tasks + tasks_max);
+                *task = (struct fold_task){.batch = batch, .item = i, .block = block};
+                given = 0;
             }
+            n = (share - given + work - 1) / work;
+            n = n < blocks - block ? n : blocks - block;
+            task->blocks += n;
+            given += n * work;
         }
-    } while (item < batch->n_items);
-    must(batch->n_tasks <= tasks_max);
+    }
+    batch->n_tasks = (unsigned)(task - batch->tasks) + 1;
 }
 
 static void fold_batch(struct core *core, struct update *update, struct batch *batch)
@@ -368,7 +361,7 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
             add_item(core, batch, id, &at);
     }
     if (batch->n_items == 0) { /* no accumulator could be made */
-        batch_free(batch);
+        free(batch);
         return false;
     }
     if (purpose == BATCH_COMPLETE)
@@ -394,7 +387,7 @@ void batch_drop(struct core *core, struct batch *batch)
 {
     results_unref(core, batch->before);
     batch->round->batch = NULL;
-    batch_free(batch);
+    free(batch);
 }
 
 /* Removes the first n terms of the slot, which are in a sum now. Frees pushes without terms, unless

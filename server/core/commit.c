@@ -59,7 +59,7 @@ static enum code check_complete_push(const struct core *core, const struct intak
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "there is no memory for the keys of more pushes (--memory)");
     if (code == CODE_OK)
-        code = record_push_fits(core, push, error);
+        code = record_check_room(core, push->part, error);
     return code;
 }
 

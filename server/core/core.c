@@ -2,6 +2,7 @@
 
 #include <stdlib.h>
 
+#include "core/batch.h"
 #include "core/in_place.h"
 #include "core/interrupted.h"
 #include "core/state.h"
@@ -87,26 +88,20 @@ void peer_init(struct peer *peer)
 
 /* -- A step -- */
 
-static void handle_request(struct core *core, const struct event *event, struct update *update)
+/* Answers a request in this step. */
+static void answer_request(struct core *core, const struct event *event, struct update *update)
 {
-    static const struct {
-        enum request_kind request;
-        void (*handle)(struct core *, const struct event *, struct update *);
-    } requests[] = {
-        [EVENT_CREATE_JOB] = {REQUEST_CREATE_JOB, jobs_create},
-        [EVENT_DESCRIBE_JOB] = {REQUEST_DESCRIBE_JOB, jobs_describe},
-        [EVENT_LIST_JOBS] = {REQUEST_LIST_JOBS, jobs_list},
-        [EVENT_DELETE_JOB] = {REQUEST_DELETE_JOB, remove_job_request},
-        [EVENT_PUSH] = {REQUEST_PUSH, push_offer},
-        [EVENT_PULL] = {REQUEST_PULL, pull_ask},
-        [EVENT_CLOSE_ROUND] = {REQUEST_CLOSE_ROUND, jobs_close_round},
-    };
-    if (!core->stopping) {
-        requests[event->kind].handle(core, event, update);
-        return;
-    }
-    struct reply *reply = reply_to(update, event, requests[event->kind].request);
-    error_set(&reply->error, CODE_UNAVAILABLE, "the server is stopping");
+    struct reply *reply = reply_to(update, event);
+    if (core->stopping)
+        error_set(&reply->error, CODE_UNAVAILABLE, "the server is stopping");
+    else if (event->kind == EVENT_CREATE_JOB)
+        jobs_create(core, event, reply);
+    else if (event->kind == EVENT_DESCRIBE_JOB)
+        parts_need(core, event->job, event->part, reply);
+    else if (event->kind == EVENT_DELETE_JOB)
+        remove_job_request(core, event, update, reply);
+    else if (event->kind == EVENT_CLOSE_ROUND)
+        reply->closed = jobs_close_round(core, event, reply);
     reply_send(core, update, &update->action, reply);
 }
 
@@ -139,7 +134,12 @@ static void handle_event(struct core *core, const struct event *event, struct up
         remove_all_requests(core, update);
         break;
     default:
-        handle_request(core, event, update);
+        if (event->kind == EVENT_PUSH && !core->stopping)
+            push_offer(core, event, update);
+        else if (event->kind == EVENT_PULL && !core->stopping)
+            pull_ask(core, event, update);
+        else
+            answer_request(core, event, update);
     }
 }
 
@@ -197,12 +197,42 @@ static void trim_pools(struct core *core)
     pool_trim(core->results, left / 2);
 }
 
+uint64_t core_room_kept(const struct core *core)
+{
+    return core->kept_record_bytes;
+}
+
+uint64_t core_room_needed(const struct core *core, const struct event *event)
+{
+    const struct part *part = NULL;
+    const struct batch *batch = event->kind == EVENT_FOLDED   ? event->task->batch
+                                : event->kind == EVENT_STORED ? event->copy->round->batch
+                                                              : NULL;
+    uint64_t bytes = RECORD_OWN_BYTES;
+    if (event->kind == EVENT_BODY_COMPLETE && !event->peer->intake.push->repeats) {
+        part = event->peer->intake.push->part;
+        bytes = record_room_of_push(event->peer->intake.push);
+    } else if (batch != NULL && batch->purpose == BATCH_IN_PLACE) { /* pushes without a body */
+        part = batch->round->part;
+        bytes *= batch->round->in_place->n_waiting;
+    } else if (event->kind == EVENT_CREATE_JOB && (part = event->draft->part) != NULL) {
+        bytes = record_room_of_part(part);
+    } else if (event->kind == EVENT_CLOSE_ROUND &&
+               (part = parts_find(core, event->close->job, event->close->part)) != NULL) {
+        bytes = record_room_of_end(part);
+    } else if (event->kind == EVENT_DELETE_JOB && event->when_needed) {
+        part = parts_find(core, event->job, event->part);
+    }
+    return part != NULL && is_recorded(core, part) ? core->kept_record_bytes + bytes : 0;
+}
+
 /* The phases of a step. Each one notes what later ones have to do: rounds that are due, and pushes
  * that wait for staging. */
 void core_step(struct core *core, const struct event *event, struct update *update)
 {
     list_init(&update->records);
     list_init(&update->actions);
+    core->store_is_full = event->store_is_full;
     free_leftovers(core);
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)

@@ -23,7 +23,6 @@
 
 struct area;
 struct segment_folder;
-struct store;
 
 struct core_config {
     uint64_t memory_bytes;      /* for bodies and sums together; 0: no such limit */
@@ -45,11 +44,30 @@ struct core_config {
     uint64_t log_bytes;  /* what tokens share of a store: for records with small tensors */
     uint64_t disk_bytes; /* and for its copies of large tensors */
     struct area *area;   /* memory of large bodies and sums; NULL: anonymous memory */
-    /* Is there room for records of so many bytes? NULL: always. */
-    bool (*has_room)(struct store *store, uint64_t bytes);
-    struct store *store;             /* for the functions here */
-    bool shares;                     /* large sums lie in segments, which clients can map */
+    bool shares;         /* large sums lie in segments, which clients can map */
     struct segment_folder *segments; /* where segments survive the process; NULL: they do not */
+};
+
+enum event_kind {
+    /* Requests: peer and request_id are set. A peer must not send PUSH during an intake. */
+    EVENT_CREATE_JOB,
+    EVENT_DESCRIBE_JOB,
+    EVENT_LIST_JOBS,
+    EVENT_DELETE_JOB,
+    EVENT_PUSH,
+    EVENT_PULL,
+    EVENT_CLOSE_ROUND,
+    /* Results of actions. */
+    EVENT_BODY_COMPLETE, /* peer: the staging is full, and body_received() has seen all of it */
+    EVENT_BODY_DROPPED,  /* peer: nobody writes to the staging any more */
+    EVENT_FOLDED,        /* task */
+    EVENT_STORED,        /* copy; if no record of the step names it, the store can drop it */
+    EVENT_SENT,          /* pull: nobody reads its results any more */
+    EVENT_VIEW_LOST,     /* pull: its client may read the segment for ever; never write it again */
+    /* Everything else. */
+    EVENT_PEER_LOST, /* peer: its connection is closed, and nobody writes to its staging */
+    EVENT_TICK,      /* time has passed */
+    EVENT_STOP,      /* answer all requests with UNAVAILABLE from now on */
 };
 
 /* -- Actions -- */
@@ -57,7 +75,7 @@ struct core_config {
 struct reply {
     struct peer *peer; /* connected */
     uint64_t request_id;
-    enum request_kind request;
+    enum event_kind request;
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": LIST_JOBS */
     uint64_t now_ms;               /* of the event; for the ages of part and closed */
     bool unrecorded;               /* about a part of which no store hears */
@@ -153,37 +171,16 @@ void peer_init(struct peer *peer);
 
 /* -- Events -- */
 
-enum event_kind {
-    /* Requests: peer and request_id are set. A peer must not send PUSH during an intake. */
-    EVENT_CREATE_JOB,
-    EVENT_DESCRIBE_JOB,
-    EVENT_LIST_JOBS,
-    EVENT_DELETE_JOB,
-    EVENT_PUSH,
-    EVENT_PULL,
-    EVENT_CLOSE_ROUND,
-    /* Results of actions. */
-    EVENT_BODY_COMPLETE, /* peer: the staging is full, and body_received() has seen all of it */
-    EVENT_BODY_DROPPED,  /* peer: nobody writes to the staging any more */
-    EVENT_FOLDED,        /* task */
-    EVENT_STORED,        /* copy; if no record of the step names it, the store can drop it */
-    EVENT_SENT,          /* pull: nobody reads its results any more */
-    EVENT_VIEW_LOST,     /* pull: its client may read the segment for ever; never write it again */
-    /* Everything else. */
-    EVENT_PEER_LOST, /* peer: its connection is closed, and nobody writes to its staging */
-    EVENT_TICK,      /* time has passed */
-    EVENT_STOP,      /* answer all requests with UNAVAILABLE from now on */
-};
-
 struct event {
     enum event_kind kind;
-    uint64_t now_ms; /* monotonic */
+    uint64_t now_ms;    /* monotonic */
+    bool store_is_full; /* the store has no room for core_room_needed() */
     struct peer *peer;
     uint64_t request_id;
     union { /* borrowed until the actions of the step are carried out */
         struct {
             const struct part_spec *spec;
-            struct draft *draft; /* of core_draft(); NULL: the step makes one */
+            struct draft *draft; /* made by core_draft() from the spec */
         };
         struct {
             const char *job;  /* DESCRIBE_JOB, DELETE_JOB; LIST_JOBS, where "" asks for all jobs */
@@ -229,6 +226,13 @@ void core_draft(const struct core *core, const struct part_spec *spec, struct dr
 
 /* Call it after the step. */
 void draft_free(struct draft *draft);
+
+/* The room that a store must keep for the end of all rounds and parts, in bytes. */
+uint64_t core_room_kept(const struct core *core);
+
+/* A step cannot be taken back, so its records must fit the store. Returns the bytes for which the
+ * store needs room before a step with this event. 0: the event asks for none. */
+uint64_t core_room_needed(const struct core *core, const struct event *event);
 
 void core_step(struct core *core, const struct event *event, struct update *update);
 

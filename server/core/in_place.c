@@ -27,7 +27,6 @@
 #include "core/batch.h"
 #include "core/sample.h"
 #include "core/state.h"
-#include "core/traces.h"
 
 static struct push *waiting_push(struct list *wait)
 {
@@ -176,20 +175,17 @@ bool in_place_end(struct core *core, struct batch *batch, uint64_t now_ms)
 {
     struct round *round = batch->round;
     struct in_place *p = round->in_place;
-    struct error error;
     bool good = in_place_is_good(batch);
     p->state = IN_PLACE_OVER;
     list_each (link, &p->lost) {
         list_remove(link);
         push_end(core, list_entry(link, struct push, link));
     }
-    if (good && record_pushes_fit(core, round->part, p->n_waiting, &error) == CODE_OK &&
+    if (good && record_check_room(core, round->part, NULL) == CODE_OK &&
         round_new(core, round->part, round->number + 1, now_ms) != NULL)
         return true;
     list_each (wait, &p->pushes)
         waiting_push(wait)->in_place = NULL;
     staging_wait_all(core, round->part, &p->pushes);
-    traces_reset_squares(round->traces);
-    batch_drop(core, batch);
     return false;
 }

@@ -43,5 +43,5 @@ void in_place_start(struct core *core, struct update *update, struct round *roun
 bool in_place_is_good(const struct batch *batch);
 
 /* All tasks have ended. True: the sums are the round's. Commit in_place.pushes and close the round
- * in this step; the next round is open. False: the pushes wait for staging. */
+ * in this step; the next round is open. False: the pushes wait for staging; drop the batch. */
 bool in_place_end(struct core *core, struct batch *batch, uint64_t now_ms);

@@ -46,30 +46,30 @@ struct part *job_find_part(const struct job *job, const char *name)
     return NULL;
 }
 
+struct part *parts_find(const struct core *core, const char *job, const char *name)
+{
+    const struct job *found = core_find_job(core, job);
+    return found == NULL ? NULL : name == NULL ? job_main_part(found) : job_find_part(found, name);
+}
+
 struct part *parts_need(const struct core *core, const char *job, const char *name,
                         struct reply *reply)
 {
-    const struct job *found = core_find_job(core, job);
-    struct part *part = NULL;
-    if (found == NULL)
+    reply->part = parts_find(core, job, name);
+    if (reply->part != NULL)
+        reply->unrecorded = reply->part->rules.durability == DURABILITY_MEMORY;
+    else if (core_find_job(core, job) == NULL)
         error_set(&reply->error, CODE_NOT_FOUND, "there is no job '%.255s'", job);
-    else if (name == NULL)
-        part = job_main_part(found);
     else
-        part = job_find_part(found, name);
-    reply->part = part;
-    if (part != NULL)
-        reply->unrecorded = part->rules.durability == DURABILITY_MEMORY;
-    else if (found != NULL)
         error_set(&reply->error, CODE_NOT_FOUND, "job '%.200s' has no part '%.200s'", job, name);
-    return part;
+    return reply->part;
 }
 
 /* Memory for the sums of all rounds that the part may have at the same time. Most helpers have only
  * one round. */
 static uint64_t needed_results(const struct part *part, uint64_t round)
 {
-    uint64_t results = results_reserved(part);
+    uint64_t results = part->rules.retain_rounds + 1; /* and the next round that closes */
     if (part->helper && round + 1 < results)
         results = round + 1;
     const uint64_t rests = part->rests_bytes == 0 ? 0 : 2 * pool_cost(part->rests_bytes);
@@ -179,7 +179,6 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
     part->created_ms = now_ms;
     list_append(&core->parts, &part->link);
     add_to_job(core, job, part);
-    core->stats.parts++;
     return CODE_OK;
 }
 
@@ -213,7 +212,7 @@ static enum code admit_part(struct core *core, const struct event *event, struct
     if (check_results(core, scope, part, needed_results(part, 0), reply) != CODE_OK ||
         (is_first && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
         share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK ||
-        record_part_fits(core, part, error) != CODE_OK ||
+        record_check_room(core, part, error) != CODE_OK ||
         record_charge_part(core, scope, part, error) != CODE_OK ||
         parts_add(core, event->spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
             CODE_OK)
@@ -227,8 +226,7 @@ static struct part *find_or_create(struct core *core, const struct event *event,
 {
     struct error *error = &reply->error;
     const struct part_spec *spec = event->spec;
-    struct draft own = {.part = NULL};
-    struct draft *draft = event->draft == NULL ? &own : event->draft;
+    struct draft *draft = event->draft;
     struct job *job = core_find_job(core, spec->job);
     if (job != NULL && share_resume(core, &event->peer->scope, job, spec->helper, error) != CODE_OK)
         return NULL;
@@ -243,14 +241,10 @@ static struct part *find_or_create(struct core *core, const struct event *event,
                   job == NULL ? LIMIT_JOBS : LIMIT_PARTS);
         return NULL;
     }
-    if (event->draft == NULL)
-        core_draft(core, spec, &own);
     if (draft->part == NULL)
         *error = draft->error;
-    if (draft->part == NULL || known != NULL) {
-        draft_free(&own);
+    if (draft->part == NULL || known != NULL)
         return NULL;
-    }
     struct part *part = draft->part;
     draft->part = NULL;
     if (admit_part(core, event, part, job == NULL, reply) != CODE_OK) {
@@ -262,26 +256,11 @@ static struct part *find_or_create(struct core *core, const struct event *event,
     return part;
 }
 
-void jobs_create(struct core *core, const struct event *event, struct update *update)
+void jobs_create(struct core *core, const struct event *event, struct reply *reply)
 {
-    struct reply *reply = reply_to(update, event, REQUEST_CREATE_JOB);
     reply->part = find_or_create(core, event, reply);
     if (reply->part == NULL)
         error_prefix(&reply->error, "cannot create job '%.80s': ", event->spec->job);
-    reply_send(core, update, &update->action, reply);
-}
-
-void jobs_describe(struct core *core, const struct event *event, struct update *update)
-{
-    struct reply *reply = reply_to(update, event, REQUEST_DESCRIBE_JOB);
-    parts_need(core, event->job, event->part, reply);
-    reply_send(core, update, &update->action, reply);
-}
-
-void jobs_list(struct core *core, const struct event *event, struct update *update)
-{
-    struct reply *reply = reply_to(update, event, REQUEST_LIST_JOBS);
-    reply_send(core, update, &update->action, reply);
 }
 
 void parts_remove(struct core *core, struct part *part)
@@ -292,7 +271,6 @@ void parts_remove(struct core *core, struct part *part)
     core->reserved_result_bytes -= part->result_bytes;
     core->kept_record_bytes -= record_room_kept(part);
     forget_stored(core, part);
-    core->stats.parts--;
     if (--job->n_parts > 0)
         return;
     list_remove(&job->link);
@@ -301,9 +279,7 @@ void parts_remove(struct core *core, struct part *part)
     core->stats.jobs--;
 }
 
-/* Returns a round that is closing or closed. NULL: see the error. */
-static struct round *close_on_request(struct core *core, const struct event *event,
-                                      struct reply *reply)
+struct round *jobs_close_round(struct core *core, const struct event *event, struct reply *reply)
 {
     const struct close_offer *ask = event->close;
     struct error *error = &reply->error;
@@ -325,7 +301,7 @@ static struct round *close_on_request(struct core *core, const struct event *eve
             ask->round, open->number);
         return NULL;
     }
-    if (round == open && record_end_fits(core, part, error) != CODE_OK) {
+    if (round == open && record_check_room(core, part, error) != CODE_OK) {
         error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
         return NULL;
     }
@@ -335,11 +311,4 @@ static struct round *close_on_request(struct core *core, const struct event *eve
         return NULL;
     }
     return round;
-}
-
-void jobs_close_round(struct core *core, const struct event *event, struct update *update)
-{
-    struct reply *reply = reply_to(update, event, REQUEST_CLOSE_ROUND);
-    reply->closed = close_on_request(core, event, reply);
-    reply_send(core, update, &update->action, reply);
 }

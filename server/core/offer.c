@@ -14,20 +14,10 @@
 #define XXH_STATIC_LINKING_ONLY /* for a state on the stack */
 #include <xxhash.h>
 
-#include "base/checked.h"
-#include "base/shape.h"
 #include "core/in_place.h"
 #include "core/interrupted.h"
 #include "core/state.h"
 #include "core/traces.h"
-
-/* Facts about the contributions of a push. */
-struct summary {
-    uint32_t n_terms;
-    uint32_t ignored;
-    uint64_t body_bytes;
-    bool overflow; /* of body_bytes */
-};
 
 enum {
     HEAD_WORDS = 3,
@@ -85,57 +75,37 @@ static struct key_print make_print(const struct push_offer *offer)
                               .weight = offer->weight};
 }
 
-static void add_bytes(struct summary *s, const struct contribution *c)
-{
-    uint64_t elements;
-    uint64_t bytes;
-    if (!shape_size((enum dtype)c->dtype, c->shape, c->ndim, &elements, &bytes) ||
-        !checked_add(s->body_bytes, bytes, &s->body_bytes))
-        s->overflow = true;
-}
-
-/* Checks whether the node may get the contribution, which is valid. round NULL: the push is
- * repeated, so the node needs no room. */
-static enum code check_node_room(const struct part *part, struct round *round,
-                                 const struct contribution *c, uint32_t weight, struct summary *s,
-                                 struct error *error)
-{
-    add_bytes(s, c);
-    if (!part->tape.nodes[c->node].requires_grad || round == NULL)
-        return CODE_OK;
-    return push_check_node(round, (uint32_t)c->node, weight, error);
-}
-
 /* Reports the first error of the list: either the contribution is not valid by itself, or its node
- * may not get another one. */
-static enum code check_contributions(const struct part *part, struct round *round,
-                                     const struct push_offer *offer, struct summary *s,
-                                     struct error *error)
+ * may not get another one. Sets the counts of the probe. round NULL: the push is repeated, so its
+ * nodes need no room. */
+static enum code check_contributions(struct push *probe, struct round *round,
+                                     const struct push_offer *offer, struct error *error)
 {
+    const struct tape *tape = &probe->part->tape;
+    const struct contribution *list = offer->contributions;
     size_t n = offer->n_contributions;
     size_t ignored;
-    size_t valid = grad_decide_list(&part->tape, offer->contributions, n, &ignored, error);
+    size_t valid = grad_decide_list(tape, list, n, &ignored, error);
     enum code code = CODE_OK;
     size_t checked = 0;
-    while (checked < valid && code == CODE_OK)
-        code =
-            check_node_room(part, round, &offer->contributions[checked++], offer->weight, s, error);
-    for (size_t i = 0; i < checked && round != NULL; i++)
-        round->slots[offer->contributions[i].node].offered = 0;
-    if (code != CODE_OK)
-        return code;
-    if (valid < n)
+    for (; round != NULL && checked < valid && code == CODE_OK; checked++)
+        if (tape->nodes[list[checked].node].requires_grad)
+            code = push_check_node(round, (uint32_t)list[checked].node, offer->weight, error);
+    for (size_t i = 0; i < checked; i++)
+        round->slots[list[i].node].offered = 0;
+    if (code != CODE_OK || valid < n)
         return error->code;
-    s->ignored = (uint32_t)ignored;
-    s->n_terms = (uint32_t)(n - ignored);
-    if (s->overflow)
+    probe->ignored = (uint32_t)ignored;
+    probe->n_terms = (uint32_t)(n - ignored);
+    probe->body_bytes = offer->sources != NULL ? probe->print.body_bytes : sources_bytes(offer);
+    if (probe->body_bytes == UINT64_MAX)
         return error_set(error, CODE_MALFORMED, "the tensors' sizes overflow");
     if (offer->sources != NULL)
         return sources_check(offer, error);
-    if (s->body_bytes != offer->body_bytes)
+    if (probe->body_bytes != offer->body_bytes)
         return error_set(error, CODE_MALFORMED,
                          "the body has %" PRIu64 " bytes, the tensors need %" PRIu64,
-                         offer->body_bytes, s->body_bytes);
+                         offer->body_bytes, probe->body_bytes);
     return CODE_OK;
 }
 
@@ -146,9 +116,6 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
     struct term *term = push->terms;
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
-        uint64_t elements;
-        uint64_t bytes;
-        must(shape_size((enum dtype)c->dtype, c->shape, c->ndim, &elements, &bytes));
         if (push->part->tape.nodes[c->node].requires_grad)
             *term++ = (struct term){.push = push,
                                     .offset = offset,
@@ -156,19 +123,18 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
                                     .dtype = (enum dtype)c->dtype};
         else if (push->sources != NULL)
             push->sources[i].ignored = true;
-        offset += bytes;
+        offset += contribution_bytes(c);
     }
 }
 
 static struct push *push_create(struct core *core, const struct event *event,
-                                const struct push *probe, const struct summary *s)
+                                const struct push *probe)
 {
     const struct push_offer *offer = event->offer;
-    struct push *push = push_new(probe, s->n_terms, s->body_bytes);
+    struct push *push = push_new(probe, probe->n_terms, probe->body_bytes);
     if (push == NULL)
         return NULL;
     push->request_id = event->request_id;
-    push->ignored = s->ignored;
     push->n_sources = offer->n_contributions;
     push->sources = offer->sources == NULL ? NULL : sources_pin(offer);
     if ((offer->sources != NULL && push->sources == NULL) || !scalars_copy(push, offer)) {
@@ -261,10 +227,9 @@ static enum code check_weight(const struct part *part, uint32_t weight, struct e
     return CODE_OK;
 }
 
-/* Returns CODE_OK if the push waits for its body, if it is to be offered again, or if *repeated is
- * set. */
-static enum code check_offer(struct core *core, struct update *update, const struct event *event,
-                             const struct key **repeated, uint64_t *number, struct reply *reply)
+/* Checks what needs no round, and describes the push in *probe. */
+static enum code make_probe(struct core *core, const struct event *event, struct push *probe,
+                            struct reply *reply)
 {
     const struct push_offer *offer = event->offer;
     struct error *error = &reply->error;
@@ -281,47 +246,42 @@ static enum code check_offer(struct core *core, struct update *update, const str
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the push has %zu tensors; the limit is %d", offer->n_contributions,
                          LIMIT_NODES);
-    const struct scope *scope = &event->peer->scope;
-    if (share_resume(core, scope, part->job, part->helper, error) != CODE_OK)
+    if (share_resume(core, &event->peer->scope, part->job, part->helper, error) != CODE_OK)
         return error->code;
     traces_heard(part, event->peer, offer->worker, event->now_ms);
-    if (check_weight(part, offer->weight, error) != CODE_OK)
+    *probe =
+        (struct push){.part = part,
+                      .round_number = offer->has_round ? offer->round : round_open(part)->number,
+                      .any_round = offer->any_round,
+                      .worker = offer->worker,
+                      .sequence = offer->sequence,
+                      .final = offer->final,
+                      .print = make_print(offer)};
+    probe->sampled = offer->has_checksum || probe->print.body_bytes == 0;
+    push_choose_round(probe);
+    return check_weight(part, offer->weight, error);
+}
+
+/* Checks the tensors of the push, and begins or continues to receive them. round: as for
+ * check_contributions(). */
+static enum code admit_push(struct core *core, struct update *update, const struct event *event,
+                            struct push *probe, struct round *round, struct reply *reply)
+{
+    struct error *error = &reply->error;
+    if (scalars_check(event->offer, error) != CODE_OK ||
+        check_contributions(probe, round, event->offer, error) != CODE_OK)
         return error->code;
-    *number = offer->has_round ? offer->round : round_open(part)->number;
-    struct push probe = {.part = part,
-                         .round_number = *number,
-                         .any_round = offer->any_round,
-                         .worker = offer->worker,
-                         .sequence = offer->sequence,
-                         .final = offer->final,
-                         .print = make_print(offer)};
-    probe.sampled = offer->has_checksum || probe.print.body_bytes == 0;
-    push_choose_round(&probe);
-    *number = probe.round_number;
-    struct round *round;
-    struct summary summary = {0};
-    enum code code = push_check_round(part, &probe, &round, repeated, error);
-    if (code == CODE_OK && *repeated != NULL && !probe.sampled && offer->skip == 0) {
-        probe.repeats = true; /* the verdict needs the tensors */
-        probe.print.checksum = (*repeated)->print.checksum;
-        *repeated = NULL;
-        round = NULL;
+    if (probe->n_terms > 0 && !probe->repeats &&
+        parts_reserve_results(core, &event->peer->scope, probe, reply) != CODE_OK) {
+        if (!probe->lacks_results)
+            return error->code;
+        error_clear(error); /* staging.c tries again */
     }
-    if (code == CODE_OK && *repeated == NULL)
-        code = scalars_check(offer, error);
-    if (code == CODE_OK && *repeated == NULL)
-        code = check_contributions(part, round, offer, &summary, error);
-    if (code == CODE_OK && summary.n_terms > 0 && !probe.repeats)
-        code = parts_reserve_results(core, scope, &probe, reply);
-    if (probe.lacks_results) /* staging.c tries again */
-        error_clear(error);
-    else if (code != CODE_OK || *repeated != NULL)
-        return code;
-    if (offer->skip > 0) {
-        interrupted_continue(core, update, event, &probe, &reply->received);
+    if (event->offer->skip > 0) {
+        interrupted_continue(core, update, event, probe, &reply->received);
         return CODE_OK;
     }
-    struct push *push = push_create(core, event, &probe, &summary);
+    struct push *push = push_create(core, event, probe);
     if (push == NULL)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     return begin_intake(core, event, push, error);
@@ -329,12 +289,27 @@ static enum code check_offer(struct core *core, struct update *update, const str
 
 void push_offer(struct core *core, const struct event *event, struct update *update)
 {
-    struct reply *reply = reply_to(update, event, REQUEST_PUSH);
-    const struct key *repeated = NULL;
-    uint64_t number = 0;
-    enum code code = check_offer(core, update, event, &repeated, &number, reply);
-    if (code != CODE_OK || repeated != NULL)
-        reply_not_counted(core, update, reply, event->offer->worker, number, repeated);
-    else if (event->peer->intake.state == INTAKE_NONE)
+    const uint32_t worker = event->offer->worker;
+    struct reply *reply = reply_to(update, event);
+    const struct key *used = NULL;
+    struct round *round;
+    struct push probe;
+    if (make_probe(core, event, &probe, reply) != CODE_OK ||
+        push_check_round(probe.part, &probe, &round, &used, &reply->error) != CODE_OK) {
+        reply_not_counted(core, update, reply, worker, 0, NULL);
+        return;
+    }
+    if (used != NULL &&
+        (probe.sampled || event->offer->skip > 0)) { /* the header shows a duplicate */
+        reply_not_counted(core, update, reply, worker, probe.round_number, used);
+        return;
+    }
+    if (used != NULL) { /* the verdict needs the tensors */
+        probe.repeats = true;
+        probe.print.checksum = used->print.checksum;
+    }
+    if (admit_push(core, update, event, &probe, probe.repeats ? NULL : round, reply) != CODE_OK)
+        reply_not_counted(core, update, reply, worker, 0, NULL);
+    else if (event->peer->intake.state == INTAKE_NONE) /* the client must offer the push again */
         reply_send(core, update, &update->action, reply);
 }

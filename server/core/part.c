@@ -105,13 +105,6 @@ enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, st
     return CODE_OK;
 }
 
-static enum code differs(struct error *error, const char *what, uint64_t is, uint64_t asked)
-{
-    return error_set(error, CODE_ALREADY_EXISTS,
-                     "the job exists with another spec: %s is %" PRIu64 ", not %" PRIu64, what, is,
-                     asked);
-}
-
 static enum code compare_node(const struct node *n, const struct node_spec *s, size_t i,
                               struct error *error)
 {
@@ -165,12 +158,12 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
     };
     for (size_t i = 0; i < sizeof scalars / sizeof *scalars; i++)
         if (scalars[i].is != scalars[i].asked)
-            return differs(error, scalars[i].what, scalars[i].is, scalars[i].asked);
-    for (size_t i = 0; i < part->tape.size; i++) {
-        enum code code = compare_node(&part->tape.nodes[i], &spec->nodes[i], i, error);
-        if (code != CODE_OK)
-            return code;
-    }
+            return error_set(error, CODE_ALREADY_EXISTS,
+                             "the job exists with another spec: %s is %" PRIu64 ", not %" PRIu64,
+                             scalars[i].what, scalars[i].is, scalars[i].asked);
+    for (size_t i = 0; i < part->tape.size; i++)
+        if (compare_node(&part->tape.nodes[i], &spec->nodes[i], i, error) != CODE_OK)
+            return CODE_ALREADY_EXISTS;
     return CODE_OK;
 }
 

@@ -13,15 +13,17 @@ size_t name_span(const char *name)
     return strspn(name, "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-");
 }
 
-static enum code check_name(const char *name, struct error *error)
+/* what: begins the message */
+static enum code check_name(const char *what, const char *name, struct error *error)
 {
     size_t n = strlen(name);
     if (n > LIMIT_NAME)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a name has %d characters at most, this one has %zu", LIMIT_NAME, n);
+                         "%sa name has %d characters at most, this one has %zu", what, LIMIT_NAME,
+                         n);
     if (name_span(name) < n)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a name is made of A-Z a-z 0-9 . _ - only; byte %zu is not",
+                         "%sa name is made of A-Z a-z 0-9 . _ - only; byte %zu is not", what,
                          name_span(name));
     return CODE_OK;
 }
@@ -32,52 +34,41 @@ static enum code check_job_and_part(const struct part_spec *s, struct error *err
     if (s->job[0] == '\0')
         return error_set(error, CODE_INVALID_ARGUMENT, "a job needs a name of 1 to %d characters",
                          LIMIT_NAME);
-    enum code code = check_name(s->job, error);
-    if (code != CODE_OK) {
-        error_prefix(error, "the job: ");
-        return code;
-    }
-    code = check_name(s->name, error);
-    if (code != CODE_OK)
-        error_prefix(error, "the part: ");
-    return code;
+    const enum code code = check_name("the job: ", s->job, error);
+    return code != CODE_OK ? code : check_name("the part: ", s->name, error);
 }
 
-static enum code check_policy(const struct part_spec *s, struct error *error)
+static enum code check_rules(const struct part_rules *r, struct error *error)
 {
-    if (s->rules.world_size == 0)
+    if (r->world_size == 0)
         return error_set(error, CODE_INVALID_ARGUMENT, "world_size is 0; a job needs a worker");
-    if (s->rules.world_size > LIMIT_WORLD_SIZE)
+    if (r->world_size > LIMIT_WORLD_SIZE)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "world_size %" PRIu32 "; at most %d",
-                         s->rules.world_size, LIMIT_WORLD_SIZE);
-    if (s->rules.quorum > s->rules.world_size)
+                         r->world_size, LIMIT_WORLD_SIZE);
+    if (r->quorum > r->world_size)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "quorum %" PRIu32 " exceeds world_size %" PRIu32, s->rules.quorum,
-                         s->rules.world_size);
-    if (s->rules.retain_rounds == 0)
+                         "quorum %" PRIu32 " exceeds world_size %" PRIu32, r->quorum,
+                         r->world_size);
+    if (r->retain_rounds == 0)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "retain_rounds is 0; nobody could pull a round");
-    uint32_t retain_max = LIMIT_RETAINED_WORKERS / s->rules.world_size;
+    uint32_t retain_max = LIMIT_RETAINED_WORKERS / r->world_size;
     if (retain_max > LIMIT_RETAIN_ROUNDS)
         retain_max = LIMIT_RETAIN_ROUNDS;
-    if (s->rules.retain_rounds > retain_max)
+    if (r->retain_rounds > retain_max)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "retain_rounds %" PRIu32 "; at most %" PRIu32, s->rules.retain_rounds,
+                         "retain_rounds %" PRIu32 "; at most %" PRIu32, r->retain_rounds,
                          retain_max);
-    if (s->rules.reduction != REDUCTION_SUM && s->rules.reduction != REDUCTION_MEAN)
-        return error_set(error, CODE_INVALID_ARGUMENT, "reduction %d is unknown",
-                         s->rules.reduction);
-    if (s->rules.accumulation != ACCUMULATION_EXACT &&
-        s->rules.accumulation != ACCUMULATION_IN_ORDER)
+    if (r->reduction != REDUCTION_SUM && r->reduction != REDUCTION_MEAN)
+        return error_set(error, CODE_INVALID_ARGUMENT, "reduction %d is unknown", r->reduction);
+    if (r->accumulation != ACCUMULATION_EXACT && r->accumulation != ACCUMULATION_IN_ORDER)
         return error_set(error, CODE_INVALID_ARGUMENT, "accumulation %d is unknown",
-                         s->rules.accumulation);
-    if (s->rules.non_finite != NON_FINITE_REJECT && s->rules.non_finite != NON_FINITE_PROPAGATE)
-        return error_set(error, CODE_INVALID_ARGUMENT, "non_finite %d is unknown",
-                         s->rules.non_finite);
-    if (s->rules.durability != DURABILITY_SERVER && s->rules.durability != DURABILITY_MEMORY)
-        return error_set(error, CODE_INVALID_ARGUMENT, "durability %d is unknown",
-                         s->rules.durability);
-    if (s->rules.carry && s->rules.accumulation != ACCUMULATION_EXACT)
+                         r->accumulation);
+    if (r->non_finite != NON_FINITE_REJECT && r->non_finite != NON_FINITE_PROPAGATE)
+        return error_set(error, CODE_INVALID_ARGUMENT, "non_finite %d is unknown", r->non_finite);
+    if (r->durability != DURABILITY_SERVER && r->durability != DURABILITY_MEMORY)
+        return error_set(error, CODE_INVALID_ARGUMENT, "durability %d is unknown", r->durability);
+    if (r->carry && r->accumulation != ACCUMULATION_EXACT)
         return error_set(error, CODE_INVALID_ARGUMENT, "carry needs accumulation EXACT");
     return CODE_OK;
 }
@@ -99,7 +90,7 @@ static enum code check_node(const struct part_spec *s, size_t i, struct error *e
     uint64_t elements;
     uint64_t bytes;
     char text[SHAPE_TEXT_MAX];
-    if (check_name(n->name, error) != CODE_OK) {
+    if (check_name("", n->name, error) != CODE_OK) {
         error_prefix(error, "node %zu: ", i);
         return error->code;
     }
@@ -193,7 +184,7 @@ enum code part_check(const struct part_spec *spec, uint64_t model_bytes_max, str
 {
     enum code code = check_job_and_part(spec, error);
     if (code == CODE_OK)
-        code = check_policy(spec, error);
+        code = check_rules(&spec->rules, error);
     if (code == CODE_OK && spec->n_nodes > LIMIT_NODES)
         code = error_set(error, CODE_RESOURCE_EXHAUSTED, "%zu nodes; at most %d", spec->n_nodes,
                          LIMIT_NODES);

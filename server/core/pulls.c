@@ -301,7 +301,7 @@ static enum code check_wait(struct core *core, const struct event *event, struct
 
 void pull_ask(struct core *core, const struct event *event, struct update *update)
 {
-    struct reply *reply = reply_to(update, event, REQUEST_PULL);
+    struct reply *reply = reply_to(update, event);
     struct part *part = parts_need(core, event->ask->job, event->ask->part, reply);
     struct round *round = part == NULL ? NULL : asked_round(part, event->ask, &reply->error);
     if (round == NULL || check_asked_nodes(part, event->ask, &reply->error) != CODE_OK) {

@@ -33,44 +33,24 @@ enum code record_refuse(struct error *error)
                      "the state directory of the server is full (--state-dir)");
 }
 
-static enum code need_room(const struct core *core, const struct part *part, uint64_t bytes,
-                           struct error *error)
+enum code record_check_room(const struct core *core, const struct part *part, struct error *error)
 {
-    if (!is_recorded(core, part) || core->config.has_room == NULL ||
-        core->config.has_room(core->config.store, core->kept_record_bytes + bytes))
-        return CODE_OK;
-    return record_refuse(error);
+    return core->store_is_full && is_recorded(core, part) ? record_refuse(error) : CODE_OK;
 }
 
-enum code record_part_fits(const struct core *core, const struct part *part, struct error *error)
+uint64_t record_room_of_part(const struct part *part)
 {
     uint64_t bytes = RECORD_OWN_BYTES + LIMIT_NAME;
     for (size_t i = 0; i < part->tape.size; i++) {
         const struct node *node = &part->tape.nodes[i];
         bytes += RECORD_OWN_BYTES + strlen(node->name) + node->ndim * sizeof *node->shape;
     }
-    return need_room(core, part, bytes + record_room_kept(part), error);
+    return bytes + record_room_kept(part);
 }
 
-static uint64_t push_room(const struct push *push)
+uint64_t record_room_of_push(const struct push *push)
 {
     return RECORD_OWN_BYTES + push->n_terms * sizeof(struct term) + tensor_room(push->body_bytes);
-}
-
-enum code record_push_fits(const struct core *core, const struct push *push, struct error *error)
-{
-    return need_room(core, push->part, push_room(push), error);
-}
-
-enum code record_pushes_fit(const struct core *core, const struct part *part, uint64_t n,
-                            struct error *error)
-{
-    return need_room(core, part, n * RECORD_OWN_BYTES, error);
-}
-
-enum code record_end_fits(const struct core *core, const struct part *part, struct error *error)
-{
-    return need_room(core, part, record_room_of_end(part), error);
 }
 
 /* -- Shares -- */
@@ -109,7 +89,7 @@ enum code record_charge_push(struct core *core, const struct scope *scope, struc
 {
     if (!is_recorded(core, push->part) || push->repeats)
         return CODE_OK;
-    const uint64_t bytes[] = {[RESOURCE_LOG] = push_room(push),
+    const uint64_t bytes[] = {[RESOURCE_LOG] = record_room_of_push(push),
                               [RESOURCE_DISK] = core->config.store_copies ? push->body_bytes : 0};
     const enum code code = charge_stored(core, scope, push->part, bytes, error);
     if (code == CODE_OK)

@@ -10,7 +10,7 @@
  *   - the sums of a round, until the round is retired or its part is deleted;
  *   - the rests of a round, until the next round is closed or its part is deleted.
  *
- * A step cannot be taken back, so the core first asks the store for room: core_config.has_room.
+ * Before a step, the store makes room for core_room_needed(), or sets event.store_is_full.
  *
  * core_restore() takes the records back in their order, with these changes:
  *   - records of deleted parts and of retired rounds are left out. A round is retired when

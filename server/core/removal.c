@@ -75,21 +75,20 @@ bool remove_expendable_part(struct core *core, struct update *update)
 /* Without room for the record, the next server takes the job for one that goes on. */
 static void end_job(struct core *core, struct part *part, uint64_t now_ms)
 {
-    if (part->job->ended_ms == 0 && record_pushes_fit(core, part, 1, NULL) == CODE_OK)
+    if (part->job->ended_ms == 0 && record_check_room(core, part, NULL) == CODE_OK)
         record_add(core, part, &part->record,
                    (struct record){.kind = RECORD_ENDED, .round = round_open(part)->number});
     part->job->ended_ms = now_ms;
 }
 
-void remove_job_request(struct core *core, const struct event *event, struct update *update)
+void remove_job_request(struct core *core, const struct event *event, struct update *update,
+                        struct reply *reply)
 {
-    struct reply *reply = reply_to(update, event, REQUEST_DELETE_JOB);
     struct part *named = parts_need(core, event->job, event->part, reply);
     if (named != NULL && event->when_needed)
         end_job(core, named, event->now_ms);
     else if (named != NULL)
         remove_parts(core, update, named->job, event->part == NULL ? NULL : named);
-    reply_send(core, update, &update->action, reply);
 }
 
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)

@@ -33,7 +33,7 @@ static void reply_name_job(struct reply *reply, const char *name)
 }
 
 /* Field by field: clearing the whole message of the error would cost more than the rest. */
-static void reply_reset(struct reply *reply, enum request_kind request, uint64_t now_ms)
+static void reply_reset(struct reply *reply, enum event_kind request, uint64_t now_ms)
 {
     error_clear(&reply->error);
     reply->largest = NULL;
@@ -50,10 +50,10 @@ static void reply_reset(struct reply *reply, enum request_kind request, uint64_t
     reply->pull = NULL;
 }
 
-struct reply *reply_to(struct update *update, const struct event *event, enum request_kind request)
+struct reply *reply_to(struct update *update, const struct event *event)
 {
     struct reply *reply = &update->reply;
-    reply_reset(reply, request, event->now_ms);
+    reply_reset(reply, event->kind, event->now_ms);
     reply->peer = event->peer;
     reply->request_id = event->request_id;
     reply_name_job(reply, requested_job(event));
@@ -63,7 +63,7 @@ struct reply *reply_to(struct update *update, const struct event *event, enum re
 struct reply *reply_to_push(struct peer *peer, const struct push *push)
 {
     struct reply *reply = &peer->intake.reply;
-    reply_reset(reply, REQUEST_PUSH, 0);
+    reply_reset(reply, EVENT_PUSH, 0);
     reply->peer = peer;
     reply->request_id = push->request_id;
     reply->unrecorded = push->part->rules.durability == DURABILITY_MEMORY;

@@ -9,17 +9,6 @@
 #include "fold/fold.h"
 #include "fold/tape.h"
 
-enum request_kind { /* numbered as the fields of the protocol's oneof */
-    REQUEST_HELLO = 2,
-    REQUEST_CREATE_JOB = 3,
-    REQUEST_DESCRIBE_JOB = 4,
-    REQUEST_LIST_JOBS = 5,
-    REQUEST_DELETE_JOB = 6,
-    REQUEST_PUSH = 7,
-    REQUEST_PULL = 8,
-    REQUEST_CLOSE_ROUND = 9,
-};
-
 enum non_finite {
     NON_FINITE_REJECT = 1,
     NON_FINITE_PROPAGATE = 2

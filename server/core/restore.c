@@ -52,8 +52,7 @@ static enum code restore_part(struct core *core, const struct record *record, ui
     }
     job_goes_on(part->job, part->helper);
     record_charge_part(core, &all_jobs, part, error);
-    /* The store keeps room for the end of the part. */
-    return record_pushes_fit(core, part, 0, error);
+    return CODE_OK;
 }
 
 static enum code restore_push(struct core *core, const struct record *record, struct round *round,
@@ -170,7 +169,7 @@ static enum code restore(struct core *core, const struct record *record, uint64_
     /* The last final push may have closed the round already. */
     if (round->state == ROUND_OPEN && !round_start_closing(core, round, now_ms))
         return no_memory(error);
-    return record_pushes_fit(core, part, 0, error);
+    return CODE_OK;
 }
 
 static void note_restored(struct part *part)

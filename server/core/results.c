@@ -281,11 +281,6 @@ void results_take_back(struct core *core, struct results *results, bool lost)
     results->view_lost |= lost;
 }
 
-unsigned results_reserved(const struct part *part)
-{
-    return part->rules.retain_rounds + 1;
-}
-
 void results_free_spare(struct core *core, struct part *part)
 {
     struct results *r;

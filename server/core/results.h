@@ -51,9 +51,5 @@ bool results_lend(struct core *core, struct results *results);
 /* The view has ended, or is lost with its connection. */
 void results_take_back(struct core *core, struct results *results, bool lost);
 
-/* How many results the part may need at the same time: one for each retained round and one for the
- * next round that closes. */
-unsigned results_reserved(const struct part *part);
-
 /* Frees the segments that the part keeps for later rounds. */
 void results_free_spare(struct core *core, struct part *part);

@@ -209,6 +209,12 @@ struct round *round_find(const struct part *part, uint64_t number)
     return NULL;
 }
 
+struct round *round_before(const struct round *round)
+{
+    const struct list *head = &round->part->rounds;
+    return round->link.prev == head ? NULL : list_entry(round->link.prev, struct round, link);
+}
+
 struct round *round_open(const struct part *part)
 {
     return list_entry(part->rounds.prev, struct round, link);
@@ -242,19 +248,18 @@ bool round_worker_unfinished(const struct round *round, uint32_t worker)
 
 bool round_worker_missing(const struct round *round, uint32_t worker)
 {
-    const struct list *before = round->link.prev; /* the rounds of a part are in their order */
+    const struct round *before = round_before(round);
     if (round_worker_final(round, worker))
         return false;
     if (!has_quorum_rule(round->part) || round->number == 0)
         return true;
-    return before != &round->part->rounds &&
-           round_worker_final(list_entry(before, struct round, link), worker);
+    return before != NULL && round_worker_final(before, worker);
 }
 
 /* True if all workers that were final in the round before are final in this one. */
 static bool members_are_back(const struct round *round)
 {
-    const struct round *before = round_find(round->part, round->number - 1);
+    const struct round *before = round_before(round);
     for (size_t i = 0; before != NULL && i < final_words(round->part); i++)
         if ((before->final[i] & ~round->final[i]) != 0)
             return false;

@@ -78,6 +78,9 @@ struct round *round_find(const struct part *part, uint64_t number);
 
 struct round *round_open(const struct part *part);
 
+/* NULL: the round is the part's oldest. */
+struct round *round_before(const struct round *round);
+
 /* NULL: no round is closed. */
 struct round *round_newest_closed(const struct part *part);
 

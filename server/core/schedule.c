@@ -13,13 +13,6 @@ enum {
     FULL_STORE_MS = 200 /* until the sums of a round are stored again */
 };
 
-/* NULL: the round is the part's oldest. */
-static struct round *round_before(const struct round *round)
-{
-    const struct list *head = &round->part->rounds;
-    return round->link.prev == head ? NULL : list_entry(round->link.prev, struct round, link);
-}
-
 /* True if all older rounds are closed. */
 static bool is_next_to_close(const struct round *round)
 {
@@ -32,7 +25,7 @@ static bool may_close(const struct round *round)
     return round->state == ROUND_CLOSING && is_next_to_close(round);
 }
 
-/* The part has reserved results for one round that is not closed: see results_reserved(). */
+/* The part has reserved results for one round that is not closed: see needed_results(). */
 static bool may_read_out_complete(const struct round *round)
 {
     return round->n_complete > 0 && is_next_to_close(round);
@@ -230,23 +223,30 @@ static void go_on(struct core *core, struct update *update, struct round *round)
     round_due(core, round);
 }
 
+/* Would the round be closed with the sums of this fold, whose tasks have ended? */
+static bool closes_round(const struct batch *batch)
+{
+    if (batch->purpose == BATCH_IN_PLACE)
+        return in_place_is_good(batch);
+    return batch->purpose == BATCH_CLOSE && !batch->round->part->deleted;
+}
+
+/* The tasks have ended, and the store has copied the sums if it needs them. */
 static void end_fold(struct core *core, struct update *update, struct batch *batch, uint64_t now_ms)
 {
     struct round *round = batch->round;
     struct part *part = round->part;
     const bool in_place = batch->purpose == BATCH_IN_PLACE;
-    bool closes = batch->purpose == BATCH_CLOSE && !part->deleted;
-    if (in_place) {
-        closes = in_place_end(core, batch, now_ms);
-        if (closes)
-            push_commit_in_place(core, update, round, now_ms);
-    } else if (atomic_load(&batch->failed)) { /* the store has no copy of the sums */
+    const bool counts = in_place ? in_place_end(core, batch, now_ms) : !atomic_load(&batch->failed);
+    const bool closes = counts && (in_place || closes_round(batch));
+    if (counts && in_place) /* the pushes must count before their sums do */
+        push_commit_in_place(core, update, round, now_ms);
+    if (counts) {
+        batch_finish(core, batch);
+    } else {
         traces_reset_squares(round->traces);
         batch_drop(core, batch);
-        closes = false;
     }
-    if (round->batch != NULL)
-        batch_finish(core, batch);
     if (closes)
         close_round(core, update, round, in_place, now_ms);
     else
@@ -260,10 +260,8 @@ void schedule_folded(struct core *core, const struct event *event, struct update
     core->stats.folds_running--;
     if (--batch->running > 0)
         return;
-    const bool in_place = batch->purpose == BATCH_IN_PLACE;
-    const bool closes = in_place ? in_place_is_good(batch)
-                                 : batch->purpose == BATCH_CLOSE && !batch->round->part->deleted;
-    if (!closes || !store_sums(core, update, batch->round, in_place))
+    if (!closes_round(batch) ||
+        !store_sums(core, update, batch->round, batch->purpose == BATCH_IN_PLACE))
         end_fold(core, update, batch, event->now_ms);
 }
 

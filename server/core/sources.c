@@ -6,19 +6,19 @@
 #include "base/checked.h"
 #include "base/shape.h"
 
-static bool contribution_bytes(const struct contribution *c, uint64_t *bytes)
+uint64_t contribution_bytes(const struct contribution *c)
 {
-    uint64_t elements;
-    return dtype_valid(c->dtype) &&
-           shape_size((enum dtype)c->dtype, c->shape, c->ndim, &elements, bytes);
+    uint64_t elements, bytes;
+    const bool valid = dtype_valid(c->dtype) &&
+                       shape_size((enum dtype)c->dtype, c->shape, c->ndim, &elements, &bytes);
+    return valid ? bytes : UINT64_MAX;
 }
 
 uint64_t sources_bytes(const struct push_offer *offer)
 {
     uint64_t sum = 0;
-    uint64_t bytes;
     for (size_t i = 0; i < offer->n_contributions; i++)
-        if (!contribution_bytes(&offer->contributions[i], &bytes) || !checked_add(sum, bytes, &sum))
+        if (!checked_add(sum, contribution_bytes(&offer->contributions[i]), &sum))
             return UINT64_MAX;
     return sum;
 }
@@ -26,8 +26,7 @@ uint64_t sources_bytes(const struct push_offer *offer)
 static enum code check_source(const struct contribution *c, const struct source *source,
                               struct error *error)
 {
-    uint64_t bytes;
-    must(contribution_bytes(c, &bytes));
+    const uint64_t bytes = contribution_bytes(c);
     if (source->mapping == NULL)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "node %" PRIu64 ": there is no buffer %" PRIu64, c->node, source->buffer);
@@ -57,8 +56,8 @@ struct pinned_source *sources_pin(const struct push_offer *offer)
     for (size_t i = 0; i < offer->n_contributions && pinned != NULL; i++) {
         const struct source *source = &offer->sources[i];
         pinned[i] = (struct pinned_source){.mapping = source->mapping,
-                                           .data = source->mapping->data + source->offset};
-        must(contribution_bytes(&offer->contributions[i], &pinned[i].bytes));
+                                           .data = source->mapping->data + source->offset,
+                                           .bytes = contribution_bytes(&offer->contributions[i])};
         mapping_ref(source->mapping);
     }
     return pinned;

@@ -11,7 +11,8 @@ struct pinned_source {
     bool ignored; /* the node is frozen */
 };
 
-/* The size of all tensors together. UINT64_MAX: the sum overflows. */
+/* The size of one tensor, and of all together. UINT64_MAX: it overflows, or a dtype is unknown. */
+uint64_t contribution_bytes(const struct contribution *contribution);
 uint64_t sources_bytes(const struct push_offer *offer);
 
 /* Checks the sources of valid contributions. CODE_MALFORMED: there is a body too.

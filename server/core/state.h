@@ -67,6 +67,7 @@ struct core {
     struct list deleted_parts;  /* struct part.link */
 
     uint64_t accumulators_freed; /* how often: a round without accumulators may try again */
+    bool store_is_full;          /* as in the event of this step */
     bool stopping;
     unsigned closing;        /* rounds */
     struct core_stats stats; /* core_stats() adds the state of the budgets */
@@ -104,7 +105,7 @@ static inline bool keeps_staging(const struct core *core)
 /* -- reply.c -- */
 
 /* The reply to the event itself. Fill it in, then call reply_send(). */
-struct reply *reply_to(struct update *update, const struct event *event, enum request_kind request);
+struct reply *reply_to(struct update *update, const struct event *event);
 
 /* The reply to a push that the peer offered in an earlier step: peer->intake.reply. */
 struct reply *reply_to_push(struct peer *peer, const struct push *push);
@@ -117,13 +118,17 @@ void reply_send(struct core *core, struct update *update, struct action *action,
 void reply_not_counted(struct core *core, struct update *update, struct reply *reply,
                        uint32_t worker, uint64_t round, const struct key *repeated);
 
-/* -- record.c: all return CODE_OK, or CODE_UNAVAILABLE if the store has no room -- */
+/* -- record.c -- */
 
 /* The store has no room. Returns CODE_UNAVAILABLE. */
 enum code record_refuse(struct error *error);
 
-enum code record_part_fits(const struct core *core, const struct part *part, struct error *error);
-enum code record_push_fits(const struct core *core, const struct push *push, struct error *error);
+/* CODE_UNAVAILABLE: the part is recorded, and the store has no room for the event of this step. */
+enum code record_check_room(const struct core *core, const struct part *part, struct error *error);
+
+/* The room for the records of a new part, and for the record of a push. */
+uint64_t record_room_of_part(const struct part *part);
+uint64_t record_room_of_push(const struct push *push);
 
 /* Counts what a store keeps of a new part or of a push, if the share of the scope has room. Else
  * returns CODE_RESOURCE_EXHAUSTED. */
@@ -131,13 +136,6 @@ enum code record_charge_part(struct core *core, const struct scope *scope, struc
                              struct error *error);
 enum code record_charge_push(struct core *core, const struct scope *scope, struct push *push,
                              struct error *error);
-
-/* For pushes without a body. */
-enum code record_pushes_fit(const struct core *core, const struct part *part, uint64_t n,
-                            struct error *error);
-
-/* For the end of one more round of the part. */
-enum code record_end_fits(const struct core *core, const struct part *part, struct error *error);
 
 /* The room for the records that end a round of the part: CLOSING, SUMS and RESTS. */
 uint64_t record_room_of_end(const struct part *part);
@@ -231,15 +229,17 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms);
 
 /* -- jobs.c -- */
 
-/* Sets reply->part. Returns NULL and sets CODE_NOT_FOUND if there is no such part. name: NULL for
- * the main part of the job. */
+/* name: NULL for the main part of the job. Returns NULL if there is no such part. */
+struct part *parts_find(const struct core *core, const char *job, const char *name);
+
+/* Like parts_find(), and sets reply->part or CODE_NOT_FOUND. */
 struct part *parts_need(const struct core *core, const char *job, const char *name,
                         struct reply *reply);
 
-void jobs_create(struct core *core, const struct event *event, struct update *update);
-void jobs_describe(struct core *core, const struct event *event, struct update *update);
-void jobs_list(struct core *core, const struct event *event, struct update *update);
-void jobs_close_round(struct core *core, const struct event *event, struct update *update);
+void jobs_create(struct core *core, const struct event *event, struct reply *reply);
+
+/* Returns a round that is closing or closed. NULL: see reply->error. */
+struct round *jobs_close_round(struct core *core, const struct event *event, struct reply *reply);
 
 /* Adds a new part with an open round to the job, which may be new. */
 MUST_USE enum code parts_add(struct core *core, const char *job, struct part *part, uint64_t id,
@@ -285,7 +285,8 @@ struct job *memory_ended_job(const struct core *core, uint64_t before_ms);
 
 /* -- removal.c -- */
 
-void remove_job_request(struct core *core, const struct event *event, struct update *update);
+void remove_job_request(struct core *core, const struct event *event, struct update *update,
+                        struct reply *reply);
 void remove_part(struct core *core, struct part *part);
 
 /* Deletes the job that has ended first, if that was before `before_ms`. Returns false if there is

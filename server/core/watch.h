@@ -86,7 +86,7 @@ void part_unref(struct part *part);
 /* -- Counters and gauges of the whole core -- */
 
 struct core_stats {
-    uint64_t jobs, parts;
+    uint64_t jobs;
     uint64_t jobs_removed;            /* after their end, because others needed the memory */
     uint64_t memory_used, memory_max; /* for tensors; used or reserved by jobs that go on */
     uint64_t pushes_accepted, pushes_duplicate;

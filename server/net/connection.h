@@ -239,9 +239,10 @@ void heartbeat_sweep(struct connection *connection, uint64_t now_ms);
 
 /* -- ticket.c -- */
 
-/* Adds ticket and proof to the facts that answer a Hello. proof: space for the facts. */
+/* Adds ticket and proof to the result of a Hello. Needs the core's mutex. proof: memory for the
+ * result. */
 void ticket_answer(struct connection *connection, const Gradfold__V1__Hello *hello,
-                   struct hello_facts *facts, char proof[static TICKET_CHARS + 1]);
+                   Gradfold__V1__HelloResult *result, char proof[static TICKET_CHARS + 1]);
 
 /* -- replies.c -- */
 

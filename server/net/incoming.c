@@ -68,25 +68,31 @@ static void read_request(struct incoming *r, const struct core *core)
 static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold__V1__Hello *hello,
                               struct error *error)
 {
+    const struct net_config *config = &c->net->config;
     struct encoded parts;
+    char proof[TICKET_CHARS + 1];
     if (hello->protocol != PROTOCOL_VERSION)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "protocol %u is not supported; this server supports %d", hello->protocol,
                          PROTOCOL_VERSION);
-    struct hello_facts facts = c->net->config.hello;
-    char proof[TICKET_CHARS + 1];
-    ticket_answer(c, hello, &facts, proof);
     if (hello->host)
         snprintf(c->peer.host, sizeof c->peer.host, "%.*s", (int)name_span(hello->host),
                  hello->host);
     c->takes_heartbeats = hello->heartbeats;
-    uv_mutex_lock(c->net->config.mutex);
-    facts.memory_left = core_memory_left(c->net->config.core);
-    uv_mutex_unlock(c->net->config.mutex);
-    if (c->net->config.handshakes->forgets)
-        facts.survives = GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING;
-    facts.heartbeat_ms = c->takes_heartbeats ? heartbeat_ms(c) : 0;
-    encode_hello(&parts, id, &facts);
+    encode_done(&parts, id, GRADFOLD__V1__REQUEST__OP_HELLO);
+    parts.hello.server_version = (char *)GRADFOLD_VERSION;
+    parts.hello.unix_path = (char *)config->unix_path;
+    SET(&parts.hello, protocol, PROTOCOL_VERSION);
+    SET(&parts.hello, max_header_bytes, LIMIT_HEADER_BYTES);
+    SET(&parts.hello, max_body_bytes, config->max_body_bytes);
+    SET(&parts.hello, survives,
+        config->handshakes->forgets ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING : config->survives);
+    if (c->takes_heartbeats)
+        SET(&parts.hello, heartbeat_ms, heartbeat_ms(c));
+    uv_mutex_lock(config->mutex);
+    SET(&parts.hello, memory_left, core_memory_left(config->core));
+    ticket_answer(c, hello, &parts.hello, proof);
+    uv_mutex_unlock(config->mutex);
     connection_answer(c, &parts.response, NO_DESCRIPTOR);
     return CODE_OK;
 }

@@ -130,7 +130,7 @@ struct net *net_new(const struct net_config *config)
     if (!net)
         return NULL;
     net->config = *config;
-    net->limits = (struct frame_limits){LIMIT_HEADER_BYTES, config->hello.max_body_bytes};
+    net->limits = (struct frame_limits){LIMIT_HEADER_BYTES, config->max_body_bytes};
     list_init(&net->listeners);
     list_init(&net->connections);
     list_init(&net->dirty);

@@ -44,8 +44,10 @@ struct net_config {
     struct net_counters *counters;
     struct net *const *nets; /* all nets of the server */
     unsigned n_nets;
-    struct hello_facts hello;
-    unsigned max_connections;      /* of all nets together */
+    uint64_t max_body_bytes;
+    const char *unix_path;           /* NULL: the server has no Unix socket */
+    Gradfold__V1__Survives survives; /* what jobs survive, for Hello */
+    unsigned max_connections;        /* of all nets together */
     uint64_t idle_ms;              /* a frame without progress for this time ends its connection */
     uint64_t min_rate;             /* bytes a second of a frame, on average over idle_ms */
     struct budget *headers;        /* for headers that arrive in pieces, and for long ones that are

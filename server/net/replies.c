@@ -84,7 +84,7 @@ static void queue_error(struct connection *c, struct send_queue *queue, uint64_t
 {
     struct encoded parts;
     struct error trouble;
-    encode_error(&parts, request_id, error);
+    encode_status(&parts, request_id, error->code, error->message);
     if (send_queue_add(queue, &parts.response, NULL, 0, NO_DESCRIPTOR, &trouble) != CODE_OK)
         c->must_close = true;
     if (c->rejected)
@@ -134,10 +134,10 @@ void connection_answer(struct connection *c, const Gradfold__V1__Response *respo
 static bool has_effect(const struct reply *reply)
 {
     switch (reply->request) {
-    case REQUEST_PUSH:
-    case REQUEST_CREATE_JOB:
-    case REQUEST_DELETE_JOB:
-    case REQUEST_CLOSE_ROUND:
+    case EVENT_PUSH:
+    case EVENT_CREATE_JOB:
+    case EVENT_DELETE_JOB:
+    case EVENT_CLOSE_ROUND:
         return reply->error.code == CODE_OK;
     default:
         return false;
@@ -151,12 +151,12 @@ static enum code queue_reply(struct connection *c, struct send_queue *queue,
 {
     struct encoded parts;
     uint64_t body_bytes;
-    bool has_body = reply->request == REQUEST_PULL && reply->error.code == CODE_OK && !view;
+    bool has_body = reply->request == EVENT_PULL && reply->error.code == CODE_OK && !view;
     enum code code = encode_reply(&c->net->replies, c->net->config.core, reply, view, &parts,
                                   &body_bytes, error);
     if (code != CODE_OK)
         return code;
-    if (reply->request == REQUEST_LIST_JOBS && reply->error.code == CODE_OK &&
+    if (reply->request == EVENT_LIST_JOBS && reply->error.code == CODE_OK &&
         reply->job_name[0] == '\0')
         authorize_list(c, &parts.list_jobs);
     return send_queue_add(queue, &parts.response, has_body ? reply->pull : NULL, body_bytes,
@@ -222,9 +222,9 @@ void connection_describe(struct connection *c)
 static enum code queue_result(struct connection *c, struct send_queue *queue,
                               const struct reply *reply, struct error *error)
 {
-    if (reply->request == REQUEST_DESCRIBE_JOB)
+    if (reply->request == EVENT_DESCRIBE_JOB)
         return begin_description(c, reply, error);
-    if (reply->request == REQUEST_PUSH) {
+    if (reply->request == EVENT_PUSH) {
         uint8_t header[VERDICT_BYTES_MAX];
         if (send_queue_add_packed(queue, header, encode_verdict(reply, header)))
             return CODE_OK;
@@ -232,7 +232,7 @@ static enum code queue_result(struct connection *c, struct send_queue *queue,
     }
     struct view_reply view;
     const struct segment *segment =
-        reply->request == REQUEST_PULL && c->sharing ? pull_segment(reply->pull) : NULL;
+        reply->request == EVENT_PULL && c->sharing ? pull_segment(reply->pull) : NULL;
     if (segment && views_show(&c->sharing->views, c->net->config.core, segment, &view))
         return queue_view(c, queue, reply, &view, error);
     return queue_reply(c, queue, reply, NULL, error);
@@ -295,5 +295,5 @@ bool net_reply(struct net *here, const struct reply *reply)
         queue_error(c, queue, reply->request_id, &error);
     arena_reset(&c->net->replies);
     net_notify(here, reply->peer);
-    return code == CODE_OK || reply->error.code != CODE_OK || reply->request != REQUEST_PULL;
+    return code == CODE_OK || reply->error.code != CODE_OK || reply->request != EVENT_PULL;
 }

@@ -47,20 +47,18 @@ static bool ticket_use(const struct net_config *config, const char *text, char *
 }
 
 void ticket_answer(struct connection *c, const Gradfold__V1__Hello *hello,
-                   struct hello_facts *facts, char proof[static TICKET_CHARS + 1])
+                   Gradfold__V1__HelloResult *result, char proof[static TICKET_CHARS + 1])
 {
     const struct net_config *config = &c->net->config;
     struct ticket *t = &c->ticket;
-    uv_mutex_lock(config->mutex);
     if (c->sharing) {
         if (hello->ticket && ticket_use(config, hello->ticket, proof))
-            facts->proof = proof;
-    } else if (facts->unix_path && !config->handshakes->local_needs_token &&
+            result->proof = proof;
+    } else if (config->unix_path && !config->handshakes->local_needs_token &&
                ticket_draw(t->ticket) && ticket_draw(t->proof)) {
         if (list_empty(&t->link))
             list_append(config->tickets, &t->link);
-        facts->ticket = t->ticket;
-        facts->proof = memcpy(proof, t->proof, sizeof t->proof);
+        result->ticket = t->ticket;
+        result->proof = memcpy(proof, t->proof, sizeof t->proof);
     }
-    uv_mutex_unlock(config->mutex);
 }

@@ -184,6 +184,9 @@ static enum code memory_restore(struct store *store, struct core *core, uint64_t
         struct feeding feeding = {core, now_ms, store->area, restore_in_memory, s, 0};
         code = state_log_feed(&s->log, &feeding, error);
         set_copied(s, feeding.bytes);
+        if (code == CODE_OK && !state_log_reserve(&s->log, core_room_kept(core)))
+            code = error_set(error, CODE_UNAVAILABLE,
+                             "the state directory of the server is full (--state-dir)");
     }
     if (code != CODE_OK)
         return code;

@@ -38,7 +38,7 @@ struct store_calls {
                          struct store_summary *summary, struct error *error);
     bool (*write)(struct store *store, const struct list *records);
     void (*free)(struct store *store);
-    /* For the core_config. */
+    /* Makes room for so many bytes of records: see core_room_needed(). False: the store is full. */
     bool (*has_room)(struct store *store, uint64_t bytes);
 };
 

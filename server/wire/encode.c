@@ -7,10 +7,6 @@
 #include "core/pulls.h"
 #include "core/round.h"
 #include "proto/descriptors.h"
-#include "proto/header.h"
-
-/* Sets an optional field. */
-#define SET(message, name, value) ((message)->has_##name = true, (message)->name = (value))
 
 /* Makes `member` the result of the response. */
 #define RESULT(to, member, MEMBER, init)                         \
@@ -57,44 +53,25 @@ static uint8_t *put_shape(uint8_t *to, const struct node *node)
     return node->ndim == 0 ? to : put_content(to, 3, shape, (size_t)(end - shape));
 }
 
-/* The messages of a repeated field. */
-struct messages {
-    unsigned number; /* of the field */
-    uint8_t *start;
-    uint8_t *end;
-};
-
 /* Bytes that a message about the node can need, with its name. */
 static size_t message_bytes(const struct node *node)
 {
     return 64 + strlen(node->name) + node->ndim * NUMBER_BYTES_MAX;
 }
 
-/* bytes: enough for all messages. False: the arena is full. */
-static bool begin_messages(struct arena *arena, struct messages *messages, unsigned number,
-                           size_t bytes)
-{
-    uint8_t *start = arena_alloc(arena, bytes);
-    *messages = (struct messages){number, start, start};
-    return start;
-}
-
-static void add_message(struct messages *messages, const uint8_t *message, const uint8_t *end)
-{
-    messages->end = put_content(messages->end, messages->number, message, (size_t)(end - message));
-}
-
-/* protobuf-c copies fields that it does not know as they are. */
-static bool end_messages(struct arena *arena, const struct messages *messages, ProtobufCMessage *to)
+/* Adds the messages of a repeated field, which lie from start to end. protobuf-c copies fields that
+ * it does not know as they are. False: the arena is full. */
+static bool add_messages(struct arena *arena, uint8_t *start, const uint8_t *end,
+                         ProtobufCMessage *to)
 {
     ProtobufCMessageUnknownField *field = arena_alloc(arena, sizeof *field);
-    if (!field || messages->end == messages->start)
+    if (!field || end == start)
         return field;
     *field = (ProtobufCMessageUnknownField){
-        .tag = messages->number,
+        .tag = start[0] >> 3,
         .wire_type = PROTOBUF_C_WIRE_TYPE_LENGTH_PREFIXED,
-        .data = messages->start + 1, /* without the first key, which protobuf-c writes */
-        .len = (size_t)(messages->end - messages->start) - 1,
+        .data = start + 1, /* without the first key, which protobuf-c writes */
+        .len = (size_t)(end - start) - 1,
     };
     to->unknown_fields = field;
     to->n_unknown_fields = 1;
@@ -138,14 +115,14 @@ bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *
     size_t bytes = 0;
     for (size_t i = 0; i < tape->size; i++)
         bytes += message_bytes(&tape->nodes[i]);
-    struct messages nodes;
-    if (!begin_messages(arena, &nodes, 2, bytes))
+    uint8_t *start = arena_alloc(arena, bytes), *end = start;
+    if (!start)
         return false;
     for (size_t i = 0; i < tape->size; i++) {
         uint8_t node[MESSAGE_BYTES_MAX];
-        add_message(&nodes, node, put_node(node, &tape->nodes[i]));
+        end = put_content(end, 2, node, (size_t)(put_node(node, &tape->nodes[i]) - node));
     }
-    return end_messages(arena, &nodes, &description->describe_job.job->spec->base);
+    return add_messages(arena, start, end, &description->describe_job.job->spec->base);
 }
 
 /* Without the nodes. */
@@ -227,7 +204,6 @@ static bool encode_pull(struct arena *arena, const struct pull *pull, const stru
                         Gradfold__V1__PullResult *to, uint64_t *body_bytes)
 {
     struct gradient g;
-    struct messages gradients;
     size_t bytes = 0;
     for (size_t i = 0; i < pull->n_nodes; i++) {
         pull_gradient(pull, i, &g);
@@ -235,14 +211,15 @@ static bool encode_pull(struct arena *arena, const struct pull *pull, const stru
         if (!view && !checked_add(*body_bytes, g.node->bytes, body_bytes))
             return false;
     }
-    if (!begin_messages(arena, &gradients, 3, bytes))
+    uint8_t *start = arena_alloc(arena, bytes), *end = start;
+    if (!start)
         return false;
     for (size_t i = 0; i < pull->n_nodes; i++) {
         uint8_t gradient[MESSAGE_BYTES_MAX];
         pull_gradient(pull, i, &g);
-        add_message(&gradients, gradient, put_gradient(gradient, &g, view));
+        end = put_content(end, 3, gradient, (size_t)(put_gradient(gradient, &g, view) - gradient));
     }
-    if (!end_messages(arena, &gradients, &to->base))
+    if (!add_messages(arena, start, end, &to->base))
         return false;
     SET(to, round, pull->number);
     SET(to, state, (Gradfold__V1__RoundState)pull->state);
@@ -264,7 +241,7 @@ static bool encode_pull(struct arena *arena, const struct pull *pull, const stru
 
 /* -- Responses -- */
 
-static void encode_status(struct encoded *to, uint64_t id, enum code code, const char *message)
+void encode_status(struct encoded *to, uint64_t id, enum code code, const char *message)
 {
     gradfold__v1__response__init(&to->response);
     gradfold__v1__status__init(&to->status);
@@ -279,35 +256,35 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
                           const struct view_reply *view, struct encoded *to, uint64_t *body_bytes)
 {
     switch (reply->request) {
-    case REQUEST_CREATE_JOB:
+    case EVENT_CREATE_JOB:
         RESULT(to, create_job, CREATE_JOB, gradfold__v1__create_job_result__init);
         SET(&to->create_job, created, reply->created);
         to->create_job.job = encode_part(arena, reply->part, reply->now_ms);
         return to->create_job.job;
-    case REQUEST_DESCRIBE_JOB:
+    case EVENT_DESCRIBE_JOB:
         RESULT(to, describe_job, DESCRIBE_JOB, gradfold__v1__describe_job_result__init);
         to->describe_job.job = encode_part(arena, reply->part, reply->now_ms);
         return to->describe_job.job;
-    case REQUEST_LIST_JOBS:
+    case EVENT_LIST_JOBS:
         RESULT(to, list_jobs, LIST_JOBS, gradfold__v1__list_jobs_result__init);
         return encode_names(arena, core, reply->job_name, &to->list_jobs);
-    case REQUEST_DELETE_JOB:
+    case EVENT_DELETE_JOB:
         RESULT(to, delete_job, DELETE_JOB, gradfold__v1__delete_job_result__init);
         return true;
-    case REQUEST_PUSH:
+    case EVENT_PUSH:
         RESULT(to, push, PUSH, gradfold__v1__push_result__init);
         SET(&to->push, verdict, (Gradfold__V1__Verdict)reply->verdict);
         SET(&to->push, round, reply->round);
         SET(&to->push, ignored, reply->ignored);
         return true;
-    case REQUEST_PULL:
+    case EVENT_PULL:
         RESULT(to, pull, PULL, gradfold__v1__pull_result__init);
         return encode_pull(arena, reply->pull, view, &to->pull, body_bytes);
-    case REQUEST_CLOSE_ROUND:
+    case EVENT_CLOSE_ROUND:
         RESULT(to, close_round, CLOSE_ROUND, gradfold__v1__close_round_result__init);
         to->close_round.round = encode_round(arena, reply->closed, reply->now_ms);
         return to->close_round.round;
-    case REQUEST_HELLO: /* net/ answers it */
+    default: /* no request */
         break;
     }
     return true;
@@ -324,32 +301,12 @@ enum code encode_reply(struct arena *arena, const struct core *core, const struc
     return error_set(error, CODE_RESOURCE_EXHAUSTED, "the response is too large");
 }
 
-void encode_error(struct encoded *to, uint64_t request_id, const struct error *error)
-{
-    encode_status(to, request_id, error->code, error->message);
-}
-
-void encode_hello(struct encoded *to, uint64_t request_id, const struct hello_facts *facts)
-{
-    encode_status(to, request_id, CODE_OK, "");
-    RESULT(to, hello, HELLO, gradfold__v1__hello_result__init);
-    SET(&to->hello, protocol, PROTOCOL_VERSION);
-    to->hello.server_version = (char *)facts->version;
-    SET(&to->hello, max_header_bytes, LIMIT_HEADER_BYTES);
-    SET(&to->hello, max_body_bytes, facts->max_body_bytes);
-    SET(&to->hello, memory_left, facts->memory_left);
-    to->hello.unix_path = (char *)facts->unix_path;
-    to->hello.ticket = (char *)facts->ticket;
-    to->hello.proof = (char *)facts->proof;
-    SET(&to->hello, survives, facts->survives);
-    if (facts->heartbeat_ms > 0)
-        SET(&to->hello, heartbeat_ms, facts->heartbeat_ms);
-}
-
 void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request__OpCase request)
 {
     encode_status(to, request_id, CODE_OK, "");
-    if (request == GRADFOLD__V1__REQUEST__OP_ADD_BUFFER)
+    if (request == GRADFOLD__V1__REQUEST__OP_HELLO)
+        RESULT(to, hello, HELLO, gradfold__v1__hello_result__init);
+    else if (request == GRADFOLD__V1__REQUEST__OP_ADD_BUFFER)
         RESULT(to, add_buffer, ADD_BUFFER, gradfold__v1__add_buffer_result__init);
     else if (request == GRADFOLD__V1__REQUEST__OP_DROP_BUFFER)
         RESULT(to, drop_buffer, DROP_BUFFER, gradfold__v1__drop_buffer_result__init);

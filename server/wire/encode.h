@@ -5,6 +5,9 @@
 #include "core/core.h"
 #include "gradfold.pb-c.h"
 
+/* Sets an optional field. */
+#define SET(message, name, value) ((message)->has_##name = true, (message)->name = (value))
+
 /* A response, packed with gradfold__v1__response__pack(). Lists lie in an arena. */
 struct encoded {
     Gradfold__V1__Response response;
@@ -33,18 +36,6 @@ struct view_reply {
     size_t n_retired;
 };
 
-/* The data of the server that a reply to Hello contains. */
-struct hello_facts {
-    const char *version;
-    uint64_t max_body_bytes;
-    uint64_t memory_left;
-    const char *unix_path; /* NULL: the server has no Unix socket */
-    const char *ticket;    /* for the change to the Unix socket; NULL: none */
-    const char *proof;     /* the same */
-    Gradfold__V1__Survives survives;
-    uint32_t heartbeat_ms; /* 0: the client has not asked for heartbeats */
-};
-
 /* Encodes a reply of the core. *to borrows from everything that is passed, so it must be packed at
  * once. view NULL: the sums of a pull follow as a body of *body_bytes. The reply to a DescribeJob
  * has no nodes yet.
@@ -58,13 +49,10 @@ MUST_USE enum code encode_reply(struct arena *arena, const struct core *core,
 MUST_USE bool encode_nodes(struct arena *arena, const struct tape *tape,
                            struct encoded *description);
 
-/* Encodes an error. *to borrows its message. */
-void encode_error(struct encoded *to, uint64_t request_id, const struct error *error);
+/* Encodes a response without a result. *to borrows the message. */
+void encode_status(struct encoded *to, uint64_t request_id, enum code code, const char *message);
 
-/* Encodes the result of Hello. *to borrows the facts. */
-void encode_hello(struct encoded *to, uint64_t request_id, const struct hello_facts *facts);
-
-/* Encodes the empty result of an AddBuffer, DropBuffer or EndView. */
+/* Encodes the empty result of a Hello, AddBuffer, DropBuffer or EndView. */
 void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request__OpCase request);
 
 /* Encodes a response that belongs to no request, and shows that the connection works. */

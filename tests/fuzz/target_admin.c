@@ -15,6 +15,7 @@
 #include "admin/history.h"
 #include "admin/http.h"
 #include "core/core.h"
+#include "drafted.h"
 #include "fuzz.h"
 
 enum {
@@ -68,7 +69,7 @@ static void make_jobs(struct core *core)
                                            .durability = DURABILITY_SERVER,
                                            .retain_rounds = 2}};
         struct event event = {.kind = EVENT_CREATE_JOB, .peer = &peer, .spec = &spec};
-        core_step(core, &event, &update);
+        step_drafted(core, event, &update, NULL, NULL);
         must(core_find_job(core, names[i]) != NULL);
     }
     core_step(core, &(struct event){.kind = EVENT_PEER_LOST, .peer = &peer}, &update);

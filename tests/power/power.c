@@ -21,6 +21,7 @@
 #include "base/segment.h"
 #include "core/pulls.h"
 #include "core/pushes.h"
+#include "drafted.h"
 #include "gradfoldd.h"
 #include "sim_disk.h"
 #include "store/disk_store.h"
@@ -168,7 +169,7 @@ static void step(struct event event)
     struct stored_sums sums =
         event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
     event.now_ms = p.now_ms;
-    core_step(p.core, &event, &update);
+    step_drafted(p.core, event, &update, p.store->calls->has_room, p.store);
     if (!store_write(p.store, &update.records))
         fail("the records do not fit", NULL);
     if (event.kind == EVENT_BODY_COMPLETE || event.kind == EVENT_BODY_DROPPED)
@@ -539,8 +540,6 @@ static bool start_server(void)
                                        .share_bytes_min = 1,
                                        .records = true,
                                        .store_copies = true,
-                                       .store = p.store,
-                                       .has_room = p.store->calls->has_room,
                                        .shares = below(4) == 0};
     struct store_summary summary = {.jobs = 0};
     struct error error;

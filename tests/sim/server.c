@@ -1,6 +1,7 @@
 /* Does what server/step.c does, in virtual time. Folds take random times, and end in any order. */
 #include <stdlib.h>
 
+#include "drafted.h"
 #include "shared.h"
 
 bool server_start(struct sim *sim)
@@ -108,7 +109,7 @@ static void step(struct sim *sim, struct event event)
     model_advance(&sim->model, sim->now_ms);
     sim->verdict_due = false;
     expect_before(sim, sim->current_request, &event);
-    core_step(sim->core, &event, &sim->update);
+    step_drafted(sim->core, event, &sim->update, NULL, NULL);
     record_store_write(&sim->store, &sim->update.records);
     record_store_forget_sums(sums);
     list_each (link, &sim->update.actions) {

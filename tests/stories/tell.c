@@ -53,11 +53,11 @@ static void tell_reply(struct stage *s, const struct reply *reply)
     const char *who = name_of(s, reply->peer);
     if (reply->error.code != CODE_OK)
         tell(s, who, "<-", "%s: %s", code_name((int)reply->error.code), reply->error.message);
-    else if (reply->request == REQUEST_PUSH)
+    else if (reply->request == EVENT_PUSH)
         tell(s, who, "<-", "OK, %s in round %" PRIu64 "%s",
              reply->verdict == VERDICT_ACCEPTED ? "ACCEPTED" : "DUPLICATE", reply->round,
              reply->ignored > 0 ? ", a tensor of a frozen node ignored" : "");
-    else if (reply->request == REQUEST_PULL)
+    else if (reply->request == EVENT_PULL)
         tell_sums(s, who, reply->pull);
     else
         tell(s, who, "<-", "OK");

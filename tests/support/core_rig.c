@@ -5,6 +5,7 @@
 
 #include "base/must.h"
 #include "core/part.h"
+#include "drafted.h"
 
 struct core_config rig_config(void)
 {
@@ -136,7 +137,7 @@ static void step_once(struct rig *rig, struct event event)
     struct stored_sums sums =
         event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
     event.now_ms = rig->now_ms;
-    core_step(rig->core, &event, &update);
+    step_drafted(rig->core, event, &update, rig->has_room, NULL);
     rig->wake_at_ms = update.wake_at_ms;
     if (!rig->killed)
         record_store_write(&rig->store, &update.records);

@@ -6,6 +6,7 @@
 #include "core/core.h"
 #include "core/pulls.h"
 #include "core/pushes.h"
+#include "drafted.h"
 #include "record_store.h"
 
 enum {
@@ -19,7 +20,7 @@ struct rig_reply {
     struct peer *peer;
     uint64_t request_id;
     char job[32]; /* the start of the job's name; "": none */
-    enum request_kind request;
+    enum event_kind request;
     struct error error;
     char largest[32]; /* the job that uses the memory that is lacking; "": none */
     bool created;
@@ -35,6 +36,7 @@ struct rig_reply {
 };
 
 struct rig {
+    bool (*has_room)(struct store *store, uint64_t bytes); /* NULL: the store is never full */
     struct core *core;
     struct peer peers[RIG_PEERS];
     uint64_t now_ms;

@@ -26,7 +26,7 @@ static void a_pull_waits_for_the_close(void **state)
     assert_null(pull(f, &ask));
     rig_push(&f->rig, 1, offer_empty(1, 0, true), NULL);
     struct rig_reply *r = &f->rig.replies[1];
-    assert_int_equal(r->request, REQUEST_PULL);
+    assert_int_equal(r->request, EVENT_PULL);
     assert_code(r, CODE_OK);
     assert_int_equal(r->state, ROUND_CLOSED);
     assert_float_equal(sum_w(r), 1, 0);
@@ -59,7 +59,7 @@ static void a_node_with_all_it_expects_can_be_pulled_in_the_open_round(void **st
     const float body[4] = {2, 2, 2, 2};
     rig_push(&f->rig, 1, offer_w(1, 0, false), body);
     struct rig_reply *r = rig_last(&f->rig);
-    assert_int_equal(r->request, REQUEST_PULL);
+    assert_int_equal(r->request, EVENT_PULL);
     assert_int_equal(r->state, ROUND_OPEN);
     assert_int_equal(r->n_gradients, 3);
     assert_int_equal(r->contributions[0], 2);

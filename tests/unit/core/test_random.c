@@ -44,7 +44,7 @@ static uint64_t below(uint64_t n)
 static struct rig_reply *reply_of(struct rig *rig, uint64_t id)
 {
     for (size_t i = 0; i < rig->n_replies; i++)
-        if (rig->replies[i].request_id == id && rig->replies[i].request == REQUEST_PUSH)
+        if (rig->replies[i].request_id == id && rig->replies[i].request == EVENT_PUSH)
             return &rig->replies[i];
     return NULL;
 }

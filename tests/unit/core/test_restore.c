@@ -289,9 +289,9 @@ static void only_the_end_of_rounds_fits_a_full_store(void **state)
 {
     struct fixture *f = *state;
     rig_free(&f->rig);
-    config.has_room = has_room;
     store_room = 100000;
     rig_init(&f->rig, &config);
+    f->rig.has_room = has_room;
     rig_create(&f->rig, 0, &f->spec);
     push_w(f, 0, 1, 1, false);
     store_room = 600; /* less than the job keeps for its rounds */
@@ -313,9 +313,9 @@ static void a_job_in_memory_has_no_records(void **state)
 {
     struct fixture *f = *state;
     rig_free(&f->rig);
-    config.has_room = has_room;
     store_room = 0;
     rig_init(&f->rig, &config);
+    f->rig.has_room = has_room;
     f->spec.rules.durability = DURABILITY_MEMORY;
     rig_create(&f->rig, 0, &f->spec);
     push_w(f, 0, 1, 2, true);
@@ -332,9 +332,9 @@ static void each_round_that_closes_has_room_in_the_store(void **state)
 {
     struct fixture *f = *state;
     rig_free(&f->rig);
-    config.has_room = has_room;
     store_room = 100000;
     rig_init(&f->rig, &config);
+    f->rig.has_room = has_room;
     f->rig.hold_folds = true;
     rig_create(&f->rig, 0, &f->spec);
     uint64_t before = 0;

@@ -60,7 +60,7 @@ static unsigned new_lines(struct fixture *f)
 static void lines_that_clients_cause_are_limited_and_the_others_counted(void **state)
 {
     static struct connection client;
-    const struct reply closed = {.peer = &client.peer, .request = REQUEST_CLOSE_ROUND};
+    const struct reply closed = {.peer = &client.peer, .request = EVENT_CLOSE_ROUND};
     struct fixture *f = *state;
     refuse(f, 295);
     for (int i = 0; i < 20; i++)

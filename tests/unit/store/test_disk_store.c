@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "core/body.h"
+#include "drafted.h"
 #include "folder.h"
 #include "store/disk_store.h"
 
@@ -34,9 +35,7 @@ static enum code begin(struct life *l, const struct folder *f)
                                        .accumulator_bytes = 1 << 24,
                                        .fold_tasks = 1,
                                        .records = true,
-                                       .store_copies = true,
-                                       .has_room = store->calls->has_room,
-                                       .store = store};
+                                       .store_copies = true};
     *l = (struct life){.core = core_new(&config), .store = store};
     peer_init(&l->peer);
     error_clear(&l->error);
@@ -74,7 +73,7 @@ static void step(struct life *l, struct event event)
     struct stored_sums sums =
         event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
     event.peer = &l->peer;
-    core_step(l->core, &event, &update);
+    step_drafted(l->core, event, &update, l->store->calls->has_room, l->store);
     assert_true(store_write(l->store, &update.records));
     disk_store_forget_sums(l->store, sums);
     list_each (link, &update.actions) {

@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/pool.h"
+#include "drafted.h"
 #include "folder.h"
 #include "store/store.h"
 
@@ -88,9 +89,9 @@ static void a_new_job_does_not_get_the_number_of_a_deleted_one(void **state)
     assert_int_equal(store_restore(store, core, 0, &summary, &error), CODE_OK);
     assert_int_equal(summary.jobs, 0);
     peer_init(&peer);
-    core_step(core,
-              &(struct event){.kind = EVENT_CREATE_JOB, .peer = &peer, .spec = records[0].spec},
-              &update);
+    step_drafted(core,
+                 (struct event){.kind = EVENT_CREATE_JOB, .peer = &peer, .spec = records[0].spec},
+                 &update, NULL, NULL);
     assert_int_equal(list_entry(list_first(&update.records), struct record, link)->part, 2);
     core_free(core);
     store_free(store, false);

@@ -9,6 +9,7 @@
 
 #include "core/part.h"
 #include "core/watch.h"
+#include "drafted.h"
 #include "proto/header.h"
 #include "wire/decode.h"
 #include "wire/encode.h"
@@ -65,7 +66,7 @@ static const struct reply *ask(struct fixture *f)
 {
     assert_int_equal(translate(f, 0), CODE_OK);
     f->request.event.peer = &f->peer;
-    core_step(f->core, &f->request.event, &f->update);
+    step_drafted(f->core, f->request.event, &f->update, NULL, NULL);
     assert_false(list_empty(&f->update.actions));
     struct action *action = list_entry(f->update.actions.next, struct action, link);
     assert_int_equal(action->kind, ACTION_REPLY);
@@ -308,7 +309,7 @@ static void verdicts_written_by_hand_equal_those_of_protobuf(void **state)
 {
     struct fixture *f = *state;
     for (unsigned i = 0; i < 2000; i++) {
-        struct reply reply = {.request = REQUEST_PUSH,
+        struct reply reply = {.request = EVENT_PUSH,
                               .request_id = draw(),
                               .verdict = i % 2 ? VERDICT_ACCEPTED : VERDICT_DUPLICATE,
                               .round = draw(),
