@@ -73,6 +73,7 @@ EVERYDAY = QUICK + [
 ]
 # Those that find most come first: a run with --minutes leaves out the last ones.
 ALL = EVERYDAY + [
+    Suite("source/types", 60, "tests/tidy/types"),
     Suite("release/every-fault", 250, "tests/faults/run $BUILD --full", alone=True),
     Suite("release/programs-at-full-size", 70, FULL_SIZE + PROGRAMS, alone=True),
     Suite("release/integration-at-full-size", 45, FULL_SIZE + INTEGRATION),

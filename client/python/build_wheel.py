@@ -29,7 +29,7 @@ Classifier: Programming Language :: Python :: 3
 Classifier: Topic :: Scientific/Engineering :: Artificial Intelligence
 Classifier: Typing :: Typed
 Requires-Python: >=3.9
-Requires-Dist: numpy>=1.19
+Requires-Dist: numpy>=1.21
 Provides-Extra: torch
 Requires-Dist: torch>=1.13; extra == "torch"
 Description-Content-Type: text/markdown

@@ -6,6 +6,7 @@ import math
 from typing import Any, Callable, Dict, Iterable, Mapping, Optional, Tuple, Union
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ._blocks import FORMATS, Quantized
 from ._guard import Guard, Owned
@@ -16,16 +17,16 @@ from ._library import (
 
 Key = Union[int, str]  # the id or the name of a node
 Place = Tuple[bytes, Optional[gf_part]]  # the name of a job, and one of its parts
-Array = Union[np.ndarray, Quantized]
-Tensors = Union[Mapping[Key, Array], Iterable[Tuple[Key, Array]]]
+Array = Union[NDArray[Any], Quantized]
+Tensors = Union[Mapping[Any, Array], Iterable[Tuple[Key, Array]]]  # Any: names, ids, or both
 Scalars = Mapping[str, float]
 NO_SCALARS: Scalars = {}
 WEIGHT_MAX = 2**24
-Into = Union[None, Mapping[Key, Array], Iterable[Key]]
+Into = Union[None, Mapping[Any, Array], Iterable[Key]]
 
 CODES = {"f32": 1, "f64": 2, "f16": 3, "bf16": 4, "i32": 5, "i64": 6, "i8_block": 7, "i4_block": 8}
 NAMES = {code: name for name, code in CODES.items()}
-NUMPY = {  # NumPy has no bfloat16: uint16 holds its bits. For blocks, see Quantized
+NUMPY: Dict[str, Any] = {  # NumPy has no bfloat16: uint16 holds its bits
     "f32": np.dtype(np.float32), "f64": np.dtype(np.float64), "f16": np.dtype(np.float16),
     "bf16": np.dtype(np.uint16), "i32": np.dtype(np.int32), "i64": np.dtype(np.int64),
 }
@@ -35,13 +36,13 @@ _TYPESTRS = {name: dtype.str for name, dtype in NUMPY.items()}
 
 # -- Checks and conversions -----------------------------------------------------------------------
 
-def dtype_name(dtype) -> str:
+def dtype_name(dtype: Any) -> str:
     """Returns "f32" for "f32", numpy.float32 and numpy.dtype("float32"). Returns "bf16" for uint16
     and for the bfloat16 that other packages add to NumPy."""
     if isinstance(dtype, str) and dtype in CODES:
         return dtype
     found = np.dtype(dtype)
-    name = _OF_NUMPY.get(found)  # first, because `found.name` is slow
+    name = _OF_NUMPY.get(found)  # this is faster than `found.name`
     if name is None and found.name == "bfloat16":
         name = "bf16"
     if name is None:
@@ -65,7 +66,7 @@ def milliseconds(seconds: Optional[float], default: int = 0) -> int:
     return min(max(1, math.ceil(seconds * 1000)), NO_TIMEOUT - 1)
 
 
-def shape_array(shape: Tuple[int, ...]):
+def shape_array(shape: Tuple[int, ...]) -> Any:
     return (ctypes.c_uint64 * len(shape))(*shape)
 
 
@@ -82,7 +83,7 @@ def outline(shape: Tuple[int, ...], dtype: str) -> Array:
     return np.broadcast_to(np.zeros((), NUMPY[dtype]), shape)
 
 
-def check(array, what: str, writeable: bool = False) -> Array:
+def check(array: Any, what: str, writeable: bool = False) -> Array:
     """The library uses the memory of an array in place, so that the memory must be in order."""
     if not isinstance(array, (np.ndarray, Quantized)):
         raise TypeError(f"{what}: expected a numpy.ndarray, not {type(array).__name__}")
@@ -114,7 +115,7 @@ def _entries(arrays: Any, describe: Callable[[], Any]) -> Any:
     return type(arrays.entries).from_buffer_copy(arrays.entries)
 
 
-def _part_of(place: Place):
+def _part_of(place: Place) -> Any:
     """A simple job has one part, which needs no gf_part. The server reads such pushes faster."""
     part = place[1]
     return ctypes.pointer(part) if part and (part.name or part.number) else None
@@ -122,40 +123,41 @@ def _part_of(place: Place):
 
 def push_arguments(place: Place, id_of: Callable[[Key], int], round: Optional[int], worker: int,
                    sequence: int, tensors: Tensors, final: bool, checksum: bool,
-                   timeout: Optional[float], scalars: Scalars, weight: int):
-    """Returns a gf_push_args and the arrays that must exist until the push is complete."""
+                   timeout: Optional[float], scalars: Scalars, weight: int) -> gf_push_args:
+    """The result must exist until the push is complete."""
     if not 1 <= weight <= WEIGHT_MAX:
         raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
     numbers = (gf_scalar * len(scalars))(
-        *((name.encode(), float(value)) for name, value in scalars.items()))
+        *(gf_scalar(name.encode(), float(value)) for name, value in scalars.items()))
     pairs = list(tensors.items() if isinstance(tensors, Mapping) else tensors)
-    entries = _entries(tensors, lambda: (gf_tensor * len(pairs))(*(
+    array_of: Any = gf_tensor * len(pairs)
+    entries = _entries(tensors, lambda: array_of(*(
         (id_of(key), CODES[dtype_name(check(array, f"push: node {key!r}").dtype)],
          shape_array(array.shape), array.ndim, array.ctypes.data) for key, array in pairs)))
-    arguments = gf_push_args(
+    return gf_push_args(
         size=ctypes.sizeof(gf_push_args), job=place[0], part=_part_of(place),
         round=OPEN_ROUND if round is None else unsigned("round", round, 64),
         worker=unsigned("worker", worker, 32), sequence=unsigned("sequence", sequence, 64),
         final=final, checksum=checksum, tensors=entries, n_tensors=len(pairs),
-        timeout_ms=milliseconds(timeout), scalars=numbers, n_scalars=len(numbers), weight=weight)
-    return arguments, (tensors, pairs)
+        timeout_ms=milliseconds(timeout), scalars=numbers, n_scalars=len(numbers), weight=weight,
+        keep=(tensors, pairs))
 
 
 def pull_arguments(place: Place, id_of: Callable[[Key], int], round: Optional[int],
                    arrays: Dict[Key, Array], wait: bool, timeout: Optional[float],
-                   view: bool = False):
-    """Returns a gf_pull_args and its gf_gradients. They must exist until the pull is complete."""
+                   view: bool) -> gf_pull_args:
+    """The result must exist until the pull is complete. It also has `arrays` and `entries`."""
     if not arrays:
         raise ValueError("pull: no node is given")
-    entries = _entries(arrays, lambda: (gf_gradient * len(arrays))(*(
+    array_of: Any = gf_gradient * len(arrays)
+    entries = _entries(arrays, lambda: array_of(*(
         (id_of(key), CODES[dtype_name(array.dtype)], None if view else array.ctypes.data,
          array.nbytes) for key, array in arrays.items())))
-    arguments = gf_pull_args(
+    return gf_pull_args(
         size=ctypes.sizeof(gf_pull_args), job=place[0], part=_part_of(place),
         round=NEWEST_ROUND if round is None else unsigned("round", round, 64),
         gradients=entries, n_gradients=len(arrays), no_wait=not wait,
-        timeout_ms=milliseconds(timeout), view=view)
-    return arguments, entries
+        timeout_ms=milliseconds(timeout), view=view, arrays=arrays, entries=entries)
 
 
 class Lent:
@@ -179,7 +181,7 @@ def lent_array(owner: Owned, address: int, shape: Tuple[int, ...], dtype: str,
     return np.asarray(Lent(owner, address, shape, _TYPESTRS[dtype], readonly))
 
 
-def view_arrays(guard: Guard, view: int, arrays: Dict[Key, Array], entries,
+def view_arrays(guard: Guard, view: int, arrays: Dict[Key, Array], entries: Any,
                 readonly: bool) -> Dict[Key, Array]:
     """Arrays that show the memory of a gf_view, with the shapes of `arrays`. All sums without
     contributions share their zeros, which are always read-only.

@@ -20,7 +20,7 @@ from ._guard import Guard, Owned
 from ._job import Job, Nodes, Part
 from ._library import NO_TIMEOUT, ROUND_STATES, gf_options, gf_part, gf_server_info, lib
 from ._log import warn
-from ._operation import Operation, PullResult, PushResult
+from ._operation import Operation, PullResult, PushResult, Result
 
 # Ctrl-C cannot interrupt a call into the library. So long calls are made in several slices.
 _CALL_SLICE_MS = 1000
@@ -370,40 +370,32 @@ class Client:
     def push_async(self, job: AnyJob, round: Optional[int], worker: int,
                    sequence: int, tensors: Tensors = (), *, final: bool = False,
                    checksum: bool = False, scalars: Scalars = NO_SCALARS, weight: int = 1,
-                   timeout: Optional[float] = None) -> Operation:
+                   timeout: Optional[float] = None) -> Operation[PushResult]:
         """Starts a push and returns at once. `.wait()` returns the result."""
-        push, keep = push_arguments(_place(job), self._id_of(job), round, worker, sequence, tensors,
-                                    final, checksum, timeout, scalars, weight)
-        return Operation(self._guard, True, keep)._submit(lib.gf_push_submit, push)
+        return Operation(self._guard, push_arguments(
+            _place(job), self._id_of(job), round, worker, sequence, tensors, final, checksum,
+            timeout, scalars, weight))
 
     def pull_async(self, job: AnyJob, round: Optional[int] = None, into: Into = None, *,
                    wait: bool = True, view: bool = False,
-                   timeout: Optional[float] = None) -> Operation:
+                   timeout: Optional[float] = None) -> Operation[PullResult]:
         """Starts a pull and returns at once. `.wait()` returns the result.
 
         view: True returns the sums as pull_view() does, for the nodes in `into`"""
-        arrays = self._outlines(job, into) if view else self._targets(job, into)
-        pull, entries = pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout,
-                                       view)
-        operation = Operation(self._guard, False, pull, arrays, entries, view)
-        return operation._submit(lib.gf_pull_submit, pull)
+        return Operation(self._guard, pull=self._pull(job, round, into, wait, view, timeout))
 
     def push_pull_async(self, job: AnyJob, round: int, worker: int, sequence: int,
                         tensors: Tensors, into: Into = None, *, final: bool = True,
                         checksum: bool = False, scalars: Scalars = NO_SCALARS, weight: int = 1,
-                        view: bool = False, timeout: Optional[float] = None) -> Operation:
+                        view: bool = False, timeout: Optional[float] = None
+                        ) -> Operation[Tuple[PushResult, PullResult]]:
         """Starts push_pull() and returns at once. `.wait()` returns both results.
 
         view: True returns the sums as pull_view() does, for the nodes in `into`. The program may
               change them: other processes do not see that."""
-        arrays = into if isinstance(into, _arrays.Repeated) else \
-            self._outlines(job, into) if view else self._targets(job, into)
-        push, keep = push_arguments(_place(job), self._id_of(job), round, worker, sequence, tensors,
-                                    final, checksum, timeout, scalars, weight)
-        pull, entries = pull_arguments(_place(job), self._id_of(job), round, arrays, True, timeout,
-                                       view)
-        operation = Operation(self._guard, True, (keep, pull), arrays, entries, view)
-        return operation._submit(lib.gf_push_pull_submit, push, pull)
+        push = push_arguments(_place(job), self._id_of(job), round, worker, sequence, tensors,
+                              final, checksum, timeout, scalars, weight)
+        return Operation(self._guard, push, self._pull(job, round, into, True, view, timeout))
 
     @contextlib.contextmanager
     def pull_view(self, job: AnyJob, round: Optional[int] = None,
@@ -423,7 +415,7 @@ class Client:
         finally:
             result.arrays.clear()
 
-    def buffer(self, shape: Union[int, Tuple[int, ...]], dtype="f32") -> np.ndarray:
+    def buffer(self, shape: Union[int, Tuple[int, ...]], dtype: Any = "f32") -> Any:
         """Returns an array of zeros that a server on the same machine can read directly. A push is
         not copied if all its arrays are such arrays or parts of them."""
         shape = tuple(shape) if isinstance(shape, Iterable) else (shape,)
@@ -437,7 +429,7 @@ class Client:
         address = lib.gf_buffer_data(owner.handle)
         return _arrays.lent_array(owner, address, shape, dtype, readonly=False)
 
-    def is_stale(self, array: np.ndarray) -> bool:
+    def is_stale(self, array: Any) -> bool:
         """Returns True if a new array of `buffer()` would be faster than this one: the connection
         was lost since, and the server cannot read this array directly any more."""
         while isinstance(array, np.ndarray):
@@ -454,31 +446,30 @@ class Client:
         part = Part(job) if isinstance(job, str) else job
         return self._jobs.get(part) or self.describe(part)
 
-    def _id_of(self, job: AnyJob):
+    def _id_of(self, job: AnyJob) -> Callable[[Key], int]:
         """A function from the key of a node to its id."""
         return lambda key: (self._job(job).id(key) if isinstance(key, str)
                             else unsigned("node", key, 64))
 
-    def _nodes(self, job: AnyJob, keys: Optional[Iterable[Key]]):
-        known = self._job(job)
-        if keys is None:
-            keys = [node.name or i for i, node in enumerate(known.nodes)]
-        return [(key, known.node(key)) for key in keys]
-
-    def _targets(self, job: AnyJob, into: Into) -> Dict[Key, np.ndarray]:
-        """The arrays to pull into: the given ones, or new ones."""
-        if isinstance(into, Mapping):
-            return {key: _arrays.check(array, f"pull: node {key!r}", writeable=True)
-                    for key, array in into.items()}
-        return {key: _arrays.empty(node.shape, node.dtype)
-                for key, node in self._nodes(job, into)}
-
-    def _outlines(self, job: AnyJob, keys: Optional[Iterable[Key]]) -> Dict[Key, np.ndarray]:
-        return {key: _arrays.outline(node.shape, node.dtype)
-                for key, node in self._nodes(job, keys)}
+    def _pull(self, job: AnyJob, round: Optional[int], into: Into, wait: bool, view: bool,
+              timeout: Optional[float]) -> Any:
+        """The arguments of a pull into the given arrays or into new ones. A view needs neither."""
+        arrays: Dict[Key, Any]
+        if isinstance(into, _arrays.Repeated):
+            arrays = into
+        elif isinstance(into, Mapping) and not view:
+            arrays = {key: _arrays.check(array, f"pull: node {key!r}", writeable=True)
+                      for key, array in into.items()}
+        else:
+            known = self._job(job)
+            make: Any = _arrays.outline if view else _arrays.empty
+            keys = [node.name or i for i, node in enumerate(known.nodes)] if into is None else into
+            arrays = {key: make(node.shape, node.dtype)
+                      for key in keys for node in [known.node(key)]}
+        return pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout, view)
 
     @staticmethod
-    def _run(operation: Operation):
+    def _run(operation: Operation[Result]) -> Result:
         """Waits for the operation. If anything interrupts the wait, the operation is cancelled."""
         try:
             return operation.wait()

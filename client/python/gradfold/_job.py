@@ -39,7 +39,7 @@ class Node:
 
     name: str
     shape: Tuple[int, ...]
-    dtype: str = "f32"
+    dtype: Any = "f32"
     requires_grad: bool = True
     expected: int = 0
     auxiliary: bool = field(default=False, compare=False)  # always False after describe()

@@ -1,22 +1,20 @@
 """Pushes and pulls in progress: the result of push_async(), pull_async() and push_pull_async()."""
 
+import contextlib
 import ctypes
 import math
 import time
 import warnings
 from dataclasses import dataclass
-from typing import Any, Callable, Dict, Generic, Iterable, Optional, TypeVar
-
-import numpy as np
+from typing import Any, Dict, Generic, Iterable, Optional, TypeVar, cast
 
 from . import errors
 from ._arrays import Key, view_arrays
 from ._guard import Guard
 from ._library import GRADIENT_FIELDS, ROUND_STATES, gf_error, gf_pull_result, gf_push_result, lib
 
-_SLICE_MS = 100  # waiting is interrupted so often, for Ctrl-C and for close() in another thread
-_DUPLICATE = 2
-_DEADLINE_EXCEEDED = errors.DeadlineExceeded.code
+_SLICE_MS = 100  # the longest wait in the library, so that Ctrl-C and close() take effect
+_DUPLICATE = 2  # GF_DUPLICATE
 
 Result = TypeVar("Result")
 
@@ -41,18 +39,18 @@ class PullResult:
 
     round:         the round of the sums
     state:         state of the round: "open", "closing" or "closed"
-    arrays:        one array for each node, by the keys of the call
+    arrays:        an array or a `Quantized` for each node, by the keys of the call
     contributions: the number of arrays in each sum, by the same keys
     weights:       the sum of the weights of these arrays, by the same keys
     """
 
     round: int
     state: str
-    arrays: Dict[Key, np.ndarray]
+    arrays: Dict[Key, Any]
     contributions: Dict[Key, int]
     weights: Dict[Key, int]
 
-    def __getitem__(self, key: Key) -> np.ndarray:
+    def __getitem__(self, key: Key) -> Any:
         return self.arrays[key]
 
 
@@ -63,38 +61,27 @@ class Operation(Generic[Result]):
     cancelled. Any thread may wait for it.
     """
 
-    def __init__(self, guard: Guard, pushes: bool, keep: Any,
-                 arrays: Optional[Dict[Key, np.ndarray]] = None, entries: Any = (),
-                 view: bool = False):
-        """keep: objects that must exist until the operation is complete.
-        arrays, entries: of a pull, its arrays and gf_gradients. view: pull a view of the sums."""
-        self._guard = guard
-        self._handle = ctypes.c_void_p()
-        self._pushes = pushes
-        self._keep = keep
-        self._arrays, self._entries, self._view = arrays, entries, view
-        self._waiting = 0  # threads in wait_any()
+    def __init__(self, guard: Guard, push: Any = None, pull: Any = None):
+        """Starts the operation. push, pull: results of push_arguments() and pull_arguments()"""
+        self._guard, self._push, self._pull = guard, push, pull
+        self._handle = ctypes.c_void_p()  # the library sets it, so that Ctrl-C cannot lose it
+        self._waiting = 0  # the number of threads that wait for this operation
         self._complete = False
         self._result: Any = None
         self._failure: Optional[Exception] = None
-
-    def _submit(self, function: Callable, *arguments) -> "Operation":
-        """Starts the operation. The library itself sets _handle, so that Ctrl-C cannot lose it."""
-        error = gf_error()
-        with self._guard as client:
-            code = function(client, *arguments, ctypes.byref(self._handle), ctypes.byref(error))
-        if code:
-            raise errors.failure(code, error)
-        return self
+        submit = (lib.gf_push_pull_submit if push and pull else
+                  lib.gf_push_submit if push else lib.gf_pull_submit)
+        with guard as client:
+            errors.checked(submit, client, *filter(None, (push, pull)), self._handle)
 
     @property
     def done(self) -> bool:
         """True if the operation is complete or has failed. Does not wait."""
         self._guard.check_fork()
         with self._guard.lock:
-            return not self._handle or lib.gf_op_test(self._handle)
+            return not self._handle or bool(lib.gf_op_test(self._handle))
 
-    def wait(self, timeout: Optional[float] = None):
+    def wait(self, timeout: Optional[float] = None) -> Result:
         """Waits until the operation is complete, and returns a PushResult, a PullResult, or both as
         a pair. Raises an `Error` if the operation failed. May be called repeatedly.
 
@@ -105,7 +92,7 @@ class Operation(Generic[Result]):
             self._collect()
         if self._failure is not None:
             raise self._failure
-        return self._result
+        return cast(Result, self._result)
 
     def cancel(self) -> None:
         """Stops the operation, so that its arrays may be changed. The server may have accepted a
@@ -124,7 +111,7 @@ class Operation(Generic[Result]):
         """Keeps the result, and frees everything else unless other threads still wait."""
         if not self._complete:
             error = gf_error()
-            code = lib.gf_op_wait(self._handle, ctypes.byref(error))
+            code = lib.gf_op_wait(self._handle, error)
             if code:
                 self._failure = errors.failure(code, error)
             else:
@@ -133,27 +120,27 @@ class Operation(Generic[Result]):
         if self._handle and not self._waiting:
             lib.gf_op_free(self._handle)
             self._handle = ctypes.c_void_p()
-            self._keep = self._arrays = self._entries = None
+            self._push = self._pull = None
 
-    def _read_result(self):
-        pushed = pulled = None
-        if self._pushes:
-            raw = gf_push_result()
-            lib.gf_op_push_result(self._handle, ctypes.byref(raw))
-            pushed = PushResult(raw.round, raw.verdict == _DUPLICATE, raw.ignored)
-        if self._arrays is not None:
-            raw = gf_pull_result()
-            lib.gf_op_pull_result(self._handle, ctypes.byref(raw))
-            arrays, entries = self._arrays, list(GRADIENT_FIELDS.iter_unpack(self._entries))
-            if self._view:
-                arrays = view_arrays(self._guard, raw.view, arrays, entries,
-                                     readonly=not self._pushes)
-            *_, counts, weights = zip(*entries)
-            counts, weights = dict(zip(arrays, counts)), dict(zip(arrays, weights))
-            pulled = PullResult(raw.round, ROUND_STATES[raw.state], arrays, counts, weights)
-        return (pushed, pulled) if pushed and pulled else pushed or pulled
+    def _read_result(self) -> Any:
+        if self._push is None:
+            return self._pulled()
+        raw = gf_push_result()
+        lib.gf_op_push_result(self._handle, raw)
+        pushed = PushResult(raw.round, raw.verdict == _DUPLICATE, raw.ignored)
+        return pushed if self._pull is None else (pushed, self._pulled())
 
-    def __del__(self):
+    def _pulled(self) -> PullResult:
+        raw = gf_pull_result()
+        lib.gf_op_pull_result(self._handle, raw)
+        arrays, entries = self._pull.arrays, list(GRADIENT_FIELDS.iter_unpack(self._pull.entries))
+        if self._pull.view:
+            arrays = view_arrays(self._guard, raw.view, arrays, entries, readonly=not self._push)
+        *_, counts, weights = zip(*entries)
+        return PullResult(raw.round, ROUND_STATES[raw.state], arrays, dict(zip(arrays, counts)),
+                          dict(zip(arrays, weights)))
+
+    def __del__(self) -> None:
         if not self._handle or self._guard.forked:
             return
         with self._guard.lock:
@@ -163,24 +150,8 @@ class Operation(Generic[Result]):
             lib.gf_op_free(self._handle)
 
 
-def _slice(guard: Guard, handles, timeout_ms: int) -> Optional[int]:
-    """Waits for a short time. Returns the index of a complete operation, or None."""
-    index = ctypes.c_size_t()
-    error = gf_error()
-    arguments = (handles, len(handles), timeout_ms, ctypes.byref(index), ctypes.byref(error))
-    if guard.wait_closed():  # all operations are complete then, and the handle is not used
-        code = lib.gf_op_wait_any_for(*arguments)
-    else:
-        with guard:
-            code = lib.gf_op_wait_any_for(*arguments)
-    if code == _DEADLINE_EXCEEDED:
-        return None
-    if code:
-        raise errors.failure(code, error)
-    return index.value
-
-
-def wait_any(operations: Iterable[Operation], timeout: Optional[float] = None) -> Operation:
+def wait_any(operations: Iterable[Operation[Result]],
+             timeout: Optional[float] = None) -> Operation[Result]:
     """Waits until one of the operations is complete, and returns it. All operations must belong to
     the same client. timeout: seconds after which TimeoutError is raised."""
     operations = list(operations)
@@ -200,10 +171,13 @@ def wait_any(operations: Iterable[Operation], timeout: Optional[float] = None) -
             op._waiting += 1
     try:
         while True:
-            left_ms = max(0.0, end - time.monotonic()) * 1000
-            found = _slice(guard, handles, math.ceil(min(left_ms, _SLICE_MS)))
-            if found is not None:
-                return operations[found]
+            slice_ms = math.ceil(min(max(0.0, end - time.monotonic()) * 1000, _SLICE_MS))
+            index = ctypes.c_size_t()
+            # After close(), all operations are complete, and the client's handle is not used.
+            call: Any = contextlib.nullcontext() if guard.wait_closed() else guard
+            with call, contextlib.suppress(errors.DeadlineExceeded):
+                errors.checked(lib.gf_op_wait_any_for, handles, len(handles), slice_ms, index)
+                return operations[index.value]
             if time.monotonic() >= end:
                 raise TimeoutError(f"no operation is complete after {timeout:g} s")
     finally:

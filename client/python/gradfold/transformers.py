@@ -1,16 +1,18 @@
 """gradfold for the Trainer of the package `transformers`, also with PEFT."""
 
+import importlib
 import os
 from typing import Any
-
-from transformers import TrainerCallback  # type: ignore[import]
 
 from .accelerate import open_prepared
 
 __all__ = ["GradfoldCallback"]
 
+# A type checker gives the same result with and without the package.
+_Callback: Any = importlib.import_module("transformers").TrainerCallback
 
-class GradfoldCallback(TrainerCallback):  # type: ignore[misc]
+
+class GradfoldCallback(_Callback):  # type: ignore[misc]
     """Lets the Trainers of several machines train one model. Each needs its own part of the data.
 
         trainer.add_callback(GradfoldCallback(trainer, job="run-7"))

@@ -9,24 +9,24 @@ table, so that all reach the same conclusion. A row has these columns:
 3  numbers that the optimizer adds
 """
 
-import logging
 import zlib
 from collections import Counter
-from typing import List, Mapping, Sequence, Tuple
+from typing import Any, List, Mapping, Sequence, Tuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from .._job import Node
+from .._log import warn
 from ._shards import is_opaque
 from ._state import integers
 from ._training import Training
 
 _HASHES = 3
 _PARTS = 256
-_PART_MIN = 1 << 14  # elements
+_PART_MIN = 1 << 14  # the least number of elements that one step compares
 _EQUAL_STEPS = 4  # so many steps with equal gradients are no coincidence
-_log = logging.getLogger("gradfold")
 
 Piece = Tuple[str, int, int]  # the name of a parameter, and the range of its elements
 
@@ -53,17 +53,17 @@ def table_node(rows: int, more: int) -> Node:
     return Node("", (rows, 1 + _HASHES + more), "f64", auxiliary=True)
 
 
-def write_row(place: Node, row: int, values: Sequence[int]) -> np.ndarray:
+def write_row(place: Node, row: int, values: Sequence[int]) -> NDArray[Any]:
     """The table of a process that knows one row."""
     table = np.zeros(place.shape)
     table[row] = (1, *values)
     return table
 
 
-def read_table(mean: np.ndarray) -> np.ndarray:
+def read_table(mean: NDArray[Any]) -> NDArray[Any]:
     """The rows of all processes. In the mean, each row is multiplied by a factor that its first
     column shows. Numbers below 2**32 are exact after rounding."""
-    return np.rint(mean[:, 1:] / mean[:, :1]).astype(np.int64)
+    return np.array(np.rint(mean[:, 1:] / mean[:, :1]), np.int64)
 
 
 class Checks:
@@ -75,10 +75,10 @@ class Checks:
         self._trained = {slot.name: slot.tensor for slot in training.model.slots}
         self._parts = _divide(self._trained)
         self._frozen: List[List[Piece]] = [[]]
-        self._frozen_count = 0  # the program may add some
+        self._frozen_count = 0  # the number of parameters in `_frozen`; the program may add some
         self._equal_steps = 0
         self._is_new = True  # this process has not been compared yet
-        self._told = False
+        self._warned = False
 
     def _part(self) -> List[Piece]:
         return self._parts[self._training.round % len(self._parts)]
@@ -96,7 +96,7 @@ class Checks:
         return [self._training.settings(), self._weights(), self._gradients()]
 
     def _weights(self) -> int:
-        frozen = self._training.model.frozen
+        frozen: Mapping[str, torch.Tensor] = self._training.model.frozen
         sums = [int(integers(tensors[name])[begin:end].sum())
                 for tensors, part in ((self._trained, self._part()), (frozen, self._frozen_part()))
                 for name, begin, end in part]
@@ -110,7 +110,7 @@ class Checks:
         total = int(integers(gradient)[begin:end].sum())
         return zlib.crc32(repr(total).encode()) if total else 0
 
-    def compare(self, table: np.ndarray, row: List[int], job: str) -> None:
+    def compare(self, table: NDArray[Any], row: List[int], job: str) -> None:
         """Raises an error if this worker differs from most others. So all workers that go on have
         the same weights."""
         alike = [tuple(other[:2]) for other in table.tolist()]
@@ -118,10 +118,9 @@ class Checks:
         if right != tuple(row[:2]):
             raise RuntimeError(f"this process does not train like the others of job '{job}': "
                                f"{self._difference(right[0] == row[0])}")
-        if count < len(alike) and not self._told:
-            self._told = True
-            _log.warning("gradfold: a process of job '%s' has other weights or options; it stops",
-                         job)
+        if count < len(alike) and not self._warned:
+            self._warned = True
+            warn(f"a process of job '{job}' has other weights or options; it stops")
         self._is_new = False
         self._compare_gradients(table[:, 2], job)
 
@@ -153,14 +152,13 @@ class Checks:
                 "weights, as in Embedding(max_norm=…): make a codebook a buffer. With FSDP2, "
                 "clip_grad_norm_() needs equally many processes on all machines")
 
-    def _compare_gradients(self, hashes: np.ndarray, job: str) -> None:
+    def _compare_gradients(self, hashes: NDArray[Any], job: str) -> None:
         [(value, count)] = Counter(hashes.tolist()).most_common(1)
         if value == 0:
             return
         self._equal_steps = self._equal_steps + 1 if count > 1 else 0
         if self._equal_steps == _EQUAL_STEPS:
             who = ", ".join(map(str, np.flatnonzero(hashes == value)))
-            _log.warning(
-                "gradfold: the gradients of %ss %s of job '%s' were equal in %d steps: they seem "
-                "to come from the same data. Each %s should have its own part of the data",
-                self._who, who, job, _EQUAL_STEPS, self._who)
+            warn(f"the gradients of {self._who}s {who} of job '{job}' were equal in {_EQUAL_STEPS} "
+                 f"steps: they seem to come from the same data. Each {self._who} should have its "
+                 "own part of the data")

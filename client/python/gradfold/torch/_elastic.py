@@ -216,9 +216,9 @@ class ElasticOptimizer(WrappedOptimizer):
             try:
                 self._ask(self._client.push, self._claims, self._job_round, j, self._process,
                           final=True)
-            except errors.InvalidArgument:  # another process has claimed this one
+            except errors.InvalidArgument:  # another process has claimed this micro-batch
                 continue
-            except errors.StaleRound:  # all are claimed
+            except errors.StaleRound:  # all micro-batches are claimed
                 break
             if j == 0:
                 self._store_state()
@@ -331,7 +331,7 @@ class ElasticOptimizer(WrappedOptimizer):
                 return sorted(set(range(self._micro_batches)) - set(found.final_workers))
         return []
 
-    def step(self, closure: Any = None) -> None:
+    def step(self, closure: Any = None) -> Any:
         """Updates the parameters with the mean gradients."""
         if closure is not None:
             raise TypeError("ElasticOptimizer does not support closures")

@@ -14,31 +14,32 @@ during the backward pass.
 
 import contextlib
 import math
-import random
 import sys
 import time
-from typing import Dict, List, Mapping, NamedTuple, Optional, Sequence, Set, Tuple
+from typing import Any, Dict, List, Mapping, NamedTuple, Optional, Sequence, Set, Tuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from .. import errors
 from .._arrays import Repeated, outline
-from .._client import Client
+from .._client import AnyJob, Client
 from .._job import Node, Part
-from .._operation import Operation, PullResult, wait_any
+from .._operation import Operation, PullResult
 from ._checks import read_table, table_node, write_row
 from ._model import Slot, dense, host_array, tensor_of
+from ._patience import completes
+from ._servers import CALL_SECONDS, draw
 from ._training import Training
 
 _CACHE_LINE = 64  # bytes
 _SMALL = 1 << 16  # bytes; all smaller gradients together stay in the cache
 _LARGE = (32 << 20) - (64 << 10)  # bytes; DEFAULT_MMAP_THRESHOLD_MAX in mallopt(3), and a bit less
-_DTYPES = {"i32": torch.int32, "f64": torch.float64}  # of buffers and tables
-_draw = random.SystemRandom()  # the seeds of the training may be the same everywhere
+_DTYPES = {"i32": torch.int32, "f64": torch.float64}  # the dtypes of nodes that are no parameters
 
 
-def _references(memory: list, i: int) -> int:
+def _references(memory: List[Any], i: int) -> int:
     return sys.getrefcount(memory[i])
 
 
@@ -57,7 +58,7 @@ class Bucket:
             Slot(i, node.name, torch.empty(node.shape, dtype=_DTYPES[node.dtype], device="meta"))
             for i, node in enumerate(others, len(slots)))]
         self._client = client
-        self._memory: List[np.ndarray] = []
+        self._memory: List[NDArray[Any]] = []
 
     @property
     def nbytes(self) -> int:
@@ -83,7 +84,7 @@ class Bucket:
         """No new tensors use the memory of earlier ones."""
         self._memory.clear()
 
-    def _free_memory(self, size: int) -> np.ndarray:
+    def _free_memory(self, size: int) -> NDArray[Any]:
         """Returns a buffer of so many words. Tensors in a buffer hold a reference to it."""
         self._memory = [words for words in self._memory if not self._client.is_stale(words)]
         for i in range(len(self._memory)):
@@ -112,7 +113,7 @@ class Results(NamedTuple):
 
     weights: Dict[int, int]
     weight: int
-    table: np.ndarray
+    table: NDArray[Any]
 
 
 class Exchange:
@@ -126,10 +127,11 @@ class Exchange:
         self._client, self._rank, self._world_size = client, rank, world_size
         self._slots, self._buffers = training.model.slots, training.buffers
         self._check_node = len(training.model.nodes) + len(training.buffers.nodes)
-        self._place = table_node(world_size, 3)  # gradients, buffers, weight
+        self._place = table_node(world_size, 3)  # further columns: gradients, buffers, weight
         self.nodes = [*training.model.nodes, *training.buffers.nodes, self._place]
         self._non_finite = "propagate" if training.scales_gradients else "reject"
-        self._part, self._round = Part(""), 0
+        self._part: AnyJob = ""
+        self._round = 0
         self.buckets = buckets_of(client, training.model.slots, bucket_bytes)
         self.bucket_of = {slot.node: i for i, bucket in enumerate(self.buckets)
                           for slot in bucket.slots}
@@ -140,15 +142,15 @@ class Exchange:
         self._large = {slot.node for slot in training.model.slots if slot.nbytes >= _SMALL}
         self.shares_memory = False
         self._shared: Dict[int, torch.Tensor] = {}  # a place for each tensor of a push
-        self._placed: Set[int] = set()  # gradients of this round that are there
+        self._placed: Set[int] = set()  # nodes whose tensors of this round are in `_shared`
         self._pushed = Repeated()  # the places of the last push
         self._outlines = Repeated(enumerate(outline(node.shape, node.dtype) for node in self.nodes))
-        self._version = 0  # of the means when the program got them
+        self._version = 0  # _means_version() when the program got the means
         self._is_written = False  # the program has written to the means of the last step
-        self._is_read = False  # the server may read them later, because a push was cancelled
-        self._sent: Dict[int, Operation] = {}
-        self._gradients = 0  # of this round, sent by this worker
-        self._final: Optional[Operation] = None
+        self._is_read = False  # the server may still read `_shared`, as a push was cancelled
+        self._sent: Dict[int, Operation[Any]] = {}
+        self._gradients = 0  # the number of gradients that this worker has sent in this round
+        self._final: Optional[Operation[Any]] = None
         self.means: Dict[int, torch.Tensor] = {}
 
     def begin(self, part: Part) -> None:
@@ -184,7 +186,7 @@ class Exchange:
         kept: `.grad` must stay where it is"""
         if slot.node not in self._large:
             return
-        gradient = slot.tensor.grad
+        gradient: Any = slot.tensor.grad
         self._share(slot.node, gradient.detach())
         place = self._shared[slot.node]
         if not kept and gradient.device == place.device and gradient.is_contiguous():
@@ -222,17 +224,17 @@ class Exchange:
         buffers = self._buffers.changed()
         table = write_row(self._place, self._rank,
                           (*checks, self._gradients + len(left), len(buffers), weight))
-        rest = {self._check_node: table, **(buffers if self._rank == 0 else {})}
+        rest: Any = {self._check_node: table, **(buffers if self._rank == 0 else {})}
         if self.shares_memory:
-            rest, into = self._share_all(left, rest), self._outlines
-        else:
-            into = {self._check_node: np.empty_like(table), **self._buffers.targets()}
+            rest = self._share_all(left, rest)
+        into: Any = self._outlines if self.shares_memory else {
+            self._check_node: np.empty_like(table), **self._buffers.targets()}
         self._final = self._client.push_pull_async(
             self._part, self._round, self._rank, len(self.buckets), rest, into, final=True,
             scalars=scalars, weight=weight or 1, view=self.shares_memory, timeout=math.inf)
 
     def _share_all(self, gradients: Mapping[int, torch.Tensor],
-                   arrays: Mapping[int, np.ndarray]) -> Repeated:
+                   arrays: Mapping[int, NDArray[Any]]) -> Repeated:
         """Copies what is not in shared memory yet. Returns all copies."""
         for node, gradient in gradients.items():
             if node not in self._placed:
@@ -247,17 +249,15 @@ class Exchange:
     def wait(self, seconds: float) -> bool:
         """Waits until all operations are complete or have failed. Returns False after `seconds`."""
         end = time.monotonic() + seconds
-        for operation in (*self._sent.values(), self._final):
-            try:
-                wait_any([operation], max(0.0, end - time.monotonic()))
-            except TimeoutError:
-                return False
-        return True
+        return all(completes(one, max(0.0, end - time.monotonic())) for one in self._operations())
+
+    def _operations(self) -> List[Operation[Any]]:
+        return [*self._sent.values(), *filter(None, [self._final])]
 
     def results(self) -> Optional[Results]:
         """Takes over the buffers of worker 0. Returns None if the server has refused a gradient of
         another worker."""
-        pulled = [operation.wait()[1] for operation in (*self._sent.values(), self._final)]
+        pulled = [operation.wait()[1] for operation in self._operations()]
         last = pulled[-1]
         table = read_table(last[self._check_node])
         gradients, buffers, weight = table.T[-3:]
@@ -287,17 +287,17 @@ class Exchange:
 
     def progress(self) -> Tuple[int, int]:
         """Changes while other workers send something."""
-        latest = self._client.describe(self._part, timeout=5).rounds[-1]
+        latest = self._client.describe(self._part, CALL_SECONDS).rounds[-1]
         return latest.pushes, latest.bytes
 
     def beat(self) -> None:
         """Shows the others that this worker is busy with the state of the training."""
         with contextlib.suppress(errors.Error):
-            self._client.push(self._part, 0, self._rank, _draw.getrandbits(63), {}, timeout=5)
+            self._client.push(self._part, 0, self._rank, draw.getrandbits(63), timeout=CALL_SECONDS)
 
     def final_workers(self) -> Optional[List[int]]:
         """The workers that have sent all of this round. None: the round is not open."""
-        latest = self._client.describe(self._part, timeout=5).rounds[-1]
+        latest = self._client.describe(self._part, CALL_SECONDS).rounds[-1]
         return list(latest.final_workers) if latest.round == self._round else None
 
     def next_round(self) -> None:
@@ -313,7 +313,7 @@ class Exchange:
         """Cancels all operations."""
         if self._final is not None and not self._final.done:
             self._is_read = True
-        for operation in (*self._sent.values(), *filter(None, [self._final])):
+        for operation in self._operations():
             operation.cancel()
         self._sent.clear()
         self.means = {}

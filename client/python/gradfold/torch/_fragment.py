@@ -113,7 +113,7 @@ class Common:
     round: int
     total_steps: int  # the number of steps of all workers
     weights: NDArray[Any]  # f64, so that small steps are not lost
-    velocity: NDArray[Any]  # f32
+    velocity: NDArray[Any]  # the outer momentum of each weight, in f32
 
     def after(self, change: NDArray[Any], steps: int, options: Options) -> "Common":
         """Makes the outer step with the mean change of so many steps.
@@ -181,7 +181,7 @@ class Fragment:
         self._servers, self._client, self._job = servers, servers.client, servers.job
         self._options, self._scalars, self._training = options, scalars, training
         self._local, self._slots, self._parts = local, local.slots, Parts(self._job, fragment)
-        self._server_count = 0  # all workers need equally many servers
+        self._server_count = 0  # the number of servers, which must be equal for all workers
         self._run = draw.getrandbits(32)  # all workers take the run number of the first worker
         self.origin = draw.getrandbits(32)  # a number that all checkpoints of one training share
         self._replaced: List[int] = []  # runs that began without a checkpoint, or with an older one

@@ -113,7 +113,7 @@ class Group:
         return int(bounds.sum()) == 0
 
     def add(self, owner: Any) -> "Group":
-        """Registers an object that has methods with @everywhere."""
+        """Adds an object that has methods with @everywhere."""
         self._objects.append(weakref.ref(owner))
         return self
 

@@ -64,7 +64,7 @@ class JoinedOptimizer(torch.optim.Optimizer):
     def __setstate__(self, state: Dict[str, Any]) -> None:
         raise TypeError("cannot set the state of several optimizers at once: change that of each")
 
-    def step(self, closure: Any = None) -> None:
+    def step(self, closure: Any = None) -> Any:
         for optimizer in self.optimizers:
             optimizer.step()
 

@@ -1,14 +1,14 @@
 """DistributedOptimizer: an optimizer that uses the mean gradients of all workers."""
 
-import logging
 import weakref
 import zlib
-from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional
+from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Set, Tuple, cast
 
 import torch
 from torch.utils._pytree import tree_flatten
 
 from .. import errors
+from .._log import warn
 from ._accumulation import accumulates, ignores_step
 from ._checks import Checks
 from ._exchange import Exchange
@@ -23,8 +23,6 @@ from ._servers import Servers
 from ._shards import whole
 from ._training import Training
 from ._wrapped import WrappedOptimizer, whole_weight
-
-_log = logging.getLogger("gradfold")
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -117,9 +115,9 @@ class DistributedOptimizer(WrappedOptimizer):
         self.accumulates: Callable[[], bool] = accumulates
         self.machine_weight: Optional[int] = None  # replaces the weight of all processes together
         self.advice = ""         # ends the warning that this worker continues a training
-        self._told = False       # about an exchange in step()
+        self._warned = False     # a warning has said that step() exchanges the gradients
         self._passes = 0         # backward passes since the last step
-        self._pass: Optional[weakref.ref] = None  # to the callback of the current backward pass
+        self._pass: Any = None   # a weak reference to the callback of the current backward pass
         self._is_last_pass = False  # the current backward pass ends with an exchange
         self._is_local = False   # DDP has not averaged the last backward pass
         self._kept: Dict[int, torch.Tensor] = {}  # each .grad that the program has kept
@@ -151,7 +149,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._servers.check_list()
         self._exchange = Exchange(self._client, rank, world_size, self._training, bucket_bytes)
         self._servers.check_size(max(bucket.nbytes for bucket in self._exchange.buckets))
-        self._ready: List[set] = [set() for _ in self._exchange.buckets]
+        self._ready: List[Set[int]] = [set() for _ in self._exchange.buckets]
         alike = (self._exchange.nodes, bucket_bytes,
                  [(name, p.shape) for name, p in self._model.frozen.items()])
         self._run = Run(self._servers, rank, world_size, zlib.crc32(repr(alike).encode()),
@@ -183,25 +181,26 @@ class DistributedOptimizer(WrappedOptimizer):
 
     # -- During the backward pass -----------------------------------------------------------------
 
-    def _watch(self, slot: Slot):
+    def _watch(self, slot: Slot) -> Tuple[Any, Any]:
         """Calls _on_gradient() whenever a backward pass has updated the parameter's .grad. The hook
         is on the graph node that does the update. The node must be kept, or the hook is lost."""
         trained = slot.tensor.requires_grad  # False: frozen since an earlier step
         slot.tensor.requires_grad_(True)
         with torch.enable_grad():
-            accumulator = slot.tensor.expand_as(slot.tensor).grad_fn.next_functions[0][0]
+            accumulator = cast(Any, slot.tensor.expand_as(slot.tensor)).grad_fn.next_functions[0][0]
         slot.tensor.requires_grad_(trained)
-        me = weakref.proxy(self)  # else no optimizer would go away
+        me = weakref.proxy(self)  # a strong reference would keep the optimizer for ever
         return accumulator, accumulator.register_hook(lambda _, __: me._on_gradient(slot))
 
-    def _watch_module(self, part: torch.nn.Module):
+    def _watch_module(self, part: torch.nn.Module) -> Tuple[Any, Any]:
         """Detects backward passes at the module's outputs: FSDP2's shards are not in the graph."""
-        on_gradient, slot = weakref.WeakMethod(self._on_gradient), self._model.slots[0]
+        on_gradient: Any = weakref.WeakMethod(self._on_gradient)
+        slot = self._model.slots[0]
 
         def watch(_module: Any, _inputs: Any, outputs: Any) -> None:
             for output in tree_flatten(outputs)[0] if on_gradient() else ():
                 if isinstance(output, torch.Tensor) and output.requires_grad:
-                    output.register_hook(lambda _: on_gradient()(slot))
+                    cast(Any, output).register_hook(lambda _: on_gradient()(slot))
 
         return None, part.register_forward_hook(watch)
 
@@ -283,8 +282,8 @@ class DistributedOptimizer(WrappedOptimizer):
             advice = "next(data) and hidden states begin anew: choose data by the number of the " \
                 "step" if self._in_steps else "Does the loop of the program begin there, too? " \
                 "opt.steps() does"
-            _log.warning("gradfold: worker %d continues job '%s' in step %d. %s", self.rank,
-                         self._job, self.round, self.advice or advice)
+            warn(f"worker {self.rank} continues job '{self._job}' in step {self.round}. "
+                 f"{self.advice or advice}")
         self._training.before_exchange()
         checks = self._checks.row()
         if not self.group.agrees(self._total_weight):
@@ -345,11 +344,10 @@ class DistributedOptimizer(WrappedOptimizer):
             raise RuntimeError("there are gradients that were not sent: if the program sets .grad "
                                "itself, or has converted the model, such as with double(), it must "
                                "call synchronize() before step()")
-        if not self._averaged and not self._told:
-            self._told = True
-            _log.warning("gradfold: step() has to exchange the gradients, because backward() did "
-                         "not. If the program clips or logs gradients before step(), it must call "
-                         "synchronize() before that")
+        if not self._averaged and not self._warned:
+            self._warned = True
+            warn("step() has to exchange the gradients, because backward() did not. If the program "
+                 "clips or logs gradients before step(), it must call synchronize() before that")
         self.synchronize()
         if not self._has_state:
             self._seeds.begin(self.round, self._dropped, common=self._training.seed)
@@ -378,9 +376,9 @@ class DistributedOptimizer(WrappedOptimizer):
         with the next batch. A step that all workers skip, as with a GradScaler, counts."""
         self._in_steps = True
         if self.round >= total:
-            _log.warning("gradfold: steps(%d) yields nothing, because this training has made %d "
-                         "steps already. In a loop over epochs, this is right for epochs that are "
-                         "over, if it has opt.steps((epoch + 1) * n)", total, self.round)
+            warn(f"steps({total}) yields nothing, because this training has made {self.round} "
+                 "steps already. In a loop over epochs, this is right for epochs that are over, if "
+                 "it has opt.steps((epoch + 1) * n)")
         while self.round < total:
             self._begin_step()
             step = self.round

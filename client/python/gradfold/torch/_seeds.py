@@ -11,7 +11,7 @@ import torch
 def seed(number: int) -> None:
     """Seeds PyTorch, also on GPUs that are in use. torch.manual_seed() takes 50 times as long."""
     torch.default_generator.manual_seed(number)
-    if torch.cuda.is_initialized():
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.manual_seed_all(number)
 
 

@@ -28,7 +28,7 @@ _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(val
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _RUN = 1 << 16  # elements whose bits are added to one number of a hash
 _PLAIN = (bool, int, float, str)
-_MAPPINGS = {kind.__name__: kind for kind in (
+_MAPPINGS: Dict[str, Any] = {kind.__name__: kind for kind in (
     dict, collections.OrderedDict, collections.Counter, collections.defaultdict)}
 _SEQUENCES = {kind.__name__: kind for kind in (tuple, set, frozenset, collections.deque)}
 _CONVERSIONS: Dict[str, Callable[[Any], Any]] = {
@@ -170,7 +170,7 @@ class _Writer:
         if value.numel() and place in self._known:
             return {"same": self._known[place]}
         self._known[place] = len(self.tensors)
-        order = sorted(range(value.dim()), key=lambda i: -value.stride(i))  # as in memory
+        order = sorted(range(value.dim()), key=lambda i: -value.stride()[i])  # as in memory
         self.tensors.append(bytes_of(value.permute(order)))
         return {"tensor": [str(value.dtype), list(value.shape), order]}
 
