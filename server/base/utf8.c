@@ -42,8 +42,8 @@ size_t utf8_decode(const char *s, size_t n, uint32_t *code)
 bool utf8_is_text(const char *s, size_t n)
 {
     while (n > 0) {
-        uint32_t code;
-        size_t length = utf8_decode(s, n, &code);
+        uint32_t code = (unsigned char)*s;
+        size_t length = code < 0x80 ? 1 : utf8_decode(s, n, &code); /* names are mostly ASCII */
         if (length == 0 || code == 0)
             return false;
         s += length;

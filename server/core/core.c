@@ -21,6 +21,8 @@ struct core *core_new(const struct core_config *config)
         core->config.segments_max = LIMIT_SEGMENTS;
     if (config->continue_bytes_min == 0)
         core->config.continue_bytes_min = DEFAULT_CONTINUE_BYTES_MIN;
+    if (config->late_worker_ms == 0)
+        core->config.late_worker_ms = LATE_WORKER_MS;
     core->staging = pool_new(config->staging_bytes, config->area);
     core->results = pool_new(config->result_bytes, config->area);
     if (core->staging == NULL || core->results == NULL) {

@@ -36,6 +36,7 @@ struct core_config {
     uint64_t segments_max;      /* each needs a descriptor; 0 or too many: LIMIT_SEGMENTS */
     /* Smaller pushes do not continue after a lost connection. 0: DEFAULT_CONTINUE_BYTES_MIN */
     uint64_t continue_bytes_min;
+    uint64_t late_worker_ms; /* 0: LATE_WORKER_MS */
     /* Fill update.records for a store. A push then keeps its staging until its round is closed. */
     bool records;
     /* With records: the store has its own copies of all bodies, so staging is freed early. It gets

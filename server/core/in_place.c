@@ -16,6 +16,7 @@
  *   2'  a push would be refused or is a duplicate, or memory is exhausted
  *   3'  the store has no space
  *   4'  a sum is out of range or not finite, or a push was accepted or lost since step 2
+ * A push for which the staging has no room goes back from 1' to step 1, for some minutes.
  *
  * Workers can write to their memory during the fold. That spoils the written elements only, as in a
  * copy. The sums are checked for NaN and infinity, not the tensors: a sum of a NaN or an infinity
@@ -40,13 +41,14 @@ static uint64_t worker_bit(uint32_t worker)
 
 /* -- Waiting -- */
 
-static struct in_place *in_place_new(struct round *round)
+static struct in_place *in_place_new(struct round *round, uint64_t until_ms)
 {
     size_t words = (round->part->rules.world_size + UINT64_C(63)) / 64;
     struct in_place *p = calloc(1, sizeof *p + words * sizeof *p->workers);
     if (p == NULL)
         return NULL;
     p->round = round;
+    p->until_ms = until_ms;
     list_init(&p->pushes);
     list_init(&p->lost);
     return p;
@@ -60,7 +62,7 @@ static bool may_join(const struct core *core, const struct round *round, const s
     return push->sources != NULL && push->final && push->n_terms > 0 && !push->print.has_checksum &&
            !push->repeats && !push->any_round && !push->lacks_results &&
            push->body_bytes >= core->config.share_bytes_min &&
-           part->rules.quorum == part->rules.world_size &&
+           push->round_number == round->number && part->rules.quorum == part->rules.world_size &&
            (p == NULL || (p->state == IN_PLACE_WAITING &&
                           (p->workers[push->worker / 64] & worker_bit(push->worker)) == 0));
 }
@@ -72,10 +74,11 @@ bool in_place_join(struct core *core, struct intake *intake, uint64_t now_ms)
     if (!may_join(core, round, push))
         return false;
     if (round->in_place == NULL)
-        round->in_place = in_place_new(round);
+        round->in_place = in_place_new(round, now_ms + LATE_IN_PLACE * core->config.late_worker_ms);
     struct in_place *p = round->in_place;
-    if (p == NULL)
+    if (p == NULL || now_ms >= p->until_ms)
         return false;
+    list_remove(&intake->wait);
     push->print.checksum = sample_sources(push); /* meanwhile, the other workers compute */
     if (p->n_waiting++ == 0)
         heap_insert(&core->in_place_waits, &p->deadline, now_ms + IN_PLACE_WAIT_MS);

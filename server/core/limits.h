@@ -88,7 +88,8 @@ enum {
 #define LIMIT_KEYS_PER_ROUND         (UINT32_C(1) << 22) /* accepted pushes */
 #define LIMIT_CONTRIBUTIONS_PER_NODE UINT32_MAX
 enum {
-    LATE_WORKER_MS = 60000, /* other jobs wait this long for the staging of a silent round */
+    LATE_WORKER_MS = 60000, /* a push that finds no staging waits this long for late workers */
+    LATE_IN_PLACE = 5,      /* a push in shared memory waits so many times as long */
     IN_PLACE_WAIT_MS = 100 /* a push that could be folded in place waits this long for the others */
 };
 

@@ -15,6 +15,7 @@
  * A push that exceeds the share of its token (shares.h) delays no push of another token. */
 #include <string.h>
 
+#include "core/in_place.h"
 #include "core/interrupted.h"
 #include "core/state.h"
 #include "core/traces.h"
@@ -139,13 +140,23 @@ static uint64_t most_staged_lately(struct core *core, uint64_t now_ms)
     list_each (link, &core->parts) {
         const struct part *part = list_entry(link, struct part, link);
         const struct round *round = round_open(part);
-        const uint64_t until_ms = round->traces->pushed_ms + LATE_WORKER_MS;
+        const uint64_t until_ms = round->traces->pushed_ms + core->config.late_worker_ms;
         if (round->pushes > 0 && now_ms < until_ms && part->job->staged_bytes > most) {
             most = part->job->staged_bytes;
             core->staging_wake_ms = until_ms;
         }
     }
     return most;
+}
+
+/* Pushes in shared memory need no staging if they meet those of all other workers. Returns false if
+ * the part has no such push. */
+static bool wait_in_place(struct core *core, struct part *part, uint64_t now_ms)
+{
+    bool joined = false;
+    list_each (wait, &part->waiting)
+        joined |= in_place_join(core, list_entry(wait, struct intake, wait), now_ms);
+    return joined;
 }
 
 /* The first push of the part exceeds its share. It waits behind all others, if staging can become
@@ -192,7 +203,8 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
         } else if (memory_expendable_part(core) != NULL) {
             core->push_needs_memory = true;
             break;
-        } else if ((most = most_staged_lately(core, now_ms)) <= part->job->staged_bytes) {
+        } else if (!wait_in_place(core, part, now_ms) &&
+                   (most = most_staged_lately(core, now_ms)) <= part->job->staged_bytes) {
             struct peer *peer = first_waiting(part);
             intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
                           push_fits(core, peer->intake.push, false)

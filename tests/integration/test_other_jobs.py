@@ -6,7 +6,8 @@ import resource
 
 from case import ServerCase, push_message, tensor
 from server import Server
-from wire import DEADLINE, F32, OK, RESOURCE_EXHAUSTED, new, node
+from shared import SharedCase, lying
+from wire import DEADLINE, DEADLINE_EXCEEDED, F32, OK, RESOURCE_EXHAUSTED, new, node
 
 MIB = 1 << 20
 WORKERS = 4
@@ -68,6 +69,21 @@ class OtherJobs(ServerCase):
             self.conn.call("push", *push_message("evil", [tensor(0, [1])], part=part))
         self.accept(good, data, round=1, final=True)
         self.pull_closed(good, 1, [0])
+
+
+class FullStaging(SharedCase):
+    OPTIONS = ("--memory", "64MiB")
+
+    def test_a_push_in_shared_memory_waits_for_a_late_worker(self):
+        """The staging has no room for one push, but the two together need none."""
+        size, late = 4 * MIB + 1, self.connect_local()
+        job = self.vector_job(size, 2, retain_rounds=1)
+        self.buffer(4 * size)
+        self.buffer(4 * size, conn=late)
+        first = self.send_shared(job, [lying(0, 1, 0, [size])], final=True)
+        self.pull(job, wait_ms=300, code=DEADLINE_EXCEEDED)  # longer than IN_PLACE_WAIT_MS
+        self.push_shared(job, [lying(0, 1, 0, [size])], conn=late, worker=1, final=True)
+        self.expect(self.local.wait(first), OK)
 
 
 class Keys(ServerCase):

@@ -113,7 +113,8 @@ static bool wait_for_other_jobs(const struct sim *sim)
             if (!list_empty(&part->waiting))
                 most_waiting = MAX(most_waiting, job->staged_bytes);
         }
-    return most_waiting < most && sim->update.wake_at_ms <= sim->now_ms + LATE_WORKER_MS;
+    return most_waiting < most &&
+           sim->update.wake_at_ms <= sim->now_ms + sim->plan.config.late_worker_ms;
 }
 
 /* A push may only wait for staging while something can free staging or close its round. */

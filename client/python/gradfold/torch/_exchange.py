@@ -161,8 +161,7 @@ class Exchange:
             non_finite=self._non_finite, durability="memory")  # a lost step is repeated
         self._round = 0
         server = self._client.ping()
-        self.shares_memory = server.shared_memory and self._all.nbytes <= min(
-            server.max_body_bytes, server.memory_left // 2)
+        self.shares_memory = server.shared_memory and self._all.nbytes <= server.max_body_bytes
 
     @property
     def started(self) -> bool:
