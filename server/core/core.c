@@ -46,6 +46,7 @@ struct core *core_new(const struct core_config *config)
     list_init(&core->refused_pulls);
     list_init(&core->retired_rounds);
     list_init(&core->deleted_parts);
+    list_init(&core->lingering_parts);
     return core;
 }
 
@@ -62,6 +63,7 @@ static void free_leftovers(struct core *core)
     }
     list_each (link, &core->deleted_parts) {
         list_remove(link);
+        list_append(&core->lingering_parts, link);
         part_unref(list_entry(link, struct part, link));
     }
 }
@@ -75,6 +77,7 @@ void core_free(struct core *core)
     list_each (link, &core->parts)
         remove_part(core, list_entry(link, struct part, link));
     free_leftovers(core);
+    list_remove(&core->lingering_parts); /* watchers may keep them longer */
     pool_free(core->staging);
     pool_free(core->results);
     free(core);

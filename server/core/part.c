@@ -232,6 +232,7 @@ void part_unref(struct part *part)
     if (part->budget != NULL)
         budget_discharge(part->budget, part_overhead_bytes(part));
     list_remove(&part->turn);
+    list_remove(&part->link);
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);
     free(part->members);

@@ -38,10 +38,12 @@ static void set_charged(struct results *r, bool charged)
     r->part->charged_bytes += charged ? cost : -cost;
 }
 
-/* A part uses no more than it has reserved. So it never takes what others have reserved. */
-static bool fits_part(const struct results *r)
+/* A part uses no more than it has reserved. So it never takes what others have reserved. But a
+ * deleted part can still use the pool. */
+static bool fits_part(const struct core *core, const struct results *r)
 {
-    return r->part->charged_bytes + pool_cost(r->bytes) <= r->part->result_bytes;
+    return r->part->charged_bytes + pool_cost(r->bytes) <= r->part->result_bytes &&
+           pool_fits(core->results, r->bytes);
 }
 
 static void charge_results(struct core *core, struct results *r)
@@ -148,7 +150,7 @@ struct results *results_restore(struct core *core, struct part *part, const stru
 /* Returns the results with memory of the pool, or frees them. */
 static struct results *take_from_pool(struct core *core, struct results *r)
 {
-    r->data = fits_part(r) ? pool_take(core->results, r->bytes) : NULL;
+    r->data = fits_part(core, r) ? pool_take(core->results, r->bytes) : NULL;
     if (r->data == NULL) {
         results_free(core, r);
         return NULL;
@@ -164,7 +166,7 @@ struct results *results_new(struct core *core, struct part *part)
         r = allocate_results(part, part->grads_bytes);
         if (r == NULL)
             return NULL;
-        if (is_shared(core, part) && fits_part(r))
+        if (is_shared(core, part) && fits_part(core, r))
             take_segment(core, r);
         if (r->data == NULL) /* small, or the system cannot make a segment */
             return take_from_pool(core, r);
@@ -178,7 +180,7 @@ struct results *results_new_rests(struct core *core, struct part *part)
     struct results *r = allocate_results(part, part->rests_bytes);
     if (r == NULL)
         return NULL;
-    if (!fits_part(r))
+    if (!fits_part(core, r))
         results_free_spare(core, part);
     return take_from_pool(core, r);
 }
@@ -194,7 +196,7 @@ static bool keep_spare(struct core *core, struct results *r)
 {
     if (r->segment == NULL || r->view_lost || r->part->deleted || core->stopping)
         return false;
-    if (!r->charged && !fits_part(r))
+    if (!r->charged && !fits_part(core, r))
         return false;
     if (!r->charged) {
         core->retired_bytes -= pool_cost(r->bytes);

@@ -48,18 +48,25 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         [RESOURCE_DISK] = {"bytes of the disk of --state-dir", core->config.disk_bytes,
                            core->stored_peak[RESOURCE_DISK]},
         [RESOURCE_SUMS] = {"bytes of --memory for sums", memory - KEPT_FOR_OTHERS(memory),
-                           core->reserved_result_bytes},
+                           core->reserved_result_bytes + core->retired_bytes},
         [RESOURCE_STAGING] = {"bytes of --memory for pushes", memory, memory - memory_unused(core)},
         [RESOURCE_LISTS] = {"bytes of --memory for nodes and keys", lists - KEPT_FOR_OTHERS(lists),
                             atomic_load(&core->overhead.bytes_used)},
         [RESOURCE_JOBS] = {"jobs", LIMIT_JOBS, core->stats.jobs},
     };
     const uint64_t max = all[resource].max;
-    const uint64_t used = all[resource].used;
-    if (used + need <= SHARE_OF(max))
+    uint64_t used = all[resource].used;
+    if (used + need <= SHARE_OF(max) && list_empty(&core->lingering_parts))
         return CODE_OK;
     uint64_t own = 0;
     uint64_t given = 0;
+    list_each (link, &core->lingering_parts) {
+        const struct part *old = list_entry(link, struct part, link);
+        const uint64_t sums = resource == RESOURCE_SUMS ? old->charged_bytes : 0;
+        used += sums;
+        if (strncmp(old->job->name, scope->job, scope->n) == 0)
+            own += resource == RESOURCE_LISTS ? part_overhead_bytes(old) : sums;
+    }
     list_each (link, &core->jobs) {
         const struct job *job = list_entry(link, struct job, link);
         if (job->ended_ms != 0 || strncmp(job->name, scope->job, scope->n) == 0)

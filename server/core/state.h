@@ -66,6 +66,8 @@ struct core {
     struct list retired_rounds; /* struct round.link */
     struct list deleted_parts;  /* struct part.link */
 
+    struct list lingering_parts; /* struct part.link: deleted, but a reply or a fold uses them */
+
     uint64_t accumulators_freed; /* how often: a round without accumulators may try again */
     bool store_is_full;          /* as in the event of this step */
     bool stopping;

@@ -369,6 +369,23 @@ static void pushes_beyond_a_share_wait_and_delay_no_other_token(void **state)
         rig_lose(&f->rig, p);
 }
 
+static void sums_of_a_deleted_job_count_while_a_reply_reads_them(void **state)
+{
+    struct fixture *f = *state;
+    char name[] = "xa";
+    use_token(f, "x");
+    f->rig.hold_bodies = true;
+    for (; create(f, name, 1) == CODE_OK && push(f, name, 0, true) == CODE_OK; name[1]++) {
+        assert_true(exists(f, name));
+        rig_delete(&f->rig, 0, name);
+        rig_forget(&f->rig);
+    }
+    assert_non_null(strstr(rig_last(&f->rig)->error.message, "their share"));
+    use_token(f, "");
+    assert_int_equal(create(f, "y", 1), CODE_OK);
+    assert_int_equal(push(f, "y", 0, true), CODE_OK);
+}
+
 /* Otherwise pushes and sums together could take all memory. */
 static void sums_are_reserved_when_the_staging_of_the_token_has_room(void **state)
 {
@@ -413,6 +430,7 @@ int main(void)
         DISK_TEST(a_job_keeps_the_room_on_the_disk_that_it_has_needed),
         DISK_TEST(ended_jobs_give_their_room_on_the_disk),
         TEST(an_ended_job_goes_on_only_within_the_share),
+        TEST(sums_of_a_deleted_job_count_while_a_reply_reads_them),
         TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
         TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
     };
