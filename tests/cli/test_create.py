@@ -1,3 +1,4 @@
+# Tests spec_file.c.
 """gradfold create: specs that are accepted, and the errors for wrong specs."""
 
 import json

@@ -1,3 +1,4 @@
+# Tests job_commands.c, cli/main.c.
 """Commands for jobs and the server, and options of all commands."""
 
 import os

@@ -1,3 +1,4 @@
+# Tests page_command.c.
 """gradfold with several servers."""
 
 import json

@@ -1,3 +1,4 @@
+# Tests token_command.c, environment.c.
 """gradfold token, against servers that want one."""
 
 import os

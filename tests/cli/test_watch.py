@@ -1,3 +1,4 @@
+# Tests watch_commands.c, snapshot.c, http_client.c, interrupt.c, output.c.
 """gradfold status and top, and output that only a terminal gets."""
 
 import contextlib

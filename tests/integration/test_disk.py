@@ -1,3 +1,4 @@
+# Tests writers.c.
 """A server whose state directory is on a disk, which is full for a while."""
 
 import json

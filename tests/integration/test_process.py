@@ -1,3 +1,4 @@
+# Tests server/main.c, default_state.c.
 """The server process: start, stop, listeners, and limits of connections and descriptors."""
 
 import contextlib

@@ -1,3 +1,4 @@
+# Tests server/main.c.
 """The server as a service of systemd: what it tells through $NOTIFY_SOCKET."""
 
 import contextlib

@@ -1,3 +1,4 @@
+# Tests sharing.c, ticket.c.
 """The way to the Unix socket, buffers, and pushes from them."""
 
 import itertools

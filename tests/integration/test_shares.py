@@ -1,3 +1,4 @@
+# Tests shares.c.
 """Whatever the jobs of a token keep, the job of another token can begin and go on."""
 
 import itertools

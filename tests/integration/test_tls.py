@@ -1,3 +1,4 @@
+# Tests handshake.c, secrets.c, tunnel.c, crowd.c, secure.c.
 """TLS, with the ssl module of Python as the client. Tokens are tested in test_tokens.py."""
 
 import collections

@@ -1,3 +1,4 @@
+# Tests authorize.c.
 """Tokens, made and changed by a client that shares no code with the server."""
 
 import base64

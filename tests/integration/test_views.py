@@ -1,3 +1,4 @@
+# Tests net/views.c, segment.c.
 """Pulls that return a view of the server's memory."""
 
 import mmap

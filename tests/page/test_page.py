@@ -1,3 +1,4 @@
+# Tests page.c.
 """The web page of gradfoldd in a real browser, with a real server and real workers.
 
 `digits` is a training with four workers. It runs during all tests."""

@@ -1,3 +1,4 @@
+/* Tests admin.c, answer.c, route.c. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

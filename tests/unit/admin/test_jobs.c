@@ -1,3 +1,4 @@
+/* Tests job_json.c, activity.c, admin/text.c. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

@@ -1,3 +1,4 @@
+/* Tests admin.c, admin/http.c. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

@@ -1,3 +1,4 @@
+/* Tests shape.c, dtype.c, error.c, code.c. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

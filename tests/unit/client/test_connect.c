@@ -1,3 +1,4 @@
+/* Tests address.c, dial.c, hello.c, link.c, resolve.c. */
 /* Connecting to servers that are missing, late, or not gradfold. */
 #include "fixture.h"
 

@@ -1,3 +1,4 @@
+/* Tests address.c, backoff.c, request.c, types.c, base/servers.c. */
 /* Parts that need no network: addresses, servers of jobs, pauses, positions in scattered memory,
  * codes. */
 #include <setjmp.h>

@@ -1,3 +1,4 @@
+/* Tests lib/client.c, lib/jobs.c. */
 /* A handle with several servers. The rule of servers.h sends parts[i] of "job" to server i. */
 #include "fixture.h"
 

@@ -1,3 +1,4 @@
+/* Tests buffer.c, link.c. */
 /* Shared memory: the way to the Unix socket, and buffers, against a fake server. */
 #include "shared_fixture.h"
 

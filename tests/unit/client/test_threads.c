@@ -1,3 +1,4 @@
+/* Tests drive.c, op.c. */
 /* Several threads, and many operations, on one handle. */
 #include "fixture.h"
 

@@ -1,3 +1,4 @@
+/* Tests offer.c, commit.c. */
 /* Pushes that count in whatever round is open when their body is complete. */
 #include "fixture.h"
 

@@ -1,3 +1,4 @@
+/* Tests keys.c, pulls.c, staging.c. */
 /* Clients that choose their requests to cost the server much time or memory. The tests count steps
  * and bytes, and never the time. */
 #include <stdio.h>

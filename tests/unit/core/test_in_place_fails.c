@@ -1,3 +1,4 @@
+/* Tests in_place.c. */
 /* In-place folds that are given up. */
 #include "in_place_fixture.h"
 

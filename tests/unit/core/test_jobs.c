@@ -1,3 +1,4 @@
+/* Tests core/jobs.c, part.c, part_check.c, removal.c. */
 #include "fixture.h"
 
 static struct rig_reply *create(struct fixture *f)

@@ -1,3 +1,4 @@
+/* Tests keys.c, sample.c. */
 #include "core/keys.h"
 #include "fixture.h"
 

@@ -1,3 +1,4 @@
+/* Tests pulls.c, results.c. */
 #include "core/round.h"
 #include "fixture.h"
 

@@ -1,3 +1,4 @@
+/* Tests offer.c, push_check.c, body.c, commit.c, intake.c, pushes.c, core/reply.c. */
 #include <math.h>
 #include <stdlib.h>
 

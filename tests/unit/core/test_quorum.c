@@ -1,3 +1,4 @@
+/* Tests round.c. */
 #include <stdlib.h>
 
 #include "core/round.h"

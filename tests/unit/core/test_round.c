@@ -1,3 +1,4 @@
+/* Tests round.c, schedule.c, slots.c. */
 #include "core/round.h"
 #include "fixture.h"
 

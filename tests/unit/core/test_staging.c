@@ -1,3 +1,4 @@
+/* Tests staging.c, interrupted.c. */
 #include <stdlib.h>
 
 #include "base/area.h"

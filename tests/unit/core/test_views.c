@@ -1,3 +1,4 @@
+/* Tests results.c, pulls.c. */
 /* Views. The results budget of these tests is exactly what their jobs reserve. */
 #include <sys/mman.h>
 #include <sys/resource.h>

@@ -1,3 +1,4 @@
+/* Tests fold.c, wide.c, budget.c. */
 /* Accumulators: repeated calls, budgets, and very large numbers of contributions. */
 
 #include <stdlib.h>

@@ -1,3 +1,4 @@
+/* Tests fold.c, exact_floats.c. */
 /* What rounding takes away from a sum is added to the next one. So the total of all results stays
  * close to the total of all exact sums. */
 

@@ -1,3 +1,4 @@
+/* Tests kernels.c, kernels_scalar.c, kernels_avx2.c, kernels_avx512.c. */
 /* fold_find_non_finite() finds the first NaN or infinity in every dtype, with every kernel. */
 
 #include <stdlib.h>

@@ -1,3 +1,4 @@
+/* Tests fold.c. */
 /* Another process writes to tensors while they are read. The sums of these elements are wrong, and
  * no others. */
 #include <sched.h>

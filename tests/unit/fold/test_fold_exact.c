@@ -1,3 +1,4 @@
+/* Tests exact_floats.c, exact_integers.c, fold/integers.c, wide.c. */
 /* Exact sums against the oracle: random sets, orders, batches, ranges, budgets and kernels. */
 
 #include <inttypes.h>

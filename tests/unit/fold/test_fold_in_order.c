@@ -1,3 +1,4 @@
+/* Tests in_order.c. */
 /* Sums in order against the oracle, which rounds each exact addition to the node's dtype. */
 
 #include "cmocka_all.h"

@@ -1,3 +1,4 @@
+/* Tests log/log.c, log/line.c. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

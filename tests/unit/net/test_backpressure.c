@@ -1,3 +1,4 @@
+/* Tests connection.c, incoming.c. */
 /* A client cannot make the server exceed its memory limits or delay other clients. */
 #include <errno.h>
 #include <fcntl.h>

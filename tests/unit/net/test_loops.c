@@ -1,3 +1,4 @@
+/* Tests loops.c, replies.c. */
 /* Several I/O loops serve one core. Decisions made by one loop reach the connections of the others.
  * Clients connect one after the other, so the test knows the loop of each client. */
 #include <poll.h>

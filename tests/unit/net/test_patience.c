@@ -1,3 +1,4 @@
+/* Tests connection.c, heartbeat.c. */
 /* How long the server waits for a client that sends or reads nothing. */
 #include <setjmp.h>
 #include <stdarg.h>

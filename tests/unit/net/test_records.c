@@ -1,3 +1,4 @@
+/* Tests step.c. */
 /* The order of a step with a state directory. */
 #include <setjmp.h>
 #include <stdarg.h>

@@ -1,3 +1,4 @@
+/* Tests incoming.c. */
 /* Invalid requests get an error, and the connection can go on. */
 #include <setjmp.h>
 #include <stdarg.h>

@@ -1,3 +1,4 @@
+/* Tests server.c, net.c, listener.c, socket.c. */
 /* A server in this process does its main job over real sockets. */
 #include <poll.h>
 #include <setjmp.h>

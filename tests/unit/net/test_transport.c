@@ -1,3 +1,4 @@
+/* Tests connection.c, socket.c. */
 /* A transport that holds received bytes in the process, as TLS does. The server must read them
  * although the socket is not readable any more. */
 #include <errno.h>

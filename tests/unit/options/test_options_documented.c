@@ -1,3 +1,4 @@
+/* Tests options.c. */
 /* The manual page and --help agree with the table of options. */
 #include <setjmp.h>
 #include <stdarg.h>

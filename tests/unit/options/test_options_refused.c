@@ -1,3 +1,4 @@
+/* Tests options.c. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

@@ -1,3 +1,4 @@
+/* Tests header.c, utf8.c. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

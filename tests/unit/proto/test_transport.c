@@ -1,3 +1,4 @@
+/* Tests transport.c, descriptors.c. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

@@ -1,3 +1,4 @@
+/* Tests disk_store.c, disk_log.c, store/disk.c. */
 /* A store on a disk: what a restart finds, and damage that it must not overlook. tests/power shows
  * that losses of power do no harm. */
 #include <fcntl.h>

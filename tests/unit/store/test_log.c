@@ -1,3 +1,4 @@
+/* Tests state_log.c, entry.c. */
 /* The log of a state directory, also when it is damaged. */
 #include <fcntl.h>
 #include <stdlib.h>

@@ -1,3 +1,4 @@
+/* Tests store/store.c, memory_store.c, area.c, folders.c. */
 /* A core that continues from a state directory, and directories that cannot be used. */
 #include <fcntl.h>
 #include <stdio.h>

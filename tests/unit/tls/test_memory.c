@@ -1,3 +1,4 @@
+/* Tests channel.c, credentials.c, trust.c. */
 /* Allocations of OpenSSL fail, each of the first ones and some of the later ones. The result is an
  * error or success, never a crash. The leak sanitizer looks for memory that nobody has freed. */
 #include <errno.h>

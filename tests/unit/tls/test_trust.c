@@ -1,3 +1,4 @@
+/* Tests trust.c, pin.c. */
 /* Which servers a client accepts, and what it says about the others. */
 #include <setjmp.h>
 #include <stdarg.h>

@@ -1,3 +1,4 @@
+/* Tests decode.c, encode.c. */
 /* Requests become events, replies become responses. */
 #include <setjmp.h>
 #include <stdarg.h>
