@@ -311,6 +311,30 @@ def test_a_changed_attribute_is_told_once(address, name, caplog, kind, warnings)
     assert len(told) <= warnings and bool(told) == bool(warnings), told
 
 
+class Centered(torch.nn.Module):
+    """Makes a buffer from its first batch."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", None)
+
+    def forward(self, x):
+        if self.center is None:
+            self.center = x.detach().mean(0)
+        return x - self.center
+
+
+@pytest.mark.parametrize("kind", ["DistributedOptimizer", "ElasticOptimizer"])
+@pytest.mark.parametrize("called", [False, True])
+def test_a_buffer_that_is_made_during_the_training_is_told_once(address, name, caplog, kind,
+                                                                called):
+    model = torch.nn.Sequential(Centered(), torch.nn.Linear(WIDTH, 1))
+    if called:
+        model(torch.ones(2, WIDTH))
+    train(kind, address, name, 0, 1, model, torch.optim.SGD(model.parameters(), lr=0.01), 4)
+    assert caplog.text.count("the buffer 0.center was made after") == (not called)
+
+
 @pytest.mark.parametrize("kind, told", [("SyncBatchNorm", 1), ("BatchNorm1d", 0)])
 def test_synchronous_batch_norm_without_a_process_group_is_told(address, name, caplog, kind, told):
     model = torch.nn.Sequential(torch.nn.Linear(3, 2), getattr(torch.nn, kind)(2))

@@ -21,12 +21,14 @@ import torch
 from numpy.typing import NDArray
 
 from .._job import Node
+from .._log import warn
 from .._operation import PullResult
 from ._model import Model, node_name
 from ._state import bytes_of
 
 _WORD = 4  # bytes in an element of a node
 _WATCHED_STEPS = 2  # in these first steps, each buffer is compared with its copy
+_SEARCH_STEPS = 64  # later, the steps between two searches for new buffers
 
 
 def _places(model: Model) -> Iterator[Tuple[str, torch.nn.Module, str]]:
@@ -162,6 +164,11 @@ class Buffers:
             one.common.copy_(data.view(one.common.dtype).view(one.common.shape))
             one.moves = True
         self.restore()
+        if self._steps < _WATCHED_STEPS or self._steps % _SEARCH_STEPS == 0:
+            for name in self._new()[:1]:
+                warn(f"the buffer {name} was made after this training began, so processes do not "
+                     "share it. If its values depend on the data, call the model once before you "
+                     "create the gradfold optimizer")
         self._steps += 1
 
     @torch.no_grad()
