@@ -43,6 +43,7 @@ struct core *core_new(const struct core_config *config)
     list_init(&core->staging_queue);
     list_init(&core->interrupted);
     list_init(&core->due_rounds);
+    list_init(&core->ready_pulls);
     list_init(&core->refused_pulls);
     list_init(&core->retired_rounds);
     list_init(&core->deleted_parts);
@@ -133,7 +134,9 @@ static void handle_event(struct core *core, const struct event *event, struct up
         pull_end(core, event->pull, true);
         break;
     case EVENT_PEER_LOST: /* has been handled */
+        break;
     case EVENT_TICK:
+        pull_answer_more(core, update);
         break;
     case EVENT_STOP:
         remove_all_requests(core, update);
@@ -172,6 +175,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
         if (first != NULL && first->key < wake)
             wake = first->key;
     }
+    if (!list_empty(&core->ready_pulls) && wake > now_ms)
+        return now_ms + 1; /* meanwhile, other clients are served */
     bool unfinished = !list_empty(&core->due_rounds) || !list_empty(&core->retired_rounds) ||
                       !list_empty(&core->deleted_parts);
     return unfinished && wake > now_ms + RETRY_MS ? now_ms + RETRY_MS : wake;
@@ -259,5 +264,5 @@ void core_step(struct core *core, const struct event *event, struct update *upda
 
 bool core_idle(const struct core *core)
 {
-    return core->stats.folds_running == 0 && core->closing == 0;
+    return core->stats.folds_running == 0 && core->closing == 0 && list_empty(&core->ready_pulls);
 }

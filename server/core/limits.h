@@ -53,9 +53,12 @@ enum {
     LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* retain_rounds × world_size */
     TRACED_WORKERS = 256, /* a round has details only of the first workers */
 };
-/* Nodes and their dimensions, in all waiting pulls of a job. One step can have to answer them all,
- * and this many take about a second. */
+/* Nodes and their dimensions, in all waiting pulls of a job. To answer them takes a second. */
 #define LIMIT_WAITING_NUMBERS (UINT64_C(1) << 25)
+enum {
+    STEP_NUMBERS = 1 << 18, /* after so many, a step answers no further waiting pull */
+    NUMBERS_PER_PULL = 64   /* each answer takes the time of so many more */
+};
 
 #define ENDED_JOB_MS (UINT64_C(7) * 24 * 60 * 60 * 1000) /* a job that has ended stays this long */
 #define LIMIT_TIME_MS \

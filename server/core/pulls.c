@@ -62,7 +62,7 @@ static uint64_t count_numbers(const struct pull *pull)
 /* Does nothing for a pull that does not wait. */
 static void pull_stop_waiting(struct core *core, struct pull *pull)
 {
-    if (pull->round == NULL)
+    if (list_empty(&pull->peer_link))
         return;
     pull->round = NULL;
     core->stats.pulls_waiting--;
@@ -97,56 +97,70 @@ static void refuse_pull(struct core *core, struct update *update, struct pull *p
 /* True if the sum of the node is final. The sum of a frozen node is always zero. */
 static bool has_final_sum(const struct round *round, uint32_t id)
 {
-    return round->state == ROUND_CLOSED || round->slots[id].complete ||
-           !round->part->tape.nodes[id].requires_grad;
+    return round->slots[id].complete || !round->part->tape.nodes[id].requires_grad;
 }
 
 static bool pull_ready(struct pull *pull, const struct round *round)
 {
+    if (round->state == ROUND_CLOSED)
+        return true;
     while (pull->ready < pull->n_nodes && has_final_sum(round, node_at(pull, pull->ready)))
         pull->ready++;
     return pull->ready == pull->n_nodes;
 }
 
-/* Sets CODE_OUT_OF_RANGE if an integer sum does not fit the type of its node. */
-static enum code check_range(const struct pull *pull, const struct round *round,
-                             struct error *error)
+/* From now on, the pull does not need the round. */
+static void take_sums(struct core *core, struct pull *pull, const struct round *round)
 {
-    for (size_t i = 0; i < pull->n_nodes && round->results != NULL; i++) {
-        uint32_t id = node_at(pull, i);
-        if (round->results->nodes[id].out_of_range)
-            return error_set(error, CODE_OUT_OF_RANGE,
-                             "cannot pull round %" PRIu64 ": node %" PRIu32
-                             ": the sum is out of the range of %s",
-                             round->number, id, dtype_name((int)round->part->tape.nodes[id].dtype));
-    }
-    return CODE_OK;
-}
-
-static void answer_pull(struct core *core, struct update *update, struct pull *pull,
-                        struct round *round)
-{
-    if (check_range(pull, round, &pull->reply.error) != CODE_OK) {
-        refuse_pull(core, update, pull);
-        return;
-    }
-    pull_stop_waiting(core, pull);
+    heap_remove(&core->pull_deadlines, &pull->deadline);
+    pull->round = NULL;
     pull->results = round->results;
     results_ref(pull->results);
     pull->view = pull->view && results_lend(core, pull->results);
     pull->number = round->number;
     pull->state = round->state == ROUND_CLOSED ? ROUND_CLOSED : ROUND_OPEN;
+}
+
+/* Refuses the pull if an integer sum does not fit the type of its node. Returns the cost. */
+static uint64_t answer_pull(struct core *core, struct update *update, struct pull *pull)
+{
+    for (size_t i = 0; i < pull->n_nodes && pull->results != NULL; i++) {
+        const uint32_t id = node_at(pull, i);
+        if (!pull->results->nodes[id].out_of_range)
+            continue;
+        error_set(&pull->reply.error, CODE_OUT_OF_RANGE,
+                  "cannot pull round %" PRIu64 ": node %" PRIu32
+                  ": the sum is out of the range of %s",
+                  pull->number, id, dtype_name((int)pull->part->tape.nodes[id].dtype));
+        refuse_pull(core, update, pull);
+        return i + NUMBERS_PER_PULL;
+    }
+    pull_stop_waiting(core, pull);
     pull->reply.pull = pull;
     reply_send(core, update, &pull->action, &pull->reply);
+    return pull->numbers + NUMBERS_PER_PULL;
 }
 
 void pull_answer_ready(struct core *core, struct update *update, struct round *round)
 {
+    uint64_t numbers = 0;
     list_each (link, &round->pulls) {
         struct pull *pull = list_entry(link, struct pull, link);
-        if (pull_ready(pull, round))
-            answer_pull(core, update, pull, round);
+        if (!pull_ready(pull, round))
+            continue;
+        take_sums(core, pull, round);
+        list_remove(link);
+        if (numbers < STEP_NUMBERS)
+            numbers += answer_pull(core, update, pull);
+        else
+            list_append(&core->ready_pulls, link);
     }
+}
+
+void pull_answer_more(struct core *core, struct update *update)
+{
+    for (uint64_t numbers = 0; numbers < STEP_NUMBERS && !list_empty(&core->ready_pulls);)
+        numbers += answer_pull(core, update, list_entry(core->ready_pulls.next, struct pull, link));
 }
 
 void pull_refuse_all(struct core *core, struct update *update, struct round *round, enum code code,
@@ -315,10 +329,12 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
         return;
     }
     pull->reply = *reply;
-    if (pull_ready(pull, round))
-        answer_pull(core, update, pull, round);
-    else if (check_wait(core, event, pull, round, &pull->reply.error) == CODE_OK)
+    if (pull_ready(pull, round)) {
+        take_sums(core, pull, round);
+        answer_pull(core, update, pull);
+    } else if (check_wait(core, event, pull, round, &pull->reply.error) == CODE_OK) {
         wait_for_round(core, event, pull, round);
-    else
+    } else {
         refuse_pull(core, update, pull);
+    }
 }

@@ -6,11 +6,11 @@
 #include "core/core.h"
 
 struct pull {
-    struct list link;          /* round.pulls while waiting */
+    struct list link;          /* round.pulls while waiting, then core.ready_pulls */
     struct list peer_link;     /* peer.pulls while waiting */
     struct heap_node deadline; /* in core.pull_deadlines while waiting */
     struct part *part;         /* referenced */
-    struct round *round;       /* NULL: does not wait */
+    struct round *round;       /* NULL: does not wait for a round */
     struct results *results;   /* referenced; NULL: not answered, or all sums are zero */
     uint64_t number;           /* of the round */
     enum round_state state;    /* CLOSED; OPEN: the nodes were complete before the round closed */
@@ -50,8 +50,10 @@ uint64_t pull_origin(const struct pull *pull);
 
 void pull_ask(struct core *core, const struct event *event, struct update *update);
 
-/* Answers the waiting pulls of the round whose nodes all have final sums. */
+/* Answers the waiting pulls of the round whose nodes all have final sums. Beyond STEP_NUMBERS, they
+ * keep their sums and wait for pull_answer_more(). */
 void pull_answer_ready(struct core *core, struct update *update, struct round *round);
+void pull_answer_more(struct core *core, struct update *update);
 
 void pull_refuse_all(struct core *core, struct update *update, struct round *round, enum code code,
                      const char *why);

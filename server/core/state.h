@@ -57,6 +57,7 @@ struct core {
     const struct scope *over_share; /* in staging_grant(): its pushes wait; NULL: none is known */
     struct list interrupted;        /* struct interrupted.link */
     struct list due_rounds;         /* struct round.due: rounds that may have something to fold */
+    struct list ready_pulls;        /* struct pull.link: have their sums; ticks answer them */
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
     struct heap in_place_waits; /* struct in_place.deadline */

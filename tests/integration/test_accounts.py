@@ -37,6 +37,11 @@ class Accounts(ServerCase):
             self.expect_alive()
 
         self.expect_accounted(attack)
+        port = f":{self.server.address[1]:04X}"
+        with open("/proc/net/tcp", encoding="ascii") as file:
+            unsent = [int(fields[4].split(":")[0], 16) for fields in map(str.split, file)
+                      if fields[1].endswith(port)]
+        self.assertLess(max(unsent), MIB / 2)  # in the kernel, for each connection
 
     def test_nodes_that_require_no_gradient(self):
         """Their tensors are dropped, however large they are."""

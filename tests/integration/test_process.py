@@ -351,6 +351,16 @@ class Listeners(unittest.TestCase):
             wait_until(counted, "all refusals are in the log")
             self.assertIn(" suppressed=", server.log())
 
+    def test_jobs_that_are_made_and_deleted_do_not_flood_the_log(self):
+        with Server() as server, contextlib.closing(server.connect()) as conn:
+            def is_limited():
+                for _ in range(200):
+                    conn.call("create_job", spec=wire.new("JobSpec", name="a", world_size=1))
+                    conn.call("delete_job", job="a")
+                return " suppressed=" in server.log()
+
+            wait_until(is_limited, "lines are left out")
+
 
 class Limits(unittest.TestCase):
     def test_max_connections(self):

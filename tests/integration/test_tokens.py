@@ -171,6 +171,11 @@ class Requests(TokenCase):
             self.assertEqual(conn.call("delete_job", job="new").code, deleted)
             self.assertEqual(conn.call("delete_job", job="a").code, PERMISSION_DENIED)
 
+    def test_a_token_for_one_worker_ends_nothing_of_the_others(self):
+        conn, _ = self.greet(narrow(self.root, "job=a", "worker=3"))
+        for fields in ({}, {"part": "p"}, {"when_needed": True}):
+            self.assertEqual(conn.call("delete_job", job="a", **fields).code, PERMISSION_DENIED)
+
     def test_the_list_has_the_jobs_of_the_token(self):
         conn, _ = self.greet(narrow(self.root, "job=a"))
         self.assertEqual(conn.call("list_jobs").result.jobs, ["a"])

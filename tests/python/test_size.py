@@ -46,3 +46,22 @@ def test_three_trainings_at_a_time_share_memory_with_a_small_server(name):
 
     with Server("--memory", "86MiB", unix=True, preexec=die_with_the_tests) as server:
         assert run_workers(2 * trainings, work) == [-steps] * 2 * trainings
+
+
+def test_a_training_fits_the_memory_that_the_page_for_operators_names(name):
+    size = 4 << 20
+    tensors = (2 + 1 + 2) * size * 5 // 4  # the sums, the first weights, a push of each worker
+
+    def work(rank):
+        model = torch.nn.ParameterList(torch.full([size // 16], 1.0 * rank) for _ in range(4))
+        with gradfold.torch.DistributedOptimizer(
+                torch.optim.SGD(model.parameters(), lr=1.0), model, list_of([server]), job=name,
+                rank=rank, world_size=2) as opt:
+            for _ in range(3):
+                opt.zero_grad()
+                sum(p.sum() for p in model).backward()
+                opt.step()
+        return model[0][0].item()
+
+    with Server("--memory", str(tensors * 4 // 3), preexec=die_with_the_tests) as server:
+        assert run_workers(2, work) == [-3, -3]

@@ -175,6 +175,31 @@ static void waiting_pulls_list_a_bounded_number_of_nodes(void **state)
 
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup_complete_after_two, teardown)
 
+/* Packing an answer takes time in which no other client is served. */
+static void many_wide_pulls_are_answered_in_several_steps(void **state)
+{
+    struct fixture *f = *state;
+    static const uint64_t nodes[LIMIT_NODES];
+    const struct pull_offer ask = {.job = f->spec.job,
+                                   .has_round = true,
+                                   .nodes = nodes,
+                                   .n_nodes = LIMIT_NODES,
+                                   .wait_ms = 1};
+    rig_create(&f->rig, 0, &f->spec);
+    for (int p = 0; p < 10; p++)
+        rig_pull(&f->rig, p, &ask);
+    rig_forget(&f->rig);
+    rig_close(&f->rig, 10, f->spec.job, 0);
+    assert_in_range(f->rig.n_replies, 2, 4);
+    rig_lose(&f->rig, 9);
+    rig_delete(&f->rig, 10, f->spec.job);
+    while (f->rig.wake_at_ms != NO_WAKE)
+        rig_advance(&f->rig, 1);
+    assert_int_equal(f->rig.n_replies, 2 + 9);
+    for (size_t i = 0; i < f->rig.n_replies; i++)
+        assert_int_equal(f->rig.replies[i].error.code, CODE_OK);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -188,6 +213,7 @@ int main(void)
         TEST(a_lost_connection_takes_its_pulls_along),
         TEST(a_connection_may_not_pile_up_pulls),
         TEST(waiting_pulls_list_a_bounded_number_of_nodes),
+        TEST(many_wide_pulls_are_answered_in_several_steps),
     };
     return cmocka_run_group_tests_name("core: pull", tests, NULL, NULL);
 }
