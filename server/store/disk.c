@@ -129,3 +129,9 @@ void disk_trim(struct disk *d, enum disk_file file, uint64_t bytes)
     if (disk_bytes(d, file) > bytes)
         (void)!ftruncate(d->files[file], (off_t)bytes);
 }
+
+void disk_punch(struct disk *d, enum disk_file file, uint64_t at, uint64_t bytes)
+{
+    (void)!fallocate(d->files[file], FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)at,
+                     (off_t)bytes);
+}

@@ -48,3 +48,6 @@ MUST_USE int disk_replace_log(struct disk *disk);
 
 /* Frees the space of the file behind the first `bytes`. A failure only wastes space. */
 void disk_trim(struct disk *disk, enum disk_file file, uint64_t bytes);
+
+/* Frees the space of a range of the file. A failure only wastes space. */
+void disk_punch(struct disk *disk, enum disk_file file, uint64_t at, uint64_t bytes);

@@ -173,6 +173,15 @@ static void free_body(struct disk_store *w, struct disk_body *body)
     free(body);
 }
 
+/* The body is over. Its space stays in the file for the next body, unless the file is longer than
+ * the disk has room: otherwise a client could fill the disk with gaps that no body fits. */
+static void release_body(struct disk_store *w, struct disk_body *body)
+{
+    if (disk_free_bytes(w->disk) < disk_bytes(w->disk, DISK_TENSORS))
+        disk_punch(w->disk, DISK_TENSORS, body->stored.offset, body->bytes);
+    free_body(w, body);
+}
+
 static struct disk_body *body_new(const struct disk_store *w, uint64_t length)
 {
     struct disk_body *body = calloc(1, sizeof *body);
@@ -245,7 +254,7 @@ void disk_store_forget_body(struct store *store, struct peer *peer)
         return;
     must(body->running == 0);
     peer->intake.stored = NULL;
-    free_body(w, body);
+    release_body(w, body);
 }
 
 static uint64_t piece_hash(const void *data, uint64_t bytes, uint64_t number)
@@ -285,7 +294,7 @@ static void forget_copy(struct store *store, struct stored_body *stored)
 {
     struct disk_body *body = disk_body_of(stored);
     if (body != NULL && body->part == 0)
-        free_body(on_disk(store), body);
+        release_body(on_disk(store), body);
 }
 
 void disk_store_forget_sums(struct store *store, struct stored_sums stored)
@@ -517,7 +526,7 @@ static enum disk_news end_batch(struct disk_store *w, const struct disk_task *ta
         struct disk_body *body = list_entry(link, struct disk_body, list);
         if (body->over_after > task->number)
             break;
-        free_body(w, body);
+        release_body(w, body);
     }
     return DISK_MOVED;
 }

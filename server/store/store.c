@@ -77,7 +77,7 @@ void store_divide(const char *path, struct core_config *config)
     snprintf(name, sizeof name, "%s/tensors", path);
     if (is_on_disk(path) && find_system(path, &system))
         room = system.f_bavail * (uint64_t)system.f_bsize +
-               (stat(name, &tensors) == 0 ? (uint64_t)tensors.st_size : 0);
+               (stat(name, &tensors) == 0 ? (uint64_t)tensors.st_blocks * 512 : 0);
     const uint64_t log = MIN(room / 32, config->memory_bytes / 8);
     config->log_bytes = MIN(log, LIMIT_LOG_BYTES);
     config->disk_bytes = room / 16 * 7;

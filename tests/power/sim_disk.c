@@ -256,6 +256,13 @@ int disk_replace_log(struct disk *d)
     return 0;
 }
 
+void disk_punch(struct disk *d, enum disk_file file, uint64_t at, uint64_t bytes)
+{
+    struct sim_file *f = &d->files[file];
+    for (uint64_t i = at; !d->lost && i < at + bytes && i < f->seen_bytes; i++)
+        f->seen[i] = f->safe[i] = 0;
+}
+
 void disk_trim(struct disk *d, enum disk_file file, uint64_t bytes)
 {
     struct sim_file *f = &d->files[file];

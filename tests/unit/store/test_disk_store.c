@@ -6,6 +6,7 @@
 #include <string.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <unistd.h>
 
 #include "core/body.h"
@@ -311,6 +312,38 @@ static void only_the_last_batch_may_be_incomplete(void **state)
     stop(&l);
 }
 
+static fsblkcnt_t free_mebibytes = 1 << 20;
+
+/* Replaces the function of the C library. */
+int fstatvfs(int fd, struct statvfs *system)
+{
+    (void)fd;
+    *system = (struct statvfs){.f_bavail = free_mebibytes, .f_frsize = 1 << 20};
+    return 0;
+}
+
+/* Otherwise a client could fill the disk with gaps that are too short for later bodies. */
+static void gaps_take_no_space_if_the_disk_is_half_full(void **state)
+{
+    const struct folder *f = *state;
+    struct life l;
+    struct stat before, after;
+    begin_with_pushes(&l, f);
+    for (uint64_t sequence = 2; sequence < 20; sequence += 2)
+        push(&l, sequence);
+    assert_int_equal(fstatat(f->fd, "tensors", &before, 0), 0);
+    free_mebibytes = 1;
+    for (uint64_t round = 0; round < 3; round++)
+        push_to(&l, round, 100, true);
+    free_mebibytes = 1 << 20;
+    assert_int_equal(fstatat(f->fd, "tensors", &after, 0), 0);
+    assert_true(after.st_blocks < before.st_blocks / 2);
+    stop(&l);
+    assert_int_equal(begin(&l, f), CODE_OK);
+    assert_int_equal(push_to(&l, 2, 100, true), VERDICT_DUPLICATE);
+    stop(&l);
+}
+
 int main(void)
 {
 #define WRITTEN_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
@@ -321,6 +354,7 @@ int main(void)
         WRITTEN_TEST(a_full_disk_refuses_pushes_and_answers_the_rest),
         WRITTEN_TEST(a_damaged_body_is_refused),
         WRITTEN_TEST(only_the_last_batch_may_be_incomplete),
+        WRITTEN_TEST(gaps_take_no_space_if_the_disk_is_half_full),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
