@@ -23,7 +23,7 @@ enum {
  * byte of the connection. */
 struct descriptors {
     struct descriptor {
-        int fd; /* or LOST_DESCRIPTOR */
+        int fd; /* the descriptor, or LOST_DESCRIPTOR */
         uint64_t begin, end;
     } queue[2];
     unsigned n;

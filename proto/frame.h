@@ -42,7 +42,7 @@ struct frame_reader {
     struct frame_limits limits;
     struct frame_prefix prefix; /* of the current frame, when its 16 bytes are complete */
     const uint8_t *header;      /* after FRAME_HEADER, until the next call; can point into input */
-    size_t partial_capacity;    /* memory for a header that comes in pieces */
+    size_t partial_capacity;    /* bytes of `partial`, for a header that comes in pieces */
     /* private */
     uint8_t prefix_bytes[FRAME_PREFIX_BYTES];
     uint8_t *partial;

@@ -8,7 +8,6 @@
  * What can go wrong:
  *   2  a thread cannot be started: the server stops. Step 3 runs the loop without a thread. */
 #include <stdlib.h>
-#include <string.h>
 
 #include "root.h"
 
@@ -18,7 +17,7 @@ enum {
 
 /* -- New -- */
 
-static bool make_net(struct server *s, struct io_loop *l)
+static bool make_loop(struct server *s, struct io_loop *l)
 {
     struct net_config config = {
         .core = s->core,
@@ -45,21 +44,11 @@ static bool make_net(struct server *s, struct io_loop *l)
         .log = s->log,
         .ctx = l,
     };
-    l->net = s->nets[l - s->loops] = net_new(&config);
-    return l->net;
-}
-
-static bool make_loop(struct server *s, struct io_loop *l)
-{
     l->server = s;
-    if (!make_net(s, l))
-        return false;
-    if (l->uv)
-        return true;
-    if (uv_loop_init(&l->own) != 0)
-        return false;
-    l->uv = &l->own;
-    return true;
+    l->net = s->nets[l - s->loops] = net_new(&config);
+    if (!l->uv && uv_loop_init(&l->own) == 0)
+        l->uv = &l->own;
+    return l->net && l->uv;
 }
 
 bool loops_new(struct server *s, uv_loop_t *first)

@@ -21,7 +21,7 @@ struct io_loop {
     bool threaded;   /* the thread was started and is not joined */
     struct net *net; /* NULL: closed */
     struct net_counters counters;
-    uint64_t sweeps; /* when server_turns() returned true */
+    uint64_t sweeps; /* counters.sweeps when server_turns() last returned true */
     unsigned folds;  /* folds that the thread pool runs for this loop */
 };
 
@@ -41,20 +41,20 @@ struct server {
     struct core *core;
     struct history *history;       /* NULL: no admin interface */
     struct store *store;           /* NULL: no state directory */
-    struct store_summary restored; /* by store_restore() */
+    struct store_summary restored; /* what store_restore() has found */
     bool state_is_restored;        /* store_restore() was successful */
     bool state_is_broken;          /* the core must not be stepped */
     struct budget buffers;
     struct handshakes handshakes;
     struct list held;  /* connections with replies that wait for the disk */
     uv_cond_t writes;  /* there may be a task for the writers */
-    bool writers_end;  /* as soon as there is no task */
-    bool disk_is_full; /* and the log has a line about it */
+    bool writers_end;  /* the writers end as soon as there is no task */
+    bool disk_is_full; /* the last write found no space, and the log says so */
     struct budget headers;
     struct list tickets; /* struct ticket.link */
     struct update update;
     struct list done_actions; /* struct action.link: their events are still to be sent */
-    unsigned storing;         /* sums without EVENT_STORED */
+    unsigned storing;         /* number of sums that the store is copying */
     uint64_t wake_at_ms;      /* when the core needs a tick */
     bool stopping;
     unsigned threads; /* I/O threads that still run */
@@ -64,7 +64,7 @@ struct server {
 
     struct io_loop *loops;
     unsigned n_loops;
-    struct net **nets; /* of all loops */
+    struct net **nets; /* the net of each loop */
 
     /* For the first loop's thread only. */
     struct admin *admin; /* NULL: none, or closed */
@@ -73,7 +73,7 @@ struct server {
     uv_timer_t stop_timer;
     uv_timer_t second;             /* for changed certificates and tokens, and for the log */
     uint64_t connected_ms;         /* when a worker was connected the last time */
-    atomic_bool tokens_are_broken; /* since the last refresh */
+    atomic_bool tokens_are_broken; /* the last refresh could not read the files of tokens */
     uv_prepare_t stop_check;
     unsigned handles; /* libuv handles that are not closed */
     bool closing;

@@ -130,15 +130,6 @@ static void write_records(struct server *s)
     must(written);
 }
 
-/* The peer's push has counted, or it does not need its memory any more. */
-static void end_body(struct server *s, const struct event *event)
-{
-    if (s->store && s->store->progress)
-        disk_store_forget_body(s->store, event->peer);
-    if (event->kind == EVENT_PEER_LOST)
-        net_forget(event->peer);
-}
-
 /* Returns the time when the core needs a tick. */
 static uint64_t step_core(struct io_loop *l, struct event *event)
 {
@@ -157,9 +148,12 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     }
     list_each (link, &s->update.actions)
         carry_out_action(l, list_entry(link, struct action, link));
-    if (event->kind == EVENT_BODY_COMPLETE || event->kind == EVENT_BODY_DROPPED ||
-        event->kind == EVENT_PEER_LOST)
-        end_body(s, event);
+    const bool ends_body = event->kind == EVENT_BODY_COMPLETE ||
+                           event->kind == EVENT_BODY_DROPPED || event->kind == EVENT_PEER_LOST;
+    if (ends_body && s->store && s->store->progress)
+        disk_store_forget_body(s->store, event->peer);
+    if (event->kind == EVENT_PEER_LOST)
+        net_forget(event->peer);
     return s->update.wake_at_ms;
 }
 

@@ -17,7 +17,6 @@
 #include <unistd.h>
 
 #include "base/folders.h"
-#include "tls/stamp.h"
 #include "tls/trust.h"
 
 enum {
@@ -39,7 +38,7 @@ struct gate {
     unsigned char pin[PIN_BYTES];
     unsigned char key[TOKEN_KEY_BYTES];
     struct revoked revoked;
-    struct stamp root_stamp; /* of the file that was read */
+    struct stamp root_stamp; /* tells whether root.token has changed since it was read */
     struct stamp revoked_stamp;
     atomic_uint version;
 };

@@ -15,13 +15,13 @@
 
 /* The owner of a connection or of an HTTP request. */
 struct visitor {
-    bool trusted; /* may do everything without a token */
+    bool trusted; /* the client may do everything without a token */
     struct rights rights;
     size_t scope_bytes;        /* as in struct token */
-    char id[TOKEN_ID_MAX];     /* of the token; "": there is none */
-    char note[TOKEN_NOTE_MAX]; /* of the token; "": none */
-    struct token_ids ids;      /* none without a token */
-    unsigned version;          /* of the gate, when the token was checked last */
+    char id[TOKEN_ID_MAX];     /* id of the client's token; "": there is none */
+    char note[TOKEN_NOTE_MAX]; /* who the client's token is for; "": unknown */
+    struct token_ids ids;      /* ids of the token and of those it was made from */
+    unsigned version;          /* gate.version at the last check for revocation */
 };
 
 struct gate;

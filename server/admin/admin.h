@@ -22,10 +22,10 @@
 
 /* Limits for HTTP clients. 0 selects the default. */
 struct admin_limits {
-    unsigned connections; /* open at the same time; default 64 */
-    unsigned idle_s;      /* a connection without traffic is closed; default 10 */
-    uint64_t request_ms;  /* for one request and its answer; default 60,000 */
-    uint64_t stop_ms;     /* for answers in progress when the server stops; default 1,000 */
+    unsigned connections; /* limit of open connections; default 64 */
+    unsigned idle_s;      /* seconds until a silent connection is closed; default 10 */
+    uint64_t request_ms;  /* time for one request and its answer; default 60,000 */
+    uint64_t stop_ms;     /* time for answers in progress during a stop; default 1,000 */
 };
 
 /* Figures that /metrics shows and that the core does not have. */
@@ -38,8 +38,8 @@ struct admin_numbers {
     uint64_t bytes_received, bytes_sent;
     uint64_t unauthenticated, permission_denied; /* requests that were refused */
     uint64_t insecure;                           /* 1: everybody may do everything */
-    uint64_t certificate_end_s;                  /* since 1970; 0: there is none */
-    bool has_state; /* a state directory: only then the fields below have a meaning */
+    uint64_t certificate_end_s; /* end of the certificate, in seconds since 1970; 0: none */
+    bool has_state;             /* there is a state directory, which the fields below describe */
     uint64_t state_restored_jobs, state_restored_pushes;
     uint64_t state_free_bytes, state_size_bytes;
     uint64_t state_deleted; /* 1: the next server cannot continue */

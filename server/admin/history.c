@@ -34,7 +34,7 @@ struct history_entry {
     struct list link; /* share.entries */
     uint64_t id;
     enum entry_kind kind;
-    size_t bytes;       /* of the whole entry */
+    size_t bytes;       /* bytes of the entry, with its name and its object */
     const char *object; /* JSON; lies behind the name */
     char job[];
 };
@@ -42,7 +42,7 @@ struct history_entry {
 /* The entries and limits of all jobs whose names have the same hash: nearly always of one job. */
 struct share {
     struct list entries; /* struct history_entry.link, ascending by id */
-    uint64_t bytes;      /* of all entries */
+    uint64_t bytes;      /* bytes of the entries in this share */
     double credit;       /* entries that may still be added */
     double credited_s;   /* when the credit was computed */
     uint64_t waited;     /* 1 + the last round with an event about missing workers */
@@ -50,7 +50,7 @@ struct share {
 
 struct history {
     struct share shares[SHARES];
-    uint64_t bytes; /* of all shares */
+    uint64_t bytes; /* bytes of the entries in all shares */
     uint64_t last_id;
 
     /* The thread that writes the file `history`. A full file becomes `history.old`. */

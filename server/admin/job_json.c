@@ -175,7 +175,7 @@ struct job_stream {
     void (*next)(struct job_stream *s); /* writes the next piece */
 
     /* The list of jobs */
-    struct text names; /* with a NUL behind each */
+    struct text names; /* the names of the listed jobs, each with a final NUL */
     size_t next_name;  /* position of the next job's name */
     bool parts;        /* all parts of each job, not only the main one */
     const char *separator;

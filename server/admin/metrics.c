@@ -221,35 +221,13 @@ static size_t read_jobs(const struct admin *admin, uint64_t now_ms, struct job_f
     return n;
 }
 
-/* Labels need no escaping: names of jobs contain only [A-Za-z0-9._-]. code: NULL: no such label. */
-static void write_job_value(struct text *out, const char *metric, const char *job, const char *code,
-                            uint64_t value)
-{
-    text_add(out, metric);
-    text_add(out, "{job=\"");
-    text_add(out, job);
-    if (code != NULL) {
-        text_add(out, "\",code=\"");
-        text_add(out, code);
-    }
-    text_add(out, "\"} ");
-    text_uint(out, value);
-    text_add(out, "\n");
-}
-
 /* The metrics of jobs have too much text for one turn of the I/O loop. */
 struct job_metrics {
     struct long_answer answer;
     size_t n;
-    size_t next; /* of the n + 1 steps of each metric: its head, and each job */
+    size_t next; /* counts the written heads of metrics and jobs, over all metrics */
     struct job_figures jobs[];
 };
-
-static void write_refusals(struct text *out, const char *metric, const struct job_figures *job)
-{
-    for (size_t i = 0; i < COUNT(faults); i++)
-        write_job_value(out, metric, job->name, code_name((int)faults[i]), job->refused[i]);
-}
 
 static void job_metrics_write(struct long_answer *answer)
 {
@@ -271,13 +249,17 @@ static void job_metrics_write(struct long_answer *answer)
     for (; m->next < COUNT(metrics) * (m->n + 1) && out->length < PIECE_BYTES; m->next++) {
         const size_t i = m->next / (m->n + 1);
         const size_t step = m->next % (m->n + 1);
-        if (step == 0)
+        if (step == 0) {
             write_metric_head(out, metrics[i][0], metrics[i][1], metrics[i][2]);
-        else if (i < JOB_METRICS)
-            write_job_value(out, metrics[i][0], m->jobs[step - 1].name, NULL,
-                            m->jobs[step - 1].values[i]);
-        else
-            write_refusals(out, metrics[i][0], &m->jobs[step - 1]);
+            continue;
+        }
+        const struct job_figures *job = &m->jobs[step - 1]; /* a name of a job needs no escaping */
+        if (i < JOB_METRICS)
+            text_format(out, "%s{job=\"%s\"} %" PRIu64 "\n", metrics[i][0], job->name,
+                        job->values[i]);
+        for (size_t k = 0; i == JOB_METRICS && k < COUNT(faults); k++)
+            text_format(out, "%s{job=\"%s\",code=\"%s\"} %" PRIu64 "\n", metrics[i][0], job->name,
+                        code_name((int)faults[k]), job->refused[k]);
     }
     answer->complete = m->next == COUNT(metrics) * (m->n + 1);
 }

@@ -37,7 +37,7 @@ static const char plain_answer[] = "HTTP/1.1 426 Upgrade Required\r\n"
 struct lane {
     size_t at, n;
     bool over;  /* the source has no more bytes */
-    bool ended; /* the destination knows that, or takes no more bytes */
+    bool ended; /* the destination was shut, or takes no more bytes */
     char bytes[LANE_BYTES];
 };
 
@@ -49,7 +49,7 @@ struct tunnel {
     struct stream inner; /* to libmicrohttpd; closed before step 3 */
     uv_poll_t outer_poll, inner_poll;
     uv_timer_t timer;
-    unsigned handles; /* that are not closed yet */
+    unsigned handles; /* number of libuv handles that are not closed yet */
     struct ip_address peer;
     struct lane in, out;
 };

@@ -27,8 +27,8 @@ struct area {
     int fd;
     unsigned char *data; /* NULL: no file */
     uint64_t bytes;
-    struct list unused; /* ascending; two extents never touch */
-    struct list given;  /* to be free after area_reuse() */
+    struct list unused; /* free ranges, ascending; two of them never touch */
+    struct list given;  /* ranges that area_reuse() will free */
 };
 
 /* tmpfs allocates page by page until it is full, and then frees all of them. So look first. */
@@ -42,6 +42,26 @@ bool area_allocate(int fd, uint64_t start, uint64_t bytes)
         return false;
     }
     return fallocate(fd, FALLOC_FL_KEEP_SIZE, (off_t)start, (off_t)bytes) == 0;
+}
+
+void *area_map_anonymous(uint64_t n, bool only_addresses)
+{
+    size_t extra = n >= AREA_HUGE_PAGE ? AREA_HUGE_PAGE : 0;
+    if (n > SIZE_MAX - extra)
+        return NULL;
+    char *p = mmap(NULL, n + extra, only_addresses ? PROT_NONE : PROT_READ | PROT_WRITE,
+                   MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (p == MAP_FAILED)
+        return NULL;
+    if (extra == 0)
+        return p;
+    size_t head = (extra - (uintptr_t)p % AREA_HUGE_PAGE) % AREA_HUGE_PAGE;
+    if (head > 0)
+        munmap(p, head);
+    if (head < extra)
+        munmap(p + head + n, extra - head);
+    madvise(p + head, n, MADV_HUGEPAGE); /* without huge pages the block is only slower */
+    return p + head;
 }
 
 struct area *area_new(void)
@@ -80,21 +100,13 @@ enum code area_open(struct area *area, int fd, uint64_t bytes, struct error *err
         return error_set(error, CODE_UNAVAILABLE, "cannot make it %" PRIu64 " bytes long: %s",
                          bytes, strerror(errno));
     struct extent *all = extent_new(0, bytes);
-    /* One more huge page, so that the file can begin at one. */
-    unsigned char *room = all == NULL ? MAP_FAILED
-                                      : mmap(NULL, bytes + AREA_HUGE_PAGE, PROT_NONE,
-                                             MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-    if (room == MAP_FAILED) {
-        free(all);
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "cannot map %" PRIu64 " bytes", bytes);
-    }
-    size_t head = (AREA_HUGE_PAGE - (uintptr_t)room % AREA_HUGE_PAGE) % AREA_HUGE_PAGE;
-    void *data = mmap(room + head, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, fd, 0);
-    if (head > 0)
-        munmap(room, head);
-    munmap(room + head + bytes, AREA_HUGE_PAGE - head);
+    void *room = all == NULL ? NULL : area_map_anonymous(bytes, true);
+    void *data = room == NULL
+                     ? MAP_FAILED
+                     : mmap(room, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, fd, 0);
     if (data == MAP_FAILED) {
-        munmap(room + head, bytes);
+        if (room != NULL)
+            munmap(room, bytes);
         free(all);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "cannot map %" PRIu64 " bytes", bytes);
     }

@@ -19,6 +19,10 @@ struct area;
  * system is full. Memory that is only mapped would end the process then. */
 MUST_USE bool area_allocate(int fd, uint64_t start, uint64_t bytes);
 
+/* Maps anonymous memory; 2 MiB and more begin at a huge page. only_addresses: the mapping has no
+ * memory, and the caller replaces it. NULL: memory is lacking. */
+void *area_map_anonymous(uint64_t bytes, bool only_addresses);
+
 /* Makes an area without a file, which has no ranges. NULL: no memory. */
 struct area *area_new(void);
 

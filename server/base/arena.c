@@ -11,7 +11,7 @@ enum {
 
 struct arena_chunk {
     struct arena_chunk *older;
-    size_t size; /* of `room` */
+    size_t size; /* bytes of `room` */
     _Alignas(ALIGN) unsigned char room[];
 };
 

@@ -24,15 +24,15 @@ enum option_kind {
 /* A table ends with an option without a name. */
 struct command_option {
     const char *name; /* without dashes */
-    char letter;      /* 0: none */
+    char letter;      /* the short form, such as 'h'; 0: none */
     enum option_kind kind;
     const char *value;        /* the name of the value in --help; NULL: the option has no value */
     const char *help;         /* lines, separated by \n */
     const char *variable;     /* environment variable; NULL: none */
-    const char *default_text; /* of texts and words; NULL: none */
-    uint64_t default_number;  /* of counts, bytes and times; 0: none */
-    uint64_t min, max;        /* of counts, bytes and times */
-    const char *const *words; /* ends with NULL */
+    const char *default_text; /* default of a text or a word; NULL: none */
+    uint64_t default_number;  /* default of a count, a size or a time; 0: none */
+    uint64_t min, max;        /* range of a count, a size or a time */
+    const char *const *words; /* the values of an OPTION_WORD; ends with NULL */
 };
 
 enum {

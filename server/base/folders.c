@@ -8,7 +8,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <unistd.h>
 
@@ -89,4 +88,15 @@ bool folder_write_file(const char *folder, const char *name, const char *text, b
         unlink(temporary);
     errno = reason;
     return written;
+}
+
+bool stamp_renew(struct stamp *stamp, const char *path)
+{
+    struct stat file;
+    struct stamp now = {0};
+    if (stat(path, &file) == 0)
+        now = (struct stamp){file.st_dev, file.st_ino, file.st_size, file.st_ctim};
+    bool changed = memcmp(&now, stamp, sizeof now) != 0;
+    *stamp = now;
+    return changed;
 }

@@ -1,8 +1,9 @@
-/* Folders for the files of the server. */
+/* Folders and files of the server. */
 #pragma once
 
 #include <dirent.h>
 #include <stdbool.h>
+#include <sys/stat.h>
 
 #include "base/error.h"
 #include "base/must.h"
@@ -27,3 +28,14 @@ MUST_USE bool folder_write_file(const char *folder, const char *name, const char
 
 /* If root has made a file, the owner of its folder must still be able to read it. */
 MUST_USE bool folder_give_to_owner(const char *folder, int fd);
+
+/* Tells whether a file has changed, without reading it. All bytes 0: there is no file. */
+struct stamp {
+    dev_t device;
+    ino_t inode;
+    off_t size;
+    struct timespec changed;
+};
+
+/* Takes the stamp of the file again. Returns true if it is another one.   */
+bool stamp_renew(struct stamp *stamp, const char *path);

@@ -9,26 +9,15 @@
 
 enum {
     ALIGN = 64,
-    LARGE = 64 * 1024,   /* blocks of this size and more have a mapping of their own */
-    HUGE_PAGE = 2 << 20, /* blocks of this size and more use huge pages */
-    COLOUR_ROOM = 4096,  /* large blocks begin at different offsets within a page */
-    COLOUR_STEP = 512,   /* what O_DIRECT needs */
-    CLASSES = 64 * 4,    /* four sizes to each power of two */
+    LARGE = 64 * 1024,  /* blocks of this size and more have a mapping of their own */
+    COLOUR_ROOM = 4096, /* large blocks begin at different offsets within a page */
+    COLOUR_STEP = 512,  /* what O_DIRECT needs */
 };
 
 /* A kept block is on the list of its class. The link lies behind a large block, because a store can
  * still need the contents. A small block begins with its link. */
 struct kept {
     struct kept *next;
-};
-
-struct pool {
-    struct area *area; /* of large blocks; NULL: they are anonymous memory */
-    uint64_t max;
-    uint64_t used;
-    uint64_t kept_bytes;
-    unsigned colour;
-    struct kept *classes[CLASSES];
 };
 
 /* Returns the size of the smallest class that holds `bytes`, and sets its index. */
@@ -39,7 +28,7 @@ static uint64_t class_size(uint64_t bytes, unsigned *index)
         return ALIGN;
     }
     if (bytes > UINT64_MAX / 2) {
-        *index = CLASSES - 1;
+        *index = POOL_CLASSES - 1;
         return UINT64_MAX / 2;
     }
     unsigned exponent = 63 - (unsigned)__builtin_clzll(bytes - 1);
@@ -60,36 +49,6 @@ uint64_t pool_cost(uint64_t bytes)
     return class_cost(class_size(bytes, &index));
 }
 
-struct pool *pool_new(uint64_t bytes_max, struct area *area)
-{
-    struct pool *pool = calloc(1, sizeof *pool);
-    if (pool == NULL)
-        return NULL;
-    pool->max = bytes_max;
-    pool->area = area;
-    return pool;
-}
-
-/* Maps n bytes. A mapping that is large enough begins at a huge page. */
-static void *map_block(uint64_t n)
-{
-    size_t extra = n >= HUGE_PAGE ? HUGE_PAGE : 0;
-    if (n > SIZE_MAX - extra)
-        return NULL;
-    char *p = mmap(NULL, n + extra, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    if (p == MAP_FAILED)
-        return NULL;
-    if (extra == 0)
-        return p;
-    size_t head = (extra - (uintptr_t)p % HUGE_PAGE) % HUGE_PAGE;
-    if (head > 0)
-        munmap(p, head);
-    if (head < extra)
-        munmap(p + head + n, extra - head);
-    madvise(p + head, n, MADV_HUGEPAGE); /* without huge pages the block is only slower */
-    return p + head;
-}
-
 static void *small_block(uint64_t size)
 {
     void *small;
@@ -100,7 +59,7 @@ static void *new_block(struct pool *pool, uint64_t size)
 {
     if (size < LARGE)
         return small_block(size);
-    char *p = pool->area == NULL ? map_block(size + COLOUR_ROOM)
+    char *p = pool->area == NULL ? area_map_anonymous(size + COLOUR_ROOM, false)
                                  : area_take(pool->area, size + COLOUR_ROOM);
     if (p == NULL)
         return NULL;
@@ -152,11 +111,11 @@ static uint64_t size_of_class(unsigned index)
 /* Frees the largest blocks first. */
 void pool_trim(struct pool *pool, uint64_t kept_max)
 {
-    for (unsigned i = CLASSES; i-- > 0;) {
-        while (pool->kept_bytes > kept_max && pool->classes[i] != NULL) {
+    for (unsigned i = POOL_CLASSES; i-- > 0;) {
+        while (pool->kept > kept_max && pool->classes[i] != NULL) {
             struct kept *k = pool->classes[i];
             pool->classes[i] = k->next;
-            pool->kept_bytes -= class_cost(size_of_class(i));
+            pool->kept -= class_cost(size_of_class(i));
             free_block(pool, block_of_link(k, size_of_class(i)), size_of_class(i));
         }
     }
@@ -169,13 +128,10 @@ static void pool_make_room(struct pool *pool, uint64_t need)
     pool_trim(pool, used < pool->max ? pool->max - used : 0);
 }
 
-void pool_free(struct pool *pool)
+void pool_clear(struct pool *pool)
 {
-    if (pool == NULL)
-        return;
     must(pool->used == 0);
     pool_trim(pool, 0);
-    free(pool);
 }
 
 bool pool_fits(const struct pool *pool, uint64_t bytes)
@@ -193,7 +149,7 @@ void *pool_take(struct pool *pool, uint64_t bytes)
     struct kept *k = pool->classes[index];
     if (k != NULL) {
         pool->classes[index] = k->next;
-        pool->kept_bytes -= class_cost(size);
+        pool->kept -= class_cost(size);
         pool->used += class_cost(size);
         return block_of_link(k, size);
     }
@@ -219,7 +175,7 @@ void pool_give(struct pool *pool, void *buffer, uint64_t bytes)
     struct kept *k = size < LARGE ? buffer : (void *)((char *)buffer + size);
     k->next = pool->classes[index];
     pool->classes[index] = k;
-    pool->kept_bytes += class_cost(size);
+    pool->kept += class_cost(size);
 #endif
 }
 
@@ -233,25 +189,4 @@ void pool_discharge(struct pool *pool, uint64_t bytes)
 {
     must(pool->used >= bytes);
     pool->used -= bytes;
-}
-
-uint64_t pool_used(const struct pool *pool)
-{
-    return pool->used;
-}
-
-uint64_t pool_kept(const struct pool *pool)
-{
-    return pool->kept_bytes;
-}
-
-void pool_raise(struct pool *pool, uint64_t bytes_max)
-{
-    if (pool->max < bytes_max)
-        pool->max = bytes_max;
-}
-
-uint64_t pool_max(const struct pool *pool)
-{
-    return pool->max;
 }

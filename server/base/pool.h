@@ -11,14 +11,22 @@
 
 #include "base/area.h"
 
-struct pool;
+enum {
+    POOL_CLASSES = 64 * 4 /* four sizes to each power of two */
+};
 
-/* bytes_max: the budget of blocks in use and kept blocks together. area: where large blocks lie, so
- * that they survive the process; NULL: in anonymous memory. Returns NULL without memory. */
-struct pool *pool_new(uint64_t bytes_max, struct area *area);
+/* Set `max` and `area`, and zero the rest. The owner may raise `max` later. */
+struct pool {
+    uint64_t max;      /* bytes of the budget, for blocks in use and kept blocks together */
+    struct area *area; /* where large blocks lie and survive the process; NULL: anonymous memory */
+    uint64_t used;     /* bytes of the budget for blocks in use */
+    uint64_t kept;     /* bytes of the budget for free blocks */
+    unsigned colour;   /* chooses the offset of the next large block in its page */
+    struct kept *classes[POOL_CLASSES]; /* the free blocks of each size */
+};
 
-/* All blocks must have been returned. pool may be NULL. */
-void pool_free(struct pool *pool);
+/* Frees the kept blocks. All blocks must have been returned. */
+void pool_clear(struct pool *pool);
 
 /* Returns a block of at least `bytes`, aligned to 64 bytes, or NULL when the budget or the memory
  * is exhausted. */
@@ -46,10 +54,3 @@ void pool_discharge(struct pool *pool, uint64_t bytes);
 
 /* Frees kept blocks until at most kept_max bytes are kept. */
 void pool_trim(struct pool *pool, uint64_t kept_max);
-
-uint64_t pool_used(const struct pool *pool); /* budget of the blocks in use */
-uint64_t pool_kept(const struct pool *pool); /* budget of the kept blocks */
-uint64_t pool_max(const struct pool *pool);
-
-/* Raises the budget, if it is smaller than bytes_max. */
-void pool_raise(struct pool *pool, uint64_t bytes_max);

@@ -10,14 +10,14 @@
 struct segment {
     struct list link; /* for the owner's list */
     uint64_t id;
-    int fd;         /* for clients */
-    uint64_t bytes; /* whole pages */
+    int fd;         /* the descriptor that clients get */
+    uint64_t bytes; /* length of the file, in whole pages */
     unsigned char *data;
 };
 
 /* A folder in memory whose segments survive the process, as the ranges of an area do. */
 struct segment_folder {
-    int fd;            /* borrowed */
+    int fd;            /* descriptor of the folder, borrowed */
     struct list freed; /* struct segment.link: they keep their files until segments_end_freed() */
 };
 

@@ -1,17 +1,15 @@
 #include "core/batch.h"
 
 #include <stdlib.h>
-#include <string.h>
 
 #include "core/in_place.h"
 #include "core/pushes.h"
 #include "core/state.h"
-#include "core/traces.h"
 
 enum {
     TASK_BYTES_MIN = 256 * 1024, /* a smaller task costs more than it saves */
-    CACHED_BLOCKS = 32,   /* folded, then measured and checked while they are still in the cache */
-    MEASURED_PUSHES = 16, /* from each worker; a node with more contributions is not measured */
+    CACHED_BLOCKS = 32,          /* blocks that are folded, measured and checked together */
+    MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
 
 /* -- Running -- */

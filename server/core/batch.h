@@ -14,13 +14,13 @@ struct fold_item {
     struct fold_rule rule;
     uint64_t elements;
     uint64_t contributions;
-    uint64_t weight; /* of all contributions */
+    uint64_t weight; /* sum of the weights of all contributions */
     struct accumulator *sum;
     struct terms terms;
     void *out;              /* where the sum goes; NULL: it stays in the accumulator */
     struct carry carry;     /* carry.after NULL: the node carries nothing on */
-    _Atomic double squares; /* about the sum of the squares of the sum */
-    atomic_bool failed;     /* out of range; for accumulators: memory was exhausted */
+    _Atomic double squares; /* estimate of the squared norm of the node's sum */
+    atomic_bool failed;     /* a sum is out of range, or an accumulator found no memory */
 };
 
 /* `blocks` blocks, from `block` of `item` on, through the items that follow. */
@@ -44,13 +44,12 @@ struct batch {
     enum batch_purpose purpose;
     size_t n_items;
     struct fold_item *items; /* ascending by node_id, except with BATCH_COMPLETE */
-    struct tensor *tensors;  /* of all items */
-    uint32_t *places;        /* of their workers in the round's traces */
-    uint64_t measured_max;   /* if a node has more tensors, the workers get no norm from it */
-    uint64_t bytes;          /* of all tensors */
+    struct tensor *tensors;  /* the tensors of all items, one item after the other */
+    uint32_t *places;        /* for each tensor: index of its worker in the round's traces */
+    uint64_t measured_max;   /* nodes with more tensors add nothing to the norms of workers */
+    uint64_t bytes;          /* bytes of all tensors */
     struct results *before;  /* the rests of the round before; NULL: none */
-    atomic_bool failed; /* the sums could not be stored; or, of an in-place fold, a sum is out of
-                           range, or not finite though it must be */
+    atomic_bool failed;      /* the sums were not stored, or an in-place fold gave a bad sum */
     unsigned n_tasks;
     unsigned running;
     struct fold_task *tasks;

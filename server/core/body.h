@@ -8,10 +8,15 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "core/sample.h"
-
 struct intake;
 struct XXH3_state_s;
+
+/* A sample of tensors that arrive piece by piece. Begin with zeros. */
+struct sample {
+    uint64_t at;   /* bytes that have arrived */
+    uint32_t term; /* the tensor of the next line */
+    uint32_t line;
+};
 
 struct body_check {
     uint64_t received; /* bytes that are in the staging */
@@ -20,11 +25,11 @@ struct body_check {
     bool reject_non_finite;
     bool unrecorded; /* the store needs no copy of the body */
     bool not_stored; /* the store had no space for its copy of the body */
-    bool non_finite; /* found, in the element below */
+    bool non_finite; /* element bad_index of bad_node is NaN or infinite */
     uint32_t bad_node;
     uint64_t bad_index;
     struct XXH3_state_s *hash; /* for a checksum or a repeated push; else NULL */
-    struct sample sample;      /* of a repeated push, while its body arrives */
+    struct sample sample;      /* how far a repeated push is sampled, while its body arrives */
     uint64_t sampled;          /* the hash of the sample, when the body is complete */
     size_t source;             /* the source that body_copy() copies */
     uint64_t copied;           /* bytes of this source that are copied */

@@ -23,14 +23,8 @@ struct core *core_new(const struct core_config *config)
         core->config.continue_bytes_min = DEFAULT_CONTINUE_BYTES_MIN;
     if (config->late_worker_ms == 0)
         core->config.late_worker_ms = LATE_WORKER_MS;
-    core->staging = pool_new(config->staging_bytes, config->area);
-    core->results = pool_new(config->result_bytes, config->area);
-    if (core->staging == NULL || core->results == NULL) {
-        free(core->staging);
-        free(core->results);
-        free(core);
-        return NULL;
-    }
+    core->staging = (struct pool){.max = config->staging_bytes, .area = config->area};
+    core->results = (struct pool){.max = config->result_bytes, .area = config->area};
     budget_init(&core->accumulators, config->accumulator_bytes);
     budget_init(&core->overhead, config->job_bytes == 0 ? DEFAULT_JOB_BYTES : config->job_bytes);
     list_init(&core->records);
@@ -79,8 +73,8 @@ void core_free(struct core *core)
         remove_part(core, list_entry(link, struct part, link));
     free_leftovers(core);
     list_remove(&core->lingering_parts); /* watchers may keep them longer */
-    pool_free(core->staging);
-    pool_free(core->results);
+    pool_clear(&core->staging);
+    pool_clear(&core->results);
     free(core);
 }
 
@@ -201,10 +195,10 @@ static void reclaim_memory(struct core *core, const struct event *event, struct 
 static void trim_pools(struct core *core)
 {
     uint64_t left = memory_unused(core);
-    if (pool_kept(core->staging) + pool_kept(core->results) <= left)
+    if (core->staging.kept + core->results.kept <= left)
         return;
-    pool_trim(core->staging, left / 2);
-    pool_trim(core->results, left / 2);
+    pool_trim(&core->staging, left / 2);
+    pool_trim(&core->results, left / 2);
 }
 
 uint64_t core_room_kept(const struct core *core)

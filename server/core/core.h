@@ -25,7 +25,7 @@ struct area;
 struct segment_folder;
 
 struct core_config {
-    uint64_t memory_bytes;      /* for bodies and sums together; 0: no such limit */
+    uint64_t memory_bytes;      /* limit for bodies and sums together; 0: none */
     uint64_t staging_bytes;     /* budget for bodies of pushes, until they are folded */
     uint64_t result_bytes;      /* budget for the sums of rounds */
     uint64_t accumulator_bytes; /* budget for sums of rounds that are still open */
@@ -33,7 +33,7 @@ struct core_config {
     uint64_t hash_seed;         /* random: clients must not know it */
     unsigned fold_tasks;        /* one fold is cut into at most so many tasks (1 …) */
     uint64_t share_bytes_min;   /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
-    uint64_t segments_max;      /* each needs a descriptor; 0 or too many: LIMIT_SEGMENTS */
+    uint64_t segments_max;      /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */
     /* Smaller pushes do not continue after a lost connection. 0: DEFAULT_CONTINUE_BYTES_MIN */
     uint64_t continue_bytes_min;
     uint64_t late_worker_ms; /* 0: LATE_WORKER_MS */
@@ -42,10 +42,10 @@ struct core_config {
     /* With records: the store has its own copies of all bodies, so staging is freed early. It gets
      * ACTION_STORE for sums that cannot be folded again. */
     bool store_copies;
-    uint64_t log_bytes;  /* what tokens share of a store: for records with small tensors */
-    uint64_t disk_bytes; /* and for its copies of large tensors */
-    struct area *area;   /* memory of large bodies and sums; NULL: anonymous memory */
-    bool shares;         /* large sums lie in segments, which clients can map */
+    uint64_t log_bytes;              /* room in a store for records, which tokens share */
+    uint64_t disk_bytes;             /* room in a store for large tensors, which tokens share */
+    struct area *area;               /* memory of large bodies and sums; NULL: anonymous memory */
+    bool shares;                     /* large sums lie in segments, which clients can map */
     struct segment_folder *segments; /* where segments survive the process; NULL: they do not */
 };
 
@@ -73,23 +73,24 @@ enum event_kind {
 
 /* -- Actions -- */
 
+/* The fields that name a kind of request are valid for this kind, and only without an error. */
 struct reply {
-    struct peer *peer; /* connected */
+    struct peer *peer; /* is still connected */
     uint64_t request_id;
     enum event_kind request;
-    char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": LIST_JOBS */
-    uint64_t now_ms;               /* of the event; for the ages of part and closed */
-    bool unrecorded;               /* about a part of which no store hears */
-    struct error error;            /* the fields below `largest` are valid for CODE_OK only */
-    const struct job *largest;     /* uses the memory that is lacking; NULL: there is none */
-    struct part *part;             /* that the request is about; NULL: there is none */
-    bool created;                  /* CREATE_JOB: the part is new */
-    const struct round *closed;    /* CLOSE_ROUND */
-    enum verdict verdict;          /* PUSH; 0: the push is to be offered again */
-    uint64_t received;             /* PUSH without a verdict: bytes of the body that are here */
-    uint64_t round;                /* PUSH */
-    uint32_t ignored;              /* PUSH: contributions to frozen nodes */
-    struct pull *pull;             /* PULL: read it through core/pulls.h */
+    uint64_t now_ms;            /* time of the event, from which the ages of rounds are computed */
+    bool unrecorded;            /* the part has no records, so the reply waits for no store */
+    const struct job *largest;  /* if memory is lacking: the job that uses most; else NULL */
+    struct part *part;          /* the part that the request names; NULL: there is none */
+    bool created;               /* CREATE_JOB: the part is new */
+    const struct round *closed; /* CLOSE_ROUND: the round, which is closing or closed */
+    enum verdict verdict;       /* PUSH; 0: the client must offer the push again */
+    uint64_t received;          /* PUSH without a verdict: bytes of the body that the server has */
+    uint64_t round;             /* PUSH: the round in which the push counts */
+    uint32_t ignored;           /* PUSH: contributions to frozen nodes */
+    struct pull *pull;          /* PULL: read it through core/pulls.h */
+    char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
+    struct error error;
 };
 
 enum action_kind {
@@ -126,7 +127,7 @@ struct sums_copy {
     /* Set by the store. */
     struct stored_sums stored;
     unsigned unwritten; /* copies that are still being written */
-    bool failed;        /* there was no memory or space */
+    bool failed;        /* the store had no memory or space for a copy */
 };
 
 /* -- A connection, as the core sees it -- */
@@ -161,11 +162,11 @@ struct scope {
 /* Part of the connection's own structure. Call peer_init() first. */
 struct peer {
     struct intake intake;
-    struct scope scope; /* of the client's token */
-    struct list pulls;  /* waiting ones */
+    struct scope scope; /* the jobs that the client's token is for */
+    struct list pulls;  /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
-    uint64_t n_pull_nodes;     /* of the waiting pulls */
-    char host[LIMIT_HOST + 1]; /* of the client, as it says; for people */
+    uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
+    char host[LIMIT_HOST + 1]; /* the name that the client gives for its host */
 };
 
 void peer_init(struct peer *peer);
@@ -185,8 +186,8 @@ struct event {
         };
         struct {
             const char *job;  /* DESCRIBE_JOB, DELETE_JOB; LIST_JOBS, where "" asks for all jobs */
-            const char *part; /* NULL: DESCRIBE_JOB the main one, DELETE_JOB all */
-            bool when_needed; /* DELETE_JOB: as soon as others need the memory */
+            const char *part; /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
+            bool when_needed; /* DELETE_JOB: only when others need the job's memory */
         };
         const struct push_offer *offer;
         const struct pull_offer *ask;

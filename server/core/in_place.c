@@ -26,7 +26,6 @@
 #include <stdlib.h>
 
 #include "core/batch.h"
-#include "core/sample.h"
 #include "core/state.h"
 
 static struct push *waiting_push(struct list *wait)

@@ -6,7 +6,7 @@
 #include "core/state.h"
 
 struct interrupted {
-    struct list link; /* core.interrupted, the first one first */
+    struct list link; /* core.interrupted, oldest first */
     struct push *push;
     struct body_check check;
     uint64_t until_ms;
@@ -17,19 +17,12 @@ static struct interrupted *interrupted_in(struct list *link)
     return list_entry(link, struct interrupted, link);
 }
 
-/* Returns the push, and frees the rest. */
-static struct push *interrupted_take(struct interrupted *i)
-{
-    struct push *push = i->push;
-    list_remove(&i->link);
-    free(i);
-    return push;
-}
-
 static void interrupted_end(struct core *core, struct interrupted *i)
 {
     XXH3_freeState(i->check.hash);
-    push_end(core, interrupted_take(i));
+    push_end(core, i->push);
+    list_remove(&i->link);
+    free(i);
 }
 
 static bool can_continue(const struct core *core, const struct intake *intake)
@@ -94,7 +87,9 @@ void interrupted_continue(struct core *core, struct update *update, const struct
     core->stats.pushes_continued++;
     intake->check = found->check;
     intake->check.not_stored = false;
-    intake->push = interrupted_take(found);
+    intake->push = found->push;
+    list_remove(&found->link);
+    free(found);
     intake->push->request_id = event->request_id;
     list_append(&intake->push->part->intakes, &intake->link);
     intake_grant(core, update, event->peer);

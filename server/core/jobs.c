@@ -132,7 +132,8 @@ enum code parts_reserve_results(struct core *core, const struct scope *scope, st
 void parts_restore_results(struct core *core, struct part *part)
 {
     reserve_results(core, part, more_results(part));
-    pool_raise(core->results, core->reserved_result_bytes);
+    if (core->results.max < core->reserved_result_bytes)
+        core->results.max = core->reserved_result_bytes;
 }
 
 static struct job *job_new(const char *name)
@@ -290,22 +291,14 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
         error_set(error, CODE_INVALID_ARGUMENT, "cannot close a round without its number");
         return NULL;
     }
-    struct round *open = round_open(part);
-    struct round *round = round_find(part, ask->round);
-    if (round == NULL) {
-        bool future = ask->round > open->number;
-        error_set(
-            error, future ? CODE_FUTURE_ROUND : CODE_NOT_FOUND,
-            future ? "cannot close round %" PRIu64 ": it has not begun; round %" PRIu64 " is open"
-                   : "cannot close round %" PRIu64 ": it is retired; round %" PRIu64 " is open",
-            ask->round, open->number);
-        return NULL;
-    }
-    if (round == open && record_check_room(core, part, error) != CODE_OK) {
+    struct round *round = round_need(part, ask->round, "close", error);
+    if (round != round_open(part))
+        return round;
+    if (record_check_room(core, part, error) != CODE_OK) {
         error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
         return NULL;
     }
-    if (round == open && !round_start_closing(core, round, event->now_ms)) {
+    if (!round_start_closing(core, round, event->now_ms)) {
         error_set(error, CODE_RESOURCE_EXHAUSTED,
                   "cannot close round %" PRIu64 ": memory is exhausted", round->number);
         return NULL;

@@ -7,7 +7,6 @@
 #pragma once
 
 #include <stdbool.h>
-#include <stddef.h>
 #include <stdint.h>
 
 #include "base/must.h"
@@ -16,7 +15,7 @@
 struct key_print {
     uint64_t contributions[2]; /* XXH3-128 of all nodes, dtypes and shapes in order */
     uint64_t body_bytes;
-    uint64_t checksum; /* of the tensors, from the client; without one, a hash of a sample */
+    uint64_t checksum; /* the client's checksum of the tensors, or else a hash of a sample */
     bool has_checksum;
     bool final;
     uint32_t weight;
@@ -37,9 +36,9 @@ enum {
 struct keys {
     struct key *table;  /* `count` keys; there is room for `n_buckets` */
     int32_t *newest;    /* of each bucket: 1 + the index of its newest key, or 0 */
-    uint32_t n_buckets; /* also the number of keys that fit the table */
+    uint32_t n_buckets; /* number of buckets, and of keys that fit the table */
     uint32_t count;
-    uint64_t seed; /* of the hash: any number that clients do not know; fixed */
+    uint64_t seed; /* seed of the hash: any fixed number that clients do not know */
     uint32_t hint; /* the expected number of keys: the first allocation has room for them */
 };
 

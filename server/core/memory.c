@@ -5,7 +5,7 @@
 /* Everything but pushes. */
 static uint64_t memory_used(const struct core *core)
 {
-    uint64_t used = pool_used(core->results);
+    uint64_t used = core->results.used;
     if (used < core->reserved_result_bytes)
         used = core->reserved_result_bytes;
     return used + core->retired_bytes;
@@ -18,7 +18,7 @@ uint64_t memory_for_pushes(const struct core *core)
 
 uint64_t memory_unused(const struct core *core)
 {
-    return left_of(memory_for_pushes(core), pool_used(core->staging));
+    return left_of(memory_for_pushes(core), core->staging.used);
 }
 
 uint64_t memory_for_readers(const struct core *core)

@@ -10,14 +10,12 @@
  *   2'  the connection is lost                           the push is forgotten
  *   2'  the job is deleted, or the server stops          the push is refused */
 #include <inttypes.h>
-#include <stdlib.h>
 #define XXH_STATIC_LINKING_ONLY /* for a state on the stack */
 #include <xxhash.h>
 
 #include "core/in_place.h"
 #include "core/interrupted.h"
 #include "core/state.h"
-#include "core/traces.h"
 
 enum {
     HEAD_WORDS = 3,

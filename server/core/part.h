@@ -14,7 +14,7 @@
 
 /* The last final push that a worker has sent to a retired round. */
 struct retired_push {
-    uint64_t next_round; /* the one after its round; 0: there is no such push */
+    uint64_t next_round; /* 1 + the round of the push; 0: there is no such push */
     struct key key;
 };
 
@@ -24,13 +24,13 @@ struct job {
     struct list bucket; /* core.job_buckets, by name */
     struct list parts;  /* struct part.of_job, oldest first; empty: the job was deleted */
     unsigned n_parts;
-    uint64_t ended_ms;     /* since when the memory may be given to others; 0: the job goes on */
-    uint64_t staged_bytes; /* of the staging budget, for all pushes of the job */
-    unsigned refs;         /* of parts, also of deleted ones */
+    uint64_t ended_ms;            /* when the job ended; 0: the job goes on */
+    uint64_t staged_bytes;        /* staging that all pushes of the job use */
+    unsigned refs;                /* number of its parts, deleted ones included */
     uint64_t guaranteed_bytes;    /* staging that other jobs cannot take away: see staging.c */
-    uint64_t unreserved_bytes;    /* what all parts use beyond their reserved_bytes */
-    uint64_t waiting_numbers;     /* of all waiting pulls: see LIMIT_WAITING_NUMBERS */
-    uint64_t refused[CODE_COUNT]; /* requests, by code */
+    uint64_t unreserved_bytes;    /* what its parts use of core.overhead beyond their reserve */
+    uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
+    uint64_t refused[CODE_COUNT]; /* number of refused requests, by code */
     char name[LIMIT_NAME + 1];
 };
 
@@ -47,22 +47,22 @@ struct part {
     struct list link;   /* core.parts, .deleted_parts or .lingering_parts */
     struct list of_job; /* job.parts */
     struct job *job;
-    uint64_t id; /* no other part gets it */
+    uint64_t id; /* names the part in records; no other part gets it */
     char *name;
-    uint32_t number; /* clients choose the server by it */
-    bool helper;     /* has no sums that people care about */
-    bool expendable; /* is deleted if others need its memory */
+    uint32_t number; /* decides which of several servers has the part */
+    bool helper;     /* the part has no sums that people care about */
+    bool expendable; /* the part is deleted if others need its memory */
     struct part_rules rules;
     struct tape tape;         /* owned, with its names and shapes */
-    uint64_t grads_bytes;     /* sums of one round */
-    uint64_t rests_bytes;     /* what rounding takes away from one round, if that is carried on */
+    uint64_t grads_bytes;     /* size of the sums of one round */
+    uint64_t rests_bytes;     /* size of the rounding rests of one round; 0: no carry */
     uint64_t result_bytes;    /* reserved for the sums of all rounds; 0: no push needs any yet */
     uint64_t charged_bytes;   /* bytes of result_bytes that sums use now */
     bool has_fitted;          /* a push got staging since result_bytes grew: the sums have room */
-    uint64_t created_ms;      /* or restored */
-    bool restored;            /* an earlier server created it */
-    uint64_t restored_round;  /* the round that was open then */
-    uint64_t restored_pushes; /* accepted pushes of that round */
+    uint64_t created_ms;      /* when this server created or restored the part */
+    bool restored;            /* an earlier server created the part */
+    uint64_t restored_round;  /* the round that was open when the part was restored */
+    uint64_t restored_pushes; /* accepted pushes that restored_round had then */
 
     struct list rounds;   /* struct round, ascending; the last one is open */
     struct list waiting;  /* struct intake.wait: pushes that wait for staging */
@@ -72,15 +72,15 @@ struct part {
     struct record record; /* RECORD_PART, RECORD_ENDED or RECORD_GONE */
 
     uint64_t stored[STORED_COUNT];      /* bytes that a store keeps, by enum resource */
-    uint64_t stored_peak[STORED_COUNT]; /* counts in the share, so a steady part is never refused */
+    uint64_t stored_peak[STORED_COUNT]; /* maximum of `stored`; counts in the share */
 
     /* Memory for everything but tensors. */
-    struct budget *budget;   /* NULL: nothing is reserved */
-    uint64_t tape_bytes;     /* of the nodes, retired_pushes and members */
-    uint64_t reserved_bytes; /* for rounds and their keys */
-    uint64_t used_bytes;     /* by rounds and their keys; can exceed reserved_bytes */
+    struct budget *budget;   /* core.overhead; NULL: the part has reserved nothing */
+    uint64_t tape_bytes;     /* size of the nodes, retired_pushes and members */
+    uint64_t reserved_bytes; /* reserved for rounds and their keys */
+    uint64_t used_bytes;     /* used by rounds and their keys; can exceed reserved_bytes */
     bool deleted;
-    unsigned refs; /* of the core, pushes, pulls, running folds and watchers */
+    unsigned refs; /* references from the core, pushes, pulls, folds and readers */
 
     struct retired_push *retired_pushes; /* one for each worker */
     struct member *members; /* the first TRACED_WORKERS workers that have offered a push */

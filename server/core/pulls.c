@@ -202,20 +202,10 @@ void pull_expire(struct core *core, struct update *update, uint64_t now_ms)
 static struct round *asked_round(const struct part *part, const struct pull_offer *ask,
                                  struct error *error)
 {
-    struct round *round = round_newest_closed(part);
-    struct round *open = round_open(part);
-    if (!ask->has_round)
-        return round != NULL ? round : list_entry(part->rounds.next, struct round, link);
-    round = round_find(part, ask->round);
-    if (round == NULL && ask->round > open->number)
-        error_set(error, CODE_FUTURE_ROUND,
-                  "cannot pull round %" PRIu64 ": it has not begun; round %" PRIu64 " is open",
-                  ask->round, open->number);
-    else if (round == NULL)
-        error_set(error, CODE_NOT_FOUND,
-                  "cannot pull round %" PRIu64 ": it is retired; round %" PRIu64 " is open",
-                  ask->round, open->number);
-    return round;
+    if (ask->has_round)
+        return round_need(part, ask->round, "pull", error);
+    struct round *closed = round_newest_closed(part);
+    return closed != NULL ? closed : list_entry(part->rounds.next, struct round, link);
 }
 
 static enum code check_asked_nodes(const struct part *part, const struct pull_offer *ask,

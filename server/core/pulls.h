@@ -10,20 +10,20 @@ struct pull {
     struct list peer_link;     /* peer.pulls while waiting */
     struct heap_node deadline; /* in core.pull_deadlines while waiting */
     struct part *part;         /* referenced */
-    struct round *round;       /* NULL: does not wait for a round */
+    struct round *round;       /* the round that the pull waits for; NULL: none */
     struct results *results;   /* referenced; NULL: not answered, or all sums are zero */
-    uint64_t number;           /* of the round */
+    uint64_t number;           /* number of the round whose sums are the answer */
     enum round_state state;    /* CLOSED; OPEN: the nodes were complete before the round closed */
-    bool all;                  /* all nodes, ascending */
+    bool all;                  /* the pull asks for all nodes, ascending */
     bool view;                 /* the client can map a segment; once answered: it has a view */
     size_t n_nodes;
-    size_t ready;     /* so many of the nodes, from the first on, have a final sum */
+    size_t ready;     /* number of leading nodes that have a final sum */
     uint64_t skip;    /* bytes at the beginning of the sums that are not sent */
-    uint64_t numbers; /* counted in job.waiting_numbers while the pull waits */
-    uint64_t charged; /* to core.overhead, since the pull had to wait */
+    uint64_t numbers; /* nodes and dimensions that a waiting pull adds to its job */
+    uint64_t charged; /* bytes that the pull uses of core.overhead */
     struct action action;
     struct reply reply;
-    uint32_t nodes[]; /* unless all */
+    uint32_t nodes[]; /* the nodes that the pull asks for, unless `all` is set */
 };
 
 /* The sum of one node. */
@@ -31,9 +31,9 @@ struct gradient {
     const struct node *node;
     uint64_t id;
     uint32_t contributions;
-    uint32_t weight;           /* of the contributions */
+    uint32_t weight;           /* sum of the weights of the contributions */
     const unsigned char *data; /* node->bytes bytes; NULL: all zero */
-    uint64_t offset;           /* of data in the segment, if there is one */
+    uint64_t offset;           /* where `data` begins in the segment, if there is one */
 };
 
 /* Reads the i-th of the n_nodes sums of an answered pull. */

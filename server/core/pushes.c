@@ -41,7 +41,7 @@ struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_b
 
 static void charge_own(struct core *core, struct push *push)
 {
-    pool_charge(core->staging, push->own_bytes);
+    pool_charge(&core->staging, push->own_bytes);
     push->part->job->staged_bytes += push_cost(push);
     push->granted = true;
 }
@@ -50,7 +50,7 @@ void push_restore_staging(struct core *core, struct push *push, unsigned char *b
 {
     if (has_buffer(push)) {
         push->body = body;
-        pool_charge(core->staging, pool_cost(push->body_bytes));
+        pool_charge(&core->staging, pool_cost(push->body_bytes));
     } else if (push->body_bytes > 0) {
         memcpy(push->body, body, push->body_bytes);
     }
@@ -62,7 +62,7 @@ bool push_take_staging(struct core *core, struct push *push)
     if (push->repeats)
         return true;
     if (has_buffer(push)) {
-        push->body = pool_take(core->staging, push->body_bytes);
+        push->body = pool_take(&core->staging, push->body_bytes);
         if (push->body == NULL)
             return false;
     }
@@ -78,8 +78,8 @@ void push_end(struct core *core, struct push *push)
     }
     if (push->granted) {
         if (has_buffer(push))
-            pool_give(core->staging, push->body, push->body_bytes);
-        pool_discharge(core->staging, push->own_bytes);
+            pool_give(&core->staging, push->body, push->body_bytes);
+        pool_discharge(&core->staging, push->own_bytes);
         push->part->job->staged_bytes -= push_cost(push);
     }
     for (int r = 0; r < STORED_COUNT; r++)

@@ -4,7 +4,14 @@
 #include "core/core.h"
 #include "core/keys.h"
 #include "core/round.h"
-#include "core/sources.h"
+
+/* The source of one contribution, with a reference that keeps its memory mapped. */
+struct pinned_source {
+    struct mapping *mapping;
+    const unsigned char *data;
+    uint64_t bytes;
+    bool ignored; /* the node is frozen */
+};
 
 struct push {
     struct list link;      /* round.held[worker] or round.staged */
@@ -16,23 +23,23 @@ struct push {
     uint32_t worker;
     uint32_t ignored; /* contributions to frozen nodes */
     bool final;
-    bool repeats;       /* the key was used: the tensors are only compared with those of print */
+    bool repeats;       /* the key is used: the tensors are only compared with `print` */
     bool lacks_results; /* the part has not reserved memory for its sums yet */
     bool sampled;       /* print.checksum is complete */
     struct key_print print;
     struct in_place *in_place;     /* where the push waits or is being folded */
     struct pinned_source *sources; /* where to copy the tensors from; NULL: they are the body */
     size_t n_sources;
-    unsigned char *body; /* staging */
+    unsigned char *body; /* the staging of the tensors */
     uint64_t body_bytes;
-    uint64_t own_bytes;            /* of this structure, the terms and an inlined body */
+    uint64_t own_bytes;            /* size of this structure, the terms and a small body */
     uint64_t list_bytes;           /* charged to the part for long lists, while the push arrives */
     uint64_t stored[STORED_COUNT]; /* bytes in part.stored, until the round takes them over */
-    bool granted;                  /* charged to the staging budget */
-    bool without_body;             /* folded in place */
-    struct kept_scalar *scalars;   /* until the push counts; NULL: none */
+    bool granted;                  /* the push is charged to the staging budget */
+    bool without_body;             /* the push was folded in place and has no staging */
+    struct kept_scalar *scalars;   /* scalars of the offer, until the push counts; NULL: none */
     uint32_t n_scalars;
-    uint32_t place; /* of the worker in the round's traces, once the push counts */
+    uint32_t place; /* index of the worker in the round's traces, once the push counts */
     uint32_t n_terms;
     uint32_t unfolded; /* terms that still need the body */
     struct term terms[];
@@ -56,3 +63,29 @@ void push_restore_staging(struct core *core, struct push *push, unsigned char *b
 
 /* Frees the push and its staging; an in-place fold that reads its tensors delays that. */
 void push_end(struct core *core, struct push *push);
+
+/* -- sources.c -- */
+
+/* The size of one tensor, and of all together. UINT64_MAX: it overflows, or a dtype is unknown. */
+uint64_t contribution_bytes(const struct contribution *contribution);
+uint64_t sources_bytes(const struct push_offer *offer);
+
+/* Checks the sources of valid contributions. CODE_MALFORMED: there is a body too.
+ * CODE_INVALID_ARGUMENT: a buffer is unknown, or a tensor reaches beyond its end. */
+MUST_USE enum code sources_check(const struct push_offer *offer, struct error *error);
+
+/* One for each contribution of a checked offer. NULL: no memory. */
+struct pinned_source *sources_pin(const struct push_offer *offer);
+
+/* NULL is allowed. */
+void sources_free(struct pinned_source *sources, size_t n);
+
+/* -- sample.c -- */
+
+/* Adds the next n bytes of all tensors. */
+void sample_add(struct sample *sample, struct XXH3_state_s *hash, const struct push *push,
+                const unsigned char *data, uint64_t n);
+
+/* Of tensors that are complete: in the staging, or in shared memory. */
+uint64_t sample_staging(const struct push *push);
+uint64_t sample_sources(const struct push *push);

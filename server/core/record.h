@@ -44,7 +44,7 @@ enum {
 
 /* How far a store has come that writes records behind the steps, in batches. */
 struct record_progress {
-    uint64_t needed;       /* replies from now on must wait until this batch is safe */
+    uint64_t needed;       /* number of the batch that new replies must wait for */
     _Atomic uint64_t safe; /* the last batch that is safe; any thread can read it */
 };
 
@@ -63,9 +63,9 @@ struct stored_sums {
 /* The sum of one node. */
 struct node_sum {
     uint32_t contributions; /* 0: the sum is zero, and is not in the memory of the sums */
-    uint32_t weight;        /* of the contributions */
+    uint32_t weight;        /* sum of the weights of the contributions */
     bool out_of_range;      /* the sum does not fit the node's integer dtype */
-    double squares;         /* about the sum of the squares of its elements; in no record */
+    double squares;         /* estimate of the squared norm of the sum; is not recorded */
 };
 
 enum record_kind {
@@ -86,20 +86,20 @@ struct record {
     union {
         const struct part_spec *spec; /* PART */
         struct {
-            struct key key;                   /* worker, sequence, ignored and print */
-            const struct term *terms;         /* core/slots.h: offset, node and dtype */
-            uint32_t n_terms;                 /* 0: no fold needs the body any more */
-            unsigned char *body;              /* of key.print.body_bytes; NULL: n_terms is 0 */
+            struct key key;           /* worker, sequence, ignored and print */
+            const struct term *terms; /* core/slots.h: offset, node and dtype */
+            uint32_t n_terms;         /* 0: no fold needs the body any more */
+            unsigned char *body;      /* the tensors, of key.print.body_bytes; NULL: n_terms is 0 */
             const struct stored_body *stored; /* intake.stored; NULL: none */
         } push;
         struct {
             unsigned char *data;          /* the sum of each node, at its offset in the tape */
             struct segment *segment;      /* where data lies; NULL: in other memory */
-            uint64_t bytes;               /* of data */
+            uint64_t bytes;               /* size of `data` */
             const struct node_sum *nodes; /* one for each node; NULL: no node has a contribution */
             size_t n_nodes;
-            uint64_t first_round; /* that is not retired */
-            bool needed;          /* the bodies of the round are not enough to fold it again */
+            uint64_t first_round; /* the oldest round of the part that is not retired */
+            bool needed;          /* the sums must be stored: the bodies cannot give them again */
             const struct stored_body *stored; /* sums_copy.stored; NULL: none */
             bool fold_again; /* for core_restore(): the pushes of the round have bodies */
         } sums;              /* RESTS: only data, bytes and stored */

@@ -2,7 +2,6 @@
 #include <string.h>
 
 #include "core/state.h"
-#include "core/traces.h"
 
 /* Returns "" for events that are no request about one job. */
 static const char *requested_job(const struct event *event)
@@ -32,22 +31,13 @@ static void reply_name_job(struct reply *reply, const char *name)
     reply->job_name[n] = '\0';
 }
 
-/* Field by field: clearing the whole message of the error would cost more than the rest. */
+/* Clearing the name and the whole message of the error would cost more than the rest. */
 static void reply_reset(struct reply *reply, enum event_kind request, uint64_t now_ms)
 {
+    memset(reply, 0, offsetof(struct reply, job_name));
     error_clear(&reply->error);
-    reply->largest = NULL;
     reply->request = request;
     reply->now_ms = now_ms;
-    reply->unrecorded = false;
-    reply->part = NULL;
-    reply->created = false;
-    reply->closed = NULL;
-    reply->verdict = 0;
-    reply->received = 0;
-    reply->round = 0;
-    reply->ignored = 0;
-    reply->pull = NULL;
 }
 
 struct reply *reply_to(struct update *update, const struct event *event)

@@ -31,7 +31,7 @@ struct node_spec {
     size_t ndim;
     bool requires_grad;
     uint32_t expected;
-    bool auxiliary; /* no gradient, so its norm tells nothing */
+    bool auxiliary; /* the node is no gradient, so its norm is not shown */
 };
 
 /* How the rounds of a part close, and how they are summed. In a request, the enums can have any
@@ -51,9 +51,9 @@ struct part_rules {
 struct part_spec {
     const char *job;
     const char *name; /* of the part; "" for the only part of most jobs */
-    uint32_t number;  /* clients choose the server by it */
-    bool helper;      /* has no sums that people care about */
-    bool expendable;  /* is deleted if others need its memory */
+    uint32_t number;  /* decides which of several servers has the part */
+    bool helper;      /* the part has no sums that people care about */
+    bool expendable;  /* the part is deleted if others need its memory */
     const struct node_spec *nodes;
     size_t n_nodes;
     struct part_rules rules;
@@ -86,9 +86,9 @@ struct push_offer {
     uint64_t checksum; /* XXH3-64 of the tensors */
     const struct contribution *contributions;
     size_t n_contributions;
-    uint64_t body_bytes;          /* with those that are left out */
+    uint64_t body_bytes;          /* size of the whole body, the skipped bytes included */
     uint64_t skip;                /* bytes left out: they came on a connection that was lost */
-    const struct source *sources; /* of each contribution. NULL: the tensors are the body */
+    const struct source *sources; /* one for each contribution; NULL: the tensors are the body */
     const struct scalar *scalars;
     size_t n_scalars;
 };

@@ -6,7 +6,6 @@
  * Folds wait for the first step, with one exception: if the store has copies of the bodies, closed
  * rounds are folded again, one after the other. So their pushes never need memory together. */
 #include <inttypes.h>
-#include <string.h>
 
 #include "core/state.h"
 

@@ -43,12 +43,12 @@ static void set_charged(struct results *r, bool charged)
 static bool fits_part(const struct core *core, const struct results *r)
 {
     return r->part->charged_bytes + pool_cost(r->bytes) <= r->part->result_bytes &&
-           pool_fits(core->results, r->bytes);
+           pool_fits(&core->results, r->bytes);
 }
 
 static void charge_results(struct core *core, struct results *r)
 {
-    pool_charge(core->results, pool_cost(r->bytes));
+    pool_charge(&core->results, pool_cost(r->bytes));
     set_charged(r, true);
 }
 
@@ -56,7 +56,7 @@ static void discharge_results(struct core *core, struct results *r)
 {
     if (!r->charged)
         return;
-    pool_discharge(core->results, pool_cost(r->bytes));
+    pool_discharge(&core->results, pool_cost(r->bytes));
     set_charged(r, false);
 }
 
@@ -87,8 +87,8 @@ static void results_free(struct core *core, struct results *r)
         if (r->charged)
             set_charged(r, false);
         else
-            pool_charge(core->results, pool_cost(r->bytes)); /* pool_give() ends that */
-        pool_give(core->results, r->data, r->bytes);
+            pool_charge(&core->results, pool_cost(r->bytes)); /* pool_give() ends that */
+        pool_give(&core->results, r->data, r->bytes);
     }
     list_remove(&r->link);
     free(r->nodes);
@@ -150,7 +150,7 @@ struct results *results_restore(struct core *core, struct part *part, const stru
 /* Returns the results with memory of the pool, or frees them. */
 static struct results *take_from_pool(struct core *core, struct results *r)
 {
-    r->data = fits_part(core, r) ? pool_take(core->results, r->bytes) : NULL;
+    r->data = fits_part(core, r) ? pool_take(&core->results, r->bytes) : NULL;
     if (r->data == NULL) {
         results_free(core, r);
         return NULL;

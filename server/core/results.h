@@ -16,14 +16,14 @@
 struct results {
     struct list link; /* part.spare */
     struct part *part;
-    struct segment *segment; /* NULL: data is the pool's */
+    struct segment *segment; /* where `data` lies; NULL: in a block of the pool */
     unsigned char *data;
     uint64_t bytes;
     struct node_sum *nodes;
     unsigned refs;
     unsigned views;
-    bool charged;   /* to the budget; false: counted in core.retired_bytes */
-    bool unread;    /* counted in core.unread_bytes */
+    bool charged;   /* counted in core.results; false: in core.retired_bytes */
+    bool unread;    /* the round is retired, and a reply still reads the sums */
     bool view_lost; /* a view was lost: its client may read the segment for ever */
 };
 

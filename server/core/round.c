@@ -1,10 +1,10 @@
 #include "core/round.h"
 
+#include <inttypes.h>
 #include <stdlib.h>
 
 #include "core/in_place.h"
 #include "core/state.h"
-#include "core/traces.h"
 
 static size_t final_words(const struct part *part)
 {
@@ -75,7 +75,7 @@ static bool allocate_lists(struct round *round)
     const struct part *part = round->part;
     round->final = calloc(final_words(part), sizeof *round->final);
     round->pushed = calloc(final_words(part), sizeof *round->pushed);
-    round->traces = traces_new(part);
+    round->traces = calloc(1, traces_bytes(part));
     round->slots = calloc(part->tape.size + 1, sizeof *round->slots);
     round->complete = malloc((part->tape.size + 1) * sizeof *round->complete);
     if (has_quorum_rule(part))
@@ -112,11 +112,6 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
     return round;
 }
 
-static bool charge_keys(struct round *round, uint64_t n)
-{
-    return part_charge(round->part, n * KEY_BYTES);
-}
-
 bool round_reserve_keys(struct round *round, uint32_t n)
 {
     struct keys *keys = &round->keys;
@@ -125,11 +120,11 @@ bool round_reserve_keys(struct round *round, uint32_t n)
         return true;
     uint64_t most = before + n + KEYS_MIN; /* keys_reserve() adds no more without a hint */
     uint64_t hinted = most + keys->hint + keys->hint / 8;
-    if (charge_keys(round, hinted)) {
+    if (part_charge(round->part, hinted * KEY_BYTES)) {
         most = hinted;
     } else {
         keys->hint = 0;
-        if (!charge_keys(round, most))
+        if (!part_charge(round->part, most * KEY_BYTES))
             return false;
     }
     bool reserved = keys_reserve(keys, n);
@@ -213,6 +208,18 @@ struct round *round_before(const struct round *round)
 {
     const struct list *head = &round->part->rounds;
     return round->link.prev == head ? NULL : list_entry(round->link.prev, struct round, link);
+}
+
+struct round *round_need(const struct part *part, uint64_t number, const char *verb,
+                         struct error *error)
+{
+    struct round *round = round_find(part, number);
+    const uint64_t open = round_open(part)->number;
+    if (round == NULL)
+        error_set(error, number > open ? CODE_FUTURE_ROUND : CODE_NOT_FOUND,
+                  "cannot %s round %" PRIu64 ": it %s; round %" PRIu64 " is open", verb, number,
+                  number > open ? "has not begun" : "is retired", open);
+    return round;
 }
 
 struct round *round_open(const struct part *part)

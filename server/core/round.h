@@ -23,8 +23,8 @@ struct round {
     uint64_t opened_ms;
     uint64_t closing_ms;
     uint64_t closed_ms;
-    uint64_t pushes;               /* accepted */
-    uint64_t bytes;                /* bodies of accepted pushes */
+    uint64_t pushes;               /* number of accepted pushes */
+    uint64_t bytes;                /* size of the bodies of all accepted pushes */
     uint64_t stored[STORED_COUNT]; /* bytes in part.stored, for accepted pushes */
 
     uint64_t *final;  /* one bit for each worker that is final */
@@ -32,25 +32,24 @@ struct round {
     uint32_t n_final;
     struct traces *traces;
     struct heap_node grace; /* when the round starts to close */
-    struct keys keys;       /* of accepted pushes */
+    struct keys keys;       /* the keys of the accepted pushes */
 
     struct slot *slots;    /* one for each node; NULL: the round is closed */
-    struct list staged;    /* struct push: accepted, with contributions to fold; for a store also
-                               the folded ones */
+    struct list staged;    /* struct push.link: accepted pushes that have staging */
     struct list *held;     /* for each worker, pushes that count if it becomes final; zeroed
                                until the first one. NULL: quorum == world_size, or closed */
-    uint64_t staged_bytes; /* cost of the pushes in `staged` */
+    uint64_t staged_bytes; /* staging that the pushes in `staged` use */
     uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
 
     struct list due;           /* core.due_rounds */
     struct batch *batch;       /* the fold that runs */
     struct in_place *in_place; /* NULL: no push could be folded in place */
-    uint64_t stuck_at;         /* 1 + core.accumulators_freed when an early fold freed nothing */
+    uint64_t stuck_at;         /* an early fold freed nothing at this 1 + core.accumulators_freed */
     struct results *results;   /* NULL: no node has a sum yet */
     struct results *rests; /* what rounding took away, until the next round closes; NULL: none */
-    struct sums_copy copy; /* for the store */
-    bool storing;          /* until EVENT_STORED */
+    struct sums_copy copy; /* the sums that the store copies */
+    bool storing;          /* the store copies the sums, until EVENT_STORED */
     uint64_t fold_at_ms;   /* no fold begins earlier: the store was full */
     struct list pulls;     /* struct pull.link: waiting pulls */
     struct action action;  /* ACTION_ROUND_CLOSED */
@@ -75,6 +74,10 @@ void round_free_sum(struct core *core, struct slot *slot);
 
 /* NULL: the round is retired, or has not begun. */
 struct round *round_find(const struct part *part, uint64_t number);
+
+/* Like round_find(), and sets the error of a request. verb: "pull" or "close" */
+struct round *round_need(const struct part *part, uint64_t number, const char *verb,
+                         struct error *error);
 
 struct round *round_open(const struct part *part);
 

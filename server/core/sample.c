@@ -1,5 +1,9 @@
-#include "core/sample.h"
-
+/* Finds out whether a repeated push has the same tensors. A hash of all bytes would make large
+ * pushes slower, so a sample is hashed.
+ *
+ * The sample has all bytes of a small body. Of a larger one, it has short lines of each tensor: the
+ * first and the last bytes, and others at equal distances. Tensors of frozen nodes do not matter.
+ */
 #define XXH_STATIC_LINKING_ONLY /* for a state on the stack */
 #include <xxhash.h>
 
@@ -14,8 +18,8 @@ enum {
 };
 
 struct range {
-    uint64_t begin, end; /* in the body */
-    bool last;           /* of its tensor */
+    uint64_t begin, end; /* offsets in the body */
+    bool last;           /* the last line of its tensor */
 };
 
 static struct range find_line(const struct push *push, uint32_t i, uint32_t line)

@@ -7,7 +7,6 @@
 #include "core/batch.h"
 #include "core/in_place.h"
 #include "core/state.h"
-#include "core/traces.h"
 
 enum {
     FULL_STORE_MS = 200 /* until the sums of a round are stored again */
@@ -306,7 +305,7 @@ void schedule_restored_push(struct core *core, uint64_t now_ms)
 {
     struct update *update = &core->restoring;
     list_init(&update->actions);
-    while (!keeps_staging(core) && pool_used(core->staging) > pool_max(core->staging)) {
+    while (!keeps_staging(core) && core->staging.used > core->staging.max) {
         schedule_early(core, update);
         if (list_empty(&update->actions))
             return;

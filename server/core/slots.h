@@ -19,7 +19,7 @@ struct push;
 struct term {
     struct push *push;
     struct term *next; /* the next eligible contribution to the same node */
-    uint64_t offset;   /* of the tensor in the body */
+    uint64_t offset;   /* where the tensor begins in the body */
     uint32_t node;
     enum dtype dtype;
 };
@@ -29,10 +29,10 @@ struct slot {
     struct term *last;
     struct accumulator *sum;  /* contributions that were folded early; NULL: none */
     uint64_t eligible;        /* number of contributions that are in the sum or will be */
-    uint64_t weight;          /* of the eligible contributions */
-    uint64_t folded;          /* how many of the eligible ones are no longer in the list */
+    uint64_t weight;          /* sum of the weights of the eligible contributions */
+    uint64_t folded;          /* eligible contributions that have left the list */
     uint32_t accepted;        /* contributions of accepted pushes, eligible or held */
-    uint64_t accepted_weight; /* of the accepted contributions; at most UINT32_MAX */
+    uint64_t accepted_weight; /* weight of the accepted contributions; at most UINT32_MAX */
     uint32_t offered;         /* contributions of pushes that are being checked; else 0 */
     bool complete;            /* the result can be read */
 };

@@ -1,10 +1,10 @@
-#include "core/sources.h"
-
+/* Tensors of a push that lie in memory shared by the client. */
 #include <inttypes.h>
 #include <stdlib.h>
 
 #include "base/checked.h"
 #include "base/shape.h"
+#include "core/pushes.h"
 
 uint64_t contribution_bytes(const struct contribution *c)
 {

@@ -18,7 +18,6 @@
 #include "core/in_place.h"
 #include "core/interrupted.h"
 #include "core/state.h"
-#include "core/traces.h"
 
 /* A repeated push is only compared. An empty one may be the final push that lets others go on. So
  * both overtake all pushes that wait. */
@@ -43,12 +42,12 @@ static bool push_fits(const struct core *core, const struct push *push, bool mod
 {
     const uint64_t cost = push_cost(push);
     const uint64_t staged = push->part->job->staged_bytes;
-    uint64_t used = pool_used(core->staging);
+    uint64_t used = core->staging.used;
     uint64_t max = memory_for_pushes(core);
     const bool guaranteed =
         push->part->has_fitted && staged + cost <= push->part->job->guaranteed_bytes;
-    if (guaranteed || max > pool_max(core->staging))
-        max = pool_max(core->staging);
+    if (guaranteed || max > core->staging.max)
+        max = core->staging.max;
     const bool little = staged == 0 || staged + cost <= KEPT_FOR_OTHERS(max);
     if (!little)
         max -= KEPT_FOR_OTHERS(max);

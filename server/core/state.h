@@ -27,18 +27,18 @@ enum {
 struct core {
     struct core_config config;
     struct budget accumulators;
-    struct budget overhead; /* of all parts: everything but tensors */
+    struct budget overhead; /* memory of all parts for everything but tensors */
     uint64_t pull_bytes;    /* bytes that waiting pulls use of `overhead` */
-    struct pool *staging;
-    struct pool *results;
+    struct pool staging;
+    struct pool results;
     uint64_t retired_bytes; /* sums of retired rounds, not charged to `results` */
     uint64_t unread_bytes;  /* sums of retired rounds that replies still read */
     uint64_t lost_bytes;    /* sums whose views were lost: see LOST_VIEW_MS */
     uint64_t lost_until_ms;
-    uint64_t reserved_result_bytes;        /* for the rounds of all parts: part.result_bytes */
-    uint64_t guaranteed_bytes;             /* staging of all jobs: job.guaranteed_bytes */
+    uint64_t reserved_result_bytes;        /* sum of part.result_bytes of all parts */
+    uint64_t guaranteed_bytes;             /* sum of job.guaranteed_bytes of all jobs */
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
-    uint64_t stored_peak[STORED_COUNT];    /* of all parts: part.stored_peak */
+    uint64_t stored_peak[STORED_COUNT];    /* sum of part.stored_peak of all parts */
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
     uint64_t n_segments;
     uint64_t segments_made;
@@ -69,10 +69,10 @@ struct core {
 
     struct list lingering_parts; /* struct part.link: deleted, but a reply or a fold uses them */
 
-    uint64_t accumulators_freed; /* how often: a round without accumulators may try again */
+    uint64_t accumulators_freed; /* counts freed accumulators: see round.stuck_at */
     bool store_is_full;          /* as in the event of this step */
     bool stopping;
-    unsigned closing;        /* rounds */
+    unsigned closing;        /* number of rounds that are closing */
     struct core_stats stats; /* core_stats() adds the state of the budgets */
 };
 
@@ -145,6 +145,36 @@ uint64_t record_room_of_end(const struct part *part);
 
 /* The room that is kept for the end of the part and of its open round. */
 uint64_t record_room_kept(const struct part *part);
+
+/* -- traces.c -- */
+
+/* Bytes of the traces of a round, which begin as zeros. */
+uint64_t traces_bytes(const struct part *part);
+
+void traces_free(struct traces *traces, struct part *part); /* NULL is allowed */
+
+/* Returns the place of the worker in traces.workers, or TRACED_WORKERS if it has none. */
+uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker);
+
+/* The peer has offered a push as this worker: updates part.members. */
+void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms);
+
+/* The push counts from now on. Takes its scalars, unless the part has no memory for them. */
+void traces_push(struct traces *traces, struct push *push, uint64_t now_ms);
+
+/* The worker has repeated a push, which counts only once. */
+void traces_repeat(const struct part *part, uint32_t worker);
+
+MUST_USE enum code scalars_check(const struct push_offer *offer, struct error *error);
+
+/* Copies the scalars of an offer, after scalars_check(). Returns false without memory. */
+MUST_USE bool scalars_copy(struct push *push, const struct push_offer *offer);
+
+/* Forgets the norms of the workers, because all tensors will be folded and measured again. */
+void traces_reset_squares(struct traces *traces);
+
+/* Adds to a number that several threads may change. */
+void add_squares(_Atomic double *to, double squares);
 
 /* -- push_check.c -- */
 

@@ -1,9 +1,9 @@
-#include "core/traces.h"
-
+/* What a round remembers about its workers, for people who watch the training. Nothing else in the
+ * core depends on it. */
 #include <stdlib.h>
 #include <string.h>
 
-#include "core/pushes.h"
+#include "core/state.h"
 
 enum {
     SCALARS_BYTES = LIMIT_SCALARS * sizeof(struct kept_scalar)
@@ -12,11 +12,6 @@ enum {
 uint64_t traces_bytes(const struct part *part)
 {
     return sizeof(struct traces) + part_traced_workers(part) * sizeof(struct worker_trace);
-}
-
-struct traces *traces_new(const struct part *part)
-{
-    return calloc(1, traces_bytes(part));
 }
 
 void traces_free(struct traces *traces, struct part *part)

@@ -20,11 +20,11 @@ void core_stats(const struct core *core, struct core_stats *stats)
     stats->memory_max = core->config.memory_bytes;
     const uint64_t left = core_memory_left(core);
     stats->memory_used = left < stats->memory_max ? stats->memory_max - left : 0;
-    stats->staging_used = pool_used(core->staging);
-    stats->staging_max = pool_max(core->staging);
-    stats->staging_kept = pool_kept(core->staging);
-    stats->results_used = pool_used(core->results);
-    stats->results_max = pool_max(core->results);
+    stats->staging_used = core->staging.used;
+    stats->staging_max = core->staging.max;
+    stats->staging_kept = core->staging.kept;
+    stats->results_used = core->results.used;
+    stats->results_max = core->results.max;
     stats->accumulators_used = atomic_load(&core->accumulators.bytes_used);
     stats->accumulators_max = core->accumulators.bytes_max;
     stats->overhead_used = atomic_load(&core->overhead.bytes_used);

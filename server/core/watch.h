@@ -5,7 +5,6 @@
 #pragma once
 
 #include <stdbool.h>
-#include <stddef.h>
 #include <stdint.h>
 
 #include "base/code.h"
@@ -27,8 +26,8 @@ enum round_state { /* numbered as on the wire */
 /* A worker that has offered pushes. Nothing in the core depends on it. */
 struct member {
     uint32_t worker;
-    char host[LIMIT_HOST + 1]; /* "": its client has not told it */
-    uint64_t heard_ms;         /* when it offered the last one */
+    char host[LIMIT_HOST + 1]; /* name of the worker's host; "": its client has not told it */
+    uint64_t heard_ms;         /* when the worker offered its last push */
 };
 
 /* A number that a worker attached to a push, such as its loss. */
@@ -44,9 +43,9 @@ struct traces {
     struct worker_trace {
         uint32_t worker;
         uint32_t n_scalars;
-        uint32_t repeats;            /* pushes that had already counted, also in earlier rounds */
+        uint32_t repeats;            /* duplicates that the worker sent while the round was open */
         uint64_t final_ms;           /* when its final push counted; 0: not yet */
-        _Atomic double squares;      /* about the sum of the squares of its gradient */
+        _Atomic double squares;      /* estimate of the squared norm of the worker's gradient */
         struct kept_scalar *scalars; /* NULL: none */
     } workers[];
 };
@@ -87,21 +86,21 @@ void part_unref(struct part *part);
 
 struct core_stats {
     uint64_t jobs;
-    uint64_t jobs_removed;            /* after their end, because others needed the memory */
-    uint64_t memory_used, memory_max; /* for tensors; used or reserved by jobs that go on */
+    uint64_t jobs_removed;            /* ended jobs that were deleted to free memory */
+    uint64_t memory_used, memory_max; /* bytes for tensors that running jobs hold, and the limit */
     uint64_t pushes_accepted, pushes_duplicate;
     uint64_t replies[CODE_COUNT]; /* all requests, by code */
     uint64_t contributions_accepted, contributions_ignored;
     uint64_t accepted_bytes;
     uint64_t rounds_closed, pushes_discarded;
-    uint64_t pushes_continued; /* after a lost connection */
+    uint64_t pushes_continued; /* pushes that went on after a lost connection */
     uint64_t folds, folds_early, folded_bytes;
     uint64_t folds_in_place, rounds_in_place; /* in-place folds that began, and that succeeded */
     uint64_t staging_used, staging_max, staging_kept;
     uint64_t results_used, results_max, results_spare;
-    uint64_t views, lent_bytes; /* results that clients have mapped */
+    uint64_t views, lent_bytes; /* open views, and the size of the sums that they show */
     uint64_t accumulators_used, accumulators_max;
-    uint64_t overhead_used; /* everything about parts but tensors */
+    uint64_t overhead_used; /* bytes for everything about parts but tensors */
     uint64_t pushes_waiting, pushes_waiting_in_place, pulls_waiting, bodies_receiving,
         folds_running;
 };

@@ -119,7 +119,7 @@ static bool block_promote(struct accumulator *acc, uint64_t block)
 struct block_group {
     struct block_span spans[2];
     struct group groups[2];
-    unsigned count; /* of spans */
+    unsigned count; /* number of spans */
 };
 
 static bool add_tier0(struct accumulator *acc, const struct block_group *g)
@@ -167,21 +167,11 @@ static bool add_tier1(struct accumulator *acc, uint64_t block, const struct bloc
 static void add_tier2(struct accumulator *acc, uint64_t block, struct block_span span,
                       const struct group *g)
 {
-    struct wide_format format = wide_format(acc->rule.dtype);
-    double x[CHUNK];
     for (unsigned at = 0; at < span.n; at += CHUNK) {
         unsigned n = span.n - at < CHUNK ? span.n - at : CHUNK;
         double *hi = state_hi(acc, span.first + at);
         uint64_t *words = state_words(acc, block, (unsigned)(span.first % FOLD_BLOCK) + at);
-        for (unsigned k = 0; k < g->count; k++) {
-            const double factor = group_widen(g, k, at, x);
-            for (unsigned i = 0; i < n; i++) {
-                if (isfinite(x[i]))
-                    wide_add_product(words + (size_t)i * format.words, format, x[i], factor);
-                else
-                    hi[i] += x[i];
-            }
-        }
+        wide_add_group(words, hi, wide_format(acc->rule.dtype), g, at, n);
     }
 }
 
@@ -280,7 +270,7 @@ static void read_one_pass(const struct readout *r, uint64_t block, struct block_
 struct code_sums {
     int unit;
     double limit;
-    bool inexact; /* or other terms than codes × scales were added */
+    bool inexact; /* a sum may be inexact, or other terms were added */
 };
 
 /* The exponent field of a double. */
@@ -328,7 +318,7 @@ static bool code_sums_are_exact(struct code_sums *s, const struct group *g)
 struct scratch {
     double hi[FOLD_BLOCK];
     double lo[FOLD_BLOCK]; /* only when `pair` is set */
-    bool pair;             /* tier 1 */
+    bool pair;             /* the sums are in tier 1 */
     uint32_t wide;         /* one bit a chunk: the chunk needs tier 2 */
     struct code_sums codes;
 };

@@ -17,18 +17,6 @@ static unsigned integer_state_bytes(enum dtype node)
 __extension__ typedef __int128 i128;
 __extension__ typedef unsigned __int128 u128;
 
-static int64_t integer_at(enum dtype dtype, const unsigned char *data, unsigned i)
-{
-    int32_t narrow;
-    int64_t x;
-    if (dtype == DTYPE_I32) {
-        memcpy(&narrow, data + sizeof narrow * i, sizeof narrow);
-        return narrow;
-    }
-    memcpy(&x, data + sizeof x * i, sizeof x);
-    return x;
-}
-
 /* Adds contribution `number` × its weight to the sums of a span. high NULL: sums of 64 bits, which
  * have room for a weight of 2^32 in all. */
 static void add_weighted(int64_t *low, int64_t *high, const struct terms *terms, uint64_t number,

@@ -32,7 +32,7 @@ enum accumulation {
 
 /* How a node is folded. */
 struct fold_rule {
-    enum dtype dtype; /* of the node and of its result */
+    enum dtype dtype; /* dtype of the node and of its result */
     enum accumulation accumulation;
     enum reduction reduction;
 };
@@ -58,7 +58,7 @@ struct terms {
     const struct tensor *tensors;
     size_t count;
     uint64_t first;
-    uint64_t weight; /* for fold_read(): of all contributions 0 … n - 1; 0: each has weight 1 */
+    uint64_t weight; /* for fold_read(): weight of all n contributions; 0: n */
 };
 
 /* Chooses the vector kernels: "avx512", "avx2" or "scalar". All kernels give the same bits.
@@ -115,8 +115,8 @@ MUST_USE bool fold_read(const struct fold_rule *rule, const struct accumulator *
 /* What rounding takes away from the sums of a node: an f32 for each element. It is added to the
  * next sums, so that small values are not lost for ever. */
 struct carry {
-    const float *before; /* taken away from the sums before; NULL: nothing */
-    float *after;        /* is written */
+    const float *before; /* the rests of the round before; NULL: none */
+    float *after;        /* gets the rests of this round */
 };
 
 /* Does rounding to the dtype take away much of an f32? */

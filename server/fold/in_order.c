@@ -21,10 +21,8 @@ static bool step_i32(unsigned char *state, const unsigned char *data, unsigned n
     bool overflow = false;
     for (unsigned i = 0; i < n; i++) {
         int32_t a;
-        int32_t b;
-        memcpy(&a, state + sizeof a * i, sizeof a);
-        memcpy(&b, data + sizeof b * i, sizeof b);
-        overflow |= __builtin_add_overflow(a, b, &a);
+        overflow |= __builtin_add_overflow(integer_at(DTYPE_I32, state, i),
+                                           integer_at(DTYPE_I32, data, i), &a);
         memcpy(state + sizeof a * i, &a, sizeof a);
     }
     return !overflow;
@@ -35,16 +33,8 @@ static bool step_i64(unsigned char *state, enum dtype from, const unsigned char 
     bool overflow = false;
     for (unsigned i = 0; i < n; i++) {
         int64_t a;
-        int64_t b;
-        int32_t narrow;
-        memcpy(&a, state + sizeof a * i, sizeof a);
-        if (from == DTYPE_I32) {
-            memcpy(&narrow, data + sizeof narrow * i, sizeof narrow);
-            b = narrow;
-        } else {
-            memcpy(&b, data + sizeof b * i, sizeof b);
-        }
-        overflow |= __builtin_add_overflow(a, b, &a);
+        overflow |=
+            __builtin_add_overflow(integer_at(DTYPE_I64, state, i), integer_at(from, data, i), &a);
         memcpy(state + sizeof a * i, &a, sizeof a);
     }
     return !overflow;
@@ -123,12 +113,7 @@ static void divide_integers(const struct readout *r, const unsigned char *state,
         return;
     }
     for (unsigned i = 0; i < n; i++) {
-        int64_t x;
-        int32_t narrow;
-        memcpy(&x, state + size * i, size == sizeof x ? sizeof x : 0);
-        memcpy(&narrow, state + size * i, sizeof narrow);
-        if (size == sizeof narrow)
-            x = narrow;
+        int64_t x = integer_at(r->rule->dtype, state, i);
         x = integer_mean(x >> 63, (uint64_t)x, r->divisor);
         memcpy(out + size * i, &x, size); /* the low bytes, as the machine is little-endian */
     }

@@ -11,6 +11,8 @@
  * different blocks of a node. A block has one or two spans: its whole chunks, and the rest. */
 #pragma once
 
+#include <string.h>
+
 #include "fold/fold.h"
 
 enum {
@@ -25,7 +27,7 @@ enum {
 struct block {
     uint64_t held;        /* the state contains contributions 0 … held - 1 */
     void *extra;          /* memory of budget_take() that only this block needs */
-    uint32_t extra_bytes; /* of `extra` */
+    uint32_t extra_bytes; /* size of `extra` */
     uint8_t tier;         /* exact floats: precision of the state (exact_floats.c) */
     bool out_of_range;    /* in order, integers: an addition left the dtype's range */
 };
@@ -36,8 +38,8 @@ struct accumulator {
     uint64_t padded; /* elements, rounded up to whole chunks */
     struct budget *budget;
     void *state;          /* one array for all elements; its policy defines the layout */
-    uint64_t state_bytes; /* of `state` */
-    uint64_t bytes;       /* of this struct, blocks included */
+    uint64_t state_bytes; /* size of `state` */
+    uint64_t bytes;       /* size of this struct with its blocks */
     struct block blocks[];
 };
 
@@ -52,9 +54,9 @@ void budget_give(struct budget *budget, void *memory, uint64_t bytes);
 
 /* Elements inside one block: whole chunks, or fewer elements than one chunk. */
 struct block_span {
-    uint64_t first; /* element of the node */
+    uint64_t first; /* index of the span's first element in the node */
     unsigned n;
-    uint64_t elements; /* of the node */
+    uint64_t elements; /* number of elements of the whole node */
 };
 
 /* The span's elements, rounded up to whole chunks: what kernels are called with. */
@@ -74,7 +76,7 @@ struct group {
     const unsigned char *data[GROUP_MAX]; /* at the span's first element */
     /* Factors, weight × scale, by scale_row() and contribution. */
     double scales[FOLD_BLOCK / SCALE_ELEMENTS_MIN][GROUP_MAX];
-    unsigned rows; /* of `scales` that are set */
+    unsigned rows; /* number of rows of `scales` that are set */
     unsigned count;
     enum dtype dtype;
     bool scaled;                                      /* false: all factors are 1 */
@@ -120,6 +122,19 @@ static inline const unsigned char *term_at(const struct terms *terms, uint64_t n
 {
     const struct tensor *t = &terms->tensors[number - terms->first];
     return (const unsigned char *)t->data + first * dtype_size(t->dtype);
+}
+
+/* Element i of an array of i32 or i64. */
+static inline int64_t integer_at(enum dtype dtype, const unsigned char *data, unsigned i)
+{
+    int32_t narrow;
+    int64_t x;
+    if (dtype == DTYPE_I32) {
+        memcpy(&narrow, data + sizeof narrow * i, sizeof narrow);
+        return narrow;
+    }
+    memcpy(&x, data + sizeof x * i, sizeof x);
+    return x;
 }
 
 /* -- Policies ---------------------------------------------------------------------------------- */

@@ -17,13 +17,13 @@ struct node {
     size_t ndim;
     enum dtype dtype;
     bool requires_grad;
-    bool auxiliary;    /* no gradient, so its norm tells nothing */
+    bool auxiliary;    /* the node is no gradient, so its norm is not shown */
     uint32_t expected; /* contributions that complete the node early; 0: only the close does */
     uint64_t elements;
     uint64_t bytes;
-    uint64_t offset; /* of the node in a round's results, which frozen nodes are not part of */
+    uint64_t offset; /* where the sum begins in a round's results; frozen nodes have none */
     bool carries;    /* what rounding takes away from a sum, its rests, is added to the next sum */
-    uint64_t rests_offset; /* of the node in a round's rests */
+    uint64_t rests_offset; /* where the node's rests begin in a round's rests */
 };
 
 struct tape {

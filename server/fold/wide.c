@@ -79,7 +79,8 @@ void wide_add(uint64_t *words, struct wide_format format, double x)
         add_two_words(words, format.words, at, (uint64_t)shifted, (uint64_t)(shifted >> 64));
 }
 
-void wide_add_product(uint64_t *words, struct wide_format format, double x, double factor)
+/* Adds x × factor, exactly, for a factor from 1 to 2^24. */
+static void wide_add_product(uint64_t *words, struct wide_format format, double x, double factor)
 {
     if (factor == 1) {
         wide_add(words, format, x);
@@ -96,6 +97,21 @@ void wide_add_product(uint64_t *words, struct wide_format format, double x, doub
     memcpy(&upper, &bits, sizeof upper);
     wide_add(words, format, upper * factor);
     wide_add(words, format, (x - upper) * factor);
+}
+
+void wide_add_group(uint64_t *words, double *special, struct wide_format format,
+                    const struct group *g, unsigned from, unsigned n)
+{
+    double x[CHUNK];
+    for (unsigned k = 0; k < g->count; k++) {
+        const double factor = group_widen(g, k, from, x);
+        for (unsigned i = 0; i < n; i++) {
+            if (isfinite(x[i]))
+                wide_add_product(words + (size_t)i * format.words, format, x[i], factor);
+            else
+                special[i] += x[i];
+        }
+    }
 }
 
 /* Stores |words| in magnitude. Returns true when the integer was negative. */
@@ -222,21 +238,6 @@ static void carry_planes(struct wide_chunk *chunk, int64_t planes[PLANES][CHUNK]
     }
 }
 
-static void add_group(struct wide_chunk *chunk, const struct group *g, struct block_span span)
-{
-    double x[CHUNK];
-    for (unsigned k = 0; k < g->count; k++) {
-        const double factor = group_widen(g, k, 0, x);
-        for (unsigned i = 0; i < span.n; i++) {
-            if (isfinite(x[i]))
-                wide_add_product(chunk->words + (size_t)i * chunk->format.words, chunk->format,
-                                 x[i], factor);
-            else
-                chunk->special[i] += x[i];
-        }
-    }
-}
-
 static void add_terms_by_planes(struct wide_chunk *chunk, const struct terms *terms, uint64_t from,
                                 uint64_t end, struct block_span span)
 {
@@ -246,7 +247,7 @@ static void add_terms_by_planes(struct wide_chunk *chunk, const struct terms *te
     while (from < end) {
         from = group_take(&g, terms, from, end, span);
         if (g.scaled) {
-            add_group(chunk, &g, span);
+            wide_add_group(chunk->words, chunk->special, chunk->format, &g, 0, span.n);
             continue;
         }
         if (added + g.count > PLANE_ADDS_MAX) {
@@ -269,7 +270,7 @@ void wide_chunk_add_terms(struct wide_chunk *chunk, const struct terms *terms, u
     }
     while (from < end) {
         from = group_take(&g, terms, from, end, span);
-        add_group(chunk, &g, span);
+        wide_add_group(chunk->words, chunk->special, chunk->format, &g, 0, span.n);
     }
 }
 

@@ -23,8 +23,10 @@ struct wide_format wide_format(enum dtype node);
  * f32 and for 2^77 of f64. */
 void wide_add(uint64_t *words, struct wide_format format, double x);
 
-/* Adds x × factor, exactly, for a factor from 1 to 2^24. */
-void wide_add_product(uint64_t *words, struct wide_format format, double x, double factor);
+/* Adds n elements of the group, from element `from` of its span on, to n integers. n is at most
+ * CHUNK. Infinities and NaN are added to `special` instead. */
+void wide_add_group(uint64_t *words, double *special, struct wide_format format,
+                    const struct group *group, unsigned from, unsigned n);
 
 /* (hi + lo) / n, rounded to the nearest double. hi and lo must be finite. */
 double wide_mean(double hi, double lo, uint64_t n);

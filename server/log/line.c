@@ -74,12 +74,9 @@ static bool line_put_key(struct line *line, const char *key)
 static bool line_put_value(struct line *line, const struct log_field *field)
 {
     char number[24];
-    switch (field->kind) {
-    case LOG_KIND_UINT:
+    if (field->kind == LOG_KIND_UINT) {
         snprintf(number, sizeof number, "%" PRIu64, field->uint);
         return line_put_text(line, number);
-    case LOG_KIND_TEXT:
-        break;
     }
     if (line->format == LOG_FORMAT_TEXT && is_word(field->text))
         return line_put_escaped(line, field->text);
@@ -99,11 +96,22 @@ static void format_time(char out[static 40], const struct timespec *now)
 static const char *const level_names[] = {"error", "warn", "info", "debug"};
 static const char *const group_names[] = {"server", "net", "core", "admin", "access"};
 
-void line_begin(struct line *line, enum log_format format, const struct timespec *now,
-                enum log_level level, enum log_group group, const char *message)
+/* Returns false if the field is left out because the line has no room. */
+static bool line_put_field(struct line *line, const struct log_field *field)
+{
+    const size_t before = line->length;
+    if ((field->kind == LOG_KIND_TEXT && field->text == NULL) ||
+        (line_put_key(line, field->key) && line_put_value(line, field)))
+        return true;
+    line->length = before;
+    return false;
+}
+
+void line_make(struct line *line, enum log_format format, const struct timespec *now,
+               enum log_level level, enum log_group group, const char *message,
+               const struct log_field *fields)
 {
     line->format = format;
-    line->truncated = false;
     line->length = 0;
     char time[40];
     format_time(time, now);
@@ -116,27 +124,12 @@ void line_begin(struct line *line, enum log_format format, const struct timespec
         line_put_text(line, head) && (format == LOG_FORMAT_JSON ? line_put_quoted(line, message)
                                                                 : line_put_escaped(line, message));
     must(whole); /* the assertions below ensure the room */
-}
-
-void line_field(struct line *line, const struct log_field *field)
-{
-    if (field->kind == LOG_KIND_TEXT && field->text == NULL)
-        return;
-    size_t before = line->length;
-    if (line_put_key(line, field->key) && line_put_value(line, field))
-        return;
-    line->length = before;
-    line->truncated = true;
-}
-
-void line_end(struct line *line)
-{
-    const char *end = line->format == LOG_FORMAT_JSON ? json_cut : text_cut;
-    if (!line->truncated)
-        end = line->format == LOG_FORMAT_JSON ? "}\n" : "\n";
-    size_t n = strlen(end);
-    memcpy(line->bytes + line->length, end, n);
-    line->length += n;
+    for (; fields->key != NULL; fields++)
+        whole &= line_put_field(line, fields);
+    const char *end =
+        format == LOG_FORMAT_JSON ? (whole ? "}\n" : json_cut) : (whole ? "\n" : text_cut);
+    memcpy(line->bytes + line->length, end, strlen(end));
+    line->length += strlen(end);
 }
 
 _Static_assert(sizeof text_cut <= TRAILER, "the room is for the longer end");

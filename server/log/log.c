@@ -4,7 +4,6 @@
 #include <poll.h>
 #include <unistd.h>
 
-#include "base/must.h"
 #include "log/line.h"
 
 enum {
@@ -80,10 +79,7 @@ void log_write(struct log *log, enum log_level level, enum log_group group, cons
     struct timespec now;
     log->clock(&now);
     struct line line;
-    line_begin(&line, log->format, &now, level, group, message);
-    for (const struct log_field *field = fields; field->key != NULL; field++)
-        line_field(&line, field);
-    line_end(&line);
+    line_make(&line, log->format, &now, level, group, message, fields);
     /* Without the lock, two threads could find room for one line, and both would write. */
     pthread_mutex_lock(&log->writing);
     if (atomic_exchange(&log->torn, false) && !write_once(log, "\n", 1))

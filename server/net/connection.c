@@ -40,7 +40,6 @@
 #include "core/limits.h"
 #include "net/handshake.h"
 #include "net/sharing.h"
-#include "proto/header.h"
 
 enum {
     BODY_BYTES = 1 << 20,   /* a read into staging; fits a CPU's cache, where the body is checked */
@@ -639,7 +638,7 @@ struct connection *connection_new(struct net *net, struct stream stream, bool re
 bool connection_open(struct connection *c)
 {
     struct net *net = c->net;
-    if (socket_open(&c->socket, net->loop, c->socket.stream, connection_on_ready) != 0) {
+    if (socket_open(&c->socket, net->loop, connection_on_ready) != 0) {
         connection_free(c);
         return false;
     }

@@ -7,8 +7,6 @@
  * connection_turn() acts on the notes. */
 #pragma once
 
-#include <stdatomic.h>
-
 #include "access/crowd.h"
 #include "access/gate.h"
 #include "base/arena.h"
@@ -41,8 +39,8 @@ struct net {
     struct list dirty;       /* struct connection.dirty: a turn is due before the next poll */
     struct list again;       /* struct connection.again: a turn is due after the next poll */
     unsigned next_net;       /* the net that gets the next connection, if several have the fewest */
-    unsigned rejects;        /* connections beyond the limit */
-    size_t n_buffers;        /* of all clients: the Unix socket belongs to one loop */
+    unsigned rejects;        /* number of open connections that are refused for the limit */
+    size_t n_buffers;        /* shared buffers of all clients; one loop serves all of them */
     uv_async_t wakeup;       /* another loop has mail or connections for this one */
     uv_prepare_t prepare;
     uv_idle_t idle; /* active while `again` has connections: then polling does not wait */
@@ -53,7 +51,7 @@ struct net {
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;
     struct description description;
-    const struct crowd_owner *resting; /* has had a long turn, and waits in `again`; NULL: nobody */
+    const struct crowd_owner *resting; /* had a long turn and must wait; NULL: nobody */
     uint64_t close_by_ms; /* when the last connections are closed; 0: net is not closing */
 
     /* Used with the core's mutex held, by all loops. */
@@ -88,8 +86,8 @@ struct ticket {
 
 /* How much of a frame has moved since a time. */
 struct pace {
-    uint64_t since_ms; /* 0: no frame is in progress */
-    uint64_t bytes;    /* that had moved then */
+    uint64_t since_ms; /* start of the measured period; 0: no frame is in progress */
+    uint64_t bytes;    /* bytes that had moved at since_ms */
 };
 
 struct connection {
@@ -124,9 +122,9 @@ struct connection {
     uint64_t body_left;       /* bytes of the current frame's body that are not read yet */
     enum intake_state intake; /* the core's last decision about the current push */
     uint64_t read_ms;         /* when bytes were read last, or reading was resumed */
-    size_t turn_bytes;        /* read in this turn */
+    size_t turn_bytes;        /* bytes read in this turn, and REQUEST_COST for each request */
     uint64_t turn_end_ms;     /* when this turn ends; 0: the turn has had no request yet */
-    size_t header_bytes;      /* of a header in pieces, charged to net_config.headers */
+    size_t header_bytes;      /* what a header in pieces uses of net_config.headers */
     bool reads_header;        /* the thread pool reads a long header, or will */
     struct list long_header;  /* net.long_headers.waiting */
     struct pace receiving;
@@ -134,7 +132,7 @@ struct connection {
     /* Writing. */
     struct sender sender;
     struct pace sending;
-    struct pace silence;     /* while the server sends nothing; see heartbeat.c */
+    struct pace silence;     /* since when nothing was sent; see heartbeat.c */
     bool takes_heartbeats;   /* the client has asked for heartbeats */
     struct sharing *sharing; /* NULL on TCP */
 
@@ -143,7 +141,7 @@ struct connection {
     struct send_queue mail; /* frames from other loops */
     struct list held;       /* net_config.held: replies wait for records */
     uint64_t needed;        /* the last batch of records that a reply waits for */
-    struct ticket ticket;   /* of a TCP connection */
+    struct ticket ticket;   /* lets a TCP client change to the Unix socket */
 };
 
 /* The connection gets a turn before the loop polls again. */
@@ -186,6 +184,11 @@ static inline void connection_keep_pieces(struct connection *c, uint64_t before)
 
 /* Gives a turn to the connections that wait until a descriptor has arrived. */
 void net_on_soon(uv_timer_t *timer);
+
+/* -- listener.c -- */
+
+/* Accepts again after a pause. */
+void listeners_resume(struct net *net);
 
 /* -- connection.c -- */
 

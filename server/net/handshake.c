@@ -22,13 +22,12 @@
 
 #include "core/limits.h"
 #include "net/connection.h"
-#include "proto/header.h"
 #include "tls/channel.h"
 #include "tls/credentials.h"
 
 enum {
     HANDSHAKE_MS = 5000,
-    CROWD_MS = 2000,              /* the same, while there are many handshakes */
+    CROWD_MS = 2000,              /* replaces HANDSHAKE_MS while there are many handshakes */
     HELLO_HEADER_BYTES = 8 << 10, /* of Hello, with a token */
     READER_HEADER_BYTES = 4 * LIMIT_NODES + HELLO_HEADER_BYTES, /* of a pull that names all nodes */
     METHOD_BYTES = 4

@@ -28,13 +28,13 @@ struct handshakes {
     /* Set before the first listener. */
     struct credentials *credentials;  /* for TLS; NULL: all connections are plain, and all clients
                                         are known */
-    struct gate *gate;                /* for tokens; NULL with `credentials` */
+    struct gate *gate;                /* checks tokens; NULL if `credentials` is NULL */
     bool local_needs_token;           /* clients on this machine must authenticate, too */
     void (*refresh)(struct server *); /* reads changed files; called before a handshake */
     struct server *server;
 
     /* The connections of all nets. Used with the core's mutex held. */
-    struct crowd unknown; /* by address: IPv4, or the network part of IPv6 */
+    struct crowd unknown; /* unauthenticated clients, by their address */
     struct crowd known;   /* by the first rule of the token, which names the job; clients without a
                              token count as one owner */
 };

@@ -18,12 +18,12 @@ struct incoming {
     const uint8_t *header;
     size_t n;
     uint64_t body_bytes;
-    const struct buffers *buffers; /* of the connection; NULL: it has none */
-    struct arena arena;            /* of everything below */
+    const struct buffers *buffers; /* the connection's shared buffers; NULL: none */
+    struct arena arena;            /* memory of `message` and `decoded` */
     uint64_t id;
     Gradfold__V1__Request *message; /* NULL: the header is not valid */
     struct decoded decoded;         /* if the core handles the request, and `code` is CODE_OK */
-    struct draft draft;             /* of CreateJob */
+    struct draft draft;             /* the part that a CreateJob asks for */
     enum code code;
     struct error error;
 };

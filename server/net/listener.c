@@ -1,4 +1,5 @@
-/* How a connection is accepted.
+/* How a connection is accepted. libuv's own listener would close new connections, or use all CPU
+ * time, when descriptors run out.
  *
  * 1. The socket is readable: up to ACCEPTS_PER_TURN connections are accepted.
  * 2. A TCP connection goes to the net that has the fewest. A connection of a Unix socket stays in
@@ -7,10 +8,9 @@
  *    be the newcomer, it gets an error instead and is disconnected.
  *
  * What can go wrong:
- *   1  no descriptor or memory: accepting pauses until the next sweep of net.c
+ *   1  no descriptor or memory: accepting pauses until the next sweep; clients wait in the kernel
  *   1  the client has closed the connection already: the next one is accepted
  *   3  REJECTS_MAX clients are getting this error now: the connection is closed without an error */
-#include "net/listener.h"
 
 #include <errno.h>
 #include <limits.h>
@@ -18,7 +18,9 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "net/connection.h"
 #include "net/handshake.h"
+#include "net/unix_file.h"
 
 enum {
     REJECTS_MAX = 64, /* open connections of clients that get the error of step 3 */
@@ -26,11 +28,19 @@ enum {
     ACCEPTS_PER_TURN = 64
 };
 
+struct listener {
+    struct list link; /* net.listeners */
+    struct net *net;
+    uv_poll_t poll;
+    int fd;
+    const struct transport *transport; /* for accepted connections */
+    struct unix_file file;             /* the file of a Unix socket */
+};
+
 static void pause_accepting(struct listener *l, int reason)
 {
     struct net *net = l->net;
     uv_poll_stop(&l->poll);
-    l->paused = true;
     counter_add(&net->config.counters->accept_pauses, 1);
     log_warn(net->config.log, LOG_GROUP_NET, "new connections have to wait",
              LOG_TEXT("reason", strerror(reason)));
@@ -127,12 +137,13 @@ static void listener_on_readable(uv_poll_t *poll, int status, int events)
     }
 }
 
-void listener_resume(struct listener *l)
+void listeners_resume(struct net *net)
 {
-    if (!l->paused || uv_is_closing((uv_handle_t *)&l->poll))
-        return;
-    l->paused = false;
-    uv_poll_start(&l->poll, UV_READABLE, listener_on_readable);
+    list_each (link, &net->listeners) {
+        struct listener *l = list_entry(link, struct listener, link);
+        if (!uv_is_active((uv_handle_t *)&l->poll) && !uv_is_closing((uv_handle_t *)&l->poll))
+            uv_poll_start(&l->poll, UV_READABLE, listener_on_readable);
+    }
 }
 
 /* Takes the socket and its file. Returns 0 or an errno. */
@@ -187,10 +198,13 @@ static void listener_on_closed(uv_handle_t *handle)
     free(l);
 }
 
-void listener_close(struct listener *l)
+void net_stop_listening(struct net *net)
 {
-    if (uv_is_closing((uv_handle_t *)&l->poll))
-        return;
-    unix_file_remove(&l->file);
-    uv_close((uv_handle_t *)&l->poll, listener_on_closed);
+    list_each (link, &net->listeners) {
+        struct listener *l = list_entry(link, struct listener, link);
+        if (uv_is_closing((uv_handle_t *)&l->poll))
+            continue;
+        unix_file_remove(&l->file);
+        uv_close((uv_handle_t *)&l->poll, listener_on_closed);
+    }
 }

@@ -12,7 +12,6 @@
 
 #include "core/limits.h"
 #include "net/connection.h"
-#include "net/listener.h"
 
 enum {
     SWEEP_MS_MAX = 250,
@@ -88,8 +87,7 @@ static void net_on_sweep(uv_timer_t *timer)
     struct net *net = timer->data;
     uint64_t now_ms = uv_now(net->loop);
     bool late = net->close_by_ms > 0 && now_ms >= net->close_by_ms;
-    list_each (link, &net->listeners)
-        listener_resume(list_entry(link, struct listener, link));
+    listeners_resume(net);
     uv_mutex_lock(net->config.mutex);
     bool hurry = core_readers_hurry(net->config.core);
     uv_mutex_unlock(net->config.mutex);
@@ -174,12 +172,6 @@ void net_start(struct net *net, uv_loop_t *loop)
     net->handles = 5;
     uv_prepare_start(&net->prepare, net_on_prepare);
     uv_timer_start(&net->sweep, net_on_sweep, period, period);
-}
-
-void net_stop_listening(struct net *net)
-{
-    list_each (link, &net->listeners)
-        listener_close(list_entry(link, struct listener, link));
 }
 
 void net_close(struct net *net, uint64_t farewell_ms, void (*closed)(void *ctx), void *ctx)

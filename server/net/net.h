@@ -33,7 +33,7 @@ struct net_counters {
     struct counter frames_malformed;                   /* answered MALFORMED or TOO_LARGE */
     struct counter unauthenticated, permission_denied; /* requests with this answer */
     struct counter accept_pauses;
-    struct counter sweeps; /* four a second, or more */
+    struct counter sweeps; /* checks for stalled connections; shows that the loop runs */
 };
 
 /* All pointers must stay valid until the net is closed; counters until all nets are closed. */
@@ -47,14 +47,14 @@ struct net_config {
     uint64_t max_body_bytes;
     const char *unix_path;           /* NULL: the server has no Unix socket */
     Gradfold__V1__Survives survives; /* what jobs survive, for Hello */
-    unsigned max_connections;        /* of all nets together */
+    unsigned max_connections;        /* limit for all nets together */
     uint64_t idle_ms;              /* a frame without progress for this time ends its connection */
     uint64_t min_rate;             /* bytes a second of a frame, on average over idle_ms */
     struct budget *headers;        /* for headers that arrive in pieces, and for long ones that are
                                   not sent yet; of all nets together */
     struct list *tickets;          /* struct ticket.link; of all nets together */
-    struct budget *buffers;        /* of all nets together */
-    struct handshakes *handshakes; /* of all nets together */
+    struct budget *buffers;        /* memory for the shared buffers of all clients */
+    struct handshakes *handshakes; /* what the server demands of new clients; shared by all nets */
     const struct record_progress *progress; /* NULL: no reply has to wait for records */
     struct list *held; /* connections of all nets with replies that wait; under the mutex */
 

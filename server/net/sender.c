@@ -39,14 +39,14 @@ enum {
 struct parcel {
     struct list link;
     int fd;              /* sent along with the first byte */
-    uint64_t needed;     /* the batch of a store that must be safe before */
+    uint64_t needed;     /* the batch of records that must be safe before sending */
     struct pull *pull;   /* NULL: headers only */
     struct pieces body;  /* what is left of the pull's body */
     struct pieces ahead; /* what is left of the body after the current write */
     size_t n;
     size_t written; /* how many of the n header bytes are sent */
     size_t capacity;
-    size_t charged; /* to the queue's budget */
+    size_t charged; /* bytes that the parcel uses of the queue's budget */
     uint8_t bytes[];
 };
 

@@ -19,7 +19,7 @@ struct send_queue {
     struct list parcels;
     struct budget *budget; /* for headers beyond LIMIT_OUTGOING_BYTES; of all queues together */
     uint64_t needed;       /* the next frames must wait until this batch of a store is safe */
-    uint64_t bytes;        /* of the headers */
+    uint64_t bytes;        /* size of all queued prefixes and headers */
     unsigned pulls;        /* pulls whose bodies are not sent yet */
     unsigned fds;          /* descriptors that are not sent yet */
 };
@@ -28,11 +28,11 @@ struct sender {
     struct send_queue queue;
     struct list done; /* parcels with pulls for sender_take_done() */
     bool blocked; /* the socket takes nothing; the owner clears it when the socket is writable */
-    bool full;    /* see sender_full() */
+    bool full;    /* too many responses are unsent; see sender_full() */
     bool passing; /* the client may not have received the last descriptor yet */
     const _Atomic uint64_t *safe; /* the last batch that is safe; NULL: no frame has to wait */
     bool begun;                   /* sender_begin() has sent the first byte of the next frame */
-    uint64_t sent;                /* bytes */
+    uint64_t sent;                /* bytes sent since the connection began */
     uint64_t moved_ms; /* when bytes were sent last, or the first frame was queued; 0: no frames */
 };
 

@@ -1,7 +1,6 @@
 /* Memory that a connection on a Unix socket shares with its client: buffers and views. */
 #pragma once
 
-#include <stdatomic.h>
 #include <uv.h>
 
 #include "gradfold.pb-c.h"
@@ -13,13 +12,13 @@ struct connection;
 /* The views of a connection, and the segments that its client has mapped. */
 struct views {
     struct view {
-        uint64_t id; /* of the pull's request */
+        uint64_t id; /* the id of the pull's request */
         struct pull *pull;
     } held[LIMIT_VIEWS];
     unsigned n;
     uint64_t *known; /* ids of the segments whose descriptor the client has */
     size_t n_known;
-    size_t capacity; /* of `known` */
+    size_t capacity; /* number of ids that `known` has room for */
 };
 
 struct sharing {

@@ -32,13 +32,12 @@ static void on_poll(uv_poll_t *poll, int status, int events)
     s->ready(s, news & UV_READABLE, news & UV_WRITABLE);
 }
 
-int socket_open(struct socket *s, uv_loop_t *loop, struct stream stream,
+int socket_open(struct socket *s, uv_loop_t *loop,
                 void (*ready)(struct socket *socket, bool readable, bool writable))
 {
-    int err = uv_poll_init(loop, &s->poll, stream.fd);
-    s->stream = stream;
+    int err = uv_poll_init(loop, &s->poll, s->stream.fd);
     if (err)
-        stream.transport->close(&s->stream);
+        s->stream.transport->close(&s->stream);
     s->wanted = s->polled = 0;
     s->ready = ready;
     return err;

@@ -11,14 +11,14 @@
 struct socket {
     uv_poll_t poll; /* data belongs to the owner until the close callback */
     struct stream stream;
-    int wanted; /* UV_READABLE, UV_WRITABLE */
+    int wanted; /* the owner's UV_READABLE and UV_WRITABLE */
     int polled; /* what libuv polls for: at least what is wanted */
     /* The loop calls it when the stream is ready for what the owner wants. */
     void (*ready)(struct socket *socket, bool readable, bool writable);
 };
 
-/* Takes the stream, also on failure. Nothing is polled yet. Returns 0 or libuv's error. */
-MUST_USE int socket_open(struct socket *socket, uv_loop_t *loop, struct stream stream,
+/* Closes socket->stream on failure. Nothing is polled yet. Returns 0 or libuv's error. */
+MUST_USE int socket_open(struct socket *socket, uv_loop_t *loop,
                          void (*ready)(struct socket *socket, bool readable, bool writable));
 
 /* Sets what the owner wants from now on. Returns 0 or libuv's error. */

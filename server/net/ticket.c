@@ -26,18 +26,13 @@ static bool ticket_draw(char text[static TICKET_CHARS + 1])
     return true;
 }
 
-/* Takes the same time for all wrong tickets, so that nobody can find out the first digits. */
-static bool ticket_is(const struct ticket *t, const char *text)
-{
-    return strlen(text) == TICKET_CHARS && CRYPTO_memcmp(t->ticket, text, TICKET_CHARS) == 0;
-}
-
-/* Sets the proof. A ticket is valid once. */
+/* Sets the proof. A ticket is valid once. The comparison takes the same time for all wrong tickets,
+ * so that nobody can find out the first digits. */
 static bool ticket_use(const struct net_config *config, const char *text, char *proof)
 {
     list_each (link, config->tickets) {
         struct ticket *t = list_entry(link, struct ticket, link);
-        if (!ticket_is(t, text))
+        if (strlen(text) != TICKET_CHARS || CRYPTO_memcmp(t->ticket, text, TICKET_CHARS) != 0)
             continue;
         memcpy(proof, t->proof, sizeof t->proof);
         list_remove(link);

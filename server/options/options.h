@@ -25,26 +25,26 @@ struct server_options {
     unsigned unix_mode;                    /* file mode of the Unix socket */
     char port_file[OPTIONS_PATH_MAX];      /* "": no port file */
     char state_dir[OPTIONS_PATH_MAX];      /* "": the state ends with the process */
-    bool state_is_default;                 /* default_state.h chooses the directory */
+    bool state_is_default;                 /* no --state-dir: default_state_choose() chooses one */
     bool insecure;                         /* neither TLS nor tokens */
-    bool local_needs_token;                /* from clients on this machine */
+    bool local_needs_token;                /* clients on this machine need a token, too */
     char identity[OPTIONS_PATH_MAX];       /* "": the default of tls/identity.h */
     char tls_cert[OPTIONS_PATH_MAX];       /* "": the certificate of the identity */
     char tls_key[OPTIONS_PATH_MAX];        /* "": in the file of tls_cert */
     char tls_client_ca[OPTIONS_PATH_MAX];  /* "": none */
     /* Parts of --memory. */
-    uint64_t tensor_bytes; /* for the next three together; 0: no limit but their own */
+    uint64_t tensor_bytes; /* limit for staging and results together; 0: none */
     uint64_t staging_bytes;
     uint64_t result_bytes;
     uint64_t shared_bytes; /* for the buffers of all clients */
     uint64_t accumulator_bytes;
     uint64_t job_bytes;        /* for everything about jobs but tensors */
     uint64_t connection_bytes; /* for headers that arrive in pieces */
-    uint64_t min_rate;         /* bytes a second; 0: none */
+    uint64_t min_rate;         /* least bytes a second of a frame; 0: no limit */
     uint64_t max_body_bytes;
     uint64_t max_connections;
     uint64_t idle_ms;
-    uint64_t idle_exit_ms; /* 0: never */
+    uint64_t idle_exit_ms; /* time without a worker until the server stops; 0: never */
     uint64_t threads;      /* threads that fold */
     uint64_t io_threads;   /* threads that serve connections */
     const char *kernels;   /* for fold_kernels_choose(), static storage; NULL: the best ones */
@@ -54,8 +54,8 @@ struct server_options {
 
 /* The resources of the machine, from which some defaults are computed. */
 struct machine {
-    uint64_t memory_bytes; /* that this process may use, control groups included */
-    unsigned cpus;         /* that this process may run on */
+    uint64_t memory_bytes; /* memory that the process may use, control groups included */
+    unsigned cpus;         /* number of CPUs that the process may run on */
 };
 
 void machine_detect(struct machine *machine);

@@ -71,33 +71,31 @@ static bool use_page_cache(int fd, bool *tried)
     return flags >= 0 && fcntl(fd, F_SETFL, flags & ~O_DIRECT) == 0;
 }
 
-int disk_read(struct disk *d, enum disk_file file, uint64_t at, void *to, uint64_t bytes)
+/* Reads or writes all bytes. */
+static int transfer(int fd, bool writes, uint64_t at, char *memory, uint64_t bytes)
 {
     bool tried = false;
     for (uint64_t done = 0; done < bytes;) {
-        ssize_t n = pread(d->files[file], (char *)to + done, bytes - done, (off_t)(at + done));
-        if (n > 0)
-            done += (uint64_t)n;
-        else if (n == 0)
+        ssize_t n = writes ? pwrite(fd, memory + done, bytes - done, (off_t)(at + done))
+                           : pread(fd, memory + done, bytes - done, (off_t)(at + done));
+        if (n == 0 && !writes)
             return ENODATA;
-        else if (errno != EINTR && !(errno == EINVAL && use_page_cache(d->files[file], &tried)))
+        if (n >= 0)
+            done += (uint64_t)n;
+        else if (errno != EINTR && !(errno == EINVAL && use_page_cache(fd, &tried)))
             return errno;
     }
     return 0;
 }
 
+int disk_read(struct disk *d, enum disk_file file, uint64_t at, void *to, uint64_t bytes)
+{
+    return transfer(d->files[file], false, at, to, bytes);
+}
+
 int disk_write(struct disk *d, enum disk_file file, uint64_t at, const void *from, uint64_t bytes)
 {
-    bool tried = false;
-    for (uint64_t done = 0; done < bytes;) {
-        ssize_t n =
-            pwrite(d->files[file], (const char *)from + done, bytes - done, (off_t)(at + done));
-        if (n >= 0)
-            done += (uint64_t)n;
-        else if (errno != EINTR && !(errno == EINVAL && use_page_cache(d->files[file], &tried)))
-            return errno;
-    }
-    return 0;
+    return transfer(d->files[file], true, at, (char *)from, bytes);
 }
 
 int disk_sync(struct disk *d, enum disk_file file)

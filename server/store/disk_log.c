@@ -7,8 +7,8 @@
 
 struct disk_batch {
     uint64_t hash;   /* XXH3-64 of the fields below, with the seed of the log */
-    uint64_t number; /* in this file: 1, 2, 3 … */
-    uint64_t bytes;  /* of the entries, which follow */
+    uint64_t number; /* position of the batch in this file: 1, 2, 3 … */
+    uint64_t bytes;  /* size of the entries, which follow */
     uint64_t entries_hash;
 };
 
@@ -28,9 +28,7 @@ int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_
 {
     *log = (struct disk_log){.end = DISK_BLOCK};
     int error = disk_create_log(disk);
-    return error != 0
-               ? error
-               : disk_write(disk, DISK_NEW_LOG, 0, state_log_data(copy), STATE_LOG_HEAD_BYTES);
+    return error != 0 ? error : disk_write(disk, DISK_NEW_LOG, 0, copy->head, STATE_LOG_HEAD_BYTES);
 }
 
 static int write_zeros(struct disk *disk, enum disk_file file, uint64_t from, uint64_t to)
@@ -152,12 +150,12 @@ enum code disk_log_read(struct disk *disk, struct state_log *copy, bool *dropped
         return error_set(error, CODE_NOT_FOUND, "there is no log");
     if (file_bytes < STATE_LOG_HEAD_BYTES)
         return error_set(error, CODE_INTERNAL, "the file 'log' is not one of gradfoldd");
-    failure = disk_read(disk, DISK_LOG, 0, state_log_data(copy), STATE_LOG_HEAD_BYTES);
+    failure = disk_read(disk, DISK_LOG, 0, copy->head, STATE_LOG_HEAD_BYTES);
     if (failure != 0)
         return read_failure(failure, error);
     if (state_log_accept_head(copy, error) != CODE_OK)
         return error->code;
-    uint64_t seed = state_log_seed(copy);
+    uint64_t seed = copy->head->seed;
     while ((failure = read_batch(disk, at, file_bytes, seed, &batch)) == 0 &&
            batch.number == batches + 1 &&
            (failure = read_entries(disk, at, file_bytes, &batch, copy)) == 0) {

@@ -16,7 +16,7 @@ enum {
 struct disk_log {
     uint64_t end;     /* where the next batch begins */
     uint64_t zeroed;  /* length of the file; what lies behind `end` is zero */
-    uint64_t batches; /* in the file */
+    uint64_t batches; /* number of batches in the file */
 };
 
 /* Begins a new log with the head of the copy in memory. Returns 0 or an errno. */

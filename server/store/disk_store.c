@@ -55,11 +55,11 @@ struct disk_body {
     struct stored_body stored; /* first: intake.stored and sums_copy.stored point here */
     struct list place;         /* disk_store.bodies */
     struct list list;          /* disk_store.queue, .parts[] or .over */
-    uint64_t bytes;            /* of the range */
-    uint64_t part;             /* 0: no record names it yet */
+    uint64_t bytes;            /* size of the range: `length` in whole blocks */
+    uint64_t part;             /* id of the body's part; 0: no record names the body yet */
     uint64_t round;
     bool is_rests;
-    uint64_t over_after; /* the batch with the end of the body */
+    uint64_t over_after; /* the range is free when this batch is safe */
 
     /* While the body is being written. */
     struct peer *peer;      /* NULL: the push counts or was dropped, or these are sums */
@@ -68,24 +68,24 @@ struct disk_body {
     uint64_t length;
     uint64_t arrived; /* bytes that may be written */
     uint64_t begun;   /* bytes that tasks were given */
-    unsigned running; /* tasks */
-    bool full;        /* the disk was */
+    unsigned running; /* number of tasks that write pieces now */
+    bool full;        /* a piece did not fit the disk */
 };
 
 struct disk_store {
     struct store store;
     struct disk *disk;
     struct disk_store_sizes sizes;
-    struct state_log copy; /* of the log, in memory */
+    struct state_log copy; /* the log as it is in memory */
     struct record_progress progress;
-    struct pool *restoring; /* gives the memory of bodies while they are restored */
-    bool restored;          /* the log and the core have the same state */
-    bool full;              /* the disk, when the log was written last: the batch did not fit */
-    bool almost_full;       /* the same, but the batch fitted */
-    bool asked;             /* for room since then */
+    struct pool restoring; /* gives the memory of bodies while they are restored */
+    bool restored;         /* the log and the core have the same state */
+    bool full;             /* the last batch did not fit the disk */
+    bool almost_full;      /* the last batch fitted, but the disk has no room for more */
+    bool asked;            /* a step has asked for room since the last batch */
 
     struct list bodies; /* struct disk_body.place, ascending */
-    struct list *next;  /* of `bodies`: where to look for space */
+    struct list *next;  /* the place in `bodies` where the search for space begins */
     uint64_t body_bytes;
     struct list queue;             /* bodies with a piece to write */
     struct list parts[PART_LISTS]; /* bodies of pushes that count, in this order */
@@ -94,8 +94,8 @@ struct disk_store {
     /* Batches. A running task uses the log. */
     struct disk_log log;
     uint64_t taken;   /* the end of the last batch in the copy */
-    uint64_t batches; /* that were begun, in the life of this structure */
-    bool writing;     /* a batch */
+    uint64_t batches; /* number of batches that this process has begun */
+    bool writing;     /* a task writes a batch now */
     bool renews;      /* the next batch begins a new log */
     bool has_bodies;  /* the next batch names new bodies */
     uint64_t renew_at;
@@ -354,7 +354,7 @@ static bool can_fold_again(const struct record *record)
 static void write_entry(struct disk_store *w, struct entry_room *room, const struct record *record)
 {
     struct record closed = {.kind = RECORD_SUMS, .part = record->part, .round = record->round};
-    entry_write(room, can_fold_again(record) ? &closed : record, NULL, state_log_seed(&w->copy));
+    entry_write(room, can_fold_again(record) ? &closed : record, NULL, w->copy.head->seed);
 }
 
 static bool disk_write_records(struct store *store, const struct list *records)
@@ -389,7 +389,7 @@ static bool disk_write_records(struct store *store, const struct list *records)
 /* Both logs need space until the new one is safe, and bodies may come meanwhile. */
 static bool new_log_fits(const struct disk_store *w, const struct state_log *copy)
 {
-    return disk_free_bytes(w->disk) / 2 > state_log_end(copy) + w->sizes.ahead;
+    return disk_free_bytes(w->disk) / 2 > copy->head->end + w->sizes.ahead;
 }
 
 /* Drops from the copy what is over. */
@@ -407,7 +407,7 @@ static bool renew_copy(struct disk_store *w, struct state_log *old, struct error
     w->copy = copy;
     w->taken = STATE_LOG_HEAD_BYTES;
     w->renews = true;
-    const uint64_t end = state_log_end(&copy);
+    const uint64_t end = copy.head->end;
     const uint64_t grown = w->sizes.renew + 2 * end; /* the copy takes memory */
     const uint64_t half_full = end + (copy.bytes - end) / 2;
     w->renew_at = grown < half_full ? grown : half_full;
@@ -417,7 +417,7 @@ static bool renew_copy(struct disk_store *w, struct state_log *old, struct error
 static bool has_batch(const struct disk_store *w)
 {
     bool look_again = w->almost_full && w->asked; /* there may be space now */
-    return !w->writing && (w->renews || look_again || state_log_end(&w->copy) != w->taken);
+    return !w->writing && (w->renews || look_again || w->copy.head->end != w->taken);
 }
 
 bool disk_store_has_task(struct store *store)
@@ -430,11 +430,11 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
     struct error error;
     if (!has_batch(w))
         return false;
-    if (!w->renews && state_log_end(&w->copy) > w->renew_at && !renew_copy(w, &w->copy, &error))
+    if (!w->renews && w->copy.head->end > w->renew_at && !renew_copy(w, &w->copy, &error))
         w->renew_at += w->sizes.renew; /* no memory or space; the old log goes on */
     *task = (struct disk_task){.store = w,
-                               .data = state_log_data(&w->copy) + w->taken,
-                               .bytes = state_log_end(&w->copy) - w->taken,
+                               .data = (const char *)w->copy.head + w->taken,
+                               .bytes = w->copy.head->end - w->taken,
                                .number = ++w->batches,
                                .renews = w->renews,
                                .has_bodies = w->has_bodies};
@@ -488,8 +488,8 @@ static int run_batch(struct disk_task *task)
     if (task->almost_full)
         error = 0;
     if (error == 0 && (task->renews || task->bytes > 0))
-        error = disk_log_append(&w->log, w->disk, file, state_log_seed(&w->copy), task->data,
-                                task->bytes);
+        error =
+            disk_log_append(&w->log, w->disk, file, w->copy.head->seed, task->data, task->bytes);
     if (error == 0 && task->renews && disk_replace_log(w->disk) != 0)
         return EIO;
     return error;
@@ -593,10 +593,10 @@ static enum code load(struct disk_store *w, const struct record *record,
                       struct error *error)
 {
     struct disk_body *body = body_new(w, length);
-    unsigned char *data = pool_take(w->restoring, length);
+    unsigned char *data = pool_take(&w->restoring, length);
     if (body == NULL || data == NULL) {
         free(body);
-        pool_give(w->restoring, data, length);
+        pool_give(&w->restoring, data, length);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
     body->stored = *stored;
@@ -608,11 +608,11 @@ static enum code load(struct disk_store *w, const struct record *record,
         free(body);
     }
     if (why == NULL) {
-        pool_discharge(w->restoring, pool_cost(length));
+        pool_discharge(&w->restoring, pool_cost(length));
         *to = data;
         return CODE_OK;
     }
-    pool_give(w->restoring, data, length);
+    pool_give(&w->restoring, data, length);
     return error_set(error, CODE_INTERNAL,
                      "cannot read a body at byte %" PRIu64 " of the file 'tensors': %s",
                      stored->offset, why);
@@ -669,15 +669,12 @@ static enum code disk_restore(struct store *store, struct core *core, uint64_t n
     struct state_log old;
     enum code code = disk_log_read(w->disk, &old, &summary->dropped, error);
     if (code == CODE_OK)
-        summary->log_bytes = state_log_end(&old);
+        summary->log_bytes = old.head->end;
     if (code == CODE_OK || code == CODE_NOT_FOUND) {
         error_clear(error);
         (void)renew_copy(w, code == CODE_OK ? &old : NULL, error);
     }
     state_log_close(&old);
-    w->restoring = pool_new(UINT64_MAX / 2, NULL);
-    if (w->restoring == NULL)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     struct feeding feeding = {core, now_ms, NULL, restore_from_disk, w, 0};
     if (error->code != CODE_OK || state_log_feed(&w->copy, &feeding, error) != CODE_OK)
         return error->code;
@@ -701,7 +698,7 @@ static void disk_free(struct store *store)
     list_each (link, &w->bodies)
         free_body(w, body_at(link));
     state_log_close(&w->copy);
-    pool_free(w->restoring);
+    pool_clear(&w->restoring);
     disk_close(w->disk);
     free(w);
 }
@@ -719,6 +716,7 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes)
     w->store = (struct store){.calls = &calls, .folder = -1, .lock = -1, .progress = &w->progress};
     w->sizes = *sizes;
     w->copy.fd = -1;
+    w->restoring.max = UINT64_MAX / 2;
     list_init(&w->bodies);
     list_init(&w->queue);
     list_init(&w->over);

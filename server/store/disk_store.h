@@ -10,11 +10,11 @@
 
 /* Sizes that tests make small. */
 struct disk_store_sizes {
-    uint64_t body_min; /* smaller bodies lie in the log */
+    uint64_t body_min; /* bodies with fewer bytes lie in the log */
     uint64_t piece;    /* a body is written in pieces of this length */
     uint64_t block;    /* ranges for bodies are multiples of it */
-    uint64_t ahead;    /* zeros behind the end of the log */
-    uint64_t renew;    /* a log that is shorter is not copied */
+    uint64_t ahead;    /* bytes of zeros that are kept behind the end of the log */
+    uint64_t renew;    /* a log with fewer bytes is not renewed */
 };
 
 extern const struct disk_store_sizes disk_store_sizes_default;
@@ -43,15 +43,15 @@ struct disk_task {
     struct disk_body *body; /* NULL: a batch of records */
     const void *data;
     uint64_t bytes;
-    uint64_t number;  /* of the batch, or of the piece */
-    uint64_t at;      /* in the file */
-    uint64_t hash;    /* of the piece */
+    uint64_t number;  /* number of the batch, or of the piece in its body */
+    uint64_t at;      /* offset of the piece in the file `tensors` */
+    uint64_t hash;    /* hash of the piece */
     bool renews;      /* the batch begins a new log */
     bool has_bodies;  /* the batch names new bodies */
     bool almost_full; /* the batch fits the log, but there is little space for more */
     int error;
-    struct peer *ready;     /* DISK_BODY_READY */
-    struct sums_copy *copy; /* DISK_SUMS_READY */
+    struct peer *ready;     /* with DISK_BODY_READY: the peer whose body is written */
+    struct sums_copy *copy; /* with DISK_SUMS_READY: the sums that are written */
 };
 
 enum disk_news {

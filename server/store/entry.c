@@ -48,8 +48,8 @@ struct entry_push { /* followed by the terms and a small body */
     uint32_t final;
     uint64_t weight;
     uint64_t n_terms;
-    uint64_t offset; /* of the body in the area; AREA_NONE: it follows, if there are terms */
-    uint64_t hash;   /* of a body on a disk */
+    uint64_t offset; /* where the body lies; AREA_NONE: it follows the terms */
+    uint64_t hash;   /* hash of a body on a disk */
 };
 
 struct entry_term {
@@ -62,9 +62,9 @@ struct entry_sums { /* followed by the counts and small sums; rests have no coun
     struct entry head;
     uint64_t bytes;
     uint64_t n_nodes; /* 0: no node has a contribution */
-    uint64_t segment; /* 0: none */
+    uint64_t segment; /* id of the segment with the sums; 0: none */
     uint64_t offset;  /* of the sums in the segment or area; AREA_NONE: they follow */
-    uint64_t hash;    /* of sums on a disk */
+    uint64_t hash;    /* hash of sums on a disk */
 };
 
 struct entry_sum {
@@ -313,13 +313,11 @@ void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32
     *world_size = complete ? part->world_size : 0;
 }
 
-bool entry_is_final(const struct entry *entry, uint32_t *worker)
+uint32_t entry_final_worker(const struct entry *entry)
 {
     const struct entry_push *push = (const void *)entry;
-    if (entry->kind != RECORD_PUSH || entry->bytes < sizeof *push || !push->final)
-        return false;
-    *worker = push->worker;
-    return true;
+    return entry->kind == RECORD_PUSH && entry->bytes >= sizeof *push && push->final ? push->worker
+                                                                                     : NOT_FINAL;
 }
 
 bool entry_claim(const struct entry *entry, struct area *area)
@@ -395,7 +393,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
 /* Where an entry has its tensors. */
 struct entry_tensors {
     uint64_t offset; /* in the area or on the disk; AREA_NONE: they follow in the entry */
-    uint64_t hash;   /* of tensors on the disk */
+    uint64_t hash;   /* hash of tensors on the disk */
     uint64_t bytes;
 };
 

@@ -17,7 +17,7 @@
 /* The beginning of each entry. */
 struct entry {
     uint64_t hash;  /* XXH3-64 of all that follows, with the seed of the log */
-    uint32_t bytes; /* of the whole entry */
+    uint32_t bytes; /* size of the whole entry */
     uint32_t kind;  /* enum record_kind */
     uint64_t part;
     uint64_t round;
@@ -49,8 +49,10 @@ bool entry_is_valid(const struct entry *entry, const unsigned char *end, uint64_
 /* Two numbers of a part's entry. 0: the entry is too short. */
 void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32_t *world_size);
 
-/* Returns true if the entry is a final push, and sets *worker. */
-bool entry_is_final(const struct entry *entry, uint32_t *worker);
+#define NOT_FINAL UINT32_MAX
+
+/* The worker of a final push. NOT_FINAL: the entry is something else. */
+uint32_t entry_final_worker(const struct entry *entry);
 
 /* Takes the range of the entry's large tensors from the area. Returns false if it is not free. */
 bool entry_claim(const struct entry *entry, struct area *area);

@@ -40,9 +40,9 @@ static const char tensors_name[] = "tensors";
 
 struct memory_store {
     struct store store;
-    int tensors; /* -1: not open */
+    int tensors; /* descriptor of the file `tensors`; -1: not open */
     struct state_log log;
-    struct state_log spare; /* the log before the last copy; closed: none */
+    struct state_log spare; /* the previous log, which the next copy reuses; may be closed */
     struct segment_folder segments;
     bool restored;     /* the log and the core have the same state */
     uint64_t copied;   /* length of the log after it was copied */
@@ -119,7 +119,7 @@ static enum code renew_log(struct memory_store *s, uint64_t room, struct error *
         struct state_log old = s->log;
         s->log = s->spare;
         s->spare = old;
-        set_copied(s, state_log_end(&s->log));
+        set_copied(s, s->log.head->end);
     }
     if (code != CODE_OK || s->spare.allocated > SPARE_BYTES)
         drop_spare_log(s);
@@ -180,7 +180,7 @@ static enum code memory_restore(struct store *store, struct core *core, uint64_t
         error_clear(error);
         code = renew_log(s, 0, error);
     } else if (code == CODE_OK) {
-        summary->log_bytes = state_log_end(&s->log);
+        summary->log_bytes = s->log.head->end;
         struct feeding feeding = {core, now_ms, store->area, restore_in_memory, s, 0};
         code = state_log_feed(&s->log, &feeding, error);
         set_copied(s, feeding.bytes);
@@ -203,7 +203,7 @@ static bool memory_has_room(struct store *store, uint64_t bytes)
     struct error error;
     if (s->log.fd < 0 || state_log_reserve(&s->log, bytes))
         return true;
-    bool old = s->restored && state_log_end(&s->log) / 2 > s->copied;
+    bool old = s->restored && s->log.head->end / 2 > s->copied;
     return old && renew_log(s, log_room(s), &error) == CODE_OK && state_log_reserve(&s->log, bytes);
 }
 
@@ -223,7 +223,7 @@ static bool memory_write(struct store *store, const struct list *records)
     }
     area_reuse(s->store.area);
     segments_end_freed(&s->segments, true);
-    if (state_log_end(&s->log) > s->renew_at && renew_log(s, log_room(s), &error) != CODE_OK)
+    if (s->log.head->end > s->renew_at && renew_log(s, log_room(s), &error) != CODE_OK)
         s->renew_at += RENEW_BYTES; /* the file system is full; the old log goes on */
     return true;
 }

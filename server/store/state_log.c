@@ -21,29 +21,22 @@ enum {
     PAGE_BYTES = 4096
 };
 
-struct state_log_head {
-    char magic[8];
-    uint32_t format;
-    uint32_t on_disk; /* 1: the file consists of batches (store/disk_log.h) */
-    uint64_t seed;    /* random, so that a client cannot send a body that looks like an entry */
-    uint64_t hash;    /* XXH3-64 of the fields above */
-    _Atomic uint64_t end;
-    char version[24]; /* of the gradfoldd that made the log */
-};
-
 static uint64_t head_hash(const struct state_log_head *head)
 {
     return XXH3_64bits(head, offsetof(struct state_log_head, hash));
 }
 
-/* Without seed and hash. */
-static struct state_log_head new_head(bool on_disk)
+/* Returns false if there is no random seed. */
+static bool new_head(struct state_log_head *head, bool on_disk)
 {
-    return (struct state_log_head){.magic = STATE_LOG_MAGIC,
-                                   .format = FORMAT,
-                                   .on_disk = on_disk,
-                                   .end = sizeof(struct state_log_head),
-                                   .version = GRADFOLD_VERSION};
+    *head = (struct state_log_head){.magic = STATE_LOG_MAGIC,
+                                    .format = FORMAT,
+                                    .on_disk = on_disk,
+                                    .end = sizeof *head,
+                                    .version = GRADFOLD_VERSION};
+    const bool is_random = getrandom(&head->seed, sizeof head->seed, 0) == sizeof head->seed;
+    head->hash = head_hash(head);
+    return is_random;
 }
 
 static enum code log_failure(struct error *error, const char *what)
@@ -110,8 +103,8 @@ static bool note_entry(struct state_log *log, const struct entry *entry)
                           .part = entry->part,
                           .round = entry->round,
                           .kind = entry->kind,
-                          .worker = NOT_FINAL};
-    if (!entry_is_final(entry, &run.worker) && last != NULL && last->worker == NOT_FINAL &&
+                          .worker = entry_final_worker(entry)};
+    if (run.worker == NOT_FINAL && last != NULL && last->worker == NOT_FINAL &&
         last->round == run.round && last->part == run.part && last->kind == run.kind)
         return true;
     if (log->n_runs == log->runs_room) {
@@ -146,10 +139,9 @@ static enum code note_entries(struct state_log *log, bool new, struct error *err
 
 enum code state_log_create(struct state_log *log, int folder, const char *name, struct error *error)
 {
-    struct state_log_head head = new_head(false);
+    struct state_log_head head;
     *log = (struct state_log){.fd = -1};
-    if ((unlinkat(folder, name, 0) == 0 || errno == ENOENT) &&
-        getrandom(&head.seed, sizeof head.seed, 0) == sizeof head.seed)
+    if ((unlinkat(folder, name, 0) == 0 || errno == ENOENT) && new_head(&head, false))
         log->fd = openat(folder, name, O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
     if (log->fd < 0 || ftruncate(log->fd, (off_t)ROOM_BYTES) != 0 ||
         !area_allocate(log->fd, 0, GROW_BYTES) || !map_log(log, ROOM_BYTES)) {
@@ -160,7 +152,6 @@ enum code state_log_create(struct state_log *log, int folder, const char *name, 
         return error->code;
     }
     log->allocated = GROW_BYTES;
-    head.hash = head_hash(&head);
     memcpy(log->head, &head, sizeof head);
     return CODE_OK;
 }
@@ -217,13 +208,12 @@ enum code state_log_open(struct state_log *log, int folder, const char *name, st
 
 enum code state_log_create_copy(struct state_log *log, struct error *error)
 {
-    struct state_log_head head = new_head(true);
+    struct state_log_head head;
     void *data = mmap(NULL, ROOM_BYTES, PROT_READ | PROT_WRITE,
                       MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     *log = (struct state_log){.fd = -1, .on_disk = true};
-    if (data == MAP_FAILED || getrandom(&head.seed, sizeof head.seed, 0) != sizeof head.seed)
+    if (data == MAP_FAILED || !new_head(&head, true))
         return log_failure(error, "create");
-    head.hash = head_hash(&head);
     memcpy(data, &head, sizeof head);
     log->head = data;
     log->bytes = log->allocated = ROOM_BYTES;
@@ -238,11 +228,6 @@ enum code state_log_accept_head(const struct state_log *log, struct error *error
     return error->code;
 }
 
-unsigned char *state_log_data(const struct state_log *log)
-{
-    return (unsigned char *)log->head;
-}
-
 void state_log_close(struct state_log *log)
 {
     if (log->head != NULL)
@@ -251,16 +236,6 @@ void state_log_close(struct state_log *log)
         close(log->fd);
     free(log->runs);
     *log = (struct state_log){.fd = -1};
-}
-
-uint64_t state_log_seed(const struct state_log *log)
-{
-    return log->head->seed;
-}
-
-uint64_t state_log_end(const struct state_log *log)
-{
-    return log->head->end;
 }
 
 struct entry_room state_log_room(const struct state_log *log)
@@ -310,8 +285,8 @@ bool state_log_append(struct state_log *log, const struct list *records, const s
 
 struct part_life {
     uint64_t part;
-    uint64_t first_round; /* that is not retired */
-    uint64_t open_round;  /* the first that is not closed */
+    uint64_t first_round; /* the oldest round that is not retired */
+    uint64_t open_round;  /* the oldest round that is not closed */
     uint32_t retain_rounds;
     uint32_t world_size;
     bool deleted;

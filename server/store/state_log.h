@@ -8,33 +8,39 @@
 #include "core/core.h"
 #include "store/entry.h"
 
-struct state_log_head;
+struct state_log_head {
+    char magic[8];
+    uint32_t format;
+    uint32_t on_disk;     /* 1: the file consists of batches (store/disk_log.h) */
+    uint64_t seed;        /* random, so that a client cannot send a body that looks like an entry */
+    uint64_t hash;        /* XXH3-64 of the fields above */
+    _Atomic uint64_t end; /* bytes of the head and of all entries that count */
+    char version[24];     /* version of the gradfoldd that made the log */
+};
 
 enum {
     STATE_LOG_HEAD_BYTES = 64
 };
 
-#define NOT_FINAL UINT32_MAX
-
 /* Entries that follow each other and have the same kind, part and round. A final push is alone. */
 struct log_run {
-    uint64_t at; /* of the first entry in the file */
+    uint64_t at; /* offset of the run's first entry in the file */
     uint64_t part;
     uint64_t round;
     uint32_t kind;
-    uint32_t worker; /* who sent the final push; NOT_FINAL: the run is none */
+    uint32_t worker; /* the worker of a final push; NOT_FINAL: other entries */
 };
 
 struct state_log {
     int fd;                      /* -1: closed, or on_disk */
     bool on_disk;                /* this is only the copy in memory: see store/disk_log.h */
     struct state_log_head *head; /* the mapped file */
-    uint64_t bytes;              /* of the mapping; most of it has no memory */
-    uint64_t allocated;          /* may be written to */
-    struct log_run *runs;        /* tell a copy which entries it need not read */
+    uint64_t bytes;              /* size of the mapping; most of it has no memory */
+    uint64_t allocated;          /* bytes of the mapping that have memory */
+    struct log_run *runs;        /* an index of the entries, so that a copy can skip most */
     size_t n_runs;
     size_t runs_room;
-    uint64_t noted; /* `runs` has the entries up to here */
+    uint64_t noted; /* offset up to which `runs` has the entries */
 };
 
 /* Makes an empty log, which replaces a file of that name. */
@@ -52,17 +58,11 @@ MUST_USE enum code state_log_open(struct state_log *log, int folder, const char 
  * bodies there. */
 MUST_USE enum code state_log_create_copy(struct state_log *log, struct error *error);
 
-/* Checks the head that was read from the disk to state_log_data(). */
+/* Checks the head that was read from the disk to log->head. */
 MUST_USE enum code state_log_accept_head(const struct state_log *log, struct error *error);
-
-/* The head and all entries behind it. */
-unsigned char *state_log_data(const struct state_log *log);
 
 /* Does nothing if the log is closed. */
 void state_log_close(struct state_log *log);
-
-uint64_t state_log_seed(const struct state_log *log);
-uint64_t state_log_end(const struct state_log *log);
 
 /* Appends the records: all or none. Returns false if there is not enough memory for them: see
  * state_log_reserve(). */

@@ -8,20 +8,20 @@
 
 struct store_summary {
     uint64_t jobs;
-    uint64_t pushes;     /* of open rounds */
-    uint64_t push_bytes; /* the bodies of these pushes */
-    uint64_t log_bytes;  /* of the earlier server; 0: the directory is new */
+    uint64_t pushes;     /* accepted pushes of all open rounds */
+    uint64_t push_bytes; /* size of the bodies of these pushes */
+    uint64_t log_bytes;  /* size of the earlier server's log; 0: the directory is new */
     bool dropped;        /* the last records were incomplete; no client was told of them */
 };
 
 /* Begins the structure of each kind of store. */
 struct store {
     const struct store_calls *calls;
-    int folder;  /* -1: store_open() has not opened it */
-    int lock;    /* the same */
+    int folder;  /* descriptor of the directory; -1: not open */
+    int lock;    /* descriptor of the file `lock`; -1: not open */
     bool lazy;   /* set by the caller: the kernel may write the files later, so that rounds do not
                    wait for a disk. A loss of power then ends all jobs */
-    bool marked; /* by the file `boot` */
+    bool marked; /* this process has written the file `boot` */
     /* For core_config.area, until store_free(). NULL: the directory is on a disk, and the core
      * needs core_config.store_copies instead. */
     struct area *area;

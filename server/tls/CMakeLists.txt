@@ -4,7 +4,6 @@ gradfold_layer(tls
         credentials.c
         identity.c
         pin.c
-        stamp.c
         trust.c
     LINKS proto base PkgConfig::OPENSSL Threads::Threads
 )

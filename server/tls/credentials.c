@@ -10,8 +10,8 @@
 #include <sys/stat.h>
 #include <time.h>
 
+#include "base/folders.h"
 #include "tls/channel.h"
-#include "tls/stamp.h"
 
 enum {
     FILES = 3

@@ -9,7 +9,6 @@
 #include <errno.h>
 #include <openssl/evp.h>
 #include <openssl/pem.h>
-#include <openssl/rand.h>
 #include <openssl/x509v3.h>
 #include <stdbool.h>
 #include <stdio.h>
@@ -49,12 +48,9 @@ static bool add_extension(X509 *certificate, int nid, const char *value)
 
 static bool set_serial(X509 *certificate)
 {
-    unsigned char bytes[16];
-    if (RAND_bytes(bytes, sizeof bytes) != 1)
-        return false;
-    bytes[0] = (unsigned char)((bytes[0] & 0x7F) | 0x40); /* positive, and of this length */
-    BIGNUM *number = BN_bin2bn(bytes, sizeof bytes, NULL);
-    bool set = number && BN_to_ASN1_INTEGER(number, X509_get_serialNumber(certificate));
+    BIGNUM *number = BN_new();
+    bool set = number && BN_rand(number, 127, BN_RAND_TOP_ONE, BN_RAND_BOTTOM_ANY) == 1 &&
+               BN_to_ASN1_INTEGER(number, X509_get_serialNumber(certificate));
     BN_free(number);
     return set;
 }

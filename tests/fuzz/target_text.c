@@ -134,13 +134,12 @@ static void check_line(enum log_format format, const char *text, uint8_t seed)
 {
     static const struct timespec now = {.tv_sec = 1700000000, .tv_nsec = 5000000};
     struct line line;
-    line_begin(&line, format, &now, LOG_LEVEL_WARN, LOG_GROUP_NET, "push refused");
-    for (unsigned i = 0; i <= seed % 6u; i++) {
-        char key[2] = {(char)('a' + i), '\0'};
-        line_field(&line, &LOG_TEXT(key, text));
-    }
-    line_field(&line, &LOG_UINT("code", INT64_MAX));
-    line_end(&line);
+    static const char *const keys[] = {"a", "b", "c", "d", "e", "f"};
+    struct log_field fields[8] = {{NULL}};
+    for (unsigned i = 0; i <= seed % 6u; i++)
+        fields[i] = LOG_TEXT(keys[i], text);
+    fields[seed % 6u + 1] = LOG_UINT("code", INT64_MAX);
+    line_make(&line, format, &now, LOG_LEVEL_WARN, LOG_GROUP_NET, "push refused", fields);
     must(line.length > 1 && line.length <= LOG_LINE_MAX && line.bytes[line.length - 1] == '\n');
     check_shown(line.bytes, line.length - 1);
     if (format != LOG_FORMAT_JSON)
@@ -148,7 +147,8 @@ static void check_line(enum log_format format, const char *text, uint8_t seed)
     json_t *parsed = parse(line.bytes, line.length);
     const char *a = json_string_value(json_object_get(parsed, "a"));
     char *expected = cleaned(text);
-    must(line.truncated || (a != NULL && (strlen(a) >= 100 || strcmp(a, expected) == 0)));
+    must(json_object_get(parsed, "truncated") != NULL ||
+         (a != NULL && (strlen(a) >= 100 || strcmp(a, expected) == 0)));
     free(expected);
     json_decref(parsed);
 }

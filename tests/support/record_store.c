@@ -242,7 +242,7 @@ static struct record restored(const struct record_store *store, struct pool *poo
 enum code record_store_restore(struct record_store *store, struct core *core, uint64_t now_ms,
                                struct error *error)
 {
-    struct pool *pool = pool_new(UINT64_C(1) << 40, NULL);
+    struct pool *pool = &(struct pool){.max = UINT64_C(1) << 40, .area = NULL};
     enum code code = CODE_OK;
     must(pool != NULL);
     list_each (link, &store->kept) {
@@ -251,6 +251,6 @@ enum code record_store_restore(struct record_store *store, struct core *core, ui
         if (code != CODE_OK)
             break;
     }
-    pool_free(pool);
+    pool_clear(pool);
     return code == CODE_OK ? core_end_restore(core, 0, error) : code;
 }

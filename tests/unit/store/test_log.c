@@ -13,7 +13,7 @@ static void write_records(struct state_log *log, const struct area *area, const 
 {
     struct entry_room room = state_log_room(log);
     list_each (link, all)
-        entry_write(&room, list_entry(link, struct record, link), area, state_log_seed(log));
+        entry_write(&room, list_entry(link, struct record, link), area, log->head->seed);
     assert_false(room.full);
     state_log_commit(log, &room);
 }
@@ -89,7 +89,7 @@ static void every_changed_byte_is_noticed(void **state)
     struct area *area = area_new();
     make_log(f, &log, area);
     unsigned char *data = (unsigned char *)log.head;
-    const uint64_t end = state_log_end(&log), reserved = 40, head = 64;
+    const uint64_t end = log.head->end, reserved = 40, head = 64;
     for (uint64_t at = 0; at < end; at++) {
         if (at >= reserved && at < head)
             continue;
@@ -118,7 +118,7 @@ static void a_step_that_was_not_finished_is_ignored(void **state)
     make_log(*state, &log, area);
     sample_records(records, &all, 2);
     struct entry_room room = state_log_room(&log);
-    entry_write(&room, &records[0], area, state_log_seed(&log));
+    entry_write(&room, &records[0], area, log.head->seed);
     assert_int_equal(count_entries(&log, &error), SAMPLES);
     assert_int_equal(error.code, CODE_OK);
     state_log_close(&log);

@@ -295,7 +295,7 @@ static void returned_memory_keeps_its_contents_until_it_is_reused(void **state)
     int fd = openat(f->fd, "tensors", O_RDWR | O_CREAT, 0600);
     struct area *area = area_new();
     assert_int_equal(area_open(area, fd, TENSOR_BYTES, &error), CODE_OK);
-    struct pool *pool = pool_new((7 << 20) + 8192, area);
+    struct pool *pool = &(struct pool){.max = (7 << 20) + 8192, .area = area};
     for (size_t i = 0; i < 2; i++) {
         unsigned char *block = pool_take(pool, sizes[i]);
         uint64_t offset = area_offset(area, block);
@@ -314,7 +314,7 @@ static void returned_memory_keeps_its_contents_until_it_is_reused(void **state)
         assert_ptr_equal(pool_restore(area, offset, NULL, sizes[i]), block);
         assert_null(pool_restore(area, offset, NULL, sizes[i]));
     }
-    pool_free(pool);
+    pool_clear(pool);
     area_free(area);
     close(fd);
 }

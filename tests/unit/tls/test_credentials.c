@@ -1,4 +1,4 @@
-/* Tests credentials.c, identity.c, stamp.c. */
+/* Tests credentials.c, identity.c, folders.c. */
 /* The files of a server: what is refused, and how they are replaced. */
 #include <openssl/pem.h>
 #include <setjmp.h>
