@@ -26,8 +26,7 @@ uint64_t memory_for_readers(const struct core *core)
     return left_of(memory_for_pushes(core), KEPT_FOR_OTHERS(core->config.memory_bytes));
 }
 
-/* What ended jobs have reserved. expendable: also what expendable parts have. */
-static uint64_t reclaimable(const struct core *core, bool expendable)
+uint64_t memory_reclaimable(const struct core *core, bool expendable)
 {
     uint64_t bytes = 0;
     list_each (link, &core->parts) {
@@ -40,7 +39,7 @@ static uint64_t reclaimable(const struct core *core, bool expendable)
 
 uint64_t core_memory_left(const struct core *core)
 {
-    return memory_unused(core) + reclaimable(core, false);
+    return memory_unused(core) + memory_reclaimable(core, false);
 }
 
 struct part *memory_expendable_part(const struct core *core)
@@ -56,7 +55,7 @@ struct part *memory_expendable_part(const struct core *core)
 uint64_t memory_for_sums(const struct core *core, const struct part *part)
 {
     const struct core_config *config = &core->config;
-    const uint64_t given = reclaimable(core, !part->expendable);
+    const uint64_t given = memory_reclaimable(core, !part->expendable);
     uint64_t reserved = core->reserved_result_bytes - given;
     uint64_t used = memory_used(core) - given + KEPT_FOR_OTHERS(config->memory_bytes);
     uint64_t left = left_of(config->memory_bytes, used);

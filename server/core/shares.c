@@ -12,23 +12,17 @@ static uint64_t part_uses(const struct part *part, enum resource resource)
     return resource <= RESOURCE_DISK ? part->stored_peak[resource] : part->result_bytes;
 }
 
-/* Adds what the job uses to *kept, or to *given as far as `asking` may take it away. Of sums, only
- * those that are given count for the staging. */
-static void count_job(const struct job *job, const struct part *asking, enum resource resource,
-                      uint64_t *kept, uint64_t *given)
+/* expends: without expendable parts */
+static uint64_t job_uses(const struct job *job, enum resource resource, bool expends)
 {
-    const bool ended = job->ended_ms != 0;
-    const bool expends =
-        !asking->expendable && (resource == RESOURCE_SUMS || resource == RESOURCE_STAGING);
-    *(ended ? given : kept) +=
-        resource == RESOURCE_STAGING ? job->staged_bytes : resource == RESOURCE_JOBS;
+    uint64_t uses = resource == RESOURCE_JOBS;
+    if (resource == RESOURCE_STAGING)
+        return job->staged_bytes;
     list_each (link, &job->parts) {
         const struct part *part = list_entry(link, struct part, of_job);
-        if (ended || (expends && part->expendable))
-            *given += part_uses(part, resource);
-        else if (resource != RESOURCE_STAGING)
-            *kept += part_uses(part, resource);
+        uses += expends && part->expendable ? 0 : part_uses(part, resource);
     }
+    return uses;
 }
 
 enum code share_check(struct core *core, const struct scope *scope, const struct part *part,
@@ -37,7 +31,6 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     if (scope->n == 0)
         return CODE_OK;
     const uint64_t memory = core->config.memory_bytes;
-    const uint64_t lists = core->overhead.bytes_max;
     const struct {
         const char *unit;
         uint64_t max;
@@ -50,7 +43,7 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         [RESOURCE_SUMS] = {"bytes of --memory for sums", memory - KEPT_FOR_OTHERS(memory),
                            core->reserved_result_bytes + core->retired_bytes},
         [RESOURCE_STAGING] = {"bytes of --memory for pushes", memory, memory - memory_unused(core)},
-        [RESOURCE_LISTS] = {"bytes of --memory for nodes and keys", lists - KEPT_FOR_OTHERS(lists),
+        [RESOURCE_LISTS] = {"bytes of --memory for nodes and keys", core->overhead.bytes_max,
                             atomic_load(&core->overhead.bytes_used)},
         [RESOURCE_JOBS] = {"jobs", LIMIT_JOBS, core->stats.jobs},
     };
@@ -58,8 +51,10 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     uint64_t used = all[resource].used;
     if (used + need <= SHARE_OF(max) && list_empty(&core->lingering_parts))
         return CODE_OK;
+    const bool is_memory = resource == RESOURCE_SUMS || resource == RESOURCE_STAGING;
+    const bool expends = is_memory && !part->expendable;
     uint64_t own = 0;
-    uint64_t given = 0;
+    uint64_t given = 0; /* is deleted if the room is needed */
     list_each (link, &core->lingering_parts) {
         const struct part *old = list_entry(link, struct part, link);
         const uint64_t sums = resource == RESOURCE_SUMS ? old->charged_bytes : 0;
@@ -69,9 +64,13 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     }
     list_each (link, &core->jobs) {
         const struct job *job = list_entry(link, struct job, link);
-        if (job->ended_ms != 0 || strncmp(job->name, scope->job, scope->n) == 0)
-            count_job(job, part, resource, &own, &given);
+        if (job->ended_ms == 0 && strncmp(job->name, scope->job, scope->n) == 0)
+            own += job_uses(job, resource, expends);
+        else if (job->ended_ms != 0 && resource != RESOURCE_SUMS)
+            given += job_uses(job, resource, false);
     }
+    if (is_memory && own + need > SHARE_OF(left_of(max, left_of(used, own))))
+        given += memory_reclaimable(core, expends); /* takes long if there are many parts */
     uint64_t share = SHARE_OF(left_of(max, left_of(used, own + given)));
     if (resource == RESOURCE_STAGING && part->has_fitted && share < part->job->guaranteed_bytes)
         share = part->job->guaranteed_bytes;
@@ -81,7 +80,8 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
                          ": two thirds of what others leave. Delete a job, retain fewer rounds, or "
                          "use a token for all jobs",
                          own + need, all[resource].unit, share);
-    if (used + need > max - KEPT_FOR_OTHERS(max) && memory_ended_job(core, UINT64_MAX) != NULL)
+    /* memory.c and staging.c tell when tensors need the room of ended jobs. */
+    if (!is_memory && given > 0 && used + need > max / 4 * 3)
         core->push_needs_memory = true;
     return CODE_OK;
 }

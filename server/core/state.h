@@ -303,6 +303,9 @@ uint64_t memory_for_readers(const struct core *core);
 /* What nobody uses or has reserved, not even a job that has ended. */
 uint64_t memory_unused(const struct core *core);
 
+/* What ended jobs have reserved for sums. expendable: also what expendable parts have. */
+uint64_t memory_reclaimable(const struct core *core, bool expendable);
+
 /* What the part may still reserve for sums. Jobs that have ended give their memory, and expendable
  * parts give theirs to parts that are not. Staged pushes do not count: they are folded soon. */
 uint64_t memory_for_sums(const struct core *core, const struct part *part);

@@ -106,6 +106,23 @@ class Shares(unittest.TestCase):
             self.until_refused(lambda: evil.call("push", *push_message(job)), "--memory")
         self.expect_a_new_training(KIB)
 
+    def test_a_running_job_gets_keys_when_the_root_token_has_made_all_other_jobs(self):
+        self.start("--memory", "16MiB")
+        good, root = self.connect("job=good"), self.connect()
+        self.assertEqual(self.create(good, "good", []).code, OK)
+        for workers in (512, 1):
+            self.until_refused(lambda: self.create(root, next(self.names), [], workers), "--memory")
+        for _ in range(200):
+            self.assertEqual(good.call("push", *push_message("good")).code, OK)
+
+    def test_a_model_with_375_million_parameters_fits_the_share_of_6_gib(self):
+        """All sizes are divided by 128."""
+        self.start("--memory", str(6 * 1024 * MIB * 9 // 10 // 128 * 13 // 12))  # 13/16 for tensors
+        good, size = self.connect("job=good"), 750_000_000 // 512 * 4
+        self.create(good, "good", [size], part="first", helper=True, retain_rounds=1)
+        self.assertEqual(self.push(good, "good", size, part="first", final=True).code, OK)
+        self.expect_a_new_training(size)
+
     def fill_the_log(self):
         evil, size = self.connect("job=x"), 32 * KIB
         self.assertEqual(self.create(evil, "x", [size], 2).code, OK)

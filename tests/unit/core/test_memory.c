@@ -386,6 +386,31 @@ static void sums_of_a_deleted_job_count_while_a_reply_reads_them(void **state)
     assert_int_equal(push(f, "y", 0, true), CODE_OK);
 }
 
+static void expendable_parts_of_others_do_not_reduce_a_share(void **state)
+{
+    struct fixture *f = *state;
+    f->spec.expendable = true;
+    assert_int_equal(create(f, "state", 5), CODE_OK);
+    assert_int_equal(push(f, "state", 0, true), CODE_OK);
+    f->spec.expendable = false;
+    use_token(f, "x");
+    assert_int_equal(create(f, "x", 5), CODE_OK);
+    assert_int_equal(push(f, "x", 0, true), CODE_OK);
+}
+
+static void pushes_of_ended_jobs_do_not_reduce_a_share(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    f->spec.rules.world_size = 2;
+    f->spec.rules.quorum = 1; /* pushes stay in the staging */
+    for (char name[] = "xa"; name[1] < 'e'; name[1]++) {
+        assert_int_equal(create(f, name, 1), CODE_OK);
+        assert_true(count_accepted(f, name) > 5);
+        rig_end(&f->rig, 0, name);
+    }
+}
+
 /* Otherwise pushes and sums together could take all memory. */
 static void sums_are_reserved_when_the_staging_of_the_token_has_room(void **state)
 {
@@ -431,6 +456,8 @@ int main(void)
         DISK_TEST(ended_jobs_give_their_room_on_the_disk),
         TEST(an_ended_job_goes_on_only_within_the_share),
         TEST(sums_of_a_deleted_job_count_while_a_reply_reads_them),
+        TEST(expendable_parts_of_others_do_not_reduce_a_share),
+        TEST(pushes_of_ended_jobs_do_not_reduce_a_share),
         TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
         TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
     };
