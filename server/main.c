@@ -11,16 +11,16 @@
 #include <errno.h>
 #include <fenv.h>
 #include <signal.h>
+#include <stddef.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/resource.h>
 #include <sys/signalfd.h>
-#include <unistd.h>
-#if defined(__x86_64__)
-#include <stddef.h>
 #include <sys/socket.h>
 #include <sys/un.h>
+#include <unistd.h>
+#if defined(__x86_64__)
 #include <xmmintrin.h>
 #endif
 

@@ -23,7 +23,7 @@ enum {
 
 void writers_wake(struct server *s)
 {
-    if (s->n_writers > 0 && disk_store_has_task(s->store))
+    if (s->state_is_restored && s->store->progress && disk_store_has_task(s->store))
         uv_cond_signal(&s->writes);
 }
 
