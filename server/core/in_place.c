@@ -40,14 +40,13 @@ static uint64_t worker_bit(uint32_t worker)
 
 /* -- Waiting -- */
 
-static struct in_place *in_place_new(struct round *round, uint64_t until_ms)
+static struct in_place *in_place_new(struct round *round)
 {
     size_t words = (round->part->rules.world_size + UINT64_C(63)) / 64;
     struct in_place *p = calloc(1, sizeof *p + words * sizeof *p->workers);
     if (p == NULL)
         return NULL;
     p->round = round;
-    p->until_ms = until_ms;
     list_init(&p->pushes);
     list_init(&p->lost);
     return p;
@@ -73,8 +72,10 @@ bool in_place_join(struct core *core, struct intake *intake, uint64_t now_ms)
     if (!may_join(core, round, push))
         return false;
     if (round->in_place == NULL)
-        round->in_place = in_place_new(round, now_ms + LATE_IN_PLACE * core->config.late_worker_ms);
+        round->in_place = in_place_new(round);
     struct in_place *p = round->in_place;
+    if (p != NULL && list_empty(&intake->wait)) /* the push is new, and has not waited yet */
+        p->until_ms = now_ms + LATE_IN_PLACE * core->config.late_worker_ms;
     if (p == NULL || now_ms >= p->until_ms)
         return false;
     list_remove(&intake->wait);

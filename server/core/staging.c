@@ -132,15 +132,16 @@ static void grant_modest(struct core *core, struct update *update)
 }
 
 /* Returns the most staging that a job has whose last push is recent: its late workers may still
- * come. Sets when that ends. */
-static uint64_t most_staged_lately(struct core *core, uint64_t now_ms)
+ * come. Sets when that ends. The jobs of `own` do not count. */
+static uint64_t most_staged_lately(struct core *core, const struct scope *own, uint64_t now_ms)
 {
     uint64_t most = 0;
     list_each (link, &core->parts) {
         const struct part *part = list_entry(link, struct part, link);
         const struct round *round = round_open(part);
         const uint64_t until_ms = round->traces->pushed_ms + core->config.late_worker_ms;
-        if (round->pushes > 0 && now_ms < until_ms && part->job->staged_bytes > most) {
+        if (round->pushes > 0 && now_ms < until_ms && part->job->staged_bytes > most &&
+            (own == NULL || strncmp(part->job->name, own->job, own->n) != 0)) {
             most = part->job->staged_bytes;
             core->staging_wake_ms = until_ms;
         }
@@ -160,18 +161,22 @@ static bool wait_in_place(struct core *core, struct part *part, uint64_t now_ms)
 
 /* The first push of the part exceeds its share. It waits behind all others, if staging can become
  * free. */
-static void put_off(struct core *core, struct update *update, struct part *part, struct list *later)
+static void put_off(struct core *core, struct update *update, struct part *part, struct list *later,
+                    uint64_t now_ms)
 {
-    if (!list_empty(later) || schedule_early(core, update)) {
-        list_remove(&part->turn);
-        list_append(later, &part->turn);
-        return;
-    }
     struct peer *peer = first_waiting(part);
-    const struct error why = peer->intake.reply.error;
-    core->over_share = NULL;
-    if (!interrupted_end_first(core))
-        intake_refuse(core, update, peer, why.code, why.message);
+    if (list_empty(later) && !schedule_early(core, update)) {
+        const struct error why = peer->intake.reply.error;
+        core->over_share = NULL;
+        if (interrupted_end_first(core) || wait_in_place(core, part, now_ms))
+            return;
+        if (most_staged_lately(core, &peer->scope, now_ms) <= part->job->staged_bytes) {
+            intake_refuse(core, update, peer, why.code, why.message);
+            return;
+        }
+    }
+    list_remove(&part->turn);
+    list_append(later, &part->turn);
 }
 
 void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
@@ -187,7 +192,7 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
         if (list_empty(&part->waiting)) {
             list_remove(turn);
         } else if (!is_within_share(core, first_waiting(part))) {
-            put_off(core, update, part, &later);
+            put_off(core, update, part, &later, now_ms);
         } else if (grant_first(core, update, part, false) || interrupted_end_first(core)) {
             continue;
         } else if (part->job->staged_bytes < most) {
@@ -203,7 +208,7 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
             core->push_needs_memory = true;
             break;
         } else if (!wait_in_place(core, part, now_ms) &&
-                   (most = most_staged_lately(core, now_ms)) <= part->job->staged_bytes) {
+                   (most = most_staged_lately(core, NULL, now_ms)) <= part->job->staged_bytes) {
             struct peer *peer = first_waiting(part);
             intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
                           push_fits(core, peer->intake.push, false)

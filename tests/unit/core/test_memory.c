@@ -284,6 +284,17 @@ static void use_token(struct fixture *f, const char *prefix)
         f->rig.peers[p].scope = (struct scope){prefix, strlen(prefix)};
 }
 
+static void a_push_beyond_its_share_waits_for_the_late_worker_of_another_job(void **state)
+{
+    struct fixture *f = *state;
+    f->rig.peers[1].scope = (struct scope){"other", sizeof "other"};
+    offer_behind_a_late_worker(f);
+    assert_int_equal(f->rig.wake_at_ms, f->rig.now_ms + 1);
+    rig_close(&f->rig, 0, "full", 0);
+    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_GRANTED);
+    rig_lose(&f->rig, 1);
+}
+
 /* How many pushes of the open round the server accepts. */
 static int count_accepted(struct fixture *f, const char *job)
 {
@@ -451,6 +462,7 @@ int main(void)
         TEST(an_ended_job_is_deleted_before_a_request_is_answered),
         TEST(a_push_waits_for_the_staging_of_a_job_with_a_late_worker),
         TEST(a_push_is_refused_if_the_late_worker_of_another_job_never_comes),
+        TEST(a_push_beyond_its_share_waits_for_the_late_worker_of_another_job),
         DISK_TEST(a_token_gets_two_thirds_of_the_disk_that_others_leave),
         DISK_TEST(a_job_keeps_the_room_on_the_disk_that_it_has_needed),
         DISK_TEST(ended_jobs_give_their_room_on_the_disk),
