@@ -31,8 +31,7 @@ struct pull_request {
     bool no_wait;
     gf_view *view; /* owned until the caller takes it; NULL: the sums go to the caller's memory */
     gf_pull_result result;
-    uint64_t
-        origin; /* identifies partly received sums to the server; 0: they cannot be continued */
+    uint64_t origin; /* names partly received sums for the server; 0: they cannot be continued */
 };
 
 static struct pull_request *pull_of(struct request *request)

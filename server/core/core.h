@@ -36,7 +36,7 @@ struct core_config {
     uint64_t segments_max;      /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */
     /* Smaller pushes do not continue after a lost connection. 0: DEFAULT_CONTINUE_BYTES_MIN */
     uint64_t continue_bytes_min;
-    uint64_t late_worker_ms; /* 0: LATE_WORKER_MS */
+    uint64_t late_worker_ms; /* how long a push waits for late workers; 0: LATE_WORKER_MS */
     /* Fill update.records for a store. A push then keeps its staging until its round is closed. */
     bool records;
     /* With records: the store has its own copies of all bodies, so staging is freed early. It gets

@@ -39,7 +39,7 @@ enum {
 /* What the jobs of one token may have of the bytes that other jobs leave: see core/shares.h. */
 #define SHARE_OF(bytes) ((bytes) / 3 * 2)
 
-/* Records that are not over. The log grows to a multiple of them, and has 4 GiB at most. */
+/* Limit for the records that a restart needs. The log grows to four times as much, 4 GiB. */
 #define LIMIT_LOG_BYTES (UINT64_C(1) << 30)
 
 enum {
@@ -56,8 +56,8 @@ enum {
 /* Nodes and their dimensions, in all waiting pulls of a job. To answer them takes a second. */
 #define LIMIT_WAITING_NUMBERS (UINT64_C(1) << 25)
 enum {
-    STEP_NUMBERS = 1 << 18, /* after so many, a step answers no further waiting pull */
-    NUMBERS_PER_PULL = 64   /* each answer takes the time of so many more */
+    STEP_NUMBERS = 1 << 18, /* nodes and dimensions after which a step answers no more pulls */
+    NUMBERS_PER_PULL = 64   /* fixed cost of one answer, in the unit of STEP_NUMBERS */
 };
 
 #define ENDED_JOB_MS (UINT64_C(7) * 24 * 60 * 60 * 1000) /* a job that has ended stays this long */
@@ -92,7 +92,7 @@ enum {
 #define LIMIT_CONTRIBUTIONS_PER_NODE UINT32_MAX
 enum {
     LATE_WORKER_MS = 60000, /* a push that finds no staging waits this long for late workers */
-    LATE_IN_PLACE = 5,      /* a push in shared memory waits so many times as long */
+    LATE_IN_PLACE = 5,      /* times LATE_WORKER_MS: the wait of a push in shared memory */
     IN_PLACE_WAIT_MS = 100 /* a push that could be folded in place waits this long for the others */
 };
 

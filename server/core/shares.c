@@ -38,8 +38,8 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     } all[] = {
         [RESOURCE_LOG] = {"bytes of the log in --state-dir", core->config.log_bytes,
                           core->stored_peak[RESOURCE_LOG]},
-        [RESOURCE_DISK] = {"bytes of the disk of --state-dir", core->config.disk_bytes,
-                           core->stored_peak[RESOURCE_DISK]},
+        [RESOURCE_DISK] = {"bytes of the disk (tokens share 7/16 of what was free at the start)",
+                           core->config.disk_bytes, core->stored_peak[RESOURCE_DISK]},
         [RESOURCE_SUMS] = {"bytes of --memory for sums", memory - KEPT_FOR_OTHERS(memory),
                            core->reserved_result_bytes + core->retired_bytes},
         [RESOURCE_STAGING] = {"bytes of --memory for pushes", memory, memory - memory_unused(core)},

@@ -54,7 +54,7 @@ struct core {
     struct list staging_queue;      /* struct part.turn: parts with pushes that wait for staging */
     bool push_needs_memory;         /* the next step deletes an ended job or an expendable part */
     uint64_t staging_wake_ms;       /* until when pushes wait for the late workers of another job */
-    const struct scope *over_share; /* in staging_grant(): its pushes wait; NULL: none is known */
+    const struct scope *over_share; /* last scope that staging_grant() found over its share */
     struct list interrupted;        /* struct interrupted.link */
     struct list due_rounds;         /* struct round.due: rounds that may have something to fold */
     struct list ready_pulls;        /* struct pull.link: have their sums; ticks answer them */
@@ -70,7 +70,7 @@ struct core {
     struct list lingering_parts; /* struct part.link: deleted, but a reply or a fold uses them */
 
     uint64_t accumulators_freed; /* counts freed accumulators: see round.stuck_at */
-    bool store_is_full;          /* as in the event of this step */
+    bool store_is_full;          /* event.store_is_full of this step */
     bool stopping;
     unsigned closing;        /* number of rounds that are closing */
     struct core_stats stats; /* core_stats() adds the state of the budgets */
