@@ -101,9 +101,10 @@ static enum code check_results(struct core *core, const struct scope *scope,
                      need, left);
 }
 
-static uint64_t more_results(const struct part *part)
+static uint64_t more_results(const struct round *round)
 {
-    uint64_t need = needed_results(part, round_open(part)->number);
+    const struct part *part = round->part;
+    uint64_t need = needed_results(part, round->number);
     return need > part->result_bytes ? need - part->result_bytes : 0;
 }
 
@@ -119,7 +120,7 @@ enum code parts_reserve_results(struct core *core, const struct scope *scope, st
                                 struct reply *reply)
 {
     struct part *part = push->part;
-    const uint64_t more = more_results(part);
+    const uint64_t more = more_results(round_open(part));
     if (more > 0 && check_results(core, scope, part, more, reply) != CODE_OK)
         return reply->error.code;
     push->lacks_results = more > 0 && share_check(core, scope, part, RESOURCE_STAGING, more,
@@ -129,9 +130,9 @@ enum code parts_reserve_results(struct core *core, const struct scope *scope, st
     return reply->error.code;
 }
 
-void parts_restore_results(struct core *core, struct part *part)
+void parts_restore_results(struct core *core, const struct round *round)
 {
-    reserve_results(core, part, more_results(part));
+    reserve_results(core, round->part, more_results(round));
     if (core->results.max < core->reserved_result_bytes)
         core->results.max = core->reserved_result_bytes;
 }

@@ -84,7 +84,7 @@ static enum code restore_push(struct core *core, const struct record *record, st
     record_charge_push(core, &all_jobs, push, error);
     push_restore_staging(core, push, record->push.body);
     if (n_terms > 0)
-        parts_restore_results(core, round->part);
+        parts_restore_results(core, round);
     job_goes_on(round->part->job, round->part->helper);
     round_count_push(round, push);
     round_take_push(core, round, push, now_ms);
@@ -116,7 +116,7 @@ static enum code restore_sums(struct core *core, const struct record *record, st
         if (record->sums.n_nodes != round->part->tape.size ||
             record->sums.bytes != round->part->grads_bytes)
             return contradiction(error, "the sums are those of another job");
-        parts_restore_results(core, round->part);
+        parts_restore_results(core, round);
         round->results = results_restore(core, round->part, record);
         if (round->results == NULL)
             return no_memory(error);

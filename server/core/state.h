@@ -287,7 +287,7 @@ MUST_USE enum code parts_reserve_results(struct core *core, const struct scope *
 
 /* The same for a restored contribution or sum. Without results, no round of the part could ever
  * close, so the budget grows if it is too small. */
-void parts_restore_results(struct core *core, struct part *part);
+void parts_restore_results(struct core *core, const struct round *round);
 
 /* Takes the part out of the list of parts. */
 void parts_remove(struct core *core, struct part *part);

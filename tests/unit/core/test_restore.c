@@ -2,6 +2,7 @@
 /* A core that is killed, and a new one that continues from its records. */
 #include <stdlib.h>
 
+#include "core/part.h"
 #include "fixture.h"
 
 /* The linker redirects these calls of the core and of the record store to this file. */
@@ -114,6 +115,19 @@ static void a_round_that_was_closing_is_folded_again(void **state)
     push_final(f, 0);
     push_final(f, 1);
     assert_float_equal(sum_w(pull_round(f, 1)), 10, 0);
+}
+
+/* Otherwise the stored states of a training would need twice their share after a restart. */
+static void a_helper_with_one_round_reserves_no_more_after_a_restart(void **state)
+{
+    struct fixture *f = *state;
+    f->spec.helper = true;
+    rig_create(&f->rig, 0, &f->spec);
+    push_w(f, 0, 1, 1, true);
+    push_w(f, 1, 1, 1, true);
+    const uint64_t before = job_main_part(core_find_job(f->rig.core, "job"))->result_bytes;
+    restart(f);
+    assert_int_equal(job_main_part(core_find_job(f->rig.core, "job"))->result_bytes, before);
 }
 
 static void a_retained_round_keeps_its_sums_and_keys(void **state)
@@ -424,6 +438,8 @@ int main(void)
     const struct CMUnitTest tests[] = {
         TEST(accepted_pushes_count_after_a_restart),
         TEST(a_round_that_was_closing_is_folded_again),
+        cmocka_unit_test_setup_teardown(a_helper_with_one_round_reserves_no_more_after_a_restart,
+                                        setup_with_store, teardown),
         TEST(a_retained_round_keeps_its_sums_and_keys),
         TEST(a_final_push_of_a_retired_round_is_not_forgotten),
         TEST(a_quorum_gets_its_whole_grace_again),
