@@ -228,6 +228,25 @@ def test_frozen_parameters_with_the_same_elements_in_another_order_differ():
     assert shuffled([0, 1, 2]).difference(state) == ""
 
 
+def test_a_new_process_gets_a_frozen_parameter_that_the_program_has_shuffled():
+    old, new = shuffled([0, 1, 2]), shuffled([0, 1, 2])
+    old.model.module.order.copy_(torch.tensor([2, 0, 1]))
+    state = unpack(old.pack())
+    assert new.difference(state) == ""
+    new.load(state)
+    assert new.model.module.order.tolist() == [2, 0, 1]
+
+
+def test_a_frozen_parameter_may_be_one_element_of_a_table():
+    """PyTorch calls such a tensor contiguous, although its stride is not 1."""
+    model = torch.nn.Linear(3, 3)
+    model.scale = torch.nn.Parameter(torch.arange(4.).view(1, 4)[:, 2], requires_grad=False)
+    opt = torch.optim.SGD([model.weight, model.bias], lr=0.1)
+    training = Training(Model(Group(model), opt), opt, [])
+    model.scale += 1
+    assert unpack(training.pack())["frozen"]["scale"].tolist() == [3]
+
+
 def test_masks_with_equally_many_ones_at_other_places_differ():
     def settings(zero):
         training = shuffled([0, 1, 2])

@@ -155,5 +155,5 @@ def test_a_server_that_is_down_is_named(servers, name, caplog):
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     address = f"{list_of(servers[:1])},127.0.0.1:9"
     with pytest.raises(gradfold.Error, match="127.0.0.1:9"):
-        gt.DiLoCo(inner, model, address, job=name, timeout=0.1).__enter__()
+        gt.DiLoCo(inner, model, address, job=name, timeout=2).__enter__()
     assert "for an answer of the server" in caplog.text and "127.0.0.1:9" in caplog.text

@@ -23,8 +23,9 @@ def test_a_state_comes_back_as_it_was():
         assert a.dtype == b.dtype and a.shape == b.shape and torch.equal(a, b)
 
 
-def test_an_array_without_dimensions_keeps_its_shape():
+def test_an_array_without_dimensions_or_elements_keeps_its_shape():
     assert unpack(pack(np.zeros(()))).shape == ()
+    assert unpack(pack(np.zeros(0))).shape == (0,)
     assert unpack(pack(np.arange(3)[::-1])).tolist() == [2, 1, 0]
 
 

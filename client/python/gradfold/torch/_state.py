@@ -74,7 +74,8 @@ def unpack(data: Any) -> Any:
 
 def bytes_of(tensor: torch.Tensor) -> NDArray[Any]:
     """The bytes of a tensor in row-major order, without a copy if it lies so in host memory."""
-    flat = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous().reshape(-1)
+    flat = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
+    flat = flat.as_strided([flat.numel()], [1])  # reshape() keeps the stride of a single element
     return np.asarray(flat.view(torch.uint8).numpy())
 
 

@@ -225,8 +225,9 @@ class Training:
     def surroundings(self) -> Dict[str, Any]:
         """What belongs to a training beside the weights and their optimizer."""
         found = self._begun or self._changeable()
-        frozen = {name: whole(parameter) if hash_of(parameter) != self._frozen.get(name) else
-                  self._frozen[name] for name, parameter in found["frozen"].items()}
+        frozen = {name: self._frozen[name] if hash_of(parameter) == self._frozen.get(name) and
+                  hash_of_order(parameter) == self._orders[name] else whole(parameter)
+                  for name, parameter in found["frozen"].items()}
         trained = {slot.name: slot.tensor.requires_grad for slot in self.model.slots}
         return {**found, "frozen": frozen, "trained": trained, "buffers": self.buffers.state(),
                 "first_weights": self._first_weights, "orders": self._orders}
