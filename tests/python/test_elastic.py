@@ -297,6 +297,19 @@ def test_a_process_waits_for_the_server_and_says_so_until_the_timeout(
     assert "s for an answer of the server" in caplog.text
 
 
+def test_a_call_that_is_repeated_gets_more_time(address, name, monkeypatch):
+    """A pull of large buffers over a slow link needs longer than the first attempt has."""
+    monkeypatch.setattr(_patience, "FIRST_REPORT", 0.01)
+
+    def slow(timeout):
+        if timeout < 0.1:
+            raise gradfold.DeadlineExceeded("received only in part")
+        return "sums"
+
+    with wrap(address, name, linear(), timeout=5 * SCALE) as opt:
+        assert opt._servers.ask(slow) == "sums"
+
+
 def test_a_step_goes_on_when_the_server_is_back(name, tmp_path, monkeypatch):
     """The server keeps its state on a disk. It is killed before a gradient is sent, and started
     again when the process says that it waits."""

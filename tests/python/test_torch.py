@@ -126,6 +126,14 @@ def test_means_that_the_program_writes_to_are_copied_as_a_whole(address, name):
     assert places == [False, False, True, True, False]
 
 
+def test_two_trainings_of_one_process_may_end_at_the_same_time(address, name, monkeypatch):
+    """Each may have a thread. The second one also deletes the states of the first one."""
+    first, second = (wrap(address, f"{name}-{i}", linear()) for i in range(2))
+    monkeypatch.setattr(first._run._states, "finish", first.close)
+    second.close()
+    assert not first.is_open and not second.is_open
+
+
 def test_training_goes_on_as_with_the_mean_loss_of_all_workers(address, name):
     def work(rank):
         model = linear(seed=rank)  # the training begins with the weights of worker 0

@@ -144,7 +144,7 @@ class Run:
         if self._rank == 0:
             for run in {*self._together[:1], self}:
                 run._states.finish()
-                with contextlib.suppress(errors.Error):
+                with contextlib.suppress(errors.Error, RuntimeError):  # a thread has closed `run`
                     run._parts.states.clear(run._client)
             self._servers.end_job()
         self._store_at(min(self._next_state, time.monotonic()))  # the program may go on

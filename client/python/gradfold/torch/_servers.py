@@ -47,7 +47,8 @@ class Servers:
         """Makes a call that has the argument `timeout`, and repeats it until the server answers."""
         patience = _patience.Patience(self.timeout)
         while True:
-            seconds = min(_patience.FIRST_REPORT, self.timeout - patience.waited)
+            waited = patience.waited  # later attempts get more time, because a link may be slow
+            seconds = min(max(_patience.FIRST_REPORT, waited), self.timeout - waited)
             try:
                 return call(*arguments, **keywords, timeout=seconds)
             except NO_ANSWER as error:
