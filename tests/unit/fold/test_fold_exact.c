@@ -105,6 +105,25 @@ static void codes_of_scales_far_apart_are_summed_exactly(void **state)
     fold_kernels_choose(NULL);
 }
 
+/* Code × scale × weight has 55 bits here. The second product takes away all but the last ones. */
+static void codes_with_large_weights_are_summed_exactly(void **state)
+{
+    (void)state;
+    const float scale = 0x1p24F - 1;
+    unsigned char data[2][sizeof(float) + 1];
+    struct tensor tensors[2];
+    for (unsigned k = 0; k < 2; k++) {
+        memcpy(data[k], &scale, sizeof scale);
+        data[k][sizeof scale] = (unsigned char)(k == 0 ? 127 : -127);
+        tensors[k] = (struct tensor){data[k], DTYPE_I8_BLOCK, FOLD_WEIGHT_MAX - 1 - k};
+    }
+    struct fold_rule sum = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_SUM};
+    struct terms terms = {.tensors = tensors, .count = 2, .weight = 2 * FOLD_WEIGHT_MAX - 3};
+    double out = 0;
+    assert_true(fold_read(&sum, NULL, &terms, 2, 1, &out, 0, 1));
+    assert_true(out == 127 * (double)scale);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -116,6 +135,7 @@ int main(void)
         cmocka_unit_test(exact_i32_is_the_correctly_rounded_sum_of_the_set),
         cmocka_unit_test(exact_i64_is_the_correctly_rounded_sum_of_the_set),
         cmocka_unit_test(codes_of_scales_far_apart_are_summed_exactly),
+        cmocka_unit_test(codes_with_large_weights_are_summed_exactly),
         cmocka_unit_test(exact_i8_block_is_the_correctly_rounded_sum_of_the_set),
         cmocka_unit_test(exact_i4_block_is_the_correctly_rounded_sum_of_the_set),
     };
