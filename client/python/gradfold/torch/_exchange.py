@@ -143,7 +143,7 @@ class Exchange:
         self.shares_memory = False
         self._shared: Dict[int, torch.Tensor] = {}  # a place for each tensor of a push
         self._placed: Set[int] = set()  # nodes whose tensors of this round are in `_shared`
-        self._pushed = Repeated()  # the places of the last push
+        self._pushed = Repeated()  # the arrays of the last push, which lie in `_shared`
         self._outlines = Repeated(enumerate(outline(node.shape, node.dtype) for node in self.nodes))
         self._version = 0  # _means_version() when the program got the means
         self._is_written = False  # the program has written to the means of the last step
