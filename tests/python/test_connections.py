@@ -1,6 +1,7 @@
 """What happens behind networks that cut or forget connections."""
 
 import contextlib
+import os
 import re
 
 import numpy as np
@@ -77,12 +78,22 @@ def test_a_push_continues_though_the_server_has_not_noticed(nervous):
         assert np.array_equal(client.pull("j", 0)["w"], weights["w"])
 
 
-def test_the_trace_tells_what_a_stuck_client_does(running, name, monkeypatch, capfd):
-    ones, lines = {"w": np.ones(4, np.float32)}, []
+@pytest.fixture
+def errors(tmp_path):
+    """A file that gets the standard error. `capfd` loses what a thread writes while it reads."""
+    path, before = tmp_path / "errors", os.dup(2)
+    with open(path, "a") as file:
+        os.dup2(file.fileno(), 2)
+    yield path
+    os.dup2(before, 2)
+    os.close(before)
+
+
+def test_the_trace_tells_what_a_stuck_client_does(running, name, monkeypatch, errors):
+    ones = {"w": np.ones(4, np.float32)}
 
     def traced(text):
-        lines.append(capfd.readouterr().err)
-        return text in "".join(lines)
+        return text in errors.read_text()
 
     with Proxy(running.address) as proxy, through(proxy) as silent:
         silent.create_job(name, ones, world_size=2)
@@ -92,12 +103,12 @@ def test_the_trace_tells_what_a_stuck_client_does(running, name, monkeypatch, ca
             waiting = client.push_pull_async(name, 0, 0, 1, ones)
             server.wait_until(lambda: traced("1 of 2 workers are final, worker 1 is missing"),
                               "a line about the missing worker")
+            server.wait_until(lambda: traced("ends with OK"), "a line about the end of the push")
             proxy.cut_all()
             server.wait_until(lambda: traced("connection lost: "), "a line about the connection")
             silent.push(name, 0, 1, 1, ones, final=True)
             waiting.wait()
-    traced("")
     story = (rf"connected to gradfoldd .*push (\d+): job {name}, part '', round 0, worker 0, final"
              r".*push \1: sent, .*push \1: ends with OK .*connection lost: "
              r".*connected to gradfoldd .*pull (\d+): sent again, .*pull \2: ends with OK ")
-    assert re.search(story, "".join(lines), re.DOTALL), "".join(lines)
+    assert re.search(story, errors.read_text(), re.DOTALL), errors.read_text()

@@ -345,7 +345,7 @@ def test_diloco_goes_on_from_a_checkpoint_on_a_new_server(address, name, tmp_pat
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_all_workers_stop_when_their_job_is_deleted(address, name, client, kind):
-    both_train = threading.Event()
+    both_train, deleted = threading.Event(), threading.Event()
 
     def work(number):
         model, seen = build(layers), []
@@ -355,9 +355,11 @@ def test_all_workers_stop_when_their_job_is_deleted(address, name, client, kind)
             seen.append(step)
             if number == 1:
                 both_train.set()
+                assert step < 6 or deleted.wait(60)  # an elastic worker would run ahead
             elif step == 5:
                 assert both_train.wait(60)
                 client.delete_job(name)
+                deleted.set()
 
         with pytest.raises(gradfold.NotFound, match=f"job '{name}'.* was deleted"):
             train(kind, address, name, number, 2, model,
