@@ -157,7 +157,7 @@ void logging_reply(struct server *s, const struct reply *reply)
     else if (reply->request == EVENT_DELETE_JOB)
         logging_change(s, reply, reply->part->deleted ? "job deleted" : "job ended");
     else if (reply->request == EVENT_CLOSE_ROUND)
-        logging_change(s, reply, "round closed without missing workers");
+        logging_change(s, reply, "round closed on request");
 }
 
 void logging_round(const struct server *s, const struct round *round)

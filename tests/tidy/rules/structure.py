@@ -7,7 +7,7 @@ import re
 
 PRODUCT = ("server/", "client/", "proto/", "include/")
 CIRCLE_FILES = 3        # largest number of files that may call each other in a circle
-README_WORDS = 14640     # largest number of words in all READMEs together
+README_WORDS = 14580     # largest number of words in all pages but the changelog
 
 _STRUCT = re.compile(r"\bstruct\s+(\w+)\s*\{")
 # Matches calls and names of functions that are used as values.
@@ -92,9 +92,9 @@ def circles(sources):
 
 
 def readme_words(sources):
-    readmes = [s for s in sources if s.name.endswith(".md")]
+    readmes = [s for s in sources if s.name.endswith(".md") and s.name != "CHANGELOG.md"]
     words = sum(len(s.text.split()) for s in readmes)
     if words > README_WORDS:
         longest = max(readmes, key=lambda s: len(s.text.split()))
-        yield longest.at(1, "readme-words", f"all READMEs have {words} words, limit "
-                         f"{README_WORDS}; this one is the longest")
+        yield longest.at(1, "readme-words", f"the pages have {words - README_WORDS} words more "
+                         f"than {README_WORDS}: shorten any .md file; this one is the longest")

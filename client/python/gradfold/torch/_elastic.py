@@ -149,7 +149,7 @@ class ElasticOptimizer(WrappedOptimizer):
             raise RuntimeError(f"this process cannot join job '{self._job}'{difference}. A new "
                                "training needs a new job name")
         self._training.load(state)
-        self._first: int = state["first"]
+        self._first: int = state["first"]  # the step that is round 0 of the job
         found = self._client.describe(self._part)
         made = found.open_round
         # If the open round takes longer than it should, its claims belong to dead processes.
