@@ -64,7 +64,7 @@ static bool make_core(struct server *s)
         .accumulator_bytes = o->accumulator_bytes,
         .fold_tasks = (unsigned)o->threads,
         .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,
-        .shares = o->unix_path[0] != '\0',
+        .uses_segments = o->unix_path[0] != '\0',
     };
     if (o->state_dir[0] != '\0') {
         s->store = store_new(o->state_dir);

@@ -22,6 +22,10 @@ target_link_libraries(definition PUBLIC fold)
 add_library(test_server STATIC support/gradfoldd.c)
 target_include_directories(test_server PUBLIC support)
 
+# The core of all tests that need no server.
+add_library(core_rig STATIC support/core_rig.c support/record_store.c)
+target_link_libraries(core_rig PUBLIC core store)
+
 foreach(area base tls access log options fold core store proto client wire net admin)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/unit/${area}/CMakeLists.txt)
         add_subdirectory(unit/${area})

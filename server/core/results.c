@@ -27,7 +27,7 @@ bool core_segment_exists(const struct core *core, uint64_t id)
 
 static bool is_shared(const struct core *core, const struct part *part)
 {
-    return core->config.shares && core->n_segments < core->config.segments_max &&
+    return core->config.uses_segments && core->n_segments < core->config.segments_max &&
            part->grads_bytes >= core->config.share_bytes_min;
 }
 

@@ -1,7 +1,7 @@
 /* The sums of one round: one buffer, with each node at its offset in the tape. The buffer stays
  * until its round is retired and all replies that read from it are sent.
  *
- * Large results lie in segments, which clients can map, if core_config.shares is set. A
+ * Large results lie in segments, which clients can map, if core_config.uses_segments is set. A
  * part keeps its segments for later rounds as far as it has reserved memory, since clients have
  * mapped them already.
  *

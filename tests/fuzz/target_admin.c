@@ -14,8 +14,7 @@
 
 #include "admin/history.h"
 #include "admin/http.h"
-#include "core/core.h"
-#include "drafted.h"
+#include "core_rig.h"
 #include "fuzz.h"
 
 enum {
@@ -24,7 +23,7 @@ enum {
 
 struct scene {
     uv_loop_t loop;
-    struct core *core;
+    struct rig rig;
     struct history *history;
     struct admin *admin;
     uv_mutex_t mutex;
@@ -48,52 +47,36 @@ static void fill(void *context, struct admin_numbers *numbers)
     *numbers = (struct admin_numbers){.now_ms = 0};
 }
 
-static void make_jobs(struct core *core)
+static void make_jobs(struct rig *rig)
 {
     static const char *const names[] = {"a", "digits", "x.y_z-9"};
     static const uint64_t shape[] = {2, 3};
     static const struct node_spec nodes[] = {{"w.1", DTYPE_F32, shape, 2, true, 0, false},
                                              {"", DTYPE_I64, NULL, 0, false, 0, true}};
-    struct peer peer = {0};
-    struct update update;
-    peer_init(&peer);
     for (size_t i = 0; i < 3; i++) {
-        struct part_spec spec = {.job = names[i],
-                                 .name = "",
-                                 .nodes = nodes,
-                                 .n_nodes = i,
-                                 .rules = {.world_size = 2,
-                                           .reduction = REDUCTION_SUM,
-                                           .accumulation = ACCUMULATION_EXACT,
-                                           .non_finite = NON_FINITE_REJECT,
-                                           .durability = DURABILITY_SERVER,
-                                           .retain_rounds = 2}};
-        struct event event = {.kind = EVENT_CREATE_JOB, .peer = &peer, .spec = &spec};
-        step_drafted(core, event, &update, NULL, NULL);
-        must(core_find_job(core, names[i]) != NULL);
+        const struct part_spec spec = {
+            .job = names[i], .name = "", .nodes = nodes, .n_nodes = i, .rules = rig_rules(2)};
+        rig_create(rig, 0, &spec);
+        must(core_find_job(rig->core, names[i]) != NULL);
     }
-    core_step(core, &(struct event){.kind = EVENT_PEER_LOST, .peer = &peer}, &update);
 }
 
 static void scene_begin(struct scene *s)
 {
-    static const struct core_config config = {.staging_bytes = 1 << 20,
-                                              .result_bytes = 1 << 20,
-                                              .accumulator_bytes = 1 << 20,
-                                              .fold_tasks = 2};
+    const struct core_config config = rig_config();
     static const struct ip_address nobody = {.v4.sin_family = AF_INET, .length = sizeof nobody.v4};
     int fds[2];
     must(uv_loop_init(&s->loop) == 0);
-    must((s->core = core_new(&config)) != NULL);
+    must(rig_init(&s->rig, &config));
     must((s->history = history_new()) != NULL);
-    make_jobs(s->core);
-    history_add_event(s->history, job_main_part(core_next_job(s->core, NULL)), "fuzz", "\"");
+    make_jobs(&s->rig);
+    history_add_event(s->history, job_main_part(core_next_job(s->rig.core, NULL)), "fuzz", "\"");
     must(uv_mutex_init(&s->mutex) == 0);
     must((s->admin = malloc(sizeof *s->admin)) != NULL);
     *s->admin = (struct admin){
         .config = {.mutex = &s->mutex,
                    .fill = fill,
-                   .core = s->core,
+                   .core = s->rig.core,
                    .history = s->history,
                    .version = "fuzz",
                    .kernels = "none",
@@ -111,7 +94,7 @@ static void scene_end(struct scene *s)
     http_close(s->admin);
     uv_run(&s->loop, UV_RUN_DEFAULT);
     must(uv_loop_close(&s->loop) == 0);
-    core_free(s->core);
+    rig_free(&s->rig);
     history_free(s->history);
 }
 

@@ -6,7 +6,7 @@
 #include <string.h>
 #include <xxhash.h>
 
-#include "core/core.h"
+#include "core_rig.h"
 #include "fuzz.h"
 #include "store/entry.h"
 
@@ -47,13 +47,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
     struct arena scratch;
     struct error error = {.code = CODE_OK};
     struct area *area = area_new();
-    struct core *core = core_new(&(struct core_config){.staging_bytes = FUZZ_BUDGET,
-                                                       .result_bytes = FUZZ_BUDGET,
-                                                       .accumulator_bytes = FUZZ_BUDGET,
-                                                       .fold_tasks = 1,
-                                                       .records = true,
-                                                       .area = area});
-    must(area != NULL && core != NULL);
+    struct core_config config = rig_config_of(FUZZ_BUDGET);
+    struct rig rig;
+    config.records = true;
+    config.area = area;
+    must(area != NULL && rig_init(&rig, &config));
     arena_init(&scratch, FUZZ_BUDGET);
     while (in.n > 0 && error.code == CODE_OK) {
         struct record record;
@@ -61,15 +59,15 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
         struct entry *entry = take_entry(&in);
         bool complete = entry_segment(entry, &offset) == 0; /* there are no files */
         if (complete && entry_read(entry, area, &scratch, &record) == NULL &&
-            core_restore(core, &record, 0, &error) != CODE_OK)
+            core_restore(rig.core, &record, 0, &error) != CODE_OK)
             free_tensors(&record);
         free(entry);
         arena_reset(&scratch);
     }
     if (error.code == CODE_OK)
-        (void)!core_end_restore(core, 0, &error);
+        (void)!core_end_restore(rig.core, 0, &error);
     arena_free(&scratch);
-    core_free(core);
+    rig_free(&rig);
     area_free(area);
     return 0;
 }

@@ -19,9 +19,7 @@
 #include <string.h>
 
 #include "base/segment.h"
-#include "core/pulls.h"
-#include "core/pushes.h"
-#include "drafted.h"
+#include "core_rig.h"
 #include "gradfoldd.h"
 #include "sim_disk.h"
 #include "store/disk_store.h"
@@ -71,12 +69,9 @@ struct power_job {
 
 static struct power {
     uint64_t random;
-    struct core *core;
-    struct store *store;
+    struct rig rig;
     struct disk_store_sizes sizes;
     struct power_job jobs[JOBS];
-    struct list folds;  /* struct action.link */
-    struct list copies; /* struct action.link: sums that the store copies */
     struct disk_task tasks[TASKS];
     enum {
         TASK_NONE,
@@ -84,7 +79,6 @@ static struct power {
         TASK_RAN
     } states[TASKS];
     bool calm, full;
-    uint64_t now_ms;
     uint64_t seed, losses, in_recovery, told, rounds, stops, in_place;
     const char *failure;
     char text[400];
@@ -133,15 +127,7 @@ static bool sums_are_right(const struct power_job *job, const struct pull *pull)
     return true;
 }
 
-/* -- Steps of the core, as in server/step.c -- */
-
-static void step(struct event event);
-
-static void sums_are_stored(struct sums_copy *copy)
-{
-    list_remove(&copy->action.link);
-    step((struct event){.kind = EVENT_STORED, .copy = copy});
-}
+/* -- Replies -- */
 
 static struct power_job *job_of(const struct lane *lane)
 {
@@ -149,62 +135,19 @@ static struct power_job *job_of(const struct lane *lane)
     return &p.jobs[at / sizeof *p.jobs];
 }
 
-static void take_reply(const struct reply *reply)
+static void take_reply(struct rig *rig, const struct action *action)
 {
+    if (action == NULL || action->kind != ACTION_REPLY)
+        return;
+    rig_forget(rig);
+    const struct reply *reply = action->reply;
     struct lane *lane = list_entry(reply->peer, struct lane, peer);
     lane->answered = true;
-    lane->needed = p.store->progress->needed;
+    lane->needed = p.rig.store->progress->needed;
     lane->error = reply->error;
     memset(lane->memory, 0xff, sizeof lane->memory); /* nobody may read it any more */
     lane->wrong = reply->pull != NULL && reply->error.code == CODE_OK &&
                   !sums_are_right(job_of(lane), reply->pull);
-}
-
-static void step(struct event event)
-{
-    struct update update;
-    struct pull *sent[LANES * WORKERS * JOBS];
-    size_t n_sent = 0;
-    struct sums_copy *small = NULL;
-    struct stored_sums sums =
-        event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
-    event.now_ms = p.now_ms;
-    step_drafted(p.core, event, &update, p.store->calls->has_room, p.store);
-    if (!store_write(p.store, &update.records))
-        fail("the records do not fit", NULL);
-    if (event.kind == EVENT_BODY_COMPLETE || event.kind == EVENT_BODY_DROPPED)
-        disk_store_forget_body(p.store, event.peer);
-    disk_store_forget_sums(p.store, sums);
-    list_each (link, &update.actions) {
-        struct action *action = list_entry(link, struct action, link);
-        list_remove(link);
-        if (action->kind == ACTION_FOLD) {
-            list_append(&p.folds, link);
-        } else if (action->kind == ACTION_STORE) {
-            list_append(&p.copies, link);
-            if (disk_store_keep_sums(p.store, action->copy))
-                small = action->copy; /* at most one round is closed in a step */
-        } else if (action->kind == ACTION_REPLY) {
-            take_reply(action->reply);
-            if (action->reply->pull != NULL && action->reply->error.code == CODE_OK)
-                sent[n_sent++] = action->reply->pull;
-        }
-    }
-    for (size_t i = 0; i < n_sent; i++)
-        step((struct event){.kind = EVENT_SENT, .pull = sent[i]});
-    if (small != NULL)
-        sums_are_stored(small);
-}
-
-static void run_fold(void)
-{
-    struct list *link = list_first(&p.folds);
-    if (link == NULL)
-        return;
-    struct fold_task *task = list_entry(link, struct action, link)->task;
-    list_remove(link);
-    fold_task_run(task);
-    step((struct event){.kind = EVENT_FOLDED, .task = task});
 }
 
 /* -- Workers -- */
@@ -214,7 +157,7 @@ static void ask(struct lane *lane, struct event event)
     lane->asked = true;
     event.peer = &lane->peer;
     event.request_id = 1;
-    step(event);
+    rig_step_once(&p.rig, event);
 }
 
 static void create_job(struct power_job *job, struct lane *lane)
@@ -283,8 +226,8 @@ static void send_body(const struct power_job *job, unsigned worker, unsigned nod
     uint64_t room;
     unsigned char *to = body_room(intake, &room);
     if (to == NULL) {
-        if (disk_store_keep_body(p.store, &lane->peer, false))
-            step((struct event){.kind = EVENT_BODY_COMPLETE, .peer = &lane->peer});
+        if (disk_store_keep_body(p.rig.store, &lane->peer, false))
+            rig_step_once(&p.rig, (struct event){.kind = EVENT_BODY_COMPLETE, .peer = &lane->peer});
         return;
     }
     if (intake->push->sources != NULL) {
@@ -299,7 +242,7 @@ static void send_body(const struct power_job *job, unsigned worker, unsigned nod
     }
     body_received(intake, n);
     if (below(2) == 0)
-        disk_store_keep_body(p.store, &lane->peer, false);
+        disk_store_keep_body(p.rig.store, &lane->peer, false);
 }
 
 static bool all_told(const struct power_worker *w, unsigned n)
@@ -408,9 +351,9 @@ static void lane_turn(void)
     else if (lane->peer.intake.state == INTAKE_GRANTED)
         send_body(job, worker, l, lane);
     else if (lane->peer.intake.state == INTAKE_REFUSED) {
-        if (disk_store_keep_body(p.store, &lane->peer, true))
-            step((struct event){.kind = EVENT_BODY_DROPPED, .peer = &lane->peer});
-    } else if (lane->answered && lane->needed <= p.store->progress->safe)
+        if (disk_store_keep_body(p.rig.store, &lane->peer, true))
+            rig_step_once(&p.rig, (struct event){.kind = EVENT_BODY_DROPPED, .peer = &lane->peer});
+    } else if (lane->answered && lane->needed <= p.rig.store->progress->safe)
         hear(job, w, l);
 }
 
@@ -419,8 +362,8 @@ static void lane_turn(void)
 static void disk_turn(void)
 {
     size_t i = (size_t)below(TASKS);
-    uint64_t safe = p.store->progress->safe;
-    if (p.states[i] == TASK_NONE && disk_store_take_task(p.store, &p.tasks[i])) {
+    uint64_t safe = p.rig.store->progress->safe;
+    if (p.states[i] == TASK_NONE && disk_store_take_task(p.rig.store, &p.tasks[i])) {
         p.states[i] = TASK_TAKEN;
     } else if (p.states[i] == TASK_TAKEN) {
         p.states[i] = TASK_NONE; /* nobody else may run the task meanwhile */
@@ -432,23 +375,29 @@ static void disk_turn(void)
         p.states[i] = TASK_RAN;
     } else if (p.states[i] == TASK_RAN) {
         p.states[i] = TASK_NONE;
-        enum disk_news news = disk_store_end_task(p.store, &p.tasks[i]);
+        enum disk_news news = disk_store_end_task(p.rig.store, &p.tasks[i]);
         if (p.tasks[i].error == EIO && news != DISK_BROKEN)
             fail("an I/O error was ignored", NULL);
-        if (news == DISK_BROKEN && p.store->progress->safe != safe)
+        if (news == DISK_BROKEN && p.rig.store->progress->safe != safe)
             fail("records that were not written count as safe", NULL);
         if (news == DISK_SUMS_READY)
-            sums_are_stored(p.tasks[i].copy);
+            rig_stored(&p.rig, p.tasks[i].copy);
     }
+}
+
+static void tick(void)
+{
+    p.rig.now_ms++;
+    rig_step_once(&p.rig, (struct event){.kind = EVENT_TICK});
 }
 
 static void any_turn(void)
 {
     uint64_t kind = below(16);
     if (kind == 0)
-        step((struct event){.kind = EVENT_TICK, .now_ms = ++p.now_ms});
+        tick();
     else if (kind < 3)
-        run_fold();
+        rig_run_fold(&p.rig);
     else if (kind < 7)
         disk_turn();
     else
@@ -486,73 +435,40 @@ static void reset_lane(struct lane *lane)
     atomic_init(&lane->mapping.refs, 1 << 20); /* a core that ends may still drop its references */
 }
 
-/* The memory of the core must be freed in an orderly way, but nobody writes its records. */
-static void end_core(void)
+static void end_server(void)
 {
-    struct update update;
-    struct peer peer;
-    struct list *link;
-    peer_init(&peer);
+    if (p.rig.store_failed)
+        fail("the records do not fit", NULL);
+    rig_kill(&p.rig);
     for (unsigned i = 0; i < JOBS * WORKERS * LANES; i++) {
-        struct lane *lane = lane_at(i);
-        struct event event = {.kind = EVENT_PEER_LOST, .now_ms = p.now_ms, .peer = &lane->peer};
-        core_step(p.core, &event, &update);
-        list_each (action, &update.actions) {
-            enum action_kind kind = list_entry(action, struct action, link)->kind;
-            list_remove(action);
-            if (kind == ACTION_FOLD || kind == ACTION_STORE)
-                list_append(kind == ACTION_FOLD ? &p.folds : &p.copies, action);
-        }
-        reset_lane(lane);
+        rig_step_once(&p.rig, (struct event){.kind = EVENT_PEER_LOST, .peer = &lane_at(i)->peer});
+        reset_lane(lane_at(i));
     }
-    for (unsigned i = 0; i < JOBS; i++)
-        core_step(
-            p.core,
-            &(struct event){
-                .kind = EVENT_DELETE_JOB, .now_ms = p.now_ms, .peer = &peer, .job = p.jobs[i].name},
-            &update);
-    while ((link = list_first(&p.folds)) != NULL) {
-        struct fold_task *task = list_entry(link, struct action, link)->task;
-        list_remove(link);
-        core_step(p.core, &(struct event){.kind = EVENT_FOLDED, .now_ms = p.now_ms, .task = task},
-                  &update);
-    }
-    while ((link = list_first(&p.copies)) != NULL) {
-        struct sums_copy *copy = list_entry(link, struct action, link)->copy;
-        list_remove(link);
-        core_step(p.core, &(struct event){.kind = EVENT_STORED, .now_ms = p.now_ms, .copy = copy},
-                  &update);
-    }
-    core_step(p.core, &(struct event){.kind = EVENT_TICK, .now_ms = p.now_ms}, &update);
-    core_free(p.core);
+    rig_free(&p.rig);
     memset(p.states, 0, sizeof p.states);
 }
 
 /* Returns false if power was lost again. */
 static bool start_server(void)
 {
-    p.store = disk_store_new(&p.sizes);
-    must(p.store != NULL);
-    const struct core_config config = {.staging_bytes = 40000 + below(2) * 1000000,
-                                       .result_bytes = 1 << 20,
-                                       .accumulator_bytes = 1 << 20,
-                                       .fold_tasks = 2,
-                                       .share_bytes_min = 1,
-                                       .records = true,
-                                       .store_copies = true,
-                                       .shares = below(4) == 0};
+    const uint64_t time_ms = p.rig.now_ms;
+    struct core_config config = rig_config();
+    config.staging_bytes = 40000 + below(2) * 1000000;
+    config.share_bytes_min = 1;
+    config.uses_segments = below(4) == 0;
+    rig_init_stored(&p.rig, config, disk_store_new(&p.sizes));
+    p.rig.now_ms = time_ms;
+    p.rig.watch = take_reply;
     struct store_summary summary = {.jobs = 0};
     struct error error;
-    p.core = core_new(&config);
-    must(p.core != NULL && p.store->calls->open(p.store, 0, &error) == CODE_OK);
-    if (store_restore(p.store, p.core, p.now_ms, &summary, &error) == CODE_OK) {
-        step((struct event){.kind = EVENT_TICK});
+    must(p.rig.store->calls->open(p.rig.store, 0, &error) == CODE_OK);
+    if (store_restore(p.rig.store, p.rig.core, time_ms, &summary, &error) == CODE_OK) {
+        rig_step_once(&p.rig, (struct event){.kind = EVENT_TICK});
         return true;
     }
     if (!sim_disk_is_lost())
         fail("cannot start", &error);
-    end_core();
-    store_free(p.store, false);
+    rig_free(&p.rig);
     return false;
 }
 
@@ -566,25 +482,24 @@ static void plan_loss(void)
 static void stop_writers(void)
 {
     for (unsigned i = 0; i < JOBS * WORKERS * LANES; i++)
-        disk_store_keep_body(p.store, &lane_at(i)->peer, true);
+        disk_store_keep_body(p.rig.store, &lane_at(i)->peer, true);
     for (size_t i = 0; i < TASKS; i++)
         while (p.states[i] != TASK_NONE)
             disk_turn();
     for (unsigned i = 0; i < JOBS * WORKERS * LANES && !sim_disk_is_lost(); i++)
-        disk_store_forget_body(p.store, &lane_at(i)->peer);
+        disk_store_forget_body(p.rig.store, &lane_at(i)->peer);
 }
 
 static void restart(bool stop)
 {
     struct core_stats stats;
-    core_stats(p.core, &stats);
+    core_stats(p.rig.core, &stats);
     p.in_place += stats.rounds_in_place;
     sim_disk_on_sync(NULL, NULL);
     sim_disk_set_full(p.full = false);
     if (stop)
         stop_writers();
-    end_core();
-    store_free(p.store, false);
+    end_server();
     do {
         if (sim_disk_is_lost()) {
             p.losses++;
@@ -600,8 +515,6 @@ static void play(uint64_t seed, uint64_t losses)
     uint64_t until = p.losses + losses;
     p.seed = p.random = seed;
     p.calm = p.full = false;
-    list_init(&p.folds);
-    list_init(&p.copies);
     p.sizes = (struct disk_store_sizes){.body_min = 1536, /* more than PUSH_INLINE_BYTES */
                                         .piece = 512 * (1 + below(3)),
                                         .block = 512, /* longer bodies are multiples of it */
@@ -640,10 +553,8 @@ static void play(uint64_t seed, uint64_t losses)
         if (n > CALM_STEPS_MAX)
             fail("a round waits for a push that was accepted", NULL);
     }
-    if (p.failure == NULL) {
-        end_core();
-        store_free(p.store, false);
-    }
+    if (p.failure == NULL)
+        end_server();
 }
 
 int main(int argc, char **argv)

@@ -4,12 +4,11 @@ endif()
 
 # Shares the oracle of exact sums, and hard values, with the tests of the fold.
 set(fold_tests ${PROJECT_SOURCE_DIR}/tests/unit/fold)
-set(support ${PROJECT_SOURCE_DIR}/tests/support)
 add_library(simulation STATIC agenda.c audit.c check.c crash.c expect.c expect_pull.c message.c
     mischief.c model.c model_sum.c plan.c series.c server.c shared.c sim.c wire.c worker.c
-    ${fold_tests}/oracle.c ${fold_tests}/values.c ${support}/record_store.c)
-target_include_directories(simulation PUBLIC ${CMAKE_CURRENT_SOURCE_DIR} ${fold_tests} ${support})
-target_link_libraries(simulation PUBLIC core fold base PkgConfig::GMP PkgConfig::XXHASH m)
+    ${fold_tests}/oracle.c ${fold_tests}/values.c)
+target_include_directories(simulation PUBLIC ${CMAKE_CURRENT_SOURCE_DIR} ${fold_tests})
+target_link_libraries(simulation PUBLIC core_rig fold base PkgConfig::GMP PkgConfig::XXHASH m)
 
 add_executable(sim main.c)
 target_link_libraries(sim PRIVATE simulation)

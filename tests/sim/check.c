@@ -28,7 +28,7 @@ static void check_round(struct sim *sim, struct model_job *job, const struct rou
 
 static void check_job(struct sim *sim, struct model_job *job)
 {
-    const struct part *is = job_main_part(core_find_job(sim->core, job->plan->name));
+    const struct part *is = job_main_part(core_find_job(sim->rig.core, job->plan->name));
     uint64_t kept = 0;
     uint64_t should = 0;
     if (is == NULL) {
@@ -107,7 +107,7 @@ static bool wait_for_other_jobs(const struct sim *sim)
 {
     uint64_t most = 0;
     uint64_t most_waiting = 0;
-    for (const struct job *job = NULL; (job = core_next_job(sim->core, job)) != NULL;)
+    for (const struct job *job = NULL; (job = core_next_job(sim->rig.core, job)) != NULL;)
         for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;) {
             most = MAX(most, job->staged_bytes);
             if (!list_empty(&part->waiting))
@@ -136,7 +136,7 @@ static void check_waiting_pushes(struct sim *sim, const struct core_stats *s)
 void check_step(struct sim *sim)
 {
     struct core_stats s;
-    core_stats(sim->core, &s);
+    core_stats(sim->rig.core, &s);
     uint64_t jobs = 0;
     for (struct model_job *job = sim->model.jobs; job != NULL; job = job->next) {
         if (job->deleted)
@@ -187,8 +187,8 @@ void check_end(struct sim *sim)
     struct core_stats s;
     if (!sim->stopping)
         check_alive(sim);
-    core_stats(sim->core, &s);
-    if (!core_idle(sim->core) || s.folds_running > 0 || s.bodies_receiving > 0)
+    core_stats(sim->rig.core, &s);
+    if (!core_idle(sim->rig.core) || s.folds_running > 0 || s.bodies_receiving > 0)
         sim_fail(sim, "the history has ended, but the core still has work");
     if (all_empty(sim) && s.staging_used + s.accumulators_used > 0)
         sim_fail(sim,

@@ -113,7 +113,7 @@ static bool lacks_staging(struct sim *sim, const struct request *r)
 {
     const struct push_offer *offer = &r->message->offer;
     struct core_stats now;
-    core_stats(sim->core, &now);
+    core_stats(sim->rig.core, &now);
     uint64_t cost = pool_cost(offer->body_bytes) + SMALL_PUSH_BYTES +
                     offer->n_contributions * sizeof(struct term);
     uint64_t used =
@@ -130,7 +130,7 @@ static bool lacks_staging(struct sim *sim, const struct request *r)
 static bool lacks_results(const struct sim *sim, const struct request *r)
 {
     struct core_stats now;
-    core_stats(sim->core, &now);
+    core_stats(sim->rig.core, &now);
     if (plan_result_bytes(r->job) + KEPT_FOR_OTHERS(now.memory_max) > room_for_pushes(sim, &now))
         return true;
     uint64_t needed = plan_result_bytes(r->job);

@@ -3,6 +3,7 @@
 #include <stdio.h>
 
 #include "base/pool.h"
+#include "core_rig.h"
 
 uint64_t plan_sum_bytes(const struct plan_job *job, uint64_t node)
 {
@@ -134,10 +135,8 @@ static void make_budgets(struct plan *plan, struct random *r)
         most_results = needed > most_results ? needed : most_results;
         results += needed;
     }
-    plan->config = (struct core_config){.staging_bytes = UINT64_C(64) << 20,
-                                        .result_bytes = UINT64_C(64) << 20,
-                                        .accumulator_bytes = UINT64_C(64) << 20,
-                                        .fold_tasks = 1 + (unsigned)random_below(r, 4)};
+    plan->config = rig_config_of(UINT64_C(64) << 20);
+    plan->config.fold_tasks = 1 + (unsigned)random_below(r, 4);
     if (random_one_in(r, 2)) /* room for a few pushes, or for hardly one */
         plan->config.staging_bytes = largest / 2 + random_below(r, 4 * largest);
     if (random_one_in(r, 3))
@@ -165,7 +164,7 @@ void plan_make(struct plan *plan, struct random *r)
     plan->repeat = (unsigned)random_below(r, 3) * 25;
     plan->shares = (unsigned)random_below(r, 3) * 50;
     plan->views = (unsigned)random_below(r, 3) * 50;
-    plan->config.shares = plan->views > 0;
+    plan->config.uses_segments = plan->views > 0;
     plan->config.share_bytes_min = random_one_in(r, 4) ? 200 : 1;
     plan->mischief_ms = 4 + (unsigned)random_below(r, 100);
     for (size_t i = 0; i < sizeof plan->weights / sizeof *plan->weights; i++)

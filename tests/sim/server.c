@@ -1,15 +1,7 @@
 /* Does what server/step.c does, in virtual time. Folds take random times, and end in any order. */
 #include <stdlib.h>
 
-#include "drafted.h"
 #include "shared.h"
-
-bool server_start(struct sim *sim)
-{
-    sim->core = core_new(&sim->plan.config);
-    sim->wake_at_ms = NO_WAKE;
-    return sim->core != NULL;
-}
 
 static void enqueue(struct sim *sim, const struct event *event)
 {
@@ -101,17 +93,13 @@ static void carry_out(struct sim *sim, struct action *action)
 
 static void step(struct sim *sim, struct event event)
 {
-    struct stored_sums sums =
-        event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
-    event.now_ms = sim->now_ms;
+    sim->rig.now_ms = sim->now_ms;
     sim->current = &event;
     sim->events++;
     model_advance(&sim->model, sim->now_ms);
     sim->verdict_due = false;
     expect_before(sim, sim->current_request, &event);
-    step_drafted(sim->core, event, &sim->update, NULL, NULL);
-    record_store_write(&sim->store, &sim->update.records);
-    record_store_forget_sums(sums);
+    rig_decide(&sim->rig, event, &sim->update);
     list_each (link, &sim->update.actions) {
         list_remove(link);
         if (!sim->failed)
@@ -184,7 +172,7 @@ void server_item(struct sim *sim, const struct item *item)
         break;
     case ITEM_STORED:
         sim->folds--;
-        record_store_keep_sums(&sim->store, item->what);
+        record_store_keep_sums(&sim->rig.records, item->what);
         server_submit(sim, &(struct event){.kind = EVENT_STORED, .copy = item->what});
         break;
     default:

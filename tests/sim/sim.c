@@ -139,7 +139,7 @@ static void end(struct sim *sim)
         sim->workers[i].phase = WORKER_HOME;
     play(sim);
     for (unsigned j = 0; j < sim->plan.n_jobs && sim->plan.deletes && !sim->failed; j++) {
-        if (sim->stopping || core_find_job(sim->core, sim->plan.jobs[j].name) == NULL)
+        if (sim->stopping || core_find_job(sim->rig.core, sim->plan.jobs[j].name) == NULL)
             continue;
         struct wire *wire = wire_open(sim, NULL);
         wire_send(sim, wire, request_new(sim, NULL, EVENT_DELETE_JOB, &sim->plan.jobs[j]));
@@ -152,7 +152,7 @@ static void end(struct sim *sim)
 static void check_nothing_left(struct sim *sim)
 {
     struct core_stats s;
-    core_stats(sim->core, &s);
+    core_stats(sim->rig.core, &s);
     if (s.jobs == 0 && s.staging_used + s.results_used + s.accumulators_used > 0)
         sim_fail(sim, "no job is left, but %" PRIu64 " + %" PRIu64 " + %" PRIu64 " bytes are",
                  s.staging_used, s.results_used, s.accumulators_used);
@@ -160,11 +160,10 @@ static void check_nothing_left(struct sim *sim)
 
 void sim_run(struct sim *sim, uint64_t seed, bool trace)
 {
-    *sim = (struct sim){.seed = seed, .random = random_seeded(seed), .trace = trace};
-    record_store_init(&sim->store);
+    *sim = (struct sim){
+        .seed = seed, .random = random_seeded(seed), .trace = trace, .wake_at_ms = NO_WAKE};
     begin(sim);
-    sim->store.copies = sim->plan.config.store_copies;
-    must(server_start(sim));
+    must(rig_init(&sim->rig, &sim->plan.config));
     play(sim);
     if (!sim->failed)
         check_end(sim);
@@ -173,7 +172,7 @@ void sim_run(struct sim *sim, uint64_t seed, bool trace)
     if (!sim->failed)
         check_nothing_left(sim);
     if (!sim->failed)
-        core_free(sim->core);
+        rig_free(&sim->rig);
     shared_check_end(sim);
 }
 
@@ -204,5 +203,5 @@ void sim_free(struct sim *sim)
     free(sim->queue);
     agenda_free(&sim->agenda);
     model_free(&sim->model);
-    record_store_free(&sim->store);
+    record_store_free(&sim->rig.records); /* the rig of a failed history is not freed */
 }

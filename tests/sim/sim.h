@@ -1,7 +1,7 @@
 /* One history: the real core, and around it simulated workers, wires, threads and a store, in one
  * thread under one clock that only moves when something happens.
  *
- *      worker.c ──► wire.c ──► server.c ──► core_step()      model.c: what must be true
+ *      worker.c ──► wire.c ──► server.c ──► rig_decide()     model.c: what must be true
  *         ▲           │            │                          expect.c: each answer against it
  *         └── reply ──┘ ◄── actions┘                          check.c: all of it after each step
  *                                                             audit.c: what the workers saw
@@ -24,12 +24,8 @@
 
 #include "agenda.h"
 #include "base/pool.h"
-#include "core/batch.h"
-#include "core/core.h"
-#include "core/pulls.h"
-#include "core/pushes.h"
+#include "core_rig.h"
 #include "model.h"
-#include "record_store.h"
 
 enum {
     SIM_STEPS_MAX = 200000, /* a longer history counts as endless */
@@ -136,7 +132,7 @@ struct sim {
     struct agenda agenda;
     struct plan plan;
     struct model model;
-    struct core *core;
+    struct rig rig;
     struct update update;
     struct event *queue; /* events that wait for the end of the step */
     size_t queue_n, queue_at, queue_capacity;
@@ -147,8 +143,7 @@ struct sim {
     bool verdict_due;
     struct model_job *just_deleted;
     struct core_stats stats; /* before the step */
-    struct record_store store;
-    bool crashing; /* the server does nothing more until crash_restart() */
+    bool crashing;           /* the server does nothing more until crash_restart() */
     uint64_t wake_at_ms;
     unsigned folds;         /* tasks that run */
     struct wire *wires;     /* wires that the server has not closed */
@@ -192,7 +187,6 @@ void sim_later(struct sim *sim, uint64_t within_ms, enum item_kind kind, void *w
 
 /* -- server.c: steps the core and carries its actions out -- */
 
-bool server_start(struct sim *sim);
 void server_submit(struct sim *sim, const struct event *event);
 void server_item(struct sim *sim, const struct item *item);
 

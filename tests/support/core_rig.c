@@ -5,14 +5,19 @@
 
 #include "base/must.h"
 #include "core/part.h"
-#include "drafted.h"
+#include "store/disk_store.h"
+
+struct core_config rig_config_of(uint64_t budget_bytes)
+{
+    return (struct core_config){.staging_bytes = budget_bytes,
+                                .result_bytes = budget_bytes,
+                                .accumulator_bytes = budget_bytes,
+                                .fold_tasks = 2};
+}
 
 struct core_config rig_config(void)
 {
-    return (struct core_config){.staging_bytes = 1 << 20,
-                                .result_bytes = 1 << 20,
-                                .accumulator_bytes = 1 << 20,
-                                .fold_tasks = 2};
+    return rig_config_of(1 << 20);
 }
 
 struct part_rules rig_rules(uint32_t world_size)
@@ -27,13 +32,25 @@ struct part_rules rig_rules(uint32_t world_size)
 
 bool rig_init(struct rig *rig, const struct core_config *config)
 {
-    *rig = (struct rig){.wake_at_ms = NO_WAKE};
+    *rig = (struct rig){.wake_at_ms = NO_WAKE, .records.copies = config->store_copies};
     list_init(&rig->folds);
-    record_store_init(&rig->store);
+    list_init(&rig->copies);
+    record_store_init(&rig->records);
     for (int i = 0; i < RIG_PEERS; i++)
         peer_init(&rig->peers[i]);
     rig->core = core_new(config);
     return rig->core != NULL;
+}
+
+void rig_init_stored(struct rig *rig, struct core_config config, struct store *store)
+{
+    must(store != NULL);
+    config.records = true;
+    config.area = store->area;
+    config.store_copies = store->area == NULL;
+    must(rig_init(rig, &config));
+    rig->store = store;
+    rig->has_room = store->calls->has_room;
 }
 
 static void copy_sums(struct rig_reply *r, struct pull *pull)
@@ -58,6 +75,8 @@ static void copy_sums(struct rig_reply *r, struct pull *pull)
 /* Keeps the reply; an answered pull is to be given back. */
 static struct pull *keep_reply(struct rig *rig, const struct reply *reply)
 {
+    if (rig->killed)
+        return reply->error.code == CODE_OK ? reply->pull : NULL;
     must(rig->n_replies < RIG_REPLIES);
     struct rig_reply *r = &rig->replies[rig->n_replies++];
     *r = (struct rig_reply){.peer = reply->peer,
@@ -105,6 +124,17 @@ static void drop_refused(struct rig *rig, struct follow_ups *f, struct peer *pee
         follow_up(f, (struct event){.kind = EVENT_BODY_DROPPED, .peer = peer});
 }
 
+/* Returns false if the store needs more time. */
+static bool keep_sums(struct rig *rig, struct sums_copy *copy)
+{
+    if (rig->killed)
+        return true;
+    if (rig->store != NULL)
+        return disk_store_keep_sums(rig->store, copy);
+    record_store_keep_sums(&rig->records, copy);
+    return true;
+}
+
 static void carry_out(struct rig *rig, struct update *update, struct follow_ups *f)
 {
     list_each (link, &update->actions) {
@@ -122,51 +152,100 @@ static void carry_out(struct rig *rig, struct update *update, struct follow_ups 
         } else if (action->kind == ACTION_FOLD) {
             list_append(&rig->folds, link);
         } else if (action->kind == ACTION_STORE) {
-            record_store_keep_sums(&rig->store, action->copy);
-            follow_up(f, (struct event){.kind = EVENT_STORED, .copy = action->copy});
+            if (keep_sums(rig, action->copy))
+                follow_up(f, (struct event){.kind = EVENT_STORED, .copy = action->copy});
+            else
+                list_append(&rig->copies, link);
         } else {
             rig->rounds_closed++;
         }
     }
 }
 
-static void step_once(struct rig *rig, struct event event)
+/* sums: the copies that the event has reported as stored. */
+static void write_records(struct rig *rig, const struct event *event, const struct list *records,
+                          struct stored_sums sums)
+{
+    if (rig->store == NULL) {
+        if (!rig->ignores_records)
+            record_store_write(&rig->records, records);
+        record_store_forget_sums(sums);
+        return;
+    }
+    rig->store_failed |= !store_write(rig->store, records);
+    if (event->kind == EVENT_STORED)
+        disk_store_forget_sums(rig->store, sums);
+    const bool ends_body = event->kind == EVENT_BODY_COMPLETE ||
+                           event->kind == EVENT_BODY_DROPPED || event->kind == EVENT_PEER_LOST;
+    if (ends_body && rig->store->progress != NULL)
+        disk_store_forget_body(rig->store, event->peer);
+}
+
+void rig_decide(struct rig *rig, struct event event, struct update *update)
+{
+    struct draft draft = {.part = NULL};
+    const struct stored_sums sums =
+        event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
+    if (event.kind == EVENT_CREATE_JOB) {
+        core_draft(rig->core, event.spec, &draft);
+        event.draft = &draft;
+    }
+    const bool asks = rig->has_room != NULL && !rig->killed;
+    const uint64_t room = asks ? core_room_needed(rig->core, &event) : 0;
+    event.store_is_full = room > 0 && !rig->has_room(rig->store, room);
+    event.now_ms = rig->now_ms;
+    core_step(rig->core, &event, update);
+    draft_free(&draft);
+    rig->stepped = true;
+    rig->wake_at_ms = update->wake_at_ms;
+    if (!rig->killed)
+        write_records(rig, &event, &update->records, sums);
+}
+
+void rig_step_once(struct rig *rig, struct event event)
 {
     struct update update;
-    struct follow_ups f = {.n = 0};
-    struct stored_sums sums =
-        event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
-    event.now_ms = rig->now_ms;
-    step_drafted(rig->core, event, &update, rig->has_room, NULL);
-    rig->wake_at_ms = update.wake_at_ms;
-    if (!rig->killed)
-        record_store_write(&rig->store, &update.records);
-    record_store_forget_sums(sums);
+    struct follow_ups f;
+    f.n = 0;
+    rig_decide(rig, event, &update);
     carry_out(rig, &update, &f);
     for (size_t i = 0; i < f.n; i++)
-        step_once(rig, f.events[i]);
+        rig_step_once(rig, f.events[i]);
 }
 
 void rig_step(struct rig *rig, struct event event)
 {
-    step_once(rig, event);
-    while (!rig->hold_folds && !list_empty(&rig->folds))
+    rig_step_once(rig, event);
+    if (!rig->hold_folds)
         rig_run_folds(rig);
     while (rig->wake_at_ms <= rig->now_ms)
-        step_once(rig, (struct event){.kind = EVENT_TICK});
+        rig_step_once(rig, (struct event){.kind = EVENT_TICK});
+}
+
+void rig_run_fold(struct rig *rig)
+{
+    struct list *link = list_first(&rig->folds);
+    if (link == NULL)
+        return;
+    struct fold_task *task = list_entry(link, struct action, link)->task;
+    list_remove(link);
+    if (!rig->killed)
+        fold_task_run(task);
+    if (rig->watch != NULL && !rig->killed)
+        rig->watch(rig, NULL);
+    rig_step_once(rig, (struct event){.kind = EVENT_FOLDED, .task = task});
 }
 
 void rig_run_folds(struct rig *rig)
 {
-    struct list *link;
-    while ((link = list_first(&rig->folds)) != NULL) {
-        struct fold_task *task = list_entry(link, struct action, link)->task;
-        list_remove(link);
-        fold_task_run(task);
-        if (rig->watch != NULL && !rig->killed)
-            rig->watch(rig, NULL);
-        step_once(rig, (struct event){.kind = EVENT_FOLDED, .task = task});
-    }
+    while (!list_empty(&rig->folds))
+        rig_run_fold(rig);
+}
+
+void rig_stored(struct rig *rig, struct sums_copy *copy)
+{
+    list_remove(&copy->action.link);
+    rig_step_once(rig, (struct event){.kind = EVENT_STORED, .copy = copy});
 }
 
 void rig_advance(struct rig *rig, uint64_t ms)
@@ -278,10 +357,14 @@ void rig_lose(struct rig *rig, int p)
     peer_init(peer);
 }
 
+/* A core without events can be one that has refused its records, and must not be stepped. */
 static void free_core(struct rig *rig)
 {
+    struct list *link;
     rig->hold_folds = false;
-    for (int p = 0; p < RIG_PEERS; p++) {
+    while ((link = list_first(&rig->copies)) != NULL)
+        rig_stored(rig, list_entry(link, struct action, link)->copy);
+    for (int p = 0; p < RIG_PEERS && rig->stepped; p++) {
         rig_forget(rig);
         rig_lose(rig, p);
     }
@@ -293,20 +376,42 @@ static void free_core(struct rig *rig)
 void rig_free(struct rig *rig)
 {
     free_core(rig);
-    record_store_free(&rig->store);
+    record_store_free(&rig->records);
+    store_free(rig->store, false);
+}
+
+/* Without jobs, the core does not look at the results of its folds. */
+void rig_kill(struct rig *rig)
+{
+    struct core_stats stats;
+    rig->killed = true;
+    core_stats(rig->core, &stats);
+    for (uint64_t i = 0; i < stats.jobs && rig->stepped; i++) {
+        const struct job *job = core_next_job(rig->core, NULL);
+        struct peer peer;
+        peer_init(&peer);
+        if (job != NULL)
+            rig_step_once(
+                rig, (struct event){.kind = EVENT_DELETE_JOB, .peer = &peer, .job = job->name});
+    }
+}
+
+enum code rig_revive(struct rig *rig, const struct core_config *config, struct error *error)
+{
+    free_core(rig);
+    rig->killed = rig->stepped = rig->ignores_records = false;
+    rig->rounds_closed = 0;
+    rig->core = core_new(config);
+    must(rig->core != NULL);
+    return record_store_restore(&rig->records, rig->core, rig->now_ms, error);
 }
 
 void rig_restart(struct rig *rig, const struct core_config *config)
 {
     struct error error;
-    must(record_store_intact(&rig->store));
-    rig->killed = true;
-    free_core(rig);
-    rig->killed = false;
-    rig->rounds_closed = 0;
-    rig->core = core_new(config);
-    must(rig->core != NULL);
-    must(record_store_restore(&rig->store, rig->core, rig->now_ms, &error) == CODE_OK);
+    must(record_store_intact(&rig->records));
+    rig_kill(rig);
+    must(rig_revive(rig, config, &error) == CODE_OK);
     rig_forget(rig);
     rig_step(rig, (struct event){.kind = EVENT_TICK});
 }

@@ -1,13 +1,16 @@
-/* A core for tests. The rig carries out all actions at once: it needs no sockets, threads or clock.
- * It keeps the replies for the test. */
+/* The core of all tests. The rig does what server/step.c does, without sockets, threads or a clock.
+ *
+ * rig_step() carries out all actions at once, and keeps the replies for the test. A test that
+ * decides the order of events uses rig_step_once(). A test that carries out the actions itself uses
+ * rig_decide(). */
 #pragma once
 
 #include "core/batch.h"
 #include "core/core.h"
 #include "core/pulls.h"
 #include "core/pushes.h"
-#include "drafted.h"
 #include "record_store.h"
+#include "store/store.h"
 
 enum {
     RIG_PEERS = 16,
@@ -41,12 +44,17 @@ struct rig {
     struct peer peers[RIG_PEERS];
     uint64_t now_ms;
     uint64_t wake_at_ms;
-    bool hold_folds;           /* keep fold tasks until rig_run_folds() */
-    bool hold_bodies;          /* keep all answered pulls in rig->viewed */
-    bool hold_views;           /* keep views in rig->viewed */
-    struct list folds;         /* struct fold_task.action */
-    struct record_store store; /* if the config asks for records */
-    bool killed;               /* the core ends, and its records are ignored */
+    bool hold_folds;             /* keep fold tasks until rig_run_folds() */
+    bool hold_bodies;            /* keep all answered pulls in rig->viewed */
+    bool hold_views;             /* keep views in rig->viewed */
+    struct list folds;           /* struct action.link: fold tasks that have not run */
+    struct list copies;          /* struct action.link: sums that a disk is writing */
+    struct store *store;         /* a real store; NULL: rig->records gets the records */
+    struct record_store records; /* is empty unless the config asks for records */
+    bool ignores_records;        /* no store gets the records */
+    bool store_failed;           /* the records of a step did not fit the real store */
+    bool stepped;                /* the core has had an event */
+    bool killed;                 /* see rig_kill() */
     struct rig_reply replies[RIG_REPLIES];
     size_t n_replies;
     size_t n_granted;
@@ -58,7 +66,9 @@ struct rig {
     void (*watch)(struct rig *rig, const struct action *action);
 };
 
+/* Each budget has 1 MiB, or so many bytes. */
 struct core_config rig_config(void);
+struct core_config rig_config_of(uint64_t budget_bytes);
 
 /* Exact sums, which the server keeps for two rounds. */
 struct part_rules rig_rules(uint32_t world_size);
@@ -66,15 +76,41 @@ struct part_rules rig_rules(uint32_t world_size);
 /* Returns false without memory. */
 bool rig_init(struct rig *rig, const struct core_config *config);
 
-/* Kills the core, and restores a new one from the records. All peers are lost. */
+/* A core for a real store, which the rig takes over. The test opens the store and restores the
+ * core. */
+void rig_init_stored(struct rig *rig, struct core_config config, struct store *store);
+
+/* From now on, no store and no test hears of the core, and no fold runs. The core must still free
+ * its memory: end the test's own peers and pulls, then call rig_revive() or rig_free(). */
+void rig_kill(struct rig *rig);
+
+/* Replaces a killed core by one that is restored from rig->records. It needs EVENT_TICK next. */
+MUST_USE enum code rig_revive(struct rig *rig, const struct core_config *config,
+                              struct error *error);
+
+/* Kills and revives the core. All peers are lost. */
 void rig_restart(struct rig *rig, const struct core_config *config);
 
-/* Closes all peers, finishes all work and frees the core. The core checks that all memory is
- * free. */
+/* Closes all peers, finishes all work, and frees the core and the store. The core checks that all
+ * memory is free. */
 void rig_free(struct rig *rig);
 
+/* Steps the core and writes its records. The actions are left in the update. */
+void rig_decide(struct rig *rig, struct event event, struct update *update);
+
+/* Also carries out the actions, except folds. */
+void rig_step_once(struct rig *rig, struct event event);
+
+/* Also runs the folds, and sends the ticks that are due. */
 void rig_step(struct rig *rig, struct event event);
+
+/* Runs the oldest fold task, if there is one; or all tasks. */
+void rig_run_fold(struct rig *rig);
 void rig_run_folds(struct rig *rig);
+
+/* The disk has written one of rig->copies. */
+void rig_stored(struct rig *rig, struct sums_copy *copy);
+
 void rig_advance(struct rig *rig, uint64_t ms);
 
 /* rig_last() returns the last reply, which must exist. The other function forgets all replies. */

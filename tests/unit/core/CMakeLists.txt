@@ -1,8 +1,3 @@
-add_library(core_rig STATIC ${PROJECT_SOURCE_DIR}/tests/support/core_rig.c
-    ${PROJECT_SOURCE_DIR}/tests/support/record_store.c)
-target_include_directories(core_rig PUBLIC ${PROJECT_SOURCE_DIR}/tests/support)
-target_link_libraries(core_rig PUBLIC core)
-
 foreach(noun any_round hostile jobs keys memory pull push quorum restore round staging random traces
         views)
     gradfold_test(test_core_${noun} SOURCES test_${noun}.c fixture.c LINKS core_rig)

@@ -226,11 +226,8 @@ static void an_ended_job_is_deleted_before_a_request_is_answered(void **state)
     struct update update;
     struct push_offer offer = offer_of("next", 0, false);
     offer.skip = 1; /* only reserves memory for the sums */
-    core_step(
-        f->rig.core,
-        &(struct event){
-            .kind = EVENT_PUSH, .now_ms = f->rig.now_ms, .peer = f->rig.peers, .offer = &offer},
-        &update);
+    rig_decide(&f->rig, (struct event){.kind = EVENT_PUSH, .peer = f->rig.peers, .offer = &offer},
+               &update);
     assert_int_equal(stats(f).jobs, 2);
     rig_close(&f->rig, 0, "job", 1);
     assert_int_equal(rig_last(&f->rig)->error.code, CODE_NOT_FOUND);

@@ -382,7 +382,7 @@ static void records_that_contradict_each_other_are_refused(void **state)
         .kind = RECORD_PUSH, .part = 7, .push = {.key = {.worker = 1, .sequence = 5}}};
     struct record job = {.kind = RECORD_PART, .part = 7, .spec = &f->spec};
     struct error error;
-    f->rig.killed = true; /* the store of the rig does not have these records */
+    f->rig.ignores_records = true; /* the store of the rig does not have these records */
     expect_refusal(f, &push, "no such job");
     assert_int_equal(core_restore(f->rig.core, &job, 0, &error), CODE_OK);
     expect_refusal(f, &job, "exists already");
@@ -408,7 +408,7 @@ static void a_push_to_a_node_that_does_not_exist_is_refused(void **state)
     struct fixture *f = *state;
     struct term term = {.node = NODES, .dtype = DTYPE_F32};
     struct record push = {.kind = RECORD_PUSH, .part = 1, .push = {.terms = &term, .n_terms = 1}};
-    f->rig.killed = true;
+    f->rig.ignores_records = true;
     expect_refusal(f, &push, "a node that does not exist");
     assert_int_equal(push_w(f, 0, 0, 1, false)->verdict, VERDICT_ACCEPTED); /* its key is free */
 }
@@ -419,7 +419,7 @@ static void sums_of_another_job_are_refused(void **state)
     const struct node_sum nodes[NODES + 1] = {{0}};
     struct record sums = {.kind = RECORD_SUMS, .part = 1, .sums = {.nodes = nodes}};
     struct error error;
-    f->rig.killed = true;
+    f->rig.ignores_records = true;
     assert_int_equal(
         core_restore(f->rig.core, &(struct record){.kind = RECORD_CLOSING, .part = 1}, 0, &error),
         CODE_OK);

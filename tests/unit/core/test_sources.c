@@ -191,7 +191,7 @@ static void the_job_may_be_deleted_while_a_push_is_copied(void **state)
     struct event delete = {
         .kind = EVENT_DELETE_JOB, .peer = &f->rig.peers[0], .request_id = 5, .job = "job"};
     struct update update;
-    core_step(f->rig.core, &delete, &update);
+    rig_decide(&f->rig, delete, &update);
     assert_int_equal(f->rig.peers[1].intake.state, INTAKE_REFUSED);
     assert_int_equal(shared_held(&s), 1);
     while (body_copy(&f->rig.peers[1].intake))

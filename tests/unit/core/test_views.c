@@ -24,7 +24,7 @@ static int setup_jobs(void **state, unsigned jobs, bool segments)
     rig_free(&f->rig);
     config = rig_config();
     config.records = true;
-    config.shares = segments;
+    config.uses_segments = segments;
     config.result_bytes = jobs * (ROUNDS_KEPT + 1) * pool_cost(sizeof(float) * (BIG + 2));
     f->nodes[W].shape = big;
     f->spec.rules.world_size = 1;

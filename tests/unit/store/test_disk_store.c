@@ -9,8 +9,7 @@
 #include <sys/statvfs.h>
 #include <unistd.h>
 
-#include "core/body.h"
-#include "drafted.h"
+#include "core_rig.h"
 #include "folder.h"
 #include "store/disk_store.h"
 
@@ -20,83 +19,36 @@ enum {
 };
 
 struct life {
-    struct core *core;
-    struct store *store;
-    struct peer peer;
+    struct rig rig;
     struct store_summary summary;
     struct error error;
-    enum code reply; /* to the last request */
-    enum verdict verdict;
 };
 
 static enum code begin(struct life *l, const struct folder *f)
 {
     struct store *store = disk_store_new(&disk_store_sizes_default);
-    const struct core_config config = {.staging_bytes = 1 << 24,
-                                       .result_bytes = 1 << 24,
-                                       .accumulator_bytes = 1 << 24,
-                                       .fold_tasks = 1,
-                                       .records = true,
-                                       .store_copies = true};
-    *l = (struct life){.core = core_new(&config), .store = store};
-    peer_init(&l->peer);
-    error_clear(&l->error);
+    *l = (struct life){.summary.jobs = 0};
+    rig_init_stored(&l->rig, rig_config_of(1 << 24), store);
     store->folder = dup(f->fd);
     assert_int_equal(store->calls->open(store, 0, &l->error), CODE_OK);
-    return store_restore(store, l->core, 0, &l->summary, &l->error);
+    return store_restore(store, l->rig.core, 0, &l->summary, &l->error);
 }
 
-/* The end of a process that is killed: nothing more is written. */
-static void kill_life(struct life *l)
+static enum code last_code(struct life *l)
 {
-    struct update update;
-    core_step(l->core, &(struct event){.kind = EVENT_DELETE_JOB, .peer = &l->peer, .job = "job"},
-              &update);
-    core_step(l->core, &(struct event){.kind = EVENT_TICK}, &update);
-    core_free(l->core);
+    return rig_last(&l->rig)->error.code;
 }
 
 static void run_tasks(struct life *l)
 {
     struct disk_task task;
     enum disk_news news = DISK_NOTHING;
-    while (news != DISK_FULL && disk_store_take_task(l->store, &task)) {
+    while (news != DISK_FULL && disk_store_take_task(l->rig.store, &task)) {
         disk_task_run(&task);
-        news = disk_store_end_task(l->store, &task);
+        news = disk_store_end_task(l->rig.store, &task);
         assert_int_not_equal(news, DISK_BROKEN);
-    }
-}
-
-static void step(struct life *l, struct event event)
-{
-    struct update update;
-    struct fold_task *fold = NULL;
-    struct sums_copy *copy = NULL;
-    struct stored_sums sums =
-        event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
-    event.peer = &l->peer;
-    step_drafted(l->core, event, &update, l->store->calls->has_room, l->store);
-    assert_true(store_write(l->store, &update.records));
-    disk_store_forget_sums(l->store, sums);
-    list_each (link, &update.actions) {
-        const struct action *action = list_entry(link, struct action, link);
-        if (action->kind == ACTION_FOLD)
-            fold = action->task; /* one at a time: fold_tasks is 1 */
-        if (action->kind == ACTION_STORE)
-            copy = action->copy;
-        if (action->kind != ACTION_REPLY)
-            continue;
-        l->reply = action->reply->error.code;
-        l->verdict = action->reply->verdict;
-    }
-    if (fold != NULL) {
-        fold_task_run(fold);
-        step(l, (struct event){.kind = EVENT_FOLDED, .task = fold});
-    }
-    if (copy != NULL) {
-        if (!disk_store_keep_sums(l->store, copy))
-            run_tasks(l);
-        step(l, (struct event){.kind = EVENT_STORED, .copy = copy});
+        if (news == DISK_SUMS_READY)
+            rig_stored(&l->rig, task.copy);
     }
 }
 
@@ -112,19 +64,12 @@ static void create(struct life *l, bool carries)
                                       .ndim = 1,
                                       .requires_grad = true,
                                       .expected = carries};
-    const struct part_spec spec = {.job = "job",
-                                   .name = "",
-                                   .nodes = nodes,
-                                   .n_nodes = 2,
-                                   .rules.world_size = 1,
-                                   .rules.reduction = 1,
-                                   .rules.accumulation = ACCUMULATION_EXACT,
-                                   .rules.carry = carries,
-                                   .rules.non_finite = 1,
-                                   .rules.retain_rounds = 1,
-                                   .rules.durability = DURABILITY_SERVER};
-    step(l, (struct event){.kind = EVENT_CREATE_JOB, .spec = &spec});
-    assert_int_equal(l->reply, CODE_OK);
+    struct part_spec spec = {
+        .job = "job", .name = "", .nodes = nodes, .n_nodes = 2, .rules = rig_rules(1)};
+    spec.rules.carry = carries;
+    spec.rules.retain_rounds = 1;
+    rig_create(&l->rig, 0, &spec);
+    assert_int_equal(last_code(l), CODE_OK);
 }
 
 /* Even sequence numbers go to the large node. Each push gets a batch of its own. */
@@ -143,26 +88,27 @@ static enum verdict push_to(struct life *l, uint64_t round, uint64_t sequence, b
                                      .contributions = &contribution,
                                      .n_contributions = 1,
                                      .body_bytes = shape * sizeof(float)};
+    struct peer *peer = &l->rig.peers[0];
     uint64_t room;
-    step(l, (struct event){.kind = EVENT_PUSH, .offer = &offer});
-    if (l->peer.intake.state == INTAKE_GRANTED) {
-        for (unsigned char *to; (to = body_room(&l->peer.intake, &room)) != NULL;) {
+    rig_forget(&l->rig);
+    rig_offer(&l->rig, 0, &offer);
+    if (peer->intake.state == INTAKE_GRANTED) {
+        for (unsigned char *to; (to = body_room(&peer->intake, &room)) != NULL;) {
             memset(to, 0, room);
-            body_received(&l->peer.intake, room);
+            body_received(&peer->intake, room);
         }
-        while (!disk_store_keep_body(l->store, &l->peer, false))
+        while (!disk_store_keep_body(l->rig.store, peer, false))
             run_tasks(l);
-        step(l, (struct event){.kind = EVENT_BODY_COMPLETE});
-        disk_store_forget_body(l->store, &l->peer);
+        rig_step(&l->rig, (struct event){.kind = EVENT_BODY_COMPLETE, .peer = peer});
     }
     run_tasks(l);
-    return l->verdict;
+    return rig_last(&l->rig)->verdict;
 }
 
 static enum verdict push(struct life *l, uint64_t sequence)
 {
     enum verdict verdict = push_to(l, 0, sequence, false);
-    assert_int_equal(l->reply, CODE_OK);
+    assert_int_equal(last_code(l), CODE_OK);
     return verdict;
 }
 
@@ -175,10 +121,12 @@ static void begin_with_pushes(struct life *l, const struct folder *f)
     assert_int_equal(push(l, 1), VERDICT_ACCEPTED);
 }
 
+/* The end of a process that is killed: nothing more is written. */
 static void stop(struct life *l)
 {
-    kill_life(l);
-    store_free(l->store, false);
+    assert_false(l->rig.store_failed);
+    rig_kill(&l->rig);
+    rig_free(&l->rig);
 }
 
 static void accepted_pushes_are_there_after_a_restart(void **state)
@@ -247,15 +195,15 @@ static void a_full_disk_refuses_pushes_and_answers_the_rest(void **state)
     assert_int_equal(setrlimit(RLIMIT_FSIZE, &full), 0);
     do
         push_to(&l, 0, 2 * accepted + 3, false);
-    while (l.reply == CODE_OK && ++accepted < 10000);
-    assert_int_equal(l.reply, CODE_UNAVAILABLE);
-    step(&l, (struct event){.kind = EVENT_DELETE_JOB, .job = "job"});
+    while (last_code(&l) == CODE_OK && ++accepted < 10000);
+    assert_int_equal(last_code(&l), CODE_UNAVAILABLE);
+    rig_delete(&l.rig, 0, "job");
     run_tasks(&l);
-    assert_int_equal(l.reply, CODE_OK);
-    assert_true(l.store->progress->needed <= l.store->progress->safe);
+    assert_int_equal(last_code(&l), CODE_OK);
+    assert_true(l.rig.store->progress->needed <= l.rig.store->progress->safe);
 
     assert_int_equal(setrlimit(RLIMIT_FSIZE, &limit), 0);
-    assert_false(l.store->calls->has_room(l.store, 0));
+    assert_false(l.rig.store->calls->has_room(l.rig.store, 0));
     run_tasks(&l); /* looks for space again */
     create(&l, false);
     assert_int_equal(push(&l, 1), VERDICT_ACCEPTED);

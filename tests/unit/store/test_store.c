@@ -8,7 +8,7 @@
 #include <unistd.h>
 
 #include "base/pool.h"
-#include "drafted.h"
+#include "core_rig.h"
 #include "folder.h"
 #include "store/store.h"
 
@@ -16,49 +16,39 @@ enum {
     TENSOR_BYTES = 64 << 20
 };
 
-static struct core *core_with(struct store *store)
+/* Returns what the new core has got from the directory. */
+static struct store_summary begin(struct rig *rig, const char *path)
 {
-    struct core_config config = {.staging_bytes = TENSOR_BYTES / 2,
-                                 .result_bytes = TENSOR_BYTES / 2,
-                                 .accumulator_bytes = TENSOR_BYTES / 2,
-                                 .fold_tasks = 1,
-                                 .records = true,
-                                 .area = store->area};
-    return core_new(&config);
+    struct error error;
+    struct store_summary summary;
+    rig_init_stored(rig, rig_config_of(TENSOR_BYTES / 2), store_new(path));
+    assert_int_equal(store_open(rig->store, path, TENSOR_BYTES, 0, &error), CODE_OK);
+    assert_int_equal(store_restore(rig->store, rig->core, 0, &summary, &error), CODE_OK);
+    return summary;
 }
 
 static void open_and_write(const char *path, uint64_t job)
 {
     struct record records[SAMPLES];
     struct list all;
-    struct error error;
-    struct store_summary summary;
-    struct store *store = store_new(path);
-    struct core *core = core_with(store);
-    assert_int_equal(store_open(store, path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(store, core, 0, &summary, &error), CODE_OK);
+    struct rig rig;
+    begin(&rig, path);
     sample_records(records, &all, job);
-    assert_true(store_write(store, &all));
-    core_free(core);
-    store_free(store, false);
+    assert_true(store_write(rig.store, &all));
+    rig_free(&rig);
 }
 
 static void a_new_core_gets_what_was_written(void **state)
 {
     const struct folder *f = *state;
-    struct error error;
-    struct store_summary summary;
-    struct store *store = store_new(f->path);
-    struct core *core = core_with(store);
+    struct rig rig;
     open_and_write(f->path, 1);
     open_and_write(f->path, 2);
-    assert_int_equal(store_open(store, f->path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(store, core, 0, &summary, &error), CODE_OK);
+    const struct store_summary summary = begin(&rig, f->path);
     assert_int_equal(summary.jobs, 2);
     assert_int_equal(summary.pushes, 4);
     assert_int_equal(summary.push_bytes, 4 * SAMPLE_ELEMENTS * sizeof(float));
-    core_free(core);
-    store_free(store, false);
+    rig_free(&rig);
 }
 
 /* A server that is killed leaves the log as it is. Another one copies it when it stops. */
@@ -68,34 +58,23 @@ static void a_new_job_does_not_get_the_number_of_a_deleted_one(void **state)
     struct record records[SAMPLES];
     struct record gone = {.kind = RECORD_GONE, .part = 1};
     struct list all;
-    struct error error;
-    struct store_summary summary;
     struct update update;
-    struct peer peer;
-    struct store *store = store_new(f->path);
-    struct core *core = core_with(store);
-    assert_int_equal(store_open(store, f->path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(store, core, 0, &summary, &error), CODE_OK);
+    struct rig rig;
+    begin(&rig, f->path);
     sample_records(records, &all, 1);
     list_append(&all, &gone.link);
-    assert_true(store_write(store, &all));
+    assert_true(store_write(rig.store, &all));
     assert_int_equal(linkat(f->fd, "log", f->fd, "killed", 0), 0);
-    core_free(core);
-    store_free(store, false);
+    rig_free(&rig);
     assert_int_equal(renameat(f->fd, "killed", f->fd, "log"), 0);
 
-    store = store_new(f->path);
-    core = core_with(store);
-    assert_int_equal(store_open(store, f->path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(store, core, 0, &summary, &error), CODE_OK);
+    const struct store_summary summary = begin(&rig, f->path);
     assert_int_equal(summary.jobs, 0);
-    peer_init(&peer);
-    step_drafted(core,
-                 (struct event){.kind = EVENT_CREATE_JOB, .peer = &peer, .spec = records[0].spec},
-                 &update, NULL, NULL);
+    rig_decide(&rig,
+               (struct event){.kind = EVENT_CREATE_JOB, .peer = rig.peers, .spec = records[0].spec},
+               &update);
     assert_int_equal(list_entry(list_first(&update.records), struct record, link)->part, 2);
-    core_free(core);
-    store_free(store, false);
+    rig_free(&rig);
 }
 
 static uint64_t bytes_of(const struct folder *f, const char *name)
@@ -111,21 +90,16 @@ static void a_log_that_grows_is_renewed(void **state)
     const struct folder *f = *state;
     struct record records[SAMPLES];
     struct list all;
-    struct error error;
-    struct store_summary summary;
-    struct store *store = store_new(f->path);
-    struct core *core = core_with(store);
-    assert_int_equal(store_open(store, f->path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(store, core, 0, &summary, &error), CODE_OK);
+    struct rig rig;
+    begin(&rig, f->path);
     for (uint64_t job = 1; job < 60000; job++) {
         struct record gone = {.kind = RECORD_GONE, .part = job};
         sample_records(records, &all, job);
         list_append(&all, &gone.link);
-        assert_true(store_write(store, &all));
+        assert_true(store_write(rig.store, &all));
     }
     assert_in_range(bytes_of(f, "log") + bytes_of(f, "log.new"), 1, 90 << 20);
-    core_free(core);
-    store_free(store, false);
+    rig_free(&rig);
     assert_in_range(bytes_of(f, "log"), 1, 1 << 20);
     assert_int_equal(faccessat(f->fd, "log.new", F_OK, 0), -1);
 }
@@ -134,18 +108,13 @@ static void a_log_that_grows_is_renewed(void **state)
 static void the_copy_of_a_killed_server_is_removed(void **state)
 {
     const struct folder *f = *state;
-    struct error error;
-    struct store_summary summary;
-    struct store *store = store_new(f->path);
-    struct core *core = core_with(store);
+    struct rig rig;
     open_and_write(f->path, 1);
     close(openat(f->fd, "log.new", O_CREAT | O_WRONLY, 0600));
-    assert_int_equal(store_open(store, f->path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(store, core, 0, &summary, &error), CODE_OK);
+    const struct store_summary summary = begin(&rig, f->path);
     assert_int_equal(summary.jobs, 1);
     assert_int_equal(faccessat(f->fd, "log.new", F_OK, 0), -1);
-    core_free(core);
-    store_free(store, false);
+    rig_free(&rig);
 }
 
 /* The store reserves more memory until the record fits. */
@@ -156,22 +125,17 @@ static void a_record_can_need_more_memory_than_the_log_has(void **state)
     };
     const struct folder *f = *state;
     struct list all;
-    struct error error;
-    struct store_summary summary;
     struct node_spec *nodes = calloc(MANY, sizeof *nodes);
     struct part_spec spec = {.job = "large", .name = "", .nodes = nodes, .n_nodes = MANY};
     struct record record = {.kind = RECORD_PART, .part = 1, .spec = &spec};
-    struct store *store = store_new(f->path);
-    struct core *core = core_with(store);
-    assert_int_equal(store_open(store, f->path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(store, core, 0, &summary, &error), CODE_OK);
+    struct rig rig;
+    begin(&rig, f->path);
     for (size_t i = 0; i < MANY; i++)
         nodes[i].name = "";
     list_init(&all);
     list_append(&all, &record.link);
-    assert_true(store_write(store, &all));
-    core_free(core);
-    store_free(store, false);
+    assert_true(store_write(rig.store, &all));
+    rig_free(&rig);
     free(nodes);
 }
 
@@ -184,26 +148,21 @@ static void a_renewed_log_keeps_the_room_for_the_end_of_rounds(void **state)
     const struct folder *f = *state;
     struct record records[SAMPLES];
     struct list all;
-    struct error error;
-    struct store_summary summary;
     struct stat old, new;
-    struct store *store = store_new(f->path);
-    struct core *core = core_with(store);
-    assert_int_equal(store_open(store, f->path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(store, core, 0, &summary, &error), CODE_OK);
-    assert_true(store->calls->has_room(store, ROOM));
+    struct rig rig;
+    begin(&rig, f->path);
+    assert_true(rig.store->calls->has_room(rig.store, ROOM));
     assert_int_equal(fstatat(f->fd, "log", &old, 0), 0);
     uint64_t job = 0;
     do {
         struct record gone = {.kind = RECORD_GONE, .part = ++job};
         sample_records(records, &all, job);
         list_append(&all, &gone.link);
-        assert_true(store_write(store, &all));
+        assert_true(store_write(rig.store, &all));
         assert_int_equal(fstatat(f->fd, "log", &new, 0), 0);
     } while (new.st_ino == old.st_ino);
     assert_true(new.st_blocks * 512 > 80 << 20); /* 16 MiB of the room are written */
-    core_free(core);
-    store_free(store, false);
+    rig_free(&rig);
     assert_int_equal(fstatat(f->fd, "log", &new, 0), 0);
     assert_true(new.st_blocks * 512 <= 1 << 20);
 }
@@ -212,16 +171,15 @@ static void assert_refused(const char *path, const char *why)
 {
     struct error error;
     struct store_summary summary;
-    struct store *store = store_new(path);
-    struct core *core = core_with(store);
-    enum code code = store_open(store, path, TENSOR_BYTES, 0, &error);
+    struct rig rig;
+    rig_init_stored(&rig, rig_config_of(TENSOR_BYTES / 2), store_new(path));
+    enum code code = store_open(rig.store, path, TENSOR_BYTES, 0, &error);
     if (code == CODE_OK)
-        code = store_restore(store, core, 0, &summary, &error);
+        code = store_restore(rig.store, rig.core, 0, &summary, &error);
     assert_int_not_equal(code, CODE_OK);
     if (strstr(error.message, why) == NULL)
         fail_msg("'%s' does not contain '%s'", error.message, why);
-    core_free(core);
-    store_free(store, false);
+    rig_free(&rig);
 }
 
 static void directories_that_cannot_be_used_are_refused(void **state)
@@ -271,18 +229,13 @@ static void logs_of_other_versions_are_refused(void **state)
 static void a_log_that_cannot_be_copied_stays(void **state)
 {
     const struct folder *f = *state;
-    struct error error;
-    struct store_summary summary;
     open_and_write(f->path, 1);
-    struct store *store = store_new(f->path);
-    struct core *core = core_with(store);
-    assert_int_equal(store_open(store, f->path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(store, core, 0, &summary, &error), CODE_OK);
+    struct rig rig;
+    begin(&rig, f->path);
     int fd = openat(f->fd, "log", O_RDWR);
     assert_int_equal(pwrite(fd, "\1", 1, 100), 1);
     close(fd);
-    core_free(core);
-    store_free(store, false);
+    rig_free(&rig);
     assert_refused(f->path, "the log is damaged at byte 64");
 }
 

@@ -10,7 +10,7 @@
 
 #include "core/part.h"
 #include "core/watch.h"
-#include "drafted.h"
+#include "core_rig.h"
 #include "proto/header.h"
 #include "wire/decode.h"
 #include "wire/encode.h"
@@ -21,8 +21,7 @@ enum {
 
 struct fixture {
     struct arena arena;
-    struct core *core;
-    struct peer peer;
+    struct rig rig;
     struct update update;
     Gradfold__V1__Request message;
     struct decoded request;
@@ -34,14 +33,10 @@ struct fixture {
 static int setup(void **state)
 {
     static struct fixture f;
-    struct core_config config = {.staging_bytes = 1 << 22,
-                                 .result_bytes = 1 << 22,
-                                 .accumulator_bytes = 1 << 22,
-                                 .fold_tasks = 1};
+    const struct core_config config = rig_config_of(1 << 22);
     memset(&f, 0, sizeof f);
     arena_init(&f.arena, ARENA_BYTES);
-    f.core = core_new(&config);
-    peer_init(&f.peer);
+    assert_true(rig_init(&f.rig, &config));
     f.message = (Gradfold__V1__Request)GRADFOLD__V1__REQUEST__INIT;
     f.message.has_id = true;
     f.message.id = 7;
@@ -52,7 +47,7 @@ static int setup(void **state)
 static int teardown(void **state)
 {
     struct fixture *f = *state;
-    core_free(f->core);
+    rig_free(&f->rig);
     arena_free(&f->arena);
     return 0;
 }
@@ -66,8 +61,8 @@ static enum code translate(struct fixture *f, uint64_t body_bytes)
 static const struct reply *ask(struct fixture *f)
 {
     assert_int_equal(translate(f, 0), CODE_OK);
-    f->request.event.peer = &f->peer;
-    step_drafted(f->core, f->request.event, &f->update, NULL, NULL);
+    f->request.event.peer = f->rig.peers;
+    rig_decide(&f->rig, f->request.event, &f->update);
     assert_false(list_empty(&f->update.actions));
     struct action *action = list_entry(f->update.actions.next, struct action, link);
     assert_int_equal(action->kind, ACTION_REPLY);
@@ -77,7 +72,7 @@ static const struct reply *ask(struct fixture *f)
 static void build(struct fixture *f, const struct reply *reply)
 {
     assert_int_equal(
-        encode_reply(&f->arena, f->core, reply, NULL, &f->encoded, &f->body_bytes, &f->error),
+        encode_reply(&f->arena, f->rig.core, reply, NULL, &f->encoded, &f->body_bytes, &f->error),
         CODE_OK);
     assert_int_equal(f->encoded.response.id, 7);
 }
@@ -240,7 +235,7 @@ static void a_described_job_has_its_nodes(void **state)
     build(f, ask(f));
     const Gradfold__V1__JobSpec *spec = f->encoded.response.describe_job->job->spec;
     assert_int_equal(spec->n_nodes, 0);
-    const struct part *part = job_main_part(core_find_job(f->core, "small"));
+    const struct part *part = job_main_part(core_find_job(f->rig.core, "small"));
     assert_true(encode_nodes(&f->arena, &part->tape, &f->encoded));
     uint8_t packed[256];
     size_t n = gradfold__v1__response__pack(&f->encoded.response, packed);
@@ -316,9 +311,9 @@ static void verdicts_written_by_hand_equal_those_of_protobuf(void **state)
                               .round = draw(),
                               .ignored = (uint32_t)draw()};
         uint8_t packed[VERDICT_BYTES_MAX], by_hand[VERDICT_BYTES_MAX];
-        assert_int_equal(
-            encode_reply(&f->arena, f->core, &reply, NULL, &f->encoded, &f->body_bytes, &f->error),
-            CODE_OK);
+        assert_int_equal(encode_reply(&f->arena, f->rig.core, &reply, NULL, &f->encoded,
+                                      &f->body_bytes, &f->error),
+                         CODE_OK);
         assert_in_range(gradfold__v1__response__get_packed_size(&f->encoded.response), 1,
                         sizeof packed);
         size_t n = gradfold__v1__response__pack(&f->encoded.response, packed);
