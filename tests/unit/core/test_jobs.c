@@ -1,4 +1,7 @@
 /* Tests core/jobs.c, part.c, part_check.c, removal.c. */
+#include <stdio.h>
+
+#include "core/part.h"
 #include "fixture.h"
 
 static struct rig_reply *create(struct fixture *f)
@@ -94,6 +97,149 @@ static void nodes_without_a_name_need_not_be_unique(void **state)
     struct fixture *f = *state;
     f->nodes[W].name = f->nodes[B].name = f->nodes[FROZEN].name = "";
     assert_code(create(f), CODE_OK);
+}
+
+static void names_and_lists_of_nodes_have_a_limit(void **state)
+{
+    struct fixture *f = *state;
+    static struct node_spec many[LIMIT_NODES + 1];
+    char name[LIMIT_NAME + 2] = "";
+    f->spec.name = memset(name, 'x', LIMIT_NAME + 1);
+    expect_refusal(f, CODE_INVALID_ARGUMENT, "the part: a name has 255 characters at most");
+    name[LIMIT_NAME] = '\0';
+    assert_code(create(f), CODE_OK);
+    f->spec.name = "wide";
+    f->spec.nodes = many;
+    f->spec.n_nodes = LIMIT_NODES + 1;
+    expect_refusal(f, CODE_RESOURCE_EXHAUSTED, "65537 nodes");
+}
+
+static void carry_and_scales_need_exact_sums(void **state)
+{
+    struct fixture *f = *state;
+    f->spec.rules.accumulation = ACCUMULATION_IN_ORDER;
+    f->spec.rules.carry = true;
+    expect_refusal(f, CODE_INVALID_ARGUMENT, "carry needs accumulation EXACT");
+    f->spec.rules.carry = false;
+    f->nodes[W].dtype = DTYPE_I8_BLOCK;
+    expect_refusal(f, CODE_INVALID_ARGUMENT, "needs accumulation EXACT");
+    f->spec.rules.accumulation = ACCUMULATION_EXACT;
+    assert_code(create(f), CODE_OK);
+}
+
+static void an_unknown_durability_is_refused(void **state)
+{
+    struct fixture *f = *state;
+    f->spec.rules.durability = 9;
+    expect_refusal(f, CODE_INVALID_ARGUMENT, "durability 9");
+}
+
+static void the_first_node_with_a_repeated_name_is_named(void **state)
+{
+    struct fixture *f = *state;
+    const char *const orders[][4] = {{"a", "b", "b", "a"}, {"b", "a", "a", "b"}};
+    struct node_spec nodes[4];
+    f->spec.nodes = nodes;
+    f->spec.n_nodes = 4;
+    for (int order = 0; order < 2; order++) {
+        for (int i = 0; i < 4; i++)
+            nodes[i] = (struct node_spec){.name = orders[order][i], .dtype = DTYPE_F32};
+        expect_refusal(f, CODE_INVALID_ARGUMENT, "nodes 0 and 3");
+    }
+}
+
+static void an_auxiliary_node_differs_from_a_gradient(void **state)
+{
+    struct fixture *f = *state;
+    f->nodes[B].auxiliary = true;
+    assert_code(create(f), CODE_OK);
+    f->nodes[B].auxiliary = false;
+    expect_refusal(f, CODE_ALREADY_EXISTS, "node 1: auxiliary is true");
+    f->nodes[W].auxiliary = true;
+    expect_refusal(f, CODE_ALREADY_EXISTS, "node 0: auxiliary is false");
+}
+
+/* Returns the name of the job's main part afterwards. */
+static const char *add_part(struct fixture *f, const char *name, uint32_t number, bool helper)
+{
+    f->spec.name = name;
+    f->spec.number = number;
+    f->spec.helper = helper;
+    assert_code(create(f), CODE_OK);
+    return job_main_part(core_find_job(f->rig.core, "job"))->name;
+}
+
+static void the_main_part_has_the_lowest_number_and_is_no_helper(void **state)
+{
+    struct fixture *f = *state;
+    assert_string_equal(add_part(f, "state", 0, true), "state");
+    assert_string_equal(add_part(f, "second", 2, false), "second");
+    assert_string_equal(add_part(f, "first", 1, false), "first");
+    assert_string_equal(add_part(f, "third", 3, false), "first");
+    assert_string_equal(add_part(f, "log", 0, true), "first");
+}
+
+static struct rig_reply *delete_part(struct fixture *f, const char *name)
+{
+    struct event event = {.kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "job"};
+    event.part = name;
+    rig_step(&f->rig, event);
+    return rig_last(&f->rig);
+}
+
+static void deleting_a_part_leaves_the_others(void **state)
+{
+    struct fixture *f = *state;
+    add_part(f, "first", 1, false);
+    add_part(f, "second", 2, false);
+    assert_code(delete_part(f, "first"), CODE_OK);
+    assert_string_equal(job_main_part(core_find_job(f->rig.core, "job"))->name, "second");
+    assert_code(delete_part(f, "first"), CODE_NOT_FOUND);
+    assert_non_null(strstr(rig_last(&f->rig)->error.message, "has no part 'first'"));
+    assert_code(delete_part(f, "second"), CODE_OK);
+    assert_null(core_find_job(f->rig.core, "job"));
+}
+
+static void a_job_has_a_bounded_number_of_parts(void **state)
+{
+    struct fixture *f = *state;
+    char name[16];
+    f->spec.name = name;
+    for (int i = 0; i < LIMIT_PARTS; i++) {
+        snprintf(name, sizeof name, "%d", i);
+        assert_code(create(f), CODE_OK);
+    }
+    f->spec.name = "more";
+    expect_refusal(f, CODE_RESOURCE_EXHAUSTED, "1024 parts");
+}
+
+/* Creates jobs until one is refused. Returns their number. */
+static int create_jobs(struct fixture *f, const char *prefix)
+{
+    char name[16];
+    int n = -1;
+    f->spec.job = name;
+    do
+        snprintf(name, sizeof name, "%s%d", prefix, ++n);
+    while (create(f)->error.code == CODE_OK);
+    f->spec.job = "job";
+    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
+    return n;
+}
+
+static void a_token_leaves_jobs_for_others_and_an_ended_job_makes_room(void **state)
+{
+    struct fixture *f = *state;
+    f->rig.peers[0].scope = (struct scope){"a", 1};
+    assert_int_equal(create_jobs(f, "a"), SHARE_OF(LIMIT_JOBS));
+    assert_non_null(strstr(rig_last(&f->rig)->error.message, "the jobs of this token"));
+    f->rig.peers[0].scope.n = 0;
+    assert_int_equal(create_jobs(f, "b"), LIMIT_JOBS - SHARE_OF(LIMIT_JOBS));
+    expect_refusal(f, CODE_RESOURCE_EXHAUSTED, "4096 jobs exist already");
+    rig_advance(&f->rig, 1);
+    rig_end(&f->rig, 0, "b0");
+    assert_code(create(f), CODE_OK);
+    assert_null(core_find_job(f->rig.core, "b0"));
 }
 
 /* 240 kB; the results budget has room for three rounds of one such job. */
@@ -222,6 +368,15 @@ int main(void)
         TEST(another_spec_is_refused_and_the_first_difference_named),
         TEST(each_rule_of_a_spec_is_checked),
         TEST(nodes_without_a_name_need_not_be_unique),
+        TEST(names_and_lists_of_nodes_have_a_limit),
+        TEST(carry_and_scales_need_exact_sums),
+        TEST(an_unknown_durability_is_refused),
+        TEST(the_first_node_with_a_repeated_name_is_named),
+        TEST(an_auxiliary_node_differs_from_a_gradient),
+        TEST(the_main_part_has_the_lowest_number_and_is_no_helper),
+        TEST(deleting_a_part_leaves_the_others),
+        TEST(a_job_has_a_bounded_number_of_parts),
+        TEST(a_token_leaves_jobs_for_others_and_an_ended_job_makes_room),
         TEST(results_are_reserved_so_that_jobs_do_not_starve_each_other),
         TEST(a_job_without_contributions_reserves_no_results),
         TEST(deleting_answers_everybody_who_waits_for_the_job),

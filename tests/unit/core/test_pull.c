@@ -19,6 +19,28 @@ static struct rig_reply *pull(struct fixture *f, const struct pull_offer *ask)
     return f->rig.n_replies == 0 ? NULL : rig_last(&f->rig);
 }
 
+static void a_pull_skips_only_bytes_of_the_same_sums(void **state)
+{
+    struct fixture *f = *state;
+    const uint64_t node = W;
+    struct pull_offer ask = {.job = "job", .nodes = &node, .n_nodes = 1};
+    push_w(f, 0, 0, 1, true);
+    push_w(f, 1, 0, 2, true);
+    f->rig.hold_bodies = true;
+    pull(f, &ask);
+    ask.origin = pull_origin(f->rig.viewed[0]);
+    ask.skip = 16;
+    pull(f, &ask);
+    assert_int_equal(f->rig.viewed[1]->skip, 16);
+    ask.skip = 17; /* more than the node has */
+    pull(f, &ask);
+    assert_int_equal(f->rig.viewed[2]->skip, 0);
+    ask.skip = 16;
+    ask.origin++;
+    pull(f, &ask);
+    assert_int_equal(f->rig.viewed[3]->skip, 0);
+}
+
 static void a_pull_waits_for_the_close(void **state)
 {
     struct fixture *f = *state;
@@ -205,6 +227,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         TEST(a_pull_waits_for_the_close),
         TEST(a_pull_that_waits_too_long_is_told),
+        TEST(a_pull_skips_only_bytes_of_the_same_sums),
         TEST(a_node_with_all_it_expects_can_be_pulled_in_the_open_round),
         TEST(frozen_nodes_are_zero_at_any_time),
         TEST(unknown_nodes_and_jobs),

@@ -215,10 +215,37 @@ static void a_push_has_a_bounded_number_of_tensors(void **state)
     free(many);
 }
 
+/* Long lists are hashed in pieces, and their memory is in a budget. */
+static void a_retry_with_thousands_of_tensors_is_compared_with_the_push(void **state)
+{
+    enum {
+        MANY = 8000
+    };
+    struct fixture *f = *state;
+    static const uint64_t one[] = {1};
+    static struct contribution many[MANY];
+    static const float body[4 * MANY];
+    struct push_offer *offer = offer_w(0, 1, false);
+    for (int i = 0; i < MANY; i++)
+        many[i] = offer->contributions[0];
+    many[MANY - 1] = (struct contribution){.node = FROZEN, .dtype = DTYPE_F32, .shape = one};
+    offer->contributions = many;
+    offer->n_contributions = MANY;
+    offer->body_bytes = sizeof body - 3 * sizeof(float);
+    rig_push(&f->rig, 0, offer, body);
+    assert_int_equal(rig_last(&f->rig)->verdict, VERDICT_ACCEPTED);
+    rig_push(&f->rig, 0, offer, body);
+    assert_int_equal(rig_last(&f->rig)->verdict, VERDICT_DUPLICATE);
+    many[MANY - 1].ndim = 1; /* the same bytes in another shape */
+    rig_push(&f->rig, 0, offer, body);
+    assert_code(rig_last(&f->rig), CODE_CONFLICT);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         TEST(a_push_has_a_bounded_number_of_tensors),
+        TEST(a_retry_with_thousands_of_tensors_is_compared_with_the_push),
         TEST(rules_are_checked_in_the_order_of_the_wire),
         TEST(frozen_nodes_are_ignored_and_counted_even_with_a_wrong_shape),
         TEST(one_bad_value_discards_the_whole_push),

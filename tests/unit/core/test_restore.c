@@ -403,6 +403,37 @@ static void records_that_contradict_each_other_are_refused(void **state)
     expect_refusal(f, &push, "the end of its round");
 }
 
+static void a_job_that_has_ended_stays_so_until_a_push_comes(void **state)
+{
+    struct fixture *f = *state;
+    rig_advance(&f->rig, 1);
+    rig_end(&f->rig, 0, "job");
+    rig_end(&f->rig, 0, "job");
+    restart(f);
+    assert_int_not_equal(core_find_job(f->rig.core, "job")->ended_ms, 0);
+    push_w(f, 0, 1, 1, false);
+    restart(f);
+    assert_int_equal(core_find_job(f->rig.core, "job")->ended_ms, 0);
+}
+
+static void pushes_and_rests_that_the_job_cannot_have_are_refused(void **state)
+{
+    struct fixture *f = *state;
+    struct term term = {.node = W, .dtype = DTYPE_F32};
+    struct record push = {.kind = RECORD_PUSH, .part = 1, .round = 3, .push.key.worker = 2};
+    struct record rests = {.kind = RECORD_RESTS, .part = 1, .round = 3};
+    for (int round = 0; round < 3; round++)
+        rig_close(&f->rig, 0, "job", (uint64_t)round);
+    expect_refusal(f, &push, "a worker that does not exist");
+    push = (struct record){.kind = RECORD_PUSH, .part = 1, .push = {.terms = &term, .n_terms = 1}};
+    expect_refusal(f, &push, "a retired round has contributions");
+    expect_refusal(f, &rests, "do not belong to its sums"); /* the round is open */
+    rests.round = 2;
+    expect_refusal(f, &rests, "do not belong to its sums"); /* no bytes */
+    rests.sums.bytes = 16;
+    expect_refusal(f, &rests, "do not belong to its sums"); /* the job carries nothing on */
+}
+
 static void a_push_to_a_node_that_does_not_exist_is_refused(void **state)
 {
     struct fixture *f = *state;
@@ -452,6 +483,8 @@ int main(void)
         TEST(only_the_end_of_rounds_fits_a_full_store),
         TEST(a_job_in_memory_has_no_records),
         TEST(each_round_that_closes_has_room_in_the_store),
+        TEST(a_job_that_has_ended_stays_so_until_a_push_comes),
+        TEST(pushes_and_rests_that_the_job_cannot_have_are_refused),
         TEST(a_push_to_a_node_that_does_not_exist_is_refused),
         TEST(sums_of_another_job_are_refused),
         cmocka_unit_test_setup_teardown(records_that_contradict_each_other_are_refused,
