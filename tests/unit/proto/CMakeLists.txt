@@ -2,6 +2,7 @@ foreach(noun frame header scan transport)
     gradfold_test(test_proto_${noun} SOURCES test_${noun}.c LINKS proto)
 endforeach()
 target_link_options(test_proto_frame PRIVATE -Wl,--wrap=realloc)
+target_link_options(test_proto_transport PRIVATE -Wl,--wrap=readv,--wrap=recvmsg,--wrap=sendmsg)
 
 find_package(Python3 REQUIRED COMPONENTS Interpreter)
 add_test(NAME test_proto_readme

@@ -7,6 +7,7 @@
 
 #include <arpa/inet.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "proto/ip_address.h"
 #include "proto/transport.h"
@@ -58,6 +59,24 @@ static void the_socket_address_is_what_bind_wants(void **state)
     a.v6.sin6_port = htons(4711); /* as getsockname() does after bind() */
     ip_address_name(&a);
     assert_string_equal(a.text, "[::1]:4711");
+}
+
+static void a_bound_socket_gets_a_port_and_listens_only_with_a_backlog(void **state)
+{
+    (void)state;
+    struct ip_address a;
+    for (int backlog = 0; backlog < 2; backlog++) {
+        int listens;
+        socklen_t size = sizeof listens;
+        assert_true(ip_address_parse("127.0.0.1:0", &a));
+        const int fd = ip_address_bind(&a, backlog);
+        assert_int_equal(getsockopt(fd, SOL_SOCKET, SO_ACCEPTCONN, &listens, &size), 0);
+        assert_int_equal(listens, backlog);
+        assert_int_not_equal(ip_address_port(&a), 0);
+        close(fd);
+    }
+    a.any.sa_family = AF_UNSPEC; /* like IPv6 in a kernel without it */
+    assert_int_equal(ip_address_bind(&a, 0), -1);
 }
 
 static void nonsense_is_refused_and_changes_nothing(void **state)
@@ -113,6 +132,7 @@ int main(void)
         cmocka_unit_test(ipv4_and_ipv6_and_localhost_are_read),
         cmocka_unit_test(loopback_is_what_only_this_machine_reaches),
         cmocka_unit_test(the_socket_address_is_what_bind_wants),
+        cmocka_unit_test(a_bound_socket_gets_a_port_and_listens_only_with_a_backlog),
         cmocka_unit_test(nonsense_is_refused_and_changes_nothing),
     };
     return cmocka_run_group_tests_name("ip_address", tests, NULL, NULL);

@@ -20,6 +20,40 @@
 
 #include "proto/transport.h"
 
+/* The linker redirects these calls of the transports to this file. */
+ssize_t __wrap_readv(int fd, const struct iovec *buffers, int n);
+ssize_t __real_readv(int fd, const struct iovec *buffers, int n);
+ssize_t __wrap_recvmsg(int fd, struct msghdr *message, int flags);
+ssize_t __real_recvmsg(int fd, struct msghdr *message, int flags);
+ssize_t __wrap_sendmsg(int fd, const struct msghdr *message, int flags);
+ssize_t __real_sendmsg(int fd, const struct msghdr *message, int flags);
+
+static int next_errno; /* the next of these calls fails with it; 0: no call fails */
+
+static bool call_fails(void)
+{
+    if (next_errno == 0)
+        return false;
+    errno = next_errno;
+    next_errno = 0;
+    return true;
+}
+
+ssize_t __wrap_readv(int fd, const struct iovec *buffers, int n)
+{
+    return call_fails() ? -1 : __real_readv(fd, buffers, n);
+}
+
+ssize_t __wrap_recvmsg(int fd, struct msghdr *message, int flags)
+{
+    return call_fails() ? -1 : __real_recvmsg(fd, message, flags);
+}
+
+ssize_t __wrap_sendmsg(int fd, const struct msghdr *message, int flags)
+{
+    return call_fails() ? -1 : __real_sendmsg(fd, message, flags);
+}
+
 static bool is_open(int fd)
 {
     return fcntl(fd, F_GETFD) >= 0;
@@ -300,6 +334,38 @@ static void writing_to_a_closed_peer_fails(void **state)
     close(null);
 }
 
+static void a_call_that_a_signal_interrupts_is_repeated(void **state)
+{
+    struct pair *p = *state;
+    struct stream plain = stream_of(&transport_unix_server, p->far.fd);
+    next_errno = EINTR;
+    assert_int_equal(put(&p->near, "onetwo", NO_DESCRIPTOR), 6);
+    next_errno = EINTR;
+    assert_int_equal(get(&p->far, 3), 3);
+    next_errno = EINTR;
+    assert_int_equal(get(&plain, 3), 3);
+    assert_int_equal(next_errno, 0);
+}
+
+static void a_kernel_without_memory_is_like_a_full_socket(void **state)
+{
+    struct pair *p = *state;
+    next_errno = ENOBUFS;
+    assert_int_equal(put(&p->near, "one", NO_DESCRIPTOR), -EAGAIN);
+    assert_int_equal(put(&p->near, "one", NO_DESCRIPTOR), 3);
+}
+
+static void shutting_ends_one_direction_of_an_open_stream(void **state)
+{
+    struct pair *p = *state;
+    assert_int_equal(transport_unix.shut(&p->near), 0);
+    assert_int_equal(get(&p->far, 3), 0);
+    assert_int_equal(put(&p->far, "one", NO_DESCRIPTOR), 3);
+    assert_int_equal(get(&p->near, 3), 3);
+    transport_unix.close(&p->near);
+    assert_int_equal(transport_unix.shut(&p->near), -EBADF);
+}
+
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup, teardown)
 
 /* Clients on this machine need no token, so nobody else may count as local. */
@@ -341,6 +407,9 @@ int main(void)
         TEST(only_the_first_of_two_descriptors_is_received),
         TEST(a_descriptor_that_this_process_cannot_open_is_reported_as_lost),
         TEST(writing_to_a_closed_peer_fails),
+        TEST(a_call_that_a_signal_interrupts_is_repeated),
+        TEST(a_kernel_without_memory_is_like_a_full_socket),
+        TEST(shutting_ends_one_direction_of_an_open_stream),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
