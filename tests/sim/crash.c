@@ -30,6 +30,7 @@ static void cancel_items(struct sim *sim)
 
 static void kill_core(struct sim *sim)
 {
+    sim->rig.now_ms = sim->now_ms; /* the last step can be earlier */
     cancel_items(sim);
     rig_kill(&sim->rig);
     for (struct wire *w = sim->wires; w != NULL; w = w->next)
