@@ -56,6 +56,21 @@ struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared)
     return most;
 }
 
+void crowd_add_stalled(struct crowd *crowd, struct crowd_owner *owner, uint64_t bytes)
+{
+    atomic_fetch_add(&owner->stalled_bytes, bytes);
+    atomic_fetch_add(&crowd->stalled_bytes, bytes);
+}
+
+bool crowd_stalls_most(const struct crowd *crowd, const struct crowd_owner *owner)
+{
+    const uint64_t bytes = owner->stalled_bytes;
+    for (size_t i = 0; i < CROWD_OWNERS; i++)
+        if (crowd->owners[i].stalled_bytes > bytes)
+            return false;
+    return true;
+}
+
 void crowd_enter(struct crowd *crowd, struct crowd_owner *owner, struct crowd_place *place)
 {
     if (owner->n == 0)

@@ -1,11 +1,12 @@
 /* Connections by owner. If there are too many, a newcomer replaces a connection of the owner that
- * has most. So nobody can keep others out by holding many. The memory and the time for long headers
- * are divided between the owners, too.
+ * has most. So nobody can keep others out by holding many. Memory and time for long headers,
+ * socket buffers and refused bodies are divided between the owners, too.
  *
  * All functions need the core's mutex, if several threads use the crowd. */
 #pragma once
 
 #include <stdatomic.h>
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/socket.h>
@@ -22,8 +23,10 @@ struct crowd_owner {
     struct list places; /* struct crowd_place.link, from the oldest to the newest */
 
     /* Any thread can use these. */
-    atomic_uint_fast64_t header_bytes; /* memory for headers that arrive in pieces */
-    atomic_uint_fast64_t served_ns;    /* when the thread pool got its last long header */
+    atomic_uint_fast64_t header_bytes;  /* memory for headers that arrive in pieces */
+    atomic_uint_fast64_t served_ns;     /* when the thread pool got its last long header */
+    atomic_uint_fast64_t stalled_bytes; /* socket buffers of stalled connections */
+    atomic_uint_fast64_t drops_from_ms; /* when the next refused body may be read */
 };
 
 /* Empty when zeroed. */
@@ -31,6 +34,7 @@ struct crowd {
     uint64_t entered; /* connections so far */
     uint64_t seed;    /* random: nobody can choose a name that shares the entry of another owner */
     unsigned n;
+    atomic_uint_fast64_t stalled_bytes; /* of all owners; any thread can read it */
     struct crowd_owner owners[CROWD_OWNERS];
 };
 
@@ -55,6 +59,12 @@ struct crowd_owner *crowd_address(struct crowd *crowd, const struct sockaddr *ad
  * workers of one machine have time for their handshakes. The crowd must have more connections than
  * `spared`. */
 struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared);
+
+/* Adds to the stalled_bytes of owner and crowd, modulo 2^64. Needs no mutex. */
+void crowd_add_stalled(struct crowd *crowd, struct crowd_owner *owner, uint64_t bytes);
+
+/* Has no other owner more stalled_bytes? Needs no mutex. */
+bool crowd_stalls_most(const struct crowd *crowd, const struct crowd_owner *owner);
 
 void crowd_enter(struct crowd *crowd, struct crowd_owner *owner, struct crowd_place *place);
 

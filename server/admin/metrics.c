@@ -89,8 +89,11 @@ static const struct metric network_metrics[] = {
             "Connections of workers that the server accepted."),
     COUNTER(admin_numbers, connections_refused, "connections_refused",
             "Connections that the server refused or closed because of --max-connections."),
-    COUNTER(admin_numbers, connections_timed_out, "connections_timed_out",
-            "Connections closed because no data moved for --idle-timeout."),
+    COUNTER(
+        admin_numbers, connections_timed_out, "connections_timed_out",
+        "Connections closed because no data moved for --idle-timeout, or to free socket buffers."),
+    GAUGE(admin_numbers, socket_bytes, "socket_buffer_bytes",
+          "Memory in the kernel for the socket buffers of workers, measured once a second."),
     COUNTER(admin_numbers, accept_pauses, "accept_pauses",
             "Times that the server stopped accepting connections, for lack of file descriptors."),
     COUNTER(admin_numbers, requests_received, "requests_received",

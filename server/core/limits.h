@@ -101,6 +101,11 @@ enum {
  * take only a quarter of the memory for tensors meanwhile. */
 #define LOST_VIEW_MS UINT64_C(60000)
 
+/* -- Sockets: see net/throttle.c -- */
+
+#define STALLED_BYTES_MIN   (UINT64_C(64) << 20) /* the limit for buffers, with a small --memory */
+#define REFUSED_BYTES_PER_S (UINT64_C(8) << 20)  /* of the refused bodies of one token */
+
 /* -- One connection -- */
 
 #define LIMIT_OUTGOING_BYTES (UINT64_C(64) << 10) /* unsent replies; above it no request is read */

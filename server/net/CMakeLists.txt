@@ -12,6 +12,7 @@ gradfold_layer(net
         sender.c
         sharing.c
         socket.c
+        throttle.c
         ticket.c
         unix_file.c
         views.c

@@ -12,7 +12,8 @@
  *      complete and written, the core gets an event.
  *    - INTAKE_REFUSED: the push was refused while its body was being received. Staging is
  *      returned.
- *    - INTAKE_NONE, drop_body: the push was refused at once. The body is read and dropped.
+ *    - INTAKE_NONE, drop_body: the push was refused at once. The body is read and dropped,
+ *      perhaps after a pause (throttle.c).
  * 5. flush: the responses of the core (replies.c) are sent.
  *
  * How a connection ends:
@@ -139,6 +140,7 @@ static bool read_header(struct connection *c)
     counter_add(&c->net->config.counters->requests_received, 1);
     c->turn_bytes += REQUEST_COST;
     c->body_left = c->reader.prefix.body_bytes;
+    atomic_store_explicit(&c->lacked_room, false, memory_order_relaxed);
     c->reads_header = !incoming_handle(c);
     if (!c->reads_header && c->header_bytes > 0)
         release_header(c);
@@ -231,7 +233,8 @@ static bool wants_bytes(struct connection *c)
     if (c->state != CONNECTION_OPEN)
         return c->state == CONNECTION_GOODBYE;
     if (c->intake == INTAKE_NONE)
-        return !c->reads_header && (c->body_left > 0 || !sender_full(&c->sender));
+        return !c->reads_header &&
+               (c->body_left > 0 ? throttle_may_drop(c) : !sender_full(&c->sender));
     return c->intake == INTAKE_GRANTED && c->body_left > 0;
 }
 
@@ -395,6 +398,7 @@ static void connection_close(struct connection *c)
     list_remove(&c->passing);
     sender_drop(&c->sender);
     return_pulls(c);
+    throttle_forget(c);
     socket_close(&c->socket, connection_on_closed);
 }
 
@@ -585,6 +589,7 @@ void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
     if (c->state == CONNECTION_CLOSED)
         return;
     check_progress(c, now_ms, hurry);
+    throttle_sweep(c, now_ms);
     heartbeat_sweep(c, now_ms);
     handshake_sweep(c, now_ms);
     authorize_sweep(c);
@@ -645,7 +650,7 @@ bool connection_open(struct connection *c)
     if (c->socket.stream.transport == &transport_tcp)
         tcp_set_options(c->socket.stream.fd);
     c->socket.poll.data = c;
-    c->opened_ms = uv_now(net->loop);
+    c->opened_ms = c->measured.since_ms = uv_now(net->loop);
     list_append(&net->connections, &c->link);
     connection_set_dirty(c);
     return true;

@@ -1,8 +1,8 @@
 /* What the files of this folder share: a loop's net, and a connection.
  *
  * The files call each other in one direction:
- * net.c → listener.c → connection.c → incoming.c → handshake.c, heartbeat.c, sharing.c →
- * replies.c → sender.c, views.c, socket.c.
+ * net.c → listener.c → connection.c → incoming.c → handshake.c, heartbeat.c, sharing.c,
+ * throttle.c → replies.c → sender.c, views.c, socket.c.
  * The lower files note in the connection what happened, and call connection_set_dirty().
  * connection_turn() acts on the notes. */
 #pragma once
@@ -128,6 +128,12 @@ struct connection {
     bool reads_header;        /* the thread pool reads a long header, or will */
     struct list long_header;  /* net.long_headers.waiting */
     struct pace receiving;
+    _Atomic bool lacked_room; /* the current push got RESOURCE_EXHAUSTED; noted by any loop */
+
+    /* The socket's buffers in the kernel; see throttle.c. */
+    struct pace measured;   /* time of the last measurement, and bytes moved in both directions */
+    uint64_t socket_bytes;  /* memory of the buffers at the last measurement */
+    uint64_t stalled_bytes; /* socket_bytes if they count for the owner's limit, else 0 */
 
     /* Writing. */
     struct sender sender;
@@ -239,6 +245,17 @@ uint32_t heartbeat_ms(const struct connection *connection);
 
 /* Sends a Heartbeat if it is time. */
 void heartbeat_sweep(struct connection *connection, uint64_t now_ms);
+
+/* -- throttle.c -- */
+
+/* May the rest of a refused body be read now? If not, the connection gets a turn when it may. */
+bool throttle_may_drop(struct connection *connection);
+
+/* Measures the socket's buffers, and notes that the connection must close if they hold too much. */
+void throttle_sweep(struct connection *connection, uint64_t now_ms);
+
+/* Takes the socket's buffers out of the accounts. */
+void throttle_forget(struct connection *connection);
 
 /* -- ticket.c -- */
 

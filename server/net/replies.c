@@ -287,6 +287,8 @@ bool net_reply(struct net *here, const struct reply *reply)
     struct send_queue *queue = c->net == here ? &c->sender.queue : &c->mail;
     struct error error;
     wait_for_records(c, queue, reply);
+    if (reply->request == EVENT_PUSH && reply->error.code == CODE_RESOURCE_EXHAUSTED)
+        c->lacked_room = true;
     enum code code = reply->error.code == CODE_OK ? queue_result(c, queue, reply, &error)
                                                   : queue_refusal(c, queue, reply, &error);
     if (code != CODE_OK && has_effect(reply))

@@ -2,6 +2,7 @@
  * libuv keeps polling until a byte comes. That saves two system calls. */
 #include "net/socket.h"
 
+#include <linux/sock_diag.h>
 #include <stdio.h>
 
 #include "base/list.h"
@@ -49,6 +50,21 @@ int socket_want(struct socket *s, bool readable, bool writable)
     bool more = (s->wanted & ~s->polled) != 0;
     bool unwritable = (s->polled & ~s->wanted & UV_WRITABLE) != 0;
     return more || unwritable ? set_poll(s) : 0;
+}
+
+uint64_t socket_buffer_bytes(const struct socket *s)
+{
+    uint32_t bytes[SK_MEMINFO_VARS] = {0};
+    if (getsockopt(s->stream.fd, SOL_SOCKET, SO_MEMINFO, bytes, &(socklen_t){sizeof bytes}) != 0)
+        return 0;
+    const uint64_t tcp = bytes[SK_MEMINFO_WMEM_QUEUED], local = bytes[SK_MEMINFO_WMEM_ALLOC];
+    return bytes[SK_MEMINFO_RMEM_ALLOC] + (tcp > local ? tcp : local);
+}
+
+void socket_reset_at_close(const struct socket *s)
+{
+    const struct linger at_once = {.l_onoff = 1, .l_linger = 0};
+    setsockopt(s->stream.fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof at_once);
 }
 
 void socket_close(struct socket *s, uv_close_cb closed)

@@ -272,6 +272,7 @@ static void divide_memory(struct server_options *o, uint64_t given, uint64_t mac
     o->accumulator_bytes = 2 * sixteenth;
     o->job_bytes = lists;
     o->connection_bytes = lists;
+    o->stalled_bytes = lists < STALLED_BYTES_MIN ? STALLED_BYTES_MIN : lists; /* extra, too */
 }
 
 /* The number that was given, else one for each CPU. */
