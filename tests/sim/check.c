@@ -102,18 +102,22 @@ static void check_quiet(struct sim *sim, const struct core_stats *s)
     }
 }
 
-/* True if each job with a waiting push has less staging than another one, and the wait will end. */
+/* True if each job with a waiting push has less staging than another one, and the wait will end.
+ * With tokens, one such job is enough: pushes beyond their share wait behind it. */
 static bool wait_for_other_jobs(const struct sim *sim)
 {
     uint64_t most = 0;
     uint64_t most_waiting = 0;
+    uint64_t least_waiting = UINT64_MAX;
     for (const struct job *job = NULL; (job = core_next_job(sim->rig.core, job)) != NULL;)
         for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;) {
             most = MAX(most, job->staged_bytes);
-            if (!list_empty(&part->waiting))
-                most_waiting = MAX(most_waiting, job->staged_bytes);
+            if (list_empty(&part->waiting))
+                continue;
+            most_waiting = MAX(most_waiting, job->staged_bytes);
+            least_waiting = MIN(least_waiting, job->staged_bytes);
         }
-    return most_waiting < most &&
+    return (sim->plan.tokens ? least_waiting : most_waiting) < most &&
            sim->update.wake_at_ms <= sim->now_ms + sim->plan.config.late_worker_ms;
 }
 

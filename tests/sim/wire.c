@@ -30,6 +30,8 @@ struct wire *wire_open(struct sim *sim, struct worker *worker)
     w->peer = calloc(1, sizeof *w->peer);
     must(w->peer != NULL);
     peer_init(w->peer);
+    if (worker != NULL && sim->plan.tokens)
+        w->peer->scope = (struct scope){worker->job->name, strlen(worker->job->name) + 1};
     w->worker = worker;
     w->number = ++sim->n_wires;
     w->next = sim->wires;
