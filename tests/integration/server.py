@@ -1,5 +1,6 @@
 """Starts a gradfoldd on free ports, waits for conditions, and stops it."""
 
+import contextlib
 import functools
 import os
 import signal
@@ -128,6 +129,16 @@ class Server:
         with open(f"/proc/{self.process.pid}/statm", encoding="ascii") as file:
             resident = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
         return resident // 3 if has_thread_sanitizer(binary()) else resident
+
+    @contextlib.contextmanager
+    def paused(self):
+        """No thread of the server runs during the block."""
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
 
     def terminate(self):
         self.stopping = True

@@ -7,7 +7,8 @@ import socket
 import struct
 
 import pytest
-from server import wait_until
+from conftest import die_with_the_tests
+from server import Server, wait_until
 from test_examples import run_all
 
 PROGRAM = """
@@ -24,7 +25,7 @@ for step in opt.steps(20):
     opt.step()
     if sys.argv[2] == "killed" and first == 0 and step == 10 and opt.rank == 0:
         os.kill(os.getpid(), signal.SIGKILL)
-print("worker", opt.rank, "began at", first, "with", opt._client.address)
+os.write(1, f"worker {opt.rank} began at {first} with {opt._client.address}\\n".encode())
 """
 
 
@@ -34,6 +35,20 @@ def server_process(path):
         client.connect(path)
         found = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     return struct.unpack("3i", found)[0]
+
+
+def test_a_slow_server_of_the_training_gets_no_second_one(tmp_path, monkeypatch):
+    local = pytest.importorskip("gradfold.torch._local")
+    monkeypatch.setattr(local, "DEFAULT_ADDRESS", "127.0.0.1:1")
+    monkeypatch.setattr(local, "_private_folder", lambda: str(tmp_path))
+    monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"])
+    started = []
+    monkeypatch.setattr(local, "_start", lambda _, __, path: started.append(path))
+    address = local.choose_server(None, "job", 1)
+    with Server("--unix", started[0], preexec=die_with_the_tests) as server:
+        with server.paused():
+            assert local.choose_server(None, "job", 1) == address and len(started) == 1
+    assert local.choose_server(None, "job", 1) == address and len(started) == 2
 
 
 @pytest.mark.training

@@ -4,6 +4,7 @@ import copy
 import json
 import random
 import threading
+import time
 
 import numpy as np
 import pytest
@@ -36,7 +37,7 @@ def linear(seed=0):
 
 def wrap(address, name, model, rank=0, world_size=1, lr=0.5, **options):
     inner = torch.optim.SGD(model.parameters(), lr=lr)
-    options = {"timeout": 20, **options}
+    options = {"timeout": 20 * SCALE, **options}
     return gt.DistributedOptimizer(inner, model, address, rank=rank, world_size=world_size,
                                    job=name, **options)
 
@@ -228,7 +229,7 @@ def test_a_scheduler_that_is_not_sent_does_not_stop_the_start(address, name):
         inner = torch.optim.SGD(model.parameters(), lr=0.01)
         torch.optim.lr_scheduler.StepLR(inner, 2)
         with gt.DistributedOptimizer(inner, model, address, rank=rank, world_size=2, job=name,
-                                     timeout=20) as opt:
+                                     timeout=20 * SCALE) as opt:
             loss_of(model, batch(rank)).backward()
             opt.step()
             return opt.round
@@ -350,7 +351,7 @@ def test_a_missing_worker_is_named_and_the_step_can_be_repeated(address, name):
                 opt._servers.timeout = 0.3
                 with pytest.raises(gradfold.DeadlineExceeded, match="for worker 1: slow, dead"):
                     loss_of(model, batch(0)).backward()
-                opt._servers.timeout = 20
+                opt._servers.timeout = 20 * SCALE
                 told.set()
             else:
                 told.wait()
@@ -361,9 +362,25 @@ def test_a_missing_worker_is_named_and_the_step_can_be_repeated(address, name):
     assert same(*run_workers(2, work))
 
 
-def test_the_start_waits_for_all_and_says_for_whom(address, name):
+def test_another_number_of_workers_waits_until_a_slow_run_counts_as_dead(address, name,
+                                                                         monkeypatch):
+    """A run counts as alive for twice the time of its last step."""
+    def work(rank):
+        model = linear()
+        opt = wrap(address, name, model, rank, 2)
+        time.sleep(0.7)
+        loss_of(model, batch(rank)).backward()
+        opt.close(complete=False)
+
+    run_workers(2, work)
+    monkeypatch.setattr(gt._rendezvous, "_SECONDS", 0.2)
+    wrap(address, name, linear()).close()
+
+
+def test_the_start_waits_for_all_and_says_for_whom(address, name, monkeypatch):
+    monkeypatch.setattr(gt._rendezvous, "_SECONDS", 0.05)  # a round must end before the timeout
     with pytest.raises(gradfold.DeadlineExceeded, match="for workers 1, 2: slow, dead"):
-        wrap(address, name, linear(), 0, 3, timeout=1.5)
+        wrap(address, name, linear(), 0, 3, timeout=3)
 
 
 @pytest.mark.filterwarnings("ignore:.*GradScaler")  # PyTorch 2 has another name for it

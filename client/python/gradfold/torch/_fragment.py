@@ -489,6 +489,7 @@ class Fragment:
                 del surroundings["buffers"]  # buffers never change, and masks can be large
                 self._surroundings.store(number, pack(surroundings))
             if number % self._options.state_every == 0 and not self.done:
+                self._states.finish()  # without this version, new workers may find only old ones
                 self._states.store(number, self._pack())
         news, self._news = self._news, None
         return news

@@ -17,6 +17,7 @@ import sysconfig
 import tempfile
 import time
 from pathlib import Path
+from socket import AF_UNIX, socket as Socket
 from typing import Iterator, Optional
 
 from .. import errors
@@ -45,7 +46,7 @@ def choose_server(address: Optional[str], job: str, world_size: int) -> Optional
     name = hashlib.sha256((run_name(world_size) or job).encode()).hexdigest()[:16]
     socket = os.path.join(folder, name)
     with _lock(folder):
-        if os.path.exists(socket) and _answers(f"unix:{socket}"):
+        if _listens(socket):
             return f"unix:{socket}"
         if _answers(DEFAULT_ADDRESS):
             return None
@@ -73,6 +74,12 @@ def _lock(folder: str) -> Iterator[None]:
             yield
         finally:
             fcntl.flock(file, fcntl.LOCK_UN)  # a fork may have the file, too
+
+
+def _listens(path: str) -> bool:
+    """Returns True if a server has this Unix socket, also if it is too busy to answer."""
+    with Socket(AF_UNIX) as probe:
+        return probe.connect_ex(path) == 0
 
 
 def _answers(address: str) -> bool:

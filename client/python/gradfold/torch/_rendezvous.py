@@ -160,7 +160,8 @@ class Rendezvous:
             self._other_size_since = 0.0
             return job
         now, latest = time.monotonic(), job.rounds[-1]
-        self._other_size_since = self._other_size_since or now
+        if busy or not self._other_size_since:  # a busy run makes steps, or soon counts as dead
+            self._other_size_since = now
         if not busy and not latest.final_workers and latest.age > _SECONDS:
             self._client.delete_job(self._part, CALL_SECONDS)  # no worker uses the table
         elif now > self._other_size_since + 3 * _SECONDS:
