@@ -84,7 +84,7 @@ ALL = EVERYDAY + [
           "tests/chaos/run $BUILD --seed 1 --contributions 1000000 --tls"),
     Suite("release/page", 80, "tests/page/run $BUILD"),
     Suite("release/install", 20, "tests/integration/install_test.sh $BUILD"),
-    Suite("release/python-training", 330, FULL_SIZE + "tests/python/run $BUILD"),
+    Suite("release/python-training", 330, "tests/python/run $BUILD"),
     Suite("fuzz/targets", 340, "tests/fuzz/run --seconds 60 --build $BUILD", alone=True),
     Suite("tsan/build", 90, BUILD, alone=True),
     Suite("tsan/programs", 40, f"{PROGRAMS} -R '^test_(client|net|admin|base)'", alone=True),

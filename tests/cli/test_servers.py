@@ -6,7 +6,7 @@ import subprocess
 import urllib.error
 import urllib.request
 
-from server import Server
+from server import Server, wait_until
 from tool import DONE, NOBODY, SECONDS, UNREACHABLE, USAGE, Case, binary, node
 
 
@@ -126,10 +126,12 @@ class Several(Case):
                           if one["name"] == self.wide and not one["helper"]}, parts)
         for job in self.jobs:
             self.assertEqual([get(f"/v1/jobs/{job}")[key] for key in ("name", "part")], [job, ""])
+        wait_until(lambda: len(get(f"/v1/jobs/{self.wide}/rounds")["rounds"]) == 3, "closed rounds")
         history = get(f"/v1/jobs/{self.wide}/rounds")
         self.assertEqual({(one["number"], one["part"]) for one in history["rounds"]}, parts)
         push(2, "part-2")
-        [news] = get(f"/v1/jobs/{self.wide}/rounds?after={history['last']}")["rounds"]
+        [news] = wait_until(
+            lambda: get(f"/v1/jobs/{self.wide}/rounds?after={history['last']}")["rounds"], "news")
         self.assertEqual((news["part"], news["round"]), ("part-2", 1))
         for path, headers, status in (("/v1/jobs/nothing", {}, 404), ("/other", {}, 404),
                                       ("/v1/jobs", {"Host": "evil.example"}, 421)):

@@ -121,7 +121,8 @@ class Status(Case):
         job = self.create([node("a", "f32", [1])], world_size=2)
         for worker in range(2):
             self.push(job, worker)
-        self.assertRegex(self.output("status"), rf"{job} .* 0/2 .* running\n")
+        wait_until(lambda: re.search(rf"{job} .* 0/2 .* running\n", self.output("status")),
+                   "the job runs after its first round has closed")
 
     def test_a_job_that_has_ended(self):
         job = self.create([node("a", "f32", [1])], world_size=2)
@@ -156,9 +157,10 @@ class Status(Case):
         job = self.create([node("a", "f32", [1])], world_size=2, retain_rounds=3)
         for _ in range(2):
             self.run_tool("close", "-q", job)
+        wait_until(lambda: "closing" not in self.output("status", job), "both rounds are closed")
         text = self.output("status", job)
         for line in (rf"{job} +1 +4 B +2 +0/2 ",
-                     r"0  closed +0/2", r"1  (closing|closed) +0/2", r"2  open +0/2"):
+                     r"0  closed +0/2", r"1  closed +0/2", r"2  open +0/2"):
             self.assertRegex(text, line)
 
     def test_a_job_whose_workers_meet(self):

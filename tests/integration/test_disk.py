@@ -156,7 +156,7 @@ class FullDisk(Disk, ServerCase):
         sums = bytes(self.expect(pull.wait(request), OK).body)
         self.assertEqual(sums, tensor(0, [3] * LARGE, wire.BF16)[1])
         self.restart()
-        self.assertEqual(bytes(self.pull(job, wait_ms=1000).body), sums)
+        self.assertEqual(bytes(self.pull(job, wait_ms=int(wire.DEADLINE * 1000)).body), sums)
 
     def test_nothing_acknowledged_is_lost(self):
         small, large = self.vector_job(SMALL), self.vector_job(LARGE)

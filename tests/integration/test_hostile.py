@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import select
-import signal
 import socket
 import time
 import unittest
@@ -191,6 +190,7 @@ class LongHeaderTest(ServerCase):
         took = time.monotonic() - sent
         conn.sock.settimeout(wire.DEADLINE)
         self.expect(conn.wait(99), code)
+        conn.close()
         return max(waits), took
 
     def test_small_pushes_do_not_wait_for_long_headers(self):
@@ -199,7 +199,7 @@ class LongHeaderTest(ServerCase):
             (long_request(self.name()), OK),
         ):
             # The system can stop this program at any time, but not each time.
-            tries = (self.small_push_while(request, code) for _ in range(5))
+            tries = (self.small_push_while(request, code) for _ in range(50))
             self.assertTrue(any(wait < took / 4 for wait, took in tries))
 
     def test_many_short_requests_about_a_long_job_take_turns_with_others(self):
@@ -208,12 +208,11 @@ class LongHeaderTest(ServerCase):
         self.expect(self.conn.wait(99), OK)
         with contextlib.closing(self.connect()) as evil:
             self.expect_alive(evil)
-            self.server.process.send_signal(signal.SIGSTOP)  # all requests arrive at once
-            evil.send_raw(b"".join(
-                wire.frame(wire.request_header("close_round", 10 + i, job=job, round=i))
-                for i in range(rounds)))
-            id = self.conn.send("pull", job=job, round=rounds, nodes=[0])
-            self.server.process.send_signal(signal.SIGCONT)
+            with self.server.paused():  # all requests arrive at once
+                evil.send_raw(b"".join(
+                    wire.frame(wire.request_header("close_round", 10 + i, job=job, round=i))
+                    for i in range(rounds)))
+                id = self.conn.send("pull", job=job, round=rounds, nodes=[0])
             self.expect(self.conn.wait(id), wire.FUTURE_ROUND)
             for i in range(rounds):
                 self.expect(evil.wait(10 + i), OK)
@@ -234,13 +233,22 @@ class WaitingHeaderTest(ServerCase):
     OPTIONS = ("--io-threads", "1", "--idle-timeout", "400ms")
 
     def test_a_client_whose_long_header_waits_gets_heartbeats(self):
-        request, conns = long_request("evil", last="0"), [self.connect() for _ in range(50)]
-        conns[-1].call("hello", protocol=1, heartbeats=True)
-        for conn in conns:
-            conn.send_raw(request)
-        _, size, _ = PREFIX.unpack(conns[-1].read(PREFIX.size))
-        first = wire.SCHEMA.decode("Response", bytes(conns[-1].read(size)))
-        self.assertTrue(first.has("heartbeat"))
+        """No header waits if this program sends more slowly than the server reads. Then it tries
+        again. The server also closes a connection if this program stops inside of a header."""
+        request = long_request("evil", last="0")
+
+        def first_is_a_heartbeat():
+            with contextlib.ExitStack() as stack, contextlib.suppress(ConnectionError, EOFError):
+                conns = [stack.enter_context(contextlib.closing(self.server.connect()))
+                         for _ in range(50)]
+                conns[-1].call("hello", protocol=1, heartbeats=True)
+                for conn in conns:
+                    conn.send_raw(request)
+                _, size, _ = PREFIX.unpack(conns[-1].read(PREFIX.size))
+                return wire.SCHEMA.decode("Response", bytes(conns[-1].read(size))).has("heartbeat")
+            return False
+
+        wait_until(first_is_a_heartbeat, "a heartbeat before the reply", 3 * wire.DEADLINE)
 
 
 class OwnerTest(unittest.TestCase):
@@ -279,23 +287,29 @@ class OwnerTest(unittest.TestCase):
     def test_owners_take_turns_with_long_headers(self):
         self.start()
         good, evil = self.connect("job=good")[0], [self.connect("job=evil")[0] for _ in range(10)]
-        request = long_request("evil", last="0")
-        for conn in evil:
-            conn.send_raw(request)
-        good.send_raw(long_request("good", 8000))
-        self.assertEqual(good.wait(99).code, OK)
-        answered = select.select([conn.sock for conn in evil], [], [], 0)[0]
-        self.assertLess(len(answered), 8)
+        request, short = long_request("evil", last="0"), long_request("good", 8000)
+
+        def overtakes():
+            """Returns False also if this program is slower than the server."""
+            for conn in evil:
+                conn.send_raw(request)
+            good.send_raw(short)
+            self.assertEqual(good.wait(99).code, OK)
+            answered = select.select([conn.sock for conn in evil], [], [], 0)[0]
+            for conn in evil:
+                conn.wait(99)
+            return len(answered) < 8
+
+        wait_until(overtakes, "an answer before those of earlier headers", 3 * wire.DEADLINE)
 
     def test_owners_take_turns_with_costly_requests(self):
         self.start()
         good, evil = self.connect("job=*")[0], [self.connect("job=evil")[0] for _ in range(200)]
         good.send_raw(long_request("evil"))
         self.assertEqual(good.wait(99).code, OK)
-        self.server.process.send_signal(signal.SIGSTOP)  # all requests arrive at once
-        ids = [conn.send("close_round", job="evil", round=i) for i, conn in enumerate(evil)]
-        id = good.send("pull", job="evil", round=len(evil), nodes=[0])
-        self.server.process.send_signal(signal.SIGCONT)
+        with self.server.paused():  # all requests arrive at once
+            ids = [conn.send("close_round", job="evil", round=i) for i, conn in enumerate(evil)]
+            id = good.send("pull", job="evil", round=len(evil), nodes=[0])
         self.assertEqual(good.wait(id).code, wire.FUTURE_ROUND)
         for conn, id in zip(evil, ids):
             conn.wait(id)

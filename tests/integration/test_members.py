@@ -1,9 +1,9 @@
 """The description of a job names the hosts of the workers that it waits for."""
 
 import json
-import time
 
 from case import ServerCase, push_message
+from server import wait_until
 from wire import F32, OK, node
 
 
@@ -17,7 +17,9 @@ class Members(ServerCase):
                 "push", push_message(job, worker=worker, final=True)[0]).code, OK)
         self.accept(job, worker=2, final=True)
         self.accept(job, worker=0, round=1, final=True)
-        time.sleep(0.1)
-        missing = json.loads(self.server.http(f"/v1/jobs/{job}"))["missing"]
-        self.assertEqual([(m["worker"], m["host"]) for m in missing], [(1, "box-2"), (2, "")])
-        self.assertGreaterEqual(min(m["silent_ms"] for m in missing), 100)
+
+        def silent():
+            missing = json.loads(self.server.http(f"/v1/jobs/{job}"))["missing"]
+            return [(m["worker"], m["host"]) for m in missing if m["silent_ms"] >= 100]
+
+        wait_until(lambda: silent() == [(1, "box-2"), (2, "")], "two silent workers")

@@ -117,8 +117,7 @@ class Stop(unittest.TestCase):
             conns = [server.connect() for _ in range(5)]
             self.assertEqual(make_job(conns[0]), OK)
             ids = [conn.send("pull", job="job", round=0, wait_ms=LONG) for conn in conns]
-            for conn in conns:
-                self.assertTrue(conn.quiet(0.05))
+            wait_until(lambda: "\ngradfoldd_pulls_waiting 5\n" in server.http("/metrics"), "pulls")
             server.terminate()
             for conn, id in zip(conns, ids):
                 self.assertEqual(conn.wait(id).code, UNAVAILABLE)

@@ -64,6 +64,7 @@ class Systemd(unittest.TestCase):
             watched = []  # a sanitizer has a thread, too, which is no I/O loop
             for thread in threads:
                 with stuck(thread):
+                    self.forget()
                     self.told(WATCHDOG_S / 2)  # a loop that has just turned counts once more
                     self.forget()
                     if self.told(WATCHDOG_S) is None:

@@ -15,7 +15,7 @@ import urllib.request
 import exact
 import wire
 from case import push_message, tensor
-from server import Server
+from server import Server, wait_until
 from test_tls import SecureConnection, SecureServer, any_server
 from wire import F32, OK, PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNAUTHENTICATED
 
@@ -225,6 +225,7 @@ class Places(unittest.TestCase):
             self.assertEqual(many[0].call("create_job", spec=spec).code, OK)
             for conn in many[1:]:
                 conn.send("pull", job="a", nodes=[0], wait_ms=60000)
+            wait_until(lambda: server.metric("gradfoldd_pulls_waiting") == 19, "the pulls")
             self.assertEqual(connect("a")[1], RESOURCE_EXHAUSTED)
             others = [connect("b") for _ in range(5)]
             self.assertEqual([code for _, code in others], [OK] * 5)

@@ -116,6 +116,11 @@ class Page(unittest.TestCase):
         """The console has no errors. Violations of the Content-Security-Policy are errors, too."""
         self.assertEqual([entry["message"] for entry in self.browser.log("browser")], [])
 
+    def leave(self):
+        """Closes a page whose requests fail, and forgets their errors. It would go on asking."""
+        self.browser.open("about:blank")
+        self.browser.log("browser")
+
     def figure(self, name, value):
         print(f"figure: page, {name}: {value}", flush=True)
 
@@ -123,12 +128,9 @@ class Page(unittest.TestCase):
 
     def test_all_jobs_are_listed_with_their_states(self):
         self.client.create_job("idle", {"weight": np.zeros(4)}, 2)
-        self.open(text="finished")
-        jobs = dict(self.browser.run("""
-            return [...document.querySelectorAll(".jobs a")].map((link) =>
-              [link.querySelector("strong").innerText, link.innerText])"""))
-        self.assertIn("running", jobs["digits"])
-        self.assertIn("no push yet", jobs["idle"])
+        self.open()
+        for text in ("finished\n", "digits\nrunning", "idle\nno push yet"):
+            self.until_text(text, ".jobs")
 
     def test_finished_job_does_not_look_stuck(self):
         self.open("finished", text="finished")
@@ -239,11 +241,13 @@ class Page(unittest.TestCase):
                     self.until_text(name, ".jobs")
                 self.browser.run("location.hash = '#elsewhere'")
                 self.until_text("mean", "[data-is=scalars]")
+                self.expect_clean_log()
                 other.stop()
                 self.until_text("cannot get '/v1/jobs' from '{}:{}'".format(*other.admin), "header")
                 self.browser.run("location.hash = '#digits'")
                 self.until_text("running", ".state")
             finally:
+                self.leave()
                 page.terminate()
                 self.assertEqual(page.wait(), 0)
                 page.stdout.close()
@@ -262,7 +266,7 @@ class Page(unittest.TestCase):
         self.browser.run("location.hash = arguments[0]", MARKUP)
         self.until_text(MARKUP, "h1")
         self.assertIsNone(self.browser.run("return document.querySelector('mark')"))
-        self.browser.log("browser")  # there is no such job
+        self.leave()  # there is no such job
 
     def test_no_other_host_is_asked(self):
         self.browser.log("performance")

@@ -1,5 +1,6 @@
 """The usual training loops of the three optimizers, for workers that are threads of one process."""
 
+import math
 import random
 import threading
 
@@ -7,11 +8,22 @@ import torch
 from server import SCALE
 
 import gradfold.torch as gt
+from gradfold.torch import _seeds
 from gradfold.torch._parts import Parts
 
 KINDS = ("DistributedOptimizer", "ElasticOptimizer", "DiLoCo")
 draw = random.SystemRandom()  # ElasticOptimizer sets the seeds of the process
 building = threading.Lock()  # threads share the generator of random numbers
+_worker = threading.local()  # `reach` of the thread's Pace, if run_workers() has started the thread
+
+
+def _seed_between_builds(number, seed=_seeds.seed):
+    """The optimizers set the seed in each step, also while another thread builds its model."""
+    with building:
+        seed(number)
+
+
+_seeds.seed = _seed_between_builds
 
 
 def build(make, seed=0):
@@ -21,16 +33,34 @@ def build(make, seed=0):
         return make()
 
 
+class Pace:
+    """Lets workers begin each step together. Those of ElasticOptimizer do not wait for each other,
+    so a slow thread would load a later state and miss the step that a test is about."""
+
+    def __init__(self, count):
+        self._steps, self._changed = [-1] * count, threading.Condition()
+
+    def reach(self, number, step):
+        """Waits until all workers have reached the step. Infinite: this worker has ended."""
+        with self._changed:
+            self._steps[number] = step
+            self._changed.notify_all()
+            assert step == math.inf or self._changed.wait_for(
+                lambda: min(self._steps) >= step, 120 * SCALE), self._steps
+
+
 def run_workers(count, work):
     """Runs work(number) in a thread for each worker. Returns the results, or raises the first
     exception."""
-    results, failures = [None] * count, []
+    results, failures, pace = [None] * count, [], Pace(count)
 
     def body(number):
+        _worker.reach = lambda step: pace.reach(number, step)
         try:
             results[number] = work(number)
         except BaseException as failure:
             failures.append(failure)
+        pace.reach(number, math.inf)
 
     threads = [threading.Thread(target=body, args=(number,)) for number in range(count)]
     for thread in threads:
@@ -64,7 +94,7 @@ def nothing(*_):
 def train(kind, address, job, number, count, model, inner, steps, loss=loss_of, before=nothing,
           between=nothing, after=nothing, set_to_none=True, **options):
     """Trains with one of the KINDS. With ElasticOptimizer, there are `count` micro-batches, and any
-    number of processes.
+    number of processes, which begin each step together.
 
     before(step): is called before the forward pass; between(): between backward() and step();
     after(step): after step(). set_to_none: of zero_grad()"""
@@ -91,6 +121,7 @@ def train(kind, address, job, number, count, model, inner, steps, loss=loss_of, 
         with gt.ElasticOptimizer(inner, model, address, job=job, micro_batches=count,
                                  **options) as opt:
             for step in opt.steps(steps):
+                getattr(_worker, "reach", nothing)(step)
                 before(step)
                 if not set_to_none:
                     opt.zero_grad(set_to_none=False)

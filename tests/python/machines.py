@@ -89,7 +89,7 @@ class Machine:
     def is_done(self):
         """Starts the machine again after die()."""
         if any(process.exitcode for process in self.processes):
-            self.processes[0].join(1)
+            self.processes[0].join(10 * SCALE)  # the others may notice its death before we do
             if self.processes[0].exitcode != -signal.SIGKILL:
                 raise Failure(self.output())
             self.stop()

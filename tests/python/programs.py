@@ -63,11 +63,13 @@ def other_weights(opt, model, way):
         p.data.copy_(weight)
 
 
-def train_distributed(opt, model, steps, loop, delay, way):
+def train_distributed(opt, model, steps, loop, delay, way, hold):
     import torch
     for step in opt.steps(steps) if loop == "steps" else range(opt.round, steps):
         opt.zero_grad()
         with other_weights(opt, model, way):
+            if step == hold:
+                workers.wait_for_signal()
             time.sleep(delay)
             loss_of(model).backward()
         add_noise(model, torch.Generator().manual_seed(step))
@@ -87,11 +89,11 @@ def train_elastic(opt, model, steps, delay):
 
 
 def train(kind, address, job, rank, world_size, steps=20, loop="steps", closes=True, delay=0.0,
-          width=8, lr=0.05, seed=0, way=""):
+          width=8, lr=0.05, seed=0, way="", hold=None):
     """Prints "joined at STEP", "step N" for each step, and "weights HASH" at the end.
 
     loop: "steps" or "range"; closes: with a `with` block; seed: each worker adds its rank; way: of
-    other_weights()"""
+    other_weights(); hold: the step in which the worker waits for a signal"""
     import torch
     from processes import sha_of
 
@@ -106,7 +108,7 @@ def train(kind, address, job, rank, world_size, steps=20, loop="steps", closes=T
     print("joined at", opt.round)
     with opt if closes else contextlib.nullcontext():
         if kind == "DistributedOptimizer":
-            train_distributed(opt, model, steps, loop, delay, way)
+            train_distributed(opt, model, steps, loop, delay, way, hold)
         else:
             train_elastic(opt, model, steps, delay)
     print("weights", sha_of(model))

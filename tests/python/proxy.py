@@ -1,15 +1,17 @@
 """A TCP proxy that harms connections, as filters and tunnels do.
 
-cut:      it closes a connection after so many bytes of either side
-forget(): connections that exist now go on to accept bytes, and deliver none"""
+cut:      it closes a connection after so many bytes of either side, when these have arrived
+forget(): connections that exist now go on to accept bytes, and deliver none
+forgets:  it calls forget() once, after so many bytes"""
 
+import math
 import socket
 import threading
 
 
 class Proxy:
-    def __init__(self, target, cut=None):
-        self._target, self._cut = target, cut
+    def __init__(self, target, cut=math.inf, forgets=math.inf):
+        self._target, self._cut, self._forgets = target, cut, forgets
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = "{}:{}".format(*self._listener.getsockname())
         self.bytes = self.connections = 0
@@ -56,15 +58,17 @@ class Proxy:
         sent = 0
         with source:
             try:
-                while self._cut is None or sent < self._cut:
-                    data = source.recv(1 << 16)
-                    if not data:
-                        break
-                    if pair in self._forgotten:
+                while data := source.recv(1 << 16):
+                    if self.bytes >= self._forgets:
+                        self._forgets = math.inf
+                        self.forget()
+                    if pair in self._forgotten or sent >= self._cut:
                         continue
                     sent += len(data)
                     self.bytes += len(data)
                     to.sendall(data)
+                    if sent >= self._cut:  # the receiver reads all bytes, and then ends the pair
+                        to.shutdown(socket.SHUT_WR)
             except OSError:
                 pass
             if pair not in self._forgotten:

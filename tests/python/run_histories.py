@@ -6,8 +6,10 @@ Prints a line for each history: its seed, its events, and the hash of the weight
 The first line is the hash of a training without events.
 """
 
+import contextlib
 import os
 import random
+import signal
 import sys
 import time
 
@@ -35,17 +37,26 @@ class History:
         return self.workers.start(self.address, self.job, rank, WORKERS, steps=STEPS,
                                   delay=self.rng.choice([0, 0.01, 0.03]))
 
+    def send(self, rank, number):
+        """Sends a signal to a worker that has not ended."""
+        if self.running[rank].status() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.running[rank].pid, number)
+
     def accident(self):
         """Kills the server or a worker. Returns what was killed."""
-        if self.rng.random() < 0.25:
+        kills_server, rank = self.rng.random() < 0.25, self.rng.randrange(WORKERS)
+        self.send(rank, signal.SIGSTOP)  # no worker can end between this check and the accident
+        if any(f"step {STEPS - 2}\n" in worker.log() for worker in self.running):
+            self.send(rank, signal.SIGCONT)
+            return "none"  # some workers could end, and nobody would have a state for the others
+        if kills_server:
             self.server.kill()
+            self.send(rank, signal.SIGCONT)
             self.server.folder.cleanup()
             time.sleep(self.rng.uniform(0, 0.2))
             self.server = Server(listen=(self.address,), preexec=die_with_the_tests).start()
             return "server"
-        rank = self.rng.randrange(WORKERS)
-        if any(f"step {STEPS - 2}\n" in worker.log() for worker in self.running):
-            return "none"  # the others could end without it, and nobody would have a state for it
         self.running[rank].kill()
         time.sleep(self.rng.choice([0, 0, self.rng.uniform(0, 2)]))
         self.running[rank] = self.start(rank)

@@ -260,6 +260,7 @@ def test_a_round_is_closed_by_hand_and_retired(client, job):
     assert client.pull(job, None, ["weight"], timeout=math.inf).contributions == {"weight": 1}
     for number in (1, 2, 3):
         client.close_round(job, number)
+    client.pull(job, 3)  # waits until the round is closed
     with pytest.raises(gradfold.NotFound, match="round 0"):
         client.pull(job, 0)
     with pytest.raises(gradfold.FutureRound):

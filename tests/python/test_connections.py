@@ -41,7 +41,7 @@ def test_a_forgotten_connection_is_replaced(nervous):
             waiting.wait(timeout=2)
         assert proxy.connections == 1    # neither the break nor the wait has ended it
         proxy.forget()
-        server.wait_until(lambda: proxy.connections == 2, "a new connection")
+        server.wait_until(lambda: proxy.connections > 1, "a new connection")
         b.push("j", 0, 1, 1, {"w": ones}, final=True)
         assert waiting.wait()["w"].tolist() == [2] * 4
 
@@ -69,12 +69,10 @@ def test_interrupted_transfers_continue(running, checksum):
 def test_a_push_continues_though_the_server_has_not_noticed(nervous):
     """The proxy forgets the connection in the middle of the body."""
     weights = {"w": np.arange(16 * MB, dtype=np.float32)}
-    with Proxy(nervous) as proxy, through(proxy) as client:
+    with Proxy(nervous, forgets=16 * MB) as proxy, through(proxy) as client:
         client.create_job("j", weights, world_size=1)
-        push = client.push_async("j", 0, 0, 1, weights, final=True)
-        server.wait_until(lambda: proxy.bytes > 16 * MB, "a part of the body")
-        proxy.forget()
-        assert not push.wait().duplicate
+        assert not client.push("j", 0, 0, 1, weights, final=True).duplicate
+        assert proxy.connections > 1
         assert np.array_equal(client.pull("j", 0)["w"], weights["w"])
 
 

@@ -319,7 +319,12 @@ def test_a_step_goes_on_when_the_server_is_back(name, tmp_path, monkeypatch):
     first = Server(*state, preexec=die_with_the_tests).start()
     address = "{}:{}".format(*first.address)
     second = Server(*state, listen=(address,), preexec=die_with_the_tests)
-    monkeypatch.setattr(_servers, "warn", lambda *_: second.process or second.start())
+
+    def on_warning(_):
+        if first.process.returncode and not second.process:  # a slow disk causes warnings, too
+            second.start()
+
+    monkeypatch.setattr(_servers, "warn", on_warning)
     with wrap(address, name, model) as opt:
         for step in opt.steps(3):
             for number, j in enumerate(opt.mine()):

@@ -5,7 +5,6 @@ The models are random stacks of modules as other packages write them.
 
 import random
 import re
-import time
 
 import pytest
 
@@ -174,7 +173,7 @@ def test_buffers_do_not_depend_on_the_number_of_processes(address, name, attempt
 def test_diloco_names_the_buffer_that_changes(address, name, make):
     """In the first step in which the buffer changes."""
     when = draw.randrange(4)
-    model = torch.nn.Sequential(torch.nn.Linear(WIDTH, WIDTH), Constant(), make())
+    model = build(lambda: torch.nn.Sequential(torch.nn.Linear(WIDTH, WIDTH), Constant(), make()))
     names = [key for key, _ in model.named_buffers() if key[0] == "2"]
     inner = torch.optim.SGD(model.parameters(), lr=0.01)
     seen = []
@@ -303,8 +302,7 @@ def test_a_changed_attribute_is_told_once(address, name, caplog, kind, warnings)
     def work(number):
         model = torch.nn.Sequential(Longest(kind), torch.nn.Linear(WIDTH, 1))
         inner = torch.optim.SGD(model.parameters(), lr=1e-9)
-        train("ElasticOptimizer", address, name, number, 2, model, inner, 10,
-              before=lambda step: time.sleep(0.01))
+        train("ElasticOptimizer", address, name, number, 2, model, inner, 10)
 
     run_workers(2, work)
     told = [text for text in caplog.messages if "changes the attribute 0.seen" in text]

@@ -26,9 +26,10 @@ def start(address, job, lr=0.1, grace=0.1, **options):
     return model, inner, schedule, outer
 
 
-def test_a_new_machine_goes_on_where_the_others_are(address, name):
+def test_a_new_machine_goes_on_where_the_others_are(address, name, monkeypatch):
     """It joins in the middle of a round. Before, the others have changed a frozen weight, as it
     happens when an adapter is merged. After its first round, its schedule is theirs, too."""
+    monkeypatch.setattr(gt._fragment, "_JOIN_SECONDS", 60 * SCALE)
     merge, late, rounds = 1, draw.randint(2, 6), 10
     place = EVERY * late + draw.randrange(EVERY)
     ready, joined = threading.Barrier(3, timeout=60 * SCALE), threading.Event()
@@ -37,7 +38,7 @@ def test_a_new_machine_goes_on_where_the_others_are(address, name):
         if number == 2:
             ready.wait()
         model, inner, schedule, outer = start(address, name, rounds=rounds, min_workers=2,
-                                              grace=10 * SCALE)
+                                              grace=60 * SCALE)
         seen, steps = {}, 0
         with outer:
             if number == 2:

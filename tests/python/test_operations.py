@@ -165,8 +165,8 @@ def test_an_interrupt_gets_through(client, job, what):
              "wait_any": lambda: gradfold.wait_any([operation])}
     started = time.monotonic()
     try:
-        signal.setitimer(signal.ITIMER_REAL, 0.05)
         with pytest.raises(Interrupted):
+            signal.setitimer(signal.ITIMER_REAL, 0.05)
             calls[what]()
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)

@@ -48,10 +48,11 @@ def test_a_restarted_worker_draws_the_same_random_numbers(workers, address, name
     """Each worker has another seed, but the optimizer draws equal numbers on all of them."""
     undisturbed = {w.weights() for w in start_all(workers, address, name, loop=loop)}
     assert len(undisturbed) == 1
-    both = start_all(workers, address, name, loop=loop, delay=0.03)
-    for victim in draw.sample(range(2), 2):
-        step = draw.randint(1, 7) + joined_at(both[victim])
-        both[victim].wait_for(f"step {step}\n")
+    victims = draw.sample(range(2), 2)
+    both = [workers.start(address, name, rank, 2, kind="DistributedOptimizer", loop=loop,
+                          delay=0.03, hold=10 if rank == victims[0] else 18) for rank in range(2)]
+    for victim in victims:
+        both[victim].wait_for(f"step {draw.randint(1, 7)}\n")
         both[victim].kill()
         both[victim] = workers.start(address, name, victim, 2, kind="DistributedOptimizer",
                                      loop=loop, delay=0.03)
@@ -73,7 +74,7 @@ def test_a_training_goes_on_after_all_workers_were_killed(workers, address, clie
                                                           closes):
     """With SIGTERM, no step is lost. The weights are those of a training without interruption."""
     undisturbed = {w.weights() for w in start_all(workers, address, name, closes=closes)}
-    both = start_all(workers, address, name, closes=closes, delay=0.05)
+    both = start_all(workers, address, name, closes=closes, delay=0.05, hold=18)
     assert {joined_at(worker) for worker in both} == {0}, "the first training was complete"
     both[0].wait_for(f"step {draw.randint(2, 12)}\n")
     wait_until(lambda: any(job.open_round for _, job in Parts(name).states.describe(client)),
@@ -96,10 +97,12 @@ def test_weights_that_are_used_only_during_a_step_do_not_stay(workers, address, 
     """The workers are stopped when their weights are other ones than before and after the step."""
     options = {"loop": "steps", "way": way, "steps": 12}
     undisturbed = {w.weights() for w in start_all(workers, address, name, **options)}
-    both = start_all(workers, address, name, delay=0.05, **options)
+    step = draw.randint(4, 8)
+    both = [workers.start(address, name, rank, 2, kind="DistributedOptimizer", delay=0.05,
+                          hold=step if rank else None, **options) for rank in range(2)]
     wait_until(lambda: any(job.open_round for _, job in Parts(name).states.describe(client)),
                "a stored state")
-    both[1].wait_for(f"other weights in step {steps_of(both[1]) + draw.randint(1, 3)}\n")
+    both[1].wait_for(f"other weights in step {step}\n")
     both[1].kill()
     both[0].kill(stop)
     both = start_all(workers, address, name, **options)
@@ -109,7 +112,7 @@ def test_weights_that_are_used_only_during_a_step_do_not_stay(workers, address, 
 
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_training_goes_on_with_another_number_of_workers(workers, address, name, size):
-    both = start_all(workers, address, name, delay=0.05)
+    both = start_all(workers, address, name, delay=0.05, hold=18)
     both[0].wait_for(f"step {draw.randint(2, 12)}\n")
     for worker in both:
         worker.kill(signal.SIGTERM)
@@ -123,7 +126,7 @@ def test_a_training_goes_on_with_another_number_of_workers(workers, address, nam
     ({"width": 9}, "whose model is another one: 0"),
     ({"lr": 0.06}, "which began with another learning rate")])
 def test_another_program_does_not_go_on_with_the_old_state(workers, address, name, change, reason):
-    both = start_all(workers, address, name, delay=0.05)
+    both = start_all(workers, address, name, delay=0.05, hold=18)
     both[0].wait_for("step 3\n")
     for worker in both:
         worker.kill(signal.SIGTERM)

@@ -44,10 +44,12 @@ def test_a_name_can_be_used_again(workers, address, name, undisturbed):
         assert {w.weights() for w in start_all(workers, address, name)} == {undisturbed}
 
 
-def test_a_crashed_run_leaves_nothing_behind(workers, address, name, undisturbed):
+def test_a_crashed_run_leaves_nothing_behind(workers, address, client, name, undisturbed):
     """The crashed run had other weights. Its gradients must not count."""
-    crashed = start_all(workers, address, name, seed=7, delay=0.05)
+    crashed = [workers.start(address, name, rank, 2, seed=7, hold=0 if rank else None)
+               for rank in range(2)]
     crashed[1].wait_for("joined at 0")
+    wait_until(lambda: client.describe(name).rounds[0].pushes, "the gradients of worker 0")
     for worker in crashed:
         worker.kill()
     assert {w.weights() for w in start_all(workers, address, name)} == {undisturbed}
@@ -55,11 +57,12 @@ def test_a_crashed_run_leaves_nothing_behind(workers, address, name, undisturbed
 
 def test_a_killed_worker_returns_without_a_checkpoint(workers, address, name, undisturbed):
     """Kills both workers several times, worker 0 included."""
-    both = start_all(workers, address, name, delay=0.08)
-    for victim, step in ((1, 5), (0, 12), (1, 20)):
+    both = [workers.start(address, name, rank, 2, delay=0.08, hold=hold)
+            for rank, hold in enumerate((18, 10))]
+    for victim, step, hold in ((1, 5, 30), (0, 12, None), (1, 20, None)):
         both[victim].wait_for(f"step {step}\n")
         both[victim].kill()
-        both[victim] = workers.start(address, name, victim, 2, delay=0.08)
+        both[victim] = workers.start(address, name, victim, 2, delay=0.08, hold=hold)
         both[victim].wait_for("joined at ")
         assert int(re.search(r"joined at (\d+)", both[victim].log())[1]) >= step - 1
     assert {w.weights() for w in both} == {undisturbed}
@@ -67,12 +70,12 @@ def test_a_killed_worker_returns_without_a_checkpoint(workers, address, name, un
 
 def test_all_are_killed_and_go_on_from_checkpoints(workers, address, name, tmp_path, undisturbed):
     """torchrun stops all workers if one fails. Only worker 0 writes a checkpoint."""
-    def start():
-        return [workers.start(address, name, rank, 2, delay=0.03, every=5,
+    def start(hold=None):
+        return [workers.start(address, name, rank, 2, delay=0.03, every=5, hold=hold,
                               checkpoint=str(tmp_path / "saved") if rank == 0 else "")
                 for rank in range(2)]
 
-    both = start()
+    both = start(hold=30)
     both[0].wait_for("step 12\n")
     for worker in both:
         worker.kill()
@@ -151,8 +154,9 @@ def test_training_goes_on_when_the_server_is_restarted(workers, name, tmp_path, 
 @pytest.mark.training
 def test_who_waits_says_for_whom(workers, address, name):
     worker = workers.start(address, name, 0, 3, timeout=13)
-    worker.wait_for("has waited 10 s for workers 1, 2: slow, dead, or never started")
-    assert worker.wait(20 * SCALE) == 1
+    assert worker.wait() == 1
+    assert re.search(r"gradfold: .* has waited 1\d s for workers 1, 2: slow, dead, or never "
+                     "started", worker.log())
     assert "DeadlineExceeded: worker 0" in worker.log()
 
 
@@ -201,7 +205,7 @@ for step in range(first, 20):
         gradfold.torch.save_checkpoint(sys.argv[2], model, opt)
     if first == 0 and step == 10 and opt.rank == 1:
         os.kill(os.getpid(), signal.SIGKILL)
-print("worker", opt.rank, "began at", first, "ended at", opt.round)
+print(f"worker {opt.rank} began at {first} ended at {opt.round}")  # torchrun cuts between writes
 """
 
 

@@ -106,7 +106,11 @@ def test_a_killed_server_comes_back_with_its_jobs(servers, name, train, tmp_path
     running = [start(i) for i in range(3)]
     address = list_of(running)
 
-    steps = queue.Queue()
+    steps, restarted = queue.Queue(), threading.Event()
+
+    def at_step(_, step):
+        steps.put(step)
+        assert step < 10 or restarted.wait(100 * SCALE)  # no worker ends before the last restart
 
     def restart_all():
         """The servers must be children of this thread: they are killed when it ends."""
@@ -117,8 +121,9 @@ def test_a_killed_server_comes_back_with_its_jobs(servers, name, train, tmp_path
             running[i].kill()
             running[i].folder.cleanup()
             running[i] = start(i, listen)
+        restarted.set()
 
-    hashes = train_all(train, address, name, lambda _, step: steps.put(step), restart_all)
+    hashes = train_all(train, address, name, at_step, restart_all)
     for server in running:
         server.stop()
     assert set(hashes) == set(train_all(train, list_of(servers[:1]), name))

@@ -22,7 +22,7 @@ def unfreeze(model, opt, frozen):
 
 def add_group(model, opt, frozen):
     """Replaces the last layer, as it happens in fine-tuning."""
-    model[4] = torch.nn.Linear(4, 3)
+    model[4] = build(lambda: torch.nn.Linear(4, 3))
     opt.add_param_group({"params": list(model[4].parameters())})
 
 

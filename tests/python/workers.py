@@ -84,10 +84,17 @@ class Workers:
 
 # -- The program -----------------------------------------------------------------------------------
 
+def wait_for_signal():
+    """Keeps a worker from finishing before a slow test has killed it. Returns after SIGTERM."""
+    from gradfold.torch._stop import stop_signal
+    while not stop_signal.requested:
+        time.sleep(0.01)
+
+
 def train(address, job, rank, world_size, steps=40, delay=0.0, width=8, seed=None, lr=0.05,
-          checkpoint="", every=1, wrong_step=None, environment=None, **options):
+          checkpoint="", every=1, wrong_step=None, hold=None, environment=None, **options):
     """Prints "joined at STEP", "step N" for each step, and "weights HASH" at the end. In
-    wrong_step, the worker uses another learning rate."""
+    wrong_step, the worker uses another learning rate. In the step `hold`, it waits for a signal."""
     import torch
     from processes import sha_of
 
@@ -109,6 +116,8 @@ def train(address, job, rank, world_size, steps=40, delay=0.0, width=8, seed=Non
         print("joined at", opt.round)
         for step in range(opt.round, steps):
             data = torch.Generator().manual_seed(1000 * step + (rank or 0))
+            if step == hold:
+                wait_for_signal()
             opt.zero_grad()
             loss = (model(torch.randn(16, 6, generator=data)) - 1).square().mean()
             opt.log(loss=loss.item())
