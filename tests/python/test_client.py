@@ -1,3 +1,4 @@
+# Tests _job.py, _arrays.py, _blocks.py, errors.py.
 """Jobs, pushes, pulls and errors."""
 
 import itertools

@@ -1,3 +1,4 @@
+# Tests _checks.py, _log.py.
 """What gradfold notices about the data and the weights of the workers."""
 
 import random

@@ -1,3 +1,4 @@
+# Tests _fragment.py.
 """gradfold.torch.DiLoCo."""
 
 import os

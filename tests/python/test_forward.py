@@ -1,3 +1,4 @@
+# Tests _buffers.py, _attributes.py.
 """Models whose forward pass changes something beside the gradients.
 
 The models are random stacks of modules as other packages write them.

@@ -1,3 +1,4 @@
+# Tests _shards.py.
 """gradfold/torch/_group.py: the processes of DDP or FSDP2 are one worker."""
 
 import contextlib

@@ -1,3 +1,4 @@
+# Tests _library.py.
 """Compares the ctypes declarations with the C headers, by means of a compiled C program."""
 
 import ctypes

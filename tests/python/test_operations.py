@@ -1,3 +1,4 @@
+# Tests _operation.py, _guard.py.
 """Operations in progress: wait, cancel, close, fork and interrupt."""
 
 import gc

@@ -1,3 +1,4 @@
+# Tests build_wheel.py, _version.py.
 """Builds the wheel, and installs it without a network."""
 
 import glob

@@ -1,3 +1,4 @@
+# Tests _training.py, _begin.py.
 """A process that loads the state of a training goes on with the same bits.
 
 The oracle is the training that was not interrupted. Optimizers and schedulers are all those of the

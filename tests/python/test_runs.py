@@ -1,3 +1,4 @@
+# Tests _run.py, _rendezvous.py, _patience.py.
 """Frequent mistakes and failures with DistributedOptimizer, and what users then see. The workers
 are real processes.
 """

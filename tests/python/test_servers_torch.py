@@ -1,3 +1,4 @@
+# Tests _servers.py, _parts.py.
 """Trainings have the same weights with any number of servers."""
 
 import queue

@@ -1,3 +1,4 @@
+# Tests _checkpoint.py.
 """The state that processes send to each other, and checkpoints."""
 
 import collections

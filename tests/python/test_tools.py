@@ -1,3 +1,4 @@
+# Tests transformers.py, accelerate.py, lightning.py, _loop.py, _accumulation.py.
 """gradfold.transformers, gradfold.accelerate and gradfold.lightning, with the real libraries.
 
 The oracle is the same program without gradfold, in one process that has the batches of all."""

@@ -1,3 +1,4 @@
+# Tests _optimizer.py, _exchange.py, _wrapped.py, _model.py.
 """Tests of gradfold.torch.DistributedOptimizer. The workers are threads of one process."""
 
 import copy

@@ -1,3 +1,4 @@
+# Tests _positions.py.
 """Programs and optimizers that keep weights or gradients in two places."""
 
 import pytest

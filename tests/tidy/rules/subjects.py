@@ -1,7 +1,8 @@
-"""The tests of a C file are found by their name, or by their first line.
+"""The tests of a source file are found by their name, or by their first line.
 
-tests/unit/core/test_round.c tests server/core/round.c. A test with another name, or with more
-subjects, begins with a comment such as `Tests offer.c, core/reply.c.`
+tests/unit/core/test_round.c tests server/core/round.c, and tests/python/test_store.py tests
+_store.py. A test with another name, or with more subjects, begins with a comment such as
+`Tests offer.c, core/reply.c.`
 """
 
 import re
@@ -9,10 +10,18 @@ import re
 PRODUCT = ("server/", "client/", "proto/")
 WITHOUT_TEST = {"server/base/must.c"}   # it only ends the process
 
-_FIRST_LINE = re.compile(r"(?:/\*|#) Tests ((?:[\w/]+\.c,? ?)+)\.(?: \*/)?")
+_FIRST_LINE = re.compile(r"(?:/\*|#) Tests ((?:[\w/]+\.(?:c|py),? ?)+)\.(?: \*/)?")
+
+
+def _needs_test(source):
+    if source.path.startswith("client/python/"):
+        return source.name.endswith(".py") and source.name != "__init__.py"
+    return source.path.startswith(PRODUCT) and source.name.endswith(".c")
 
 
 def _by_name(test, files):
+    if match := re.fullmatch(r"tests/python/test_(\w+\.py)", test.path):
+        return [path for path in files if path.endswith("/_" + match[1])]
     match = re.fullmatch(r"tests/unit/(\w+)/test_(\w+\.c)", test.path)
     if not match:
         return []
@@ -21,7 +30,7 @@ def _by_name(test, files):
 
 
 def test_subjects(sources):
-    files = {s.path: s for s in sources if s.path.startswith(PRODUCT) and s.path.endswith(".c")}
+    files = {s.path: s for s in sources if _needs_test(s)}
     tested = set(WITHOUT_TEST)
     for test in (s for s in sources if s.path.startswith("tests/") and s.name.startswith("test_")):
         named = _FIRST_LINE.fullmatch(test.lines[0])
