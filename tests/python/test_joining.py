@@ -1,6 +1,7 @@
 """Machines that join a training with DiLoCo later than others, or with another checkpoint."""
 
 import threading
+import time
 
 import pytest
 
@@ -97,6 +98,20 @@ def test_the_newest_checkpoint_counts_whoever_starts_first(address, name, other)
         [(_, _, _, weights, _)] = state["fragments"]
         assert (weights == expected).all(), f"the newer one first: {order[0] is newer}"
         assert state["origins"] == newer["origins"]
+
+
+def test_others_can_push_before_the_worker_with_the_checkpoint_has_joined(address, name,
+                                                                          monkeypatch):
+    saved, begun = train(address, f"{name}-a", 1), threading.Event()
+    replace = gt._fragment.Fragment._replace
+    monkeypatch.setattr(gt._fragment.Fragment, "_replace",
+                        lambda *arguments: replace(*arguments) or time.sleep(0.5))
+
+    def work(number):
+        assert number == 0 or begun.wait(60 * SCALE)
+        return train(address, name, 2, saved if number else None, begun=begun, min_workers=2)
+
+    assert [state["origins"] for state in run_workers(2, work)] == [saved["origins"]] * 2
 
 
 def test_a_checkpoint_that_would_have_no_effect_is_refused(address, name):

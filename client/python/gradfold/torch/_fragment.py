@@ -37,7 +37,7 @@ from numpy.typing import NDArray
 from .. import errors
 from .._arrays import Array, outline
 from .._blocks import Quantized, dequantize, quantize
-from .._job import Node, Part
+from .._job import Job, Node, Part
 from .._log import warn
 from ._group import Group, everywhere
 from ._model import Slot, host_array
@@ -288,10 +288,7 @@ class Fragment:
         while True:
             version, data = self._states.first(self._pack)
             self._news = self._unpack(data)
-            self.found = self._servers.create(
-                self._part, self._nodes, _WORKERS, quorum=self._options.min_workers,
-                reduction="mean", carry=True, grace=self._options.grace,
-                retain_rounds=2 * self._options.state_every + 1)
+            self.found = self._create_run()
             made = self.found.open_round
             if self.common.round <= (self._first + made if self.origin == mine[1] else 0):
                 break
@@ -305,6 +302,11 @@ class Fragment:
         self._move()
         self._last_result = time.monotonic()
 
+    def _create_run(self) -> Job:
+        return self._servers.create(
+            self._part, self._nodes, _WORKERS, quorum=self._options.min_workers, reduction="mean",
+            carry=True, grace=self._options.grace, retain_rounds=2 * self._options.state_every + 1)
+
     def _replace(self, made: int, run: int, origin: int) -> None:
         """Lets all workers continue from the checkpoint of this one. The others have begun without
         it, but they have not made a round yet."""
@@ -317,6 +319,7 @@ class Fragment:
         old, self._run, self.origin, self._first = self._run, run, origin, self.common.round
         self._replaced = [*self._replaced, old]
         if self._states.write(self._first, self._pack()):
+            self._create_run()  # the others push to it as soon as the old run is deleted
             self._parts.runs.delete(self._client, old)
         else:  # another worker brings the same checkpoint
             time.sleep(0.1)
