@@ -23,7 +23,7 @@ struct crowd_owner {
     struct list places; /* struct crowd_place.link, from the oldest to the newest */
 
     /* Any thread can use these. */
-    atomic_uint_fast64_t header_bytes;  /* memory for headers that arrive in pieces */
+    atomic_uint_fast64_t header_bytes;  /* memory for long headers, in both directions */
     atomic_uint_fast64_t served_ns;     /* when the thread pool got its last long header */
     atomic_uint_fast64_t stalled_bytes; /* socket buffers of stalled connections */
     atomic_uint_fast64_t drops_from_ms; /* when the next refused body may be read */

@@ -326,7 +326,8 @@ static bool ensure_results(struct core *core, struct round *round)
     const bool carries = round->part->rests_bytes > 0;
     if (carries && round->results != NULL && round->rests == NULL)
         round->rests = results_new_rests(core, round->part);
-    return round->results != NULL && (!carries || round->rests != NULL);
+    round->lacks_results = round->results == NULL || (carries && round->rests == NULL);
+    return !round->lacks_results;
 }
 
 bool batch_start(struct core *core, struct update *update, struct round *round,
@@ -335,6 +336,8 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
     size_t items;
     size_t tensors;
     *started = NULL;
+    if (purpose != BATCH_EARLY && round->lacks_results && !ensure_results(core, round))
+        return false; /* every step tries again, so this must not take long */
     count_items(round, purpose, false, &items, &tensors);
     const bool all = round->part->rules.carry &&
                      (purpose == BATCH_CLOSE || purpose == BATCH_IN_PLACE) &&

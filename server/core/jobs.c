@@ -66,11 +66,11 @@ struct part *parts_need(const struct core *core, const char *job, const char *na
 }
 
 /* Memory for the sums of all rounds that the part may have at the same time. Most helpers have only
- * one round. */
+ * one round, so they reserve more with each push. But sums that carry need no push. */
 static uint64_t needed_results(const struct part *part, uint64_t round)
 {
     uint64_t results = part->rules.retain_rounds + 1; /* and the next round that closes */
-    if (part->helper && round + 1 < results)
+    if (part->helper && !part->rules.carry && round + 1 < results)
         results = round + 1;
     const uint64_t rests = part->rests_bytes == 0 ? 0 : 2 * pool_cost(part->rests_bytes);
     return results * pool_cost(part->grads_bytes) + rests;
@@ -101,10 +101,9 @@ static enum code check_results(struct core *core, const struct scope *scope,
                      need, left);
 }
 
-static uint64_t more_results(const struct round *round)
+static uint64_t more_results(const struct part *part, uint64_t round)
 {
-    const struct part *part = round->part;
-    uint64_t need = needed_results(part, round->number);
+    uint64_t need = needed_results(part, round);
     return need > part->result_bytes ? need - part->result_bytes : 0;
 }
 
@@ -120,7 +119,8 @@ enum code parts_reserve_results(struct core *core, const struct scope *scope, st
                                 struct reply *reply)
 {
     struct part *part = push->part;
-    const uint64_t more = more_results(round_open(part));
+    const uint64_t latest = push->any_round ? LIMIT_RETAIN_ROUNDS : round_open(part)->number;
+    const uint64_t more = more_results(part, latest);
     if (more > 0 && check_results(core, scope, part, more, reply) != CODE_OK)
         return reply->error.code;
     push->lacks_results = more > 0 && share_check(core, scope, part, RESOURCE_STAGING, more,
@@ -132,7 +132,7 @@ enum code parts_reserve_results(struct core *core, const struct scope *scope, st
 
 void parts_restore_results(struct core *core, const struct round *round)
 {
-    reserve_results(core, round->part, more_results(round));
+    reserve_results(core, round->part, more_results(round->part, round->number));
     if (core->results.max < core->reserved_result_bytes)
         core->results.max = core->reserved_result_bytes;
 }
@@ -295,7 +295,8 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
     struct round *round = round_need(part, ask->round, "close", error);
     if (round != round_open(part))
         return round;
-    if (record_check_room(core, part, error) != CODE_OK) {
+    if (record_check_room(core, part, error) != CODE_OK ||
+        record_charge_end(core, &event->peer->scope, round, error) != CODE_OK) {
         error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
         return NULL;
     }

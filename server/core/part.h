@@ -30,6 +30,7 @@ struct job {
     uint64_t guaranteed_bytes;    /* staging that other jobs cannot take away: see staging.c */
     uint64_t unreserved_bytes;    /* what its parts use of core.overhead beyond their reserve */
     uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
+    uint64_t pull_bytes;          /* what the pulls of the job use of core.overhead */
     uint64_t refused[CODE_COUNT]; /* number of refused requests, by code */
     char name[LIMIT_NAME + 1];
 };

@@ -3,6 +3,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "base/must.h"
 #include "core/state.h"
@@ -37,6 +38,20 @@ const struct segment *pull_segment(const struct pull *pull)
 uint64_t pull_origin(const struct pull *pull)
 {
     return pull->part->created_ms << 20 ^ pull->part->id;
+}
+
+/* A job that has ended and an expendable part are in no share, because their memory can be taken
+ * back. Sums that are still charged after their round is retired make a later round wait, which
+ * only workers may do. */
+bool pull_is_overdue(const struct pull *pull)
+{
+    const struct part *part = pull->part;
+    const bool reads_only = pull->reply.peer->reads_only;
+    const bool is_charged = pull->results != NULL && pull->results->charged;
+    if (part->deleted)
+        return reads_only || part->job->ended_ms != 0 || (part->expendable && is_charged);
+    return reads_only && is_charged &&
+           pull->number < list_entry(part->rounds.next, struct round, link)->number;
 }
 
 /* Returns how many bytes of the sums the client has already. */
@@ -80,9 +95,9 @@ void pull_end(struct core *core, struct pull *pull, bool view_lost)
     list_remove(&pull->link);
     if (pull->view && pull->results != NULL)
         results_take_back(core, pull->results, view_lost);
+    pull->part->job->pull_bytes -= pull->charged;
     results_unref(core, pull->results);
     part_unref(pull->part);
-    core->pull_bytes -= pull->charged;
     budget_discharge(&core->overhead, pull->charged);
     free(pull);
 }
@@ -260,17 +275,41 @@ static uint64_t pull_bytes(uint64_t pulls, uint64_t nodes)
     return pulls * sizeof(struct pull) + nodes * sizeof(uint32_t);
 }
 
-/* A few short pulls of a connection can always wait. The others, of all connections, get at most as
- * much memory as they leave to parts. */
+/* What the pulls of all jobs of the client's token use. A client that may push to all jobs has no
+ * share, so only the job of the pull counts. */
+static uint64_t own_pull_bytes(const struct core *core, const struct peer *peer,
+                               const struct job *asked)
+{
+    const struct scope *scope = &peer->scope;
+    uint64_t bytes = 0;
+    if (scope->n == 0 && !peer->reads_only)
+        return asked->pull_bytes;
+    list_each (link, &core->jobs) {
+        const struct job *job = list_entry(link, struct job, link);
+        bytes += strncmp(job->name, scope->job, scope->n) == 0 ? job->pull_bytes : 0;
+    }
+    return bytes;
+}
+
+/* Readers get half of a limit for waiting pulls, so that they leave room for workers. */
+static uint64_t limit_for(const struct peer *peer, uint64_t limit)
+{
+    return peer->reads_only ? limit / 2 : limit;
+}
+
+/* A few short pulls of a connection can always wait. The other pulls of a token get at most as much
+ * memory as they leave. */
 static bool charge_pull(struct core *core, const struct peer *peer, struct pull *pull)
 {
+    struct job *job = pull->part->job;
     uint64_t bytes = pull_bytes(1, pull->all ? 0 : pull->n_nodes);
     uint64_t left = budget_left(&core->overhead);
     if (pull_bytes(peer->n_pulls, peer->n_pull_nodes) + bytes <= FREE_PULL_BYTES)
         return true;
-    if (bytes > left || core->pull_bytes > left - bytes || !budget_charge(&core->overhead, bytes))
+    if (own_pull_bytes(core, peer, job) + bytes > limit_for(peer, left) ||
+        !budget_charge(&core->overhead, bytes))
         return false;
-    core->pull_bytes += bytes;
+    job->pull_bytes += bytes;
     pull->charged = bytes;
     return true;
 }
@@ -292,7 +331,8 @@ static enum code check_wait(struct core *core, const struct event *event, struct
             "cannot wait for a pull of %zu nodes: %d may wait on a connection, %" PRIu64 " do",
             pull->n_nodes, LIMIT_WAITING_PULL_NODES, event->peer->n_pull_nodes);
     pull->numbers = count_numbers(pull);
-    if (pull->part->job->waiting_numbers + pull->numbers > LIMIT_WAITING_NUMBERS)
+    if (pull->part->job->waiting_numbers + pull->numbers >
+        limit_for(event->peer, LIMIT_WAITING_NUMBERS))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "cannot wait for a pull: the waiting pulls of the job have too many "
                          "nodes and dimensions");

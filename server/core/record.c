@@ -84,12 +84,39 @@ enum code record_charge_part(struct core *core, const struct scope *scope, struc
     return is_recorded(core, part) ? charge_stored(core, scope, part, bytes, error) : CODE_OK;
 }
 
+/* A part is charged for one round that closes. But a client can end many rounds before the first of
+ * them is closed, and the store keeps room for each. True if the open round would be the third. */
+static bool is_behind(const struct part *part)
+{
+    const struct round *before = round_before(round_open(part));
+    const struct round *older = before == NULL ? NULL : round_before(before);
+    return older != NULL && older->state != ROUND_CLOSED;
+}
+
+enum code record_charge_end(struct core *core, const struct scope *scope, struct round *open,
+                            struct error *error)
+{
+    struct part *part = open->part;
+    const uint64_t end = is_recorded(core, part) ? record_room_of_end(part) : 0;
+    const uint64_t bytes[STORED_COUNT] = {[RESOURCE_LOG] = end};
+    if (!is_behind(part))
+        return CODE_OK;
+    if (share_check(core, scope, part, RESOURCE_LISTS, 0, error) != CODE_OK ||
+        charge_stored(core, scope, part, bytes, error) != CODE_OK)
+        return CODE_RESOURCE_EXHAUSTED;
+    open->stored[RESOURCE_LOG] += end;
+    return CODE_OK;
+}
+
 enum code record_charge_push(struct core *core, const struct scope *scope, struct push *push,
                              struct error *error)
 {
     if (!is_recorded(core, push->part) || push->repeats)
         return CODE_OK;
-    const uint64_t bytes[] = {[RESOURCE_LOG] = record_room_of_push(push),
+    /* A push with any_round can end a round that is not open yet. */
+    const bool ends_more = push->final && (push->any_round || is_behind(push->part));
+    const uint64_t end = ends_more ? record_room_of_end(push->part) : 0;
+    const uint64_t bytes[] = {[RESOURCE_LOG] = record_room_of_push(push) + end,
                               [RESOURCE_DISK] = core->config.store_copies ? push->body_bytes : 0};
     const enum code code = charge_stored(core, scope, push->part, bytes, error);
     if (code == CODE_OK)

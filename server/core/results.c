@@ -40,10 +40,10 @@ static void set_charged(struct results *r, bool charged)
 
 /* A part uses no more than it has reserved. So it never takes what others have reserved. But a
  * deleted part can still use the pool. */
-static bool fits_part(const struct core *core, const struct results *r)
+static bool fits_part(const struct core *core, const struct part *part, uint64_t bytes)
 {
-    return r->part->charged_bytes + pool_cost(r->bytes) <= r->part->result_bytes &&
-           pool_fits(&core->results, r->bytes);
+    return part->charged_bytes + pool_cost(bytes) <= part->result_bytes &&
+           pool_fits(&core->results, bytes);
 }
 
 static void charge_results(struct core *core, struct results *r)
@@ -150,7 +150,7 @@ struct results *results_restore(struct core *core, struct part *part, const stru
 /* Returns the results with memory of the pool, or frees them. */
 static struct results *take_from_pool(struct core *core, struct results *r)
 {
-    r->data = fits_part(core, r) ? pool_take(&core->results, r->bytes) : NULL;
+    r->data = pool_take(&core->results, r->bytes);
     if (r->data == NULL) {
         results_free(core, r);
         return NULL;
@@ -163,10 +163,11 @@ struct results *results_new(struct core *core, struct part *part)
 {
     struct results *r = take_spare(core, part);
     if (r == NULL) {
-        r = allocate_results(part, part->grads_bytes);
+        if (fits_part(core, part, part->grads_bytes))
+            r = allocate_results(part, part->grads_bytes);
         if (r == NULL)
             return NULL;
-        if (is_shared(core, part) && fits_part(core, r))
+        if (is_shared(core, part))
             take_segment(core, r);
         if (r->data == NULL) /* small, or the system cannot make a segment */
             return take_from_pool(core, r);
@@ -177,12 +178,12 @@ struct results *results_new(struct core *core, struct part *part)
 
 struct results *results_new_rests(struct core *core, struct part *part)
 {
-    struct results *r = allocate_results(part, part->rests_bytes);
-    if (r == NULL)
-        return NULL;
-    if (!fits_part(core, r))
+    if (!fits_part(core, part, part->rests_bytes))
         results_free_spare(core, part);
-    return take_from_pool(core, r);
+    if (!fits_part(core, part, part->rests_bytes))
+        return NULL;
+    struct results *r = allocate_results(part, part->rests_bytes);
+    return r == NULL ? NULL : take_from_pool(core, r);
 }
 
 void results_ref(struct results *results)
@@ -196,7 +197,7 @@ static bool keep_spare(struct core *core, struct results *r)
 {
     if (r->segment == NULL || r->view_lost || r->part->deleted || core->stopping)
         return false;
-    if (!r->charged && !fits_part(core, r))
+    if (!r->charged && !fits_part(core, r->part, r->bytes))
         return false;
     if (!r->charged) {
         core->retired_bytes -= pool_cost(r->bytes);

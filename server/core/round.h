@@ -50,6 +50,7 @@ struct round {
     struct results *rests; /* what rounding took away, until the next round closes; NULL: none */
     struct sums_copy copy; /* the sums that the store copies */
     bool storing;          /* the store copies the sums, until EVENT_STORED */
+    bool lacks_results;    /* the last fold could not begin: there was no memory for the sums */
     uint64_t fold_at_ms;   /* no fold begins earlier: the store was full */
     struct list pulls;     /* struct pull.link: waiting pulls */
     struct action action;  /* ACTION_ROUND_CLOSED */

@@ -109,8 +109,7 @@ static void close_round(struct core *core, struct update *update, struct round *
     list_append(&update->actions, &round->action.link);
     pull_answer_ready(core, update, round);
     retire_old_rounds(core, round->part, first_retained(round));
-    for (struct list *l = round->link.next; l != &round->part->rounds; l = l->next)
-        round_due(core, list_entry(l, struct round, link));
+    round_due(core, list_entry(round->link.next, struct round, link)); /* the next to close */
 }
 
 /* Returns false if the store needs no copy of the sums. in_place: of the fold that has ended. */

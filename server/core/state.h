@@ -28,7 +28,6 @@ struct core {
     struct core_config config;
     struct budget accumulators;
     struct budget overhead; /* memory of all parts for everything but tensors */
-    uint64_t pull_bytes;    /* bytes that waiting pulls use of `overhead` */
     struct pool staging;
     struct pool results;
     uint64_t retired_bytes; /* sums of retired rounds, not charged to `results` */
@@ -139,6 +138,10 @@ enum code record_charge_part(struct core *core, const struct scope *scope, struc
                              struct error *error);
 enum code record_charge_push(struct core *core, const struct scope *scope, struct push *push,
                              struct error *error);
+
+/* For a round that is closed by request. */
+MUST_USE enum code record_charge_end(struct core *core, const struct scope *scope,
+                                     struct round *open, struct error *error);
 
 /* The room for the records that end a round of the part: CLOSING, SUMS and RESTS. */
 uint64_t record_room_of_end(const struct part *part);

@@ -39,6 +39,7 @@
 #include <time.h>
 
 #include "core/limits.h"
+#include "core/pulls.h"
 #include "net/handshake.h"
 #include "net/sharing.h"
 
@@ -583,12 +584,30 @@ static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
     c->must_close = true;
 }
 
+/* A body can be as long as the client wants, and keeps its sums. So its speed is not enough. */
+static void check_bodies(struct connection *c)
+{
+    struct error error;
+    if (!c->sender.blocked || c->sender.queue.pulls == 0 || c->visitor.trusted)
+        return;
+    uv_mutex_lock(c->net->config.mutex);
+    const bool is_overdue = sender_has_pull(&c->sender, pull_is_overdue);
+    uv_mutex_unlock(c->net->config.mutex);
+    if (is_overdue)
+        error_set(&error, CODE_RESOURCE_EXHAUSTED, "others need the memory of old sums (--memory)");
+    else if (authorize_connection(c, &error) == CODE_OK)
+        return;
+    net_warn(c->net, "connection closed during a pull", c->name, &error);
+    c->must_close = true;
+}
+
 /* The checks only note what they find. The next turn acts on it. */
 void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
 {
     if (c->state == CONNECTION_CLOSED)
         return;
     check_progress(c, now_ms, hurry);
+    check_bodies(c);
     throttle_sweep(c, now_ms);
     heartbeat_sweep(c, now_ms);
     handshake_sweep(c, now_ms);

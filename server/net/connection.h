@@ -235,6 +235,9 @@ MUST_USE enum code authorize_sharing(struct connection *connection, struct error
 /* Removes the jobs that the client may not read. */
 void authorize_list(const struct connection *connection, Gradfold__V1__ListJobsResult *result);
 
+/* CODE_UNAUTHENTICATED: the token has expired or was revoked. */
+MUST_USE enum code authorize_connection(struct connection *connection, struct error *error);
+
 /* Ends the connection if its token has expired or was revoked. */
 void authorize_sweep(struct connection *connection);
 

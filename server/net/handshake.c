@@ -12,13 +12,14 @@
  *      disconnected. So whoever holds many places cannot keep others out
  *   2  the handshake fails: the connection is closed, and the log has the reason
  *   4  a plain client: the request is refused with advice
- *   4  too many known clients: as in step 1, but by the first rule of their tokens
+ *   4  too many known clients: as in step 1, but by their tokens: see owner_of()
  *   -  an unauthenticated client is silent or slow: the connection is closed after HANDSHAKE_MS */
 #include "net/handshake.h"
 
 #include <errno.h>
 #include <netinet/in.h>
 #include <string.h>
+#include <xxhash.h>
 
 #include "core/limits.h"
 #include "net/connection.h"
@@ -94,14 +95,15 @@ static void enter(struct connection *c, const struct sockaddr *address)
     net_warn(c->net, not_admitted, name, &error);
 }
 
-/* A client can add rules to its token, but cannot change the first one. */
+/* A client can add rules to its token, but cannot change the first one. Readers have an owner of
+ * their own, so that they cannot keep the workers of their job out. */
 static struct crowd_owner *owner_of(const struct net *net, const struct visitor *visitor)
 {
-    struct crowd *known = &net->config.handshakes->known;
-    const struct token_ids *ids = &visitor->ids;
-    if (ids->n > 1)
-        return crowd_owner(known, &ids->at[1], sizeof ids->at[1]);
-    return crowd_owner(known, visitor->rights.job, visitor->rights.job_bytes);
+    const struct rights *rights = &visitor->rights;
+    const uint64_t name[] = {visitor->ids.n > 1 ? visitor->ids.at[1]
+                                                : XXH3_64bits(rights->job, rights->job_bytes),
+                             rights->role < ROLE_WORKER};
+    return crowd_owner(&net->config.handshakes->known, name, sizeof name);
 }
 
 /* Finds a place for this client. If there is none, whoever has most loses one. Returns false if
@@ -241,6 +243,7 @@ enum code handshake_check(struct connection *c, const Gradfold__V1__Request *mes
                          c->net->config.max_connections);
     }
     c->must_authenticate = false;
+    c->sender.queue.owner_bytes = c->mail.owner_bytes = &c->place.owner->header_bytes;
     c->reader.limits = c->net->limits;
     if (c->visitor.rights.role < ROLE_WORKER) /* only workers send long lists */
         c->reader.limits.header_bytes_max = READER_HEADER_BYTES;

@@ -84,6 +84,24 @@ static size_t budget_share(const struct send_queue *q, size_t n)
     return n > SHORT_BYTES && q->bytes + n > LIMIT_OUTGOING_BYTES ? n : 0;
 }
 
+static void discharge_queue(struct send_queue *q, size_t bytes)
+{
+    budget_discharge(q->budget, bytes);
+    if (q->owner_bytes && bytes > 0)
+        atomic_fetch_sub(q->owner_bytes, bytes);
+}
+
+static bool charge_queue(struct send_queue *q, size_t bytes)
+{
+    if (!budget_charge(q->budget, bytes))
+        return false;
+    if (!q->owner_bytes ||
+        atomic_fetch_add(q->owner_bytes, bytes) + bytes <= budget_left(q->budget))
+        return true;
+    discharge_queue(q, bytes);
+    return false;
+}
+
 /* Writes the prefix. Returns where the header goes. */
 static uint8_t *append_prefix(struct send_queue *q, struct parcel *p, size_t header, uint64_t body)
 {
@@ -102,13 +120,13 @@ enum code send_queue_add(struct send_queue *q, const Gradfold__V1__Response *res
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the header of the response is too large; request less at a time");
     size_t share = budget_share(q, FRAME_PREFIX_BYTES + n);
-    if (share > 0 && !budget_charge(q->budget, share))
+    if (share > 0 && !charge_queue(q, share))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the responses that clients have not read need too much memory; try again "
                          "later (--memory)");
     struct parcel *p = parcel_for(q, FRAME_PREFIX_BYTES + n, pull, fd);
     if (!p) {
-        budget_discharge(q->budget, share);
+        discharge_queue(q, share);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "no memory for the response");
     }
     p->charged += share;
@@ -240,7 +258,7 @@ static void finish_first(struct sender *s)
     struct parcel *p = first_parcel(s);
     list_remove(&p->link);
     s->queue.bytes -= p->n;
-    budget_discharge(s->queue.budget, p->charged);
+    discharge_queue(&s->queue, p->charged);
     close_descriptor(s, p);
     if (!p->pull) {
         free(p);
@@ -321,6 +339,16 @@ void sender_init(struct sender *s, struct budget *budget)
     *s = (struct sender){.blocked = false};
     send_queue_init(&s->queue, budget);
     list_init(&s->done);
+}
+
+bool sender_has_pull(const struct sender *s, bool is(const struct pull *pull))
+{
+    list_each (link, &s->queue.parcels) {
+        const struct pull *pull = list_entry(link, struct parcel, link)->pull;
+        if (pull && is(pull))
+            return true;
+    }
+    return false;
 }
 
 bool sender_idle(const struct sender *s)

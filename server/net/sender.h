@@ -22,6 +22,9 @@ struct send_queue {
     uint64_t bytes;        /* size of all queued prefixes and headers */
     unsigned pulls;        /* pulls whose bodies are not sent yet */
     unsigned fds;          /* descriptors that are not sent yet */
+    /* What the owner of the connection uses of the budget: at most as much as it leaves to others.
+     * NULL: the client has no such limit. */
+    atomic_uint_fast64_t *owner_bytes;
 };
 
 struct sender {
@@ -67,6 +70,9 @@ MUST_USE int sender_begin(struct sender *sender, struct stream *stream);
 
 /* Returns a pull whose sums are not needed any more. NULL: there is none. */
 struct pull *sender_take_done(struct sender *sender);
+
+/* Is there a pull with an unsent body for which `is` returns true? */
+bool sender_has_pull(const struct sender *sender, bool is(const struct pull *pull));
 
 bool sender_idle(const struct sender *sender);
 

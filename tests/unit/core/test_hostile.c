@@ -272,6 +272,38 @@ static void jobs_take_turns_for_staging(void **state)
     assert_int_equal(f->rig.peers[PUSHES + 1].intake.state, INTAKE_GRANTED);
 }
 
+/* The first fold does not end, so no round is closed. The store keeps room for the end of each. */
+static void end_rounds_until_refused(struct fixture *f, bool by_request)
+{
+    static const uint64_t shape[] = {8192};
+    struct core_config config = rig_config();
+    config.records = true;
+    config.log_bytes = 1 << 20;
+    rig_free(&f->rig);
+    assert_true(rig_init(&f->rig, &config));
+    f->rig.peers[0].scope = (struct scope){"job", sizeof "job"};
+    f->rig.hold_folds = true;
+    f->nodes[B].shape = shape;
+    f->spec.rules.world_size = 1;
+    rig_create(&f->rig, 0, &f->spec);
+    assert_code(push_w(f, 0, 1, 1, true), CODE_OK);
+    for (uint64_t round = 1; rig_last(&f->rig)->error.code == CODE_OK; round++) {
+        assert_in_range(core_room_kept(f->rig.core), 0, config.log_bytes);
+        rig_forget(&f->rig);
+        if (by_request)
+            rig_close(&f->rig, 0, "job", round);
+        else
+            push_final(f, 0);
+    }
+    assert_non_null(strstr(rig_last(&f->rig)->error.message, "log in --state-dir"));
+}
+
+static void rounds_that_cannot_close_count_in_the_share(void **state)
+{
+    end_rounds_until_refused(*state, false);
+    end_rounds_until_refused(*state, true);
+}
+
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup, teardown)
 
 int main(void)
@@ -283,6 +315,7 @@ int main(void)
         TEST(a_job_reserves_its_lists_until_it_is_deleted),
         TEST(unread_pulls_stall_no_round),
         TEST(jobs_take_turns_for_staging),
+        TEST(rounds_that_cannot_close_count_in_the_share),
         TEST(keys_of_one_job_leave_memory_for_others),
     };
     return cmocka_run_group_tests_name("core: hostile clients", tests, NULL, NULL);
