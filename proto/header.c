@@ -71,7 +71,7 @@ struct unread {
     size_t n;
 };
 
-static uint64_t take_varint(struct unread *s)
+static inline uint64_t take_varint(struct unread *s)
 {
     uint64_t value = 0;
     for (unsigned shift = 0; s->n > 0 && shift < 64; shift += 7) {
@@ -102,6 +102,15 @@ static bool has_strings(const ProtobufCMessageDescriptor *message)
     return false;
 }
 
+/* Most messages number their first fields from 1 without a gap, so most fields need no search. */
+static const ProtobufCFieldDescriptor *find_field(const ProtobufCMessageDescriptor *message,
+                                                  unsigned number)
+{
+    if (number - 1 < message->n_fields && message->fields[number - 1].id == number)
+        return &message->fields[number - 1];
+    return protobuf_c_message_descriptor_get_field(message, number);
+}
+
 static bool message_is_clean(const ProtobufCMessageDescriptor *message, struct unread s);
 
 static bool field_is_clean(const ProtobufCFieldDescriptor *field, struct unread content)
@@ -116,7 +125,7 @@ static bool field_is_clean(const ProtobufCFieldDescriptor *field, struct unread 
 }
 
 /* False: the field has an unknown wire type. */
-static bool skip_field(struct unread *s, uint64_t tag)
+static inline bool skip_field(struct unread *s, uint64_t tag)
 {
     switch (tag & 7) {
     case WIRE_VARINT:
@@ -149,7 +158,7 @@ static bool message_is_clean(const ProtobufCMessageDescriptor *message, struct u
         }
         struct unread content = take_bytes(&s, take_varint(&s));
         unsigned number = (unsigned)(tag >> 3);
-        if (!field_is_clean(protobuf_c_message_descriptor_get_field(message, number), content))
+        if (!field_is_clean(find_field(message, number), content))
             return false;
     }
     return true;

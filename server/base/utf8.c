@@ -41,13 +41,14 @@ size_t utf8_decode(const char *s, size_t n, uint32_t *code)
 
 bool utf8_is_text(const char *s, size_t n)
 {
-    while (n > 0) {
-        uint32_t code = (unsigned char)*s;
-        size_t length = code < 0x80 ? 1 : utf8_decode(s, n, &code); /* names are mostly ASCII */
+    size_t at = 0;
+    while (at < n && (signed char)s[at] > 0) /* names are mostly ASCII */
+        at++;
+    for (size_t length; at < n; at += length) {
+        uint32_t code = 0;
+        length = utf8_decode(s + at, n - at, &code);
         if (length == 0 || code == 0)
             return false;
-        s += length;
-        n -= length;
     }
     return true;
 }
