@@ -14,6 +14,54 @@ enum {
 
 /* -- Running -- */
 
+static uint32_t common_divisor(uint32_t a, uint32_t b)
+{
+    while (b != 0) {
+        uint32_t rest = a % b;
+        a = b;
+        b = rest;
+    }
+    return a;
+}
+
+/* Sets the weight that a mean is divided by. Only the ratio of the weights matters to a mean. So
+ * equal weights become 1, which is the fastest. */
+static void reduce_weights(struct batch *batch, struct fold_item *item)
+{
+    struct tensor *tensors = batch->tensors + (item->terms.tensors - batch->tensors);
+    uint32_t divisor = 0;
+    item->terms.weight = item->weight;
+    if (item->rule.reduction != REDUCTION_MEAN || item->sum != NULL)
+        return;
+    for (size_t i = 0; i < item->terms.count && divisor != 1; i++)
+        divisor = common_divisor(tensors[i].weight, divisor);
+    if (divisor <= 1)
+        return;
+    for (size_t i = 0; i < item->terms.count; i++)
+        tensors[i].weight /= divisor;
+    item->terms.weight /= divisor;
+}
+
+/* Lists the item's staged contributions, unless that is done. */
+static void list_staged(struct batch *batch, struct fold_item *item)
+{
+    const size_t first = (size_t)(item->terms.tensors - batch->tensors);
+    const struct term *t = NULL;
+    uint64_t bytes = 0;
+    if (item->is_listed)
+        return;
+    for (size_t at = first; at < first + item->n_staged; at++) {
+        t = t == NULL ? item->staged : t->next; /* the core may change `next` of the last term */
+        batch->places[at] = t->push->place;
+        batch->tensors[at] = (struct tensor){
+            .data = t->push->body + t->offset, .dtype = t->dtype, .weight = t->push->print.weight};
+        bytes += dtype_array_bytes(t->dtype, item->elements);
+    }
+    atomic_fetch_add(&batch->bytes, bytes);
+    reduce_weights(batch, item);
+    item->is_listed = true;
+}
+
 static bool fold_blocks_of(struct fold_item *item, uint64_t block, uint64_t blocks)
 {
     if (item->out == NULL)
@@ -83,6 +131,7 @@ void fold_task_run(struct fold_task *task)
         uint64_t n = fold_blocks(item->elements) - block;
         if (n > left)
             n = left;
+        list_staged(batch, item);
         fold_item_blocks(batch, item, block, n);
         left -= n;
     }
@@ -136,30 +185,15 @@ static void count_items(const struct round *round, enum batch_purpose purpose, b
 static struct batch *batch_new(size_t items, size_t tensors, unsigned tasks)
 {
     struct batch *batch =
-        calloc(1, sizeof *batch + items * sizeof *batch->items + tasks * sizeof *batch->tasks +
-                      tensors * (sizeof *batch->tensors + sizeof *batch->places));
+        malloc(sizeof *batch + items * sizeof *batch->items + tasks * sizeof *batch->tasks +
+               tensors * (sizeof *batch->tensors + sizeof *batch->places));
     if (batch == NULL)
         return NULL;
-    batch->items = (void *)(batch + 1);
+    *batch = (struct batch){.items = (void *)(batch + 1)};
     batch->tasks = (void *)(batch->items + items);
     batch->tensors = (void *)(batch->tasks + tasks);
     batch->places = (void *)(batch->tensors + tensors);
     return batch;
-}
-
-/* Lists the slot's staged contributions at `tensors`. */
-static struct terms list_staged(struct batch *batch, const struct node *node,
-                                const struct slot *slot, struct tensor *tensors)
-{
-    size_t n = 0;
-    uint32_t *places = batch->places + (tensors - batch->tensors);
-    for (const struct term *t = slot->first; t != NULL; t = t->next) {
-        places[n] = t->push->place;
-        tensors[n++] = (struct tensor){
-            .data = t->push->body + t->offset, .dtype = t->dtype, .weight = t->push->print.weight};
-        batch->bytes += dtype_array_bytes(t->dtype, node->elements);
-    }
-    return (struct terms){.tensors = tensors, .count = n, .first = slot->folded};
 }
 
 /* What rounding took away from the sums of the node. */
@@ -181,14 +215,17 @@ static void add_item(struct core *core, struct batch *batch, uint32_t id, struct
             return;
     }
     struct fold_item *item = &batch->items[batch->n_items++];
-    item->slot = slot;
+    *item = (struct fold_item){.slot = slot};
     item->node_id = id;
     item->rule = rule;
     item->elements = node->elements;
     item->contributions = slot->eligible + slot->offered;
     item->weight = slot->weight;
     item->sum = slot->sum;
-    item->terms = list_staged(batch, node, slot, *tensors);
+    item->staged = slot->first;
+    item->n_staged = (uint32_t)(slot->eligible - slot->folded);
+    item->terms =
+        (struct terms){.tensors = *tensors, .count = item->n_staged, .first = slot->folded};
     item->out = batch->purpose == BATCH_EARLY ? NULL : round->results->data + node->offset;
     if (item->out != NULL && node->carries)
         item->carry.after = rests_of(round->rests, node);
@@ -214,7 +251,7 @@ static struct fold_item *item_of(struct batch *batch, uint32_t id)
 /* Appends the tensors of a push in shared memory to the lists of their items. */
 static void add_in_place(struct batch *batch, const struct push *push)
 {
-    const struct node *nodes = push->part->tape.nodes;
+    uint64_t bytes = 0;
     const struct pinned_source *source = push->sources;
     const uint32_t place = traces_place(batch->round->traces, push->part, push->worker);
     for (uint32_t i = 0; i < push->n_terms; i++) {
@@ -226,37 +263,12 @@ static void add_in_place(struct batch *batch, const struct push *push)
         batch->tensors[at] = (struct tensor){
             .data = source++->data, .dtype = t->dtype, .weight = push->print.weight};
         item->weight += push->print.weight;
+        if (item->weight > UINT32_MAX) /* of pushes that were checked one by one */
+            atomic_store(&batch->failed, true);
         batch->places[at] = place;
-        batch->bytes += dtype_array_bytes(t->dtype, nodes[t->node].elements);
+        bytes += dtype_array_bytes(t->dtype, item->elements);
     }
-}
-
-static uint32_t common_divisor(uint32_t a, uint32_t b)
-{
-    while (b != 0) {
-        uint32_t rest = a % b;
-        a = b;
-        b = rest;
-    }
-    return a;
-}
-
-/* Sets the weight that a mean is divided by. Only the ratio of the weights matters to a mean. So
- * equal weights become 1, which is the fastest. */
-static void reduce_weights(struct batch *batch, struct fold_item *item)
-{
-    struct tensor *tensors = batch->tensors + (item->terms.tensors - batch->tensors);
-    uint32_t divisor = 0;
-    item->terms.weight = item->weight;
-    if (item->rule.reduction != REDUCTION_MEAN || item->sum != NULL)
-        return;
-    for (size_t i = 0; i < item->terms.count && divisor != 1; i++)
-        divisor = common_divisor(tensors[i].weight, divisor);
-    if (divisor <= 1)
-        return;
-    for (size_t i = 0; i < item->terms.count; i++)
-        tensors[i].weight /= divisor;
-    item->terms.weight /= divisor;
+    atomic_fetch_add(&batch->bytes, bytes);
 }
 
 /* The work of one block: each tensor is read, and the sum is written. */
@@ -268,10 +280,15 @@ static uint64_t block_work(const struct fold_item *item)
 /* The work of one task. A batch has fewer tasks than tasks_max if it is small. */
 static uint64_t task_work(const struct batch *batch, unsigned tasks_max)
 {
-    const uint64_t tasks = batch->bytes / TASK_BYTES_MIN + 1;
+    const struct node *nodes = batch->round->part->tape.nodes;
+    uint64_t bytes = 0;
     uint64_t total = 0;
-    for (size_t i = 0; i < batch->n_items; i++)
-        total += fold_blocks(batch->items[i].elements) * block_work(&batch->items[i]);
+    for (size_t i = 0; i < batch->n_items; i++) {
+        const struct fold_item *item = &batch->items[i];
+        bytes += item->terms.count * nodes[item->node_id].bytes;
+        total += fold_blocks(item->elements) * block_work(item);
+    }
+    const uint64_t tasks = bytes / TASK_BYTES_MIN + 1;
     return total / (tasks < tasks_max ? tasks : tasks_max) + 1;
 }
 
@@ -291,6 +308,8 @@ static void cut_into_tasks(struct batch *batch, unsigned tasks_max)
                 must(task < batch->tasks + tasks_max);
                 *task = (struct fold_task){.batch = batch, .item = i, .block = block};
                 given = 0;
+                if (block > 0) /* two tasks share the item */
+                    list_staged(batch, &batch->items[i]);
             }
             n = (share - given + work - 1) / work;
             n = n < blocks - block ? n : blocks - block;
@@ -370,11 +389,6 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
     if (purpose == BATCH_IN_PLACE)
         list_each (wait, &round->in_place->pushes)
             add_in_place(batch, list_entry(wait, struct intake, wait)->push);
-    for (size_t i = 0; i < batch->n_items; i++) {
-        reduce_weights(batch, &batch->items[i]);
-        if (batch->items[i].weight > UINT32_MAX) /* of pushes that were checked one by one */
-            atomic_store(&batch->failed, true);
-    }
     batch->measured_max = (uint64_t)MEASURED_PUSHES * round->traces->n_workers;
     cut_into_tasks(batch, core->config.fold_tasks);
     fold_batch(core, update, batch);
@@ -423,7 +437,8 @@ static uint64_t finish_early(struct core *core, struct round *round, struct fold
 static void finish_read(struct core *core, struct round *round, struct fold_item *item)
 {
     struct slot *slot = item->slot;
-    drop_terms(core, round, slot, item->terms.count);
+    if (round->batch->purpose == BATCH_COMPLETE) /* else the round closes, and frees all pushes */
+        drop_terms(core, round, slot, item->terms.count);
     round_free_sum(core, slot);
     slot->complete = true;
     round->results->nodes[item->node_id] =
@@ -445,7 +460,7 @@ void batch_finish(struct core *core, struct batch *batch)
     }
     if (batch->purpose == BATCH_EARLY && freed == 0)
         round->stuck_at = core->accumulators_freed + 1;
-    core->stats.folded_bytes += batch->bytes;
+    core->stats.folded_bytes += atomic_load(&batch->bytes);
     core->stats.rounds_in_place += batch->purpose == BATCH_IN_PLACE;
     batch_drop(core, batch);
 }

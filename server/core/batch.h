@@ -1,7 +1,7 @@
 /* One fold of a round: which contributions to add or to read out, cut into tasks for the threads.
  *
- * The batch copies the list of tensors, so the core can go on. Each task writes to its own blocks
- * of the accumulators and the results. */
+ * The core only counts the tensors of each node, and goes on. A round can have millions, so the
+ * tasks list them. Each task writes to its own blocks of the accumulators and the results. */
 #pragma once
 
 #include "core/core.h"
@@ -11,6 +11,8 @@
 struct fold_item {
     struct slot *slot; /* for the core only; tasks do not read it */
     uint32_t node_id;
+    uint32_t n_staged;         /* tensors of `terms` that lie in the staging; they come first */
+    const struct term *staged; /* the first staged contribution */
     struct fold_rule rule;
     uint64_t elements;
     uint64_t contributions;
@@ -21,6 +23,7 @@ struct fold_item {
     struct carry carry;     /* carry.after NULL: the node carries nothing on */
     _Atomic double squares; /* estimate of the squared norm of the node's sum */
     atomic_bool failed;     /* a sum is out of range, or an accumulator found no memory */
+    bool is_listed;         /* the staged contributions are in `terms` */
 };
 
 /* `blocks` blocks, from `block` of `item` on, through the items that follow. */
@@ -47,7 +50,7 @@ struct batch {
     struct tensor *tensors;  /* the tensors of all items, one item after the other */
     uint32_t *places;        /* for each tensor: index of its worker in the round's traces */
     uint64_t measured_max;   /* nodes with more tensors add nothing to the norms of workers */
-    uint64_t bytes;          /* bytes of all tensors */
+    _Atomic uint64_t bytes;  /* bytes of all tensors that are listed */
     struct results *before;  /* the rests of the round before; NULL: none */
     atomic_bool failed;      /* the sums were not stored, or an in-place fold gave a bad sum */
     unsigned n_tasks;
