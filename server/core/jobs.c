@@ -186,9 +186,14 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
 
 void core_draft(const struct core *core, const struct part_spec *spec, struct draft *draft)
 {
+    size_t dimensions = 0;
+    for (size_t i = 0; i < spec->n_nodes; i++)
+        dimensions += spec->nodes[i].ndim;
     draft->part = NULL;
-    draft->error.code =
-        part_create(spec, core->config.result_bytes / 2, &draft->part, &draft->error);
+    draft->error.code = check_dimensions(dimensions, &draft->error); /* not for restored parts */
+    if (draft->error.code == CODE_OK)
+        draft->error.code =
+            part_create(spec, core->config.result_bytes / 2, &draft->part, &draft->error);
 }
 
 void draft_free(struct draft *draft)

@@ -48,6 +48,7 @@ enum {
     LIMIT_NAME = 255,   /* bytes in the name of a job, a part or a node */
     LIMIT_NODES = 1 << 16,
     LIMIT_DIMENSIONS = 64,
+    LIMIT_ALL_DIMENSIONS = 4 * LIMIT_NODES, /* of all shapes in a part, a push or a pull */
     LIMIT_WORLD_SIZE = 1 << 16,
     LIMIT_RETAIN_ROUNDS = 128,
     LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* retain_rounds × world_size */

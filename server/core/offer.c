@@ -244,7 +244,11 @@ static enum code make_probe(struct core *core, const struct event *event, struct
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the push has %zu tensors; the limit is %d", offer->n_contributions,
                          LIMIT_NODES);
-    if (share_resume(core, &event->peer->scope, part->job, part->helper, error) != CODE_OK)
+    size_t dimensions = 0;
+    for (size_t i = 0; i < offer->n_contributions; i++)
+        dimensions += offer->contributions[i].ndim;
+    if (check_dimensions(dimensions, error) != CODE_OK ||
+        share_resume(core, &event->peer->scope, part->job, part->helper, error) != CODE_OK)
         return error->code;
     traces_heard(part, event->peer, offer->worker, event->now_ms);
     *probe =

@@ -121,6 +121,9 @@ uint64_t part_overhead_bytes(const struct part *part);
 MUST_USE bool part_charge(struct part *part, uint64_t bytes);
 void part_discharge(struct part *part, uint64_t bytes);
 
+/* n: the dimensions of all shapes in a request. Their number bounds the time of a step. */
+MUST_USE enum code check_dimensions(uint64_t n, struct error *error);
+
 /* Bytes that a round needs for what rounding takes away from the sums of a node. 0: the node does
  * not carry it on. */
 uint64_t part_carry_bytes(const struct part_spec *spec, size_t node);

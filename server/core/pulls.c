@@ -8,6 +8,10 @@
 #include "base/must.h"
 #include "core/state.h"
 
+enum {
+    AHEAD = 8 /* nodes between a prefetch and its use */
+};
+
 static uint32_t node_at(const struct pull *pull, size_t i)
 {
     return pull->all ? (uint32_t)i : pull->nodes[i];
@@ -17,8 +21,16 @@ void pull_gradient(const struct pull *pull, size_t i, struct gradient *gradient)
 {
     must(i < pull->n_nodes);
     uint32_t id = node_at(pull, i);
-    const struct node *node = &pull->part->tape.nodes[id];
+    const struct node *nodes = pull->part->tape.nodes, *node = &nodes[id];
     const struct results *results = pull->results;
+    if (i + 2 * AHEAD < pull->n_nodes) { /* a client can ask for the nodes in any order */
+        const uint32_t later = node_at(pull, i + 2 * AHEAD);
+        __builtin_prefetch(&nodes[later].shape);
+        __builtin_prefetch(&nodes[later].offset);
+        __builtin_prefetch(nodes[node_at(pull, i + AHEAD)].shape);
+        if (results != NULL)
+            __builtin_prefetch(&results->nodes[later]);
+    }
     *gradient = (struct gradient){.node = node, .id = id};
     if (results == NULL || results->nodes[id].contributions == 0)
         return;
@@ -65,7 +77,6 @@ static uint64_t pull_skip(const struct pull *pull, const struct pull_offer *ask)
     return ask->skip <= bytes ? ask->skip : 0;
 }
 
-/* How many nodes and dimensions the answer names. */
 static uint64_t count_numbers(const struct pull *pull)
 {
     uint64_t n = pull->n_nodes;
@@ -252,6 +263,7 @@ static struct pull *pull_create(struct part *part, const struct pull_offer *ask)
     pull->n_nodes = pull->all ? part->tape.size : ask->n_nodes;
     for (size_t i = 0; i < ask->n_nodes; i++)
         pull->nodes[i] = (uint32_t)ask->nodes[i];
+    pull->numbers = count_numbers(pull);
     pull->skip = pull_skip(pull, ask);
     return pull;
 }
@@ -330,7 +342,6 @@ static enum code check_wait(struct core *core, const struct event *event, struct
             error, CODE_RESOURCE_EXHAUSTED,
             "cannot wait for a pull of %zu nodes: %d may wait on a connection, %" PRIu64 " do",
             pull->n_nodes, LIMIT_WAITING_PULL_NODES, event->peer->n_pull_nodes);
-    pull->numbers = count_numbers(pull);
     if (pull->part->job->waiting_numbers + pull->numbers >
         limit_for(event->peer, LIMIT_WAITING_NUMBERS))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
@@ -359,7 +370,11 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
         return;
     }
     pull->reply = *reply;
-    if (pull_ready(pull, round)) {
+    if (!pull->all &&
+        check_dimensions(pull->numbers - pull->n_nodes, &pull->reply.error) != CODE_OK) {
+        error_prefix(&pull->reply.error, "cannot pull: ");
+        refuse_pull(core, update, pull);
+    } else if (pull_ready(pull, round)) {
         take_sums(core, pull, round);
         answer_pull(core, update, pull);
     } else if (check_wait(core, event, pull, round, &pull->reply.error) == CODE_OK) {

@@ -19,7 +19,7 @@ struct pull {
     size_t n_nodes;
     size_t ready;     /* number of leading nodes that have a final sum */
     uint64_t skip;    /* bytes at the beginning of the sums that are not sent */
-    uint64_t numbers; /* nodes and dimensions that a waiting pull adds to its job */
+    uint64_t numbers; /* how many nodes and dimensions the answer names */
     uint64_t charged; /* bytes that the pull uses of core.overhead */
     struct action action;
     struct reply reply;

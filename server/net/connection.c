@@ -208,10 +208,11 @@ static bool take_step(struct connection *c)
         return false;
     }
     if (c->reads_header) {
-        c->reads_header = !incoming_continue(c);
-        if (!c->reads_header)
-            release_header(c);
-        return !c->reads_header;
+        if (!turn_has_time(c) || !incoming_continue(c))
+            return false;
+        c->reads_header = false;
+        release_header(c);
+        return turn_has_time(c); /* the offer and the commit of a wide push each take long */
     }
     if (c->intake == INTAKE_NONE)
         return c->body_left > 0 ? drop_body(c) : read_header(c);

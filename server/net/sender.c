@@ -33,6 +33,7 @@ enum {
     SHORT_BYTES = 512, /* frames of this length, such as errors, are in no budget */
     WRITE_BYTES = 1 << 20,
     WRITE_RUNS = 512,
+    RUN_COST = 128, /* added to the bytes of a flush for each run, because tiny runs are slow */
     PULLS_MAX = 64, /* queued pulls; with more, a sender is full */
 };
 
@@ -289,7 +290,7 @@ int sender_flush(struct sender *s, struct stream *stream, uint64_t now_ms,
     for (uint64_t bytes = 0;
          !s->blocked &&
          ((!sender_idle(s) && !sender_held(s) && !sender_passes(s)) || stream->unsent > 0);
-         bytes += load.bytes) {
+         bytes += load.bytes + load.n * RUN_COST) {
         if (bytes >= WRITE_BYTES) {
             s->blocked = true;
             break;

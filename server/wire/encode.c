@@ -21,7 +21,8 @@ enum {
     BYTES = 2,
 
     NUMBER_BYTES_MAX = 10,
-    MESSAGE_BYTES_MAX = 64 + LIMIT_NAME + LIMIT_DIMENSIONS * NUMBER_BYTES_MAX
+    FIELDS_BYTES_MAX = 64, /* of a message about a node, without its name and its dimensions */
+    MESSAGE_BYTES_MAX = FIELDS_BYTES_MAX + LIMIT_NAME + LIMIT_DIMENSIONS * NUMBER_BYTES_MAX
 };
 
 static uint8_t *put_number(uint8_t *to, uint64_t value)
@@ -51,12 +52,6 @@ static uint8_t *put_shape(uint8_t *to, const struct node *node)
     for (size_t i = 0; i < node->ndim; i++)
         end = put_number(end, node->shape[i]);
     return node->ndim == 0 ? to : put_content(to, 3, shape, (size_t)(end - shape));
-}
-
-/* Bytes that a message about the node can need, with its name. */
-static size_t message_bytes(const struct node *node)
-{
-    return 64 + strlen(node->name) + node->ndim * NUMBER_BYTES_MAX;
 }
 
 /* Adds the messages of a repeated field, which lie from start to end. protobuf-c copies fields that
@@ -112,9 +107,9 @@ static uint8_t *put_node(uint8_t *to, const struct node *node)
 
 bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *description)
 {
-    size_t bytes = 0;
+    size_t bytes = tape->size * FIELDS_BYTES_MAX;
     for (size_t i = 0; i < tape->size; i++)
-        bytes += message_bytes(&tape->nodes[i]);
+        bytes += strlen(tape->nodes[i].name) + tape->nodes[i].ndim * NUMBER_BYTES_MAX;
     uint8_t *start = arena_alloc(arena, bytes), *end = start;
     if (!start)
         return false;
@@ -203,20 +198,16 @@ static uint8_t *put_gradient(uint8_t *to, const struct gradient *g, bool in_segm
 static bool encode_pull(struct arena *arena, const struct pull *pull, const struct view_reply *view,
                         Gradfold__V1__PullResult *to, uint64_t *body_bytes)
 {
-    struct gradient g;
-    size_t bytes = 0;
-    for (size_t i = 0; i < pull->n_nodes; i++) {
-        pull_gradient(pull, i, &g);
-        bytes += message_bytes(g.node);
-        if (!view && !checked_add(*body_bytes, g.node->bytes, body_bytes))
-            return false;
-    }
+    const size_t bytes = pull->n_nodes * FIELDS_BYTES_MAX + pull->numbers * NUMBER_BYTES_MAX;
     uint8_t *start = arena_alloc(arena, bytes), *end = start;
     if (!start)
         return false;
     for (size_t i = 0; i < pull->n_nodes; i++) {
         uint8_t gradient[MESSAGE_BYTES_MAX];
+        struct gradient g;
         pull_gradient(pull, i, &g);
+        if (!view && !checked_add(*body_bytes, g.node->bytes, body_bytes))
+            return false;
         end = put_content(end, 3, gradient, (size_t)(put_gradient(gradient, &g, view) - gradient));
     }
     if (!add_messages(arena, start, end, &to->base))

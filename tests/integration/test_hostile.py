@@ -437,10 +437,10 @@ class WaitingTest(ServerCase):
         job = self.create([wire.node(wire.F32, [1] * 64)])
         for _ in range(2):  # pulls that have ended do not count
             conn = self.connect()
-            for id in range(5, 13):
-                conn.send_raw(long_pull(job, id, 65_000, 0, LONG))
-            self.expect(conn.wait(12), RESOURCE_EXHAUSTED, "waiting pulls of the job")
-            self.until_metric("pulls_waiting", 7)
+            for id in range(5, 132):
+                conn.send_raw(long_pull(job, id, 4096, 0, LONG))
+            self.expect(conn.wait(131), RESOURCE_EXHAUSTED, "waiting pulls of the job")
+            self.until_metric("pulls_waiting", 126)
             conn.reset()
             self.until_metric("pulls_waiting", 0)
 

@@ -112,7 +112,7 @@ class Readers(KeptCase):
         wait_until(lambda: not thread.is_alive(), "the end of the connection")
 
     def test_pulls_of_workers_can_wait_beside_those_of_readers(self):
-        for memory, shape in (("1GiB", [1] * 64), ("64MiB", [])):  # many dimensions; many bytes
+        for memory, shape in (("1GiB", [1] * 16), ("64MiB", [])):  # many dimensions; many bytes
             with self.subTest(memory):
                 self.start("--memory", memory)
                 worker = self.connect(*self.WORKER)
