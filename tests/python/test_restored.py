@@ -137,7 +137,7 @@ def test_training_goes_on_with_the_same_bits(way, tmp_path):
         late = schedule_of(fresh)
         if way == "process":
             first.buffers.load(dict(model.named_buffers()))  # an exchange does the same
-            data = first.pack()
+            data = pack(first.state())
             training = Training(Model(Group(other), fresh), fresh, [late])
             assert training.difference(unpack(data)) == ""
             training.load(unpack(data))
@@ -165,7 +165,7 @@ def test_a_state_has_the_weights_with_which_its_step_began(change):
                 change(p)
             training.before_exchange()
             exact.append(training.is_exact())
-            found = unpack(training.pack())["weights"].values()
+            found = unpack(pack(training.state()))["weights"].values()
             same = all(map(torch.equal, found, weights))
             assert same or not exact[-1] or step < 30
             for p, weight in zip(model.parameters(), weights):
@@ -203,12 +203,12 @@ def test_a_new_process_gets_the_attributes_that_the_program_has_changed():
     first.begin_step()
     model.temperature *= 0.9  # a new process repeats this step
     other, late = start(1)
-    late.load(unpack(first.pack()))
+    late.load(unpack(pack(first.state())))
     assert (other.rank, other.temperature, other.hard, other.dropout.p, other.count) == \
         (1, 0.9, True, 0.25, 3)
     assert other(torch.ones(2, 3)).shape == (2, 3) and other.inner.size == 2
     third, late_too = start(2)
-    late_too.load(unpack(late.pack()))
+    late_too.load(unpack(pack(late.state())))
     assert third.temperature == 0.9
 
 
@@ -222,7 +222,7 @@ def shuffled(order):
 
 
 def test_frozen_parameters_with_the_same_elements_in_another_order_differ():
-    state = unpack(shuffled([0, 1, 2]).pack())
+    state = unpack(pack(shuffled([0, 1, 2]).state()))
     assert shuffled([0, 1, 2]).difference(state) == ""
     assert "frozen parameter order is another one" in shuffled([2, 0, 1]).difference(state)
     del state["orders"]  # as in the states of earlier versions
@@ -232,7 +232,7 @@ def test_frozen_parameters_with_the_same_elements_in_another_order_differ():
 def test_a_new_process_gets_a_frozen_parameter_that_the_program_has_shuffled():
     old, new = shuffled([0, 1, 2]), shuffled([0, 1, 2])
     old.model.module.order.copy_(torch.tensor([2, 0, 1]))
-    state = unpack(old.pack())
+    state = unpack(pack(old.state()))
     assert new.difference(state) == ""
     new.load(state)
     assert new.model.module.order.tolist() == [2, 0, 1]
@@ -245,7 +245,7 @@ def test_a_frozen_parameter_may_be_one_element_of_a_table():
     opt = torch.optim.SGD([model.weight, model.bias], lr=0.1)
     training = Training(Model(Group(model), opt), opt, [])
     model.scale += 1
-    assert unpack(training.pack())["frozen"]["scale"].tolist() == [3]
+    assert unpack(pack(training.state()))["frozen"]["scale"].tolist() == [3]
 
 
 def test_masks_with_equally_many_ones_at_other_places_differ():
@@ -267,7 +267,7 @@ def test_a_process_with_a_model_that_was_not_pruned_is_told():
     (model, first), (_, late) = start(), start()
     torch.nn.utils.prune.l1_unstructured(model[0], "weight", 0.5)
     with pytest.raises(ValueError, match="such as 0.weight.* as in pruning, a new process must"):
-        late.load(unpack(first.pack()))
+        late.load(unpack(pack(first.state())))
 
 
 def test_a_new_process_gets_small_lists_arrays_and_tensors(caplog):
@@ -297,7 +297,7 @@ def test_a_new_process_gets_small_lists_arrays_and_tensors(caplog):
         part.seen[1]["mean"] *= 3  # a new process repeats this step
         part.mean[0] = 7
         part.large += 1
-        found, (other, new, late) = unpack(first.pack()), start(1)
+        found, (other, new, late) = unpack(pack(first.state())), start(1)
         late.load(found)
         assert texts(new) == right and other.seen is new.seen
         assert new.same == [1] and new.weights[0] is other[0].weight and not hasattr(new, "loss")

@@ -3,23 +3,28 @@
 import os
 import threading
 import time
+import tracemalloc
 
 import numpy as np
 import pytest
 from proxy import Proxy
 from server import wait_until
 
-pytest.importorskip("torch")
+torch = pytest.importorskip("torch")
 
 import gradfold  # noqa: E402
-from gradfold.torch import _store  # noqa: E402
+from gradfold.torch import DistributedOptimizer, _store  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
-from gradfold.torch._state import pack, unpack  # noqa: E402
+from gradfold.torch._state import pack, pieces, unpack  # noqa: E402
 
 
 @pytest.fixture
 def store(client, name):
     return _store.Store(client, Parts(name).states)
+
+
+def pieces_of(*texts):
+    return [np.frombuffer(text, np.uint8) for text in texts]
 
 
 def read(store):
@@ -29,9 +34,9 @@ def read(store):
 
 def test_the_newest_complete_version_is_read(store, client, name):
     assert store.read() is None
-    assert store.write(3, b"three") and read(store) == (3, b"three")
-    assert not store.write(3, b"other")  # the first write counts
-    store.store(12, b"")
+    assert store.write(3, pieces_of(b"three")) and read(store) == (3, b"three")
+    assert not store.write(3, pieces_of(b"other"))  # the first write counts
+    store.store(12, pieces_of(b""))
     store.finish()
     assert read(store) == (12, b"")
     # an incomplete version, as a killed process leaves it
@@ -41,16 +46,78 @@ def test_the_newest_complete_version_is_read(store, client, name):
 
 def test_old_versions_are_deleted(store, client, name):
     for version in range(5):
-        store.write(version, b"x")
+        store.write(version, pieces_of(b"x"))
     assert Parts(name).states.numbers(client) == [4, 3]
 
 
 def test_large_content_goes_in_chunks(store, monkeypatch):
     monkeypatch.setattr(_store, "CHUNK", 64)
     data = os.urandom(1001)
-    store.write(0, data)
+    store.write(0, pieces_of(data[:3], b"", data[3:64], data[64:300], data[300:]))
     version, found = store.read()
     assert version == 0 and bytes(found) == data
+
+
+@pytest.mark.parametrize("is_near", [False, True])
+@pytest.mark.parametrize("server", ["answers", "waits"])
+def test_later_steps_do_not_change_a_stored_state(store, monkeypatch, is_near, server):
+    """The server that waits takes nothing before store() has returned."""
+    monkeypatch.setattr(_store, "CHUNK", 64)
+    changed = threading.Event()
+    if server == "waits":
+        monkeypatch.setattr(_store, "_PAUSE_SECONDS", 0.01)
+        monkeypatch.setattr(store, "_delete_old", changed.wait)
+    state = [np.arange(size) for size in (3, 100, 0, 50)]
+    before = bytes(pack(state))
+    store.store(1, pieces(state), is_near)
+    for array in state:
+        array += 1
+    changed.set()
+    store.finish()
+    assert read(store) == (1, before)
+
+
+def test_an_interrupted_copy_leaves_no_complete_state(store, monkeypatch):
+    """Ctrl-C comes when some chunks are sent."""
+    def stop():
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(_store, "CHUNK", 64)
+    monkeypatch.setattr(_store, "_PAUSE_SECONDS", 3600)
+    data, divide = pieces_of(bytes(1000)), _store._chunks
+    monkeypatch.setattr(_store, "_chunks", lambda some: divide(some) if some is data else stop())
+    with pytest.raises(KeyboardInterrupt):
+        store.store(1, data, is_near=True)
+    store.finish()
+    assert store.read() is None
+
+
+def test_a_training_on_the_machine_of_its_server_makes_no_copy_of_its_state(
+        address, client, name, monkeypatch):
+    """tracemalloc counts the arrays of NumPy. The weights are 256 chunks."""
+    monkeypatch.setattr(_store, "CHUNK", 1 << 16)
+    monkeypatch.setattr(_store, "_PAUSE_SECONDS", 3600)
+    model = torch.nn.Linear(2048, 2048, bias=False)
+    inner = torch.optim.SGD(model.parameters(), lr=1)
+    with DistributedOptimizer(inner, model, address, rank=0, world_size=1, job=name,
+                              timeout=3600) as opt:
+        def step():
+            opt.zero_grad()
+            model.weight.sum().backward()
+            opt.step()
+
+        step()
+        weights, states = model.weight.detach().clone(), _store.Store(client, Parts(name).states)
+        tracemalloc.start()
+        try:
+            step()
+            states.send(1000, pieces(weights), hashes=True)  # as at the start of a training
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        wait_until(lambda: states.receive(1) is not None, "the state after the first step")
+        assert torch.equal(unpack(states.receive(1))[name]["weights"]["weight"], weights)
+    assert peak < 4 * weights.numel() / 2
 
 
 def test_a_failed_transfer_leaves_no_operation(store, client, name):
@@ -73,7 +140,7 @@ def test_a_transfer_without_an_answer_ends(store, client, name):
 
 
 def first(store, state):
-    return unpack(store.first(lambda: pack(state))[1])
+    return unpack(store.first(lambda: pieces(state))[1])
 
 
 def begin_to_write(client, part, chunks):
@@ -112,7 +179,7 @@ def test_a_slow_writer_is_not_replaced(client, name):
     thread = threading.Thread(target=write)
     thread.start()
     other = _store.Store(client, Parts(name).states, patience=1.5)
-    assert other.first(lambda: pack("new"))[1].view(np.int64).tolist() == list(range(20))
+    assert other.first(lambda: pieces("new"))[1].view(np.int64).tolist() == list(range(20))
     thread.join()
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from ._joined import OneOrMore, as_one
-from ._state import parts, unpack, without_functions
+from ._state import pieces, unpack, without_functions
 from ._training import describe_optimizer, load_optimizer, round_of
 from ._wrapped import WrappedOptimizer
 
@@ -28,7 +28,7 @@ def save_checkpoint(path: str, model: torch.nn.Module, optimizer: OneOrMore, **m
     temporary = f"{path}.{os.urandom(8).hex()}.new"  # several workers may save to one path
     with open(temporary, "wb") as file:
         file.write(_HEAD)
-        file.writelines(parts(content))
+        file.writelines(piece.data for piece in pieces(content))
     os.replace(temporary, path)
 
 

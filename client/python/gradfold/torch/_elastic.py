@@ -38,7 +38,7 @@ from ._parts import Parts
 from ._patience import completes
 from ._seeds import seed_everything
 from ._servers import Servers, draw, warn_of_earlier_run
-from ._state import unpack
+from ._state import pieces, unpack
 from ._training import ROUND, Training
 from ._wrapped import WrappedOptimizer, whole_weight
 
@@ -140,7 +140,7 @@ class ElasticOptimizer(WrappedOptimizer):
 
     def _join(self) -> None:
         """Loads the newest state. The first process stores its own state."""
-        version, data = self._states.first(lambda: self._training.pack(first=self.round))
+        version, data = self._states.first(lambda: pieces(self._training.state(first=self.round)))
         while version < self._client.describe(self._part).rounds[0].round:  # later sums are deleted
             version, data = self._states.next(version, self._part)
         state = unpack(data)
@@ -163,7 +163,7 @@ class ElasticOptimizer(WrappedOptimizer):
         if self._job_round > 0 and self._job_round % self._state_every == 0 and \
                 self._training.is_exact():
             self._states.finish()
-            self._states.store(self._job_round, self._training.pack(first=self._first))
+            self._states.store(self._job_round, pieces(self._training.state(first=self._first)))
 
     @property
     def _job_round(self) -> int:

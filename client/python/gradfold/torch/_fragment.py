@@ -47,7 +47,7 @@ from ._positions import Positions
 from ._scalars import Scalars
 from ._servers import CALL_SECONDS, Servers, draw
 from ._shards import shard_like, whole
-from ._state import pack, unpack
+from ._state import Pieces, pieces, unpack
 from ._training import Training
 
 _WORKERS = 1024  # a worker chooses one of so many numbers
@@ -263,9 +263,9 @@ class Fragment:
         self.common = self._newest = replace(self.common, round=number)
         self.origin = 0
 
-    def _pack(self) -> NDArray[Any]:
-        return pack([self._run, self._replaced, self.origin, self._server_count, self._first,
-                     self.state(self.common), self._training and self._training.surroundings()])
+    def _pieces(self) -> Pieces:
+        return pieces([self._run, self._replaced, self.origin, self._server_count, self._first,
+                       self.state(self.common), self._training and self._training.surroundings()])
 
     def _unpack(self, data: NDArray[Any]) -> Any:
         """Takes over the state, and returns its surroundings."""
@@ -286,7 +286,7 @@ class Fragment:
         self._server_count, self._first = servers, self.common.round
         mine = self._run, self.origin
         while True:
-            version, data = self._states.first(self._pack)
+            version, data = self._states.first(self._pieces)
             self._news = self._unpack(data)
             self.found = self._create_run()
             made = self.found.open_round
@@ -318,7 +318,7 @@ class Fragment:
                 "first. To join the others, do not load the checkpoint")
         old, self._run, self.origin, self._first = self._run, run, origin, self.common.round
         self._replaced = [*self._replaced, old]
-        if self._states.write(self._first, self._pack()):
+        if self._states.write(self._first, self._pieces()):
             self._create_run()  # the others push to it as soon as the old run is deleted
             self._parts.runs.delete(self._client, old)
         else:  # another worker brings the same checkpoint
@@ -490,10 +490,10 @@ class Fragment:
                 self._surroundings.finish()  # a new worker may wait for this version
                 surroundings = self._training.surroundings()
                 del surroundings["buffers"]  # buffers never change, and masks can be large
-                self._surroundings.store(number, pack(surroundings))
+                self._surroundings.store(number, pieces(surroundings))
             if number % self._options.state_every == 0 and not self.done:
                 self._states.finish()  # without this version, new workers may find only old ones
-                self._states.store(number, self._pack())
+                self._states.store(number, self._pieces())
         news, self._news = self._news, None
         return news
 

@@ -25,7 +25,6 @@ import time
 from typing import Any, Callable, Dict, List, Mapping, Optional, Sequence, Set, Tuple
 
 import torch
-from numpy.typing import NDArray
 
 from .. import errors
 from .._job import Job, Node
@@ -36,7 +35,7 @@ from ._parts import Parts
 from ._patience import POLL, Patience, completes
 from ._rendezvous import Agreement, Member, Rendezvous
 from ._servers import Servers
-from ._state import pack, unpack
+from ._state import Pieces, pieces, size_of, unpack
 from ._stop import stop_signal
 from ._store import Store
 from ._training import Training
@@ -240,7 +239,7 @@ class Run:
         if self._rank != 0 or self._exchanges == 0 or now < self._next_state or \
                 not runs[0]._states.is_cheap or not self._is_exact():
             return
-        version, data = self._pack_all()
+        version, data = self._all_pieces()
         if self._next_state == 0:
             _loaded.clear()
             for run in runs:
@@ -250,18 +249,18 @@ class Run:
             if any(run._training.lacks_scheduler for run in runs):
                 warn("the learning rate follows a scheduler, whose state is not sent. So no worker "
                      "can be started again: pass stateful=[scheduler]")
-            if not self._has_room(len(data)):
+            if not self._has_room(size_of(data)):
                 return
-        runs[0]._states.store(version, data)
+        runs[0]._states.store(version, data, is_near=self._exchange.shares_memory)
         self._store_at(now + (time.monotonic() - now) / _STORE_COST)
 
-    def _pack(self) -> NDArray[Any]:
-        return self._training.pack(exchanges=self._exchanges)
+    def _pieces(self) -> Pieces:
+        return pieces(self._training.state(exchanges=self._exchanges))
 
-    def _pack_all(self) -> Tuple[int, NDArray[Any]]:
+    def _all_pieces(self) -> Tuple[int, Pieces]:
         """Returns the states of all runs of this worker, and the number of this version."""
         runs = self._together
-        return sum(run._exchanges for run in runs), pack({
+        return sum(run._exchanges for run in runs), pieces({
             run._job: run._training.state(exchanges=run._exchanges) for run in runs})
 
     def _store_and_end(self) -> None:
@@ -271,7 +270,7 @@ class Run:
             with contextlib.suppress(errors.Error):
                 states.finish()
                 states.expendable = False
-                states.write(*self._pack_all())
+                states.write(*self._all_pieces())
         stop_signal.end()
 
     # -- To the next run --------------------------------------------------------------------------
@@ -335,7 +334,7 @@ class Run:
                     warn(f"the program of job '{self._job}' has changed its weights for the time "
                          "of this step, as SAM does. If a worker joins now, stop all and start all "
                          "again")
-                own = self._pack()
+                own = self._pieces()
                 while not self._sent.send(agreement.run, own, hashes=self._exchanges == 0):
                     # a lost answer hides that this worker has created the part
                     self._parts.sent.delete(self._client, agreement.run)
@@ -344,7 +343,7 @@ class Run:
 
             def has_arrived(seconds: float) -> bool:
                 nonlocal data
-                data = self._sent.receive(agreement.run, self._pack)
+                data = self._sent.receive(agreement.run, self._pieces)
                 time.sleep(seconds if data is None else 0)
                 return data is not None
 

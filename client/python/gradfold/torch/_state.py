@@ -23,6 +23,8 @@ from numpy.typing import NDArray
 
 from ._shards import is_opaque, whole
 
+Pieces = List[NDArray[Any]]  # arrays of bytes that follow each other
+
 _LENGTH_BYTES = 8
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -39,20 +41,22 @@ _CONVERSIONS: Dict[str, Callable[[Any], Any]] = {
 def pack(state: Any) -> NDArray[Any]:
     """Returns a copy of the state as bytes. The state may contain tensors, arrays, numbers, text
     and None, in the usual containers."""
-    return np.concatenate([np.frombuffer(part, np.uint8) for part in parts(state)])
+    return np.concatenate(pieces(state))
 
 
-def parts(state: Any) -> List[Any]:
-    """Returns the bytes of pack() in parts, without a copy of the tensors in host memory."""
+def pieces(state: Any) -> Pieces:
+    """Returns the bytes of pack() in pieces, without a copy of the tensors in host memory. The
+    first piece has everything before the tensors, and its length is a multiple of 8."""
     writer = _Writer()
     text = json.dumps(writer.describe(state)).encode()
     text += b" " * (-len(text) % _LENGTH_BYTES)
-    return [len(text).to_bytes(_LENGTH_BYTES, "little"), text, *writer.tensors]
+    head = len(text).to_bytes(_LENGTH_BYTES, "little") + text
+    return [np.frombuffer(head, np.uint8), *writer.tensors]
 
 
-def head_bytes(data: Any) -> int:
-    """The number of bytes before the first tensor. pack() makes it a multiple of 8."""
-    return _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
+def size_of(data: Pieces) -> int:
+    """The number of bytes in all pieces."""
+    return sum(piece.size for piece in data)
 
 
 def without_functions(state: Any) -> Any:
@@ -68,7 +72,7 @@ def without_functions(state: Any) -> Any:
 
 def unpack(data: Any) -> Any:
     """Returns the state from which pack() made the bytes. Its tensors are in host memory."""
-    end = head_bytes(data)
+    end = _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
     return _Reader(data, end).read(json.loads(bytes(data[_LENGTH_BYTES:end])))
 
 

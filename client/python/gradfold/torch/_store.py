@@ -6,6 +6,8 @@
    closes the round. The version is then abandoned: it can never be complete.
 3. At the start, processes often have equal weights. So the table has hashes then, and a reader
    pulls only the chunks that differ from its own state.
+4. The bytes come as pieces that show the tensors of the training. Only the thread of the caller
+   reads them, and copies each chunk. So no later step can change a version.
 """
 
 import collections
@@ -13,9 +15,10 @@ import contextlib
 import functools
 import hashlib
 import itertools
+import queue
 import threading
 import time
-from typing import Any, Callable, Deque, Iterator, List, Optional, Tuple
+from typing import Any, Callable, Deque, Iterable, Iterator, List, Optional, Tuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,24 +30,39 @@ from .._log import warn
 from .._operation import Operation
 from ._parts import Series
 from ._patience import POLL, Patience, completes
-from ._state import head_bytes
+from ._state import Pieces, size_of
 
 CHUNK = 1 << 22  # bytes in one push: an interrupted transfer repeats only these
 _WORD = 8  # bytes in an element of a node
 _UNDER_WAY = 5  # chunks that travel at the same time
+_PAUSE_SECONDS = 5.0  # the longest wait for a server on this machine, instead of a copy of a state
+_LAST_CHUNKS = 2  # so many chunks are copied without a wait
 _LINK_COST = 0.1  # the part of the time in which optional states may use the link
 _SILENT_SECONDS = 5.0  # a first writer without progress for so long counts as dead
 _SLOWEST = 125_000  # bytes a second: the first writer also gets the time for a chunk at this rate
 
 
-def _chunks(data: NDArray[Any], head: int) -> List[NDArray[Any]]:
-    """Divides bytes into chunks. One of them begins after `head` bytes."""
-    return [part[at:at + CHUNK] for part in (data[:head], data[head:])
-            for at in range(0, len(part), CHUNK)]
+def _chunks(data: Pieces) -> List[Pieces]:
+    """Divides bytes into chunks, without a copy."""
+    chunks: List[Pieces] = []
+    room = 0
+    for piece in data:
+        while piece.size:
+            if room == 0:
+                chunks.append([])
+                room = CHUNK
+            taken, piece = piece[:room], piece[room:]
+            chunks[-1].append(taken)
+            room -= taken.size
+    return chunks
 
 
-def _hash(chunk: NDArray[Any]) -> int:
-    return int.from_bytes(hashlib.sha256(chunk.data).digest()[:_WORD], "little", signed=True)
+def _hashed(data: Pieces) -> List[Tuple[Pieces, int]]:
+    """Returns the chunks of a state with their hashes. The first tensor begins a chunk."""
+    chunks = _chunks(data[:1]) + _chunks(data[1:])
+    digests = (hashlib.sha256(np.concatenate(chunk).data).digest() for chunk in chunks)
+    return [(chunk, int.from_bytes(digest[:_WORD], "little", signed=True))
+            for chunk, digest in zip(chunks, digests)]
 
 
 def _words(chunk: NDArray[Any]) -> NDArray[Any]:
@@ -75,15 +93,22 @@ class Store:
 
     # -- One version ------------------------------------------------------------------------------
 
-    def send(self, version: int, data: NDArray[Any], hashes: bool = False) -> bool:
+    def send(self, version: int, data: Pieces, hashes: bool = False) -> bool:
         """Returns False if another process sends this version.
 
-        hashes: the bytes come from pack(), and readers may have the same tensors"""
-        chunks = _chunks(np.frombuffer(data, np.uint8), head_bytes(data) if hashes else 0)
-        table = np.array([(chunk.size, _hash(chunk) if hashes else 0) for chunk in chunks],
-                         np.int64).reshape(-1, 2)
-        arrays = [table, *map(_words, chunks)]
-        nodes = [Node("", array.shape, "i64") for array in arrays]
+        hashes: the bytes come from pieces(), and readers may have the same tensors"""
+        chunks = _hashed(data) if hashes else [(chunk, 0) for chunk in _chunks(data)]
+        return self._send(version, [(size_of(chunk), found) for chunk, found in chunks],
+                          (np.concatenate(chunk) for chunk, _ in chunks))
+
+    def _send(self, version: int, rows: List[Tuple[int, int]],
+              chunks: Iterable[NDArray[Any]]) -> bool:
+        """rows: the size and the hash of each chunk. If chunks are missing, the version stays
+        incomplete."""
+        table = np.array(rows, np.int64).reshape(-1, 2)
+        nodes = [Node("", table.shape, "i64"),
+                 *(Node("", (-(-size // _WORD),), "i64") for size, _ in rows)]
+        arrays = itertools.chain([table], map(_words, chunks))
         try:
             job = self._client.create_job(self._versions[version], nodes, 1, retain_rounds=1,
                                           helper=True, durability=self._durability,
@@ -93,8 +118,8 @@ class Store:
         if not job.created:
             return False
         with contextlib.suppress(errors.NotFound, errors.StaleRound):  # outdated, or abandoned
-            self._transfer("sends", len(data), (
-                self._client.push_async(job, 0, 0, i, {i: array}, final=array is arrays[-1],
+            self._transfer("sends", int(table[:, 0].sum()), (
+                self._client.push_async(job, 0, 0, i, {i: array}, final=i == len(rows),
                                         timeout=self._patience) for i, array in enumerate(arrays)))
         return True
 
@@ -117,7 +142,7 @@ class Store:
                 operation.cancel()
 
     def receive(self, version: int,
-                own: Optional[Callable[[], NDArray[Any]]] = None) -> Optional[NDArray[Any]]:
+                own: Optional[Callable[[], Pieces]] = None) -> Optional[NDArray[Any]]:
         """Returns the bytes of a version. Returns None if they are not complete.
 
         own: returns the state of this process, whose chunks need not travel"""
@@ -128,13 +153,12 @@ class Store:
                 sizes, hashes = self._client.pull(part, 0, [0])[0].T
                 length, known, missing = int(sizes.sum()), {}, []
                 if own and hashes.any():
-                    mine = own()
-                    known = {_hash(chunk): chunk for chunk in _chunks(mine, head_bytes(mine))}
+                    known = {found: chunk for chunk, found in _hashed(own())}
                 data = np.empty(sum(node.shape[0] for node in job.nodes[1:]), np.int64)
                 chunks = np.split(data, sizes.cumsum()[:-1] // _WORD)
                 for node, (chunk, found) in enumerate(zip(chunks, hashes.tolist()), 1):
                     if found in known:
-                        chunk[:] = _words(known[found])
+                        chunk[:] = _words(np.concatenate(known[found]))
                     else:
                         missing.append({node: chunk})
                 self._transfer("reads", length, (
@@ -151,27 +175,54 @@ class Store:
 
     # -- The newest version -----------------------------------------------------------------------
 
-    def write(self, version: int, data: NDArray[Any]) -> bool:
+    def write(self, version: int, data: Pieces) -> bool:
         """Deletes all versions but the newest complete one, and sends the next one."""
+        self._delete_old()
+        return self.send(version, data)
+
+    def _delete_old(self) -> None:
         complete = False
         for old, job in self._versions.describe(self._client):
             if complete:
                 self._versions.delete(self._client, old)
             complete = complete or _is_complete(job)
-        return self.send(version, data)
 
-    def store(self, version: int, data: NDArray[Any]) -> None:
+    def store(self, version: int, data: Pieces, is_near: bool = False) -> None:
         """Writes a version in a thread, unless the last one is still being written. A failure is
-        logged, because the training can go on without the new version."""
-        if not self.busy:
-            self._stored = version
-            self._storing = threading.Thread(target=self._store, args=(version, data), daemon=True)
-            self._storing.start()
+        logged, because the training can go on without the new version. The bytes may change when
+        this method has returned.
 
-    def _store(self, version: int, data: NDArray[Any]) -> None:
+        is_near: the server is on this machine. The caller then waits a few seconds at most for the
+        thread, so that it needs no memory for a copy of all bytes."""
+        if self.busy:
+            return
+        left = collections.deque(_chunks(data))
+        copies: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        sizes = [size_of(chunk) for chunk in left]
+        # None ends the chunks: an exception in the caller leaves the version incomplete.
+        chunks = itertools.takewhile(lambda chunk: chunk is not None, (copies.get() for _ in sizes))
+        self._stored = version
+        self._storing = threading.Thread(target=self._store, args=(version, sizes, chunks),
+                                         daemon=True)
+        end = time.monotonic() + (min(_PAUSE_SECONDS, self._patience / 4) if is_near else 0)
+        try:
+            self._storing.start()
+            while len(left) > _LAST_CHUNKS and self.busy and time.monotonic() < end:
+                if copies.empty():
+                    copies.put(np.concatenate(left.popleft()))
+                else:
+                    self.finish(0.001)
+            if left and self.busy:  # one large array goes back to the system, many small ones not
+                for [chunk] in _chunks([np.concatenate([*itertools.chain(*left)])]):
+                    copies.put(chunk)
+        finally:
+            copies.put(None)
+
+    def _store(self, version: int, sizes: List[int], chunks: Iterable[NDArray[Any]]) -> None:
         began = time.monotonic()
         try:
-            self.write(version, data)
+            self._delete_old()
+            self._send(version, [(size, 0) for size in sizes], chunks)
             self._rested = began + (time.monotonic() - began) / _LINK_COST
         except (errors.Cancelled, RuntimeError):  # the client is closed: this process leaves
             pass
@@ -201,7 +252,7 @@ class Store:
             with contextlib.suppress(errors.Error):
                 self._versions.delete(self._client, self._stored)
 
-    def read(self, after: int = -1, own: Optional[Callable[[], NDArray[Any]]] = None
+    def read(self, after: int = -1, own: Optional[Callable[[], Pieces]] = None
              ) -> Optional[Tuple[int, NDArray[Any]]]:
         """Returns the newest complete version and its bytes. Returns None if there is none after
         the version `after`. own: as for receive()"""
@@ -212,7 +263,7 @@ class Store:
                 return version, data
         return None
 
-    def first(self, make: Callable[[], NDArray[Any]]) -> Tuple[int, NDArray[Any]]:
+    def first(self, make: Callable[[], Pieces]) -> Tuple[int, NDArray[Any]]:
         """Returns the result of read(). If there is no version, writes make() as version 0 first.
 
         After version 0 was abandoned, the next attempts have the numbers -1, -2 and so on. Each
@@ -224,7 +275,7 @@ class Store:
                 return found
             self.send(-attempt, own(), hashes=True)
             with contextlib.suppress(errors.NotFound):  # a newer version has replaced the attempt
-                if not self._await_writer(attempt, len(own())):
+                if not self._await_writer(attempt, size_of(own())):
                     attempt += 1
 
     def _await_writer(self, attempt: int, length: int) -> bool:

@@ -13,7 +13,6 @@ from typing import Any, Dict, Iterable, List, Mapping, Optional
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from .._log import warn
 from ._begin import Begin
@@ -21,7 +20,7 @@ from ._buffers import Buffers
 from ._group import everywhere
 from ._model import Model, groups_of
 from ._shards import is_sharded, shard_like, whole
-from ._state import hash_of, hash_of_order, hash_of_settings, pack, without_functions
+from ._state import hash_of, hash_of_order, hash_of_settings, without_functions
 
 _SAMPLE = 1024  # elements of each first weight that are compared
 _moments = itertools.count(1)
@@ -157,7 +156,7 @@ class Training:
         return not self._has_scheduler and _follows_scheduler(self.optimizer.param_groups)
 
     def begin_step(self) -> None:
-        """Called when the loop begins a step. pack() then returns the state of this moment."""
+        """Called when the loop begins a step. state() then returns the state of this moment."""
         self._begun = self._begin.keep(self._changeable())
         self._keep_weights()
         self.began = next(_moments)
@@ -188,8 +187,8 @@ class Training:
         self._begun, self._weights, self.began = None, self._trained, 0
 
     def is_exact(self) -> bool:
-        """Returns False if pack() would return weights that the program uses only during a step. In
-        later steps, it returns those with which the step began."""
+        """Returns False if state() would return weights that the program uses only during a step.
+        In later steps, it returns those with which the step began."""
         return self._begun is None or self._begin_weights.is_exact()
 
     def _changeable(self) -> Dict[str, Any]:
@@ -198,11 +197,8 @@ class Training:
                 "stateful": [without_functions(thing.state_dict()) for thing in self.stateful],
                 "attributes": self.model.attributes.changed()}
 
-    def pack(self, **more: Any) -> NDArray[Any]:
-        """Returns the state and further numbers as bytes, for unpack() and load()."""
-        return pack(self.state(**more))
-
     def state(self, **more: Any) -> Dict[str, Any]:
+        """Returns the state and further numbers, for load(). Its tensors are no copies."""
         return {**self._state(), **more}
 
     @everywhere
