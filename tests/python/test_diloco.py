@@ -1,8 +1,10 @@
 # Tests _fragment.py.
 """gradfold.torch.DiLoCo."""
 
+import gc
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -106,6 +108,60 @@ def test_start_and_states_add_little_to_the_traffic(running, name, wire, size):
     with Proxy(running.address) as proxy:
         run_workers(4, work)
     assert 0.99 < proxy.bytes / (4 * 2 * rounds * np.prod(shape) * size) < 1.1
+
+
+@pytest.mark.parametrize("wire", ["f32", "bf16", "int8", "int4"])
+def test_changes_and_means_in_shared_memory_avoid_the_socket_and_keep_their_bits(wire):
+    """The model also has a scalar, an empty parameter, and one that is frozen later."""
+    rounds, size = 3, 1 << 21
+
+    def socket_bytes():
+        return sum(map(float, re.findall(r"(?m)^gradfoldd_(?:received|sent)_bytes_total (\S+)",
+                                         server.http("/metrics"))))
+
+    def run(shared):
+        model = torch.nn.ParameterList(torch.zeros(shape) for shape in (size + 1, (), 0, (3, 5)))
+        inner, outer = wrap(f"unix:{server.unix}", f"shared-{shared}", model, wire=wire,
+                            sync_every=1, state_every=rounds + 1, shared_memory=shared)
+        draw = torch.Generator().manual_seed(0)
+        with outer:
+            before = socket_bytes()
+            for number in range(rounds):
+                model[3].requires_grad_(number == 0)
+                for p in model:
+                    p.grad = torch.randn(p.shape, generator=draw) if p.requires_grad else None
+                inner.step()
+            return socket_bytes() - before, parameters(model)
+
+    with Server(unix=True, preexec=die_with_the_tests) as server:
+        (few, weights), (many, expected) = run(True), run(False)
+    assert few < size / 4 and many > rounds * size / 2  # a push has more than size / 2 bytes
+    assert weights[0].any() and all(map(torch.equal, weights, expected))
+
+
+def test_the_memory_of_a_failed_push_is_not_written_again(address, name, monkeypatch):
+    """The server may still read the buffer of a push without a verdict."""
+    model, buffers, fails = linear(), [], []
+    push, buffer = gradfold.Client.push, gradfold.Client.buffer
+
+    def push_or_fail(*arguments, **keywords):
+        if fails:
+            fails.clear()
+            raise gradfold.DeadlineExceeded("no verdict")
+        return push(*arguments, **keywords)
+
+    monkeypatch.setattr(gradfold.Client, "push", push_or_fail)
+    monkeypatch.setattr(gradfold.Client, "buffer", lambda *a: buffers.append(1) or buffer(*a))
+    inner, outer = wrap(address, name, model, sync_every=1, shared_memory=False)
+    with outer:
+        train(model, inner, 2)
+        assert len(buffers) == 1
+        fails.append(True)
+        with pytest.raises(gradfold.DeadlineExceeded):
+            train(model, inner, 1)
+        gc.collect()  # the traceback has the arrays of the push
+        train(model, inner, 1)
+        assert len(buffers) == 2 and outer.round == 3
 
 
 @pytest.mark.parametrize("frozen, steps", [(1, [1] * 10 + [1.75, 1.875]), (2, [1.5, 1.75])])

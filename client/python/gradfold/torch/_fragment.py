@@ -15,7 +15,8 @@
    round, between two steps. A new worker loads them when it joins, in the middle of a round, and
    again at the end of its first round, when all workers are at the same place.
 
-Steps 2 to 4 run in a thread, so the training does not wait for the network.
+Steps 2 to 4 run in a thread, so the training does not wait for the network. A server on the same
+machine reads the changes from a buffer, and the worker reads the means in a view.
 
 **Rounding.** The common weights have 64 bits, those of the model often 16. A worker measures its
 change from the rounded weights with which it began, so that nobody pushes a rounding error. What
@@ -35,12 +36,13 @@ import torch
 from numpy.typing import NDArray
 
 from .. import errors
-from .._arrays import Array, outline
-from .._blocks import Quantized, dequantize, quantize
+from .._arrays import NUMPY, Array, outline
+from .._blocks import FORMATS, Quantized, dequantize, quantize
 from .._job import Job, Node, Part
 from .._log import warn
+from ._exchange import Bucket
 from ._group import Group, everywhere
-from ._model import Slot, host_array
+from ._model import Slot, tensor_of
 from ._parts import Parts
 from ._patience import POLL, Patience
 from ._positions import Positions
@@ -52,30 +54,35 @@ from ._training import Training
 
 _WORKERS = 1024  # a worker chooses one of so many numbers
 WIRE = {"f32": "f32", "bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # dtypes of nodes
-_FLOATS = {"f32": torch.float32, "bf16": torch.bfloat16}
 _SAMPLE = 4096  # elements of a change that are compared with those of other workers
 _EQUAL_ROUNDS = 3  # so many rounds with equal changes are no coincidence
 _JOIN_SECONDS = 1.0  # how long a new worker waits for the surroundings of a round that has begun
 
 
-def _encode(values: NDArray[Any], wire: str) -> Array:
-    """Returns the f32 values as an array for a node of the dtype WIRE[wire]. Leaves in `values`
-    what the encoding takes away, unless that is nothing."""
-    if wire not in _FLOATS:
-        codes = quantize(values, dtype=WIRE[wire])
-        values -= dequantize(codes)
-        return codes
-    exact = torch.from_numpy(values)
-    rounded = exact.to(_FLOATS[wire])
-    if rounded is not exact:
-        exact -= rounded
-    return host_array(rounded)
+def _array_of(node: Node, memory: NDArray[Any]) -> Any:
+    """The bytes as an array for the node."""
+    if node.dtype in FORMATS:
+        return Quantized(node.shape, memory, node.dtype)
+    return memory.view(NUMPY[node.dtype]).reshape(node.shape)
+
+
+def _encode(values: NDArray[Any], out: Array) -> None:
+    """Writes f32 values to the array of a node. Leaves in `values` what the encoding takes away,
+    unless that is nothing."""
+    if isinstance(out, Quantized):
+        values -= dequantize(quantize(values, out))
+    elif out.dtype == np.uint16:
+        exact = torch.from_numpy(values)
+        exact -= tensor_of(out, torch.bfloat16).copy_(exact)
+    else:
+        out[...] = values
 
 
 def _decode(sums: Array) -> NDArray[Any]:
-    """The f32 values of a pulled array."""
+    """The f32 values of a pulled array, in one dimension."""
     if isinstance(sums, Quantized):
-        return dequantize(sums)
+        return dequantize(sums).reshape(-1)
+    sums = sums.reshape(-1)  # NumPy 1 would shift a scalar as a 64-bit number
     if sums.dtype == np.uint16:  # bfloat16 is the upper half of an f32
         return (sums.astype(np.uint32) << 16).view(np.float32)
     return sums
@@ -209,15 +216,15 @@ class Fragment:
         self.due = 0.0  # the time at which the next exchange begins, by the clock of DiLoCo
         self._nodes = [*(Node(node.name, node.shape, WIRE[options.wire]) for node in nodes),
                        Node("", (4,), "f64", auxiliary=True)]
+        sizes = [outline(node.shape, node.dtype).nbytes for node in self._nodes]
+        self.nbytes = sum(sizes)  # the size of a push
+        self._bucket = Bucket(self._client, [
+            Slot(i, "", torch.empty(size, dtype=torch.uint8, device="meta"))
+            for i, size in enumerate(sizes)])
 
     @property
     def _part(self) -> Part:
         return self._parts.runs[self._run]
-
-    @property
-    def nbytes(self) -> int:
-        """The size of a push."""
-        return sum(outline(node.shape, node.dtype).nbytes for node in self._nodes)
 
     # -- Weights ----------------------------------------------------------------------------------
 
@@ -366,9 +373,12 @@ class Fragment:
         sent = [i for i, part in enumerate(parts)  # a frozen parameter without a change is not sent
                 if self._slots[i].tensor.requires_grad or part.any()]
         change += self._rest
-        encoded = {i: _encode(parts[i].reshape(self._nodes[i].shape), self._options.wire)
-                   for i in sent}
-        encoded[len(parts)] = np.array([mark, mark**2, self._frozen, self._frozen**2], np.float64)
+        arrays = [_array_of(self._nodes[i], place.numpy())
+                  for i, place in self._bucket.targets().items()]
+        for i in sent:
+            _encode(parts[i].reshape(self._nodes[i].shape), arrays[i])
+        arrays[-1][:] = mark, mark**2, self._frozen, self._frozen**2
+        encoded = {i: arrays[i] for i in [*sent, len(parts)]}
         sequence = draw.getrandbits(64)
         # The web page needs the weight as a scalar for its means.
         scalars = {**self._scalars.take(), "weight": float(steps)} if self._scalars else {}
@@ -398,21 +408,22 @@ class Fragment:
             end = min(end, self._options.rounds)
         while self._newest.round < end:
             try:
-                found = self._client.pull(self._part, self._newest.round - self._first)
+                with self._client.pull_view(self._part, self._newest.round - self._first) as found:
+                    *means, hashes = found.arrays.values()
             except errors.NotFound:  # the round is retired: the worker was away for long
                 self._unpack(self._states.next(self._newest.round, self._part)[1])
                 self._is_new = True
                 continue
             except errors.DeadlineExceeded as error:
                 raise errors.DeadlineExceeded(self._complaint()) from error
-            *means, hashes = found.arrays.values()
             *weights, steps = found.weights.values()
             self._compare_changes(hashes, list(found.contributions.values())[-1])
             # a worker that has frozen a parameter has not changed it
-            changes = [_decode(mean).reshape(-1) for mean in means]
+            changes = [_decode(mean) for mean in means]
             change = np.concatenate([part if weight == steps else part * np.float32(weight / steps)
                                      for part, weight in zip(changes, weights)])
             self._round_steps = (self._round_steps[1], steps)
+            del means, hashes, changes  # the outer step needs the most memory
             newest = self._newest
             if 0 in weights:  # the momentum must not move a frozen parameter
                 moves = np.repeat([weight > 0 for weight in weights],
@@ -509,6 +520,7 @@ class Fragment:
                 if not self._is_replaced():
                     raise
         except Exception as failure:  # the thread of the training raises it
+            self._bucket.abandon()  # the server may still read a push that has no verdict
             self._failure = failure
 
     def _lateness(self, counted: int) -> float:
@@ -559,7 +571,9 @@ class Fragment:
             raise self._servers.lost_job() if isinstance(failure, errors.NotFound) else failure
         self.common = self._newest
         self._steps -= self._sent_steps
-        self._move(kept=self._local.read() - self._sent if self._steps else None)
+        kept = self._local.read() - self._sent if self._steps else None
+        del self._sent
+        self._move(kept)
         then, self._last_result = self._last_result, time.monotonic()
         late = self._late_seconds / (self._last_result - then)
         self.due = now + self.period * (1 - late % 1)
