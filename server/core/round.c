@@ -167,9 +167,10 @@ void round_free_sum(struct core *core, struct slot *slot)
     core->accumulators_freed++;
 }
 
+/* A round without pushes has no sums, and its slots may have no memory pages yet. */
 static void free_sums(struct core *core, struct round *round)
 {
-    for (size_t i = 0; round->slots != NULL && i < round->part->tape.size; i++)
+    for (size_t i = 0; round->slots != NULL && round->pushes > 0 && i < round->part->tape.size; i++)
         round_free_sum(core, &round->slots[i]);
 }
 
