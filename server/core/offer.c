@@ -160,23 +160,30 @@ static bool begin_body_check(struct intake *intake, const struct push_offer *off
 }
 
 /* A push that waits, or that is repeated, has no staging. But its lists can need megabytes. */
-static bool charge_lists(struct push *push)
+static uint64_t long_list_bytes(const struct push *push)
 {
     const size_t n_sources = push->sources == NULL ? 0 : push->n_sources;
     const uint64_t bytes = push->own_bytes + n_sources * sizeof *push->sources;
-    if (bytes <= FREE_PUSH_BYTES)
+    return bytes <= FREE_PUSH_BYTES ? 0 : bytes;
+}
+
+static bool charge_lists(struct push *push)
+{
+    const uint64_t bytes = long_list_bytes(push);
+    if (bytes == 0)
         return true;
     push->list_bytes = part_charge(push->part, bytes) ? bytes : 0;
     return push->list_bytes > 0;
 }
 
-/* The keys of many pushes need more than the part has reserved. */
+/* Long lists, and the keys of many pushes, need more than the part has reserved. */
 static enum code check_shares(struct core *core, const struct scope *scope, struct push *push,
                               struct error *error)
 {
     const struct part *part = push->part;
-    if (part->used_bytes > part->reserved_bytes && !push->repeats &&
-        share_check(core, scope, part, RESOURCE_LISTS, 0, error) != CODE_OK)
+    const uint64_t lists = long_list_bytes(push);
+    if (part->used_bytes + lists > part->reserved_bytes && (lists > 0 || !push->repeats) &&
+        share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK)
         return error->code;
     return record_charge_push(core, scope, push, error);
 }

@@ -300,6 +300,11 @@ static uint64_t own_pull_bytes(const struct core *core, const struct peer *peer,
         const struct job *job = list_entry(link, struct job, link);
         bytes += strncmp(job->name, scope->job, scope->n) == 0 ? job->pull_bytes : 0;
     }
+    list_each (link, &core->lingering_parts) { /* replies outlast a deleted job */
+        const struct job *job = list_entry(link, struct part, link)->job;
+        if (job->n_parts == 0 && strncmp(job->name, scope->job, scope->n) == 0)
+            bytes += job->pull_bytes;
+    }
     return bytes;
 }
 

@@ -8,9 +8,9 @@
  * memory, so the memory for tensors can be exceeded by that eighth.
  *
  * If the first waiting push does not fit, interrupted pushes are dropped, and then jobs that have
- * ended. Then staged pushes are folded early, and then expendable parts are deleted. If nothing can
- * free staging, the push is refused: it would wait for ever. But a job that has less there than
- * another one first waits for the late workers of that job.
+ * ended. Then staged pushes are folded early, and then expendable parts are deleted; at once, if
+ * another job waits. If nothing can free staging, the push is refused: it would wait for ever. But
+ * a job that has less there than another one first waits for the late workers of that job.
  *
  * A push that exceeds the share of its token (shares.h) delays no push of another token. */
 #include <string.h>
@@ -131,6 +131,25 @@ static void grant_modest(struct core *core, struct update *update)
     }
 }
 
+/* Does a push wait while another job has an expendable part? That job could keep a body arriving
+ * for days. So the push must not wait for that. */
+static bool waits_for_expendable(const struct core *core)
+{
+    const struct job *checked = NULL;
+    list_each (link, &core->parts) {
+        const struct part *kept = list_entry(link, struct part, link);
+        if (!kept->expendable || kept->result_bytes == 0 || kept->job == checked)
+            continue;
+        checked = kept->job;
+        list_each (turn, &core->staging_queue) {
+            const struct part *part = list_entry(turn, struct part, turn);
+            if (part->job != kept->job && !list_empty(&part->waiting))
+                return true;
+        }
+    }
+    return false;
+}
+
 /* Returns the most staging that a job has whose last push is recent: its late workers may still
  * come. Sets when that ends. The jobs of `own` do not count. */
 static uint64_t most_staged_lately(struct core *core, const struct scope *own, uint64_t now_ms)
@@ -203,6 +222,7 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
             break;
         } else if (schedule_early(core, update)) {
             grant_modest(core, update);
+            core->push_needs_memory |= waits_for_expendable(core);
             break;
         } else if (memory_expendable_part(core) != NULL) {
             core->push_needs_memory = true;

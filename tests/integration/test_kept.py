@@ -17,6 +17,7 @@ KIB = 1 << 10
 MIB = 1 << 20
 LONG = int(wire.DEADLINE * 500)
 DAY = 24 * 60 * 60 * 1000
+PATIENT = ("--idle-timeout", "1h")
 
 
 class KeptCase(unittest.TestCase):
@@ -121,6 +122,18 @@ class Readers(KeptCase):
                 reply = worker.call("pull", job="a", round=0, nodes=[0] * 5000, wait_ms=1)
                 self.assertEqual(reply.code, wire.DEADLINE_EXCEEDED, reply)
 
+    def test_a_pull_that_skips_many_zeros_does_not_stop_the_server(self):
+        self.start()
+        worker, reader = self.connect(*self.WORKER), self.connect(*self.READER)
+        self.ok(self.create(worker, "a", node(F32, [MIB], requires_grad=False),
+                            node(F32, [1 << 60], requires_grad=False)))
+        origin = reader.call("pull", job="a", round=0, nodes=[0]).result.origin
+        pull = new("Pull", job="a", round=0, nodes=[1, 0], origin=origin)
+        skip = (4 << 60) + 4 * MIB - 8
+        reader.send_raw(wire.frame(new("Request", id=99, pull=pull, skip=skip).encode()))
+        _, _, body_bytes = wire.PREFIX.unpack(reader.read(wire.PREFIX.size))
+        self.assertEqual(body_bytes, 8)
+
 
 class OtherJobs(KeptCase):
     def test_long_pulls_can_wait_beside_those_of_another_token(self):
@@ -141,6 +154,54 @@ class OtherJobs(KeptCase):
         for _ in range(30):
             self.begin_pull(self.connect("job=x"), "x", 16_000, 0)
         self.ok(good.call("pull", job="good", round=0, nodes=[0] * 16_000))
+
+    def test_pulls_of_deleted_jobs_leave_memory_to_others(self):
+        self.start("--memory", "64MiB", *PATIENT)
+        evil, jobs = self.connect("job=x*"), ("x0", "x1", "x2", "x3")
+        for job in jobs:
+            self.ok(self.create(evil, job, node(F32, [2 * MIB])))
+        for job in jobs:
+            for _ in range(3):
+                conn = self.connect("job=x*")
+                for first in range(10, 1010, 100):
+                    conn.send_raw(b"".join(long_pull(job, id, 1, 0, DAY)
+                                           for id in range(first, first + 100)))
+                    self.ok(conn.call("list_jobs"))
+            self.ok(evil.call("push", *push_message(job, final=True)))
+            self.until_closed(evil, job, 0)
+            self.ok(evil.call("delete_job", job=job))
+        self.ok(self.create(self.connect("job=good"), "good", node()))
+
+    def begin_push(self, job, tensors):
+        """Sends all but the last byte, and waits until the server has granted or refused it."""
+        def count():
+            return (self.server.metric("gradfoldd_bodies_receiving") +
+                    self.server.metric('gradfoldd_replies_total{code="RESOURCE_EXHAUSTED"}'))
+
+        before = count()
+        message, body = push_message(job, tensors)
+        frame = wire.frame(wire.request_header("push", 99, message), body)
+        self.connect("job=x*").send_raw(frame[:-1])
+        wait_until(lambda: count() > before, "the offer")
+
+    def test_long_lists_of_arriving_pushes_leave_memory_to_others(self):
+        self.start("--memory", "32MiB", *PATIENT)
+        evil, counts = self.connect("job=x*"), (28_000, 15_000, 7500, 4500, 4200)
+        for count in counts:
+            self.ok(self.create(evil, f"x{count}", node(F32, [1])))
+        for count in counts:
+            self.begin_push(f"x{count}", [tensor(0, [0]), *[tensor(1)] * count])
+        self.ok(self.create(self.connect("job=good"), "good", node(), retain_rounds=50))
+
+    def test_a_slow_push_does_not_keep_an_expendable_part(self):
+        self.start("--memory", "64MiB", *PATIENT)
+        evil, good = self.connect("job=x*"), self.connect("job=good")
+        self.ok(self.create(evil, "x0", node(F32, [MIB]), retain_rounds=5, expendable=True))
+        self.play(evil, "x0", 4 * MIB, 0)
+        self.ok(self.create(evil, "x1", node(requires_grad=False)))
+        self.begin_push("x1", [tensor(0, data=bytes(20 * MIB))])
+        self.ok(self.create(good, "good", node(F32, [MIB]), retain_rounds=1))
+        self.play(good, "good", 4 * MIB, 0)
 
     def test_replies_do_not_keep_the_memory_of_a_job_that_has_ended(self):
         self.take_memory_back(expendable=False)
