@@ -262,14 +262,14 @@ def test_a_worker_that_was_away_for_long_catches_up(address, name):
 
 def test_a_slow_store_leaves_out_no_state_that_a_later_worker_needs(address, name, monkeypatch):
     """The first state takes longer than all rounds, and its sums are deleted."""
-    write, models = gt._store.Store.write, (linear(), linear())
+    send, models = gt._store.Store._send, (linear(), linear())
 
-    def write_slowly(store, version, data):
+    def send_slowly(store, version, *data):
         if version == 1 and store is outer._fragments[0]._states:
             time.sleep(0.5)
-        return write(store, version, data)
+        return send(store, version, *data)
 
-    monkeypatch.setattr(gt._store.Store, "write", write_slowly)
+    monkeypatch.setattr(gt._store.Store, "_send", send_slowly)
     for model in models:
         inner, outer = wrap(address, name, model, rounds=7, state_every=1, timeout=20 * SCALE)
         with outer:
