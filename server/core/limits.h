@@ -16,7 +16,9 @@
 #define DEFAULT_JOB_BYTES       (UINT64_C(256) << 20)
 #define DEFAULT_SHARE_BYTES_MIN (UINT64_C(64) << 10) /* smaller results are sent, not shared */
 enum {
-    DEFAULT_MAX_CONNECTIONS = 10000,
+    DEFAULT_CONNECTIONS_MIN = 2000,
+    DEFAULT_CONNECTIONS_MAX = 10000,
+    CONNECTION_OWN_BYTES = 256 << 10, /* about what a connection can hold outside of all budgets */
     MAX_CONNECTIONS_MAX = 1000000,
     THREADS_MAX = 1024,
     IO_THREADS_MAX = 64,

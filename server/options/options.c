@@ -110,8 +110,7 @@ const struct command_option options_table[] = {
      .kind = OPTION_COUNT,
      .min = 1,
      .max = MAX_CONNECTIONS_MAX,
-     .help = "number of worker connections that are open at a time",
-     .default_number = DEFAULT_MAX_CONNECTIONS,
+     .help = "open connections of workers [default: 2000 to 10000, by memory]",
      .variable = "GRADFOLDD_MAX_CONNECTIONS"},
     {.name = "idle-timeout",
      .value = "TIME",
@@ -256,6 +255,17 @@ void machine_detect(struct machine *machine)
     if (sched_getaffinity(0, sizeof set, &set) == 0) /* fails on machines with over 1024 CPUs */
         cpus = CPU_COUNT(&set);
     machine->cpus = cpus > 0 ? (unsigned)cpus : 1;
+}
+
+/* given: 0 for as many as fit the tenth of the machine's memory that --memory leaves by default */
+static uint64_t connection_count(uint64_t given, uint64_t machine_bytes)
+{
+    const uint64_t fit = machine_bytes / 10 / CONNECTION_OWN_BYTES;
+    if (given != 0)
+        return given;
+    return fit < DEFAULT_CONNECTIONS_MIN   ? DEFAULT_CONNECTIONS_MIN
+           : fit > DEFAULT_CONNECTIONS_MAX ? DEFAULT_CONNECTIONS_MAX
+                                           : fit;
 }
 
 /* given: 0 for most of the machine's memory */
@@ -407,7 +417,8 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         divide_memory(&o, command_line_number(&line, "memory"), machine->memory_bytes);
         o.min_rate = command_line_number(&line, "min-rate");
         o.max_body_bytes = command_line_number(&line, "max-body-bytes");
-        o.max_connections = command_line_number(&line, "max-connections");
+        o.max_connections =
+            connection_count(command_line_number(&line, "max-connections"), machine->memory_bytes);
         o.idle_ms = command_line_number(&line, "idle-timeout");
         o.idle_exit_ms = command_line_number(&line, "idle-exit");
         o.threads = thread_count(&line, "threads", machine->cpus, THREADS_MAX);

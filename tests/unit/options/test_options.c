@@ -44,7 +44,7 @@ static void defaults_and_bounds_are_those_of_limits_h(void **state)
     fixture_init(&f);
     assert_int_equal(READ(&f, NULL), OPTIONS_RUN);
     assert_int_equal(f.options.max_body_bytes, DEFAULT_MAX_BODY_BYTES);
-    assert_int_equal(f.options.max_connections, DEFAULT_MAX_CONNECTIONS);
+    assert_in_range(f.options.max_connections, DEFAULT_CONNECTIONS_MIN, DEFAULT_CONNECTIONS_MAX);
     assert_int_equal(f.options.idle_ms, DEFAULT_IDLE_MS);
     assert_int_equal(READ(&f, "--memory=16MiB"), OPTIONS_RUN);
     assert_int_equal(f.options.tensor_bytes, MEMORY_BYTES_MIN / 4 * 3);
@@ -66,6 +66,8 @@ static void clients_cannot_use_all_memory(void **state)
         uint64_t total =
             o->tensor_bytes + o->accumulator_bytes + o->job_bytes + o->connection_bytes;
         assert_in_range(total, memory / 4 * 3, memory / 16 * 15);
+        if (memory >= UINT64_C(5) << 30)
+            assert_true(total + o->max_connections * CONNECTION_OWN_BYTES <= memory);
     }
 }
 
@@ -79,10 +81,12 @@ static void odd_machines_get_usable_defaults(void **state)
     assert_true(f.options.tensor_bytes >= MEMORY_BYTES_MIN / 2);
     assert_int_equal(f.options.threads, 1);
     assert_int_equal(f.options.io_threads, 1);
+    assert_int_equal(f.options.max_connections, DEFAULT_CONNECTIONS_MIN);
     f.machine = (struct machine){.memory_bytes = UINT64_MAX, .cpus = 100000};
     assert_int_equal(READ(&f, NULL), OPTIONS_RUN);
     assert_int_equal(f.options.threads, 1024);
     assert_int_equal(f.options.io_threads, 4);
+    assert_int_equal(f.options.max_connections, DEFAULT_CONNECTIONS_MAX);
     machine_detect(&f.machine);
     assert_true(f.machine.memory_bytes >= UINT64_C(16) << 20 && f.machine.cpus >= 1);
 }
