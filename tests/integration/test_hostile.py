@@ -286,21 +286,14 @@ class OwnerTest(unittest.TestCase):
 
     def test_owners_take_turns_with_long_headers(self):
         self.start()
-        good, evil = self.connect("job=good")[0], [self.connect("job=evil")[0] for _ in range(10)]
-        request, short = long_request("evil", last="0"), long_request("good", 8000)
-
-        def overtakes():
-            """Returns False also if this program is slower than the server."""
-            for conn in evil:
-                conn.send_raw(request)
-            good.send_raw(short)
-            self.assertEqual(good.wait(99).code, OK)
-            answered = select.select([conn.sock for conn in evil], [], [], 0)[0]
-            for conn in evil:
-                conn.wait(99)
-            return len(answered) < 8
-
-        wait_until(overtakes, "an answer before those of earlier headers", 3 * wire.DEADLINE)
+        conns = {f"evil{i}": self.connect("job=evil*")[0] for i in range(30)}
+        conns["good"] = self.connect("job=good")[0]
+        with self.server.paused():  # all requests arrive at once, the good one last
+            for job, conn in conns.items():
+                conn.send_raw(long_request(job, 8000))
+        self.assertEqual({conn.wait(99).code for conn in conns.values()}, {OK})
+        created = self.connect()[0].call("list_jobs").result.jobs  # the oldest first
+        self.assertLess(created.index("good"), 15)
 
     def test_owners_take_turns_with_costly_requests(self):
         self.start()
