@@ -29,7 +29,8 @@ enum {
 
 #define LIMIT_HEADER_BYTES          (UINT32_C(4) << 20)
 #define LIMIT_RESPONSE_HEADER_BYTES (UINT32_C(16) << 20)
-#define LIMIT_HEADER_ARENA_BYTES    (UINT64_C(96) << 20) /* memory for one unpacked header */
+#define LIMIT_HEADER_ARENA_BYTES    (UINT64_C(96) << 20)  /* memory for one unpacked header */
+#define LIMIT_HELLO_ARENA_BYTES     (UINT64_C(256) << 10) /* for the header of an unknown client */
 
 /* -- Jobs -- */
 

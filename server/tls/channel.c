@@ -10,8 +10,10 @@
  *
  * What can go wrong:
  *   - The peer has closed the connection: MSG_NOSIGNAL, else the process would get SIGPIPE.
- *   - A peer sends new keys again and again, but no data: OpenSSL would not return while bytes
+ *   - A peer sends messages again and again, but no data: OpenSSL would not return while bytes
  *     arrive. So IDLE_BYTES without data end the connection.
+ *   - A peer sends new keys between single bytes of data. A new key has 27 bytes, and costs more
+ *     time than a whole record. So a peer can send UPDATES_MAX, and one more for each RECORD_BYTES.
  *   - The connection ends without close_notify: that is an error, because anybody on the way can
  *     end a TCP connection.
  *   - The errors of OpenSSL are a queue of the thread. Each call begins with an empty queue. */
@@ -29,6 +31,7 @@ enum {
     OUT_BYTES = 4 * RECORD_BYTES, /* encrypted and sent at once */
     OUT_BYTES_MAX = 80 << 10,     /* with headers of records, certificates, and requests for keys */
     READ_AHEAD_BYTES = 64 << 10,
+    UPDATES_MAX = 16,
     IDLE_BYTES =
         READ_AHEAD_BYTES + 2 * RECORD_BYTES, /* a handshake is smaller, and so is a record */
 };
@@ -40,6 +43,7 @@ struct tls_channel {
     int failure; /* a negative errno that ends the connection; 0: none */
     bool dry;    /* nothing can be decrypted before more bytes arrive */
     size_t idle; /* bytes received since the last data of the peer */
+    size_t owed; /* bytes of data that the peer must still send for its new keys */
     unsigned char *out;
     size_t out_at, out_n, out_room;
 };
@@ -122,6 +126,23 @@ static BIO_METHOD *bio_method(void)
 
 /* -- Reading -- */
 
+/* OpenSSL calls this function for each message. After SSL_set_shutdown(), it handles no further
+ * message of the bytes that it has read ahead. */
+static void channel_on_message(int writes, int version, int type, const void *message, size_t n,
+                               SSL *ssl, void *channel)
+{
+    struct tls_channel *c = channel;
+    (void)version;
+    (void)n; /* a handshake message has at least its head */
+    if (writes || type != SSL3_RT_HANDSHAKE || *(const uint8_t *)message != SSL3_MT_KEY_UPDATE)
+        return;
+    c->owed += RECORD_BYTES;
+    if (c->owed <= UPDATES_MAX * RECORD_BYTES)
+        return;
+    c->failure = -EPROTO;
+    SSL_set_shutdown(ssl, SSL_get_shutdown(ssl) | SSL_RECEIVED_SHUTDOWN);
+}
+
 /* Why did OpenSSL stop? Returns 0 at the end of the stream, or a negative errno. */
 static int stop_reason(struct tls_channel *c, int result)
 {
@@ -166,6 +187,7 @@ static ssize_t tls_read(struct stream *s, struct iovec *buffers, size_t n)
                                      buffers[i].iov_len - at, &got);
             if (result == 1) {
                 c->idle = 0;
+                c->owed -= got < c->owed ? got : c->owed;
                 continue;
             }
             reason = stop_reason(c, result);
@@ -298,6 +320,8 @@ int tls_wrap(struct stream *s, SSL_CTX *context)
     BIO_set_data(bio, c);
     BIO_set_init(bio, 1);
     SSL_set_bio(c->ssl, bio, bio);
+    SSL_set_msg_callback(c->ssl, channel_on_message);
+    SSL_set_msg_callback_arg(c->ssl, c);
     SSL_set_read_ahead(c->ssl, 1);
     SSL_set_default_read_buffer_len(c->ssl, READ_AHEAD_BYTES);
     SSL_set_mode(c->ssl, SSL_MODE_RELEASE_BUFFERS);

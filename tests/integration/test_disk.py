@@ -3,6 +3,7 @@
 
 import json
 import os
+import re
 import resource
 import shutil
 import subprocess
@@ -126,6 +127,21 @@ class FullDisk(Disk, ServerCase):
                 server.kill()
                 with Server("--state-dir", folder) as server:
                     self.assertEqual(json.loads(server.http("/v1/jobs/job"))["state"], state)
+
+    def test_a_job_that_ends_again_and_again_does_not_fill_the_log(self):
+        spec = self.spec([wire.node(wire.F32, [SMALL])], name="job")
+        for parent in (self.folder.name, "/dev/shm"):
+            folder, sizes = tempfile.mkdtemp(dir=parent), []
+            self.addCleanup(shutil.rmtree, folder)
+            for ends in (1, 5, 1):  # a server that stops copies its log
+                with Server("--state-dir", folder) as server:
+                    sizes += re.findall(r"log_bytes=(\d+)", server.log())
+                    conn = server.connect()
+                    for _ in range(ends):
+                        self.expect(conn.call("create_job", spec=spec), OK)
+                        self.expect(conn.call("delete_job", job="job", when_needed=True), OK)
+                    conn.close()
+            self.assertEqual(sizes, [sizes[0]] * 2)
 
     def test_a_job_in_memory_needs_no_disk_and_ends_with_the_server(self):
         job = self.vector_job(LARGE, durability=wire.IN_MEMORY)

@@ -205,6 +205,13 @@ class Tls(unittest.TestCase):
             self.assertEqual(conn.receive().code, wire.TOO_LARGE)
             self.expect_end(conn)
 
+    def test_a_short_header_of_a_stranger_cannot_cause_long_work(self):
+        """A message that occurs again is merged: protobuf-c copies its nodes each time."""
+        specs = b"\x0a\x02\x12\x00" * 2000  # CreateJob.spec with one node; 8,000 bytes
+        conn = self.plain()
+        conn.send_raw(wire.frame(b"\x08\x01\x1a\xc0\x3e" + specs))
+        self.assertEqual(conn.receive().code, wire.RESOURCE_EXHAUSTED)
+
     def test_a_browser_is_told_where_it_is(self):
         conn = self.plain()
         conn.send_raw(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -277,7 +284,6 @@ class Tls(unittest.TestCase):
             wait_for(READY, turn + 1)
 
     def test_a_client_that_sends_only_new_keys_loses_its_connection(self):
-        """New keys are no data for the server, so no other limit applies to them."""
         known = self.secure()
         client, _ = self.openssl_client()
 
