@@ -33,7 +33,7 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .max_connections = (unsigned)s->options->max_connections,
         .idle_ms = s->options->idle_ms,
         .min_rate = s->options->min_rate,
-        .stalled_bytes_max = s->options->stalled_bytes,
+        .held_bytes_max = s->options->held_bytes,
         .headers = &s->headers,
         .buffers = &s->buffers,
         .handshakes = &s->handshakes,

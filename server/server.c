@@ -170,7 +170,8 @@ void server_numbers(void *server, struct admin_numbers *numbers)
         numbers->frames_malformed += counter_get(&c->frames_malformed);
         numbers->bytes_received += counter_get(&c->bytes_received);
         numbers->bytes_sent += counter_get(&c->bytes_sent);
-        numbers->socket_bytes += counter_get(&c->socket_bytes);
+        numbers->socket_bytes += counter_get(&c->held_bytes[HOLDING_KERNEL]);
+        numbers->connection_bytes += counter_get(&c->held_bytes[HOLDING_PROCESS]);
         numbers->unauthenticated += counter_get(&c->unauthenticated);
         numbers->permission_denied += counter_get(&c->permission_denied);
     }

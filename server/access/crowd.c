@@ -56,17 +56,18 @@ struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared)
     return most;
 }
 
-void crowd_add_stalled(struct crowd *crowd, struct crowd_owner *owner, uint64_t bytes)
+void crowd_add_held(struct crowd *crowd, struct crowd_owner *owner, enum holding kind,
+                    uint64_t bytes)
 {
-    atomic_fetch_add(&owner->stalled_bytes, bytes);
-    atomic_fetch_add(&crowd->stalled_bytes, bytes);
+    atomic_fetch_add(&owner->held_bytes[kind], bytes);
+    atomic_fetch_add(&crowd->held_bytes[kind], bytes);
 }
 
-bool crowd_stalls_most(const struct crowd *crowd, const struct crowd_owner *owner)
+bool crowd_holds_most(const struct crowd *crowd, const struct crowd_owner *owner, enum holding kind)
 {
-    const uint64_t bytes = owner->stalled_bytes;
+    const uint64_t bytes = owner->held_bytes[kind];
     for (size_t i = 0; i < CROWD_OWNERS; i++)
-        if (crowd->owners[i].stalled_bytes > bytes)
+        if (&crowd->owners[i] != owner && crowd->owners[i].held_bytes[kind] > bytes)
             return false;
     return true;
 }

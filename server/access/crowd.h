@@ -1,6 +1,6 @@
 /* Connections by owner. If there are too many, a newcomer replaces a connection of the owner that
  * has most. So nobody can keep others out by holding many. Memory and time for long headers,
- * socket buffers and refused bodies are divided between the owners, too.
+ * buffers and refused bodies are divided between the owners, too.
  *
  * All functions need the core's mutex, if several threads use the crowd. */
 #pragma once
@@ -17,6 +17,13 @@ enum {
     CROWD_OWNERS = 1024
 };
 
+/* Memory that connections hold outside of all budgets: see net/throttle.c. */
+enum holding {
+    HOLDING_KERNEL,  /* socket buffers of stalled connections */
+    HOLDING_PROCESS, /* buffers and lists that connections keep between their turns */
+    HOLDING_COUNT
+};
+
 struct crowd_owner {
     uint64_t key; /* hash of the owner's name */
     unsigned n;
@@ -25,8 +32,8 @@ struct crowd_owner {
     /* Any thread can use these. */
     atomic_uint_fast64_t header_bytes;  /* memory for long headers, in both directions */
     atomic_uint_fast64_t served_ns;     /* when the thread pool got its last long header */
-    atomic_uint_fast64_t stalled_bytes; /* socket buffers of stalled connections */
     atomic_uint_fast64_t drops_from_ms; /* when the next refused body may be read */
+    atomic_uint_fast64_t held_bytes[HOLDING_COUNT];
 };
 
 /* Empty when zeroed. */
@@ -34,7 +41,7 @@ struct crowd {
     uint64_t entered; /* connections so far */
     uint64_t seed;    /* random: nobody can choose a name that shares the entry of another owner */
     unsigned n;
-    atomic_uint_fast64_t stalled_bytes; /* of all owners; any thread can read it */
+    atomic_uint_fast64_t held_bytes[HOLDING_COUNT]; /* of all owners; any thread can read it */
     struct crowd_owner owners[CROWD_OWNERS];
 };
 
@@ -60,11 +67,13 @@ struct crowd_owner *crowd_address(struct crowd *crowd, const struct sockaddr *ad
  * `spared`. */
 struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared);
 
-/* Adds to the stalled_bytes of owner and crowd, modulo 2^64. Needs no mutex. */
-void crowd_add_stalled(struct crowd *crowd, struct crowd_owner *owner, uint64_t bytes);
+/* Adds to the held_bytes of owner and crowd, modulo 2^64. Needs no mutex. */
+void crowd_add_held(struct crowd *crowd, struct crowd_owner *owner, enum holding kind,
+                    uint64_t bytes);
 
-/* Has no other owner more stalled_bytes? Needs no mutex. */
-bool crowd_stalls_most(const struct crowd *crowd, const struct crowd_owner *owner);
+/* Has no other owner more held_bytes? Needs no mutex. */
+bool crowd_holds_most(const struct crowd *crowd, const struct crowd_owner *owner,
+                      enum holding kind);
 
 void crowd_enter(struct crowd *crowd, struct crowd_owner *owner, struct crowd_place *place);
 

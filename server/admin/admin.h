@@ -35,7 +35,7 @@ struct admin_numbers {
     uint64_t connections_accepted, connections_refused, connections_timed_out;
     uint64_t accept_pauses;
     uint64_t requests_received, frames_malformed;
-    uint64_t bytes_received, bytes_sent, socket_bytes;
+    uint64_t bytes_received, bytes_sent, socket_bytes, connection_bytes;
     uint64_t unauthenticated, permission_denied; /* requests that were refused */
     uint64_t insecure;                           /* 1: everybody may do everything */
     uint64_t certificate_end_s; /* end of the certificate, in seconds since 1970; 0: none */

@@ -91,7 +91,9 @@ static const struct metric network_metrics[] = {
             "Connections that the server refused or closed because of --max-connections."),
     COUNTER(
         admin_numbers, connections_timed_out, "connections_timed_out",
-        "Connections closed because no data moved for --idle-timeout, or to free socket buffers."),
+        "Connections closed because no data moved for --idle-timeout, or to free their buffers."),
+    GAUGE(admin_numbers, connection_bytes, "connection_buffer_bytes",
+          "Memory in the server for the buffers of connections, outside of all budgets."),
     GAUGE(admin_numbers, socket_bytes, "socket_buffer_bytes",
           "Memory in the kernel for the socket buffers of workers, measured once a second."),
     COUNTER(admin_numbers, accept_pauses, "accept_pauses",

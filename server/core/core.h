@@ -172,6 +172,9 @@ struct peer {
 
 void peer_init(struct peer *peer);
 
+/* About how much memory the peer's push and waiting pulls need outside of all budgets. */
+uint64_t peer_unbudgeted_bytes(const struct peer *peer);
+
 /* -- Events -- */
 
 struct event {

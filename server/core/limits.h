@@ -18,7 +18,7 @@
 enum {
     DEFAULT_CONNECTIONS_MIN = 2000,
     DEFAULT_CONNECTIONS_MAX = 10000,
-    CONNECTION_OWN_BYTES = 256 << 10, /* about what a connection can hold outside of all budgets */
+    CONNECTION_OWN_BYTES = 32 << 10, /* the most that a connection with TLS holds in no account */
     MAX_CONNECTIONS_MAX = 1000000,
     THREADS_MAX = 1024,
     IO_THREADS_MAX = 64,
@@ -107,7 +107,7 @@ enum {
 
 /* -- Sockets: see net/throttle.c -- */
 
-#define STALLED_BYTES_MIN   (UINT64_C(64) << 20) /* the limit for buffers, with a small --memory */
+#define HELD_BYTES_MIN      (UINT64_C(64) << 20) /* the limit for buffers, with a small --memory */
 #define REFUSED_BYTES_PER_S (UINT64_C(8) << 20)  /* of the refused bodies of one token */
 
 /* -- One connection -- */

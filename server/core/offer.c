@@ -15,6 +15,7 @@
 
 #include "core/in_place.h"
 #include "core/interrupted.h"
+#include "core/pulls.h"
 #include "core/state.h"
 
 enum {
@@ -159,12 +160,24 @@ static bool begin_body_check(struct intake *intake, const struct push_offer *off
     return true;
 }
 
+static uint64_t push_list_bytes(const struct push *push)
+{
+    return push->own_bytes + (push->sources == NULL ? 0 : push->n_sources * sizeof *push->sources);
+}
+
 /* A push that waits, or that is repeated, has no staging. But its lists can need megabytes. */
 static uint64_t long_list_bytes(const struct push *push)
 {
-    const size_t n_sources = push->sources == NULL ? 0 : push->n_sources;
-    const uint64_t bytes = push->own_bytes + n_sources * sizeof *push->sources;
-    return bytes <= FREE_PUSH_BYTES ? 0 : bytes;
+    return push_list_bytes(push) <= FREE_PUSH_BYTES ? 0 : push_list_bytes(push);
+}
+
+uint64_t peer_unbudgeted_bytes(const struct peer *peer)
+{
+    const struct push *push = peer->intake.push;
+    const uint64_t pulls = pull_bytes(peer->n_pulls, peer->n_pull_nodes);
+    const bool is_charged = push == NULL || push->list_bytes > 0 || push->granted;
+    const uint64_t lists = is_charged ? 0 : push_list_bytes(push);
+    return lists + (pulls < FREE_PULL_BYTES ? pulls : FREE_PULL_BYTES);
 }
 
 static bool charge_lists(struct push *push)

@@ -282,11 +282,6 @@ static void wait_for_round(struct core *core, const struct event *event, struct 
     heap_insert(&core->pull_deadlines, &pull->deadline, event->now_ms + wait_ms);
 }
 
-static uint64_t pull_bytes(uint64_t pulls, uint64_t nodes)
-{
-    return pulls * sizeof(struct pull) + nodes * sizeof(uint32_t);
-}
-
 /* What the pulls of all jobs of the client's token use. A client that may push to all jobs has no
  * share, so only the job of the pull counts. */
 static uint64_t own_pull_bytes(const struct core *core, const struct peer *peer,
@@ -319,7 +314,7 @@ static uint64_t limit_for(const struct peer *peer, uint64_t limit)
 static bool charge_pull(struct core *core, const struct peer *peer, struct pull *pull)
 {
     struct job *job = pull->part->job;
-    uint64_t bytes = pull_bytes(1, pull->all ? 0 : pull->n_nodes);
+    uint64_t bytes = pull_size(pull);
     uint64_t left = budget_left(&core->overhead);
     if (pull_bytes(peer->n_pulls, peer->n_pull_nodes) + bytes <= FREE_PULL_BYTES)
         return true;

@@ -26,6 +26,18 @@ struct pull {
     uint32_t nodes[]; /* the nodes that the pull asks for, unless `all` is set */
 };
 
+/* The memory of pulls that name so many nodes together. */
+static inline uint64_t pull_bytes(uint64_t pulls, uint64_t nodes)
+{
+    return pulls * sizeof(struct pull) + nodes * sizeof(uint32_t);
+}
+
+/* The memory of one pull. 0: pull is NULL. */
+static inline uint64_t pull_size(const struct pull *pull)
+{
+    return pull == NULL ? 0 : pull_bytes(1, pull->all ? 0 : pull->n_nodes);
+}
+
 /* The sum of one node. */
 struct gradient {
     const struct node *node;

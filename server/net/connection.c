@@ -289,6 +289,7 @@ static void hold_input(struct connection *c)
         }
         memcpy(c->input.held, c->input.at, c->input.n);
         c->input.at = c->input.held;
+        c->input.held_bytes = c->input.n;
     }
 }
 
@@ -501,6 +502,7 @@ void connection_turn(struct connection *c, bool readable)
     receive(c, readable || arrives); /* a request can follow the handshake at once */
     if (c->state == CONNECTION_GOODBYE)
         say_goodbye(c);
+    throttle_count_kept(c);
     if (is_over(c) && leave_core(c))
         connection_close(c);
     else

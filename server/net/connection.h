@@ -90,6 +90,12 @@ struct pace {
     uint64_t bytes;    /* bytes that had moved at since_ms */
 };
 
+/* What a connection holds of one kind of memory. */
+struct held_bytes {
+    uint64_t all;
+    uint64_t limited; /* bytes that count for the limit of the connection's owner */
+};
+
 struct connection {
     struct peer peer; /* needs the core's mutex, except for the body of a granted push */
     struct net *net;
@@ -118,6 +124,7 @@ struct connection {
         const unsigned char *at; /* bytes that were read but not handled; in net.shared or held */
         size_t n;
         unsigned char *held;
+        size_t held_bytes;
     } input;
     uint64_t body_left;       /* bytes of the current frame's body that are not read yet */
     enum intake_state intake; /* the core's last decision about the current push */
@@ -130,10 +137,10 @@ struct connection {
     struct pace receiving;
     _Atomic bool lacked_room; /* the current push got RESOURCE_EXHAUSTED; noted by any loop */
 
-    /* The socket's buffers in the kernel; see throttle.c. */
-    struct pace measured;   /* time of the last measurement, and bytes moved in both directions */
-    uint64_t socket_bytes;  /* memory of the buffers at the last measurement */
-    uint64_t stalled_bytes; /* socket_bytes if they count for the owner's limit, else 0 */
+    /* Memory outside of all budgets; see throttle.c. */
+    struct pace measured; /* when the socket was measured, and bytes moved in both directions */
+    uint64_t core_bytes;  /* peer_unbudgeted_bytes() after the core's last decision */
+    struct held_bytes holds[HOLDING_COUNT];
 
     /* Writing. */
     struct sender sender;
@@ -257,7 +264,11 @@ bool throttle_may_drop(struct connection *connection);
 /* Measures the socket's buffers, and notes that the connection must close if they hold too much. */
 void throttle_sweep(struct connection *connection, uint64_t now_ms);
 
-/* Takes the socket's buffers out of the accounts. */
+/* Counts the memory that the connection keeps after a turn. Notes that the connection must close if
+ * its owner holds too much. */
+void throttle_count_kept(struct connection *connection);
+
+/* Takes the connection out of the accounts. */
 void throttle_forget(struct connection *connection);
 
 /* -- ticket.c -- */

@@ -11,6 +11,7 @@
 #include <stdint.h>
 #include <uv.h>
 
+#include "access/crowd.h"
 #include "base/counter.h"
 #include "core/core.h"
 #include "log/log.h"
@@ -29,7 +30,7 @@ struct net_counters {
     struct counter connections_refused;
     struct counter connections_timed_out;
     struct counter bytes_received, bytes_sent;
-    struct counter socket_bytes; /* memory of socket buffers in the kernel; rises and falls */
+    struct counter held_bytes[HOLDING_COUNT]; /* of all connections; rises and falls */
     struct counter requests_received;
     struct counter frames_malformed;                   /* answered MALFORMED or TOO_LARGE */
     struct counter unauthenticated, permission_denied; /* requests with this answer */
@@ -51,7 +52,7 @@ struct net_config {
     unsigned max_connections;        /* limit for all nets together */
     uint64_t idle_ms;              /* a frame without progress for this time ends its connection */
     uint64_t min_rate;             /* bytes a second of a frame, on average over idle_ms */
-    uint64_t stalled_bytes_max;    /* socket buffers of stalled connections, of all nets */
+    uint64_t held_bytes_max;       /* limit for each enum holding, of all nets together */
     struct budget *headers;        /* for headers that arrive in pieces, and for long ones that are
                                   not sent yet; of all nets together */
     struct list *tickets;          /* struct ticket.link; of all nets together */

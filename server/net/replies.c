@@ -38,6 +38,7 @@ void net_notify(struct net *here, struct peer *peer)
     struct net *there = c->net;
     if (there == here) {
         c->intake = peer->intake.state;
+        c->core_bytes = peer_unbudgeted_bytes(peer);
         connection_set_dirty(c);
     } else if (list_empty(&c->mailed)) {
         if (list_empty(&there->mailed))

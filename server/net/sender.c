@@ -25,6 +25,7 @@
 #include <unistd.h>
 
 #include "core/limits.h"
+#include "core/pulls.h"
 #include "net/pieces.h"
 #include "proto/frame.h"
 
@@ -73,6 +74,7 @@ static struct parcel *parcel_for(struct send_queue *q, size_t n, bool is_last, i
     if (!p)
         return NULL;
     *p = (struct parcel){.fd = fd, .needed = q->needed, .capacity = capacity};
+    q->unbudgeted_bytes += sizeof *p + capacity;
     q->fds += fd != NO_DESCRIPTOR;
     list_append(&q->parcels, &p->link);
     return p;
@@ -131,6 +133,7 @@ enum code send_queue_add(struct send_queue *q, const Gradfold__V1__Response *res
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "no memory for the response");
     }
     p->charged += share;
+    q->unbudgeted_bytes += pull_size(pull) - share;
     gradfold__v1__response__pack(response, append_prefix(q, p, n, body_bytes));
     if (pull) {
         p->pull = pull;
@@ -154,7 +157,8 @@ void send_queue_move(struct send_queue *to, struct send_queue *from)
     to->bytes += from->bytes;
     to->pulls += from->pulls;
     to->fds += from->fds;
-    from->bytes = from->pulls = from->fds = 0;
+    to->unbudgeted_bytes += from->unbudgeted_bytes;
+    from->bytes = from->unbudgeted_bytes = from->pulls = from->fds = 0;
 }
 
 /* -- Writing -- */
@@ -259,6 +263,7 @@ static void finish_first(struct sender *s)
     struct parcel *p = first_parcel(s);
     list_remove(&p->link);
     s->queue.bytes -= p->n;
+    s->queue.unbudgeted_bytes -= sizeof *p + p->capacity + pull_size(p->pull) - p->charged;
     discharge_queue(&s->queue, p->charged);
     close_descriptor(s, p);
     if (!p->pull) {

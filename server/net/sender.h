@@ -17,11 +17,12 @@ struct pull;
 /* Frames in the order in which they are sent. */
 struct send_queue {
     struct list parcels;
-    struct budget *budget; /* for headers beyond LIMIT_OUTGOING_BYTES; of all queues together */
-    uint64_t needed;       /* the next frames must wait until this batch of a store is safe */
-    uint64_t bytes;        /* size of all queued prefixes and headers */
-    unsigned pulls;        /* pulls whose bodies are not sent yet */
-    unsigned fds;          /* descriptors that are not sent yet */
+    struct budget *budget;     /* for headers beyond LIMIT_OUTGOING_BYTES; of all queues together */
+    uint64_t needed;           /* the next frames must wait until this batch of a store is safe */
+    uint64_t bytes;            /* size of all queued prefixes and headers */
+    unsigned pulls;            /* pulls whose bodies are not sent yet */
+    unsigned fds;              /* descriptors that are not sent yet */
+    uint64_t unbudgeted_bytes; /* memory of the frames and their pulls that is not in `budget` */
     /* What the owner of the connection uses of the budget: at most as much as it leaves to others.
      * NULL: the client has no such limit. */
     atomic_uint_fast64_t *owner_bytes;

@@ -1,4 +1,4 @@
-/* Limits for what the clients of one token (an owner, crowd.h) cost in the kernel.
+/* Limits for what the clients of one token (an owner, crowd.h) cost outside of all budgets.
  *
  * Socket buffers grow with the speed of a link, so they have no fixed size.
  * 1. Once a second, the server measures the buffers of each connection.
@@ -6,9 +6,13 @@
  * 3. While stalled connections together hold more than their limit, those of the owner that holds
  *    most are reset. Their clients connect again and continue.
  *
+ * A connection also keeps memory of the process: input that waits, TLS buffers, short lists and
+ * unsent responses. A client can fill all its connections in less than a second.
+ * 4. This memory is counted after each turn, in a second account. Step 3 applies to it, too.
+ *
  * The body of a refused push costs as much CPU time as that of an accepted push.
- * 4. A body that was refused for lack of room is charged to its owner, as time.
- * 5. While the owner has no time left, its next such body is not read. So a client that retries
+ * 5. A body that was refused for lack of room is charged to its owner, as time.
+ * 6. While the owner has no time left, its next such body is not read. So a client that retries
  *    without a pause blocks in its socket. It has the refusal already, and gets heartbeats.
  *
  * What can go wrong:
@@ -19,52 +23,57 @@
 #include "core/limits.h"
 #include "net/connection.h"
 #include "net/handshake.h"
+#include "tls/channel.h"
 
 enum {
     SECOND_MS = 1000,
-    BUFFER_FREE_BYTES = 16 << 10 /* a connection that holds less is never stalled */
+    BUFFER_FREE_BYTES = 16 << 10, /* a connection that holds less is never stalled */
+    KEPT_FREE_BYTES = 8 << 10     /* less memory of the process is part of CONNECTION_OWN_BYTES */
 };
 
-/* -- Steps 1 to 3 -- */
+/* -- Steps 1 to 4 -- */
 
-/* The differences can be negative: unsigned numbers wrap. */
-static void set_buffer_bytes(struct connection *c, uint64_t bytes, uint64_t stalled_bytes)
+/* is_limited: the bytes count for the owner. Differences can be negative: unsigned numbers wrap. */
+static void set_held(struct connection *c, enum holding kind, uint64_t bytes, bool is_limited)
 {
-    counter_add(&c->net->config.counters->socket_bytes, bytes - c->socket_bytes);
-    if (stalled_bytes != c->stalled_bytes)
-        crowd_add_stalled(&c->net->config.handshakes->known, c->place.owner,
-                          stalled_bytes - c->stalled_bytes);
-    c->socket_bytes = bytes;
-    c->stalled_bytes = stalled_bytes;
+    const bool has_token = !c->visitor.trusted && !c->must_authenticate;
+    const struct held_bytes was = c->holds[kind], is = {bytes, has_token && is_limited ? bytes : 0};
+    if (is.all != was.all)
+        counter_add(&c->net->config.counters->held_bytes[kind], is.all - was.all);
+    if (is.limited != was.limited)
+        crowd_add_held(&c->net->config.handshakes->known, c->place.owner, kind,
+                       is.limited - was.limited);
+    c->holds[kind] = is;
 }
 
 void throttle_forget(struct connection *c)
 {
-    set_buffer_bytes(c, 0, 0);
+    set_held(c, HOLDING_KERNEL, 0, false);
+    set_held(c, HOLDING_PROCESS, 0, false);
 }
 
 static void measure_buffers(struct connection *c, uint64_t now_ms)
 {
     const uint64_t moved = c->socket.stream.received + c->sender.sent;
     const uint64_t bytes = socket_buffer_bytes(&c->socket);
-    const bool has_token = !c->visitor.trusted && !c->must_authenticate;
     const bool is_stalled = bytes > BUFFER_FREE_BYTES && moved - c->measured.bytes < bytes;
-    set_buffer_bytes(c, bytes, has_token && is_stalled ? bytes : 0);
+    set_held(c, HOLDING_KERNEL, bytes, is_stalled);
     c->measured = (struct pace){now_ms, moved};
 }
 
-static void limit_buffers(struct connection *c)
+static void limit_held(struct connection *c, enum holding kind)
 {
     const struct net_config *config = &c->net->config;
-    const struct crowd *known = &config->handshakes->known;
     struct error error;
-    if (c->stalled_bytes == 0 || known->stalled_bytes <= config->stalled_bytes_max ||
-        !crowd_stalls_most(known, c->place.owner))
+    if (c->holds[kind].limited == 0 || c->must_close ||
+        config->handshakes->known.held_bytes[kind] <= config->held_bytes_max ||
+        !crowd_holds_most(&config->handshakes->known, c->place.owner, kind))
         return;
     error_set(&error, CODE_RESOURCE_EXHAUSTED,
-              "stalled connections hold more than %" PRIu64 " bytes in socket buffers, and those "
-              "with this token hold most (--memory)",
-              config->stalled_bytes_max);
+              "connections hold more than %" PRIu64 " bytes in %s, and those with this token hold "
+              "most (--memory)",
+              config->held_bytes_max,
+              kind == HOLDING_KERNEL ? "stalled socket buffers" : "buffers of the server");
     counter_add(&config->counters->connections_timed_out, 1);
     net_warn(c->net, "connection timed out", c->name, &error);
     socket_reset_at_close(&c->socket);
@@ -72,7 +81,16 @@ static void limit_buffers(struct connection *c)
     c->must_close = true;
 }
 
-/* -- Steps 4 and 5 -- */
+void throttle_count_kept(struct connection *c)
+{
+    const size_t header = c->header_bytes > 0 ? 0 : c->reader.partial_capacity;
+    const uint64_t bytes = (c->input.held ? c->input.held_bytes : 0) + header + c->core_bytes +
+                           c->sender.queue.unbudgeted_bytes + tls_buffer_bytes(&c->socket.stream);
+    set_held(c, HOLDING_PROCESS, bytes, bytes > KEPT_FREE_BYTES && !c->must_close);
+    limit_held(c, HOLDING_PROCESS);
+}
+
+/* -- Steps 5 and 6 -- */
 
 /* A body is charged before it is read, and for one second at most. So a large model does not delay
  * the error of a client, which sends the whole body first. An owner can save up one second. */
@@ -97,8 +115,9 @@ void throttle_sweep(struct connection *c, uint64_t now_ms)
 {
     if (c->lacked_room && c->body_left > 0 && throttle_may_drop(c))
         connection_set_dirty(c);
+    limit_held(c, HOLDING_PROCESS);
     if (c->must_close || now_ms - c->measured.since_ms < SECOND_MS)
         return;
     measure_buffers(c, now_ms);
-    limit_buffers(c);
+    limit_held(c, HOLDING_KERNEL);
 }

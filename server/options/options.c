@@ -257,10 +257,10 @@ void machine_detect(struct machine *machine)
     machine->cpus = cpus > 0 ? (unsigned)cpus : 1;
 }
 
-/* given: 0 for as many as fit the tenth of the machine's memory that --memory leaves by default */
+/* given: 0 for as many as fit half of the memory that --memory leaves by default */
 static uint64_t connection_count(uint64_t given, uint64_t machine_bytes)
 {
-    const uint64_t fit = machine_bytes / 10 / CONNECTION_OWN_BYTES;
+    const uint64_t fit = machine_bytes / 20 / CONNECTION_OWN_BYTES;
     if (given != 0)
         return given;
     return fit < DEFAULT_CONNECTIONS_MIN   ? DEFAULT_CONNECTIONS_MIN
@@ -282,7 +282,7 @@ static void divide_memory(struct server_options *o, uint64_t given, uint64_t mac
     o->accumulator_bytes = 2 * sixteenth;
     o->job_bytes = lists;
     o->connection_bytes = lists;
-    o->stalled_bytes = lists < STALLED_BYTES_MIN ? STALLED_BYTES_MIN : lists; /* extra, too */
+    o->held_bytes = lists < HELD_BYTES_MIN ? HELD_BYTES_MIN : lists; /* extra, too */
 }
 
 /* The number that was given, else one for each CPU. */

@@ -349,6 +349,16 @@ int tls_handshake(struct stream *s, struct error *error)
     return reason != 0 ? reason : -ECONNRESET;
 }
 
+/* OpenSSL frees its buffer for reading when it is empty, unless the body of a record is due. */
+size_t tls_buffer_bytes(const struct stream *s)
+{
+    const struct tls_channel *c = s->tls;
+    if (!c)
+        return 0;
+    const bool reads = SSL_has_pending(c->ssl) == 1 || strcmp(SSL_rstate_string(c->ssl), "RB") == 0;
+    return c->out_room + (reads ? READ_AHEAD_BYTES : 0);
+}
+
 SSL *tls_of(const struct stream *s)
 {
     return s->tls->ssl;

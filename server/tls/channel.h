@@ -31,5 +31,8 @@ MUST_USE int tls_wrap(struct stream *stream, SSL_CTX *context);
  * negative errno: it failed, and `error` says why. */
 MUST_USE int tls_handshake(struct stream *stream, struct error *error);
 
+/* The memory that the stream has for buffers at the moment. 0: the stream is plain. */
+size_t tls_buffer_bytes(const struct stream *stream);
+
 /* For settings and questions that only one side has. Borrowed from the stream. */
 SSL *tls_of(const struct stream *stream);

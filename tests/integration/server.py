@@ -27,6 +27,13 @@ def has_thread_sanitizer(program):
         return b"__tsan_init" in file.read()
 
 
+@functools.lru_cache(None)
+def has_sanitizer(program):
+    """True if the program was built with a sanitizer, whose allocator keeps freed memory."""
+    with open(program, "rb") as file:
+        return b"__asan_init" in file.read() or has_thread_sanitizer(program)
+
+
 def wait_until(condition, what, seconds=15 * SCALE, pause=0.01):
     """Waits until the condition returns a true value, and returns that value. Raises AssertionError
     with `what` after the deadline."""

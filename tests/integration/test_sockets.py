@@ -1,5 +1,5 @@
 # Tests throttle.c.
-"""What clients cost in the kernel: socket buffers, and the bodies of refused pushes."""
+"""What clients cost outside of all budgets: buffers, and the bodies of refused pushes."""
 
 import contextlib
 import socket
@@ -8,7 +8,7 @@ import unittest
 
 import wire
 from case import push_message, tensor
-from server import wait_until
+from server import binary, has_sanitizer, wait_until
 from test_tls import SecureConnection, SecureServer
 from test_tokens import narrow
 from wire import DEADLINE, F32, OK, RESOURCE_EXHAUSTED, new, node
@@ -80,6 +80,44 @@ class Sockets(unittest.TestCase):
                    sum(self.queued()) <= 64 * MIB, "at most 64 MiB in the kernel", pause=0.1)
         for id in unread:
             self.assertEqual(good.wait(id).code, OK)
+
+    def begin_pushes(self, job, conns, small_tensors):
+        """Each connection begins a push. Nearly all of them wait for staging."""
+        spec = new("JobSpec", name=job, nodes=[node(F32, [MIB]), node(F32, [1])], world_size=1,
+                   retain_rounds=1)
+        self.assertEqual(self.connect(job).call("create_job", spec=spec).code, OK)
+        message, body = push_message(job, BODY + [tensor(1, [1])] * small_tensors)
+        header = wire.request_header("push", 99, message)
+        for conn in conns:
+            with contextlib.suppress(OSError):  # the server has reset the connection
+                conn.send_raw(wire.PREFIX.pack(wire.MAGIC, len(header), len(body)) + header +
+                              body[:48 << 10])
+
+    def test_whoever_holds_most_in_buffers_of_the_server_loses_connections(self):
+        def outside():
+            accounts = ("memory_used_bytes", "jobs_used_bytes", "connection_buffer_bytes")
+            return self.server.memory_bytes() - sum(map(self.metric, accounts))
+
+        def staged():
+            return self.metric("pushes_waiting") + self.metric("bodies_receiving")
+
+        good = [self.connect("good") for _ in range(250)]
+        evil = [self.connect("evil") for _ in range(650)]
+        before = outside()
+        self.begin_pushes("good", good, 1)
+        wait_until(lambda: staged() == len(good), "all pushes of the good job", pause=0.1)
+        self.assertEqual(self.metric("connections_timed_out_total"), 0)
+        self.begin_pushes("evil", evil, 4000)  # 125 KiB of lists for each
+        wait_until(lambda: staged() + self.metric("connections_timed_out_total") >= 900 and
+                   self.metric("connections_timed_out_total") > 0 and
+                   self.metric("connection_buffer_bytes") < 65 * MIB, "the limit", pause=0.1)
+        if not has_sanitizer(binary()):
+            self.assertLess(outside() - before, 16 * MIB)
+        self.assertEqual(self.connect("good").call("delete_job", job="good").code, OK)
+        self.assertEqual({conn.wait(99).code for conn in good}, {wire.NOT_FOUND})
+        for conn in good + evil:
+            conn.reset()
+        wait_until(lambda: self.metric("connection_buffer_bytes") == 0, "an empty account")
 
     def fill_staging(self, job):
         conn = self.create(job, world_size=2, quorum=1)
