@@ -10,6 +10,7 @@
 #include "net/net.h"
 #include "server.h"
 #include "store/store.h"
+#include "turns.h"
 
 /* One event loop with its connections. The first loop belongs to the caller of server_new() and has
  * the listeners, the admin interface and the timers. Each other loop has a thread of its own. */
@@ -58,6 +59,8 @@ struct server {
     uint64_t wake_at_ms;      /* when the core needs a tick */
     bool stopping;
     unsigned threads; /* I/O threads that still run */
+
+    struct turns turns;
 
     uv_thread_t writers[WRITERS];
     unsigned n_writers;

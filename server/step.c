@@ -10,6 +10,7 @@
  *    a store queue the sums that they have copied in the same way. */
 #include <stdlib.h>
 
+#include "core/batch.h"
 #include "core/pulls.h"
 #include "root.h"
 #include "store/disk_store.h"
@@ -17,7 +18,7 @@
 struct fold_work {
     uv_work_t work;
     struct io_loop *loop;
-    struct fold_task *task;
+    struct fold_task *task; /* the task that the work has completed, of any job */
 };
 
 uint64_t server_now_ms(void)
@@ -49,7 +50,7 @@ static struct event event_after(const struct action *action)
 static void fold_on_pool(uv_work_t *work)
 {
     struct fold_work *fold = work->data;
-    fold_task_run(fold->task);
+    fold->task = turns_run(&fold->loop->server->turns);
 }
 
 static void fold_on_done(uv_work_t *work, int status)
@@ -63,13 +64,13 @@ static void fold_on_done(uv_work_t *work, int status)
     server_submit(l, &event);
 }
 
-/* Returns false if the thread pool cannot take the task. */
-static bool start_fold(struct io_loop *l, struct fold_task *task)
+/* Returns false if the thread pool takes no work. */
+static bool start_fold(struct io_loop *l)
 {
     struct fold_work *fold = malloc(sizeof *fold);
     if (!fold)
         return false;
-    *fold = (struct fold_work){.loop = l, .task = task};
+    *fold = (struct fold_work){.loop = l};
     fold->work.data = fold;
     if (uv_queue_work(l->uv, &fold->work, fold_on_pool, fold_on_done) != 0) {
         free(fold);
@@ -99,10 +100,10 @@ static void carry_out_action(struct io_loop *l, struct action *action)
         break;
     case ACTION_FOLD:
         logging_fold(s, action->task);
-        if (!start_fold(l, action->task)) {
-            fold_task_run(action->task);
-            action_done(s, action);
-        }
+        list_remove(&action->link);
+        turns_add(&s->turns, action->task);
+        if (!start_fold(l))
+            action_done(s, &turns_run(&s->turns)->action);
         break;
     case ACTION_STORE:
         s->storing++;

@@ -9,6 +9,7 @@
 enum {
     TASK_BYTES_MIN = 256 * 1024, /* a smaller task costs more than it saves */
     CACHED_BLOCKS = 32,          /* blocks that are folded, measured and checked together */
+    SLICE_WORK = 64,             /* blocks of tensors after which a task can pause */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
 
@@ -105,36 +106,71 @@ static void measure(const struct batch *batch, struct fold_item *item, uint64_t 
                                      item->elements, block, blocks));
 }
 
-static void fold_item_blocks(struct batch *batch, struct fold_item *item, uint64_t block,
-                             uint64_t blocks)
+/* The work of one block: each tensor is read, and the sum is written. */
+static uint64_t block_work(const struct fold_item *item)
 {
-    bool in_place = batch->purpose == BATCH_IN_PLACE;
-    while (blocks > 0 && !(in_place && atomic_load(&batch->failed))) {
-        uint64_t n = blocks < CACHED_BLOCKS ? blocks : CACHED_BLOCKS;
-        if (fold_blocks_of(item, block, n))
-            measure(batch, item, block, n);
-        else
-            atomic_store(&item->failed, true);
-        if (in_place)
-            check_in_place(batch, item, block, n);
+    return item->terms.count + 1;
+}
+
+/* Folds at most CACHED_BLOCKS. Returns how many: fewer than `blocks` if the task must pause. */
+static uint64_t fold_item_blocks(struct batch *batch, struct fold_item *item, uint64_t block,
+                                 uint64_t blocks, bool must_pause(void *ctx), void *ctx)
+{
+    const bool in_place = batch->purpose == BATCH_IN_PLACE;
+    const uint64_t slice = SLICE_WORK / block_work(item) + 1;
+    bool is_folded = true;
+    uint64_t done = 0;
+    if (blocks == 0 || (in_place && atomic_load(&batch->failed)))
+        return blocks;
+    do {
+        const uint64_t n = blocks - done < slice ? blocks - done : slice;
+        is_folded &= fold_blocks_of(item, block + done, n);
+        done += n;
+    } while (done < blocks && !must_pause(ctx));
+    if (is_folded)
+        measure(batch, item, block, done);
+    else
+        atomic_store(&item->failed, true);
+    if (in_place)
+        check_in_place(batch, item, block, done);
+    return done;
+}
+
+bool fold_task_continue(struct fold_task *task, bool must_pause(void *ctx), void *ctx)
+{
+    struct batch *batch = task->batch;
+    struct fold_item *item = &batch->items[task->item];
+    for (uint64_t block = task->block, left = task->blocks; left > 0;) {
+        uint64_t n = fold_blocks(item->elements) - block;
+        n = n < left ? n : left;
+        n = n < CACHED_BLOCKS ? n : CACHED_BLOCKS;
+        list_staged(batch, item);
+        n = fold_item_blocks(batch, item, block, n, must_pause, ctx);
+        left -= n;
         block += n;
-        blocks -= n;
+        if (block == fold_blocks(item->elements)) {
+            item++;
+            block = 0;
+        }
+        if (left > 0 && must_pause(ctx)) {
+            task->item = (size_t)(item - batch->items);
+            task->block = block;
+            task->blocks = left;
+            return false;
+        }
     }
+    return true;
+}
+
+static bool never_pause(void *ctx)
+{
+    (void)ctx;
+    return false;
 }
 
 void fold_task_run(struct fold_task *task)
 {
-    struct batch *batch = task->batch;
-    uint64_t left = task->blocks;
-    uint64_t block = task->block;
-    for (struct fold_item *item = &batch->items[task->item]; left > 0; item++, block = 0) {
-        uint64_t n = fold_blocks(item->elements) - block;
-        if (n > left)
-            n = left;
-        list_staged(batch, item);
-        fold_item_blocks(batch, item, block, n);
-        left -= n;
-    }
+    fold_task_continue(task, never_pause, NULL);
 }
 
 /* -- Making -- */
@@ -269,12 +305,6 @@ static void add_in_place(struct batch *batch, const struct push *push)
         bytes += dtype_array_bytes(t->dtype, item->elements);
     }
     atomic_fetch_add(&batch->bytes, bytes);
-}
-
-/* The work of one block: each tensor is read, and the sum is written. */
-static uint64_t block_work(const struct fold_item *item)
-{
-    return item->terms.count + 1;
 }
 
 /* The work of one task. A batch has fewer tasks than tasks_max if it is small. */

@@ -33,6 +33,8 @@ struct fold_task {
     size_t item;
     uint64_t block;
     uint64_t blocks;
+    struct list turn;     /* for the caller of the core: turns.jobs */
+    struct list same_job; /* for the caller of the core: ring of the job's tasks that wait */
 };
 
 enum batch_purpose {
@@ -62,6 +64,10 @@ struct batch {
  * if memory is exhausted. */
 MUST_USE bool batch_start(struct core *core, struct update *update, struct round *round,
                           enum batch_purpose purpose, struct batch **started);
+
+/* Like fold_task_run(), but asks must_pause() after each few blocks. Returns false if the task has
+ * paused. Any thread can then continue it. */
+bool fold_task_continue(struct fold_task *task, bool must_pause(void *ctx), void *ctx);
 
 /* Frees a batch and ignores its results. */
 void batch_drop(struct core *core, struct batch *batch);

@@ -3,11 +3,12 @@
 import itertools
 import os
 import resource
+import struct
 
 from case import ServerCase, push_message, tensor
 from server import Server
 from shared import SharedCase, lying
-from wire import DEADLINE, DEADLINE_EXCEEDED, F32, OK, RESOURCE_EXHAUSTED, new, node
+from wire import DEADLINE, DEADLINE_EXCEEDED, F32, F64, OK, RESOURCE_EXHAUSTED, new, node
 
 MIB = 1 << 20
 WORKERS = 4
@@ -69,6 +70,26 @@ class OtherJobs(ServerCase):
             self.conn.call("push", *push_message("evil", [tensor(0, [1])], part=part))
         self.accept(good, data, round=1, final=True)
         self.pull_closed(good, 1, [0])
+
+
+class Turns(ServerCase):
+    OPTIONS = ("--memory", "512MiB", "--threads", "2")
+
+    def test_folds_that_take_turns_give_the_right_sums(self):
+        """The large values cancel each other, and make the folds slow."""
+        count, jobs = MIB // 4, {}
+        for value in range(1, 5):
+            job = self.create([node(F64, [count])], 1)
+            jobs[job] = struct.pack("<d", value) * count
+            for data in (struct.pack("<d", 1e300) * count, jobs[job],
+                         struct.pack("<d", -1e300) * count):
+                self.accept(job, [tensor(0, dtype=F64, data=data)])
+        with self.server.paused():  # all rounds close at once
+            finals = [self.conn.send("push", *push_message(job, final=True)) for job in jobs]
+        for id, (job, data) in zip(finals, jobs.items()):
+            self.expect(self.conn.wait(id), OK)
+            reply = self.conn.call("pull", job=job, round=0, wait_ms=int(DEADLINE * 1000))
+            self.assertTrue(reply.body == data, reply)
 
 
 class FullStaging(SharedCase):

@@ -13,3 +13,5 @@ target_link_options(test_net_backpressure PRIVATE -Wl,--wrap=encode_nodes,--wrap
 gradfold_test(test_net_records SOURCES test_records.c LINKS net_rig)
 target_link_options(test_net_records PRIVATE
     -Wl,--wrap=core_step,--wrap=store_write,--wrap=net_reply)
+gradfold_test(test_net_turns SOURCES test_turns.c LINKS gradfold_server core_rig)
+target_link_options(test_net_turns PRIVATE -Wl,--wrap=uv_hrtime)

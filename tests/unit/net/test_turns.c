@@ -1,0 +1,124 @@
+/* Tests turns.c. The test is the only thread, and each call of the clock takes a millisecond. */
+#include <setjmp.h>
+#include <stdarg.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <string.h>
+
+#include <cmocka.h>
+
+#include "core_rig.h"
+#include "turns.h"
+
+enum {
+    LONG = 200 * FOLD_BLOCK + 1, /* elements whose fold needs several turns */
+    SHORT = 4
+};
+
+static uint64_t clock_ns;
+
+uint64_t __wrap_uv_hrtime(void);
+uint64_t __wrap_uv_hrtime(void)
+{
+    return clock_ns += 1000000;
+}
+
+struct fixture {
+    struct rig rig;
+    struct turns turns;
+    float values[LONG];
+};
+
+static int setup(void **state)
+{
+    static struct fixture f;
+    struct core_config config = rig_config_of(64 << 20);
+    config.fold_tasks = 1;
+    assert_true(rig_init(&f.rig, &config));
+    f.rig.hold_folds = true;
+    turns_init(&f.turns);
+    for (size_t i = 0; i < LONG; i++)
+        f.values[i] = (float)i;
+    *state = &f;
+    return 0;
+}
+
+static int teardown(void **state)
+{
+    struct fixture *f = *state;
+    assert_true(list_empty(&f->turns.jobs));
+    turns_free(&f->turns);
+    rig_free(&f->rig);
+    return 0;
+}
+
+/* Makes a part with one push, and adds the task of its fold. */
+static struct fold_task *add_fold(struct fixture *f, const char *job, const char *part,
+                                  uint64_t elements)
+{
+    const struct node_spec node = {
+        .name = "w", .dtype = DTYPE_F32, .ndim = 1, .shape = &elements, .requires_grad = true};
+    const struct contribution tensor = {.dtype = DTYPE_F32, .ndim = 1, .shape = &elements};
+    rig_create(&f->rig, 0,
+               &(struct part_spec){
+                   .job = job, .name = part, .rules = rig_rules(1), .nodes = &node, .n_nodes = 1});
+    rig_push(&f->rig, 0,
+             &(struct push_offer){.job = job,
+                                  .part = part,
+                                  .final = true,
+                                  .weight = 1,
+                                  .contributions = &tensor,
+                                  .n_contributions = 1,
+                                  .body_bytes = elements * sizeof(float)},
+             f->values);
+    assert_false(list_empty(&f->rig.folds));
+    struct fold_task *task = list_entry(f->rig.folds.next, struct action, link)->task;
+    list_remove(&task->action.link);
+    turns_add(&f->turns, task);
+    return task;
+}
+
+static void expect_next(struct fixture *f, struct fold_task *task)
+{
+    const struct fold_item *item = task->batch->items;
+    assert_ptr_equal(turns_run(&f->turns), task);
+    assert_memory_equal(item->out, f->values, item->elements * sizeof(float));
+    rig_step(&f->rig, (struct event){.kind = EVENT_FOLDED, .task = task});
+}
+
+static void a_job_that_is_alone_folds_in_order_and_reads_no_clock(void **state)
+{
+    struct fixture *f = *state;
+    const uint64_t before_ns = clock_ns;
+    struct fold_task *first = add_fold(f, "job", "a", LONG);
+    struct fold_task *second = add_fold(f, "job", "b", SHORT);
+    expect_next(f, first);
+    expect_next(f, second);
+    assert_int_equal(clock_ns, before_ns);
+}
+
+static void short_folds_pass_the_running_and_the_waiting_folds_of_another_job(void **state)
+{
+    struct fixture *f = *state;
+    struct fold_task *first = add_fold(f, "evil", "a", LONG);
+    struct fold_task *second = add_fold(f, "evil", "b", SHORT);
+    struct fold_task *third = add_fold(f, "evil", "c", LONG);
+    struct fold_task *good = add_fold(f, "good", "", SHORT);
+    struct fold_task *other = add_fold(f, "other", "", SHORT);
+    expect_next(f, good);
+    expect_next(f, other);
+    expect_next(f, first);
+    expect_next(f, second);
+    expect_next(f, third);
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(a_job_that_is_alone_folds_in_order_and_reads_no_clock,
+                                        setup, teardown),
+        cmocka_unit_test_setup_teardown(
+            short_folds_pass_the_running_and_the_waiting_folds_of_another_job, setup, teardown),
+    };
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
