@@ -1,5 +1,5 @@
-/* A job can give the threads seconds of work. So the tasks of folds wait here, by job. The thread
- * pool only gets one call of turns_run() for each task.
+/* Lets jobs take turns with the threads, because one job can have seconds of folds. The tasks wait
+ * here, by job. The thread pool only gets one call of turns_run() for each task.
  *
  * 1. A thread takes the next task of the first job. This job goes to the end of the queue.
  * 2. While no other job waits, the thread runs the task to its end.

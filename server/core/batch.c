@@ -299,7 +299,7 @@ static void add_in_place(struct batch *batch, const struct push *push)
         batch->tensors[at] = (struct tensor){
             .data = source++->data, .dtype = t->dtype, .weight = push->print.weight};
         item->weight += push->print.weight;
-        if (item->weight > UINT32_MAX) /* of pushes that were checked one by one */
+        if (item->weight > UINT32_MAX) /* each push was checked only by itself */
             atomic_store(&batch->failed, true);
         batch->places[at] = place;
         bytes += dtype_array_bytes(t->dtype, item->elements);

@@ -163,7 +163,7 @@ struct scope {
 struct peer {
     struct intake intake;
     struct scope scope; /* the jobs that the client's token is for */
-    bool reads_only;    /* the token cannot push, so the client must not stop those who can */
+    bool reads_only;    /* the token is a reader's: its pulls must not stop workers */
     struct list pulls;  /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */

@@ -66,7 +66,8 @@ struct part *parts_need(const struct core *core, const char *job, const char *na
 }
 
 /* Memory for the sums of all rounds that the part may have at the same time. Most helpers have only
- * one round, so they reserve more with each push. But sums that carry need no push. */
+ * one round, so they reserve more with each push. A part with `carry` reserves all at once, because
+ * its rounds have sums even without a contribution. */
 static uint64_t needed_results(const struct part *part, uint64_t round)
 {
     uint64_t results = part->rules.retain_rounds + 1; /* and the next round that closes */

@@ -52,9 +52,9 @@ uint64_t pull_origin(const struct pull *pull)
     return pull->part->created_ms << 20 ^ pull->part->id;
 }
 
-/* A job that has ended and an expendable part are in no share, because their memory can be taken
- * back. Sums that are still charged after their round is retired make a later round wait, which
- * only workers may do. */
+/* Ended jobs and expendable parts count for no share, because the server can take their memory
+ * back. So a reply must not keep that memory. A reply that keeps the sums of a retired round can
+ * make a later round wait. A worker may cause that wait, but a reader may not. */
 bool pull_is_overdue(const struct pull *pull)
 {
     const struct part *part = pull->part;
@@ -309,8 +309,8 @@ static uint64_t limit_for(const struct peer *peer, uint64_t limit)
     return peer->reads_only ? limit / 2 : limit;
 }
 
-/* A few short pulls of a connection can always wait. The other pulls of a token get at most as much
- * memory as they leave. */
+/* A few short pulls of a connection can always wait. The other pulls of a token may use only as
+ * much memory as stays free for others. */
 static bool charge_pull(struct core *core, const struct peer *peer, struct pull *pull)
 {
     struct job *job = pull->part->job;

@@ -85,7 +85,7 @@ enum code record_charge_part(struct core *core, const struct scope *scope, struc
 }
 
 /* A part is charged for one round that closes. But a client can end many rounds before the first of
- * them is closed, and the store keeps room for each. True if the open round would be the third. */
+ * them is closed, and the store keeps room for each. Returns true if two rounds are closing. */
 static bool is_behind(const struct part *part)
 {
     const struct round *before = round_before(round_open(part));

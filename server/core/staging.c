@@ -8,9 +8,10 @@
  * memory, so the memory for tensors can be exceeded by that eighth.
  *
  * If the first waiting push does not fit, interrupted pushes are dropped, and then jobs that have
- * ended. Then staged pushes are folded early, and then expendable parts are deleted; at once, if
- * another job waits. If nothing can free staging, the push is refused: it would wait for ever. But
- * a job that has less there than another one first waits for the late workers of that job.
+ * ended. Then staged pushes are folded early, and then expendable parts are deleted. The expendable
+ * part of another job is deleted without waiting for these folds. If nothing can free staging, the
+ * push is refused: it would wait for ever. But a job that has less there than another one first
+ * waits for the late workers of that job.
  *
  * A push that exceeds the share of its token (shares.h) delays no push of another token. */
 #include <string.h>

@@ -587,7 +587,8 @@ static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
     c->must_close = true;
 }
 
-/* A body can be as long as the client wants, and keeps its sums. So its speed is not enough. */
+/* A client can ask for a reply of any length, and an unsent reply keeps its sums in memory. So even
+ * a fast reply ends if others need that memory, or if the client's token is no longer valid. */
 static void check_bodies(struct connection *c)
 {
     struct error error;

@@ -243,7 +243,7 @@ bool incoming_handle(struct connection *c)
         read_next(&c->net->long_headers);
         return incoming_continue(c); /* true if the thread pool takes no work */
     }
-    /* protobuf-c can copy 20 MB for a header of 8 KiB, if a message occurs many times in it. */
+    /* A short header can need much memory and time to unpack, so a stranger gets a small arena. */
     r->arena.limit =
         c->must_authenticate ? r->arena.used + LIMIT_HELLO_ARENA_BYTES : LIMIT_HEADER_ARENA_BYTES;
     incoming_begin(r, c);

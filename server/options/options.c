@@ -282,7 +282,7 @@ static void divide_memory(struct server_options *o, uint64_t given, uint64_t mac
     o->accumulator_bytes = 2 * sixteenth;
     o->job_bytes = lists;
     o->connection_bytes = lists;
-    o->held_bytes = lists < HELD_BYTES_MIN ? HELD_BYTES_MIN : lists; /* extra, too */
+    o->held_bytes = lists < HELD_BYTES_MIN ? HELD_BYTES_MIN : lists; /* not part of --memory */
 }
 
 /* The number that was given, else one for each CPU. */

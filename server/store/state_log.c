@@ -392,7 +392,7 @@ static enum code find_final_pushes(const struct state_log *log, const struct par
 /* Does a new core need the entries of the run? */
 static bool run_is_alive(const struct part_life *life, const struct log_run *run)
 {
-    if (run->kind == RECORD_ENDED && run->at != life->last_end) /* these are in no share */
+    if (run->kind == RECORD_ENDED && run->at != life->last_end) /* only the last end counts */
         return false;
     if (run->kind == RECORD_RESTS && run->round + 1 != life->open_round)
         return false;
