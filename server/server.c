@@ -78,7 +78,7 @@ static bool make_core(struct server *s)
         store_divide(o->state_dir, &core);
     }
     s->core = core_new(&core);
-    s->history = o->has_admin ? history_new() : NULL;
+    s->history = o->has_admin ? history_new(hash_seed) : NULL;
     return s->core && (s->history || !o->has_admin);
 }
 

@@ -52,6 +52,7 @@ struct history {
     struct share shares[SHARES];
     uint64_t bytes; /* bytes of the entries in all shares */
     uint64_t last_id;
+    uint64_t hash_seed;
 
     /* The thread that writes the file `history`. A full file becomes `history.old`. */
     uv_mutex_t *mutex;   /* the core's; NULL: there is no thread, and nothing is saved */
@@ -71,9 +72,9 @@ static double clock_s(void)
 
 /* -- Entries -- */
 
-static size_t share_index(const char *job)
+static size_t share_index(const struct history *h, const char *job)
 {
-    return XXH3_64bits(job, strlen(job)) % SHARES;
+    return XXH3_64bits_withSeed(job, strlen(job), h->hash_seed) % SHARES;
 }
 
 static struct history_entry *entry_of(const struct list *link)
@@ -99,7 +100,7 @@ static void drop_from_largest(struct history *h)
 static void add_entry(struct history *h, enum entry_kind kind, uint64_t id, const char *job,
                       const char *object)
 {
-    struct share *share = &h->shares[share_index(job)];
+    struct share *share = &h->shares[share_index(h, job)];
     const size_t job_bytes = strlen(job) + 1;
     const size_t object_bytes = strlen(object) + 1;
     const size_t bytes = sizeof(struct history_entry) + job_bytes + object_bytes;
@@ -119,7 +120,7 @@ static void add_entry(struct history *h, enum entry_kind kind, uint64_t id, cons
 
 static bool may_add(struct history *h, const struct part *part)
 {
-    struct share *share = &h->shares[share_index(part->job->name)];
+    struct share *share = &h->shares[share_index(h, part->job->name)];
     const double now = clock_s();
     const double earned = (now - share->credited_s) * ENTRIES_A_SECOND; /* at first, since 1970 */
     share->credit = fmin(share->credit + fmax(earned, 0), BURST);
@@ -238,7 +239,7 @@ void history_note_missing(struct history *h, const struct core *core, uint64_t n
 {
     for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
         const struct round *open = round_open(job_main_part(job));
-        struct share *share = &h->shares[share_index(job->name)];
+        struct share *share = &h->shares[share_index(h, job->name)];
         if (!activity_of(open->part, now_ms).is_waiting || share->waited == open->number + 1)
             continue;
         share->waited = open->number + 1;
@@ -271,7 +272,7 @@ static bool write_entries(const char *job, enum entry_kind kind, const struct li
 
 bool history_write(const struct history *h, const char *job, uint64_t after, struct text *out)
 {
-    const struct list *head = &h->shares[share_index(job)].entries;
+    const struct list *head = &h->shares[share_index(h, job)].entries;
     const struct list *from = head;
     while (from->prev != head && entry_of(from->prev)->id > after)
         from = from->prev;
@@ -366,11 +367,12 @@ void history_open(struct history *h, const char *folder, const struct core *core
         h->mutex = NULL;
 }
 
-struct history *history_new(void)
+struct history *history_new(uint64_t hash_seed)
 {
     struct history *h = calloc(1, sizeof *h);
     if (h == NULL)
         return NULL;
+    h->hash_seed = hash_seed;
     for (size_t i = 0; i < SHARES; i++)
         list_init(&h->shares[i].entries);
     must(uv_cond_init(&h->end_writer) == 0); /* cannot fail on Linux */

@@ -18,8 +18,8 @@
 
 struct history;
 
-/* Returns NULL without memory. */
-struct history *history_new(void);
+/* hash_seed: clients must not know it. Returns NULL without memory. */
+struct history *history_new(uint64_t hash_seed);
 
 /* Writes the last entries to the file. NULL is allowed. */
 void history_free(struct history *history);

@@ -263,7 +263,7 @@ void fold_task_run(struct fold_task *task);
 bool core_idle(const struct core *core);
 
 /* True if clients that read slowly have much of the memory for sums. Connections whose replies make
- * no progress should be closed soon. */
+ * no progress should be closed soon, if pull_has_old_sums(). */
 bool core_readers_hurry(const struct core *core);
 
 /* What is left of core_config.memory_bytes. What jobs have reserved for sums counts as used, until

@@ -9,7 +9,7 @@
 
 static struct list *job_bucket(const struct core *core, const char *name)
 {
-    uint64_t h = XXH3_64bits(name, strlen(name));
+    uint64_t h = XXH3_64bits_withSeed(name, strlen(name), core->config.hash_seed);
     return (struct list *)(uintptr_t)&core->job_buckets[h % JOB_BUCKETS];
 }
 
@@ -112,8 +112,7 @@ static void reserve_results(struct core *core, struct part *part, uint64_t more)
 {
     core->reserved_result_bytes += more;
     part->result_bytes += more;
-    if (more > 0)
-        part->has_fitted = false;
+    part->job->result_bytes += part->expendable ? 0 : more;
 }
 
 enum code parts_reserve_results(struct core *core, const struct scope *scope, struct push *push,
@@ -159,6 +158,7 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
     part->job = job;
     job->refs++;
     job->n_parts++;
+    core->n_parts++;
 }
 
 enum code parts_add(struct core *core, const char *name, struct part *part, uint64_t id,
@@ -212,13 +212,14 @@ static void forget_stored(struct core *core, const struct part *part)
 
 /* Adds the part that the event asks for, if there is room for it. */
 static enum code admit_part(struct core *core, const struct event *event, struct part *part,
-                            bool is_first, struct reply *reply)
+                            struct reply *reply)
 {
     const struct scope *scope = &event->peer->scope;
     const uint64_t lists = part->tape_bytes + rounds_overhead(part);
     struct error *error = &reply->error;
     if (check_results(core, scope, part, needed_results(part, 0), reply) != CODE_OK ||
-        (is_first && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
+        (part->job == NULL && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
+        share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK ||
         share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||
         record_charge_part(core, scope, part, error) != CODE_OK ||
@@ -255,7 +256,9 @@ static struct part *find_or_create(struct core *core, const struct event *event,
         return NULL;
     struct part *part = draft->part;
     draft->part = NULL;
-    if (admit_part(core, event, part, job == NULL, reply) != CODE_OK) {
+    part->job = job; /* for the checks of the shares */
+    if (admit_part(core, event, part, reply) != CODE_OK) {
+        part->job = NULL;
         part_unref(part);
         return NULL;
     }
@@ -277,13 +280,14 @@ void parts_remove(struct core *core, struct part *part)
     list_remove(&part->link);
     list_remove(&part->of_job);
     core->reserved_result_bytes -= part->result_bytes;
+    job->result_bytes -= part->expendable ? 0 : part->result_bytes;
+    core->n_parts--;
     core->kept_record_bytes -= record_room_kept(part);
     forget_stored(core, part);
     if (--job->n_parts > 0)
         return;
     list_remove(&job->link);
     list_remove(&job->bucket);
-    core->guaranteed_bytes -= job->guaranteed_bytes;
     core->stats.jobs--;
 }
 

@@ -42,6 +42,14 @@ enum {
 /* What the jobs of one token may have of the bytes that other jobs leave: see core/shares.h. */
 #define SHARE_OF(bytes) ((bytes) / 3 * 2)
 
+/* Limits for clients with a share, so that no step takes long. Each part has one open round. A push
+ * counts as TERMS_PER_PUSH tensors more than it has. */
+enum {
+    LIMIT_UNCLOSED_ROUNDS = 1 << 14, /* of all parts; tokens share them */
+    LIMIT_STAGED_TERMS = 1 << 20,    /* tensors of a job in the staging; more are folded early */
+    TERMS_PER_PUSH = 4
+};
+
 /* Limit for the records that a restart needs. The log grows to four times as much, 4 GiB. */
 #define LIMIT_LOG_BYTES (UINT64_C(1) << 30)
 

@@ -58,9 +58,7 @@ uint64_t memory_for_sums(const struct core *core, const struct part *part)
     const uint64_t given = memory_reclaimable(core, !part->expendable);
     uint64_t reserved = core->reserved_result_bytes - given;
     uint64_t used = memory_used(core) - given + KEPT_FOR_OTHERS(config->memory_bytes);
-    uint64_t left = left_of(config->memory_bytes, used);
-    uint64_t own = left_of(config->result_bytes, reserved);
-    return left < own ? left : own;
+    return least_of(left_of(config->memory_bytes, used), left_of(config->result_bytes, reserved));
 }
 
 bool memory_is_short(const struct core *core)

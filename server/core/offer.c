@@ -198,6 +198,9 @@ static enum code check_shares(struct core *core, const struct scope *scope, stru
     if (part->used_bytes + lists > part->reserved_bytes && (lists > 0 || !push->repeats) &&
         share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK)
         return error->code;
+    if (push->final && !push->repeats && part->n_closing >= 2 &&
+        share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK)
+        return error->code;
     return record_charge_push(core, scope, push, error);
 }
 

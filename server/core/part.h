@@ -26,8 +26,11 @@ struct job {
     unsigned n_parts;
     uint64_t ended_ms;            /* when the job ended; 0: the job goes on */
     uint64_t staged_bytes;        /* staging that all pushes of the job use */
+    uint64_t staged_terms;        /* tensors in the staging: see LIMIT_STAGED_TERMS */
+    uint64_t result_bytes;        /* reserved for the sums of its parts that are not expendable */
+    uint64_t result_peak;         /* maximum of result_bytes: see shares.h */
+    uint64_t memory_peak;         /* maximum of result_bytes + staged_bytes: see shares.h */
     unsigned refs;                /* number of its parts, deleted ones included */
-    uint64_t guaranteed_bytes;    /* staging that other jobs cannot take away: see staging.c */
     uint64_t unreserved_bytes;    /* what its parts use of core.overhead beyond their reserve */
     uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
     uint64_t pull_bytes;          /* what the pulls of the job use of core.overhead */
@@ -59,12 +62,12 @@ struct part {
     uint64_t rests_bytes;     /* size of the rounding rests of one round; 0: no carry */
     uint64_t result_bytes;    /* reserved for the sums of all rounds; 0: no push needs any yet */
     uint64_t charged_bytes;   /* bytes of result_bytes that sums use now */
-    bool has_fitted;          /* a push got staging since result_bytes grew: the sums have room */
     uint64_t created_ms;      /* when this server created or restored the part */
     bool restored;            /* an earlier server created the part */
     uint64_t restored_round;  /* the round that was open when the part was restored */
     uint64_t restored_pushes; /* accepted pushes that restored_round had then */
 
+    unsigned n_closing;   /* number of rounds that are closing */
     struct list rounds;   /* struct round, ascending; the last one is open */
     struct list waiting;  /* struct intake.wait: pushes that wait for staging */
     struct list turn;     /* core.staging_queue */

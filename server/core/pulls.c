@@ -3,7 +3,6 @@
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <string.h>
 
 #include "base/must.h"
 #include "core/state.h"
@@ -52,6 +51,13 @@ uint64_t pull_origin(const struct pull *pull)
     return pull->part->created_ms << 20 ^ pull->part->id;
 }
 
+bool pull_has_old_sums(const struct pull *pull)
+{
+    const struct part *part = pull->part;
+    return part->deleted ||
+           pull->number < list_entry(part->rounds.next, struct round, link)->number;
+}
+
 /* Ended jobs and expendable parts count for no share, because the server can take their memory
  * back. So a reply must not keep that memory. A reply that keeps the sums of a retired round can
  * make a later round wait. A worker may cause that wait, but a reader may not. */
@@ -62,8 +68,7 @@ bool pull_is_overdue(const struct pull *pull)
     const bool is_charged = pull->results != NULL && pull->results->charged;
     if (part->deleted)
         return reads_only || part->job->ended_ms != 0 || (part->expendable && is_charged);
-    return reads_only && is_charged &&
-           pull->number < list_entry(part->rounds.next, struct round, link)->number;
+    return reads_only && is_charged && pull_has_old_sums(pull);
 }
 
 /* Returns how many bytes of the sums the client has already. */
@@ -293,11 +298,11 @@ static uint64_t own_pull_bytes(const struct core *core, const struct peer *peer,
         return asked->pull_bytes;
     list_each (link, &core->jobs) {
         const struct job *job = list_entry(link, struct job, link);
-        bytes += strncmp(job->name, scope->job, scope->n) == 0 ? job->pull_bytes : 0;
+        bytes += scope_has(scope, job) ? job->pull_bytes : 0;
     }
     list_each (link, &core->lingering_parts) { /* replies outlast a deleted job */
         const struct job *job = list_entry(link, struct part, link)->job;
-        if (job->n_parts == 0 && strncmp(job->name, scope->job, scope->n) == 0)
+        if (job->n_parts == 0 && scope_has(scope, job))
             bytes += job->pull_bytes;
     }
     return bytes;

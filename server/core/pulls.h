@@ -58,6 +58,9 @@ const struct segment *pull_segment(const struct pull *pull);
  * server can tell whether a client has the first bytes of the same sums. */
 uint64_t pull_origin(const struct pull *pull);
 
+/* True if the round of an answered pull is retired. Only such a pull keeps memory from others. */
+bool pull_has_old_sums(const struct pull *pull);
+
 /* True if an answered pull keeps memory that it has no right to: its connection must end. */
 bool pull_is_overdue(const struct pull *pull);
 

@@ -43,6 +43,7 @@ static void charge_own(struct core *core, struct push *push)
 {
     pool_charge(&core->staging, push->own_bytes);
     push->part->job->staged_bytes += push_cost(push);
+    push->part->job->staged_terms += push->n_terms + TERMS_PER_PUSH;
     push->granted = true;
 }
 
@@ -81,6 +82,7 @@ void push_end(struct core *core, struct push *push)
             pool_give(&core->staging, push->body, push->body_bytes);
         pool_discharge(&core->staging, push->own_bytes);
         push->part->job->staged_bytes -= push_cost(push);
+        push->part->job->staged_terms -= push->n_terms + TERMS_PER_PUSH;
     }
     for (int r = 0; r < STORED_COUNT; r++)
         push->part->stored[r] -= push->stored[r];

@@ -85,23 +85,17 @@ enum code record_charge_part(struct core *core, const struct scope *scope, struc
 }
 
 /* A part is charged for one round that closes. But a client can end many rounds before the first of
- * them is closed, and the store keeps room for each. Returns true if two rounds are closing. */
-static bool is_behind(const struct part *part)
-{
-    const struct round *before = round_before(round_open(part));
-    const struct round *older = before == NULL ? NULL : round_before(before);
-    return older != NULL && older->state != ROUND_CLOSED;
-}
-
+ * them is closed, and the store keeps room for each. */
 enum code record_charge_end(struct core *core, const struct scope *scope, struct round *open,
                             struct error *error)
 {
     struct part *part = open->part;
     const uint64_t end = is_recorded(core, part) ? record_room_of_end(part) : 0;
     const uint64_t bytes[STORED_COUNT] = {[RESOURCE_LOG] = end};
-    if (!is_behind(part))
+    if (part->n_closing < 2)
         return CODE_OK;
     if (share_check(core, scope, part, RESOURCE_LISTS, 0, error) != CODE_OK ||
+        share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK ||
         charge_stored(core, scope, part, bytes, error) != CODE_OK)
         return CODE_RESOURCE_EXHAUSTED;
     open->stored[RESOURCE_LOG] += end;
@@ -114,7 +108,7 @@ enum code record_charge_push(struct core *core, const struct scope *scope, struc
     if (!is_recorded(core, push->part) || push->repeats)
         return CODE_OK;
     /* A push with any_round can end a round that is not open yet. */
-    const bool ends_more = push->final && (push->any_round || is_behind(push->part));
+    const bool ends_more = push->final && (push->any_round || push->part->n_closing >= 2);
     const uint64_t end = ends_more ? record_room_of_end(push->part) : 0;
     const uint64_t bytes[] = {[RESOURCE_LOG] = record_room_of_push(push) + end,
                               [RESOURCE_DISK] = core->config.store_copies ? push->body_bytes : 0};

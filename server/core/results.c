@@ -223,17 +223,14 @@ void results_unref(struct core *core, struct results *results)
 
 static uint64_t lendable_max(const struct core *core)
 {
-    uint64_t quarter = core->config.memory_bytes / 4;
-    return core->config.result_bytes < quarter ? core->config.result_bytes : quarter;
+    return least_of(core->config.result_bytes, core->config.memory_bytes / 4);
 }
 
 /* How many bytes may still be read by clients after their rounds are retired. */
 static uint64_t lendable_bytes(const struct core *core)
 {
     uint64_t lent = core->stats.lent_bytes + core->unread_bytes + core->lost_bytes;
-    uint64_t left = lent < lendable_max(core) ? lendable_max(core) - lent : 0;
-    uint64_t memory = memory_for_readers(core);
-    return left < memory ? left : memory;
+    return least_of(left_of(lendable_max(core), lent), memory_for_readers(core));
 }
 
 void results_retire(struct core *core, struct results *results)
@@ -243,7 +240,7 @@ void results_retire(struct core *core, struct results *results)
     uint64_t cost = pool_cost(results->bytes);
     const bool unread = results->views == 0 && results->refs > 1; /* a reply reads from them */
     if (unread &&
-        (cost > lendable_bytes(core) ||
+        (cost > lendable_bytes(core) || cost + shares_spared(core, NULL) > memory_unused(core) ||
          core->unread_bytes + 2 * cost > memory_for_readers(core))) /* half is for others */
         return;
     if (unread) {

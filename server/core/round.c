@@ -136,6 +136,7 @@ bool round_reserve_keys(struct round *round, uint32_t n)
 static void end_closing(struct core *core, const struct round *round)
 {
     core->closing--;
+    round->part->n_closing--;
     core->kept_record_bytes -= record_room_of_end(round->part);
 }
 
@@ -301,6 +302,7 @@ bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms
     round->state = ROUND_CLOSING;
     round->closing_ms = now_ms;
     core->closing++;
+    round->part->n_closing++;
     core->kept_record_bytes += record_room_of_end(round->part);
     record_add(core, round->part, &round->closing,
                (struct record){.kind = RECORD_CLOSING, .round = round->number});

@@ -9,7 +9,8 @@
 #include "core/state.h"
 
 enum {
-    FULL_STORE_MS = 200 /* until the sums of a round are stored again */
+    FULL_STORE_MS = 200, /* until the sums of a round are stored again */
+    EARLY_TRIES = 8      /* early folds that a step tries to start; each try looks at all parts */
 };
 
 /* True if all older rounds are closed. */
@@ -177,17 +178,21 @@ void schedule_run(struct core *core, struct update *update, uint64_t now_ms)
 /* If staging is kept for a store, no push is folded early.
  *
  * Returns the round whose early fold frees the most staging, or NULL. Sets *progress if a round
- * with pushes will close without help. */
-static struct round *best_for_early(const struct core *core, bool *progress)
+ * with pushes will close without help. A share does not grow by what other jobs keep anyway. */
+static struct round *best_for_early(const struct core *core, const struct scope *over,
+                                    bool *progress)
 {
     struct round *best = NULL;
     list_each (part_link, &core->parts) {
         struct part *part = list_entry(part_link, struct part, link);
-        list_each (link, &part->rounds) {
-            struct round *round = list_entry(link, struct round, link);
+        const struct job *job = part->job;
+        const bool helps = over == NULL || scope_has(over, job) ||
+                           job->result_bytes + job->staged_bytes > job->memory_peak;
+        struct round *round = round_open(part);
+        for (; round != NULL && round->state != ROUND_CLOSED; round = round_before(round)) {
             if (round->pushes > 0 && heap_contains(&round->grace))
                 *progress = true;
-            if (round->batch == NULL && round->stuck_at != core->accumulators_freed + 1 &&
+            if (helps && round->batch == NULL && round->stuck_at != core->accumulators_freed + 1 &&
                 round->staged_bytes > (best == NULL ? 0 : best->staged_bytes))
                 best = round;
         }
@@ -195,13 +200,17 @@ static struct round *best_for_early(const struct core *core, bool *progress)
     return best;
 }
 
-bool schedule_early(struct core *core, struct update *update)
+bool schedule_early(struct core *core, struct update *update, const struct scope *over)
 {
     bool progress = core->stats.folds_running > 0 || core->stats.bodies_receiving > 0 ||
                     !list_empty(&core->due_rounds) || heap_first(&core->in_place_waits) != NULL;
     struct round *round;
-    while ((round = best_for_early(core, &progress)) != NULL && !keeps_staging(core)) {
+    for (int i = 0; (round = best_for_early(core, over, &progress)) && !keeps_staging(core); i++) {
         struct batch *started = NULL;
+        if (i == EARLY_TRIES) {
+            round_due(core, round); /* so that another step follows soon */
+            return true;
+        }
         if (batch_start(core, update, round, BATCH_EARLY, &started) && started != NULL)
             return true;
         round->stuck_at = core->accumulators_freed + 1;
@@ -305,7 +314,7 @@ void schedule_restored_push(struct core *core, uint64_t now_ms)
     struct update *update = &core->restoring;
     list_init(&update->actions);
     while (!keeps_staging(core) && core->staging.used > core->staging.max) {
-        schedule_early(core, update);
+        schedule_early(core, update, NULL);
         if (list_empty(&update->actions))
             return;
         run_folds(core, update, now_ms);

@@ -1,5 +1,4 @@
 #include <inttypes.h>
-#include <string.h>
 
 #include "core/state.h"
 
@@ -9,6 +8,8 @@ static uint64_t part_uses(const struct part *part, enum resource resource)
         return part_overhead_bytes(part);
     if (resource == RESOURCE_JOBS)
         return 0;
+    if (resource == RESOURCE_ROUNDS)
+        return 1 + part->n_closing;
     return resource <= RESOURCE_DISK ? part->stored_peak[resource] : part->result_bytes;
 }
 
@@ -25,10 +26,40 @@ static uint64_t job_uses(const struct job *job, enum resource resource, bool exp
     return uses;
 }
 
+uint64_t shares_spared(const struct core *core, const struct scope *except)
+{
+    uint64_t bytes = 0;
+    list_each (link, &core->jobs) {
+        const struct job *job = list_entry(link, struct job, link);
+        bytes += except != NULL && scope_has(except, job) ? 0 : job_spares(job);
+    }
+    return bytes;
+}
+
+/* Gives the job what it lacks for `need` bytes, as far as the other job of its token spares it. */
+static void pass_spared(struct job *other, struct job *job, uint64_t need)
+{
+    const uint64_t lacks = left_of(job->result_bytes + job->staged_bytes + need, job->memory_peak);
+    const uint64_t bytes = job->ended_ms != 0 ? 0 : least_of(lacks, job_spares(other));
+    other->memory_peak -= bytes;
+    other->result_peak = other->result_bytes;
+    job->memory_peak += bytes;
+}
+
+/* job NULL: the job is new. */
+static bool is_kept(const struct job *job, enum resource resource, uint64_t need)
+{
+    if (job == NULL || need == 0 || need > job_spares(job))
+        return false;
+    return resource == RESOURCE_STAGING ||
+           (resource == RESOURCE_SUMS && job->result_bytes + need <= job->result_peak);
+}
+
 enum code share_check(struct core *core, const struct scope *scope, const struct part *part,
                       enum resource resource, uint64_t need, struct error *error)
 {
-    if (scope->n == 0)
+    const bool is_memory = resource == RESOURCE_SUMS || resource == RESOURCE_STAGING;
+    if (scope->n == 0 || is_kept(part->job, resource, need))
         return CODE_OK;
     const uint64_t memory = core->config.memory_bytes;
     const struct {
@@ -46,12 +77,15 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         [RESOURCE_LISTS] = {"bytes of --memory for nodes and keys", core->overhead.bytes_max,
                             atomic_load(&core->overhead.bytes_used)},
         [RESOURCE_JOBS] = {"jobs", LIMIT_JOBS, core->stats.jobs},
+        [RESOURCE_ROUNDS] = {"parts and rounds that are closing", LIMIT_UNCLOSED_ROUNDS,
+                             core->n_parts + core->closing},
     };
     const uint64_t max = all[resource].max;
     uint64_t used = all[resource].used;
-    if (used + need <= SHARE_OF(max) && list_empty(&core->lingering_parts))
+    if (!is_memory && used + need <= SHARE_OF(max) && list_empty(&core->lingering_parts))
         return CODE_OK;
-    const bool is_memory = resource == RESOURCE_SUMS || resource == RESOURCE_STAGING;
+    if (is_memory) /* pushes can also use the eighth that sums cannot */
+        used += left_of(shares_spared(core, scope), memory - max);
     const bool expends = is_memory && !part->expendable;
     uint64_t own = 0;
     uint64_t given = 0; /* is deleted if the room is needed */
@@ -59,22 +93,22 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         const struct part *old = list_entry(link, struct part, link);
         const uint64_t sums = resource == RESOURCE_SUMS ? old->charged_bytes : 0;
         used += sums;
-        if (strncmp(old->job->name, scope->job, scope->n) == 0)
+        if (scope_has(scope, old->job))
             own += resource == RESOURCE_LISTS ? part_overhead_bytes(old) : sums;
     }
     list_each (link, &core->jobs) {
-        const struct job *job = list_entry(link, struct job, link);
-        if (job->ended_ms == 0 && strncmp(job->name, scope->job, scope->n) == 0)
+        struct job *job = list_entry(link, struct job, link);
+        if (resource == RESOURCE_STAGING && job != part->job && scope_has(scope, job))
+            pass_spared(job, part->job, need);
+        if (job->ended_ms == 0 && scope_has(scope, job))
             own += job_uses(job, resource, expends);
         else if (job->ended_ms != 0 && resource != RESOURCE_SUMS)
             given += job_uses(job, resource, false);
     }
     if (is_memory && own + need > SHARE_OF(left_of(max, left_of(used, own))))
         given += memory_reclaimable(core, expends); /* takes long if there are many parts */
-    uint64_t share = SHARE_OF(left_of(max, left_of(used, own + given)));
-    if (resource == RESOURCE_STAGING && part->has_fitted && share < part->job->guaranteed_bytes)
-        share = part->job->guaranteed_bytes;
-    if (own + need > share)
+    const uint64_t share = SHARE_OF(left_of(max, left_of(used, own + given)));
+    if (own + need > share && !is_kept(part->job, resource, need))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the jobs of this token need %" PRIu64 " %s, and their share is %" PRIu64
                          ": two thirds of what others leave. Delete a job, retain fewer rounds, or "
@@ -95,6 +129,7 @@ enum code share_resume(struct core *core, const struct scope *scope, struct job 
     for (enum resource r = 0; r < RESOURCE_COUNT && job->ended_ms != ended_ms; r++)
         if (share_check(core, scope, part, r, 0, error) != CODE_OK) {
             job->ended_ms = ended_ms;
+            job->memory_peak = 0;
             return error->code;
         }
     return CODE_OK;

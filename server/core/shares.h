@@ -1,7 +1,12 @@
 /* The share of a token: its jobs together get at most two thirds of what all other jobs leave. So
  * there is always room for others, and whoever has most is refused first. Jobs that have ended
  * count for nobody, and are deleted when their room is needed. A client that may use all jobs has
- * no such limit, because it can end them anyway. */
+ * no such limit, because it can end them anyway.
+ *
+ * A share shrinks when others take more. But a job keeps the memory for tensors that it has needed
+ * once, until it ends. The job can use that memory again without a check, and other tokens count it
+ * as used. So a training can always repeat its rounds. Only other jobs of the same token can take
+ * what a job keeps and does not use. */
 #pragma once
 
 #include "core/core.h"
@@ -13,6 +18,7 @@ enum resource {
     RESOURCE_STAGING,
     RESOURCE_LISTS, /* core.overhead */
     RESOURCE_JOBS,
+    RESOURCE_ROUNDS, /* rounds that are not closed; each part has at least one */
     RESOURCE_COUNT
 };
 
@@ -25,6 +31,9 @@ enum {
 MUST_USE enum code share_check(struct core *core, const struct scope *scope,
                                const struct part *part, enum resource resource, uint64_t need,
                                struct error *error);
+
+/* The sum of job_spares() of the jobs outside a scope. except NULL: of all jobs. */
+uint64_t shares_spared(const struct core *core, const struct scope *except);
 
 /* job_goes_on(), if the share has room for a job that has ended. */
 MUST_USE enum code share_resume(struct core *core, const struct scope *scope, struct job *job,

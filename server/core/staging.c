@@ -3,9 +3,9 @@
  * in the order of their offers. While the first push of the queue does not fit, only jobs that have
  * little there go on.
  *
- * Each job has a guarantee: the most staging that it has used. All guarantees together are at most
- * an eighth of the memory. A push within the guarantee fits even if other jobs have taken all
- * memory, so the memory for tensors can be exceeded by that eighth.
+ * A job keeps the staging that it has needed once (shares.h). Only clients without a share can take
+ * it away. Even then, the job can use up to a sixteenth of the memory again. So the memory for
+ * tensors can be exceeded, by an eighth for all jobs together.
  *
  * If the first waiting push does not fit, interrupted pushes are dropped, and then jobs that have
  * ended. Then staged pushes are folded early, and then expendable parts are deleted. The expendable
@@ -14,8 +14,6 @@
  * waits for the late workers of that job.
  *
  * A push that exceeds the share of its token (shares.h) delays no push of another token. */
-#include <string.h>
-
 #include "core/in_place.h"
 #include "core/interrupted.h"
 #include "core/state.h"
@@ -45,11 +43,12 @@ static bool push_fits(const struct core *core, const struct push *push, bool mod
     const uint64_t staged = push->part->job->staged_bytes;
     uint64_t used = core->staging.used;
     uint64_t max = memory_for_pushes(core);
-    const bool guaranteed =
-        push->part->has_fitted && staged + cost <= push->part->job->guaranteed_bytes;
-    if (guaranteed || max > core->staging.max)
-        max = core->staging.max;
-    const bool little = staged == 0 || staged + cost <= KEPT_FOR_OTHERS(max);
+    const uint64_t memory = core->config.memory_bytes;
+    const bool is_kept = cost <= job_spares(push->part->job);
+    if (is_kept && staged + cost <= KEPT_FOR_OTHERS(memory) / 2)
+        max = left_of(memory + KEPT_FOR_OTHERS(memory), core->results.used + core->retired_bytes);
+    max = least_of(max, core->staging.max);
+    const bool little = is_kept || staged == 0 || staged + cost <= KEPT_FOR_OTHERS(max);
     if (!little)
         max -= KEPT_FOR_OTHERS(max);
     return needs_no_staging(push) || ((little || !modest) && used <= max && cost <= max - used);
@@ -68,9 +67,12 @@ static bool is_within_share(struct core *core, struct peer *peer)
     if (over != NULL && over->n == scope->n && memcmp(over->job, scope->job, scope->n) == 0)
         return false;
     error_clear(&reply->error);
-    if ((!push->lacks_results || parts_reserve_results(core, scope, push, reply) == CODE_OK) &&
-        share_check(core, scope, push->part, RESOURCE_STAGING, push_cost(push), &reply->error) ==
-            CODE_OK)
+    if (push->part->job->staged_terms + push->n_terms > LIMIT_STAGED_TERMS)
+        error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
+                  "a job can have %d tensors in the staging", LIMIT_STAGED_TERMS);
+    else if ((!push->lacks_results || parts_reserve_results(core, scope, push, reply) == CODE_OK) &&
+             share_check(core, scope, push->part, RESOURCE_STAGING, push_cost(push),
+                         &reply->error) == CODE_OK)
         return true;
     core->over_share = scope;
     return false;
@@ -81,16 +83,13 @@ static struct peer *first_waiting(const struct part *part)
     return list_entry(list_entry(part->waiting.next, struct intake, wait), struct peer, intake);
 }
 
-/* A job gets at most as much as it leaves for the guarantees of others. */
-static void raise_guarantee(struct core *core, struct job *job)
+/* A client without a share can fill the staging, but its job keeps only a third. */
+static void raise_peaks(const struct core *core, const struct scope *scope, struct job *job)
 {
-    const uint64_t others = core->guaranteed_bytes - job->guaranteed_bytes;
-    const uint64_t most = (KEPT_FOR_OTHERS(core->config.memory_bytes) - others) / 2;
-    const uint64_t bytes = job->staged_bytes < most ? job->staged_bytes : most;
-    if (bytes <= job->guaranteed_bytes)
-        return;
-    job->guaranteed_bytes = bytes;
-    core->guaranteed_bytes = others + bytes;
+    const uint64_t all = least_of(memory_for_pushes(core), core->staging.max);
+    const uint64_t staged = least_of(job->staged_bytes, scope->n > 0 ? all : all / 3);
+    job->result_peak += left_of(job->result_bytes, job->result_peak);
+    job->memory_peak += left_of(job->result_bytes + staged, job->memory_peak);
 }
 
 /* Returns false if there is no memory, though the budget has room. */
@@ -99,10 +98,8 @@ static bool grant_staging(struct core *core, struct update *update, struct peer 
     struct intake *intake = &peer->intake;
     if (!push_take_staging(core, intake->push))
         return false;
-    if (!needs_no_staging(intake->push)) {
-        intake->push->part->has_fitted = true;
-        raise_guarantee(core, intake->push->part->job);
-    }
+    if (!needs_no_staging(intake->push) && intake->push->part->job->ended_ms == 0)
+        raise_peaks(core, &peer->scope, intake->push->part->job);
     list_remove(&intake->wait);
     core->stats.pushes_waiting--;
     intake_grant(core, update, peer);
@@ -161,7 +158,7 @@ static uint64_t most_staged_lately(struct core *core, const struct scope *own, u
         const struct round *round = round_open(part);
         const uint64_t until_ms = round->traces->pushed_ms + core->config.late_worker_ms;
         if (round->pushes > 0 && now_ms < until_ms && part->job->staged_bytes > most &&
-            (own == NULL || strncmp(part->job->name, own->job, own->n) != 0)) {
+            (own == NULL || !scope_has(own, part->job))) {
             most = part->job->staged_bytes;
             core->staging_wake_ms = until_ms;
         }
@@ -185,7 +182,8 @@ static void put_off(struct core *core, struct update *update, struct part *part,
                     uint64_t now_ms)
 {
     struct peer *peer = first_waiting(part);
-    if (list_empty(later) && !schedule_early(core, update)) {
+    const bool is_first_of_scope = core->over_share == &peer->scope;
+    if (is_first_of_scope && !schedule_early(core, update, &peer->scope) && list_empty(later)) {
         const struct error why = peer->intake.reply.error;
         core->over_share = NULL;
         if (interrupted_end_first(core) || wait_in_place(core, part, now_ms))
@@ -221,7 +219,7 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
         } else if (memory_ended_job(core, UINT64_MAX) != NULL) {
             core->push_needs_memory = true;
             break;
-        } else if (schedule_early(core, update)) {
+        } else if (schedule_early(core, update, NULL)) {
             grant_modest(core, update);
             core->push_needs_memory |= waits_for_expendable(core);
             break;

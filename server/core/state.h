@@ -10,6 +10,8 @@
  *   push_check.c, round.c, pushes.c, results.c, record.c, reply.c, shares.c, memory.c */
 #pragma once
 
+#include <string.h>
+
 #include "base/heap.h"
 #include "base/pool.h"
 #include "core/core.h"
@@ -35,13 +37,13 @@ struct core {
     uint64_t lost_bytes;    /* sums whose views were lost: see LOST_VIEW_MS */
     uint64_t lost_until_ms;
     uint64_t reserved_result_bytes;        /* sum of part.result_bytes of all parts */
-    uint64_t guaranteed_bytes;             /* sum of job.guaranteed_bytes of all jobs */
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
     uint64_t stored_peak[STORED_COUNT];    /* sum of part.stored_peak of all parts */
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
     uint64_t n_segments;
     uint64_t segments_made;
     uint64_t parts_made;
+    uint64_t n_parts;
 
     struct list records;     /* struct record.link, of this step */
     struct update restoring; /* actions of folds before the first step */
@@ -78,6 +80,22 @@ struct core {
 static inline uint64_t left_of(uint64_t bytes, uint64_t used)
 {
     return used < bytes ? bytes - used : 0;
+}
+
+static inline uint64_t least_of(uint64_t a, uint64_t b)
+{
+    return a < b ? a : b;
+}
+
+static inline bool scope_has(const struct scope *scope, const struct job *job)
+{
+    return strncmp(job->name, scope->job, scope->n) == 0;
+}
+
+/* The memory for tensors that the job keeps and does not use now: see shares.h. */
+static inline uint64_t job_spares(const struct job *job)
+{
+    return left_of(job->memory_peak, job->result_bytes + job->staged_bytes);
 }
 
 /* False: no store hears of the part. */
@@ -230,8 +248,8 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
 void schedule_run(struct core *core, struct update *update, uint64_t now_ms);
 
 /* Folds staged pushes of an open round. False: neither that nor anything in progress can free
- * staging. */
-bool schedule_early(struct core *core, struct update *update);
+ * staging. over: the scope that exceeds its share; NULL: the whole staging is full. */
+bool schedule_early(struct core *core, struct update *update, const struct scope *over);
 
 void schedule_folded(struct core *core, const struct event *event, struct update *update);
 void schedule_stored(struct core *core, const struct event *event, struct update *update);

@@ -558,6 +558,14 @@ static bool keeps_headers_from_others(const struct connection *c)
            budget_left(budget) < budget->bytes_max / 2;
 }
 
+static bool sends_pull(const struct connection *c, bool is(const struct pull *pull))
+{
+    uv_mutex_lock(c->net->config.mutex);
+    const bool found = sender_has_pull(&c->sender, is);
+    uv_mutex_unlock(c->net->config.mutex);
+    return found;
+}
+
 /* Notes that the connection must close if a request or a response stands still or is too slow. */
 static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
 {
@@ -565,7 +573,9 @@ static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
     const bool waits =
         c->state == CONNECTION_OPEN && is_in_frame(c) && (c->socket.wanted & UV_READABLE);
     const bool sends = !sender_idle(&c->sender) && !sender_held(&c->sender);
-    const bool in_hurry = (hurry && c->sender.queue.pulls > 0) || keeps_headers_from_others(c);
+    const bool in_hurry =
+        (hurry && c->sender.queue.pulls > 0 && sends_pull(c, pull_has_old_sums)) ||
+        keeps_headers_from_others(c);
     const uint64_t idle_ms = config->idle_ms;
     const uint64_t send_ms = in_hurry && HURRY_MS < idle_ms ? HURRY_MS : idle_ms;
     const uint64_t rate = config->min_rate;
@@ -594,10 +604,7 @@ static void check_bodies(struct connection *c)
     struct error error;
     if (!c->sender.blocked || c->sender.queue.pulls == 0 || c->visitor.trusted)
         return;
-    uv_mutex_lock(c->net->config.mutex);
-    const bool is_overdue = sender_has_pull(&c->sender, pull_is_overdue);
-    uv_mutex_unlock(c->net->config.mutex);
-    if (is_overdue)
+    if (sends_pull(c, pull_is_overdue))
         error_set(&error, CODE_RESOURCE_EXHAUSTED, "others need the memory of old sums (--memory)");
     else if (authorize_connection(c, &error) == CODE_OK)
         return;

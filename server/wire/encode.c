@@ -90,7 +90,9 @@ static Gradfold__V1__RoundStatus *encode_round(struct arena *arena, const struct
     SET(to, age_ms, now_ms - round->opened_ms);
     to->final_workers = workers;
     for (uint32_t w = 0; to->n_final_workers < round->n_final; w++)
-        if (round_worker_final(round, w))
+        if (round->final[w / 64] == 0)
+            w += 63; /* a part can have thousands of rounds with few of 65,536 workers */
+        else if (round_worker_final(round, w))
             workers[to->n_final_workers++] = w;
     return to;
 }

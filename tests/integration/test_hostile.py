@@ -83,7 +83,7 @@ class StallTest(ServerCase):
         self.fail("the push waits for slow senders")
 
 
-class UnreadTest(ServerCase):
+class UnreadCase(ServerCase):
     OPTIONS = ("--memory", "112MiB")
     ELEMENTS = 3 << 20  # more than the kernel buffers
 
@@ -93,6 +93,8 @@ class UnreadTest(ServerCase):
         self.accept(job, [tensor(0, data=data)], round=round, final=True)
         self.pull_closed(job, round)
 
+
+class UnreadTest(UnreadCase):
     def test_unread_pulls_do_not_keep_memory_from_other_jobs(self):
         unread = self.vector_job(self.ELEMENTS, retain_rounds=1)
         victim = self.vector_job(self.ELEMENTS, retain_rounds=1)
@@ -103,6 +105,26 @@ class UnreadTest(ServerCase):
             conn.send("pull", job=unread, round=round)
             self.until_metric("pulls_waiting", 0)
         self.play_round(victim)
+
+
+class HurryTest(UnreadCase):
+    def start_pull(self, job, round):
+        conn = self.connect()
+        conn.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
+        id = conn.send("pull", job=job, round=round)
+        conn.sock.recv(1, socket.MSG_PEEK)
+        return conn, id
+
+    def test_only_pulls_of_old_sums_must_hurry(self):
+        good, evil = (self.vector_job(self.ELEMENTS, retain_rounds=1) for _ in range(2))
+        self.play_round(good)
+        paused, id = self.start_pull(good, 0)
+        for round in range(3):
+            self.play_round(evil, round)
+            self.start_pull(evil, round)
+        self.accept(evil, [tensor(0, data=bytes(4 * self.ELEMENTS))], round=3, final=True)
+        self.pull_closed(evil, 3)  # when the server has closed a connection with old sums
+        self.assertEqual(len(paused.wait(id).body), 4 * self.ELEMENTS)
 
 
 class ReservedTest(ServerCase):

@@ -146,12 +146,13 @@ static bool lacks_results(const struct sim *sim, const struct request *r)
 }
 
 /* May the job have more than two thirds of what other jobs leave, if it gets its sums and `cost`?
- * All staging may be the job's own. */
+ * All staging may be the job's own. What other jobs keep counts as used. */
 static bool lacks_share(const struct sim *sim, const struct request *r, uint64_t cost)
 {
     struct core_stats now;
     core_stats(sim->rig.core, &now);
-    const uint64_t used = MAX(now.memory_used, sim->stats.memory_used);
+    const uint64_t used = MAX(now.memory_used, sim->stats.memory_used) +
+                          shares_spared(sim->rig.core, &r->wire->peer->scope);
     const uint64_t staged = MAX(now.staging_used, sim->stats.staging_used);
     const uint64_t max = now.memory_max - KEPT_FOR_OTHERS(now.memory_max);
     const uint64_t left = max - MIN(max, used);

@@ -43,7 +43,7 @@ static int set_up_world(void **state)
     snprintf(w->folder, sizeof w->folder, "/tmp/history.XXXXXX");
     assert_non_null(mkdtemp(w->folder));
     snprintf(w->file, sizeof w->file, "%s/history", w->folder);
-    w->history = history_new();
+    w->history = history_new(0);
     *state = w;
     return 0;
 }
@@ -94,7 +94,7 @@ static const char *details(struct world *w, const char *job)
 static void reopen(struct world *w)
 {
     history_free(w->history);
-    w->history = history_new();
+    w->history = history_new(0);
     history_open(w->history, w->folder, w->rig.core, &w->mutex);
 }
 

@@ -35,6 +35,16 @@ static int setup_memory(void **state)
     return setup_with(state, false);
 }
 
+static int setup_much_memory(void **state)
+{
+    if (setup(state) != 0)
+        return -1;
+    struct fixture *f = *state;
+    struct core_config config = rig_config_of(1024 * MEMORY);
+    rig_free(&f->rig);
+    return rig_init(&f->rig, &config) ? 0 : -1;
+}
+
 static int setup_disk(void **state)
 {
     return setup_with(state, true);
@@ -292,12 +302,29 @@ static void a_push_beyond_its_share_waits_for_the_late_worker_of_another_job(voi
     rig_lose(&f->rig, 1);
 }
 
+/* Also waits until the server gives up on the late workers of other jobs. */
+static enum code push_and_wait(struct fixture *f, const char *job, uint64_t sequence, bool final)
+{
+    static const float ones[ELEMENTS] = {1};
+    struct push_offer offer = offer_of(job, sequence, final);
+    rig_forget(&f->rig);
+    rig_push(&f->rig, 0, &offer, ones);
+    if (f->rig.peers[0].intake.state == INTAKE_WAITING)
+        rig_advance(&f->rig, LATE_WORKER_MS);
+    if (f->rig.peers[0].intake.state == INTAKE_GRANTED)
+        rig_body(&f->rig, 0, ones);
+    if (f->rig.peers[0].intake.state == INTAKE_NONE)
+        return rig_last(&f->rig)->error.code;
+    rig_lose(&f->rig, 0);
+    return CODE_DEADLINE_EXCEEDED;
+}
+
 /* How many pushes of the open round the server accepts. */
 static int count_accepted(struct fixture *f, const char *job)
 {
     int n = 0;
-    for (; n < 100 && push(f, job, (uint64_t)n, false) == CODE_OK; n++)
-        rig_forget(&f->rig);
+    while (n < 100 && push_and_wait(f, job, (uint64_t)n, false) == CODE_OK)
+        n++;
     return n;
 }
 
@@ -442,8 +469,196 @@ static void sums_are_reserved_when_the_staging_of_the_token_has_room(void **stat
     rig_lose(&f->rig, 0);
 }
 
+/* -- A running job keeps what it has needed -- */
+
+/* The job is a token's only one. With a quorum, the pushes of a worker cannot be folded early. */
+static void create_with_quorum(struct fixture *f, const char *job)
+{
+    use_token(f, job);
+    f->spec.rules.world_size = 2;
+    f->spec.rules.quorum = 1;
+    assert_int_equal(create(f, job, 1), CODE_OK);
+}
+
+static void play_round(struct fixture *f, const char *job, uint64_t pushes)
+{
+    use_token(f, job);
+    for (uint64_t i = 0; i < pushes; i++)
+        assert_int_equal(push_and_wait(f, job, i, i + 1 == pushes), CODE_OK);
+    rig_advance(&f->rig, f->spec.rules.grace_ms + 1);
+}
+
+/* The token x makes jobs, and fills the staging with each of them. */
+static void take_all_memory(struct fixture *f)
+{
+    use_token(f, "x");
+    for (char name[] = "xa"; name[1] < 'k' && create(f, name, 1) == CODE_OK; name[1]++)
+        count_accepted(f, name);
+}
+
+static void a_job_keeps_the_staging_that_it_has_needed(void **state)
+{
+    struct fixture *f = *state;
+    create_with_quorum(f, "good");
+    play_round(f, "good", 7);
+    take_all_memory(f);
+    assert_true(exists(f, "xa"));
+    play_round(f, "good", 7);
+}
+
+/* A training stores its state in a new part from time to time. */
+static void a_job_keeps_the_room_for_sums_that_it_has_needed(void **state)
+{
+    struct fixture *f = *state;
+    create_with_quorum(f, "good");
+    play_round(f, "good", 1);
+    for (int i = 0; i < 2; i++) {
+        f->spec.name = "state";
+        use_token(f, "good");
+        assert_int_equal(create(f, "good", 3), CODE_OK);
+        play_round(f, "good", 1); /* the newest part gets the pushes */
+        rig_step(&f->rig, (struct event){.kind = EVENT_DELETE_JOB,
+                                         .peer = f->rig.peers,
+                                         .job = "good",
+                                         .part = "state"});
+        f->spec.name = "";
+        take_all_memory(f);
+    }
+}
+
+static void a_job_that_has_ended_keeps_no_staging(void **state)
+{
+    struct fixture *f = *state;
+    create_with_quorum(f, "good");
+    play_round(f, "good", 7);
+    rig_end(&f->rig, 0, "good");
+    create_with_quorum(f, "next");
+    play_round(f, "next", 7);
+}
+
+static void the_jobs_of_a_token_keep_only_one_share_together(void **state)
+{
+    struct fixture *f = *state;
+    create_with_quorum(f, "xa");
+    use_token(f, "x");
+    assert_int_equal(create(f, "xb", 1), CODE_OK);
+    for (uint64_t round = 0; round < 2; round++) {
+        assert_true(count_accepted(f, round == 0 ? "xa" : "xb") >= 6);
+        rig_close(&f->rig, 0, round == 0 ? "xa" : "xb", 0);
+    }
+    assert_true(count_accepted(f, "xa") + count_accepted(f, "xb") <= 7);
+}
+
+/* The pushes of an ended job count in no share. */
+static void an_ended_job_gets_nothing_that_another_job_keeps(void **state)
+{
+    struct fixture *f = *state;
+    create_with_quorum(f, "xa");
+    use_token(f, "x");
+    assert_true(count_accepted(f, "xa") >= 6);
+    rig_close(&f->rig, 0, "xa", 0);
+    f->spec.helper = true;
+    assert_int_equal(create(f, "xb", 1), CODE_OK);
+    rig_end(&f->rig, 0, "xb");
+    assert_int_equal(push_and_wait(f, "xb", 0, false), CODE_OK);
+    assert_int_equal(core_find_job(f->rig.core, "xb")->memory_peak, 0);
+}
+
+static void unread_sums_take_no_staging_that_a_job_has_needed(void **state)
+{
+    struct fixture *f = *state;
+    create_with_quorum(f, "x");
+    play_round(f, "x", 1);
+    create_with_quorum(f, "good");
+    play_round(f, "good", 6);
+    use_token(f, "x");
+    f->rig.hold_bodies = true;
+    for (int round = 0; round < 4; round++) {
+        rig_pull(&f->rig, 1, &(struct pull_offer){.job = "x"});
+        push_and_wait(f, "x", 0, true);
+        rig_advance(&f->rig, f->spec.rules.grace_ms + 1);
+    }
+    count_accepted(f, "x");
+    play_round(f, "good", 6);
+}
+
+/* -- What makes a step long -- */
+
+static void a_token_has_a_share_of_the_parts(void **state)
+{
+    struct fixture *f = *state;
+    char job[8], part[8];
+    int n = 0;
+    use_token(f, "x");
+    f->spec.name = part;
+    do {
+        rig_forget(&f->rig);
+        snprintf(job, sizeof job, "x%d", n / 100);
+        snprintf(part, sizeof part, "%d", n % 100);
+    } while (create(f, job, 1) == CODE_OK && ++n < 20000);
+    assert_int_equal(n, SHARE_OF(LIMIT_UNCLOSED_ROUNDS));
+    use_token(f, "y");
+    assert_int_equal(create(f, "y", 1), CODE_OK);
+}
+
+static void a_token_has_a_share_of_the_rounds_that_are_closing(void **state)
+{
+    struct fixture *f = *state;
+    uint64_t n = 0;
+    use_token(f, "job");
+    f->spec.rules.world_size = 1;
+    assert_int_equal(create(f, "job", 1), CODE_OK);
+    f->rig.hold_folds = true;
+    assert_code(push_w(f, 0, 0, 1, true), CODE_OK);
+    while (push_final(f, 0)->error.code == CODE_OK && ++n < 20000)
+        ;
+    assert_int_equal(n + 2, SHARE_OF(LIMIT_UNCLOSED_ROUNDS));
+    rig_close(&f->rig, 0, "job", n + 1);
+    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
+}
+
+/* Pushes twice as many tensors as a job may have in the staging. Returns the last code. */
+static enum code push_many_tensors(struct fixture *f)
+{
+    enum {
+        TENSORS = 4096
+    };
+    static struct contribution list[TENSORS];
+    static const float zeros[TENSORS][4];
+    struct push_offer offer = *offer_w(0, 0, false);
+    for (size_t i = 0; i < TENSORS; i++)
+        list[i] = offer.contributions[0];
+    offer.contributions = list;
+    offer.n_contributions = TENSORS;
+    offer.body_bytes = sizeof zeros;
+    use_token(f, "job");
+    assert_int_equal(create(f, "job", 1), CODE_OK);
+    do {
+        rig_forget(&f->rig);
+        rig_push(&f->rig, 0, &offer, zeros);
+    } while (rig_last(&f->rig)->error.code == CODE_OK &&
+             ++offer.sequence < 2 * LIMIT_STAGED_TERMS / TENSORS);
+    return rig_last(&f->rig)->error.code;
+}
+
+static void very_many_tensors_are_folded_early(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(push_many_tensors(f), CODE_OK);
+    assert_true(stats(f).folds_early > 0);
+}
+
+static void very_many_tensors_that_cannot_be_folded_are_refused(void **state)
+{
+    struct fixture *f = *state;
+    f->spec.rules.quorum = 1;
+    assert_int_equal(push_many_tensors(f), CODE_RESOURCE_EXHAUSTED);
+    assert_non_null(strstr(rig_last(&f->rig)->error.message, "tensors in the staging"));
+}
+
 #define TEST(f)      cmocka_unit_test_setup_teardown(f, setup_memory, teardown)
 #define DISK_TEST(f) cmocka_unit_test_setup_teardown(f, setup_disk, teardown)
+#define MANY_TEST(f) cmocka_unit_test_setup_teardown(f, setup_much_memory, teardown)
 
 int main(void)
 {
@@ -469,6 +684,16 @@ int main(void)
         TEST(pushes_of_ended_jobs_do_not_reduce_a_share),
         TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
         TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
+        TEST(a_job_keeps_the_staging_that_it_has_needed),
+        TEST(a_job_keeps_the_room_for_sums_that_it_has_needed),
+        TEST(a_job_that_has_ended_keeps_no_staging),
+        TEST(the_jobs_of_a_token_keep_only_one_share_together),
+        TEST(an_ended_job_gets_nothing_that_another_job_keeps),
+        TEST(unread_sums_take_no_staging_that_a_job_has_needed),
+        MANY_TEST(a_token_has_a_share_of_the_parts),
+        MANY_TEST(a_token_has_a_share_of_the_rounds_that_are_closing),
+        MANY_TEST(very_many_tensors_are_folded_early),
+        MANY_TEST(very_many_tensors_that_cannot_be_folded_are_refused),
     };
     return cmocka_run_group_tests_name("core: memory", tests, NULL, NULL);
 }
