@@ -8,7 +8,8 @@ import subprocess
 import threading
 
 import wire
-from tool import DONE, Case, binary
+from server import wait_until
+from tool import DONE, TOP, Case, binary
 
 EVIL = "\x1b[2J\x9b1m"  # clears the screen, and makes the text bold
 MEMORY_MAX = (300 << 20) * wire.SCALE  # sanitizers need more
@@ -35,7 +36,7 @@ class Worker(socketserver.StreamRequestHandler):
                 answer.hello = wire.new("HelloResult", protocol=1, server_version=EVIL,
                                         max_header_bytes=1 << 20, max_body_bytes=1 << 20)
             if request.has("list_jobs"):
-                answer.list_jobs = wire.new("ListJobsResult", jobs=[EVIL], numbers=[0])
+                answer.list_jobs = wire.new("ListJobsResult", jobs=[EVIL, "$(>ran)", "job"])
             elif request.has("describe_job") and request.describe_job.job == "evil":
                 answer.describe_job = wire.new("DescribeJobResult", job=wire.new(
                     "JobStatus", rounds=[wire.new("RoundStatus", round=0, state=1)],
@@ -85,6 +86,17 @@ class WrongServers(Case):
             self.assertIn("?[2J", text)
             self.assertNotIn("\x1b", text)
             self.assertNotIn("\x9b", text)
+
+    def test_the_completion_runs_no_command_in_the_name_of_a_job(self):
+        script = ('source "$1"; COMP_WORDS=("$2" delete ""); COMP_CWORD=2; _gradfold; '
+                  'echo "${COMPREPLY[@]}"')
+        command = ["bash", "--norc", "-c", script, "bash", f"{TOP}/deploy/completion/gradfold",
+                   binary()]
+        environment = self.environment(GRADFOLD_SERVER=self.serve(Worker))
+        offered = wait_until(lambda: subprocess.check_output(
+            command, cwd=self.folder, env=environment, text=True).split(), "the names of jobs")
+        self.assertFalse(os.path.exists(self.path("ran")))
+        self.assertEqual(offered, ["job"])
 
     def test_a_long_answer_takes_little_memory(self):
         process = subprocess.Popen([binary(), "describe", "job", "-s", self.serve(Worker)],
