@@ -61,7 +61,8 @@ static enum exit_status use_token(struct http_client *http)
         return print_failure(STATUS_USAGE, "%s", error.message);
     if (http->has_token)
         curl_easy_setopt(http->curl, CURLOPT_XOAUTH2_BEARER, text);
-    curl_easy_setopt(http->curl, CURLOPT_SSL_CTX_FUNCTION, http_check_server);
+    if (curl_easy_setopt(http->curl, CURLOPT_SSL_CTX_FUNCTION, http_check_server) != CURLE_OK)
+        return print_failure(STATUS_FAILED, "cannot check servers: libcurl does not use OpenSSL");
     curl_easy_setopt(http->curl, CURLOPT_SSL_CTX_DATA, http);
     curl_easy_setopt(http->curl, CURLOPT_SSL_VERIFYPEER, 0L); /* curl does not know pins */
     curl_easy_setopt(http->curl, CURLOPT_SSL_VERIFYHOST, 0L);
