@@ -34,6 +34,9 @@ struct admin {
     unsigned answering; /* requests in progress */
     uint64_t requests;  /* all requests since the start */
 
+    uint64_t descriptors; /* open descriptors of the process, for /metrics */
+    uint64_t counted_ms;  /* when the descriptors were counted */
+
     struct list tunnels; /* struct tunnel.link */
     struct crowd crowd;  /* the tunnels, by the address of their client */
 };
@@ -91,7 +94,7 @@ bool route_allows(const char *method);
 /* -- metrics.c and job_json.c: each response is NULL if memory is exhausted -- */
 
 /* All metrics in the text format 0.0.4 of Prometheus. */
-struct MHD_Response *metrics_response(const struct admin *admin);
+struct MHD_Response *metrics_response(struct admin *admin);
 
 /* Lists all jobs as JSON. parts: all parts of each job, not only the main one. */
 struct MHD_Response *jobs_response(const struct admin *admin, bool parts);

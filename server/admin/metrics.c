@@ -292,10 +292,12 @@ static void write_memory(struct text *out)
                  "Address space that the process uses.", size * page);
 }
 
-static void write_descriptors(struct text *out)
+/* Counting 10,000 descriptors takes 10 ms. So many descriptors are counted only once a second. */
+static uint64_t count_descriptors(struct admin *admin, uint64_t now_ms)
 {
-    struct rlimit limit = {0};
     uint64_t n = 0;
+    if (admin->descriptors > 256 && now_ms < admin->counted_ms + 1000)
+        return admin->descriptors;
     DIR *folder = opendir("/proc/self/fd");
     if (folder != NULL) {
         while (readdir(folder) != NULL)
@@ -303,6 +305,13 @@ static void write_descriptors(struct text *out)
         closedir(folder);
         n -= 3; /* ".", ".." and the descriptor of the folder */
     }
+    admin->counted_ms = now_ms;
+    return admin->descriptors = n;
+}
+
+static void write_descriptors(struct text *out, uint64_t n)
+{
+    struct rlimit limit = {0};
     getrlimit(RLIMIT_NOFILE, &limit);
     write_metric(out, "process_open_fds", "gauge", "Open file descriptors of the process.", n);
     write_metric(out, "process_max_fds", "gauge", "Limit of the open file descriptors.",
@@ -323,7 +332,7 @@ static void write_times(struct text *out, const struct admin *admin)
     text_format(out, "process_start_time_seconds %.3f\n", admin->started_s);
 }
 
-struct MHD_Response *metrics_response(const struct admin *admin)
+struct MHD_Response *metrics_response(struct admin *admin)
 {
     struct core_stats stats;
     struct admin_numbers numbers;
@@ -343,7 +352,7 @@ struct MHD_Response *metrics_response(const struct admin *admin)
     if (numbers.has_state)
         write_metrics(out, state_metrics, COUNT(state_metrics), &numbers);
     write_memory(out);
-    write_descriptors(out);
+    write_descriptors(out, count_descriptors(admin, numbers.now_ms));
     write_times(out, admin);
     m->n = read_jobs(admin, numbers.now_ms, m->jobs, stats.jobs);
     return answer_response(&m->answer);

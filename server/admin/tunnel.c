@@ -87,10 +87,11 @@ static void tunnel_on_timer(uv_timer_t *timer)
 
 /* -- Step 3 -- */
 
-/* Carries bytes until one side has to wait. Returns false if the connection is broken. */
+/* Carries bytes until one side has to wait. The bytes of a second read stay in the lane until the
+ * next turn, so that the loop serves others. Returns false if the connection is broken. */
 static bool carry(struct lane *lane, struct stream *from, struct stream *to)
 {
-    while (!lane->ended) {
+    for (int reads = 0; !lane->ended;) {
         if (lane->at == lane->n && lane->over) {
             int failure = to->transport->shut(to);
             lane->ended = failure == 0;
@@ -106,6 +107,8 @@ static bool carry(struct lane *lane, struct stream *from, struct stream *to)
                 return got == -EAGAIN;
             lane->at = 0;
             lane->n = (size_t)got;
+            if (++reads > 1)
+                return true;
         }
         ssize_t put = to->transport->write(
             to, &(struct iovec){lane->bytes + lane->at, lane->n - lane->at}, 1, NO_DESCRIPTOR);

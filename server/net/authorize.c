@@ -46,8 +46,8 @@ enum code authorize_hello(struct connection *c, const char *token, struct error 
     char may[RIGHTS_TEXT_MAX];
     enum code code = admit(c, token, error);
     c->peer.scope = (struct scope){v->rights.job, v->scope_bytes};
-    c->peer.reads_only |= v->rights.role < ROLE_WORKER; /* pulls outlast a second Hello */
-    if (code == CODE_OK && c->must_authenticate && log_takes(c->net->config.log, LOG_LEVEL_INFO))
+    c->peer.reads_only = v->rights.role < ROLE_WORKER;
+    if (code == CODE_OK && log_takes(c->net->config.log, LOG_LEVEL_INFO))
         log_info(c->net->config.log, LOG_GROUP_ACCESS, "admitted",
                  LOG_TEXT("who", log_if_set(v->note)), LOG_TEXT("token", log_if_set(v->id)),
                  LOG_TEXT("may", rights_text(&v->rights, may)), LOG_TEXT("peer", c->name));

@@ -141,7 +141,7 @@ static bool read_header(struct connection *c)
     counter_add(&c->net->config.counters->requests_received, 1);
     c->turn_bytes += REQUEST_COST;
     c->body_left = c->reader.prefix.body_bytes;
-    atomic_store_explicit(&c->lacked_room, false, memory_order_relaxed);
+    atomic_store_explicit(&c->is_throttled, false, memory_order_relaxed);
     c->reads_header = !incoming_handle(c);
     if (!c->reads_header && c->header_bytes > 0)
         release_header(c);
@@ -240,7 +240,7 @@ static bool wants_bytes(struct connection *c)
     return c->intake == INTAKE_GRANTED && c->body_left > 0;
 }
 
-/* Returns false when the socket has no more bytes for now. */
+/* Returns false after a short read: the socket has no more bytes for now, or they are costly. */
 static bool read_some(struct connection *c)
 {
     struct stream *stream = &c->socket.stream;
@@ -343,7 +343,7 @@ static bool is_over(struct connection *c)
 {
     if (c->must_close)
         return true;
-    if (!c->eof || has_unsent(c))
+    if (!c->eof || has_unsent(c) || throttle_kernel_sends(c))
         return false;
     return c->state == CONNECTION_GOODBYE ? c->goodbye_by_ms > 0 : !will_answer(c);
 }
@@ -402,6 +402,8 @@ static void connection_close(struct connection *c)
     sender_drop(&c->sender);
     return_pulls(c);
     throttle_forget(c);
+    if (c->net->close_by_ms == 0 && throttle_kernel_sends(c))
+        socket_reset_at_close(&c->socket);
     socket_close(&c->socket, connection_on_closed);
 }
 
@@ -478,8 +480,8 @@ static void receive(struct connection *c, bool readable)
     c->turn_end_ms = 0;
     readable |= c->abandoned;
     handle_input(c);
-    while (wants_bytes(c) && (readable || stream->transport->pending(stream)) &&
-           c->turn_bytes < TURN_BYTES) {
+    readable = readable || stream->transport->pending(stream);
+    while (wants_bytes(c) && readable && c->turn_bytes < TURN_BYTES) {
         readable = read_some(c);
         handle_input(c);
     }
@@ -627,7 +629,7 @@ void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
         c->must_close = true;
     if (c->eof && c->state == CONNECTION_OPEN && will_answer(c))
         find_closed_peer(c);
-    if (c->must_close)
+    if (c->must_close || c->eof) /* no event tells that the kernel has sent everything */
         connection_set_dirty(c);
 }
 

@@ -135,7 +135,7 @@ struct connection {
     bool reads_header;        /* the thread pool reads a long header, or will */
     struct list long_header;  /* net.long_headers.waiting */
     struct pace receiving;
-    _Atomic bool lacked_room; /* the current push got RESOURCE_EXHAUSTED; noted by any loop */
+    _Atomic bool is_throttled; /* the refused body is read slowly; noted by any loop */
 
     /* Memory outside of all budgets; see throttle.c. */
     struct pace measured; /* when the socket was measured, and bytes moved in both directions */
@@ -267,6 +267,9 @@ void throttle_sweep(struct connection *connection, uint64_t now_ms);
 /* Counts the memory that the connection keeps after a turn. Notes that the connection must close if
  * its owner holds too much. */
 void throttle_count_kept(struct connection *connection);
+
+/* Has the kernel more unsent bytes than a closed socket may keep? */
+bool throttle_kernel_sends(const struct connection *connection);
 
 /* Takes the connection out of the accounts. */
 void throttle_forget(struct connection *connection);

@@ -6,6 +6,8 @@
  * 3. HTTP clients are told that this is the port for workers.
  * 4. The first request of an unauthenticated client must be Hello, over TLS. Then the client is
  *    known, and gets the usual limits. There is room for max_connections known clients.
+ * 5. The token of a later Hello is ignored. Pulls and accounts belong to the first token, and must
+ *    end with it.
  *
  * What can go wrong:
  *   1  too many unauthenticated clients: the oldest one of the address that has most is
@@ -228,14 +230,14 @@ enum code handshake_check(struct connection *c, const Gradfold__V1__Request *mes
 {
     const bool greets = message->op_case == GRADFOLD__V1__REQUEST__OP_HELLO;
     const bool is_private = c->socket.stream.tls || c->sharing;
-    if (c->visitor.trusted || (!c->must_authenticate && !greets))
+    if (!c->must_authenticate)
         return CODE_OK;
     if (is_private && !greets)
         return error_set(error, CODE_UNAUTHENTICATED, "the first request must be Hello");
     enum code code = authorize_hello(c, is_private ? message->hello->token : NULL, error);
     if (code != CODE_OK)
         return code;
-    if (c->must_authenticate && !take_place(c->net, &c->visitor, c)) {
+    if (!take_place(c->net, &c->visitor, c)) {
         counter_add(&c->net->config.counters->connections_refused, 1);
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "too many connections: the server accepts %u (--max-connections), and "

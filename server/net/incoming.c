@@ -134,10 +134,10 @@ static enum code act(struct connection *c, struct incoming *r, struct error *err
 static void handle_incoming(struct connection *c, struct incoming *r)
 {
     struct error error;
-    if (!r->message)
-        connection_refuse(c, r->id, &r->error);
-    else if (act(c, r, &error) != CODE_OK)
-        connection_refuse(c, r->id, &error);
+    if (!r->message || act(c, r, &error) != CODE_OK) {
+        connection_refuse(c, r->id, r->message ? &error : &r->error);
+        c->is_throttled = true;
+    }
     if (c->must_authenticate) /* an unknown client has only one request */
         c->state = CONNECTION_GOODBYE;
 }
@@ -167,8 +167,14 @@ static void on_read_done(uv_work_t *work, int status)
     connection_set_dirty(h->connection);
 }
 
+/* Unpacking takes time in proportion to its memory. Repeated messages are merged, and that needs
+ * memory in the square of their number. So the limit of the arena follows the header's length. */
 static void incoming_begin(struct incoming *r, const struct connection *c)
 {
+    const uint64_t factor = c->must_authenticate ? 0 : LIMIT_ARENA_FACTOR;
+    const uint64_t enough =
+        r->arena.used + LIMIT_HELLO_ARENA_BYTES + factor * c->reader.prefix.header_bytes;
+    r->arena.limit = enough < LIMIT_HEADER_ARENA_BYTES ? enough : LIMIT_HEADER_ARENA_BYTES;
     r->header = c->reader.header;
     r->n = c->reader.prefix.header_bytes;
     r->body_bytes = c->body_left;
@@ -243,9 +249,6 @@ bool incoming_handle(struct connection *c)
         read_next(&c->net->long_headers);
         return incoming_continue(c); /* true if the thread pool takes no work */
     }
-    /* A short header can need much memory and time to unpack, so a stranger gets a small arena. */
-    r->arena.limit =
-        c->must_authenticate ? r->arena.used + LIMIT_HELLO_ARENA_BYTES : LIMIT_HEADER_ARENA_BYTES;
     incoming_begin(r, c);
     read_request(r, c->net->config.core);
     handle_incoming(c, r);

@@ -289,7 +289,7 @@ bool net_reply(struct net *here, const struct reply *reply)
     struct error error;
     wait_for_records(c, queue, reply);
     if (reply->request == EVENT_PUSH && reply->error.code == CODE_RESOURCE_EXHAUSTED)
-        c->lacked_room = true;
+        c->is_throttled = true;
     enum code code = reply->error.code == CODE_OK ? queue_result(c, queue, reply, &error)
                                                   : queue_refusal(c, queue, reply, &error);
     if (code != CODE_OK && has_effect(reply))

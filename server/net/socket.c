@@ -52,13 +52,12 @@ int socket_want(struct socket *s, bool readable, bool writable)
     return more || unwritable ? set_poll(s) : 0;
 }
 
-uint64_t socket_buffer_bytes(const struct socket *s)
+struct socket_buffers socket_measure(const struct socket *s)
 {
     uint32_t bytes[SK_MEMINFO_VARS] = {0};
-    if (getsockopt(s->stream.fd, SOL_SOCKET, SO_MEMINFO, bytes, &(socklen_t){sizeof bytes}) != 0)
-        return 0;
+    getsockopt(s->stream.fd, SOL_SOCKET, SO_MEMINFO, bytes, &(socklen_t){sizeof bytes});
     const uint64_t tcp = bytes[SK_MEMINFO_WMEM_QUEUED], local = bytes[SK_MEMINFO_WMEM_ALLOC];
-    return bytes[SK_MEMINFO_RMEM_ALLOC] + (tcp > local ? tcp : local);
+    return (struct socket_buffers){bytes[SK_MEMINFO_RMEM_ALLOC], tcp > local ? tcp : local};
 }
 
 void socket_reset_at_close(const struct socket *s)

@@ -31,8 +31,12 @@ enum {
 /* Writes the peer's address into name: "127.0.0.1:40000", or "unix:pid=7,uid=0". */
 void socket_name(const struct socket *socket, char name[static NET_NAME_MAX]);
 
-/* Returns the memory of the socket's buffers in the kernel. 0: the kernel does not tell. */
-uint64_t socket_buffer_bytes(const struct socket *socket);
+struct socket_buffers {
+    uint64_t unread_bytes, unsent_bytes;
+};
+
+/* Returns the memory of the socket's buffers in the kernel. Zeros: the kernel does not tell. */
+struct socket_buffers socket_measure(const struct socket *socket);
 
 /* socket_close() will reset the connection, so that the kernel frees unsent bytes at once. */
 void socket_reset_at_close(const struct socket *socket);

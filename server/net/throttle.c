@@ -5,19 +5,21 @@
  * 2. A connection is stalled if it has moved fewer bytes in this second than its buffers hold.
  * 3. While stalled connections together hold more than their limit, those of the owner that holds
  *    most are reset. Their clients connect again and continue.
+ * A closed socket cannot be measured. So a connection stays open while the kernel has much to send,
+ * and is reset if it cannot stay open.
  *
  * A connection also keeps memory of the process: input that waits, TLS buffers, short lists and
  * unsent responses. A client can fill all its connections in less than a second.
  * 4. This memory is counted after each turn, in a second account. Step 3 applies to it, too.
  *
  * The body of a refused push costs as much CPU time as that of an accepted push.
- * 5. A body that was refused for lack of room is charged to its owner, as time.
+ * 5. A body is charged to its owner, as time, if it was refused for lack of room, for lack of
+ *    rights, or because its header is invalid.
  * 6. While the owner has no time left, its next such body is not read. So a client that retries
  *    without a pause blocks in its socket. It has the refusal already, and gets heartbeats.
  *
  * What can go wrong:
- *   1  the kernel gives no numbers: the connection counts as empty
- *   1  a connection was closed without a reset: the kernel keeps its unsent bytes in no account */
+ *   1  the kernel gives no numbers: the connection counts as empty */
 #include <inttypes.h>
 
 #include "core/limits.h"
@@ -52,10 +54,16 @@ void throttle_forget(struct connection *c)
     set_held(c, HOLDING_PROCESS, 0, false);
 }
 
+bool throttle_kernel_sends(const struct connection *c)
+{
+    return socket_measure(&c->socket).unsent_bytes > BUFFER_FREE_BYTES;
+}
+
 static void measure_buffers(struct connection *c, uint64_t now_ms)
 {
     const uint64_t moved = c->socket.stream.received + c->sender.sent;
-    const uint64_t bytes = socket_buffer_bytes(&c->socket);
+    const struct socket_buffers buffers = socket_measure(&c->socket);
+    const uint64_t bytes = buffers.unread_bytes + buffers.unsent_bytes;
     const bool is_stalled = bytes > BUFFER_FREE_BYTES && moved - c->measured.bytes < bytes;
     set_held(c, HOLDING_KERNEL, bytes, is_stalled);
     c->measured = (struct pace){now_ms, moved};
@@ -96,7 +104,7 @@ void throttle_count_kept(struct connection *c)
  * the error of a client, which sends the whole body first. An owner can save up one second. */
 bool throttle_may_drop(struct connection *c)
 {
-    if (!c->lacked_room || c->peer.scope.n == 0)
+    if (!c->is_throttled || (c->peer.scope.n == 0 && !c->peer.reads_only))
         return true;
     const uint64_t now_ms = uv_now(c->net->loop);
     const uint64_t cost_ms = c->body_left / (REFUSED_BYTES_PER_S / SECOND_MS);
@@ -107,13 +115,13 @@ bool throttle_may_drop(struct connection *c)
         next_ms = from_ms + SECOND_MS < now_ms ? now_ms - SECOND_MS : from_ms;
         next_ms += cost_ms < SECOND_MS ? cost_ms : SECOND_MS;
     } while (!atomic_compare_exchange_weak(&c->place.owner->drops_from_ms, &from_ms, next_ms));
-    c->lacked_room = false;
+    c->is_throttled = false;
     return true;
 }
 
 void throttle_sweep(struct connection *c, uint64_t now_ms)
 {
-    if (c->lacked_room && c->body_left > 0 && throttle_may_drop(c))
+    if (c->is_throttled && c->body_left > 0 && throttle_may_drop(c))
         connection_set_dirty(c);
     limit_held(c, HOLDING_PROCESS);
     if (c->must_close || now_ms - c->measured.since_ms < SECOND_MS)

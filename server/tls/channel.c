@@ -14,6 +14,8 @@
  *     arrive. So IDLE_BYTES without data end the connection.
  *   - A peer sends new keys between single bytes of data. A new key has 27 bytes, and costs more
  *     time than a whole record. So a peer can send UPDATES_MAX, and one more for each RECORD_BYTES.
+ *   - A peer sends records with one byte of data each, and each record costs a microsecond or more.
+ *     So a read ends after READ_RECORDS, and the caller can serve others.
  *   - The connection ends without close_notify: that is an error, because anybody on the way can
  *     end a TCP connection.
  *   - The errors of OpenSSL are a queue of the thread. Each call begins with an empty queue. */
@@ -31,6 +33,7 @@ enum {
     OUT_BYTES = 4 * RECORD_BYTES, /* encrypted and sent at once */
     OUT_BYTES_MAX = 80 << 10,     /* with headers of records, certificates, and requests for keys */
     READ_AHEAD_BYTES = 64 << 10,
+    READ_RECORDS = 128,
     UPDATES_MAX = 16,
     IDLE_BYTES =
         READ_AHEAD_BYTES + 2 * RECORD_BYTES, /* a handshake is smaller, and so is a record */
@@ -44,6 +47,7 @@ struct tls_channel {
     bool dry;    /* nothing can be decrypted before more bytes arrive */
     size_t idle; /* bytes received since the last data of the peer */
     size_t owed; /* bytes of data that the peer must still send for its new keys */
+    size_t seen; /* records that OpenSSL has begun in the current read */
     unsigned char *out;
     size_t out_at, out_n, out_room;
 };
@@ -134,6 +138,7 @@ static void channel_on_message(int writes, int version, int type, const void *me
     struct tls_channel *c = channel;
     (void)version;
     (void)n; /* a handshake message has at least its head */
+    c->seen += !writes && type == SSL3_RT_HEADER;
     if (writes || type != SSL3_RT_HANDSHAKE || *(const uint8_t *)message != SSL3_MT_KEY_UPDATE)
         return;
     c->owed += RECORD_BYTES;
@@ -179,8 +184,10 @@ static ssize_t tls_read(struct stream *s, struct iovec *buffers, size_t n)
     size_t total = 0;
     int reason = c->failure;
     c->dry = false;
+    c->seen = 0;
     for (size_t i = 0; i < n && reason == 0; i++) {
-        for (size_t at = 0, got; at < buffers[i].iov_len; at += got, total += got) {
+        for (size_t at = 0, got; at < buffers[i].iov_len && c->seen < READ_RECORDS;
+             at += got, total += got) {
             ERR_clear_error();
             errno = 0;
             int result = SSL_read_ex(c->ssl, (char *)buffers[i].iov_base + at,

@@ -1,20 +1,32 @@
 # Tests throttle.c.
-"""What clients cost outside of all budgets: buffers, and the bodies of refused pushes."""
+"""What clients cost outside of all budgets: buffers, refused bodies, and turns of a loop."""
 
 import contextlib
+import re
 import socket
 import time
 import unittest
 
 import wire
 from case import push_message, tensor
-from server import binary, has_sanitizer, wait_until
-from test_tls import SecureConnection, SecureServer
+from server import Server, binary, has_sanitizer, wait_until
+from test_half_closed import EndingTls
+from test_tls import SecureConnection, SecureServer, any_server
 from test_tokens import narrow
-from wire import DEADLINE, F32, OK, RESOURCE_EXHAUSTED, new, node
+from wire import DEADLINE, F32, OK, PERMISSION_DENIED, RESOURCE_EXHAUSTED, new, node
 
 MIB = 1 << 20
 BODY = [tensor(0, data=bytes(4 * MIB))]
+
+
+def queued(address):
+    """Returns the bytes in the send queues and receive queues of a server's address, as the kernel
+    tells them. Sockets that the server has closed count, too."""
+    port = f"0100007F:{address[1]:04X}"
+    with open("/proc/net/tcp", encoding="ascii") as file:
+        queues = {fields[2]: fields[4].split(":") for fields in map(str.split, file)
+                  if fields[1] == port}
+    return [sum(int(queue[i], 16) for queue in queues.values()) for i in (0, 1)]
 
 
 class Sockets(unittest.TestCase):
@@ -22,10 +34,10 @@ class Sockets(unittest.TestCase):
         self.server = SecureServer("--memory", "64MiB", "--idle-timeout", "1h")
         self.addCleanup(self.server.start().stop)
 
-    def connect(self, job):
+    def connect(self, job, *rules):
         conn = SecureConnection(self.server, greets=False)
         self.addCleanup(conn.close)
-        token = narrow(self.server.token(), f"job={job}")
+        token = narrow(self.server.token(), f"job={job}", *rules)
         self.assertEqual(conn.call("hello", protocol=1, token=token).code, OK)
         return conn
 
@@ -44,15 +56,6 @@ class Sockets(unittest.TestCase):
     def metric(self, name):
         return self.server.metric(f"gradfoldd_{name}")
 
-    def queued(self):
-        """Returns the bytes in the server's send queues and receive queues, as the kernel tells
-        them. Sockets that the server has closed count, too."""
-        port = f"0100007F:{self.server.address[1]:04X}"
-        with open("/proc/net/tcp", encoding="ascii") as file:
-            queues = {fields[2]: fields[4].split(":") for fields in map(str.split, file)
-                      if fields[1] == port}
-        return [sum(int(queue[i], 16) for queue in queues.values()) for i in (0, 1)]
-
     def test_both_buffers_are_in_the_account_until_the_connection_ends(self):
         conn = self.make_sums("job")
         pulls = wire.frame(wire.request_header("pull", 9, job="job", round=0)) * 1000
@@ -62,7 +65,7 @@ class Sockets(unittest.TestCase):
             with contextlib.suppress(OSError):  # the socket is full
                 while True:
                     conn.sock.send(pulls)
-            unsent, unread = self.queued()
+            unsent, unread = queued(self.server.address)
             return unread > 32768 and self.metric("socket_buffer_bytes") >= unsent + unread
 
         wait_until(is_accounted, "unread requests in the account", pause=0.05)
@@ -77,7 +80,8 @@ class Sockets(unittest.TestCase):
             conn.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             conn.send("pull", job="evil", round=0)
         wait_until(lambda: self.metric("connections_timed_out_total") > 0 and
-                   sum(self.queued()) <= 64 * MIB, "at most 64 MiB in the kernel", pause=0.1)
+                   sum(queued(self.server.address)) <= 64 * MIB, "at most 64 MiB in the kernel",
+                   pause=0.1)
         for id in unread:
             self.assertEqual(good.wait(id).code, OK)
 
@@ -126,16 +130,121 @@ class Sockets(unittest.TestCase):
         self.assertEqual(reply.code, RESOURCE_EXHAUSTED)
         self.assertEqual(conn.call("list_jobs").code, OK)  # the body is read
 
-    def test_the_connections_of_a_token_share_one_rate_for_refused_bodies(self):
+    def expect_slow_bodies(self, conns, code):
         """A slow machine only raises the bound."""
-        self.fill_staging("evil")
-        conns = [self.connect("evil") for _ in range(8)]
         start_s, before = time.monotonic(), self.metric("received_bytes_total")
         for conn in conns:
-            self.assertEqual(conn.call("push", *push_message("evil", BODY)).code,
-                             RESOURCE_EXHAUSTED)
+            self.assertEqual(conn.call("push", *push_message("evil", BODY)).code, code)
         for conn in conns:
             self.assertEqual(conn.call("list_jobs").code, OK)
         read = self.metric("received_bytes_total") - before
         self.assertGreater(read, 32 * MIB)
         self.assertLess(read, 8 * MIB * (time.monotonic() - start_s + 2))
+
+    def test_the_connections_of_a_token_share_one_rate_for_refused_bodies(self):
+        self.fill_staging("evil")
+        self.expect_slow_bodies([self.connect("evil") for _ in range(8)], RESOURCE_EXHAUSTED)
+
+    def test_bodies_without_the_right_to_push_are_read_slowly(self):
+        for rules in (["other"], ["*", "role=reader"]):
+            self.expect_slow_bodies([self.connect(*rules) for _ in range(8)], PERMISSION_DENIED)
+
+
+class UnsentBytes(unittest.TestCase):
+    def pull(self, elements, *options, unix=False):
+        """Starts a server. Returns it and a connection that has asked for sums and not read."""
+        server = Server(*options, unix=unix).start()
+        self.addCleanup(server.stop)
+        conn = wire.Connection(server.unix or server.address)
+        self.addCleanup(conn.close)
+        conn.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
+        spec = new("JobSpec", name="job", nodes=[node(F32, [elements])], world_size=1)
+        self.assertEqual(conn.call("create_job", spec=spec).code, OK)
+        self.assertEqual(conn.call("push", *push_message("job", final=True)).code, OK)
+        conn.send("pull", job="job", round=0, wait_ms=int(DEADLINE * 1000))
+        return server, conn
+
+    @staticmethod
+    def metric(server, name):
+        return float(re.search(rf"^gradfoldd_{name} (.*)$", server.http("/metrics"), re.M)[1])
+
+    def test_unix_sockets_are_in_the_account(self):
+        server, conn = self.pull(MIB, unix=True)
+        wait_until(lambda: self.metric(server, "socket_buffer_bytes") > 65536, "unsent sums")
+        conn.close()
+        wait_until(lambda: self.metric(server, "socket_buffer_bytes") == 0, "an empty account")
+
+    def test_they_stay_in_the_account_after_the_client_has_ended_its_side(self):
+        """The kernel takes the whole reply at once."""
+        server, conn = self.pull(56 << 10)
+        conn.sock.shutdown(socket.SHUT_WR)
+        wait_until(lambda: self.metric(server, "socket_buffer_bytes") >=
+                   queued(server.address)[0] > 32768, "unsent sums", pause=0.05)
+        self.assertEqual(len(conn.receive().body), 224 << 10)
+        self.assertTrue(conn.ended())
+
+    def test_a_connection_that_has_timed_out_leaves_none_in_the_kernel(self):
+        server, _ = self.pull(MIB, "--idle-timeout", "1s")
+        wait_until(lambda: self.metric(server, "connections_timed_out_total") == 1 and
+                   queued(server.address)[0] == 0, "an empty queue", pause=0.05)
+
+
+class Turns(unittest.TestCase):
+    """One thread serves all clients. Requests arrive while it is paused, the costly one first."""
+
+    def setUp(self):
+        self.server = SecureServer("--io-threads", "1").start()
+        self.addCleanup(self.server.stop)
+
+    def send_both(self, address, costly, request, other, other_request):
+        """Sends the first request with a TLS record for each byte."""
+        with self.server.paused():
+            for i in range(len(request)):
+                costly.repeat(costly.tls.write, request[i:i + 1])
+            records = costly.sent.read()
+            costly.sock.sendall(records)
+            wait_until(lambda: queued(address)[1] >= len(records), "the records")
+            before = queued(address)[1]
+            other.sendall(other_request)
+            wait_until(lambda: queued(address)[1] > before, "the other request")
+
+    def test_tiny_records_of_a_worker_let_others_go_first(self):
+        costly, other = wire.Connection(self.server.address), self.server.connect()
+        self.addCleanup(costly.close)
+        self.addCleanup(other.close)
+        costly.sock = EndingTls(costly.sock)
+        self.assertEqual(costly.call("hello", protocol=1, token=self.server.token()).code, OK)
+        spec = new("JobSpec", name="job", nodes=[node(F32, [1])] * 200, world_size=1)
+        self.send_both(self.server.address, costly.sock,
+                       wire.frame(wire.request_header("create_job", 7, spec=spec)),
+                       other.sock, wire.frame(wire.request_header("list_jobs", 8)))
+        self.assertEqual(other.wait(8).result.jobs, [])
+        self.assertEqual(costly.wait(7).code, OK)
+
+    def test_tiny_records_of_a_stranger_let_others_go_first_on_the_admin_port(self):
+        costly = EndingTls(socket.create_connection(self.server.admin, DEADLINE))
+        other = any_server().wrap_socket(socket.create_connection(self.server.admin, DEADLINE))
+        self.addCleanup(costly.close)
+        self.addCleanup(other.close)
+        health, answer = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n", bytearray(4096)
+        for sock in (costly, other):  # then the server has completed both handshakes
+            sock.sendall(health + b"\r\n")
+            while b"ok\n" not in answer[:sock.recv_into(answer)]:
+                pass
+        metrics = f"GET /metrics HTTP/1.0\r\nAuthorization: Bearer {self.server.token()}\r\n\r\n"
+        self.send_both(self.server.admin, costly, health + b"X: " + b"x" * 2000 + b"\r\n\r\n",
+                       other, metrics.encode())
+        with other.makefile("rb") as file:
+            self.assertIn(b"\ngradfoldd_http_requests_total 3\n", file.read())
+        self.assertIn(b" 200 ", answer[:costly.recv_into(answer)])
+
+    def test_many_descriptors_are_counted_only_once_a_second(self):
+        """A slow machine only raises the bound."""
+        for _ in range(300):
+            self.addCleanup(self.server.connect().close)
+        start_s, counts = time.monotonic(), set()
+        for _ in range(10):
+            self.addCleanup(self.server.connect().close)
+            counts.add(self.server.metric("process_open_fds"))
+        self.assertGreater(min(counts), 300)
+        self.assertLess(len(counts), time.monotonic() - start_s + 2)

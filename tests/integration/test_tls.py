@@ -212,6 +212,12 @@ class Tls(unittest.TestCase):
         conn.send_raw(wire.frame(b"\x08\x01\x1a\xc0\x3e" + specs))
         self.assertEqual(conn.receive().code, wire.RESOURCE_EXHAUSTED)
 
+    def test_a_short_header_with_a_token_cannot_cause_long_work(self):
+        """Merging 2,000 specs of one node each would need 16 MB."""
+        conn = self.secure()
+        conn.send_raw(wire.frame(b"\x08\x01\x1a\xc0\x3e" + b"\x0a\x02\x12\x00" * 2000))
+        self.assertEqual(conn.receive().code, wire.RESOURCE_EXHAUSTED)
+
     def test_a_browser_is_told_where_it_is(self):
         conn = self.plain()
         conn.send_raw(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")

@@ -109,14 +109,12 @@ class Hello(TokenCase):
         self.assertEqual(conn.call("push", message).code, UNAUTHENTICATED)
         self.assertTrue(conn.ended())
 
-    def test_a_second_hello_decides_anew(self):
+    def test_a_second_hello_changes_no_rights(self):
         conn, _ = self.greet(narrow(self.root, "role=reader"))
-        self.assertEqual(conn.call("delete_job", job="none").code, PERMISSION_DENIED)
-        self.assertEqual(conn.call("hello", protocol=1, token=self.root).code, OK)
-        self.assertEqual(conn.call("delete_job", job="none").code, wire.NOT_FOUND)
         forged = narrow(self.root, "role=reader").replace("reader", "admin")
-        self.assertEqual(conn.call("hello", protocol=1, token=forged).code, UNAUTHENTICATED)
-        self.assertTrue(conn.ended())
+        for token in (self.root, forged):
+            self.assertEqual(conn.call("hello", protocol=1, token=token).code, OK)
+            self.assertEqual(conn.call("delete_job", job="none").code, PERMISSION_DENIED)
 
     def test_the_log_says_who_came(self):
         token = narrow(self.root, "role=reader", "note=alice")
@@ -250,6 +248,16 @@ class Revoking(TokenCase):
         self.assertTrue(waiting.ended())
         self.greet(child, UNAUTHENTICATED)
         self.assertEqual(kept.call("list_jobs").code, OK)
+
+    def test_a_second_hello_does_not_keep_the_pulls_of_a_revoked_token(self):
+        token = narrow(self.root, "job=ab")
+        conn, _ = self.greet(token)
+        conn.send("pull", job="ab", round=0, wait_ms=3600000)
+        self.assertEqual(conn.call("hello", protocol=1, token=narrow(self.root, "job=b")).code, OK)
+        self.revoke(token)
+        reply = conn.receive()
+        self.assertEqual((reply.id, reply.code), (0, UNAUTHENTICATED))
+        self.assertTrue(conn.ended())
 
 
 class Http(TokenCase):
