@@ -8,8 +8,9 @@
 #include "base/must.h"
 
 struct budget {
-    uint64_t bytes_max;
+    atomic_uint_fast64_t bytes_max;
     atomic_uint_fast64_t bytes_used;
+    struct budget *whole; /* a larger budget that is charged, too; NULL: none */
 };
 
 void budget_init(struct budget *budget, uint64_t bytes_max);

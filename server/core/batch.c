@@ -246,7 +246,9 @@ static void add_item(struct core *core, struct batch *batch, uint32_t id, struct
     struct slot *slot = &round->slots[id];
     struct fold_rule rule = part_rule(round->part, id);
     if (batch->purpose == BATCH_EARLY && slot->sum == NULL && node->elements > 0) {
-        slot->sum = accumulator_new(&rule, node->elements, &core->accumulators);
+        struct job *job = round->part->job;
+        slot->sum = accumulator_new(
+            &rule, node->elements, job->scope_bytes > 0 ? &job->accumulators : &core->accumulators);
         if (slot->sum == NULL)
             return;
     }
@@ -488,7 +490,7 @@ void batch_finish(struct core *core, struct batch *batch)
         else
             finish_read(core, round, &batch->items[i]);
     }
-    if (batch->purpose == BATCH_EARLY && freed == 0)
+    if (batch->purpose == BATCH_EARLY && freed == 0 && !share_more_accumulators(core, round->part))
         round->stuck_at = core->accumulators_freed + 1;
     core->stats.folded_bytes += atomic_load(&batch->bytes);
     core->stats.rounds_in_place += batch->purpose == BATCH_IN_PLACE;

@@ -152,6 +152,7 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
     if (list_empty(&job->parts)) {
         list_append(&core->jobs, &job->link);
         list_append(job_bucket(core, job->name), &job->bucket);
+        job->accumulators.whole = &core->accumulators;
         core->stats.jobs++;
     }
     list_append(&job->parts, &part->of_job);

@@ -30,6 +30,8 @@ struct job {
     uint64_t result_bytes;        /* reserved for the sums of its parts that are not expendable */
     uint64_t result_peak;         /* maximum of result_bytes: see shares.h */
     uint64_t memory_peak;         /* maximum of result_bytes + staged_bytes: see shares.h */
+    struct budget accumulators;   /* what the job keeps of core.accumulators, if it has a share */
+    size_t scope_bytes;           /* scope.n of the last client with a share; 0: there was none */
     unsigned refs;                /* number of its parts, deleted ones included */
     uint64_t unreserved_bytes;    /* what its parts use of core.overhead beyond their reserve */
     uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */

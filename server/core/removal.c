@@ -80,6 +80,7 @@ static void end_job(struct core *core, struct part *part, uint64_t now_ms)
                    (struct record){.kind = RECORD_ENDED, .round = round_open(part)->number});
     part->job->ended_ms = now_ms;
     part->job->result_peak = part->job->memory_peak = 0;
+    part->job->accumulators.bytes_max = 0;
 }
 
 void remove_job_request(struct core *core, const struct event *event, struct update *update,

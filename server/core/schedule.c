@@ -213,7 +213,8 @@ bool schedule_early(struct core *core, struct update *update, const struct scope
         }
         if (batch_start(core, update, round, BATCH_EARLY, &started) && started != NULL)
             return true;
-        round->stuck_at = core->accumulators_freed + 1;
+        if (!share_more_accumulators(core, round->part))
+            round->stuck_at = core->accumulators_freed + 1;
     }
     return progress;
 }

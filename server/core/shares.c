@@ -46,6 +46,33 @@ static void pass_spared(struct job *other, struct job *job, uint64_t need)
     job->memory_peak += bytes;
 }
 
+/* Folds take accumulators on other threads, so the job gets a limit in advance. A limit that grows
+ * in steps keeps little from others. */
+bool share_more_accumulators(const struct core *core, const struct part *part)
+{
+    struct job *job = part->job;
+    const struct scope scope = {job->name, job->scope_bytes};
+    struct job *idle = NULL; /* a job of the scope that keeps accumulators, and has no push */
+    uint64_t left = budget_left(&core->accumulators);
+    uint64_t own = 0;
+    if (scope.n == 0 || job->ended_ms != 0)
+        return false;
+    list_each (link, &core->jobs) {
+        struct job *other = list_entry(link, struct job, link);
+        const uint64_t spared = budget_left(&other->accumulators);
+        left = left_of(left, spared);
+        own += scope_has(&scope, other) ? other->accumulators.bytes_used + spared : 0;
+        if (scope_has(&scope, other) && other->staged_bytes == 0 && spared > 0)
+            idle = other;
+    }
+    const uint64_t step = job->accumulators.bytes_max / 4 + pool_cost(part->grads_bytes);
+    const uint64_t more = least_of(step, left_of(SHARE_OF(left + own), own));
+    job->accumulators.bytes_max += more;
+    if (more == 0 && idle != NULL)
+        idle->accumulators.bytes_max = 0;
+    return more > 0 || idle != NULL;
+}
+
 /* job NULL: the job is new. */
 static bool is_kept(const struct job *job, enum resource resource, uint64_t need)
 {
@@ -126,6 +153,8 @@ enum code share_resume(struct core *core, const struct scope *scope, struct job 
     const struct part *part = list_entry(job->parts.next, struct part, of_job);
     const uint64_t ended_ms = job->ended_ms;
     job_goes_on(job, helper);
+    if (scope->n > 0)
+        job->scope_bytes = scope->n;
     for (enum resource r = 0; r < RESOURCE_COUNT && job->ended_ms != ended_ms; r++)
         if (share_check(core, scope, part, r, 0, error) != CODE_OK) {
             job->ended_ms = ended_ms;

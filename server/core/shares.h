@@ -3,10 +3,10 @@
  * count for nobody, and are deleted when their room is needed. A client that may use all jobs has
  * no such limit, because it can end them anyway.
  *
- * A share shrinks when others take more. But a job keeps the memory for tensors that it has needed
- * once, until it ends. The job can use that memory again without a check, and other tokens count it
- * as used. So a training can always repeat its rounds. Only other jobs of the same token can take
- * what a job keeps and does not use. */
+ * A share shrinks when others take more. But a job keeps the memory for tensors and accumulators
+ * that it has needed once, until it ends. The job can use that memory again without a check, and
+ * other tokens count it as used. So a training can always repeat its rounds. Only other jobs of the
+ * same token can take what a job keeps and does not use. */
 #pragma once
 
 #include "core/core.h"
@@ -34,6 +34,9 @@ MUST_USE enum code share_check(struct core *core, const struct scope *scope,
 
 /* The sum of job_spares() of the jobs outside a scope. except NULL: of all jobs. */
 uint64_t shares_spared(const struct core *core, const struct scope *except);
+
+/* An early fold of the part lacks accumulators. False: its job gets no more. */
+bool share_more_accumulators(const struct core *core, const struct part *part);
 
 /* job_goes_on(), if the share has room for a job that has ended. */
 MUST_USE enum code share_resume(struct core *core, const struct scope *scope, struct job *job,

@@ -7,6 +7,7 @@
 enum {
     ELEMENTS = 16 * 1024, /* 64 KiB */
     MEMORY = 1 << 20,     /* fourteen of them may be sums */
+    ACCUMULATORS = 380 * 1024,
     WEEK_MS = 7 * 86400 * 1000
 };
 
@@ -33,6 +34,20 @@ static int setup_with(void **state, bool has_disk)
 static int setup_memory(void **state)
 {
     return setup_with(state, false);
+}
+
+/* Room for many pushes, but only for the accumulators of two jobs. */
+static int setup_accumulators(void **state)
+{
+    if (setup_memory(state) != 0)
+        return -1;
+    struct fixture *f = *state;
+    struct core_config config = rig_config_of(4 * MEMORY);
+    config.memory_bytes = 4 * MEMORY;
+    config.accumulator_bytes = ACCUMULATORS;
+    rig_free(&f->rig);
+    f->spec.rules.world_size = 2;
+    return rig_init(&f->rig, &config) ? 0 : -1;
 }
 
 static int setup_much_memory(void **state)
@@ -582,6 +597,36 @@ static void unread_sums_take_no_staging_that_a_job_has_needed(void **state)
     play_round(f, "good", 6);
 }
 
+static void a_token_gets_two_thirds_of_the_accumulators(void **state)
+{
+    struct fixture *f = *state;
+    take_all_memory(f);
+    assert_in_range(stats(f).accumulators_used, 1, SHARE_OF(ACCUMULATORS));
+}
+
+static void a_job_keeps_the_accumulators_that_it_has_needed(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "good");
+    assert_int_equal(create(f, "good", 1), CODE_OK);
+    assert_int_equal(count_accepted(f, "good"), 100);
+    rig_close(&f->rig, 0, "good", 0);
+    take_all_memory(f);
+    use_token(f, "good");
+    assert_int_equal(count_accepted(f, "good"), 100);
+}
+
+static void a_job_gets_the_accumulators_that_another_job_of_its_token_does_not_use(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    for (char name[] = "xa"; name[1] < 'd'; name[1]++) {
+        assert_int_equal(create(f, name, 1), CODE_OK);
+        assert_int_equal(count_accepted(f, name), 100);
+        rig_close(&f->rig, 0, name, 0);
+    }
+}
+
 /* -- What makes a step long -- */
 
 static void a_token_has_a_share_of_the_parts(void **state)
@@ -658,6 +703,7 @@ static void very_many_tensors_that_cannot_be_folded_are_refused(void **state)
 
 #define TEST(f)      cmocka_unit_test_setup_teardown(f, setup_memory, teardown)
 #define DISK_TEST(f) cmocka_unit_test_setup_teardown(f, setup_disk, teardown)
+#define FOLD_TEST(f) cmocka_unit_test_setup_teardown(f, setup_accumulators, teardown)
 #define MANY_TEST(f) cmocka_unit_test_setup_teardown(f, setup_much_memory, teardown)
 
 int main(void)
@@ -690,6 +736,9 @@ int main(void)
         TEST(the_jobs_of_a_token_keep_only_one_share_together),
         TEST(an_ended_job_gets_nothing_that_another_job_keeps),
         TEST(unread_sums_take_no_staging_that_a_job_has_needed),
+        FOLD_TEST(a_token_gets_two_thirds_of_the_accumulators),
+        FOLD_TEST(a_job_keeps_the_accumulators_that_it_has_needed),
+        FOLD_TEST(a_job_gets_the_accumulators_that_another_job_of_its_token_does_not_use),
         MANY_TEST(a_token_has_a_share_of_the_parts),
         MANY_TEST(a_token_has_a_share_of_the_rounds_that_are_closing),
         MANY_TEST(very_many_tensors_are_folded_early),
