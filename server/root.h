@@ -56,11 +56,13 @@ struct server {
     struct update update;
     struct list done_actions; /* struct action.link: their events are still to be sent */
     unsigned storing;         /* number of sums that the store is copying */
+    unsigned folds_waiting;   /* calls of turns_run() that the thread pool has not got yet */
     uint64_t wake_at_ms;      /* when the core needs a tick */
     bool stopping;
     unsigned threads; /* I/O threads that still run */
 
     struct turns turns;
+    atomic_uint folds_in_pool; /* the sum of io_loop.folds */
 
     uv_thread_t writers[WRITERS];
     unsigned n_writers;

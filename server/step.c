@@ -61,6 +61,7 @@ static void fold_on_done(uv_work_t *work, int status)
     (void)status; /* folds are never cancelled */
     free(fold);
     l->folds--;
+    l->server->folds_in_pool--;
     server_submit(l, &event);
 }
 
@@ -77,7 +78,17 @@ static bool start_fold(struct io_loop *l)
         return false;
     }
     l->folds++;
+    l->server->folds_in_pool++;
     return true;
+}
+
+/* The pool has a thread more than it gets folds. So copies and long headers wait for no fold. */
+static void start_folds(struct io_loop *l)
+{
+    struct server *s = l->server;
+    for (; s->folds_waiting > 0 && s->folds_in_pool < s->options->threads; s->folds_waiting--)
+        if (!start_fold(l))
+            action_done(s, &turns_run(&s->turns)->action);
 }
 
 /* -- Actions -- */
@@ -102,8 +113,7 @@ static void carry_out_action(struct io_loop *l, struct action *action)
         logging_fold(s, action->task);
         list_remove(&action->link);
         turns_add(&s->turns, action->task);
-        if (!start_fold(l))
-            action_done(s, &turns_run(&s->turns)->action);
+        s->folds_waiting++;
         break;
     case ACTION_STORE:
         s->storing++;
@@ -155,6 +165,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         disk_store_forget_body(s->store, event->peer);
     if (event->kind == EVENT_PEER_LOST)
         net_forget(event->peer);
+    start_folds(l);
     return s->update.wake_at_ms;
 }
 
