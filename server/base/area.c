@@ -230,7 +230,7 @@ void area_trim(struct area *area)
 
 uint64_t area_offset(const struct area *area, const void *pointer)
 {
-    uintptr_t start = (uintptr_t)area->data;
+    uintptr_t start = area == NULL ? 0 : (uintptr_t)area->data;
     uintptr_t at = (uintptr_t)pointer;
-    return area->data != NULL && at >= start && at - start < area->bytes ? at - start : AREA_NONE;
+    return start != 0 && at >= start && at - start < area->bytes ? at - start : AREA_NONE;
 }

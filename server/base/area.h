@@ -47,5 +47,5 @@ void *area_claim(struct area *area, uint64_t offset, uint64_t bytes);
 /* Frees the memory of all that is not in use, after the claims of a new process. */
 void area_trim(struct area *area);
 
-/* The offset of a pointer in the file. AREA_NONE: it does not point into the area. */
+/* The offset of a pointer in the file. AREA_NONE: it lies elsewhere, or the area is NULL. */
 uint64_t area_offset(const struct area *area, const void *pointer);

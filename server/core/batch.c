@@ -463,6 +463,9 @@ static uint64_t finish_early(struct core *core, struct round *round, struct fold
     uint64_t taken = item->terms.count;
     if (item->sum != NULL)
         taken = accumulator_floor(item->sum) - item->terms.first;
+    if (taken > 0)
+        core->folded_nodes[core->folds.folds.n_nodes++] =
+            (struct node_fold){item->node_id, (uint32_t)(item->terms.first + taken)};
     return drop_terms(core, round, item->slot, taken);
 }
 
@@ -484,6 +487,8 @@ void batch_finish(struct core *core, struct batch *batch)
 {
     struct round *round = batch->round;
     uint64_t freed = 0;
+    core->folds = (struct record){
+        .kind = RECORD_FOLDS, .round = round->number, .folds = {core->folded_nodes}};
     for (size_t i = 0; i < batch->n_items; i++) {
         if (batch->purpose == BATCH_EARLY)
             freed += finish_early(core, round, &batch->items[i]);
@@ -492,7 +497,37 @@ void batch_finish(struct core *core, struct batch *batch)
     }
     if (batch->purpose == BATCH_EARLY && freed == 0 && !share_more_accumulators(core, round->part))
         round->stuck_at = core->accumulators_freed + 1;
+    if (core->folds.folds.n_nodes > 0 && !round->part->deleted && !core->store_is_full)
+        record_add(core, round->part, &core->folds, core->folds);
     core->stats.folded_bytes += atomic_load(&batch->bytes);
     core->stats.rounds_in_place += batch->purpose == BATCH_IN_PLACE;
     batch_drop(core, batch);
+}
+
+bool batch_restore(struct core *core, struct round *round, const struct record *record)
+{
+    struct budget *budget = &round->part->job->accumulators;
+    budget->bytes_max = core->accumulators.bytes_max = UINT64_MAX; /* the earlier core had them */
+    for (size_t i = 0; i < record->folds.n_nodes && round->state != ROUND_CLOSED; i++) {
+        const struct node_fold fold = record->folds.nodes[i];
+        if (fold.node >= round->part->tape.size || keeps_staging(core))
+            return false;
+        const uint64_t elements = round->part->tape.nodes[fold.node].elements;
+        const struct fold_rule rule = part_rule(round->part, fold.node);
+        struct slot *slot = &round->slots[fold.node];
+        for (const struct term *t; (t = slot->first) != NULL && slot->folded < fold.folded;) {
+            const struct tensor tensor = {t->push->body + t->offset, t->dtype,
+                                          t->push->print.weight};
+            const struct terms terms = {.tensors = &tensor, .count = 1, .first = slot->folded};
+            if (slot->sum == NULL && elements > 0)
+                slot->sum = accumulator_new(&rule, elements, budget);
+            if (elements > 0 && (slot->sum == NULL ||
+                                 !accumulator_add(slot->sum, &terms, 0, fold_blocks(elements))))
+                break;
+            drop_terms(core, round, slot, 1);
+        }
+    }
+    budget->bytes_max = 0; /* share_more_accumulators() raises the limit */
+    core->accumulators.bytes_max = core->config.accumulator_bytes;
+    return true;
 }

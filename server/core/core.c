@@ -219,13 +219,16 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     } else if (batch != NULL && batch->purpose == BATCH_IN_PLACE) { /* pushes without a body */
         part = batch->round->part;
         bytes *= batch->round->in_place->n_waiting;
+    } else if (batch != NULL && batch->purpose == BATCH_EARLY) {
+        part = batch->round->part;
+        bytes += batch->n_items * sizeof(struct node_fold);
     } else if (event->kind == EVENT_CREATE_JOB && (part = event->draft->part) != NULL) {
         bytes = record_room_of_part(part);
     } else if (event->kind == EVENT_CLOSE_ROUND &&
                (part = parts_find(core, event->close->job, event->close->part)) != NULL) {
         bytes = record_room_of_end(part);
     } else if (event->kind == EVENT_DELETE_JOB && event->when_needed) {
-        part = parts_find(core, event->job, event->part);
+        return core->kept_record_bytes + bytes; /* any part of the job can get the record */
     }
     return part != NULL && is_recorded(core, part) ? core->kept_record_bytes + bytes : 0;
 }

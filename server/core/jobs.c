@@ -264,6 +264,7 @@ static struct part *find_or_create(struct core *core, const struct event *event,
         return NULL;
     }
     record_add(core, part, &part->record, (struct record){.kind = RECORD_PART, .spec = spec});
+    record_end(core, part->job);
     reply->created = true;
     return part;
 }

@@ -37,6 +37,7 @@ struct job {
     uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
     uint64_t pull_bytes;          /* what the pulls of the job use of core.overhead */
     uint64_t refused[CODE_COUNT]; /* number of refused requests, by code */
+    struct record record;         /* RECORD_ENDED */
     char name[LIMIT_NAME + 1];
 };
 
@@ -68,6 +69,7 @@ struct part {
     bool restored;            /* an earlier server created the part */
     uint64_t restored_round;  /* the round that was open when the part was restored */
     uint64_t restored_pushes; /* accepted pushes that restored_round had then */
+    struct part *by_id[2];    /* branches of the tree core.restored_parts */
 
     unsigned n_closing;   /* number of rounds that are closing */
     struct list rounds;   /* struct round, ascending; the last one is open */
@@ -75,7 +77,7 @@ struct part {
     struct list turn;     /* core.staging_queue */
     struct list intakes;  /* struct intake.link: pushes that wait, or whose body is arriving */
     struct list spare;    /* struct results, for later rounds */
-    struct record record; /* RECORD_PART, RECORD_ENDED or RECORD_GONE */
+    struct record record; /* RECORD_PART or RECORD_GONE */
 
     uint64_t stored[STORED_COUNT];      /* bytes that a store keeps, by enum resource */
     uint64_t stored_peak[STORED_COUNT]; /* maximum of `stored`; counts in the share */

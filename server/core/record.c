@@ -27,6 +27,16 @@ uint64_t record_room_kept(const struct part *part)
     return end == 0 ? 0 : RECORD_OWN_BYTES + end;
 }
 
+void record_end(struct core *core, struct job *job)
+{
+    const struct part *part = job->ended_ms == 0 ? NULL : job_next_part(job, NULL);
+    while (part != NULL && !is_recorded(core, part))
+        part = job_next_part(job, part);
+    if (part != NULL)
+        record_add(core, part, &job->record,
+                   (struct record){.kind = RECORD_ENDED, .round = round_open(part)->number});
+}
+
 enum code record_refuse(struct error *error)
 {
     return error_set(error, CODE_UNAVAILABLE,

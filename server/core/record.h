@@ -15,14 +15,15 @@
  * core_restore() takes the records back in their order, with these changes:
  *   - records of deleted parts and of retired rounds are left out. A round is retired when
  *     retain_rounds newer ones are closed. But the last final push of each worker is kept, in
- *     whichever round it was;
+ *     whichever round it was, and so is the last RECORD_ENDED;
  *   - only the newest closed round of a part has its rests;
- *   - a push of a closed or retired round has no terms and no body.
+ *   - a push of a retired round, or of a round whose sums are stored, has no terms and no body.
  *
  * A store can instead copy each body before its push counts (core_config.store_copies). It keeps
  * the bodies until their round is retired, and needs sums only of rounds that were folded in place
  * or that carry on what rounding took away: ACTION_STORE. core_restore() then folds the other
- * closed rounds again, with the same result. */
+ * closed rounds again, with the same result. It also repeats each early fold, so that it needs no
+ * more staging and accumulators than the earlier core. */
 #pragma once
 
 #include <stdbool.h>
@@ -68,6 +69,12 @@ struct node_sum {
     double squares;         /* estimate of the squared norm of the sum; is not recorded */
 };
 
+/* How far an early fold has come with one node. The structure is part of the state format. */
+struct node_fold {
+    uint32_t node;
+    uint32_t folded; /* number of the node's contributions that its accumulator contains */
+};
+
 enum record_kind {
     RECORD_PART,    /* a part was created */
     RECORD_GONE,    /* the part was deleted; never restored */
@@ -76,6 +83,7 @@ enum record_kind {
     RECORD_SUMS,    /* the round is closed */
     RECORD_ENDED,   /* the job of the part has ended, unless a push or a new part follows */
     RECORD_RESTS,   /* what rounding took away from the sums; follows RECORD_SUMS */
+    RECORD_FOLDS,   /* an early fold has ended; only with core_config.store_copies */
 };
 
 struct record {
@@ -103,5 +111,9 @@ struct record {
             const struct stored_body *stored; /* sums_copy.stored; NULL: none */
             bool fold_again; /* for core_restore(): the pushes of the round have bodies */
         } sums;              /* RESTS: only data, bytes and stored */
+        struct {
+            const struct node_fold *nodes;
+            size_t n_nodes;
+        } folds;
     };
 };

@@ -72,25 +72,23 @@ bool remove_expendable_part(struct core *core, struct update *update)
     return part != NULL;
 }
 
-/* Without room for the record, the next server takes the job for one that goes on. */
-static void end_job(struct core *core, struct part *part, uint64_t now_ms)
-{
-    if (part->job->ended_ms == 0 && record_check_room(core, part, NULL) == CODE_OK)
-        record_add(core, part, &part->record,
-                   (struct record){.kind = RECORD_ENDED, .round = round_open(part)->number});
-    part->job->ended_ms = now_ms;
-    part->job->result_peak = part->job->memory_peak = 0;
-    part->job->accumulators.bytes_max = 0;
-}
-
+/* Without room for the record of its end, the next server takes the job for one that goes on. */
 void remove_job_request(struct core *core, const struct event *event, struct update *update,
                         struct reply *reply)
 {
     struct part *named = parts_need(core, event->job, event->part, reply);
-    if (named != NULL && event->when_needed)
-        end_job(core, named, event->now_ms);
-    else if (named != NULL)
+    if (named == NULL)
+        return;
+    const bool is_repeated = event->when_needed && named->job->ended_ms != 0;
+    if (event->when_needed) {
+        named->job->ended_ms = event->now_ms;
+        named->job->result_peak = named->job->memory_peak = 0;
+        named->job->accumulators.bytes_max = 0;
+    } else {
         remove_parts(core, update, named->job, event->part == NULL ? NULL : named);
+    }
+    if (!is_repeated && !core->store_is_full)
+        record_end(core, named->job);
 }
 
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)

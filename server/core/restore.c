@@ -3,10 +3,12 @@
  * A restored push goes the way of a new one from its commit on. So the last final push closes its
  * round, and a quorum starts its grace.
  *
- * Folds wait for the first step, with one exception: if the store has copies of the bodies, closed
- * rounds are folded again, one after the other. So their pushes never need memory together. */
+ * If the store has copies of the bodies, each push is folded no later than in the earlier core, and
+ * only the same nodes get accumulators. So the records never need more memory than they needed
+ * then. With other stores, folds wait for the first step. */
 #include <inttypes.h>
 
+#include "core/batch.h"
 #include "core/state.h"
 
 static const struct scope all_jobs = {.n = 0}; /* what an earlier core had is never refused */
@@ -21,15 +23,14 @@ static enum code contradiction(struct error *error, const char *why)
     return error_set(error, CODE_INTERNAL, "%s", why);
 }
 
-/* Most records are about the newest parts. */
-static struct part *part_of(const struct core *core, uint64_t id)
+/* Returns where the restored part is or belongs, in a digital search tree (Knuth 6.3). Each bit of
+ * the id chooses a branch, so no choice of ids makes the tree deeper than they have bits. */
+static struct part **place_of_part(struct core *core, uint64_t id)
 {
-    for (const struct list *link = core->parts.prev; link != &core->parts; link = link->prev) {
-        struct part *part = list_entry(link, struct part, link);
-        if (part->id == id)
-            return part;
-    }
-    return NULL;
+    struct part **place = &core->restored_parts;
+    for (uint64_t bits = id; *place != NULL && (*place)->id != id; bits /= 2)
+        place = &(*place)->by_id[bits % 2];
+    return place;
 }
 
 /* The budgets may be smaller than those of the earlier core. */
@@ -38,7 +39,7 @@ static enum code restore_part(struct core *core, const struct record *record, ui
 {
     const struct job *job = core_find_job(core, record->spec->job);
     struct part *part;
-    if (part_of(core, record->part) != NULL ||
+    if (*place_of_part(core, record->part) != NULL ||
         (job != NULL && job_find_part(job, record->spec->name) != NULL))
         return contradiction(error, "the job exists already");
     enum code code = part_create(record->spec, UINT64_MAX, &part, error);
@@ -49,6 +50,7 @@ static enum code restore_part(struct core *core, const struct record *record, ui
         part_unref(part);
         return code;
     }
+    *place_of_part(core, record->part) = part;
     job_goes_on(part->job, part->helper);
     record_charge_part(core, &all_jobs, part, error);
     return CODE_OK;
@@ -85,19 +87,10 @@ static enum code restore_push(struct core *core, const struct record *record, st
     push_restore_staging(core, push, record->push.body);
     if (n_terms > 0)
         parts_restore_results(core, round);
-    job_goes_on(round->part->job, round->part->helper);
     round_count_push(round, push);
     round_take_push(core, round, push, now_ms);
-    schedule_restored_push(core, now_ms);
+    schedule_restored(core, round, false, now_ms);
     return CODE_OK;
-}
-
-/* The push matters only if its worker repeats it. */
-static void restore_retired_push(struct part *part, const struct record *record)
-{
-    const struct key *key = &record->push.key;
-    part->retired_pushes[key->worker] =
-        (struct retired_push){.next_round = record->round + 1, .key = *key};
 }
 
 static enum code restore_sums(struct core *core, const struct record *record, struct round *round,
@@ -106,10 +99,10 @@ static enum code restore_sums(struct core *core, const struct record *record, st
     /* A round that found no memory when it was folded again has closed a second time. */
     if (record->sums.fold_again && round->state == ROUND_CLOSED)
         return CODE_OK;
-    if (round->state != ROUND_CLOSING)
+    if (round->state != ROUND_CLOSING || (round->results != NULL && !record->sums.fold_again))
         return contradiction(error, "the sums of a round come twice, or before its end");
     if (record->sums.fold_again) {
-        schedule_restored_sums(core, round, now_ms);
+        schedule_restored(core, round, true, now_ms);
         return CODE_OK;
     }
     if (record->sums.nodes != NULL) {
@@ -122,17 +115,22 @@ static enum code restore_sums(struct core *core, const struct record *record, st
             return no_memory(error);
     }
     round_set_closed(core, round, now_ms);
+    if (round->part->rests_bytes == 0) /* else the next round needs the rests first */
+        schedule_restored(core, round, false, now_ms);
     return CODE_OK;
 }
 
 static enum code restore_rests(struct core *core, const struct record *record, struct round *round,
-                               struct error *error)
+                               uint64_t now_ms, struct error *error)
 {
     if (round->state != ROUND_CLOSED || round->rests != NULL || record->sums.bytes == 0 ||
         record->sums.bytes != round->part->rests_bytes)
         return contradiction(error, "the rests of a round do not belong to its sums");
     round->rests = results_restore(core, round->part, record);
-    return round->rests == NULL ? no_memory(error) : CODE_OK;
+    if (round->rests == NULL)
+        return no_memory(error);
+    schedule_restored(core, round, false, now_ms);
+    return CODE_OK;
 }
 
 static enum code restore(struct core *core, const struct record *record, uint64_t now_ms,
@@ -140,7 +138,7 @@ static enum code restore(struct core *core, const struct record *record, uint64_
 {
     if (record->kind == RECORD_PART)
         return restore_part(core, record, now_ms, error);
-    struct part *part = part_of(core, record->part);
+    struct part *part = *place_of_part(core, record->part);
     if (part == NULL)
         return contradiction(error, "there is no such job");
     if (record->kind == RECORD_ENDED) {
@@ -151,10 +149,14 @@ static enum code restore(struct core *core, const struct record *record, uint64_
     const struct round *oldest = list_entry(list_first(&part->rounds), struct round, link);
     if (record->kind == RECORD_PUSH && record->push.key.worker >= part->rules.world_size)
         return contradiction(error, "a push is from a worker that does not exist");
+    if (record->kind == RECORD_PUSH)
+        job_goes_on(part->job, part->helper);
     if (record->kind == RECORD_PUSH && record->round < oldest->number) {
         if (record->push.n_terms > 0)
             return contradiction(error, "a push of a retired round has contributions");
-        restore_retired_push(part, record);
+        /* The push matters only if its worker repeats it. */
+        part->retired_pushes[record->push.key.worker] =
+            (struct retired_push){.next_round = record->round + 1, .key = record->push.key};
         return CODE_OK;
     }
     if (round == NULL)
@@ -164,19 +166,15 @@ static enum code restore(struct core *core, const struct record *record, uint64_
     if (record->kind == RECORD_SUMS)
         return restore_sums(core, record, round, now_ms, error);
     if (record->kind == RECORD_RESTS)
-        return restore_rests(core, record, round, error);
+        return restore_rests(core, record, round, now_ms, error);
+    if (record->kind == RECORD_FOLDS)
+        return batch_restore(core, round, record)
+                   ? CODE_OK
+                   : contradiction(error, "the job cannot have had this early fold");
     /* The last final push may have closed the round already. */
     if (round->state == ROUND_OPEN && !round_start_closing(core, round, now_ms))
         return no_memory(error);
     return CODE_OK;
-}
-
-static void note_restored(struct part *part)
-{
-    const struct round *open = round_open(part);
-    part->restored = true;
-    part->restored_round = open->number;
-    part->restored_pushes = open->pushes;
 }
 
 enum code core_restore(struct core *core, const struct record *record, uint64_t now_ms,
@@ -186,8 +184,8 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
     core->overhead.bytes_max = UINT64_MAX; /* what an earlier core had is never refused */
     enum code code = restore(core, record, now_ms, error);
     core->overhead.bytes_max = overhead_max;
-    if (code == CODE_OK)
-        note_restored(part_of(core, record->part));
+    if (core->staging.kept > 0) /* the next body comes with its own memory */
+        pool_trim(&core->staging, 0);
     list_init(&core->records); /* a store has them already */
     if (code != CODE_OK)
         error_prefix(error, "cannot restore job %" PRIu64 ", round %" PRIu64 ": ", record->part,
@@ -214,7 +212,10 @@ enum code core_end_restore(struct core *core, uint64_t newest_part, struct error
     if (core->parts_made < newest_part)
         core->parts_made = newest_part;
     list_each (part_link, &core->parts) {
-        const struct part *part = list_entry(part_link, struct part, link);
+        struct part *part = list_entry(part_link, struct part, link);
+        part->restored = true;
+        part->restored_round = round_open(part)->number;
+        part->restored_pushes = round_open(part)->pushes;
         list_each (link, &part->rounds) {
             const struct round *round = list_entry(link, struct round, link);
             if (!keys_differ(&round->keys))

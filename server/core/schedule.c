@@ -294,9 +294,10 @@ void schedule_stored(struct core *core, const struct event *event, struct update
     part_unref(part);
 }
 
-/* Runs the folds of the update, and those that follow from them. */
-static void run_folds(struct core *core, struct update *update, uint64_t now_ms)
+/* Runs the folds of the update, and those that follow from them. False: there are none. */
+static bool run_folds(struct core *core, struct update *update, uint64_t now_ms)
 {
+    const bool any = !list_empty(&update->actions);
     struct list *link;
     while ((link = list_first(&update->actions)) != NULL) {
         struct action *action = list_entry(link, struct action, link);
@@ -304,28 +305,27 @@ static void run_folds(struct core *core, struct update *update, uint64_t now_ms)
         if (action->kind != ACTION_FOLD)
             continue;
         fold_task_run(action->task);
+        list_init(&core->records); /* each fold uses core.folds again */
         schedule_folded(
             core, &(struct event){.kind = EVENT_FOLDED, .now_ms = now_ms, .task = action->task},
             update);
     }
+    return any;
 }
 
-void schedule_restored_push(struct core *core, uint64_t now_ms)
+void schedule_restored(struct core *core, struct round *round, bool closes, uint64_t now_ms)
 {
-    struct update *update = &core->restoring;
+    struct update *update = &(struct update){.wake_at_ms = NO_WAKE};
+    struct batch *started;
     list_init(&update->actions);
-    while (!keeps_staging(core) && core->staging.used > core->staging.max) {
-        schedule_early(core, update, NULL);
-        if (list_empty(&update->actions))
-            return;
+    if (closes && serve_round(core, update, round, now_ms))
         run_folds(core, update, now_ms);
-    }
-}
-
-void schedule_restored_sums(struct core *core, struct round *round, uint64_t now_ms)
-{
-    struct update *update = &core->restoring;
-    list_init(&update->actions);
-    (void)serve_round(core, update, round, now_ms);
-    run_folds(core, update, now_ms);
+    if (round->state == ROUND_CLOSED)
+        round = list_entry(round->link.next, struct round, link);
+    if (core->config.store_copies && may_read_out_complete(round) &&
+        batch_start(core, update, round, BATCH_COMPLETE, &started))
+        run_folds(core, update, now_ms);
+    while (!keeps_staging(core) && core->staging.used > core->staging.max &&
+           schedule_early(core, update, NULL) && run_folds(core, update, now_ms))
+        ;
 }

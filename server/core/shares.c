@@ -55,8 +55,8 @@ bool share_more_accumulators(const struct core *core, const struct part *part)
     struct job *idle = NULL; /* a job of the scope that keeps accumulators, and has no push */
     uint64_t left = budget_left(&core->accumulators);
     uint64_t own = 0;
-    if (scope.n == 0 || job->ended_ms != 0)
-        return false;
+    if ((scope.n == 0 && job->accumulators.bytes_used == 0) || job->ended_ms != 0)
+        return false; /* without a share, only restored accumulators are in the job's budget */
     list_each (link, &core->jobs) {
         struct job *other = list_entry(link, struct job, link);
         const uint64_t spared = budget_left(&other->accumulators);
@@ -66,7 +66,7 @@ bool share_more_accumulators(const struct core *core, const struct part *part)
             idle = other;
     }
     const uint64_t step = job->accumulators.bytes_max / 4 + pool_cost(part->grads_bytes);
-    const uint64_t more = least_of(step, left_of(SHARE_OF(left + own), own));
+    const uint64_t more = least_of(step, scope.n == 0 ? left : left_of(SHARE_OF(left + own), own));
     job->accumulators.bytes_max += more;
     if (more == 0 && idle != NULL)
         idle->accumulators.bytes_max = 0;

@@ -45,12 +45,14 @@ struct core {
     uint64_t parts_made;
     uint64_t n_parts;
 
-    struct list records;     /* struct record.link, of this step */
-    struct update restoring; /* actions of folds before the first step */
+    struct list records; /* struct record.link, of this step */
+    struct record folds; /* RECORD_FOLDS: at most one fold ends in a step */
+    struct node_fold folded_nodes[LIMIT_NODES];
 
     struct list jobs;                     /* struct job.link, oldest first */
     struct list job_buckets[JOB_BUCKETS]; /* struct job.bucket, by name */
     struct list parts;                    /* struct part.link, oldest first */
+    struct part *restored_parts;          /* root of part.by_id; valid until the first step */
 
     struct list staging_queue;      /* struct part.turn: parts with pushes that wait for staging */
     bool push_needs_memory;         /* the next step deletes an ended job or an expendable part */
@@ -139,6 +141,10 @@ void reply_not_counted(struct core *core, struct update *update, struct reply *r
                        uint32_t worker, uint64_t round, const struct key *repeated);
 
 /* -- record.c -- */
+
+/* Adds RECORD_ENDED if the job has ended; at most once in a step. Call it again after a push, or
+ * after a part came or went. Else a restart lets the job go on, and it can exceed its share. */
+void record_end(struct core *core, struct job *job);
 
 /* The store has no room. Returns CODE_UNAVAILABLE. */
 enum code record_refuse(struct error *error);
@@ -254,12 +260,10 @@ bool schedule_early(struct core *core, struct update *update, const struct scope
 void schedule_folded(struct core *core, const struct event *event, struct update *update);
 void schedule_stored(struct core *core, const struct event *event, struct update *update);
 
-/* Fold before the first step, if the store has copies of the bodies. A push was restored: folds
- * early what exceeds the staging budget. */
-void schedule_restored_push(struct core *core, uint64_t now_ms);
-
-/* The round was closed: closes it again. If memory is lacking, a later step does that. */
-void schedule_restored_sums(struct core *core, struct round *round, uint64_t now_ms);
+/* Folds before the first step, if the store has copies of the bodies: complete nodes, and pushes
+ * that exceed a staging budget that is smaller than before. closes: the round was closed, and is
+ * closed again first. If memory is lacking, a later step does that. */
+void schedule_restored(struct core *core, struct round *round, bool closes, uint64_t now_ms);
 
 /* -- offer.c -- */
 

@@ -36,6 +36,7 @@
 #include <string.h>
 #include <xxhash.h>
 
+#include "base/heap.h"
 #include "base/pool.h"
 
 enum {
@@ -55,6 +56,7 @@ struct disk_body {
     struct stored_body stored; /* first: intake.stored and sums_copy.stored point here */
     struct list place;         /* disk_store.bodies */
     struct list list;          /* disk_store.queue, .parts[] or .over */
+    struct heap_node unsorted; /* disk_store.unsorted */
     uint64_t bytes;            /* size of the range: `length` in whole blocks */
     uint64_t part;             /* id of the body's part; 0: no record names the body yet */
     uint64_t round;
@@ -79,6 +81,7 @@ struct disk_store {
     struct state_log copy; /* the log as it is in memory */
     struct record_progress progress;
     struct pool restoring; /* gives the memory of bodies while they are restored */
+    struct heap unsorted;  /* restored bodies by offset, until sort_bodies() */
     bool restored;         /* the log and the core have the same state */
     bool full;             /* the last batch did not fit the disk */
     bool almost_full;      /* the last batch fitted, but the disk has no room for more */
@@ -351,20 +354,17 @@ static bool can_fold_again(const struct record *record)
     return record->kind == RECORD_SUMS && !record->sums.needed;
 }
 
-static void write_entry(struct disk_store *w, struct entry_room *room, const struct record *record)
-{
-    struct record closed = {.kind = RECORD_SUMS, .part = record->part, .round = record->round};
-    entry_write(room, can_fold_again(record) ? &closed : record, NULL, w->copy.head->seed);
-}
-
 static bool disk_write_records(struct store *store, const struct list *records)
 {
     struct disk_store *w = on_disk(store);
     if (list_empty(records)) /* there may be no log, if the start was refused */
         return true;
     struct entry_room room = state_log_room(&w->copy);
-    list_each (link, records)
-        write_entry(w, &room, list_entry(link, struct record, link));
+    list_each (link, records) {
+        const struct record *record = list_entry(link, struct record, link);
+        struct record closed = {.kind = RECORD_SUMS, .part = record->part, .round = record->round};
+        entry_write(&room, can_fold_again(record) ? &closed : record, NULL, w->copy.head->seed);
+    }
     if (room.full)
         return false;
     state_log_commit(&w->copy, &room);
@@ -377,8 +377,8 @@ static bool disk_write_records(struct store *store, const struct list *records)
             end_bodies(w, record->part, record->round, true);
         else if (record->kind == RECORD_GONE)
             end_bodies(w, record->part, UINT64_MAX, false);
-        /* Without this record, a restart folds the round again. So no reply has to wait for it. */
-        if (!can_fold_again(record))
+        /* A restart gets the same sums without these records. So no reply has to wait for them. */
+        if (!can_fold_again(record) && record->kind != RECORD_FOLDS)
             w->progress.needed = w->batches + 1;
     }
     return true;
@@ -430,7 +430,9 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
     struct error error;
     if (!has_batch(w))
         return false;
-    if (!w->renews && w->copy.head->end > w->renew_at && !renew_copy(w, &w->copy, &error))
+    /* The file can be 128 times as long as the copy: each batch takes whole blocks. */
+    const uint64_t file_end = w->log.end + w->copy.head->end - w->taken;
+    if (!w->renews && file_end > w->renew_at && !renew_copy(w, &w->copy, &error))
         w->renew_at += w->sizes.renew; /* no memory or space; the old log goes on */
     *task = (struct disk_task){.store = w,
                                .data = (const char *)w->copy.head + w->taken,
@@ -574,17 +576,20 @@ static const char *read_body(struct disk_store *w, const struct disk_body *body,
     return hash == body->stored.hash ? NULL : "its hash is wrong";
 }
 
-static bool claim_range(struct disk_store *w, struct disk_body *body)
+/* Puts the restored bodies in the order of their offsets. */
+static enum code sort_bodies(struct disk_store *w, struct error *error)
 {
-    struct list *after = w->bodies.next;
-    while (after != &w->bodies && body_at(after)->stored.offset < body->stored.offset)
-        after = after->next;
-    if (end_of(w, after->prev) > body->stored.offset ||
-        (after != &w->bodies && body->stored.offset + body->bytes > body_at(after)->stored.offset))
-        return false;
-    list_append(after, &body->place);
-    w->body_bytes += body->bytes;
-    return true;
+    uint64_t end = 0;
+    for (struct heap_node *first; (first = heap_first(&w->unsorted)) != NULL;) {
+        struct disk_body *body = list_entry(first, struct disk_body, unsorted);
+        if (body->stored.offset < end)
+            return error_set(error, CODE_INTERNAL, "two bodies have the same place in 'tensors'");
+        heap_remove(&w->unsorted, first);
+        list_remove(&body->place);
+        list_append(&w->bodies, &body->place);
+        end = end_of(w, &body->place);
+    }
+    return CODE_OK;
 }
 
 /* Reads a body or sums to memory that the core can take over. */
@@ -600,13 +605,11 @@ static enum code load(struct disk_store *w, const struct record *record,
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
     body->stored = *stored;
-    const char *why = "another body has the same place";
-    if (claim_range(w, body)) {
-        name_body(w, record, body);
-        why = read_body(w, body, data);
-    } else {
-        free(body);
-    }
+    w->body_bytes += body->bytes;
+    list_append(&w->bodies, &body->place);
+    heap_insert(&w->unsorted, &body->unsorted, stored->offset);
+    name_body(w, record, body);
+    const char *why = read_body(w, body, data);
     if (why == NULL) {
         pool_discharge(&w->restoring, pool_cost(length));
         *to = data;
@@ -676,7 +679,8 @@ static enum code disk_restore(struct store *store, struct core *core, uint64_t n
     }
     state_log_close(&old);
     struct feeding feeding = {core, now_ms, NULL, restore_from_disk, w, 0};
-    if (error->code != CODE_OK || state_log_feed(&w->copy, &feeding, error) != CODE_OK)
+    if (error->code != CODE_OK || state_log_feed(&w->copy, &feeding, error) != CODE_OK ||
+        sort_bodies(w, error) != CODE_OK)
         return error->code;
     trim_bodies(w); /* a full disk may need this space for the log */
     int failure = run_tasks(w);

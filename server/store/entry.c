@@ -137,11 +137,6 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
     }
 }
 
-static uint64_t offset_in(const struct area *area, const void *data)
-{
-    return area == NULL ? AREA_NONE : area_offset(area, data);
-}
-
 static void put_push(struct entry_room *room, const struct record *record, const struct area *area)
 {
     const struct key *key = &record->push.key;
@@ -164,7 +159,7 @@ static void put_push(struct entry_room *room, const struct record *record, const
     push->n_terms = n_terms;
     push->offset = stored != NULL ? stored->offset
                    : n_terms == 0 ? AREA_NONE
-                                  : offset_in(area, record->push.body);
+                                  : area_offset(area, record->push.body);
     push->hash = stored == NULL ? 0 : stored->hash;
     struct entry_term *terms = put_room(room, n_terms * sizeof *terms);
     for (uint32_t i = 0; terms != NULL && i < n_terms; i++)
@@ -188,7 +183,7 @@ static void put_sums(struct entry_room *room, const struct record *record, const
                               .offset = stored != NULL ? stored->offset
                                         : empty        ? AREA_NONE
                                         : segment == NULL
-                                            ? offset_in(area, record->sums.data)
+                                            ? area_offset(area, record->sums.data)
                                             : (uint64_t)(record->sums.data - segment->data),
                               .hash = stored == NULL ? 0 : stored->hash};
     put_bytes(room, &sums, sizeof sums);
@@ -216,9 +211,9 @@ static void entry_finish(struct entry_room *room, void *start, uint32_t kind, ui
     if (room->full)
         return;
     entry->bytes = (uint32_t)bytes;
-    entry->kind = kind;
+    entry->kind = kind == RECORD_FOLDS ? RECORD_RESTS : kind;
     entry->part = part;
-    entry->round = round;
+    entry->round = kind == RECORD_FOLDS ? round + ENTRY_FOLDS : round;
     entry->hash = entry_hash(entry, seed);
 }
 
@@ -236,6 +231,10 @@ void entry_write(struct entry_room *room, const struct record *record, const str
     case RECORD_SUMS:
     case RECORD_RESTS:
         put_sums(room, record, area);
+        break;
+    case RECORD_FOLDS:
+        put_room(room, sizeof(struct entry));
+        put_bytes(room, record->folds.nodes, record->folds.n_nodes * sizeof(struct node_fold));
         break;
     case RECORD_GONE:
     case RECORD_CLOSING:
@@ -258,7 +257,7 @@ void entry_copy(struct entry_room *room, const struct entry *entry, uint64_t rou
     } else {
         put_bytes(room, entry, entry->bytes);
     }
-    entry_finish(room, start, entry->kind, entry->part, round, seed);
+    entry_finish(room, start, entry_kind(entry), entry->part, round, seed);
 }
 
 /* -- Reading -- */
@@ -318,6 +317,11 @@ uint32_t entry_final_worker(const struct entry *entry)
     const struct entry_push *push = (const void *)entry;
     return entry->kind == RECORD_PUSH && entry->bytes >= sizeof *push && push->final ? push->worker
                                                                                      : NOT_FINAL;
+}
+
+bool entry_has_sums(const struct entry *entry)
+{
+    return entry->bytes > sizeof(struct entry_sums);
 }
 
 bool entry_claim(const struct entry *entry, struct area *area)
@@ -485,10 +489,10 @@ const char *entry_read(const struct entry *entry, struct area *area, struct aren
 {
     struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
     memset(record, 0, sizeof *record); /* an initializer would clear only one member of the union */
-    record->kind = (enum record_kind)entry->kind;
+    record->kind = (enum record_kind)entry_kind(entry);
     record->part = entry->part;
-    record->round = entry->round;
-    switch (entry->kind) {
+    record->round = entry->round % ENTRY_FOLDS;
+    switch (record->kind) {
     case RECORD_PART:
         return read_part_spec(&rest, scratch, record);
     case RECORD_PUSH:
@@ -496,6 +500,10 @@ const char *entry_read(const struct entry *entry, struct area *area, struct aren
     case RECORD_SUMS:
     case RECORD_RESTS:
         return read_sums(&rest, area, scratch, record);
+    case RECORD_FOLDS:
+        record->folds.nodes = (const void *)(entry + 1);
+        record->folds.n_nodes = (entry->bytes - sizeof *entry) / sizeof(struct node_fold);
+        return NULL;
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:

@@ -101,8 +101,8 @@ static bool note_entry(struct state_log *log, const struct entry *entry)
     const struct log_run *last = log->n_runs == 0 ? NULL : &log->runs[log->n_runs - 1];
     struct log_run run = {.at = log->noted,
                           .part = entry->part,
-                          .round = entry->round,
-                          .kind = entry->kind,
+                          .round = entry->round % ENTRY_FOLDS,
+                          .kind = entry_kind(entry),
                           .worker = entry_final_worker(entry)};
     const bool is_alone = run.worker != NOT_FINAL || run.kind == RECORD_ENDED;
     if (!is_alone && last != NULL && last->worker == NOT_FINAL && last->round == run.round &&
@@ -292,6 +292,7 @@ struct part_life {
     uint32_t retain_rounds;
     uint32_t world_size;
     bool deleted;
+    bool needs_bodies[LIMIT_RETAIN_ROUNDS]; /* ring of closed rounds: a restart folds the round */
     /* For each worker: where its last final push in a retired round lies; 0: there is none. NULL:
      * no worker has one. */
     uint64_t *last_final;
@@ -364,6 +365,8 @@ static enum code read_lives(const struct state_log *log, struct part_lives *live
             life->last_end = run->at;
         if (run->kind != RECORD_SUMS)
             continue;
+        life->needs_bodies[run->round % LIMIT_RETAIN_ROUNDS] =
+            log->on_disk && !entry_has_sums(entry_at(log, run->at));
         life->open_round = run->round + 1;
         if (life->open_round > life->first_round + life->retain_rounds)
             life->first_round = life->open_round - life->retain_rounds;
@@ -392,8 +395,8 @@ static enum code find_final_pushes(const struct state_log *log, const struct par
 /* Does a new core need the entries of the run? */
 static bool run_is_alive(const struct part_life *life, const struct log_run *run)
 {
-    if (run->kind == RECORD_ENDED && run->at != life->last_end) /* only the last end counts */
-        return false;
+    if (run->kind == RECORD_ENDED) /* only the last end counts */
+        return run->at == life->last_end && !life->deleted;
     if (run->kind == RECORD_RESTS && run->round + 1 != life->open_round)
         return false;
     if (life->deleted || run->kind == RECORD_PART || run->round >= life->first_round)
@@ -431,7 +434,8 @@ static bool next_survivor(const struct state_log *log, const struct part_lives *
         const struct part_life *life = find_life(lives, run->part);
         if (next < end && run_is_alive(life, run)) {
             uint64_t round = run->kind == RECORD_PART ? life->first_round : run->round;
-            bool over = round < life->first_round || (round < life->open_round && !log->on_disk);
+            bool needs_body = life->needs_bodies[round % LIMIT_RETAIN_ROUNDS];
+            bool over = round < life->first_round || (round < life->open_round && !needs_body);
             survivor->entry = entry_at(log, next);
             survivor->round = round;
             survivor->without_body = over && run->kind == RECORD_PUSH;

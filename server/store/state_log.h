@@ -56,7 +56,7 @@ MUST_USE enum code state_log_open(struct state_log *log, int folder, const char 
                                   struct error *error);
 
 /* Makes an empty log in memory, for one that is on a disk. Pushes of closed rounds keep their
- * bodies there. */
+ * bodies there, unless the sums are stored. */
 MUST_USE enum code state_log_create_copy(struct state_log *log, struct error *error);
 
 /* Checks the head that was read from the disk to log->head. */

@@ -45,14 +45,11 @@ static void check_job(struct sim *sim, struct model_job *job)
         sim_fail(sim, "%s keeps %" PRIu64 " rounds, not %" PRIu64, job->plan->name, kept, should);
 }
 
-/* A push without a body may exceed the staging budget. So may restored pushes, which the earlier
- * core had folded early. */
+/* A push without a body may exceed the staging budget. */
 static void check_budgets(struct sim *sim, const struct core_stats *s)
 {
     uint64_t grace = s->bodies_receiving * SMALL_PUSH_BYTES;
-    bool restored = sim->crashes > 0 && sim->plan.config.store_copies &&
-                    s->staging_used <= sim->stats.staging_used + grace;
-    if (s->staging_used > s->staging_max + grace && !restored)
+    if (s->staging_used > s->staging_max + grace)
         sim_fail(sim, "staging: %" PRIu64 " of %" PRIu64 " bytes", s->staging_used, s->staging_max);
     if (s->results_used > s->results_max)
         sim_fail(sim, "results: %" PRIu64 " of %" PRIu64 " bytes", s->results_used, s->results_max);

@@ -416,6 +416,57 @@ static void a_job_that_has_ended_stays_so_until_a_push_comes(void **state)
     assert_int_equal(core_find_job(f->rig.core, "job")->ended_ms, 0);
 }
 
+/* A job that has ended is in no share. If a restart let it go on, its token could keep all
+ * memory. */
+static void restart_with_ended_job(struct fixture *f)
+{
+    assert_int_equal(rig_last(&f->rig)->error.code, CODE_OK);
+    assert_int_not_equal(core_find_job(f->rig.core, "job")->ended_ms, 0);
+    restart(f);
+    assert_int_not_equal(core_find_job(f->rig.core, "job")->ended_ms, 0);
+}
+
+/* Adds the part "other", and ends the job with a request that names a part. */
+static void end_by_part(struct fixture *f, const char *part, enum durability durability)
+{
+    struct part_spec other = f->spec;
+    other.name = "other";
+    other.rules.durability = durability;
+    rig_create(&f->rig, 0, &other);
+    rig_advance(&f->rig, 1);
+    struct event event = {
+        .kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "job", .part = part};
+    event.when_needed = true;
+    rig_step(&f->rig, event);
+}
+
+static void the_end_of_a_job_outlasts_a_part_in_memory(void **state)
+{
+    end_by_part(*state, "other", DURABILITY_MEMORY);
+    restart_with_ended_job(*state);
+}
+
+static void the_end_of_a_job_outlasts_a_deleted_part(void **state)
+{
+    struct fixture *f = *state;
+    end_by_part(f, "", DURABILITY_SERVER);
+    const struct event event = {
+        .kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "job", .part = ""};
+    rig_step(&f->rig, event);
+    restart_with_ended_job(f);
+}
+
+static void the_end_of_a_job_outlasts_a_push_that_was_arriving(void **state)
+{
+    struct fixture *f = *state;
+    const float body[4] = {0};
+    rig_offer(&f->rig, 1, offer_w(1, 1, false));
+    rig_advance(&f->rig, 1);
+    rig_end(&f->rig, 0, "job");
+    rig_body(&f->rig, 1, body);
+    restart_with_ended_job(f);
+}
+
 static void pushes_and_rests_that_the_job_cannot_have_are_refused(void **state)
 {
     struct fixture *f = *state;
@@ -424,6 +475,7 @@ static void pushes_and_rests_that_the_job_cannot_have_are_refused(void **state)
     struct record rests = {.kind = RECORD_RESTS, .part = 1, .round = 3};
     for (int round = 0; round < 3; round++)
         rig_close(&f->rig, 0, "job", (uint64_t)round);
+    restart(f);
     expect_refusal(f, &push, "a worker that does not exist");
     push = (struct record){.kind = RECORD_PUSH, .part = 1, .push = {.terms = &term, .n_terms = 1}};
     expect_refusal(f, &push, "a retired round has contributions");
@@ -439,8 +491,12 @@ static void a_push_to_a_node_that_does_not_exist_is_refused(void **state)
     struct fixture *f = *state;
     struct term term = {.node = NODES, .dtype = DTYPE_F32};
     struct record push = {.kind = RECORD_PUSH, .part = 1, .push = {.terms = &term, .n_terms = 1}};
+    restart(f);
     f->rig.ignores_records = true;
     expect_refusal(f, &push, "a node that does not exist");
+    const struct node_fold fold = {.node = NODES, .folded = 1};
+    expect_refusal(f, &(struct record){.kind = RECORD_FOLDS, .part = 1, .folds = {&fold, 1}},
+                   "this early fold");
     assert_int_equal(push_w(f, 0, 0, 1, false)->verdict, VERDICT_ACCEPTED); /* its key is free */
 }
 
@@ -450,6 +506,7 @@ static void sums_of_another_job_are_refused(void **state)
     const struct node_sum nodes[NODES + 1] = {{0}};
     struct record sums = {.kind = RECORD_SUMS, .part = 1, .sums = {.nodes = nodes}};
     struct error error;
+    restart(f);
     f->rig.ignores_records = true;
     assert_int_equal(
         core_restore(f->rig.core, &(struct record){.kind = RECORD_CLOSING, .part = 1}, 0, &error),
@@ -484,6 +541,9 @@ int main(void)
         TEST(a_job_in_memory_has_no_records),
         TEST(each_round_that_closes_has_room_in_the_store),
         TEST(a_job_that_has_ended_stays_so_until_a_push_comes),
+        TEST(the_end_of_a_job_outlasts_a_part_in_memory),
+        TEST(the_end_of_a_job_outlasts_a_deleted_part),
+        TEST(the_end_of_a_job_outlasts_a_push_that_was_arriving),
         TEST(pushes_and_rests_that_the_job_cannot_have_are_refused),
         TEST(a_push_to_a_node_that_does_not_exist_is_refused),
         TEST(sums_of_another_job_are_refused),

@@ -9,6 +9,7 @@
 #include <sys/statvfs.h>
 #include <unistd.h>
 
+#include "core/part.h"
 #include "core_rig.h"
 #include "folder.h"
 #include "store/disk_store.h"
@@ -24,14 +25,20 @@ struct life {
     struct error error;
 };
 
-static enum code begin(struct life *l, const struct folder *f)
+static enum code begin_with_sizes(struct life *l, const struct folder *f,
+                                  const struct disk_store_sizes *sizes)
 {
-    struct store *store = disk_store_new(&disk_store_sizes_default);
+    struct store *store = disk_store_new(sizes);
     *l = (struct life){.summary.jobs = 0};
     rig_init_stored(&l->rig, rig_config_of(1 << 24), store);
     store->folder = dup(f->fd);
     assert_int_equal(store->calls->open(store, 0, &l->error), CODE_OK);
-    return store_restore(store, l->rig.core, 0, &l->summary, &l->error);
+    return store_restore(store, l->rig.core, 1, &l->summary, &l->error);
+}
+
+static enum code begin(struct life *l, const struct folder *f)
+{
+    return begin_with_sizes(l, f, &disk_store_sizes_default);
 }
 
 static enum code last_code(struct life *l)
@@ -143,6 +150,41 @@ static void accepted_pushes_are_there_after_a_restart(void **state)
 }
 
 /* The store keeps the bodies of closed rounds, but they mean nothing to a user. */
+/* The second restart reads the log that the first one has renewed. */
+static void a_restart_repeats_the_early_folds(void **state)
+{
+    struct life l;
+    struct core_stats was, is;
+    begin_with_pushes(&l, *state);
+    for (uint64_t sequence = 2; sequence < 100; sequence++)
+        push(&l, sequence);
+    core_stats(l.rig.core, &was);
+    assert_true(was.folds_early > 0);
+    for (int restart = 0; restart < 2; restart++) {
+        stop(&l);
+        assert_int_equal(begin(&l, *state), CODE_OK);
+        core_stats(l.rig.core, &is);
+        assert_int_equal(is.staging_used, was.staging_used);
+        assert_int_equal(is.accumulators_used, was.accumulators_used);
+    }
+    stop(&l);
+}
+
+static void the_end_of_a_job_outlasts_its_round(void **state)
+{
+    struct life l;
+    begin_with_pushes(&l, *state);
+    rig_advance(&l.rig, 1);
+    rig_end(&l.rig, 0, "job");
+    for (uint64_t round = 0; round < 3; round++)
+        rig_close(&l.rig, 0, "job", round);
+    run_tasks(&l);
+    stop(&l);
+    assert_int_equal(begin(&l, *state), CODE_OK);
+    assert_int_not_equal(core_find_job(l.rig.core, "job")->ended_ms, 0);
+    stop(&l);
+}
+
 static void only_pushes_of_open_rounds_count_as_restored(void **state)
 {
     struct life l;
@@ -210,6 +252,27 @@ static void a_full_disk_refuses_pushes_and_answers_the_rest(void **state)
     stop(&l);
     assert_int_equal(begin(&l, f), CODE_OK);
     assert_int_equal(l.summary.pushes, 1);
+    stop(&l);
+}
+
+/* Each batch takes a block of the file, however few bytes its records have. */
+static void short_batches_do_not_fill_the_disk(void **state)
+{
+    const struct folder *f = *state;
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    struct life l;
+    struct stat log;
+    sizes.ahead = 0;
+    sizes.renew = 16 * DISK_BLOCK;
+    assert_int_equal(begin_with_sizes(&l, f, &sizes), CODE_OK);
+    create(&l, false);
+    for (uint64_t round = 0; round < 64; round++) {
+        rig_forget(&l.rig);
+        rig_close(&l.rig, 0, "job", round);
+        run_tasks(&l);
+    }
+    assert_int_equal(fstatat(f->fd, "log", &log, 0), 0);
+    assert_in_range(log.st_size, 0, 2 * sizes.renew);
     stop(&l);
 }
 
@@ -297,9 +360,12 @@ int main(void)
 #define WRITTEN_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
     const struct CMUnitTest tests[] = {
         WRITTEN_TEST(accepted_pushes_are_there_after_a_restart),
+        WRITTEN_TEST(a_restart_repeats_the_early_folds),
+        WRITTEN_TEST(the_end_of_a_job_outlasts_its_round),
         WRITTEN_TEST(only_pushes_of_open_rounds_count_as_restored),
         WRITTEN_TEST(sums_that_carry_on_do_not_fill_the_log),
         WRITTEN_TEST(a_full_disk_refuses_pushes_and_answers_the_rest),
+        WRITTEN_TEST(short_batches_do_not_fill_the_disk),
         WRITTEN_TEST(a_damaged_body_is_refused),
         WRITTEN_TEST(only_the_last_batch_may_be_incomplete),
         WRITTEN_TEST(gaps_take_no_space_if_the_disk_is_half_full),
