@@ -30,7 +30,8 @@ struct key {
 };
 
 enum {
-    KEYS_MIN = 16 /* the least room that a round reserves */
+    KEYS_MIN = 16,                                   /* the least room that a round reserves */
+    KEY_BYTES = sizeof(struct key) + sizeof(int32_t) /* with its bucket */
 };
 
 struct keys {

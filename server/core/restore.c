@@ -193,18 +193,27 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
     return code;
 }
 
-/* To search each key before it is inserted would take a quarter of a restart with many pushes: the
- * processor would wait for the memory each time. Here it reads ahead. */
-static bool keys_differ(const struct keys *keys)
+/* Moves the keys to a table without spare room, and checks that they differ. A table that has grown
+ * in other steps than that of the earlier core can be twice as large, and exceed the share. */
+static enum code fit_keys(struct round *round, struct error *error)
 {
-    for (uint32_t i = 0; i < keys->count; i++) {
-        const struct key *key = &keys->table[i];
-        for (int32_t at = key->older; at > 0; at = keys->table[at - 1].older)
-            if (keys->table[at - 1].worker == key->worker &&
-                keys->table[at - 1].sequence == key->sequence)
-                return false;
+    struct keys old = round->keys;
+    struct keys *keys = &round->keys;
+    *keys = (struct keys){.seed = old.seed};
+    enum code code = keys_reserve(keys, old.count) ? CODE_OK : no_memory(error);
+    for (uint32_t i = 0; i < old.count && code == CODE_OK; i++) {
+        const struct key *was = &old.table[i];
+        if (keys_find(keys, was->worker, was->sequence) != NULL) {
+            code = contradiction(error, "two pushes of a round have the same key");
+        } else {
+            struct key *key = keys_insert(keys, was->worker, was->sequence);
+            key->print = was->print;
+            key->ignored = was->ignored;
+        }
     }
-    return true;
+    part_discharge(round->part, (old.n_buckets - keys->n_buckets) * (uint64_t)KEY_BYTES);
+    keys_free(&old);
+    return code;
 }
 
 enum code core_end_restore(struct core *core, uint64_t newest_part, struct error *error)
@@ -216,14 +225,9 @@ enum code core_end_restore(struct core *core, uint64_t newest_part, struct error
         part->restored = true;
         part->restored_round = round_open(part)->number;
         part->restored_pushes = round_open(part)->pushes;
-        list_each (link, &part->rounds) {
-            const struct round *round = list_entry(link, struct round, link);
-            if (!keys_differ(&round->keys))
-                return error_set(error, CODE_INTERNAL,
-                                 "cannot restore job %" PRIu64 ", round %" PRIu64
-                                 ": two pushes have the same key",
-                                 part->id, round->number);
-        }
+        list_each (link, &part->rounds)
+            if (fit_keys(list_entry(link, struct round, link), error) != CODE_OK)
+                return error->code;
     }
     return CODE_OK;
 }

@@ -18,10 +18,6 @@ static bool has_quorum_rule(const struct part *part)
 
 /* -- Memory -- */
 
-enum {
-    KEY_BYTES = sizeof(struct key) + sizeof(int32_t)
-};
-
 /* What a round needs until it is retired, apart from its keys. */
 static uint64_t kept_bytes(const struct part *part)
 {

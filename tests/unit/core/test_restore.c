@@ -467,6 +467,25 @@ static void the_end_of_a_job_outlasts_a_push_that_was_arriving(void **state)
     restart_with_ended_job(f);
 }
 
+/* Round 1 expects as many keys as round 0 had. But round 0 is retired before the restart. */
+static void keys_need_no_more_memory_after_a_restart(void **state)
+{
+    struct fixture *f = *state;
+    struct core_stats was, is;
+    for (uint64_t round = 0; round < 3; round++) {
+        for (uint64_t sequence = 0; sequence < 1025; sequence++) {
+            rig_forget(&f->rig);
+            rig_push(&f->rig, 0, offer_empty(0, sequence, false), "");
+        }
+        rig_close(&f->rig, 0, "job", round);
+    }
+    rig_advance(&f->rig, 1);
+    core_stats(f->rig.core, &was);
+    restart(f);
+    core_stats(f->rig.core, &is);
+    assert_in_range(is.overhead_used, 1, was.overhead_used);
+}
+
 static void pushes_and_rests_that_the_job_cannot_have_are_refused(void **state)
 {
     struct fixture *f = *state;
@@ -544,6 +563,7 @@ int main(void)
         TEST(the_end_of_a_job_outlasts_a_part_in_memory),
         TEST(the_end_of_a_job_outlasts_a_deleted_part),
         TEST(the_end_of_a_job_outlasts_a_push_that_was_arriving),
+        TEST(keys_need_no_more_memory_after_a_restart),
         TEST(pushes_and_rests_that_the_job_cannot_have_are_refused),
         TEST(a_push_to_a_node_that_does_not_exist_is_refused),
         TEST(sums_of_another_job_are_refused),
