@@ -198,20 +198,19 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
 static enum code fit_keys(struct round *round, struct error *error)
 {
     struct keys old = round->keys;
-    struct keys *keys = &round->keys;
-    *keys = (struct keys){.seed = old.seed};
-    enum code code = keys_reserve(keys, old.count) ? CODE_OK : no_memory(error);
+    round->keys = (struct keys){.seed = old.seed};
+    enum code code = keys_reserve(&round->keys, old.count) ? CODE_OK : no_memory(error);
     for (uint32_t i = 0; i < old.count && code == CODE_OK; i++) {
         const struct key *was = &old.table[i];
-        if (keys_find(keys, was->worker, was->sequence) != NULL) {
+        if (keys_find(&round->keys, was->worker, was->sequence) != NULL) {
             code = contradiction(error, "two pushes of a round have the same key");
         } else {
-            struct key *key = keys_insert(keys, was->worker, was->sequence);
+            struct key *key = keys_insert(&round->keys, was->worker, was->sequence);
             key->print = was->print;
             key->ignored = was->ignored;
         }
     }
-    part_discharge(round->part, (old.n_buckets - keys->n_buckets) * (uint64_t)KEY_BYTES);
+    part_discharge(round->part, (old.n_buckets - round->keys.n_buckets) * (uint64_t)KEY_BYTES);
     keys_free(&old);
     return code;
 }

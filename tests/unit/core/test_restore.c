@@ -486,6 +486,25 @@ static void keys_need_no_more_memory_after_a_restart(void **state)
     assert_in_range(is.overhead_used, 1, was.overhead_used);
 }
 
+/* Values of very different size need a larger accumulator. */
+static void a_restored_accumulator_counts_for_its_job_and_can_grow(void **state)
+{
+    struct fixture *f = *state;
+    rig_free(&f->rig);
+    config.store_copies = true;
+    config.staging_bytes = 2000;
+    assert_true(rig_init(&f->rig, &config));
+    rig_create(&f->rig, 0, &f->spec);
+    for (uint64_t sequence = 0; sequence < 20; sequence++)
+        assert_code(push_w(f, 0, sequence, 1, false), CODE_OK);
+    restart(f);
+    assert_true(core_find_job(f->rig.core, "job")->accumulators.bytes_used > 0);
+    for (uint64_t sequence = 0; sequence < 20; sequence++)
+        assert_code(push_w(f, 1, sequence, 1e-30f, false), CODE_OK);
+    rig_close(&f->rig, 0, "job", 0);
+    assert_float_equal(sum_w(pull_round(f, 0)), 20, 0);
+}
+
 static void pushes_and_rests_that_the_job_cannot_have_are_refused(void **state)
 {
     struct fixture *f = *state;
@@ -564,6 +583,7 @@ int main(void)
         TEST(the_end_of_a_job_outlasts_a_deleted_part),
         TEST(the_end_of_a_job_outlasts_a_push_that_was_arriving),
         TEST(keys_need_no_more_memory_after_a_restart),
+        TEST(a_restored_accumulator_counts_for_its_job_and_can_grow),
         TEST(pushes_and_rests_that_the_job_cannot_have_are_refused),
         TEST(a_push_to_a_node_that_does_not_exist_is_refused),
         TEST(sums_of_another_job_are_refused),
