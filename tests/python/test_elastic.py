@@ -87,6 +87,20 @@ def _backward(model, opt):
         yield j
 
 
+def test_a_step_that_somebody_closes_has_the_mean_of_what_was_there(address, name, client, caplog):
+    """As by `gradfold close`."""
+    model, alone = linear(), linear()
+    with wrap(address, name, model, micro_batches=3) as opt:
+        computed = _backward(model, opt)
+        first, _ = next(computed), next(computed)
+        wait_until(lambda: client.describe(name).rounds[-1].final_workers, "the first gradient")
+        client.close_round(client.describe(name), 0)
+        list(computed)
+        loss_of(alone, 0, first).backward()
+        assert torch.equal(model.weight.grad, alone.weight.grad)
+    assert "only 1 of 3 micro-batches" in caplog.text
+
+
 def test_a_gradient_of_an_earlier_step_is_not_used_again(address, name):
     model = linear()
     unused = torch.nn.Parameter(torch.ones(1))

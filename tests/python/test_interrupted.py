@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch")
 
 from conftest import die_with_the_tests  # noqa: E402
 from loops import KINDS, build, data, draw, run_workers, train, train_alone  # noqa: E402
-from server import Server  # noqa: E402
+from server import Server, wait_until  # noqa: E402
 
 import gradfold  # noqa: E402
 import gradfold.torch as gt  # noqa: E402
@@ -84,6 +84,35 @@ def test_batches_that_one_worker_drops_do_not_count(address, name, accumulate):
         inner.step()
     for a, b in zip(first.parameters(), alone.parameters()):
         assert torch.allclose(a, b, atol=1e-5)
+
+
+@pytest.mark.parametrize("world_size", [2, 3])
+def test_a_step_that_somebody_closes_is_repeated(address, name, client, world_size):
+    """As by `gradfold close`, when only worker 0 has pushed. The oracle is an undisturbed job."""
+    def close():
+        wait_until(lambda: client.describe(name).rounds[-1].final_workers, "the push of worker 0")
+        client.close_round(client.describe(name), 0)
+
+    def wrap(model, number, job):
+        return gt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, address,
+                                       rank=number, world_size=world_size, job=job)
+
+    def work(number, job):
+        model = build(layers)
+        if job == name and number > 0:  # this worker fails, and is started again
+            failed = wrap(model, number, job)
+            others.wait()
+            failed.close(complete=False)
+        with wrap(model, number, job) as opt:
+            for step in opt.steps(2):
+                opt.zero_grad()
+                model(data(step, number)).square().sum().backward()
+                opt.step()
+        return pack(model.state_dict()).tobytes()
+
+    others = threading.Barrier(world_size - 1, close)
+    assert run_workers(world_size, lambda number: work(number, name)) == \
+        run_workers(world_size, lambda number: work(number, f"{name}-alone"))
 
 
 def test_backward_passes_after_a_step_do_not_count(address, name):

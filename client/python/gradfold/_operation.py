@@ -87,7 +87,8 @@ class Operation(Generic[Result]):
 
         timeout: seconds after which TimeoutError is raised. The operation continues then.
         """
-        wait_any([self], timeout)
+        if not self.done:
+            wait_any([self], timeout)
         with self._guard.lock:
             self._collect()
         if self._failure is not None:

@@ -148,7 +148,6 @@ class Buffers:
         probably be pushed again."""
         return {node: np.empty(self._all[node].words, np.int32) for node in self._expected}
 
-    @torch.no_grad()
     def take_result(self, result: PullResult, pushed: int,
                     pull: Callable[[Iterable[int]], PullResult]) -> None:
         """Sets the buffers to those that were pushed, and all others to their old values.
@@ -171,11 +170,10 @@ class Buffers:
                      "create the gradfold optimizer")
         self._steps += 1
 
-    @torch.no_grad()
     def restore(self) -> None:
         """Sets all buffers to their values before the step."""
         for _, one in self._changed():
-            one.now.copy_(one.common)
+            one.now.detach().copy_(one.common)
         self._see()
 
     # -- As a part of the state of a training ------------------------------------------------------

@@ -29,6 +29,7 @@ _PART_MIN = 1 << 14  # the least number of elements that one step compares
 _EQUAL_STEPS = 4  # so many steps with equal gradients are no coincidence
 
 Piece = Tuple[str, int, int]  # the name of a parameter, and the range of its elements
+Table = List[List[int]]
 
 
 def _divide(parameters: Mapping[str, torch.Tensor]) -> List[List[Piece]]:
@@ -60,10 +61,19 @@ def write_row(place: Node, row: int, values: Sequence[int]) -> NDArray[Any]:
     return table
 
 
-def read_table(mean: NDArray[Any]) -> NDArray[Any]:
-    """The rows of all processes. In the mean, each row is multiplied by a factor that its first
-    column shows. Numbers below 2**32 are exact after rounding."""
-    return np.array(np.rint(mean[:, 1:] / mean[:, :1]), np.int64)
+def read_table(mean: NDArray[Any]) -> Table:
+    """The rows of all processes, but of those that a round was closed without. In the mean, each
+    row is multiplied by a factor that its first column shows. Numbers below 2**32 are exact after
+    rounding."""
+    return [[round(value / factor) for value in row] for factor, *row in mean.tolist() if factor]
+
+
+def _most_common(values: List[Any]) -> Tuple[Any, int]:
+    """The most common value and its count. Of equally common ones, the first."""
+    different = len(set(values))
+    if different in (1, len(values)):  # the usual cases, for which a Counter is too slow
+        return values[0], len(values) // different
+    return Counter(values).most_common(1)[0]
 
 
 class Checks:
@@ -110,11 +120,11 @@ class Checks:
         total = int(integers(gradient)[begin:end].sum())
         return zlib.crc32(repr(total).encode()) if total else 0
 
-    def compare(self, table: NDArray[Any], row: List[int], job: str) -> None:
+    def compare(self, table: Table, row: List[int], job: str) -> None:
         """Raises an error if this worker differs from most others. So all workers that go on have
         the same weights."""
-        alike = [tuple(other[:2]) for other in table.tolist()]
-        [(right, count)] = Counter(alike).most_common(1)
+        alike = [tuple(other[:2]) for other in table]
+        right, count = _most_common(alike)
         if right != tuple(row[:2]):
             raise RuntimeError(f"this process does not train like the others of job '{job}': "
                                f"{self._difference(right[0] == row[0])}")
@@ -122,7 +132,7 @@ class Checks:
             self._warned = True
             warn(f"a process of job '{job}' has other weights or options; it stops")
         self._is_new = False
-        self._compare_gradients(table[:, 2], job)
+        self._compare_gradients([other[2] for other in table], job)
 
     def _difference(self, same_settings: bool) -> str:
         buffers = self._training.buffers.names_set
@@ -152,13 +162,13 @@ class Checks:
                 "weights, as in Embedding(max_norm=…): make a codebook a buffer. With FSDP2, "
                 "clip_grad_norm_() needs equally many processes on all machines")
 
-    def _compare_gradients(self, hashes: NDArray[Any], job: str) -> None:
-        [(value, count)] = Counter(hashes.tolist()).most_common(1)
+    def _compare_gradients(self, hashes: List[int], job: str) -> None:
+        value, count = _most_common(hashes)
         if value == 0:
             return
         self._equal_steps = self._equal_steps + 1 if count > 1 else 0
         if self._equal_steps == _EQUAL_STEPS:
-            who = ", ".join(map(str, np.flatnonzero(hashes == value)))
+            who = ", ".join(str(i) for i, found in enumerate(hashes) if found == value)
             warn(f"the gradients of {self._who}s {who} of job '{job}' were equal in {_EQUAL_STEPS} "
                  f"steps: they seem to come from the same data. Each {self._who} should have its "
                  "own part of the data")

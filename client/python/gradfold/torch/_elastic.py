@@ -296,15 +296,20 @@ class ElasticOptimizer(WrappedOptimizer):
         finally:
             pull.cancel()
         table = read_table(result[self._check_node])
-        self._checks.compare(table, self._checks.row(), self._job)
-        self._buffers.take_result(result, table[0, -2], lambda nodes: self._ask(
+        if len(table) == self._micro_batches:
+            self._checks.compare(table, self._checks.row(), self._job)
+        else:
+            warn(f"somebody has closed step {self.round} of job '{self._job}', so it has only "
+                 f"{len(table)} of {self._micro_batches} micro-batches")
+        buffers, weight = sum(row[-2] for row in table), sum(row[-1] for row in table)
+        self._buffers.take_result(result, buffers, lambda nodes: self._ask(
             self._client.pull, self._part, self._job_round, nodes))
         means = self._bucket.targets()
         self._means = {node: mean.data_ptr() for node, mean in means.items()}
         for slot in self._model.slots:
             np.copyto(host_array(means[slot.node]), result[slot.node])
-            put_mean(slot.tensor, means[slot.node], result.weights[slot.node],
-                     int(table[:, -1].sum()), self._kept.get(slot.node))
+            put_mean(slot.tensor, means[slot.node], result.weights[slot.node], weight,
+                     self._kept.get(slot.node))
 
     def _compute_missing(self, missing: List[int]) -> Iterator[int]:
         """The order is random, so that several processes share the work."""

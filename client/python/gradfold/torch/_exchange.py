@@ -14,6 +14,7 @@ during the backward pass.
 
 import contextlib
 import math
+import operator
 import sys
 import time
 from typing import Any, Dict, List, Mapping, NamedTuple, Optional, Sequence, Set, Tuple
@@ -27,15 +28,16 @@ from .._arrays import Repeated, outline
 from .._client import AnyJob, Client
 from .._job import Node, Part
 from .._operation import Operation, PullResult
-from ._checks import read_table, table_node, write_row
+from ._checks import Table, read_table, table_node, write_row
 from ._model import Slot, dense, host_array, tensor_of
 from ._patience import completes
 from ._servers import CALL_SECONDS, draw
 from ._training import Training
 
 _CACHE_LINE = 64  # bytes
-_SMALL = 1 << 16  # bytes; all smaller gradients together stay in the cache
+_SMALL = 1 << 17  # bytes; all smaller gradients together stay in the cache
 _LARGE = (32 << 20) - (64 << 10)  # bytes; DEFAULT_MMAP_THRESHOLD_MAX in mallopt(3), and a bit less
+_VERSION = operator.attrgetter("_version")
 _DTYPES = {"i32": torch.int32, "f64": torch.float64}  # the dtypes of nodes that are no parameters
 
 
@@ -113,7 +115,7 @@ class Results(NamedTuple):
 
     weights: Dict[int, int]
     weight: int
-    table: NDArray[Any]
+    table: Table
 
 
 class Exchange:
@@ -139,13 +141,14 @@ class Exchange:
         # glibc gives free memory back to the system, and gets new one for the next gradient, until
         # the program has freed a block of this size. The system would need longer than the copies.
         torch.empty(_LARGE, dtype=torch.uint8)
-        self._large = {slot.node for slot in training.model.slots if slot.nbytes >= _SMALL}
         self.shares_memory = False
+        self.early: Set[int] = set()  # nodes whose gradients are copied or sent when they are made
         self._shared: Dict[int, torch.Tensor] = {}  # a place for each tensor of a push
         self._placed: Set[int] = set()  # nodes whose tensors of this round are in `_shared`
         self._pushed = Repeated()  # the arrays of the last push, which lie in `_shared`
         self._outlines = Repeated(enumerate(outline(node.shape, node.dtype) for node in self.nodes))
         self._version = 0  # _means_version() when the program got the means
+        self._view: Optional[PullResult] = None  # small means, which are kept until the next push
         self._is_written = False  # the program has written to the means of the last step
         self._is_read = False  # the server may still read `_shared`, as a push was cancelled
         self._sent: Dict[int, Operation[Any]] = {}
@@ -162,6 +165,8 @@ class Exchange:
         self._round = 0
         server = self._client.ping()
         self.shares_memory = server.shared_memory and self._all.nbytes <= server.max_body_bytes
+        self.early = {slot.node for slot in self._slots
+                      if not self.shares_memory or slot.nbytes >= _SMALL}
 
     @property
     def started(self) -> bool:
@@ -179,24 +184,22 @@ class Exchange:
             self._is_read = False
 
     def take(self, slot: Slot, kept: bool) -> None:
-        """Copies a gradient into shared memory, and lets `.grad` show it there. Small gradients are
-        copied later.
+        """Copies a gradient into shared memory, and lets `.grad` show it there.
 
         kept: `.grad` must stay where it is"""
-        if slot.node not in self._large:
-            return
         gradient: Any = slot.tensor.grad
-        self._share(slot.node, gradient.detach())
+        self._share({slot.node: gradient.detach()})
         place = self._shared[slot.node]
         if not kept and gradient.device == place.device and gradient.is_contiguous():
             slot.tensor.grad = place
 
-    def _share(self, node: int, tensor: torch.Tensor) -> None:
-        """Copies a tensor into shared memory."""
+    def _share(self, tensors: Mapping[int, torch.Tensor]) -> None:
+        """Copies tensors into shared memory."""
         if not self._placed and (not self._shared or self._all.is_stale):
             self._shared, self._pushed = self._all.targets(), Repeated()
-        self._shared[node].copy_(dense(tensor))
-        self._placed.add(node)
+        for node, tensor in tensors.items():
+            self._shared[node].copy_(dense(tensor))
+        self._placed.update(tensors)
 
     def send(self, bucket: int, tensors: Mapping[int, torch.Tensor], weight: int) -> None:
         """Starts to push the tensors of a bucket and to pull their means. The tensors must not
@@ -231,15 +234,13 @@ class Exchange:
         self._final = self._client.push_pull_async(
             self._part, self._round, self._rank, len(self.buckets), rest, into, final=True,
             scalars=scalars, weight=weight or 1, view=self.shares_memory, timeout=math.inf)
+        self._view = None  # the server hears of both at once, and is woken only once
 
     def _share_all(self, gradients: Mapping[int, torch.Tensor],
                    arrays: Mapping[int, NDArray[Any]]) -> Repeated:
         """Copies what is not in shared memory yet. Returns all copies."""
-        for node, gradient in gradients.items():
-            if node not in self._placed:
-                self._share(node, gradient)
-        for node, array in arrays.items():
-            self._share(node, torch.from_numpy(array))
+        self._share({node: gradients[node] for node in gradients.keys() - self._placed})
+        self._share({node: torch.from_numpy(array) for node, array in arrays.items()})
         nodes = [*gradients, *arrays]
         if nodes != list(self._pushed):
             self._pushed = Repeated((node, host_array(self._shared[node])) for node in nodes)
@@ -255,21 +256,25 @@ class Exchange:
 
     def results(self) -> Optional[Results]:
         """Takes over the buffers of worker 0. Returns None if the server has refused a gradient of
-        another worker."""
+        another worker, or if somebody has closed the round without a worker."""
         pulled = [operation.wait()[1] for operation in self._operations()]
         last = pulled[-1]
         table = read_table(last[self._check_node])
-        gradients, buffers, weight = table.T[-3:]
-        weights = {node: weight for means in pulled for node, weight in means.weights.items()
-                   if node in self.bucket_of}
-        if gradients.sum() != sum(means.contributions[node] for means in pulled
-                                  for node in means.weights if node in self.bucket_of):
+        if len(table) < self._world_size:
+            return None
+        *_, gradients, buffers, weight = zip(*table)
+        weights: Dict[Any, int] = {}
+        counts: Dict[Any, int] = {}
+        for means in pulled:
+            weights.update(means.weights)
+            counts.update(means.contributions)
+        if sum(gradients) != sum(map(counts.__getitem__, self.bucket_of)):
             return None
         if self.shares_memory:
             self._show_means(last)
         self._buffers.take_result(last, buffers[0], lambda nodes: self._client.pull(
             self._part, self._round, nodes))
-        return Results(weights, int(weight.sum()), table)
+        return Results(weights, sum(weight), table)
 
     def _show_means(self, pulled: PullResult) -> None:
         self.means = {slot.node: tensor_of(pulled.arrays[slot.node], slot.tensor.dtype)
@@ -279,10 +284,11 @@ class Exchange:
             self._shared, self._pushed = {}, Repeated()  # the program may keep these tensors
             self._placed.clear()
         self._version = self._means_version()
+        self._view = None if self.early else pulled
 
     def _means_version(self) -> int:
         """Changes with each ordinary write to a mean."""
-        return sum(mean._version for mean in self.means.values())
+        return sum(map(_VERSION, self.means.values()))
 
     def progress(self) -> Tuple[int, int]:
         """Changes while other workers send something."""

@@ -183,13 +183,16 @@ class Model:
         self._known = {id(parameter) for parameter in self.module.parameters()}
         self._contents: List[Any] = [contents for part in self.module.modules()
                                      for contents in (part._parameters, part._modules)]
-        self._parts = [part for contents in self._contents for part in contents.values()]
-        self._ids = [id(part) for part in self._parts]
+        self._parts = self._parts_now()
+        self._ids = list(map(id, self._parts))
         self.buffers = [part._buffers for part in self.module.modules()]
+
+    def _parts_now(self) -> List[Any]:
+        return [part for contents in self._contents for part in contents.values()]
 
     def _follow_parts(self) -> None:
         """Follows frozen parameters that the program has replaced. Refuses that for others."""
-        if self._ids == [id(part) for contents in self._contents for part in contents.values()]:
+        if self._ids == list(map(id, self._parts_now())):
             return
         self._note_parts()
         self.attributes.find()
@@ -209,8 +212,8 @@ class Model:
         self.group.reshard()
         self._follow_parts()
         found = next((name for name, p in self.frozen.items() if p.requires_grad), None)
-        if found is None and all(id(p) in self._known for group in self._optimizer.param_groups
-                                 for p in group["params"]):
+        if found is None and all(self._known.issuperset(map(id, group["params"]))
+                                 for group in self._optimizer.param_groups):
             return
         raise RuntimeError(
             f"parameter {found or 'without a name in the model'} is trained now, but it was frozen "
@@ -255,14 +258,13 @@ def put_mean(parameter: torch.Tensor, mean: torch.Tensor, weight: int, expected:
         return
     if weight != expected:
         mean.mul_(weight / expected)
-    grad = parameter.grad if kept is None else kept
     if is_sharded(parameter):
         parameter.grad = shard_like(mean.clone(), parameter)
-    elif grad is not None and (grad is kept or grad.device != mean.device or
-                               not grad.is_contiguous()):
-        grad.copy_(mean)
-        parameter.grad = grad
-    elif parameter.is_contiguous():
-        parameter.grad = mean.to(parameter.device)
+    elif kept is not None:
+        parameter.grad = kept.copy_(mean)
+    elif parameter.device == mean.device and parameter.is_contiguous():
+        parameter.grad = mean
+    elif parameter.grad is not None and parameter.grad.stride() == parameter.stride():
+        parameter.grad.copy_(mean)
     else:  # fused optimizers need the strides of the parameter
         parameter.grad = torch.empty_like(parameter).copy_(mean)

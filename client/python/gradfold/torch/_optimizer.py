@@ -208,15 +208,16 @@ class DistributedOptimizer(WrappedOptimizer):
         if self._pass is None or self._pass() is None:
             self._begin_pass(slot)
         # DDP and FSDP2 change the gradients at the end of the pass.
-        bucket = None if self.group.wraps else self._exchange.bucket_of[slot.node]
-        if self._averaged or bucket is not None and self._exchange.is_sent(bucket):
+        if not self._averaged and (self.group.wraps or slot.node not in self._exchange.early):
+            return
+        if self._averaged or self._exchange.is_sent(bucket := self._exchange.bucket_of[slot.node]):
             raise RuntimeError(
                 f"backward() changed the gradient of {slot.name} after it was sent. If N backward "
                 "passes with the same weights add up to one gradient, use accumulate=N. If the "
                 "weights change between them, as in SAM and FGM, call zero_grad() of this "
                 "optimizer between them, and add the gradients yourself, if necessary. Checkpoints "
                 "of activations need use_reentrant=False")
-        if bucket is None or not self._is_last_pass:
+        if not self._is_last_pass:
             return
         if self._exchange.shares_memory:
             self._exchange.take(slot, kept=slot.node in self._kept)
@@ -231,8 +232,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if self._pass is not None:
             self._drop_gradients()
         if self._passes == 0 and not self._averaged:
-            self._kept = {slot.node: slot.tensor.grad for slot in self._model.slots
-                          if slot.tensor.grad is not None}
+            self._kept = self._gradients()
             if len(self._kept) == 1 < len(self._model.slots):
                 self._kept.pop(first.node, None)  # this pass has made it
         self._is_local = not self.group.averages
@@ -260,7 +260,8 @@ class DistributedOptimizer(WrappedOptimizer):
             self.synchronize()
 
     def _gradients(self) -> Dict[int, torch.Tensor]:
-        return {s.node: s.tensor.grad for s in self._model.slots if s.tensor.grad is not None}
+        return {slot.node: grad for slot in self._model.slots
+                if (grad := slot.tensor.grad) is not None}
 
     @torch.no_grad()
     def synchronize(self) -> None:
@@ -348,7 +349,8 @@ class DistributedOptimizer(WrappedOptimizer):
             self._warned = True
             warn("step() has to exchange the gradients, because backward() did not. If the program "
                  "clips or logs gradients before step(), it must call synchronize() before that")
-        self.synchronize()
+        if not self._averaged:
+            self.synchronize()
         if not self._has_state:
             self._seeds.begin(self.round, self._dropped, common=self._training.seed)
             update()

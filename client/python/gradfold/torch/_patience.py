@@ -1,6 +1,5 @@
 """How long a process waits for others, and what it says meanwhile."""
 
-import contextlib
 import time
 from typing import Any
 
@@ -13,9 +12,10 @@ POLL = 0.02  # seconds between two questions to the server
 
 def completes(operation: Operation[Any], seconds: float) -> bool:
     """Returns True as soon as the operation is complete or has failed, or False after `seconds`."""
-    with contextlib.suppress(TimeoutError):
-        wait_any([operation], seconds)
-    return operation.done
+    try:
+        return wait_any([operation], seconds) is operation
+    except TimeoutError:
+        return False
 
 
 class Patience:

@@ -167,7 +167,6 @@ class Training:
             self._begin.is_exact()
         self.is_exact()
 
-    @torch.no_grad()
     def after_step(self, loaded: bool = False) -> None:
         """Called after a step of the optimizer.
 
@@ -176,7 +175,7 @@ class Training:
         self.stepped = next(_moments)
         if self._begun:
             for tensor, weight in zip(self._trained, self._weights if loaded else ()):
-                tensor.copy_(weight)
+                tensor.detach().copy_(weight.detach())
             self._keep_weights()
 
     def _keep_weights(self) -> None:
