@@ -91,7 +91,7 @@ static inline uint64_t least_of(uint64_t a, uint64_t b)
 
 static inline bool scope_has(const struct scope *scope, const struct job *job)
 {
-    return strncmp(job->name, scope->job, scope->n) == 0;
+    return scope->n == 0 || strncmp(job->name, scope->job, scope->n) == 0;
 }
 
 /* The memory for tensors that the job keeps and does not use now: see shares.h. */
