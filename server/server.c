@@ -227,6 +227,7 @@ static enum code start_admin(struct server *s, struct error *error)
         .credentials = s->handshakes.credentials,
         .gate = s->handshakes.gate,
         .local_needs_token = s->handshakes.local_needs_token,
+        .key = s->options->admin_key[0] ? s->options->admin_key : NULL,
         .version = GRADFOLD_VERSION,
         .kernels = s->kernels,
     };

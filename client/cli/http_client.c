@@ -151,6 +151,13 @@ struct http_answer {
     char curl_error[CURL_ERROR_SIZE];
 };
 
+/* Collects the body. Another result than n ends the request with CURLE_WRITE_ERROR. */
+static size_t http_collect(char *bytes, size_t one, size_t n, void *body)
+{
+    const long bytes_max = 256L << 20;
+    return ftell(body) > bytes_max ? 0 : fwrite(bytes, one, n, body);
+}
+
 /* Returns NULL without memory. */
 static char *http_url(const struct http_client *http, const char *path)
 {
@@ -175,6 +182,7 @@ static void http_ask(struct http_client *http, const char *path, struct http_ans
         curl_easy_setopt(http->curl, CURLOPT_HTTPAUTH,
                          may_send_token ? CURLAUTH_BEARER : CURLAUTH_NONE);
         curl_easy_setopt(http->curl, CURLOPT_URL, url);
+        curl_easy_setopt(http->curl, CURLOPT_WRITEFUNCTION, http_collect);
         curl_easy_setopt(http->curl, CURLOPT_WRITEDATA, body);
         curl_easy_setopt(http->curl, CURLOPT_ERRORBUFFER, answer->curl_error);
         answer->result = curl_easy_perform(http->curl);
@@ -212,6 +220,8 @@ static bool explain_no_answer(const struct http_client *http, const struct http_
     const char *advice = NULL;
     if (distrust != NULL)
         advice = distrust->message;
+    else if (answer->result == CURLE_WRITE_ERROR)
+        advice = "the answer is too long";
     else if (strstr(said, "wrong version number") != NULL)
         advice = "it " TLS_IS_MISSING;
     else if (strstr(said, "SSL_ERROR_SYSCALL") != NULL) /* during the handshake */

@@ -13,6 +13,7 @@
 #include <string.h>
 
 #include "base/command_line.h"
+#include "base/utf8.h"
 
 #define JSON_SPACE " \t\r\n"
 
@@ -146,6 +147,7 @@ static bool spec_wrong(const struct spec_text *text, const struct json_place *pl
     vsnprintf(why, sizeof why, format, args);
     va_end(args);
     place_path(place, path, sizeof path);
+    utf8_clean(path); /* a file must not control the terminal */
     const char *end = find_place(place, text->text, &value);
     for (const char *at = text->text; at < end; at++) {
         column += ((unsigned char)*at & 0xc0) != 0x80; /* counts characters, not bytes */
@@ -286,10 +288,12 @@ static enum exit_status read_spec(const struct spec_text *text, json_t *job, con
         spec_wrong(text, NULL, "the field \"name\" is missing; add it or use --name");
         return STATUS_FILE;
     }
-    if (snprintf(file->name, sizeof file->name, "%s", name) >= (int)sizeof file->name)
+    const int name_bytes = snprintf(file->name, sizeof file->name, "%s", name);
+    utf8_clean(file->name);
+    if (name_bytes >= (int)sizeof file->name)
         return print_failure(given_name == NULL ? STATUS_FILE : STATUS_USAGE,
                              "cannot create job '%.20s...': a name has at most 255 characters",
-                             name);
+                             file->name);
     file->world_size = (uint32_t)member_integer(job, "world_size");
     file->nodes = json_array_size(nodes);
     file->spec = gf_spec_new(name, file->world_size);
@@ -314,10 +318,11 @@ static enum exit_status parse_spec(const struct spec_text *text, size_t n, const
         return print_failure(STATUS_FILE, "%s: not valid JSON: the file has a NUL byte",
                              text->path);
     json_auto_t *job = json_loadb(text->text, n, JSON_REJECT_DUPLICATES, &error);
-    if (job == NULL)
-        return print_failure(STATUS_FILE, "%s:%d:%d: not valid JSON: %s", text->path, error.line,
-                             error.column, error.text);
-    return read_spec(text, job, name, file);
+    if (job != NULL)
+        return read_spec(text, job, name, file);
+    utf8_clean(error.text); /* the reason quotes the file */
+    return print_failure(STATUS_FILE, "%s:%d:%d: not valid JSON: %s", text->path, error.line,
+                         error.column, error.text);
 }
 
 enum exit_status spec_file_read(const char *path, const char *name, struct spec_file *file)

@@ -114,7 +114,8 @@ static enum code parse_rule(struct token *token, const struct token_rule *rule, 
     memcpy(text, rule->text, rule->n);
     text[rule->n] = '\0';
     const char *value = strchr(text, '=');
-    if (value == NULL || value == text) /* it may be the key, which no message may show */
+    /* The part may be the key or have control characters, which no message may show. */
+    if (value == NULL || value == text || text + strspn(text, characters) != value)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the token has a part that is no rule: expected one such as role=worker");
     if (strspn(value + 1, characters) != strlen(value + 1))

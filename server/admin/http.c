@@ -12,6 +12,7 @@
  *   A client sends no HTTP     libmicrohttpd answers 4xx and closes the connection. */
 #include "admin/http.h"
 
+#include <openssl/crypto.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -61,6 +62,15 @@ static void http_on_connection(void *context, struct MHD_Connection *connection,
     }
 }
 
+/* Returns the path behind "/KEY", or "" if it does not begin so. key NULL: the whole path. */
+static const char *http_skip_key(const char *url, const char *key)
+{
+    if (key == NULL)
+        return url;
+    const size_t n = strlen(key);
+    return strlen(url) > n && CRYPTO_memcmp(url + 1, key, n) == 0 ? url + 1 + n : "";
+}
+
 /* libmicrohttpd calls this function after the headers of a request, for each part of its body, and
  * at its end. An answer before the end closes the connection: only refusals are sent so early. */
 static enum MHD_Result http_on_request(void *context, struct MHD_Connection *connection,
@@ -70,6 +80,7 @@ static enum MHD_Result http_on_request(void *context, struct MHD_Connection *con
     struct admin *admin = context;
     (void)version;
     (void)upload;
+    url = http_skip_key(url, admin->config.key);
     if (*request != NULL)
         return *upload_size > 0 ? MHD_NO : route_request(admin, connection, method, url);
     *request = admin; /* not NULL, so that http_on_answered() counts the request */

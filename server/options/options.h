@@ -17,9 +17,10 @@ enum {
 
 struct server_options {
     struct ip_address listen[OPTIONS_LISTEN_MAX];
-    unsigned n_listen; /* at least 1 */
+    unsigned n_listen; /* 0: workers can use only the Unix socket */
     bool has_admin;
     struct ip_address admin;
+    char admin_key[64 + 1];                /* the secret start of all HTTP paths; "": none */
     char unix_path[OPTIONS_UNIX_PATH_MAX]; /* "": no Unix socket */
     bool unix_is_default;                  /* no --unix: main() makes a folder for the socket */
     unsigned unix_mode;                    /* file mode of the Unix socket */

@@ -97,6 +97,14 @@ class Create(Case):
         self.assertEqual(self.json("create", "-", stdin=text)["created"], False)
         self.assertEqual(self.json("create", "-n", "second", "-", stdin=text)["created"], True)
 
+    def test_a_spec_cannot_control_the_terminal(self):
+        for text, status in ((json.dumps({"\x1b[2J": 1}), FILE), ("\x1b[2J", FILE),
+                             (json.dumps({**SPEC, "name": "\x1b[2J"}), FAILED),
+                             (json.dumps({**SPEC, "name": "\x1b[2J" * 100}), FILE)):
+            said = self.error("create", "-", stdin=text, status=status)
+            self.assertIn("?", said)
+            self.assertNotIn("\x1b", said)
+
     def test_wrong_specs_are_pointed_at(self):
         for text, expected in WRONG:
             before = text.partition("@")[0]

@@ -37,6 +37,11 @@ class Tokens(Case):
         self.assertEqual(self.id_of(token + "\n"), self.id_of(token))
         self.run_tool("jobs", GRADFOLD_TOKEN=token + "\n")
 
+    def test_the_name_of_a_rule_cannot_have_control_characters(self):
+        token = self.new().replace(",key=", ",\x1b[2J=1,key=")
+        said = self.error("token", "show", status=USAGE, GRADFOLD_TOKEN=token)
+        self.assertIn("a part that is no rule", said)
+
     def test_a_new_token_is_for_one_training(self):
         line = self.output("token", "new", "--identity", self.server.identity, "--job", "digits-1")
         token = re.fullmatch(r"export GRADFOLD_TOKEN=(gf1,\S+,job=digits-1,role=\S+)\n", line)[1]

@@ -1,5 +1,6 @@
 """gradfold with programs that pretend to be a server."""
 
+import contextlib
 import http.server
 import json
 import os
@@ -67,6 +68,17 @@ class Admin(http.server.BaseHTTPRequestHandler):
         pass
 
 
+class Talker(Admin):
+    """Answers with 300 MiB."""
+
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+        with contextlib.suppress(ConnectionError):
+            for _ in range(300):
+                self.wfile.write(b" " * (1 << 20))
+
+
 class WrongServers(Case):
     def serve(self, handler):
         """Returns the address of a program with this handler."""
@@ -97,6 +109,10 @@ class WrongServers(Case):
             command, cwd=self.folder, env=environment, text=True).split(), "the names of jobs")
         self.assertFalse(os.path.exists(self.path("ran")))
         self.assertEqual(offered, ["job"])
+
+    def test_an_http_answer_has_a_limit(self):
+        said = self.error("status", "-a", self.serve(Talker), "--timeout", "10m")
+        self.assertIn("the answer is too long", said)
 
     def test_a_long_answer_takes_little_memory(self):
         process = subprocess.Popen([binary(), "describe", "job", "-s", self.serve(Worker)],

@@ -4,6 +4,7 @@
 import collections
 import glob
 import os
+import pwd
 import re
 import socket
 import ssl
@@ -460,6 +461,16 @@ class Certificates(unittest.TestCase):
                 check=False)
             self.assertEqual(result.returncode, 1)
             self.assertIn(reason, result.stderr.decode())
+
+    @unittest.skipUnless(os.geteuid() == 0, "only root can give a folder to any group")
+    def test_the_primary_group_of_another_user_may_not_write_the_secrets(self):
+        server = SecureServer()
+        os.chown(server.folder.name, -1, pwd.getpwnam("nobody").pw_gid)
+        os.chmod(server.folder.name, 0o770)
+        result = subprocess.run(
+            [*server.command, "--identity", server.folder.name, "--idle-exit", "100ms"],
+            stderr=subprocess.PIPE, timeout=60, check=False)
+        self.assertIn("other users can write to it", result.stderr.decode())
 
 
 class Attacks(unittest.TestCase):

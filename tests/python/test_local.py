@@ -5,6 +5,8 @@ import re
 import signal
 import socket
 import struct
+import urllib.error
+import urllib.request
 
 import pytest
 from conftest import die_with_the_tests
@@ -49,6 +51,63 @@ def test_a_slow_server_of_the_training_gets_no_second_one(tmp_path, monkeypatch)
         with server.paused():
             assert local.choose_server(None, "job", 1) == address and len(started) == 1
     assert local.choose_server(None, "job", 1) == address and len(started) == 2
+
+
+@pytest.fixture(name="local")
+def local_without_a_default_server(tmp_path, monkeypatch):
+    local = pytest.importorskip("gradfold.torch._local")
+    monkeypatch.setattr(local, "DEFAULT_ADDRESS", "127.0.0.1:1")
+    monkeypatch.setattr(local, "_private_folder", lambda: str(tmp_path))
+    monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"])
+    return local
+
+
+def test_other_users_reach_only_a_page_that_needs_its_key(local, monkeypatch):
+    said = []
+    monkeypatch.setattr(local, "warn", said.append)
+    path = local.choose_server(None, "job", 1)[len("unix:"):]
+    server = server_process(path)
+    try:
+        with open(f"{path}.ports", encoding="utf-8") as file:
+            assert [line.split()[0] for line in file] == ["admin", "unix"]
+        [(site, key)] = re.findall(r"(http://[\d.:]+)/([0-9a-f]{32})/$", said[0])
+        with open(f"/proc/{server}/cmdline", encoding="utf-8") as file:
+            assert key not in file.read()
+        for page in ("/", "/page.js", "/v1/jobs", "/metrics"):
+            urllib.request.urlopen(f"{site}/{key}{page}").close()
+            for wrong in ("", f"/{key[:-1]}", f"/{key[:-1]}x", f"/{key}0"):
+                with pytest.raises(urllib.error.HTTPError, match="404") as refusal:
+                    urllib.request.urlopen(f"{site}{wrong}{page}")
+                refusal.value.close()
+    finally:
+        os.kill(server, signal.SIGTERM)
+        wait_until(lambda: not os.path.exists(path), "the end of the server")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make sockets of other users")
+@pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "::", "::ffff:127.0.0.1"])
+@pytest.mark.parametrize("user, is_used", [(0, True), (999, True), (1000, False), (65534, False)])
+def test_the_default_server_of_another_person_is_not_used(local, monkeypatch, host, user, is_used):
+    if ":" in host and not socket.has_dualstack_ipv6():
+        pytest.skip("this machine has no IPv6")
+    said = []
+    monkeypatch.setattr(local, "warn", said.append)
+    monkeypatch.setattr(local, "_answers", lambda _: True)
+    monkeypatch.setattr(local, "_start", lambda *_: None)
+    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET,
+                              dualstack_ipv6=":" in host) as other:
+        os.fchown(other.fileno(), user, -1)
+        address = f"127.0.0.1:{other.getsockname()[1]}"
+        monkeypatch.setattr(local, "DEFAULT_ADDRESS", address)
+        assert (local.choose_server(None, "job", 1) is None) == is_used
+        assert said == ([] if is_used else [f"cannot use {address}: it belongs to user {user}"])
+        assert local.choose_server(address, "job", 1) == address
+        monkeypatch.setenv("GRADFOLD_WORLD_SIZE", "2")  # these workers cannot start a server
+        if is_used:
+            assert local.choose_server(None, "job", 2) is None
+        else:
+            with pytest.raises(PermissionError, match="Set GRADFOLD_SERVER"):
+                local.choose_server(None, "job", 2)
 
 
 @pytest.mark.training

@@ -212,6 +212,17 @@ def test_a_new_process_gets_the_attributes_that_the_program_has_changed():
     assert third.temperature == 0.9
 
 
+@pytest.mark.parametrize("name", [".forward", ".layer", "layer.bias", "._forward_hooks",
+                                  ".__dict__", "layer._private"])
+def test_another_process_cannot_set_what_is_no_data_of_the_program(name):
+    model = Masked(0)
+    opt = torch.optim.SGD(model.parameters(), lr=0.1)
+    training = Training(Model(Group(model), opt), opt, [])
+    state, before = unpack(pack(training.state())), [dict(vars(part)) for part in model.modules()]
+    training.load({**state, "attributes": {name: None}})
+    assert [vars(part) for part in model.modules()] == before and model.layer.bias is not None
+
+
 def shuffled(order):
     """A model with a fixed permutation and a mask, as in normalizing flows and sparse training."""
     model = torch.nn.Linear(3, 3)

@@ -2,8 +2,11 @@
 """The state that processes send to each other, and checkpoints."""
 
 import collections
+import json
 import math
 import os
+import sys
+import types
 
 import numpy as np
 import pytest
@@ -76,6 +79,25 @@ def training():
     model(torch.ones(1, 3)).sum().backward()
     opt.step()
     return model, opt
+
+
+def forged(description):
+    text = json.dumps(description).encode()
+    return len(text).to_bytes(8, "little") + text + bytes(100)
+
+
+def test_a_state_cannot_make_a_package_import_more(monkeypatch):
+    asked, package = [], types.ModuleType("on_demand")
+    package.__getattr__ = asked.append
+    monkeypatch.setitem(sys.modules, "on_demand", package)
+    with pytest.raises(TypeError, match="import on_demand before"):
+        unpack(forged({"composed": ["on_demand", "more", [], [], None, []]}))
+    assert "more" not in asked
+
+
+def test_the_tensors_of_a_state_cannot_be_larger_than_its_bytes():
+    with pytest.raises(ValueError, match="negative size"):
+        unpack(forged([{"tensor": ["torch.uint8", [-1], [0]]}] * 10))
 
 
 def test_a_checkpoint_file_never_runs_code(tmp_path):

@@ -9,6 +9,7 @@ unless it is a float.
 """
 
 import collections
+import inspect
 import itertools
 import marshal
 import math
@@ -105,13 +106,24 @@ def _replace(old: Any, new: Any, device: torch.device) -> Any:
     return old
 
 
+def _is_private(part: torch.nn.Module, key: str) -> bool:
+    """True if the attribute belongs to PyTorch, not to the program."""
+    return key in _INTERNAL or key.startswith("_") and type(part).__module__.startswith("torch.")
+
+
+def _may_load(part: torch.nn.Module, key: str) -> bool:
+    """Another process may set only data of the program: no method, property, module or weight."""
+    old = inspect.getattr_static(part, key, None)
+    return key in part._non_persistent_buffers_set or not (
+        _is_private(part, key) or key in part._modules or key in part._parameters or
+        inspect.isfunction(old) or inspect.isdatadescriptor(old))
+
+
 def _places_of(name: str, part: torch.nn.Module) -> List[Place]:
     """The attributes that belong to the program, and the buffers that are not saved."""
-    kind = type(part).__module__
-    if kind.startswith("torch.nn.parallel"):
+    if type(part).__module__.startswith("torch.nn.parallel"):
         return []
-    own = [key for key in vars(part)
-           if key not in _INTERNAL and not (key[0] == "_" and kind.startswith("torch."))]
+    own = [key for key in vars(part) if not _is_private(part, key)]
     return [*((vars(part), key, name) for key in own),
             *((part._buffers, key, name) for key in part._non_persistent_buffers_set)]
 
@@ -220,7 +232,7 @@ class Attributes:
         device = next(self._module.parameters()).device
         for name, value in found.items():
             part, _, key = name.rpartition(".")
-            if part in parts:
+            if part in parts and _may_load(parts[part], key):
                 if isinstance(value, np.ndarray):
                     value = _replace(vars(parts[part]).get(key), unpack(value), device)
                 setattr(parts[part], key, value)

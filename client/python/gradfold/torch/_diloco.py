@@ -13,6 +13,7 @@ from ._fragment import WIRE, Fragment, LocalWeights, Options
 from ._group import Group, everywhere, has_peers
 from ._joined import OneOrMore, as_one, replace_step
 from ._launcher import job_name
+from ._local import check_default
 from ._model import Model, Slot, claim
 from ._positions import Positions
 from ._scalars import Scalars
@@ -118,7 +119,8 @@ class DiLoCo:
         self._parts = [LocalWeights(self.group, slots, self._positions)
                        for slots in _divide(self._model.slots, fragments)]
         self._fragments: List[Fragment] = []  # empty, except in the leader of the group
-        self._lead(lambda: self._connect(Servers(address, self._name, timeout, connect), options))
+        self._lead(lambda: self._connect(
+            Servers(check_default(address), self._name, timeout, connect), options))
 
     def _lead(self, work: Callable[[], None]) -> None:
         """Lets the leader of the group do some work, and tell all how far the training is."""

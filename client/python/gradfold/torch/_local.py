@@ -1,8 +1,10 @@
 """Starts a server for a training that has none, if all its workers are on this machine.
 
-1. A worker without an address uses the server that answers at the default address.
+1. A worker without an address uses the server that answers at the default address, unless it
+   belongs to another person: that server could read the training, and send other weights.
 2. If there is none, the first worker starts one. It listens on a Unix socket that is named after
    the training, in a folder of the user's own. So the other workers find it, also after a restart.
+   Other users can reach only its web page, which changes nothing and needs a random key.
 3. The server has a session of its own, because torchrun kills the process groups of its workers. It
    ends when no worker has been connected for a minute.
 """
@@ -13,12 +15,13 @@ import hashlib
 import os
 import shutil
 import subprocess
+import sys
 import sysconfig
 import tempfile
 import time
 from pathlib import Path
-from socket import AF_UNIX, socket as Socket
-from typing import Iterator, Optional
+from socket import AF_UNIX, inet_aton, socket as Socket
+from typing import Iterator, Optional, Set
 
 from .. import errors
 from .._client import DEFAULT_ADDRESS, Client
@@ -27,6 +30,7 @@ from ._launcher import is_on_one_machine, is_spread, run_name
 
 _CONNECT_SECONDS = 0.2
 _START_SECONDS = 30.0
+_FIRST_PERSON = 1000  # users with lower numbers are root and system accounts
 
 
 def choose_server(address: Optional[str], job: str, world_size: int) -> Optional[str]:
@@ -36,22 +40,48 @@ def choose_server(address: Optional[str], job: str, world_size: int) -> Optional
     if is_spread():
         raise ValueError("cannot determine the server: this program runs on several machines. Set "
                          "GRADFOLD_SERVER to the same address on all of them")
-    if not is_on_one_machine(world_size):
-        return None
     folders = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
     program = shutil.which("gradfoldd", path=os.pathsep.join(folders))
-    if program is None:
-        return None
+    if program is None or not is_on_one_machine(world_size):
+        return check_default(None)
     folder = _private_folder()
     name = hashlib.sha256((run_name(world_size) or job).encode()).hexdigest()[:16]
     socket = os.path.join(folder, name)
     with _lock(folder):
         if _listens(socket):
             return f"unix:{socket}"
-        if _answers(DEFAULT_ADDRESS):
+        owners = _owners(DEFAULT_ADDRESS)
+        if stranger := _stranger(owners):
+            warn(stranger)
+        elif owners and _answers(DEFAULT_ADDRESS):
             return None
         _start(program, folder, socket)
     return f"unix:{socket}"
+
+
+def check_default(address: Optional[str]) -> Optional[str]:
+    """Returns the address. Raises PermissionError if it means the default server, and that server
+    belongs to another person."""
+    if address is None and not os.environ.get("GRADFOLD_SERVER"):
+        if stranger := _stranger(_owners(DEFAULT_ADDRESS)):
+            raise PermissionError(f"{stranger}. Set GRADFOLD_SERVER to a server that you trust")
+    return address
+
+
+def _owners(address: str) -> Set[int]:
+    """Returns the users whose sockets may accept connections to this IPv4 address and port."""
+    host, port = address.split(":")
+    number = f"{int.from_bytes(inet_aton(host), sys.byteorder):08X}"
+    rows = [line.split() for table in map(Path, ("/proc/net/tcp", "/proc/net/tcp6"))
+            if os.access(table, os.R_OK) for line in table.read_text("ascii").splitlines()]
+    ends = tuple(f"{last}:{int(port):04X}" for last in (number, "0" * 8))  # also of IPv6 addresses
+    return {int(row[7]) for row in rows if row[1].endswith(ends) and row[3] == "0A"}  # 0A: listens
+
+
+def _stranger(owners: Set[int]) -> str:
+    """Says why the default address is not used if it has these owners, or returns ""."""
+    others = [user for user in owners if user >= _FIRST_PERSON and user != os.geteuid()]
+    return f"cannot use {DEFAULT_ADDRESS}: it belongs to user {others[0]}" if others else ""
 
 
 def _private_folder() -> str:
@@ -95,11 +125,13 @@ def _answers(address: str) -> bool:
 def _start(program: str, folder: str, socket: str) -> None:
     ports, log = f"{socket}.ports", os.path.join(folder, "log")
     Path(ports).unlink(missing_ok=True)  # a server that was killed has left this file
+    key = os.urandom(16).hex()
     with open(log, "ab") as file:
         before = file.tell()
         server = subprocess.Popen(
-            [program, "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--unix", socket,
+            [program, "--listen", "off", "--admin", "127.0.0.1:0", "--unix", socket,
              "--port-file", ports, "--idle-exit", "1m", "--log-level", "warn"],
+            env={**os.environ, "GRADFOLDD_ADMIN_KEY": key},  # all users can read a command line
             stdin=subprocess.DEVNULL, stdout=file, stderr=file, cwd="/", start_new_session=True)
     end = time.monotonic() + _START_SECONDS
     while not os.path.exists(ports):
@@ -110,5 +142,5 @@ def _start(program: str, folder: str, socket: str) -> None:
     server.returncode = 0  # else Popen would warn that the server outlives this process
     [page] = [line.split()[1] for line in Path(ports).read_text("utf-8").splitlines()
               if line.startswith("admin")]
-    warn("this training has a server of its own, for workers on this machine. Watch the training "
-         f"at http://{page}")
+    warn("this training has a server of its own, for your workers on this machine. Watch the "
+         f"training at http://{page}/{key}/")

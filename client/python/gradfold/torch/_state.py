@@ -218,6 +218,8 @@ class _Reader:
 
     def _tensor(self, content: List[Any]) -> torch.Tensor:
         name, shape, order = content
+        if any(size < 0 for size in shape):  # NumPy would copy all remaining bytes
+            raise ValueError("cannot load a tensor with a negative size")
         dtype, stored = _DTYPES[name], [shape[i] for i in order]
         size = math.prod(shape) * torch.empty(0, dtype=dtype, device="cpu").element_size()
         memory = np.frombuffer(self._data, np.uint8, size, self._at).copy()
@@ -229,9 +231,10 @@ class _Reader:
         return self._tensors[-1]
 
     def _composed(self, content: List[Any]) -> Any:
-        """Only classes of modules that this program has imported itself are used."""
+        """Only classes of modules that this program has imported itself are used. getattr() could
+        import more: some packages load their modules on demand."""
         module, name, shape, stride, more, inner = content
-        kind = getattr(sys.modules.get(module), name, None)
+        kind = getattr(sys.modules.get(module), "__dict__", {}).get(name)
         if not (isinstance(kind, type) and issubclass(kind, torch.Tensor)):
             raise TypeError(f"cannot load a tensor of the type {module}.{name}: import {module} "
                             "before")
