@@ -109,16 +109,31 @@ static uint64_t size_of_class(unsigned index)
 }
 
 /* Frees the largest blocks first. */
-void pool_trim(struct pool *pool, uint64_t kept_max)
+static void free_kept(struct pool *pool, struct kept *lists[static POOL_CLASSES], uint64_t kept_max)
 {
     for (unsigned i = POOL_CLASSES; i-- > 0;) {
-        while (pool->kept > kept_max && pool->classes[i] != NULL) {
-            struct kept *k = pool->classes[i];
-            pool->classes[i] = k->next;
+        while (pool->kept > kept_max && lists[i] != NULL) {
+            struct kept *k = lists[i];
+            lists[i] = k->next;
             pool->kept -= class_cost(size_of_class(i));
             free_block(pool, block_of_link(k, size_of_class(i)), size_of_class(i));
         }
     }
+}
+
+void pool_trim(struct pool *pool, uint64_t kept_max)
+{
+    if (pool->kept <= kept_max)
+        return;
+    free_kept(pool, pool->idle, kept_max);
+    free_kept(pool, pool->recent, kept_max);
+}
+
+void pool_age(struct pool *pool)
+{
+    free_kept(pool, pool->idle, 0);
+    memcpy(pool->idle, pool->recent, sizeof pool->idle);
+    memset(pool->recent, 0, sizeof pool->recent);
 }
 
 /* Frees kept blocks until the budget has room for `need` bytes. */
@@ -146,9 +161,10 @@ void *pool_take(struct pool *pool, uint64_t bytes)
     uint64_t size = class_size(bytes, &index);
     if (!pool_fits(pool, bytes))
         return NULL;
-    struct kept *k = pool->classes[index];
+    struct kept **list = pool->recent[index] != NULL ? &pool->recent[index] : &pool->idle[index];
+    struct kept *k = *list;
     if (k != NULL) {
-        pool->classes[index] = k->next;
+        *list = k->next;
         pool->kept -= class_cost(size);
         pool->used += class_cost(size);
         return block_of_link(k, size);
@@ -173,8 +189,8 @@ void pool_give(struct pool *pool, void *buffer, uint64_t bytes)
 #else
     /* A large block has room behind it: it begins at most COLOUR_ROOM - COLOUR_STEP late. */
     struct kept *k = size < LARGE ? buffer : (void *)((char *)buffer + size);
-    k->next = pool->classes[index];
-    pool->classes[index] = k;
+    k->next = pool->recent[index];
+    pool->recent[index] = k;
     pool->kept += class_cost(size);
 #endif
 }

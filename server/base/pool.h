@@ -1,9 +1,9 @@
 /* A pool of large memory blocks with a budget, for staging and results.
  *
  * New memory is slow: its page faults cost more than the fold. So the pool keeps returned blocks
- * for the next request of the same size. It frees them only when another size needs the budget.
- * Large blocks use huge pages, and begin at different offsets modulo 4 KiB so that they do not
- * share cache lines. Blocks are not zeroed. A pool is not thread-safe. */
+ * for the next request of the same size. It frees them when another size needs the budget, or when
+ * nobody has used them for long. Large blocks use huge pages, and begin at different offsets modulo
+ * 4 KiB so that they do not share cache lines. Blocks are not zeroed. A pool is not thread-safe. */
 #pragma once
 
 #include <stdbool.h>
@@ -22,7 +22,8 @@ struct pool {
     uint64_t used;     /* bytes of the budget for blocks in use */
     uint64_t kept;     /* bytes of the budget for free blocks */
     unsigned colour;   /* chooses the offset of the next large block in its page */
-    struct kept *classes[POOL_CLASSES]; /* the free blocks of each size */
+    struct kept *recent[POOL_CLASSES]; /* free blocks of each size, returned since pool_age() */
+    struct kept *idle[POOL_CLASSES];   /* free blocks of each size, returned before pool_age() */
 };
 
 /* Frees the kept blocks. All blocks must have been returned. */
@@ -54,3 +55,6 @@ void pool_discharge(struct pool *pool, uint64_t bytes);
 
 /* Frees kept blocks until at most kept_max bytes are kept. */
 void pool_trim(struct pool *pool, uint64_t kept_max);
+
+/* Frees the kept blocks that nobody has used since the last call. */
+void pool_age(struct pool *pool);

@@ -161,6 +161,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     uint64_t wake = interrupted_wake_ms(core);
     if (core->staging_wake_ms < wake && !list_empty(&core->staging_queue))
         wake = core->staging_wake_ms;
+    if (core->age_at_ms < wake && core->staging.kept + core->results.kept > 0)
+        wake = core->age_at_ms;
     if ((core->push_needs_memory || memory_is_short(core)) &&
         (memory_ended_job(core, UINT64_MAX) != NULL || memory_expendable_part(core) != NULL))
         return now_ms;
@@ -199,6 +201,15 @@ static void trim_pools(struct core *core)
         return;
     pool_trim(&core->staging, left / 2);
     pool_trim(&core->results, left / 2);
+}
+
+static void age_pools(struct core *core, uint64_t now_ms)
+{
+    if (now_ms < core->age_at_ms)
+        return;
+    core->age_at_ms = now_ms + POOL_AGE_MS;
+    pool_age(&core->staging);
+    pool_age(&core->results);
 }
 
 uint64_t core_room_kept(const struct core *core)
@@ -255,6 +266,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     schedule_run(core, update, event->now_ms);
     staging_grant(core, update, event->now_ms);
     trim_pools(core);
+    age_pools(core, event->now_ms);
     list_move(&update->records, &core->records);
     update->wake_at_ms = next_wake(core, event->now_ms);
 }

@@ -85,6 +85,11 @@ enum {
     DESCRIPTORS_PER_SEGMENT = 8 /* segments get an eighth of the descriptors of the process */
 };
 
+/* -- Pools -- */
+
+/* A free block goes back to the system after this time at least, and twice this time at most. */
+#define POOL_AGE_MS UINT64_C(30000)
+
 /* -- One push -- */
 
 enum {

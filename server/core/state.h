@@ -32,6 +32,7 @@ struct core {
     struct budget overhead; /* memory of all parts for everything but tensors */
     struct pool staging;
     struct pool results;
+    uint64_t age_at_ms;     /* when the pools next free their unused blocks: see POOL_AGE_MS */
     uint64_t retired_bytes; /* sums of retired rounds, not charged to `results` */
     uint64_t unread_bytes;  /* sums of retired rounds that replies still read */
     uint64_t lost_bytes;    /* sums whose views were lost: see LOST_VIEW_MS */

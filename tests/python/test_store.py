@@ -1,19 +1,21 @@
 """gradfold/torch/_store.py: versions of some bytes on the server."""
 
 import os
+import re
 import threading
 import time
 import tracemalloc
 
 import numpy as np
 import pytest
+from conftest import die_with_the_tests, list_of
 from proxy import Proxy
-from server import wait_until
+from server import Server, binary, has_sanitizer, wait_until
 
 torch = pytest.importorskip("torch")
 
 import gradfold  # noqa: E402
-from gradfold.torch import DistributedOptimizer, _store  # noqa: E402
+from gradfold.torch import DistributedOptimizer, ElasticOptimizer, _run, _store  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
 from gradfold.torch._state import pack, pieces, unpack  # noqa: E402
 
@@ -58,9 +60,9 @@ def test_large_content_goes_in_chunks(store, monkeypatch):
     assert version == 0 and bytes(found) == data
 
 
-@pytest.mark.parametrize("is_near", [False, True])
+@pytest.mark.parametrize("patience", [0, 3600])
 @pytest.mark.parametrize("server", ["answers", "waits"])
-def test_later_steps_do_not_change_a_stored_state(store, monkeypatch, is_near, server):
+def test_later_steps_do_not_change_a_stored_state(store, monkeypatch, patience, server):
     """The server that waits takes nothing before store() has returned."""
     monkeypatch.setattr(_store, "CHUNK", 64)
     changed = threading.Event()
@@ -69,7 +71,7 @@ def test_later_steps_do_not_change_a_stored_state(store, monkeypatch, is_near, s
         monkeypatch.setattr(store, "_delete_old", changed.wait)
     state = [np.arange(size) for size in (3, 100, 0, 50)]
     before = bytes(pack(state))
-    store.store(1, pieces(state), is_near)
+    store.store(1, pieces(state), patience)
     for array in state:
         array += 1
     changed.set()
@@ -87,20 +89,20 @@ def test_an_interrupted_copy_leaves_no_complete_state(store, monkeypatch):
     data, divide = pieces_of(bytes(1000)), _store._chunks
     monkeypatch.setattr(_store, "_chunks", lambda some: divide(some) if some is data else stop())
     with pytest.raises(KeyboardInterrupt):
-        store.store(1, data, is_near=True)
+        store.store(1, data, patience=3600)
     store.finish()
     assert store.read() is None
 
 
-def test_a_training_on_the_machine_of_its_server_makes_no_copy_of_its_state(
-        address, client, name, monkeypatch):
+@pytest.mark.parametrize("shared_memory", [True, False])
+def test_a_training_makes_no_copy_of_its_state(address, client, name, monkeypatch, shared_memory):
     """tracemalloc counts the arrays of NumPy. The weights are 256 chunks."""
     monkeypatch.setattr(_store, "CHUNK", 1 << 16)
     monkeypatch.setattr(_store, "_PAUSE_SECONDS", 3600)
     model = torch.nn.Linear(2048, 2048, bias=False)
     inner = torch.optim.SGD(model.parameters(), lr=1)
     with DistributedOptimizer(inner, model, address, rank=0, world_size=1, job=name,
-                              timeout=3600) as opt:
+                              timeout=3600, shared_memory=shared_memory) as opt:
         def step():
             opt.zero_grad()
             model.weight.sum().backward()
@@ -118,6 +120,64 @@ def test_a_training_on_the_machine_of_its_server_makes_no_copy_of_its_state(
         wait_until(lambda: states.receive(1) is not None, "the state after the first step")
         assert torch.equal(unpack(states.receive(1))[name]["weights"]["weight"], weights)
     assert peak < 4 * weights.numel() / 2
+
+
+def test_an_elastic_training_makes_no_copy_of_its_state(address, client, name, monkeypatch):
+    monkeypatch.setattr(_store, "CHUNK", 1 << 16)
+    monkeypatch.setattr(_store, "_PAUSE_SECONDS", 3600)
+    model = torch.nn.Linear(2048, 2048, bias=False)
+    inner = torch.optim.SGD(model.parameters(), lr=1)
+    with ElasticOptimizer(inner, model, address, job=name, micro_batches=1, state_every=1,
+                          patience=3600, timeout=3600) as opt:
+        tracemalloc.start()
+        try:
+            for _ in opt.steps(2):
+                tracemalloc.clear_traces()
+                for _ in opt.mine():  # the state is stored before the first micro-batch
+                    _, peak = tracemalloc.get_traced_memory()
+                    model.weight.sum().backward()
+                opt.step()
+        finally:
+            tracemalloc.stop()
+    assert Parts(name).states.numbers(client) == [1, 0]
+    assert peak < 4 * model.weight.numel() / 2
+
+
+def resident(server, field):
+    """Returns the bytes that the server has now (VmRSS), or had at its peak (VmHWM)."""
+    with open(f"/proc/{server.process.pid}/status", encoding="ascii") as file:
+        return int(re.search(rf"{field}:\s*(\d+) kB", file.read())[1]) << 10
+
+
+@pytest.mark.parametrize("shared_memory", [True, False])
+def test_the_server_of_a_training_needs_the_sums_and_one_state(name, monkeypatch, shared_memory):
+    """The sums of two rounds and a state with momentum are four times the model. The gradient is
+    the fifth: in the worker's buffer, which the server maps, or in the staging."""
+    if has_sanitizer(binary()):
+        pytest.skip("a sanitizer needs memory of its own")
+    monkeypatch.setattr(_store, "CHUNK", 1 << 18)
+    monkeypatch.setattr(_store, "_LINK_COST", float("inf"))
+    monkeypatch.setattr(_run, "_STORE_COST", float("inf"))
+    model = torch.nn.Linear(4096, 2048, bias=False)
+    size = 4 * model.weight.numel()
+    inner = torch.optim.SGD(model.parameters(), lr=1, momentum=0.5)
+    with Server(unix=True, preexec=die_with_the_tests) as server, DistributedOptimizer(
+            inner, model, list_of([server]), rank=0, world_size=1, job=name,
+            shared_memory=shared_memory) as opt, gradfold.connect(list_of([server])) as client:
+        def step():
+            opt.zero_grad(set_to_none=True)
+            model.weight.sum().backward()
+            opt.step()
+            opt._run._states.finish()
+            return Parts(name).states.numbers(client)
+
+        idle = resident(server, "VmRSS")
+        assert [step(), step()] == [[], [1]]
+        assert opt._run._exchange.shares_memory == shared_memory
+        assert 4 < (resident(server, "VmHWM") - idle) / size < 5.5
+        assert [step(), step()] == [[2], [3]]
+        assert (resident(server, "VmHWM") - idle) / size < 7.5  # a state replaces another one
+        wait_until(lambda: (resident(server, "VmRSS") - idle) / size < 5.5, "only one state")
 
 
 def test_a_failed_transfer_leaves_no_operation(store, client, name):

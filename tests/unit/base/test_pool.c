@@ -72,6 +72,36 @@ static void what_was_given_back_is_used_again(void **state)
 #endif
 }
 
+static void only_blocks_that_nobody_uses_again_age(void **state)
+{
+    (void)state;
+#if !defined(__SANITIZE_ADDRESS__)
+    enum {
+        LARGE = 1 << 20,
+        SMALL = 1 << 10
+    };
+    struct pool *pool = &(struct pool){.max = UINT64_C(8) << 20, .area = NULL};
+    void *once = pool_take(pool, LARGE);
+    void *often = pool_take(pool, LARGE);
+    pool_give(pool, once, LARGE);
+    pool_give(pool, often, LARGE);
+    pool_give(pool, pool_take(pool, SMALL), SMALL);
+    pool_age(pool);
+    assert_int_equal(pool->kept, 2 * pool_cost(LARGE) + pool_cost(SMALL));
+    for (int i = 0; i < 6; i++) {
+        assert_ptr_equal(pool_take(pool, LARGE), often);
+        pool_give(pool, often, LARGE);
+        if (i % 2 == 1)
+            pool_age(pool);
+    }
+    assert_int_equal(pool->kept, pool_cost(LARGE));
+    pool_clear(pool);
+    assert_int_equal(pool->kept, 0);
+#else
+    skip();
+#endif
+}
+
 static void a_charge_takes_from_the_budget(void **state)
 {
     (void)state;
@@ -91,6 +121,7 @@ int main(void)
         cmocka_unit_test(at_most_a_quarter_is_wasted),
         cmocka_unit_test(the_budget_holds_for_used_and_kept_together),
         cmocka_unit_test(what_was_given_back_is_used_again),
+        cmocka_unit_test(only_blocks_that_nobody_uses_again_age),
         cmocka_unit_test(a_charge_takes_from_the_budget),
     };
     return cmocka_run_group_tests_name("base: pool", tests, NULL, NULL);

@@ -134,6 +134,22 @@ static void pushes_may_use_what_the_sums_leave(void **state)
     assert_int_equal(count_granted(f, "job"), alone);
 }
 
+static void unused_staging_goes_back_to_the_system_without_a_request(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(create(f, "a", 1), CODE_OK);
+    assert_int_equal(push(f, "a", 0, true), CODE_OK);
+    const uint64_t pushed_ms = f->rig.now_ms;
+    if (stats(f).staging_kept == 0)
+        skip(); /* with AddressSanitizer, pools keep nothing */
+    while (stats(f).staging_kept > 0) {
+        assert_true(f->rig.wake_at_ms != NO_WAKE);
+        rig_advance(&f->rig, f->rig.wake_at_ms - f->rig.now_ms);
+    }
+    assert_in_range(f->rig.now_ms - pushed_ms, POOL_AGE_MS, 2 * POOL_AGE_MS);
+    assert_true(f->rig.wake_at_ms == NO_WAKE);
+}
+
 static void a_refusal_says_what_is_needed_and_what_is_left(void **state)
 {
     struct fixture *f = *state;
@@ -710,6 +726,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         TEST(pushes_may_use_what_the_sums_leave),
+        TEST(unused_staging_goes_back_to_the_system_without_a_request),
         TEST(a_refusal_says_what_is_needed_and_what_is_left),
         TEST(a_job_that_has_ended_gives_its_memory_to_the_next_one),
         TEST(an_expendable_part_gives_its_memory_only_to_other_kinds),

@@ -163,7 +163,8 @@ class ElasticOptimizer(WrappedOptimizer):
         if self._job_round > 0 and self._job_round % self._state_every == 0 and \
                 self._training.is_exact():
             self._states.finish()
-            self._states.store(self._job_round, pieces(self._training.state(first=self._first)))
+            self._states.store(self._job_round, pieces(self._training.state(first=self._first)),
+                               min(self._patience, self._servers.timeout))
 
     @property
     def _job_round(self) -> int:

@@ -251,7 +251,7 @@ class Run:
                      "can be started again: pass stateful=[scheduler]")
             if not self._has_room(size_of(data)):
                 return
-        runs[0]._states.store(version, data, is_near=self._exchange.shares_memory)
+        runs[0]._states.store(version, data, self._servers.timeout)
         self._store_at(now + (time.monotonic() - now) / _STORE_COST)
 
     def _pieces(self) -> Pieces:

@@ -8,6 +8,8 @@
    pulls only the chunks that differ from its own state.
 4. The bytes come as pieces that show the tensors of the training. Only the thread of the caller
    reads them, and copies each chunk. So no later step can change a version.
+5. The server moves each chunk from its staging to the sums at once, so it never has a version
+   twice. The writer waits for that: it pulls a node without elements that it pushes with the chunk.
 """
 
 import collections
@@ -35,7 +37,7 @@ from ._state import Pieces, size_of
 CHUNK = 1 << 22  # bytes in one push: an interrupted transfer repeats only these
 _WORD = 8  # bytes in an element of a node
 _UNDER_WAY = 5  # chunks that travel at the same time
-_PAUSE_SECONDS = 5.0  # the longest wait for a server on this machine, instead of a copy of a state
+_PAUSE_SECONDS = 5.0  # the longest wait for the server, instead of a copy of a state
 _LAST_CHUNKS = 2  # so many chunks are copied without a wait
 _LINK_COST = 0.1  # the part of the time in which optional states may use the link
 _SILENT_SECONDS = 5.0  # a first writer without progress for so long counts as dead
@@ -106,9 +108,10 @@ class Store:
         """rows: the size and the hash of each chunk. If chunks are missing, the version stays
         incomplete."""
         table = np.array(rows, np.int64).reshape(-1, 2)
-        nodes = [Node("", table.shape, "i64"),
-                 *(Node("", (-(-size // _WORD),), "i64") for size, _ in rows)]
+        shapes = [table.shape, *((-(-size // _WORD),) for size, _ in rows)]
+        nodes = [Node("", shape, "i64", expected=1) for shape in shapes + [(0,)] * len(shapes)]
         arrays = itertools.chain([table], map(_words, chunks))
+        empty = np.empty(0, np.int64)
         try:
             job = self._client.create_job(self._versions[version], nodes, 1, retain_rounds=1,
                                           helper=True, durability=self._durability,
@@ -119,8 +122,10 @@ class Store:
             return False
         with contextlib.suppress(errors.NotFound, errors.StaleRound):  # outdated, or abandoned
             self._transfer("sends", int(table[:, 0].sum()), (
-                self._client.push_async(job, 0, 0, i, {i: array}, final=i == len(rows),
-                                        timeout=self._patience) for i, array in enumerate(arrays)))
+                self._client.push_pull_async(
+                    job, 0, 0, i, {i: array, len(shapes) + i: empty}, [len(shapes) + i],
+                    final=i == len(rows), timeout=self._patience)
+                for i, array in enumerate(arrays)))
         return True
 
     def _transfer(self, does: str, length: int, operations: Iterator[Operation[Any]]) -> None:
@@ -187,13 +192,14 @@ class Store:
                 self._versions.delete(self._client, old)
             complete = complete or _is_complete(job)
 
-    def store(self, version: int, data: Pieces, is_near: bool = False) -> None:
+    def store(self, version: int, data: Pieces, patience: float = 0.0) -> None:
         """Writes a version in a thread, unless the last one is still being written. A failure is
         logged, because the training can go on without the new version. The bytes may change when
         this method has returned.
 
-        is_near: the server is on this machine. The caller then waits a few seconds at most for the
-        thread, so that it needs no memory for a copy of all bytes."""
+        patience: seconds for which other processes wait for this one. The caller waits for the
+        thread a quarter of that time, and a few seconds at most. It copies only what is left then.
+        """
         if self.busy:
             return
         left = collections.deque(_chunks(data))
@@ -204,7 +210,7 @@ class Store:
         self._stored = version
         self._storing = threading.Thread(target=self._store, args=(version, sizes, chunks),
                                          daemon=True)
-        end = time.monotonic() + (min(_PAUSE_SECONDS, self._patience / 4) if is_near else 0)
+        end = time.monotonic() + min(_PAUSE_SECONDS, patience / 4)
         try:
             self._storing.start()
             while len(left) > _LAST_CHUNKS and self.busy and time.monotonic() < end:
@@ -223,6 +229,8 @@ class Store:
         try:
             self._delete_old()
             self._send(version, [(size, 0) for size in sizes], chunks)
+            if self.expendable:  # only a new start reads these versions, and it needs the newest
+                self._delete_old()
             self._rested = began + (time.monotonic() - began) / _LINK_COST
         except (errors.Cancelled, RuntimeError):  # the client is closed: this process leaves
             pass
