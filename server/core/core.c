@@ -171,7 +171,9 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
         if (first != NULL && first->key < wake)
             wake = first->key;
     }
-    if (!list_empty(&core->ready_pulls) && wake > now_ms)
+    const struct heap_node *timeout = heap_first(&core->pull_deadlines);
+    if ((!list_empty(&core->ready_pulls) && wake > now_ms) ||
+        (timeout != NULL && timeout->key <= now_ms))
         return now_ms + 1; /* meanwhile, other clients are served */
     bool unfinished = !list_empty(&core->due_rounds) || !list_empty(&core->retired_rounds) ||
                       !list_empty(&core->deleted_parts);
@@ -251,10 +253,12 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     list_init(&update->records);
     list_init(&update->actions);
     core->store_is_full = event->store_is_full;
+    core->answered_numbers = 0;
     free_leftovers(core);
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)
         remove_peer(core, event->peer, event->now_ms);
+    shares_expire(core, event->now_ms);
     reclaim_memory(core, event, update);
     pull_expire(core, update, event->now_ms);
     expire_graces(core, event->now_ms);

@@ -24,6 +24,7 @@ struct push *intake_take(struct core *core, struct peer *peer)
         in_place_leave(core, push);
     } else {
         core->stats.bodies_receiving--;
+        push->part->job->over_share_in = 0; /* an early fold may be possible now */
     }
     list_remove(&intake->link);
     list_remove(&intake->wait);

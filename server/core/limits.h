@@ -43,12 +43,18 @@ enum {
 /* What the jobs of one token may have of the bytes that other jobs leave: see core/shares.h. */
 #define SHARE_OF(bytes) ((bytes) / 3 * 2)
 
+/* A job that has had no push for this time no longer keeps what it has needed: see shares.h. */
+#define IDLE_JOB_MS (UINT64_C(15) * 60 * 1000)
+
 /* Limits for clients with a share, so that no step takes long. Each part has one open round. A push
  * counts as TERMS_PER_PUSH tensors more than it has. */
 enum {
     LIMIT_UNCLOSED_ROUNDS = 1 << 14, /* of all parts; tokens share them */
-    LIMIT_STAGED_TERMS = 1 << 20,    /* tensors of a job in the staging; more are folded early */
-    TERMS_PER_PUSH = 4
+    LIMIT_SHARED_KEYS = 1 << 19,     /* pushes of a round; then it takes only final ones */
+    LIMIT_STAGED_TERMS = 1 << 19,    /* tensors of a job in the staging; more are folded early */
+    TERMS_PER_PUSH = 4,
+    CHECKED_PARTS_PER_MS = 1024, /* a check of so many parts delays the next check by 1 ms */
+    OVER_SHARE_MS = 20           /* the longest delay of that check: see staging.c */
 };
 
 /* Limit for the records that a restart needs. The log grows to four times as much, 4 GiB. */
@@ -70,7 +76,8 @@ enum {
 #define LIMIT_WAITING_NUMBERS (UINT64_C(1) << 25)
 enum {
     STEP_NUMBERS = 1 << 18, /* nodes and dimensions after which a step answers no more pulls */
-    NUMBERS_PER_PULL = 64   /* fixed cost of one answer, in the unit of STEP_NUMBERS */
+    NUMBERS_PER_PULL = 64,  /* fixed cost of one answer, in the unit of STEP_NUMBERS */
+    STEP_TIMEOUTS = 256     /* pulls that time out in one step; the others follow */
 };
 
 #define ENDED_JOB_MS (UINT64_C(7) * 24 * 60 * 60 * 1000) /* a job that has ended stays this long */
@@ -123,6 +130,7 @@ enum {
 
 #define HELD_BYTES_MIN      (UINT64_C(64) << 20) /* the limit for buffers, with a small --memory */
 #define REFUSED_BYTES_PER_S (UINT64_C(8) << 20)  /* of the refused bodies of one token */
+#define FREE_REFUSALS       256 /* refused pushes in a row that a late worker can have */
 
 /* -- One connection -- */
 

@@ -198,6 +198,10 @@ static enum code check_shares(struct core *core, const struct scope *scope, stru
     if (part->used_bytes + lists > part->reserved_bytes && (lists > 0 || !push->repeats) &&
         share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK)
         return error->code;
+    if (scope->n > 0 && !push->final && !push->repeats &&
+        round_open(part)->keys.count >= LIMIT_SHARED_KEYS)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "the round has %d pushes, and takes only final ones", LIMIT_SHARED_KEYS);
     if (push->final && !push->repeats && part->n_closing >= 2 &&
         share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK)
         return error->code;
@@ -273,6 +277,7 @@ static enum code make_probe(struct core *core, const struct event *event, struct
     if (check_dimensions(dimensions, error) != CODE_OK ||
         share_resume(core, &event->peer->scope, part->job, part->helper, error) != CODE_OK)
         return error->code;
+    part->job->offered_ms = event->now_ms;
     traces_heard(part, event->peer, offer->worker, event->now_ms);
     *probe =
         (struct push){.part = part,

@@ -25,6 +25,8 @@ struct job {
     struct list parts;  /* struct part.of_job, oldest first; empty: the job was deleted */
     unsigned n_parts;
     uint64_t ended_ms;            /* when the job ended; 0: the job goes on */
+    uint64_t offered_ms;          /* time of the last push or new part: see IDLE_JOB_MS */
+    uint64_t over_share_in;       /* core.staging_pass in which its token exceeded the share */
     uint64_t staged_bytes;        /* staging that all pushes of the job use */
     uint64_t staged_terms;        /* tensors in the staging: see LIMIT_STAGED_TERMS */
     uint64_t result_bytes;        /* reserved for the sums of its parts that are not expendable */

@@ -101,6 +101,9 @@ static void pull_stop_waiting(struct core *core, struct pull *pull)
     pull->reply.peer->n_pull_nodes -= pull->n_nodes;
     pull->part->job->waiting_numbers -= pull->numbers;
     heap_remove(&core->pull_deadlines, &pull->deadline);
+    if (!list_empty(&pull->link) && !list_empty(&pull->same_token)) /* the next takes its place */
+        list_append(&pull->link, &list_entry(pull->same_token.next, struct pull, same_token)->link);
+    list_remove(&pull->same_token);
     list_remove(&pull->link);
     list_remove(&pull->peer_link);
 }
@@ -140,11 +143,8 @@ static bool pull_ready(struct pull *pull, const struct round *round)
     return pull->ready == pull->n_nodes;
 }
 
-/* From now on, the pull does not need the round. */
 static void take_sums(struct core *core, struct pull *pull, const struct round *round)
 {
-    heap_remove(&core->pull_deadlines, &pull->deadline);
-    pull->round = NULL;
     pull->results = round->results;
     results_ref(pull->results);
     pull->view = pull->view && results_lend(core, pull->results);
@@ -152,8 +152,8 @@ static void take_sums(struct core *core, struct pull *pull, const struct round *
     pull->state = round->state == ROUND_CLOSED ? ROUND_CLOSED : ROUND_OPEN;
 }
 
-/* Refuses the pull if an integer sum does not fit the type of its node. Returns the cost. */
-static uint64_t answer_pull(struct core *core, struct update *update, struct pull *pull)
+/* Refuses the pull if it has an error, or if an integer sum does not fit the type of its node. */
+static void answer_pull(struct core *core, struct update *update, struct pull *pull)
 {
     for (size_t i = 0; i < pull->n_nodes && pull->results != NULL; i++) {
         const uint32_t id = node_at(pull, i);
@@ -163,35 +163,70 @@ static uint64_t answer_pull(struct core *core, struct update *update, struct pul
                   "cannot pull round %" PRIu64 ": node %" PRIu32
                   ": the sum is out of the range of %s",
                   pull->number, id, dtype_name((int)pull->part->tape.nodes[id].dtype));
-        refuse_pull(core, update, pull);
-        return i + NUMBERS_PER_PULL;
+        core->answered_numbers += i;
+        break;
     }
+    core->answered_numbers += NUMBERS_PER_PULL;
+    if (pull->reply.error.code != CODE_OK) {
+        refuse_pull(core, update, pull);
+        return;
+    }
+    core->answered_numbers += pull->numbers;
     pull_stop_waiting(core, pull);
     pull->reply.pull = pull;
     reply_send(core, update, &pull->action, &pull->reply);
-    return pull->numbers + NUMBERS_PER_PULL;
+}
+
+static bool have_same_token(const struct peer *a, const struct peer *b)
+{
+    return a->reads_only == b->reads_only && a->scope.n == b->scope.n &&
+           (a->scope.n == 0 || memcmp(a->scope.job, b->scope.job, a->scope.n) == 0);
+}
+
+/* The waiting pull has its sums or its error. From now on, it does not need the round. */
+static void answer_soon(struct core *core, struct update *update, struct pull *pull)
+{
+    heap_remove(&core->pull_deadlines, &pull->deadline);
+    pull->round = NULL;
+    list_remove(&pull->link);
+    if (core->answered_numbers < STEP_NUMBERS) {
+        answer_pull(core, update, pull);
+        return;
+    }
+    list_each (link, &core->ready_pulls) {
+        struct pull *first = list_entry(link, struct pull, link);
+        if (!have_same_token(first->reply.peer, pull->reply.peer))
+            continue;
+        list_append(&first->same_token, &pull->same_token);
+        return;
+    }
+    list_append(&core->ready_pulls, &pull->link);
 }
 
 void pull_answer_ready(struct core *core, struct update *update, struct round *round)
 {
-    uint64_t numbers = 0;
     list_each (link, &round->pulls) {
         struct pull *pull = list_entry(link, struct pull, link);
         if (!pull_ready(pull, round))
             continue;
         take_sums(core, pull, round);
-        list_remove(link);
-        if (numbers < STEP_NUMBERS)
-            numbers += answer_pull(core, update, pull);
-        else
-            list_append(&core->ready_pulls, link);
+        answer_soon(core, update, pull);
     }
 }
 
 void pull_answer_more(struct core *core, struct update *update)
 {
-    for (uint64_t numbers = 0; numbers < STEP_NUMBERS && !list_empty(&core->ready_pulls);)
-        numbers += answer_pull(core, update, list_entry(core->ready_pulls.next, struct pull, link));
+    bool has_more = false; /* the token of the last answer has further pulls */
+    while (core->answered_numbers < STEP_NUMBERS && !list_empty(&core->ready_pulls)) {
+        struct pull *pull = list_entry(core->ready_pulls.next, struct pull, link);
+        has_more = !list_empty(&pull->same_token);
+        answer_pull(core, update, pull);
+    }
+    if (has_more) {
+        struct list *first = core->ready_pulls.next;
+        list_remove(first);
+        list_append(&core->ready_pulls, first);
+    }
 }
 
 void pull_refuse_all(struct core *core, struct update *update, struct round *round, enum code code,
@@ -201,7 +236,7 @@ void pull_refuse_all(struct core *core, struct update *update, struct round *rou
         struct pull *pull = list_entry(link, struct pull, link);
         error_set(&pull->reply.error, code, "cannot pull round %" PRIu64 ": %s", round->number,
                   why);
-        refuse_pull(core, update, pull);
+        answer_soon(core, update, pull);
     }
 }
 
@@ -221,8 +256,10 @@ static void explain_timeout(const struct round *round, struct error *error)
 
 void pull_expire(struct core *core, struct update *update, uint64_t now_ms)
 {
-    struct heap_node *first;
-    while ((first = heap_first(&core->pull_deadlines)) != NULL && first->key <= now_ms) {
+    for (int i = 0; i < STEP_TIMEOUTS; i++) {
+        struct heap_node *first = heap_first(&core->pull_deadlines);
+        if (first == NULL || first->key > now_ms)
+            return;
         struct pull *pull = list_entry(first, struct pull, deadline);
         explain_timeout(pull->round, &pull->reply.error);
         refuse_pull(core, update, pull);
@@ -260,6 +297,7 @@ static struct pull *pull_create(struct part *part, const struct pull_offer *ask)
     if (pull == NULL)
         return NULL;
     list_init(&pull->link);
+    list_init(&pull->same_token);
     list_init(&pull->peer_link);
     pull->part = part;
     part_ref(part);

@@ -7,6 +7,7 @@
 
 struct pull {
     struct list link;          /* round.pulls while waiting, then core.ready_pulls */
+    struct list same_token;    /* ring of the token's pulls that wait for their turn */
     struct list peer_link;     /* peer.pulls while waiting */
     struct heap_node deadline; /* in core.pull_deadlines while waiting */
     struct part *part;         /* referenced */
@@ -69,14 +70,14 @@ bool pull_is_overdue(const struct pull *pull);
 void pull_ask(struct core *core, const struct event *event, struct update *update);
 
 /* Answers the waiting pulls of the round whose nodes all have final sums. Beyond STEP_NUMBERS, they
- * keep their sums and wait for pull_answer_more(). */
+ * keep their sums and wait for pull_answer_more(), where tokens take turns. Refusals wait, too. */
 void pull_answer_ready(struct core *core, struct update *update, struct round *round);
 void pull_answer_more(struct core *core, struct update *update);
 
 void pull_refuse_all(struct core *core, struct update *update, struct round *round, enum code code,
                      const char *why);
 
-/* Refuses the pulls that have waited for their whole wait_ms. */
+/* Refuses up to STEP_TIMEOUTS pulls that have waited for their whole wait_ms. */
 void pull_expire(struct core *core, struct update *update, uint64_t now_ms);
 
 /* Frees a waiting or answered pull. view_lost: the client may read the segment for ever. */

@@ -82,8 +82,7 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     const bool is_repeated = event->when_needed && named->job->ended_ms != 0;
     if (event->when_needed) {
         named->job->ended_ms = event->now_ms;
-        named->job->result_peak = named->job->memory_peak = 0;
-        named->job->accumulators.bytes_max = 0;
+        share_give_up(named->job);
     } else {
         remove_parts(core, update, named->job, event->part == NULL ? NULL : named);
     }

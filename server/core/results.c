@@ -239,8 +239,10 @@ void results_retire(struct core *core, struct results *results)
         return;
     uint64_t cost = pool_cost(results->bytes);
     const bool unread = results->views == 0 && results->refs > 1; /* a reply reads from them */
+    const bool has_share = results->part->job->scope_bytes > 0;
     if (unread &&
-        (cost > lendable_bytes(core) || cost + shares_spared(core, NULL) > memory_unused(core) ||
+        (cost > lendable_bytes(core) ||
+         (has_share && cost + shares_spared(core, NULL) > memory_unused(core)) ||
          core->unread_bytes + 2 * cost > memory_for_readers(core))) /* half is for others */
         return;
     if (unread) {

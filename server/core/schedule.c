@@ -178,16 +178,14 @@ void schedule_run(struct core *core, struct update *update, uint64_t now_ms)
 /* If staging is kept for a store, no push is folded early.
  *
  * Returns the round whose early fold frees the most staging, or NULL. Sets *progress if a round
- * with pushes will close without help. A share does not grow by what other jobs keep anyway. */
+ * with pushes will close without help. */
 static struct round *best_for_early(const struct core *core, const struct scope *over,
                                     bool *progress)
 {
     struct round *best = NULL;
     list_each (part_link, &core->parts) {
         struct part *part = list_entry(part_link, struct part, link);
-        const struct job *job = part->job;
-        const bool helps = over == NULL || scope_has(over, job) ||
-                           job->result_bytes + job->staged_bytes > job->memory_peak;
+        const bool helps = job_can_help(part->job, over);
         struct round *round = round_open(part);
         for (; round != NULL && round->state != ROUND_CLOSED; round = round_before(round)) {
             if (round->pushes > 0 && heap_contains(&round->grace))

@@ -36,6 +36,24 @@ uint64_t shares_spared(const struct core *core, const struct scope *except)
     return bytes;
 }
 
+void share_give_up(struct job *job)
+{
+    job->result_peak = job->memory_peak = 0;
+    job->accumulators.bytes_max = 0;
+}
+
+void shares_expire(struct core *core, uint64_t now_ms)
+{
+    if (now_ms < core->shares_expire_ms)
+        return;
+    core->shares_expire_ms = now_ms + IDLE_JOB_MS / 100;
+    list_each (link, &core->jobs) {
+        struct job *job = list_entry(link, struct job, link);
+        if (job->offered_ms + IDLE_JOB_MS <= now_ms)
+            share_give_up(job);
+    }
+}
+
 /* Gives the job what it lacks for `need` bytes, as far as the other job of its token spares it. */
 static void pass_spared(struct job *other, struct job *job, uint64_t need)
 {

@@ -4,9 +4,10 @@
  * no such limit, because it can end them anyway.
  *
  * A share shrinks when others take more. But a job keeps the memory for tensors and accumulators
- * that it has needed once, until it ends. The job can use that memory again without a check, and
- * other tokens count it as used. So a training can always repeat its rounds. Only other jobs of the
- * same token can take what a job keeps and does not use. */
+ * that it has needed once. The job can use that memory again without a check, and other tokens
+ * count it as used. So a training can always repeat its rounds. Only other jobs of the same token
+ * can take what a job keeps and does not use. A job whose workers have crashed never ends, so a job
+ * keeps nothing after IDLE_JOB_MS without a push. */
 #pragma once
 
 #include "core/core.h"
@@ -34,6 +35,12 @@ MUST_USE enum code share_check(struct core *core, const struct scope *scope,
 
 /* The sum of job_spares() of the jobs outside a scope. except NULL: of all jobs. */
 uint64_t shares_spared(const struct core *core, const struct scope *except);
+
+/* The job no longer keeps what it has needed. */
+void share_give_up(struct job *job);
+
+/* Calls share_give_up() for the jobs that have had no push for IDLE_JOB_MS. */
+void shares_expire(struct core *core, uint64_t now_ms);
 
 /* An early fold of the part lacks accumulators. False: its job gets no more. */
 bool share_more_accumulators(const struct core *core, const struct part *part);

@@ -13,7 +13,9 @@
  * push is refused: it would wait for ever. But a job that has less there than another one first
  * waits for the late workers of that job.
  *
- * A push that exceeds the share of its token (shares.h) delays no push of another token. */
+ * A push that exceeds the share of its token (shares.h) delays no push of another token. To find
+ * that out, the server looks at all parts. So with many parts, the result stays for up to
+ * OVER_SHARE_MS, or until a body of the job has arrived or is freed. */
 #include "core/in_place.h"
 #include "core/interrupted.h"
 #include "core/state.h"
@@ -54,17 +56,42 @@ static bool push_fits(const struct core *core, const struct push *push, bool mod
     return needs_no_staging(push) || ((little || !modest) && used <= max && cost <= max - used);
 }
 
+/* Forgets which scopes have exceeded their shares, unless their checks took too long. */
+static void begin_pass(struct core *core, uint64_t now_ms)
+{
+    const uint64_t until_ms =
+        core->pass_ms + least_of(core->checked_parts / CHECKED_PARTS_PER_MS, OVER_SHARE_MS);
+    core->over_share = NULL;
+    core->next_pass_ms = now_ms < until_ms ? until_ms : NO_WAKE;
+    if (now_ms < until_ms)
+        return;
+    if (now_ms > core->pass_ms)
+        core->checked_parts = 0;
+    core->pass_ms = now_ms;
+    core->staging_pass++;
+}
+
+static void note_over_share(struct core *core, const struct scope *scope)
+{
+    core->over_share = scope;
+    core->checked_parts += core->n_parts;
+    list_each (link, &core->jobs) {
+        struct job *job = list_entry(link, struct job, link);
+        if (scope_has(scope, job))
+            job->over_share_in = core->staging_pass;
+    }
+}
+
 /* The first push of a part also reserves memory for the sums here, if it has not done so yet. If a
  * scope exceeds its share, its later pushes wait without a further check. */
 static bool is_within_share(struct core *core, struct peer *peer)
 {
     struct reply *reply = &peer->intake.reply; /* gets the reason */
     const struct scope *scope = &peer->scope;
-    const struct scope *over = core->over_share;
     struct push *push = peer->intake.push;
     if (scope->n == 0 || needs_no_staging(push))
         return true;
-    if (over != NULL && over->n == scope->n && memcmp(over->job, scope->job, scope->n) == 0)
+    if (push->part->job->over_share_in == core->staging_pass)
         return false;
     error_clear(&reply->error);
     if (push->part->job->staged_terms + push->n_terms > LIMIT_STAGED_TERMS)
@@ -74,7 +101,7 @@ static bool is_within_share(struct core *core, struct peer *peer)
              share_check(core, scope, push->part, RESOURCE_STAGING, push_cost(push),
                          &reply->error) == CODE_OK)
         return true;
-    core->over_share = scope;
+    note_over_share(core, scope);
     return false;
 }
 
@@ -185,8 +212,8 @@ static void put_off(struct core *core, struct update *update, struct part *part,
     const bool is_first_of_scope = core->over_share == &peer->scope;
     if (is_first_of_scope && !schedule_early(core, update, &peer->scope) && list_empty(later)) {
         const struct error why = peer->intake.reply.error;
-        core->over_share = NULL;
-        if (interrupted_end_first(core) || wait_in_place(core, part, now_ms))
+        begin_pass(core, now_ms);
+        if (interrupted_end_first(core, &peer->scope) || wait_in_place(core, part, now_ms))
             return;
         if (most_staged_lately(core, &peer->scope, now_ms) <= part->job->staged_bytes) {
             intake_refuse(core, update, peer, why.code, why.message);
@@ -203,7 +230,7 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
     struct list later; /* struct part.turn: parts that let all others go first */
     uint64_t most = 0;
     list_init(&later);
-    core->over_share = NULL;
+    begin_pass(core, now_ms);
     core->staging_wake_ms = NO_WAKE;
     while ((turn = list_first(&core->staging_queue)) != NULL) {
         struct part *part = list_entry(turn, struct part, turn);
@@ -211,7 +238,7 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
             list_remove(turn);
         } else if (!is_within_share(core, first_waiting(part))) {
             put_off(core, update, part, &later, now_ms);
-        } else if (grant_first(core, update, part, false) || interrupted_end_first(core)) {
+        } else if (grant_first(core, update, part, false) || interrupted_end_first(core, NULL)) {
             continue;
         } else if (part->job->staged_bytes < most) {
             list_remove(turn);
@@ -237,4 +264,5 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
         }
     }
     list_move(&core->staging_queue, &later);
+    core->staging_wake_ms = least_of(core->staging_wake_ms, core->next_pass_ms);
 }

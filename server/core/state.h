@@ -37,6 +37,7 @@ struct core {
     uint64_t unread_bytes;  /* sums of retired rounds that replies still read */
     uint64_t lost_bytes;    /* sums whose views were lost: see LOST_VIEW_MS */
     uint64_t lost_until_ms;
+    uint64_t shares_expire_ms;             /* when shares_expire() next looks at all jobs */
     uint64_t reserved_result_bytes;        /* sum of part.result_bytes of all parts */
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
     uint64_t stored_peak[STORED_COUNT];    /* sum of part.stored_peak of all parts */
@@ -59,9 +60,14 @@ struct core {
     bool push_needs_memory;         /* the next step deletes an ended job or an expendable part */
     uint64_t staging_wake_ms;       /* until when pushes wait for the late workers of another job */
     const struct scope *over_share; /* last scope that staging_grant() found over its share */
+    uint64_t staging_pass;          /* counts the checks of all shares: see job.over_share_in */
+    uint64_t pass_ms;               /* when staging_pass last grew */
+    uint64_t checked_parts;         /* parts that checks of exceeded shares saw since pass_ms */
+    uint64_t next_pass_ms;          /* when exceeded shares are checked again; NO_WAKE: each step */
+    uint64_t answered_numbers;      /* cost of the answers of this step: see STEP_NUMBERS */
     struct list interrupted;        /* struct interrupted.link */
     struct list due_rounds;         /* struct round.due: rounds that may have something to fold */
-    struct list ready_pulls;        /* struct pull.link: have their sums; ticks answer them */
+    struct list ready_pulls;        /* struct pull.link: of each token, the first pull to answer */
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
     struct heap in_place_waits; /* struct in_place.deadline */
@@ -99,6 +105,14 @@ static inline bool scope_has(const struct scope *scope, const struct job *job)
 static inline uint64_t job_spares(const struct job *job)
 {
     return left_of(job->memory_peak, job->result_bytes + job->staged_bytes);
+}
+
+/* Does a scope that exceeds its share get more if the job frees staging? A share does not grow by
+ * what other jobs keep anyway. over NULL: the whole staging is full. */
+static inline bool job_can_help(const struct job *job, const struct scope *over)
+{
+    return over == NULL || scope_has(over, job) ||
+           job->result_bytes + job->staged_bytes > job->memory_peak;
 }
 
 /* False: no store hears of the part. */

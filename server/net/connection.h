@@ -136,6 +136,7 @@ struct connection {
     struct list long_header;  /* net.long_headers.waiting */
     struct pace receiving;
     _Atomic bool is_throttled; /* the refused body is read slowly; noted by any loop */
+    unsigned refused_pushes;   /* since the last successful request; needs the mutex */
 
     /* Memory outside of all budgets; see throttle.c. */
     struct pace measured; /* when the socket was measured, and bytes moved in both directions */

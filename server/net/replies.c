@@ -288,7 +288,10 @@ bool net_reply(struct net *here, const struct reply *reply)
     struct send_queue *queue = c->net == here ? &c->sender.queue : &c->mail;
     struct error error;
     wait_for_records(c, queue, reply);
-    if (reply->request == EVENT_PUSH && reply->error.code == CODE_RESOURCE_EXHAUSTED)
+    if (reply->error.code == CODE_OK)
+        c->refused_pushes = 0;
+    else if (reply->request == EVENT_PUSH &&
+             (reply->error.code == CODE_RESOURCE_EXHAUSTED || ++c->refused_pushes > FREE_REFUSALS))
         c->is_throttled = true;
     enum code code = reply->error.code == CODE_OK ? queue_result(c, queue, reply, &error)
                                                   : queue_refusal(c, queue, reply, &error);

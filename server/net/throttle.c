@@ -14,7 +14,8 @@
  *
  * The body of a refused push costs as much CPU time as that of an accepted push.
  * 5. A body is charged to its owner, as time, if it was refused for lack of room, for lack of
- *    rights, or because its header is invalid.
+ *    rights, or because its header is invalid. Other refusals are normal for late workers. They
+ *    are charged only after FREE_REFUSALS of them without a successful request.
  * 6. While the owner has no time left, its next such body is not read. So a client that retries
  *    without a pause blocks in its socket. It has the refusal already, and gets heartbeats.
  *

@@ -149,6 +149,13 @@ class Sockets(unittest.TestCase):
         for rules in (["other"], ["*", "role=reader"]):
             self.expect_slow_bodies([self.connect(*rules) for _ in range(8)], PERMISSION_DENIED)
 
+    def test_bodies_are_read_slowly_after_very_many_refusals_of_any_kind(self):
+        conns = [self.connect("evil") for _ in range(8)]
+        for conn in conns:
+            for _ in range(256):
+                self.assertEqual(conn.call("push", *push_message("evil")).code, wire.NOT_FOUND)
+        self.expect_slow_bodies(conns, wire.NOT_FOUND)
+
 
 class UnsentBytes(unittest.TestCase):
     def pull(self, elements, *options, unix=False):

@@ -2,6 +2,7 @@
 #include <stdio.h>
 
 #include "base/pool.h"
+#include "core/state.h"
 #include "fixture.h"
 
 enum {
@@ -567,6 +568,22 @@ static void a_job_that_has_ended_keeps_no_staging(void **state)
     play_round(f, "next", 7);
 }
 
+/* A job whose workers have crashed never ends. */
+static void a_job_without_pushes_keeps_its_staging_only_for_a_while(void **state)
+{
+    struct fixture *f = *state;
+    create_with_quorum(f, "good");
+    for (int i = 0; i < 3; i++) {
+        play_round(f, "good", i == 0 ? 7 : 1);
+        rig_advance(&f->rig, IDLE_JOB_MS * 2 / 3);
+    }
+    create_with_quorum(f, "next");
+    assert_true(count_accepted(f, "next") < 6);
+    rig_close(&f->rig, 0, "next", 0);
+    rig_advance(&f->rig, IDLE_JOB_MS);
+    play_round(f, "next", 6);
+}
+
 static void the_jobs_of_a_token_keep_only_one_share_together(void **state)
 {
     struct fixture *f = *state;
@@ -611,6 +628,123 @@ static void unread_sums_take_no_staging_that_a_job_has_needed(void **state)
     }
     count_accepted(f, "x");
     play_round(f, "good", 6);
+}
+
+static void without_tokens_no_round_waits_for_what_other_jobs_keep(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(create(f, "job", 1), CODE_OK);
+    for (char name[] = "a"; name[0] < 'c'; name[0]++) {
+        assert_int_equal(create(f, name, 1), CODE_OK);
+        assert_int_equal(push(f, name, 0, true), CODE_OK);
+        count_granted(f, name);
+        rig_forget(&f->rig);
+    }
+    assert_int_equal(push(f, "job", 0, true), CODE_OK);
+    f->rig.hold_bodies = true;
+    rig_pull(&f->rig, 1, &(struct pull_offer){.job = "job"});
+    const uint64_t closed = f->rig.rounds_closed;
+    for (int round = 0; round < 2; round++)
+        assert_int_equal(push(f, "job", 0, true), CODE_OK);
+    assert_int_equal(f->rig.rounds_closed, closed + 2);
+}
+
+static void a_push_beyond_its_share_drops_no_interrupted_push_of_another_token(void **state)
+{
+    struct fixture *f = *state;
+    struct core_config config = f->rig.core->config;
+    struct push_offer offer = offer_of("good", 0, false);
+    uint64_t room;
+    config.continue_bytes_min = 1;
+    rig_free(&f->rig);
+    assert_true(rig_init(&f->rig, &config));
+    create_with_quorum(f, "good");
+    rig_offer(&f->rig, 1, &offer);
+    memset(body_room(&f->rig.peers[1].intake, &room), 0, 1000);
+    body_received(&f->rig.peers[1].intake, 1000);
+    rig_lose(&f->rig, 1);
+    create_with_quorum(f, "x");
+    assert_in_range(count_accepted(f, "x"), 1, 99);
+    use_token(f, "good");
+    offer.skip = 1000;
+    rig_offer(&f->rig, 1, &offer);
+    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_GRANTED);
+}
+
+/* The check of a share looks at all jobs, and gives the push a reason for its refusal. */
+static void a_step_checks_the_share_of_each_token_once(void **state)
+{
+    struct fixture *f = *state;
+    static const char *const jobs[] = {"xa", "ya", "xb", "yb", "xc", "yc"};
+    int checked = 0;
+    for (int i = 0; i < 6; i++) {
+        f->rig.peers[0].scope = (struct scope){jobs[i], 1};
+        assert_int_equal(create(f, jobs[i], 1), CODE_OK);
+    }
+    for (int p = 0; p < RIG_PEERS; p++) {
+        const struct push_offer offer = offer_of(jobs[p % 6], (uint64_t)p, false);
+        f->rig.peers[p].scope = (struct scope){offer.job, 1};
+        rig_offer(&f->rig, p, &offer);
+    }
+    for (int p = 0; p < RIG_PEERS; p++)
+        error_clear(&f->rig.peers[p].intake.reply.error);
+    rig_step_once(&f->rig, (struct event){.kind = EVENT_TICK});
+    for (int p = 0; p < RIG_PEERS; p++)
+        checked += f->rig.peers[p].intake.reply.error.code != CODE_OK;
+    assert_int_equal(checked, 2);
+}
+
+/* Makes the check of a share slow, and lets all peers offer a push to the job "good". */
+static void offer_among_many_parts(struct fixture *f, uint32_t quorum)
+{
+    char job[8], part[8];
+    f->spec.name = part;
+    f->spec.rules.world_size = 2;
+    f->spec.rules.quorum = quorum;
+    for (int n = 0; n < 5000; n++) {
+        rig_forget(&f->rig);
+        snprintf(job, sizeof job, "x%d", n / 100);
+        snprintf(part, sizeof part, "%d", n % 100);
+        assert_int_equal(create(f, job, 1), CODE_OK);
+    }
+    f->spec.name = "";
+    use_token(f, "good");
+    assert_int_equal(create(f, "good", 1), CODE_OK);
+    rig_forget(&f->rig);
+    for (int p = 0; p < RIG_PEERS; p++) {
+        const struct push_offer offer = offer_of("good", (uint64_t)p, false);
+        rig_offer(&f->rig, p, &offer);
+    }
+    assert_true(stats(f).pushes_waiting > 4);
+}
+
+static void send_granted_bodies(struct fixture *f)
+{
+    static const float zeros[ELEMENTS];
+    for (int p = 0; p < RIG_PEERS; p++)
+        if (f->rig.peers[p].intake.state == INTAKE_GRANTED)
+            rig_body(&f->rig, p, zeros);
+}
+
+static void among_many_parts_pushes_beyond_a_share_are_refused_in_several_steps(void **state)
+{
+    struct fixture *f = *state;
+    offer_among_many_parts(f, 1);
+    send_granted_bodies(f);
+    assert_true(stats(f).pushes_waiting > 0);
+    while (f->rig.wake_at_ms != NO_WAKE)
+        rig_advance(&f->rig, f->rig.wake_at_ms - f->rig.now_ms);
+    assert_int_equal(stats(f).pushes_waiting, 0);
+    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
+}
+
+static void among_many_parts_a_job_that_frees_staging_goes_on_at_once(void **state)
+{
+    struct fixture *f = *state;
+    offer_among_many_parts(f, 2);
+    send_granted_bodies(f);
+    assert_int_equal(f->rig.n_replies, RIG_PEERS);
+    assert_code(rig_last(&f->rig), CODE_OK);
 }
 
 static void a_token_gets_two_thirds_of_the_accumulators(void **state)
@@ -717,6 +851,24 @@ static void very_many_tensors_that_cannot_be_folded_are_refused(void **state)
     assert_non_null(strstr(rig_last(&f->rig)->error.message, "tensors in the staging"));
 }
 
+static void a_token_can_end_a_round_that_takes_no_more_pushes(void **state)
+{
+    struct fixture *f = *state;
+    uint64_t n = 0;
+    use_token(f, "job");
+    assert_int_equal(create(f, "job", 1), CODE_OK);
+    do {
+        rig_forget(&f->rig);
+        rig_push(&f->rig, 0, offer_empty(0, n, false), NULL);
+    } while (rig_last(&f->rig)->error.code == CODE_OK && ++n <= LIMIT_SHARED_KEYS);
+    assert_int_equal(n, LIMIT_SHARED_KEYS);
+    rig_push(&f->rig, 0, offer_empty(0, n, true), NULL);
+    assert_code(rig_last(&f->rig), CODE_OK);
+    assert_code(push_w(f, 1, 0, 1, false), CODE_RESOURCE_EXHAUSTED);
+    f->rig.peers[1].scope.n = 0;
+    assert_code(push_w(f, 1, 0, 1, false), CODE_OK);
+}
+
 #define TEST(f)      cmocka_unit_test_setup_teardown(f, setup_memory, teardown)
 #define DISK_TEST(f) cmocka_unit_test_setup_teardown(f, setup_disk, teardown)
 #define FOLD_TEST(f) cmocka_unit_test_setup_teardown(f, setup_accumulators, teardown)
@@ -750,14 +902,21 @@ int main(void)
         TEST(a_job_keeps_the_staging_that_it_has_needed),
         TEST(a_job_keeps_the_room_for_sums_that_it_has_needed),
         TEST(a_job_that_has_ended_keeps_no_staging),
+        TEST(a_job_without_pushes_keeps_its_staging_only_for_a_while),
         TEST(the_jobs_of_a_token_keep_only_one_share_together),
         TEST(an_ended_job_gets_nothing_that_another_job_keeps),
         TEST(unread_sums_take_no_staging_that_a_job_has_needed),
+        TEST(without_tokens_no_round_waits_for_what_other_jobs_keep),
+        TEST(a_push_beyond_its_share_drops_no_interrupted_push_of_another_token),
+        TEST(a_step_checks_the_share_of_each_token_once),
+        TEST(among_many_parts_pushes_beyond_a_share_are_refused_in_several_steps),
+        TEST(among_many_parts_a_job_that_frees_staging_goes_on_at_once),
         FOLD_TEST(a_token_gets_two_thirds_of_the_accumulators),
         FOLD_TEST(a_job_keeps_the_accumulators_that_it_has_needed),
         FOLD_TEST(a_job_gets_the_accumulators_that_another_job_of_its_token_does_not_use),
         MANY_TEST(a_token_has_a_share_of_the_parts),
         MANY_TEST(a_token_has_a_share_of_the_rounds_that_are_closing),
+        MANY_TEST(a_token_can_end_a_round_that_takes_no_more_pushes),
         MANY_TEST(very_many_tensors_are_folded_early),
         MANY_TEST(very_many_tensors_that_cannot_be_folded_are_refused),
     };

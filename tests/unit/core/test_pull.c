@@ -222,6 +222,78 @@ static void many_wide_pulls_are_answered_in_several_steps(void **state)
         assert_int_equal(f->rig.replies[i].error.code, CODE_OK);
 }
 
+/* Makes a job, and lets the peer wait for n pulls of its first round. */
+static void wait_with_token(struct fixture *f, int p, const char *job, size_t n_nodes, int n)
+{
+    static const uint64_t nodes[LIMIT_NODES];
+    const struct pull_offer ask = {
+        .job = job, .has_round = true, .nodes = nodes, .n_nodes = n_nodes, .wait_ms = 1000};
+    f->spec.job = job;
+    f->rig.peers[p].scope = (struct scope){job, 1};
+    rig_create(&f->rig, RIG_PEERS - 1, &f->spec);
+    for (int i = 0; i < n; i++)
+        rig_pull(&f->rig, p, &ask);
+    assert_int_equal(f->rig.peers[p].n_pulls, n);
+    rig_forget(&f->rig);
+}
+
+static void tokens_take_turns_with_their_answers(void **state)
+{
+    struct fixture *f = *state;
+    static const char *const jobs[] = {"xa", "xb", "xc", "good"};
+    for (int p = 0; p < 4; p++)
+        wait_with_token(f, p, jobs[p], LIMIT_NODES, p < 3 ? 16 : 6);
+    for (int p = 0; p < 4; p++)
+        rig_close(&f->rig, 10, jobs[p], 0);
+    for (int tick = 0; tick < 4; tick++)
+        rig_advance(&f->rig, 1);
+    assert_int_equal(f->rig.peers[3].n_pulls, 0);
+    assert_true(f->rig.peers[0].n_pulls > 0);
+    rig_lose(&f->rig, 0); /* it has the first pull of its token */
+    rig_lose(&f->rig, 2);
+    while (f->rig.wake_at_ms != NO_WAKE)
+        rig_advance(&f->rig, 1);
+    assert_int_equal(f->rig.peers[1].n_pulls, 0);
+}
+
+/* Sends the event, and then ticks until no pull waits. Returns the most replies of one step. */
+static size_t most_replies_of_a_step(struct fixture *f, struct event event)
+{
+    struct core_stats stats;
+    struct update update;
+    size_t most = 0;
+    do {
+        size_t n = 0;
+        rig_decide(&f->rig, event, &update);
+        list_each (link, &update.actions)
+            n++;
+        most = n > most ? n : most;
+        core_stats(f->rig.core, &stats);
+        assert_true(stats.pulls_waiting == 0 || update.wake_at_ms == f->rig.now_ms + 1);
+        f->rig.now_ms++;
+        event = (struct event){.kind = EVENT_TICK};
+    } while (stats.pulls_waiting > 0);
+    return most;
+}
+
+static void very_many_pulls_time_out_in_several_steps(void **state)
+{
+    struct fixture *f = *state;
+    for (int p = 0; p < 10; p++)
+        wait_with_token(f, p, "x", 1, LIMIT_WAITING_PULLS);
+    f->rig.now_ms += 1000;
+    assert_in_range(most_replies_of_a_step(f, (struct event){.kind = EVENT_TICK}), 1, 5000);
+}
+
+static void very_many_pulls_of_a_deleted_job_are_refused_in_several_steps(void **state)
+{
+    struct fixture *f = *state;
+    const struct event event = {.kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "x"};
+    for (int p = 0; p < 10; p++)
+        wait_with_token(f, p, "x", 1, LIMIT_WAITING_PULLS);
+    assert_in_range(most_replies_of_a_step(f, event), 1, 5000);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -237,6 +309,9 @@ int main(void)
         TEST(a_connection_may_not_pile_up_pulls),
         TEST(waiting_pulls_list_a_bounded_number_of_nodes),
         TEST(many_wide_pulls_are_answered_in_several_steps),
+        TEST(tokens_take_turns_with_their_answers),
+        TEST(very_many_pulls_time_out_in_several_steps),
+        TEST(very_many_pulls_of_a_deleted_job_are_refused_in_several_steps),
     };
     return cmocka_run_group_tests_name("core: pull", tests, NULL, NULL);
 }
