@@ -83,6 +83,9 @@ bool share_more_accumulators(const struct core *core, const struct part *part)
         if (scope_has(&scope, other) && other->staged_bytes == 0 && spared > 0)
             idle = other;
     }
+    /* A job that was restored or idle can have more than its limit. */
+    job->accumulators.bytes_max +=
+        left_of(job->accumulators.bytes_used, job->accumulators.bytes_max);
     const uint64_t step = job->accumulators.bytes_max / 4 + pool_cost(part->grads_bytes);
     const uint64_t more = least_of(step, scope.n == 0 ? left : left_of(SHARE_OF(left + own), own));
     job->accumulators.bytes_max += more;
