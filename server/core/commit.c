@@ -131,7 +131,7 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     intake_take(core, event->peer);
     if (code == CODE_OK && repeated == NULL) {
         commit_push(core, update, event->peer, round, push, event->now_ms);
-        record_end(core, round->part->job);
+        record_end_again(core, round->part);
         return;
     }
     reply_not_counted(core, update, reply, push->worker, push->round_number, repeated);
@@ -148,5 +148,5 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
         push->without_body = true;
         commit_push(core, update, peer, round, push, now_ms);
     }
-    record_end(core, round->part->job);
+    record_end_again(core, round->part);
 }

@@ -264,7 +264,7 @@ static struct part *find_or_create(struct core *core, const struct event *event,
         return NULL;
     }
     record_add(core, part, &part->record, (struct record){.kind = RECORD_PART, .spec = spec});
-    record_end(core, part->job);
+    record_end_again(core, part);
     reply->created = true;
     return part;
 }
@@ -282,7 +282,7 @@ void parts_remove(struct core *core, struct part *part)
     list_remove(&part->link);
     list_remove(&part->of_job);
     core->reserved_result_bytes -= part->result_bytes;
-    job->result_bytes -= part->expendable ? 0 : part->result_bytes;
+    job->result_bytes -= part->expendable ? 0 : part->result_bytes - part->charged_bytes;
     core->n_parts--;
     core->kept_record_bytes -= record_room_kept(part);
     forget_stored(core, part);

@@ -37,6 +37,12 @@ void record_end(struct core *core, struct job *job)
                    (struct record){.kind = RECORD_ENDED, .round = round_open(part)->number});
 }
 
+void record_end_again(struct core *core, const struct part *part)
+{
+    if (is_recorded(core, part))
+        record_end(core, part->job);
+}
+
 enum code record_refuse(struct error *error)
 {
     return error_set(error, CODE_UNAVAILABLE,

@@ -86,7 +86,9 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     } else {
         remove_parts(core, update, named->job, event->part == NULL ? NULL : named);
     }
-    if (!is_repeated && !core->store_is_full)
+    if (!event->when_needed)
+        record_end_again(core, named);
+    else if (!is_repeated && !core->store_is_full)
         record_end(core, named->job);
 }
 

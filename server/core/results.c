@@ -36,6 +36,8 @@ static void set_charged(struct results *r, bool charged)
     uint64_t cost = pool_cost(r->bytes);
     r->charged = charged;
     r->part->charged_bytes += charged ? cost : -cost;
+    if (r->part->deleted && !r->part->expendable) /* else the job could use this room twice */
+        r->part->job->result_bytes += charged ? cost : -cost;
 }
 
 /* A part uses no more than it has reserved. So it never takes what others have reserved. But a
@@ -240,10 +242,9 @@ void results_retire(struct core *core, struct results *results)
     uint64_t cost = pool_cost(results->bytes);
     const bool unread = results->views == 0 && results->refs > 1; /* a reply reads from them */
     const bool has_share = results->part->job->scope_bytes > 0;
-    if (unread &&
-        (cost > lendable_bytes(core) ||
-         (has_share && cost + shares_spared(core, NULL) > memory_unused(core)) ||
-         core->unread_bytes + 2 * cost > memory_for_readers(core))) /* half is for others */
+    const uint64_t twice = core->unread_bytes + 2 * cost; /* half is for others */
+    if (unread && (cost > lendable_bytes(core) || twice > memory_for_readers(core) ||
+                   (has_share && twice + shares_spared(core, NULL) > memory_unused(core))))
         return;
     if (unread) {
         core->unread_bytes += cost;

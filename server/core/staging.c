@@ -145,13 +145,15 @@ static bool grant_first(struct core *core, struct update *update, struct part *p
     return true;
 }
 
-/* Grants staging to all pushes that fit and whose job has little there. */
+/* Grants staging to all pushes that fit and whose job has little there. Every step does that
+ * for every waiting part, so the slow check of the share comes last. */
 static void grant_modest(struct core *core, struct update *update)
 {
     list_each (turn, &core->staging_queue) {
         struct part *part = list_entry(turn, struct part, turn);
-        while (!list_empty(&part->waiting) && is_within_share(core, first_waiting(part)) &&
-               grant_first(core, update, part, true))
+        while (!list_empty(&part->waiting) &&
+               push_fits(core, first_waiting(part)->intake.push, true) &&
+               is_within_share(core, first_waiting(part)) && grant_first(core, update, part, true))
             ;
     }
 }

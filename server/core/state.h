@@ -157,9 +157,12 @@ void reply_not_counted(struct core *core, struct update *update, struct reply *r
 
 /* -- record.c -- */
 
-/* Adds RECORD_ENDED if the job has ended; at most once in a step. Call it again after a push, or
- * after a part came or went. Else a restart lets the job go on, and it can exceed its share. */
+/* Adds RECORD_ENDED if the job has ended; at most once in a step. */
 void record_end(struct core *core, struct job *job);
+
+/* Repeats RECORD_ENDED after the part came, went or got a push. Else a restart lets the job go on,
+ * and it can exceed its share. A part without records needs none, and has no room in the store. */
+void record_end_again(struct core *core, const struct part *part);
 
 /* The store has no room. Returns CODE_UNAVAILABLE. */
 enum code record_refuse(struct error *error);

@@ -747,6 +747,68 @@ static void among_many_parts_a_job_that_frees_staging_goes_on_at_once(void **sta
     assert_code(rig_last(&f->rig), CODE_OK);
 }
 
+static void a_job_cannot_use_the_room_of_a_deleted_part_while_its_sums_are_read(void **state)
+{
+    struct fixture *f = *state;
+    create_with_quorum(f, "x");
+    f->rig.hold_bodies = true;
+    f->spec.name = "read";
+    while (create(f, "x", 1) == CODE_OK) {
+        play_round(f, "x", 1); /* the newest part gets the pushes */
+        rig_pull(&f->rig, 1, &(struct pull_offer){.job = "x"});
+        const struct event event = {
+            .kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "x", .part = "read"};
+        rig_step(&f->rig, event);
+    }
+    create_with_quorum(f, "good");
+    play_round(f, "good", 1);
+}
+
+static void unread_sums_leave_half_of_what_no_job_keeps(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    f->spec.rules.quorum = 1;
+    assert_int_equal(create(f, "x", 15), CODE_OK);
+    play_round(f, "x", 26);
+    f->rig.hold_bodies = true;
+    for (int round = 0; round < RIG_VIEWS - 1; round++) {
+        rig_pull(&f->rig, 1, &(struct pull_offer){.job = "x"});
+        push_and_wait(f, "x", 0, true);
+        rig_advance(&f->rig, f->spec.rules.grace_ms + 1);
+    }
+    create_with_quorum(f, "good");
+    play_round(f, "good", 1);
+}
+
+/* A check of a share looks at all parts, and each step would repeat it for each waiting part. The
+ * check shows here because it passes on what another job of the token keeps. */
+static void the_share_is_not_checked_for_a_push_that_cannot_overtake(void **state)
+{
+    struct fixture *f = *state;
+    create_with_quorum(f, "xb");
+    assert_int_equal(push_and_wait(f, "xb", 0, false), CODE_OK);
+    create_with_quorum(f, "xa");
+    play_round(f, "xa", 1);
+    create_with_quorum(f, "root");
+    use_token(f, "");
+    struct push_offer offer = offer_of("root", 0, false);
+    int p = 0;
+    do {
+        offer.sequence++;
+        rig_offer(&f->rig, p, &offer);
+    } while (f->rig.peers[p++].intake.state == INTAKE_GRANTED);
+    const uint64_t kept = core_find_job(f->rig.core, "xa")->memory_peak;
+    f->rig.peers[p].scope = (struct scope){"x", 1};
+    offer = offer_of("xb", 1, false);
+    offer.contributions = (struct contribution[]){*offer.contributions, *offer.contributions};
+    offer.n_contributions = 2;
+    offer.body_bytes *= 2;
+    rig_offer(&f->rig, p, &offer);
+    assert_int_equal(f->rig.peers[p].intake.state, INTAKE_WAITING);
+    assert_int_equal(core_find_job(f->rig.core, "xa")->memory_peak, kept);
+}
+
 static void a_token_gets_two_thirds_of_the_accumulators(void **state)
 {
     struct fixture *f = *state;
@@ -911,6 +973,9 @@ int main(void)
         TEST(a_step_checks_the_share_of_each_token_once),
         TEST(among_many_parts_pushes_beyond_a_share_are_refused_in_several_steps),
         TEST(among_many_parts_a_job_that_frees_staging_goes_on_at_once),
+        TEST(a_job_cannot_use_the_room_of_a_deleted_part_while_its_sums_are_read),
+        FOLD_TEST(unread_sums_leave_half_of_what_no_job_keeps),
+        TEST(the_share_is_not_checked_for_a_push_that_cannot_overtake),
         FOLD_TEST(a_token_gets_two_thirds_of_the_accumulators),
         FOLD_TEST(a_job_keeps_the_accumulators_that_it_has_needed),
         FOLD_TEST(a_job_gets_the_accumulators_that_another_job_of_its_token_does_not_use),

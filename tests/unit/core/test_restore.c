@@ -446,6 +446,27 @@ static void the_end_of_a_job_outlasts_a_part_in_memory(void **state)
     restart_with_ended_job(*state);
 }
 
+/* Nobody asks the store for room before such a step. */
+static void a_part_in_memory_of_an_ended_job_has_no_records(void **state)
+{
+    struct fixture *f = *state;
+    f->spec.helper = true;
+    end_by_part(f, "", DURABILITY_MEMORY);
+    struct record *end = &core_find_job(f->rig.core, "job")->record;
+    *end = (struct record){0};
+    struct push_offer offer = *offer_empty(0, 1, false);
+    offer.part = f->spec.name = "third";
+    f->spec.rules.durability = DURABILITY_MEMORY;
+    rig_create(&f->rig, 0, &f->spec);
+    rig_push(&f->rig, 0, &offer, "");
+    assert_code(rig_last(&f->rig), CODE_OK);
+    const struct event event = {
+        .kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "job", .part = "third"};
+    rig_step(&f->rig, event);
+    assert_int_not_equal(end->kind, RECORD_ENDED);
+    restart_with_ended_job(f);
+}
+
 static void the_end_of_a_job_outlasts_a_deleted_part(void **state)
 {
     struct fixture *f = *state;
@@ -580,6 +601,7 @@ int main(void)
         TEST(each_round_that_closes_has_room_in_the_store),
         TEST(a_job_that_has_ended_stays_so_until_a_push_comes),
         TEST(the_end_of_a_job_outlasts_a_part_in_memory),
+        TEST(a_part_in_memory_of_an_ended_job_has_no_records),
         TEST(the_end_of_a_job_outlasts_a_deleted_part),
         TEST(the_end_of_a_job_outlasts_a_push_that_was_arriving),
         TEST(keys_need_no_more_memory_after_a_restart),
