@@ -198,11 +198,11 @@ static void reclaim_memory(struct core *core, const struct event *event, struct 
 /* The pools keep free blocks for later. Frees them if the memory for tensors is short. */
 static void trim_pools(struct core *core)
 {
-    uint64_t left = memory_unused(core);
-    if (core->staging.kept + core->results.kept <= left)
+    const uint64_t kept = core->staging.kept + core->results.kept;
+    if (kept == 0 || kept <= memory_unused(core))
         return;
-    pool_trim(&core->staging, left / 2);
-    pool_trim(&core->results, left / 2);
+    pool_trim(&core->staging, memory_unused(core) / 2);
+    pool_trim(&core->results, memory_unused(core) / 2);
 }
 
 static void age_pools(struct core *core, uint64_t now_ms)

@@ -231,6 +231,8 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
     struct list *turn;
     struct list later; /* struct part.turn: parts that let all others go first */
     uint64_t most = 0;
+    if (list_empty(&core->staging_queue))
+        return;
     list_init(&later);
     begin_pass(core, now_ms);
     core->staging_wake_ms = NO_WAKE;
