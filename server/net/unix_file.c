@@ -10,6 +10,10 @@
 #include <sys/un.h>
 #include <unistd.h>
 
+#ifndef SO_PASSRIGHTS
+#define SO_PASSRIGHTS 83 /* since Linux 6.16 */
+#endif
+
 _Static_assert(UNIX_PATH_MAX == sizeof(((struct sockaddr_un *)0)->sun_path),
                "UNIX_PATH_MAX is the size of sun_path");
 
@@ -61,6 +65,9 @@ enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode
     *fd = unix_socket();
     if (*fd < 0)
         return error_system(error, "listen on unix:%s", path);
+    /* The kernel would close a descriptor of a client in the thread that reads, and a socket with
+     * SO_LINGER can block that for days. Older kernels cannot refuse descriptors. */
+    setsockopt(*fd, SOL_SOCKET, SO_PASSRIGHTS, &(int){0}, sizeof(int));
     fchmod(*fd, mode); /* bind() creates the file with at most this mode */
     const char *why = bind_to(*fd, &address);
     if (why == NULL && chmod(path, mode) == 0 && listen(*fd, backlog) == 0 &&

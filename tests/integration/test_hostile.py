@@ -18,6 +18,7 @@ from test_tokens import narrow
 from wire import OK, PREFIX, RESOURCE_EXHAUSTED, TOO_LARGE
 
 MIB = 1 << 20
+SO_PASSRIGHTS = 83
 LONG = int(wire.DEADLINE * 1000)
 
 
@@ -461,6 +462,17 @@ class WaitingTest(ServerCase):
 
 
 class DescriptorTest(SharedCase):
+    def test_the_kernel_refuses_descriptors_for_the_server(self):
+        """The server would close the last descriptor of a socket, and wait for its SO_LINGER."""
+        with socket.socket(socket.AF_UNIX) as other:
+            try:
+                other.getsockopt(socket.SOL_SOCKET, SO_PASSRIGHTS)
+            except OSError:
+                raise unittest.SkipTest("needs Linux 6.16") from None
+            with self.assertRaises(PermissionError):
+                socket.send_fds(self.local.sock, [b"G"], [other.fileno()])
+        self.expect_alive(self.local)
+
     def test_a_descriptor_that_cannot_be_closed(self):
         """The server would wait in close(), and even SIGKILL would not end it."""
         try:

@@ -4,7 +4,6 @@
 import os
 import resource
 import signal
-import socket
 import unittest
 
 import exact
@@ -46,7 +45,7 @@ class Leaks(SharedCase):
             conn = Connection(self.server.unix)
             conn.send_raw(wire.PREFIX.pack(wire.MAGIC, 1000, 0))
             for _ in range(20):  # a descriptor with each byte of a header that never ends
-                socket.send_fds(conn.sock, [b"x"], [memory.fd])
+                wire.send_fds(conn.sock, b"x", [memory.fd])
             conn.close()
 
         self.rudely(deed)
@@ -62,7 +61,7 @@ class Leaks(SharedCase):
             conn = Connection(self.server.unix)
             header = wire.request_header("push", conn.take_id(), wire.new("Push", job="none"))
             conn.send_raw(wire.PREFIX.pack(wire.MAGIC, len(header), len(body)) + header)
-            socket.send_fds(conn.sock, [body], [conn.sock.fileno()])
+            wire.send_fds(conn.sock, body, [conn.sock.fileno()])
             conn.close()
 
         self.rudely(deed)
@@ -79,7 +78,7 @@ class Leaks(SharedCase):
             conn.send_raw(wire.PREFIX.pack(wire.MAGIC, len(header), 4 * LARGE) + header)
             piece = bytes(4 * LARGE // 64)
             for _ in range(64):
-                sent = socket.send_fds(conn.sock, [piece], [memory.fd])
+                sent = wire.send_fds(conn.sock, piece, [memory.fd])
                 conn.send_raw(piece[sent:])
             self.expect(conn.wait(1), OK)
             conn.close()
@@ -158,7 +157,7 @@ class Leaks(SharedCase):
             conn.send("pull", job=job, round=1, view=True, wait_ms=60000)
             for _ in range(8):
                 self.send_shared(job, [lying(0, 1, 0, [LARGE])], conn, round=1)
-            socket.send_fds(conn.sock, [b"GFD1"], [fd])
+            wire.send_fds(conn.sock, b"GFD1", [fd])
             os.write(writer, b"!")
             signal.pause()
         finally:

@@ -150,6 +150,15 @@ def request_header(op, id, message=None, **fields):
     return new("Request", id=id, **{op: message}).encode()
 
 
+def send_fds(sock, data, fds):
+    """Returns how many bytes were sent: with the descriptors, or without them if the kernel refuses
+    them for the server."""
+    try:
+        return socket.send_fds(sock, [data], list(fds))
+    except PermissionError:
+        return sock.send(data)
+
+
 class Reply:
     """A response. `result` is set only with OK. `body` has the tensors of a pull. `fd` is the
     received descriptor or None."""
@@ -228,7 +237,7 @@ class Connection:
         header = request_header(op, id, message, **fields)
         if fds:
             whole = frame(header, body)
-            sent = socket.send_fds(self.sock, [whole], list(fds))
+            sent = send_fds(self.sock, whole, fds)
             self.sock.sendall(whole[sent:])
         elif len(body) < 65536:
             self.sock.sendall(frame(header, body))
