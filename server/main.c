@@ -226,8 +226,8 @@ static int prepare_and_run(struct server_options *options)
                   LOG_TEXT("kernels", options->kernels));
         return EXIT_FAILURE;
     }
-    /* libuv reads the variable when it starts the thread pool. Folds leave one thread free. */
-    snprintf(threads, sizeof threads, "%llu", (unsigned long long)options->threads + 1);
+    /* libuv reads the variable when it starts its pool. Both fold queues leave one thread free. */
+    snprintf(threads, sizeof threads, "%llu", 2 * (unsigned long long)options->threads + 1);
     setenv("UV_THREADPOOL_SIZE", threads, 1);
     raise_descriptor_limit(options, &log);
     if (options->state_is_default)

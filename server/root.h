@@ -30,6 +30,13 @@ enum {
     WRITERS = 4 /* threads that write to a disk; it is fastest with several writes at a time */
 };
 
+/* Tasks of folds, which get up to --threads threads of the pool. */
+struct fold_queue {
+    struct turns turns;
+    unsigned waiting;    /* calls of turns_run() that the pool has not got yet; needs the mutex */
+    atomic_uint in_pool; /* calls of turns_run() that the pool has got */
+};
+
 struct server {
     const struct server_options *options;
     const char *kernels;
@@ -56,13 +63,12 @@ struct server {
     struct update update;
     struct list done_actions; /* struct action.link: their events are still to be sent */
     unsigned storing;         /* number of sums that the store is copying */
-    unsigned folds_waiting;   /* calls of turns_run() that the thread pool has not got yet */
     uint64_t wake_at_ms;      /* when the core needs a tick */
     bool stopping;
     unsigned threads; /* I/O threads that still run */
 
-    struct turns turns;
-    atomic_uint folds_in_pool; /* the sum of io_loop.folds */
+    struct fold_queue folds;
+    struct fold_queue slow_folds; /* the tasks of batches with has_slow_blocks */
 
     uv_thread_t writers[WRITERS];
     unsigned n_writers;

@@ -18,6 +18,7 @@
 struct fold_work {
     uv_work_t work;
     struct io_loop *loop;
+    struct fold_queue *queue;
     struct fold_task *task; /* the task that the work has completed, of any job */
 };
 
@@ -50,7 +51,7 @@ static struct event event_after(const struct action *action)
 static void fold_on_pool(uv_work_t *work)
 {
     struct fold_work *fold = work->data;
-    fold->task = turns_run(&fold->loop->server->turns);
+    fold->task = turns_run(&fold->queue->turns);
 }
 
 static void fold_on_done(uv_work_t *work, int status)
@@ -59,36 +60,44 @@ static void fold_on_done(uv_work_t *work, int status)
     struct io_loop *l = fold->loop;
     struct event event = {.kind = EVENT_FOLDED, .task = fold->task};
     (void)status; /* folds are never cancelled */
+    fold->queue->in_pool--;
     free(fold);
     l->folds--;
-    l->server->folds_in_pool--;
     server_submit(l, &event);
 }
 
 /* Returns false if the thread pool takes no work. */
-static bool start_fold(struct io_loop *l)
+static bool start_fold(struct io_loop *l, struct fold_queue *q)
 {
     struct fold_work *fold = malloc(sizeof *fold);
     if (!fold)
         return false;
-    *fold = (struct fold_work){.loop = l};
+    *fold = (struct fold_work){.loop = l, .queue = q};
     fold->work.data = fold;
     if (uv_queue_work(l->uv, &fold->work, fold_on_pool, fold_on_done) != 0) {
         free(fold);
         return false;
     }
     l->folds++;
-    l->server->folds_in_pool++;
+    q->in_pool++;
     return true;
 }
 
 /* The pool has a thread more than it gets folds. So copies and long headers wait for no fold. */
-static void start_folds(struct io_loop *l)
+static void start_folds(struct io_loop *l, struct fold_queue *q)
 {
     struct server *s = l->server;
-    for (; s->folds_waiting > 0 && s->folds_in_pool < s->options->threads; s->folds_waiting--)
-        if (!start_fold(l))
-            action_done(s, &turns_run(&s->turns)->action);
+    for (; q->waiting > 0 && q->in_pool < s->options->threads; q->waiting--)
+        if (!start_fold(l, q))
+            action_done(s, &turns_run(&q->turns)->action);
+}
+
+/* A task cannot pause within a block. So folds with slow blocks have threads of their own. */
+static void queue_fold(struct server *s, struct fold_task *task)
+{
+    struct fold_queue *q = task->batch->has_slow_blocks ? &s->slow_folds : &s->folds;
+    turns_add(&q->turns, task);
+    q->waiting++;
 }
 
 /* -- Actions -- */
@@ -112,8 +121,7 @@ static void carry_out_action(struct io_loop *l, struct action *action)
     case ACTION_FOLD:
         logging_fold(s, action->task);
         list_remove(&action->link);
-        turns_add(&s->turns, action->task);
-        s->folds_waiting++;
+        queue_fold(s, action->task);
         break;
     case ACTION_STORE:
         s->storing++;
@@ -165,7 +173,8 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         disk_store_forget_body(s->store, event->peer);
     if (event->kind == EVENT_PEER_LOST)
         net_forget(event->peer);
-    start_folds(l);
+    start_folds(l, &s->folds);
+    start_folds(l, &s->slow_folds);
     return s->update.wake_at_ms;
 }
 

@@ -1,4 +1,4 @@
-/* Jobs take turns with the threads that fold. Any thread can call these functions. */
+/* The owners of jobs take turns with the threads that fold. Any thread can call these functions. */
 #pragma once
 
 #include <stdatomic.h>
@@ -11,9 +11,9 @@ struct fold_task;
 /* The tasks of folds that wait for a thread. */
 struct turns {
     uv_mutex_t mutex;
-    struct list jobs;              /* struct fold_task.turn: the next task of each job */
-    _Atomic(const void *) waiting; /* the job in `jobs`; NULL: none; this structure: several */
-    atomic_uint_fast64_t late_ns;  /* how much too long the last turns were */
+    struct list owners;           /* struct fold_task.turn: the next task of each owner */
+    _Atomic uint64_t waiting;     /* the batch.owner in `owners`; 0: none; 1: several */
+    atomic_uint_fast64_t late_ns; /* how much too long the last turns were */
 };
 
 void turns_init(struct turns *turns);

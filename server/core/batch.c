@@ -1,6 +1,8 @@
 #include "core/batch.h"
 
 #include <stdlib.h>
+#include <string.h>
+#include <xxhash.h>
 
 #include "core/in_place.h"
 #include "core/pushes.h"
@@ -10,6 +12,7 @@ enum {
     TASK_BYTES_MIN = 256 * 1024, /* a smaller task costs more than it saves */
     CACHED_BLOCKS = 32,          /* blocks that are folded, measured and checked together */
     SLICE_WORK = 64,             /* blocks of tensors after which a task can pause */
+    SLOW_VALUES = 1 << 20,       /* in one block; chosen values take 50 ns each */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
 
@@ -334,6 +337,8 @@ static void cut_into_tasks(struct batch *batch, unsigned tasks_max)
     for (size_t i = 0; i < batch->n_items; i++) {
         const uint64_t work = block_work(&batch->items[i]);
         const uint64_t blocks = fold_blocks(batch->items[i].elements);
+        batch->has_slow_blocks |=
+            work * least_of(batch->items[i].elements, FOLD_BLOCK) > SLOW_VALUES;
         for (uint64_t block = 0, n; block < blocks; block += n) {
             if (given >= share) {
                 task++;
@@ -381,6 +386,12 @@ static bool ensure_results(struct core *core, struct round *round)
     return !round->lacks_results;
 }
 
+static uint64_t owner_of_job(const struct core *core, const struct job *job)
+{
+    const size_t n = job->scope_bytes > 0 ? job->scope_bytes : strlen(job->name) + 1;
+    return XXH3_64bits_withSeed(job->name, n, core->config.hash_seed) | 2;
+}
+
 bool batch_start(struct core *core, struct update *update, struct round *round,
                  enum batch_purpose purpose, struct batch **started)
 {
@@ -404,6 +415,7 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
         return false;
     batch->round = round;
     batch->purpose = purpose;
+    batch->owner = owner_of_job(core, round->part->job);
     if (purpose != BATCH_EARLY)
         batch->before = rests_before(round);
     struct tensor *at = batch->tensors;

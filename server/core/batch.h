@@ -33,8 +33,8 @@ struct fold_task {
     size_t item;
     uint64_t block;
     uint64_t blocks;
-    struct list turn;     /* for the caller of the core: turns.jobs */
-    struct list same_job; /* for the caller of the core: ring of the job's tasks that wait */
+    struct list turn;       /* for the caller of the core: turns.owners */
+    struct list same_owner; /* for the caller of the core: ring of the owner's tasks that wait */
 };
 
 enum batch_purpose {
@@ -47,6 +47,7 @@ enum batch_purpose {
 struct batch {
     struct round *round;
     enum batch_purpose purpose;
+    uint64_t owner; /* the same for all jobs of a token that has a share; at least 2 */
     size_t n_items;
     struct fold_item *items; /* ascending by node_id, except with BATCH_COMPLETE */
     struct tensor *tensors;  /* the tensors of all items, one item after the other */
@@ -55,6 +56,7 @@ struct batch {
     _Atomic uint64_t bytes;  /* bytes of all tensors that are listed */
     struct results *before;  /* the rests of the round before; NULL: none */
     atomic_bool failed;      /* the sums were not stored, or an in-place fold gave a bad sum */
+    bool has_slow_blocks;    /* one block of a node has so many values that it can take seconds */
     unsigned n_tasks;
     unsigned running;
     struct fold_task *tasks;

@@ -91,6 +91,16 @@ class Turns(ServerCase):
             reply = self.conn.call("pull", job=job, round=0, wait_ms=int(DEADLINE * 1000))
             self.assertTrue(reply.body == data, reply)
 
+    def test_folds_with_slow_blocks_and_others_give_the_right_sums(self):
+        jobs = {self.vector_job(1024): count for count in (2000, 1, 3000, 2, 4000)}
+        for job, count in jobs.items():
+            self.accept(job, [tensor(0, [1] * 1024)] * count)
+        with self.server.paused():  # all rounds close at once
+            finals = [self.conn.send("push", *push_message(job, final=True)) for job in jobs]
+        for id, (job, count) in zip(finals, jobs.items()):
+            self.expect(self.conn.wait(id), OK)
+            self.assertEqual(self.pull_closed(job)[1], [[count] * 1024])
+
 
 class FullStaging(SharedCase):
     OPTIONS = ("--memory", "64MiB")

@@ -46,7 +46,7 @@ static int setup(void **state)
 static int teardown(void **state)
 {
     struct fixture *f = *state;
-    assert_true(list_empty(&f->turns.jobs));
+    assert_true(list_empty(&f->turns.owners));
     turns_free(&f->turns);
     rig_free(&f->rig);
     return 0;
@@ -112,6 +112,58 @@ static void short_folds_pass_the_running_and_the_waiting_folds_of_another_job(vo
     expect_next(f, third);
 }
 
+static void all_jobs_of_a_token_have_one_turn(void **state)
+{
+    struct fixture *f = *state;
+    f->rig.peers[0].scope = (struct scope){"x", 1};
+    struct fold_task *first = add_fold(f, "x1", "", SHORT);
+    struct fold_task *second = add_fold(f, "x2", "", SHORT);
+    struct fold_task *third = add_fold(f, "x3", "", SHORT);
+    f->rig.peers[0].scope = (struct scope){"good", sizeof "good"};
+    struct fold_task *good = add_fold(f, "good", "", SHORT);
+    expect_next(f, first);
+    expect_next(f, good);
+    expect_next(f, second);
+    expect_next(f, third);
+}
+
+/* A task cannot pause within a block, so the server gives such folds other threads. */
+static void many_contributions_to_one_node_make_slow_blocks(void **state)
+{
+    enum {
+        MANY = 1100
+    };
+    static float zeros[MANY * FOLD_BLOCK];
+    struct contribution tensors[MANY];
+    struct fixture *f = *state;
+    const uint64_t elements = FOLD_BLOCK;
+    const struct node_spec node = {
+        .name = "w", .dtype = DTYPE_F32, .ndim = 1, .shape = &elements, .requires_grad = true};
+    struct fold_task *task = add_fold(f, "good", "", LONG);
+    assert_false(task->batch->has_slow_blocks);
+    expect_next(f, task);
+    rig_create(&f->rig, 0,
+               &(struct part_spec){
+                   .job = "evil", .name = "", .rules = rig_rules(1), .nodes = &node, .n_nodes = 1});
+    for (size_t i = 0; i < MANY; i++)
+        tensors[i] = (struct contribution){.dtype = DTYPE_F32, .ndim = 1, .shape = &elements};
+    rig_push(&f->rig, 0,
+             &(struct push_offer){.job = "evil",
+                                  .part = "",
+                                  .final = true,
+                                  .weight = 1,
+                                  .contributions = tensors,
+                                  .n_contributions = MANY,
+                                  .body_bytes = sizeof zeros},
+             zeros);
+    assert_false(list_empty(&f->rig.folds));
+    task = list_entry(f->rig.folds.next, struct action, link)->task;
+    list_remove(&task->action.link);
+    assert_true(task->batch->has_slow_blocks);
+    fold_task_run(task);
+    rig_step(&f->rig, (struct event){.kind = EVENT_FOLDED, .task = task});
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -119,6 +171,9 @@ int main(void)
                                         setup, teardown),
         cmocka_unit_test_setup_teardown(
             short_folds_pass_the_running_and_the_waiting_folds_of_another_job, setup, teardown),
+        cmocka_unit_test_setup_teardown(all_jobs_of_a_token_have_one_turn, setup, teardown),
+        cmocka_unit_test_setup_teardown(many_contributions_to_one_node_make_slow_blocks, setup,
+                                        teardown),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
