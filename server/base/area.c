@@ -27,6 +27,7 @@ struct area {
     int fd;
     unsigned char *data; /* NULL: no file */
     uint64_t bytes;
+    uint64_t old_bytes; /* length of the file before area_open() */
     struct list unused; /* free ranges, ascending; two of them never touch */
     struct list given;  /* ranges that area_reuse() will free */
 };
@@ -114,6 +115,7 @@ enum code area_open(struct area *area, int fd, uint64_t bytes, struct error *err
     area->fd = fd;
     area->data = data;
     area->bytes = bytes;
+    area->old_bytes = (uint64_t)file.st_size;
     list_append(&area->unused, &all->link);
     return CODE_OK;
 }
@@ -211,6 +213,8 @@ void area_reuse(struct area *area)
 
 void *area_claim(struct area *area, uint64_t offset, uint64_t bytes)
 {
+    if (offset > area->old_bytes || bytes > area->old_bytes - offset)
+        return NULL;
     list_each (link, &area->unused) {
         struct extent *extent = list_entry(link, struct extent, link);
         if (offset < extent->start || offset >= extent->end)

@@ -41,7 +41,8 @@ void area_give(struct area *area, void *range, uint64_t bytes);
 /* Frees the memory of all ranges that were given back. */
 void area_reuse(struct area *area);
 
-/* Takes the range at the offset. Returns NULL if a part of it is not free. */
+/* Takes the range at the offset. Returns NULL if a part of it is not free, or was not in the file
+ * before area_open(): a file that was deleted or cut would give zeros. */
 void *area_claim(struct area *area, uint64_t offset, uint64_t bytes);
 
 /* Frees the memory of all that is not in use, after the claims of a new process. */

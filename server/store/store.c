@@ -309,7 +309,9 @@ void store_space(const struct store *s, uint64_t *free_bytes, uint64_t *size_byt
 
 bool store_is_deleted(const struct store *s)
 {
-    return faccessat(s->folder, log_name, F_OK, 0) != 0 && errno == ENOENT;
+    return (faccessat(s->folder, log_name, F_OK, 0) != 0 ||
+            faccessat(s->folder, "tensors", F_OK, 0) != 0) &&
+           errno == ENOENT;
 }
 
 static void delete_files(int folder)

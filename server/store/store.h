@@ -80,7 +80,7 @@ MUST_USE bool store_put_aside(struct store *store);
 /* The free space and the size of the file system. Both are 0 if they are unknown. */
 void store_space(const struct store *store, uint64_t *free_bytes, uint64_t *size_bytes);
 
-/* Has somebody deleted the log? Then the next server cannot continue. Needs no mutex. */
+/* Is the file `log` or `tensors` deleted? Then the next server cannot continue. Needs no mutex. */
 bool store_is_deleted(const struct store *store);
 
 /* Frees all memory of the directory that the next server does not need. Free the core first.

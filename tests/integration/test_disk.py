@@ -101,6 +101,25 @@ class FullDisk(Disk, ServerCase):
                 with Server("--state-dir", folder) as server:
                     self.assertNotIn("cannot read", server.log())
 
+    def test_a_state_without_its_tensors_is_put_aside(self):
+        """Somebody has deleted the largest file. Its pushes must not come back as zeros."""
+        for parent in ("/dev/shm", self.folder.name):
+            with tempfile.TemporaryDirectory(dir=parent) as folder:
+                server = Server("--state-dir", folder).start()
+                self.addCleanup(server.kill)
+                conn = server.connect()
+                self.addCleanup(conn.close)
+                spec = self.spec([wire.node(wire.F32, [16 * LARGE])], name="job")
+                self.expect(conn.call("create_job", spec=spec), OK)
+                self.expect(conn.call("push", *self.message("job", 16 * LARGE, 0)), OK)
+                os.unlink(os.path.join(folder, "tensors"))
+                wait_until(lambda server=server: "directory is deleted" in server.log(),
+                           "a line in the log")
+                server.kill()
+                with Server("--state-dir", folder) as server:
+                    self.assertIn("cannot read the state", server.log())
+                    self.assertEqual(server.connect().call("list_jobs").result.jobs, [])
+
     def test_a_deleted_directory_is_noticed(self):
         for parent in (self.folder.name, "/dev/shm"):
             folder = tempfile.mkdtemp(dir=parent)

@@ -246,6 +246,7 @@ static void returned_memory_keeps_its_contents_until_it_is_reused(void **state)
     struct error error;
     const uint64_t sizes[] = {70000, 3 << 20};
     int fd = openat(f->fd, "tensors", O_RDWR | O_CREAT, 0600);
+    assert_int_equal(ftruncate(fd, TENSOR_BYTES), 0); /* as an earlier server has left it */
     struct area *area = area_new();
     assert_int_equal(area_open(area, fd, TENSOR_BYTES, &error), CODE_OK);
     struct pool *pool = &(struct pool){.max = (7 << 20) + 8192, .area = area};
