@@ -40,7 +40,11 @@ groups:
           description: "The job has not ended, and no worker has pushed for {{ $value }} s. Start the workers again, or delete the job: `gradfold delete {{ $labels.exported_job }}`."
 
       - alert: GradfoldRefusesWorkers
-        expr: increase(gradfoldd_job_refusals_total[5m]) > 0
+        # increase() misses the refusals of a new job before its first scrape.
+        expr: >-
+          increase(gradfoldd_job_refusals_total[5m]) > 0
+          or (gradfoldd_job_refusals_total > 0 unless gradfoldd_job_refusals_total offset 5m)
+          and on (instance) up offset 5m == 1
         labels:
           severity: ticket
         annotations:

@@ -2,14 +2,16 @@
  *
  *   1. Read the options. A wrong option ends the process with status 2.
  *   2. Check what the whole process needs: exact floating point, CPU instructions, descriptors.
- *   3. Run the server until SIGTERM or SIGINT. SIGHUP reads certificates again. Remove the port
- *      file.
+ *   3. Run the server until SIGTERM or SIGINT. SIGHUP reads certificates again, and continues a
+ *      rotated log in a new file. Remove the port file.
  *
  * What can go wrong:
  *   3  the state is damaged: step 3 begins again without it
  *   3  an I/O loop is stuck: systemd gets no more signs of life, and restarts the process */
 #include <errno.h>
+#include <fcntl.h>
 #include <fenv.h>
+#include <limits.h>
 #include <signal.h>
 #include <stddef.h>
 #include <stdio.h>
@@ -18,6 +20,7 @@
 #include <sys/resource.h>
 #include <sys/signalfd.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/un.h>
 #include <unistd.h>
 #if defined(__x86_64__)
@@ -39,6 +42,8 @@ struct process {
     uv_timer_t watchdog;
     int signals_fd;
     struct server *server;
+    struct log *log;
+    char log_path[PATH_MAX]; /* name of standard error at the start; empty if that is no file */
 };
 
 /* Exact sums need subnormal numbers and rounding to nearest. Threads inherit the mode. */
@@ -130,6 +135,41 @@ static void notify_systemd(const char *state)
     close(fd);
 }
 
+static void process_find_log(struct process *p)
+{
+    struct stat file;
+    if (fstat(STDERR_FILENO, &file) == 0 && S_ISREG(file.st_mode) && file.st_nlink > 0)
+        (void)!readlink("/proc/self/fd/2", p->log_path, sizeof p->log_path - 1);
+}
+
+static bool is_same_file(const struct stat *a, const struct stat *b)
+{
+    return a->st_dev == b->st_dev && a->st_ino == b->st_ino;
+}
+
+/* Opens the name of the log again if its file was renamed or deleted. */
+static void process_reopen_log(struct process *p)
+{
+    struct stat old, other;
+    if (p->log_path[0] == '\0' || fstat(STDERR_FILENO, &old) != 0 ||
+        (stat(p->log_path, &other) == 0 && is_same_file(&old, &other)))
+        return;
+    /* Others may have put a link or a pipe there. */
+    const int fd =
+        open(p->log_path, O_WRONLY | O_APPEND | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC,
+             old.st_mode & 0666);
+    if (fd < 0) {
+        log_warn(p->log, LOG_GROUP_SERVER, "cannot open a new log file",
+                 LOG_TEXT("file", p->log_path), LOG_TEXT("reason", strerror(errno)));
+        return;
+    }
+    /* After `>FILE 2>&1`, standard output would keep the disk space of the old file. */
+    if (fstat(STDOUT_FILENO, &other) == 0 && is_same_file(&old, &other))
+        dup2(fd, STDOUT_FILENO);
+    dup2(fd, STDERR_FILENO);
+    close(fd);
+}
+
 static void process_stop(struct process *p)
 {
     notify_systemd("STOPPING=1");
@@ -143,11 +183,14 @@ static void process_on_signals(uv_poll_t *handle, int status, int events)
     struct signalfd_siginfo info;
     (void)status;
     (void)events;
-    while (read(p->signals_fd, &info, sizeof info) == sizeof info)
-        if (info.ssi_signo == SIGHUP)
+    while (read(p->signals_fd, &info, sizeof info) == sizeof info) {
+        if (info.ssi_signo == SIGHUP) {
+            process_reopen_log(p);
             server_refresh(p->server);
-        else
+        } else {
             process_stop(p);
+        }
+    }
 }
 
 static void process_on_watchdog(uv_timer_t *timer)
@@ -176,7 +219,7 @@ static void process_report(struct process *p)
 
 static enum code process_run(struct server_options *options, const char *kernels, struct log *log)
 {
-    struct process p = {.signals_fd = process_open_signals()};
+    struct process p = {.signals_fd = process_open_signals(), .log = log};
     struct error error;
     int failure = p.signals_fd < 0 ? -errno : uv_loop_init(&p.loop);
     if (failure == 0)
@@ -185,6 +228,7 @@ static enum code process_run(struct server_options *options, const char *kernels
         log_error(log, LOG_GROUP_SERVER, "cannot start", LOG_TEXT("reason", uv_strerror(failure)));
         return CODE_UNAVAILABLE;
     }
+    process_find_log(&p);
     uv_timer_init(&p.loop, &p.watchdog);
     p.server = server_new(&p.loop, options, kernels, log, process_on_stopped, &p);
     if (!p.server) {

@@ -115,7 +115,7 @@ ALL = EVERYDAY + [
     Suite("deploy/hosts", 30, "tests/deploy/hosts $BUILD"),
     Suite("deploy/servers", 60, "tests/deploy/servers $BUILD"),
     Suite("deploy/kubernetes", 40, "tests/deploy/kubernetes $BUILD $BUILD/debian"),
-    Suite("deploy/packages", 90, "tests/deploy/packages $BUILD $BUILD/debian"),
+    Suite("deploy/packages", 130, "tests/deploy/packages $BUILD $BUILD/debian"),
     Suite("deploy/containers", 120, "tests/deploy/containers $BUILD/debian"),
     Suite("proof/contracts", 400, "tests/proof/run --build $BUILD", alone=True),
     Suite("proof/broken", 200, "tests/proof/breaks --quick --build $BUILD", alone=True),

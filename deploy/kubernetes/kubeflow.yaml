@@ -22,13 +22,19 @@ spec:
               template:
                 spec:
                   restartPolicy: OnFailure
-                  securityContext: {fsGroup: 743} # the group of the server may read the secrets
+                  securityContext:
+                    runAsNonRoot: true
+                    seccompProfile: {type: RuntimeDefault}
+                    fsGroup: 743 # the group of the server may read the secrets
                   containers:
                     - name: server
                       image: gradfoldd:0.1.0 # of deploy/Dockerfile
                       env:
                         - {name: GRADFOLDD_IDENTITY, value: /secrets}
                         - {name: GRADFOLDD_STATE_DIR, value: /state/jobs}
+                      securityContext:
+                        allowPrivilegeEscalation: false
+                        capabilities: {drop: [ALL]}
                       volumeMounts:
                         - {name: secrets, mountPath: /secrets}
                         - {name: state, mountPath: /state}
@@ -44,6 +50,10 @@ spec:
               template:
                 spec:
                   restartPolicy: OnFailure # also if the server has not started yet
+                  securityContext:
+                    runAsNonRoot: true
+                    runAsUser: 1000
+                    seccompProfile: {type: RuntimeDefault}
                   containers:
                     - name: node
                       env:
@@ -54,6 +64,9 @@ spec:
                         - name: GRADFOLD_SERVER
                           value: $(GRADFOLD_JOB)-server-0-0.$(GRADFOLD_JOB):7433
                         - {name: GRADFOLD_TOKEN_FILE, value: /token/elastic.token}
+                      securityContext:
+                        allowPrivilegeEscalation: false
+                        capabilities: {drop: [ALL]}
                       volumeMounts:
                         - {name: token, mountPath: /token}
                   volumes:

@@ -112,6 +112,30 @@ tests:
               summary: "gradfoldd on a refuses requests of job digits: NON_FINITE"
               description: "The log of the server has the worker and the reason. UNAUTHENTICATED: the token has expired or was revoked. NON_FINITE: the gradients of a worker contain NaN or infinity. CHECKSUM_MISMATCH: data changed on the network or in a worker's memory."
 
+  - name: a new job is refused before its first scrape; a new Prometheus ignores old refusals
+    interval: 10s
+    input_series:
+      - series: up{job="gradfoldd", instance="a"}
+        values: 1x120
+      - series: gradfoldd_job_refusals_total{exported_job="new", instance="a", code="NON_FINITE"}
+        values: _x60 1x60
+      - series: gradfoldd_job_refusals_total{exported_job="old", instance="a", code="CONFLICT"}
+        values: 7x120
+    alert_rule_test:
+      - alertname: GradfoldRefusesWorkers
+        eval_time: 2m
+        exp_alerts: []
+      - alertname: GradfoldRefusesWorkers
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: ticket, exported_job: new, instance: a, code: NON_FINITE}
+            exp_annotations:
+              summary: "gradfoldd on a refuses requests of job new: NON_FINITE"
+              description: "The log of the server has the worker and the reason. UNAUTHENTICATED: the token has expired or was revoked. NON_FINITE: the gradients of a worker contain NaN or infinity. CHECKSUM_MISMATCH: data changed on the network or in a worker's memory."
+      - alertname: GradfoldRefusesWorkers
+        eval_time: 16m
+        exp_alerts: []
+
   - name: memory is short
     interval: 10s
     input_series:
@@ -244,3 +268,55 @@ tests:
             exp_annotations:
               summary: "The state directory of gradfoldd on a is deleted"
               description: "The trainings go on, but end with the server. Restart the server when they are complete."
+
+  - name: no alert fires in a healthy hour with an upgrade, fast and slow rounds, and an ended job
+    interval: 10s
+    input_series:
+      - series: up{job="gradfoldd", instance="a"}
+        values: 1x180 0x1 1x178
+      - series: process_start_time_seconds{job="gradfoldd", instance="a"}
+        values: 1x180 _x2 1820x178
+      - series: gradfoldd_ready{instance="a"}
+        values: 1x180 _x2 1x178
+      - series: gradfoldd_job_workers{exported_job="fast", instance="a"}
+        values: 4x360
+      - series: gradfoldd_job_open_round_age_seconds{exported_job="fast", instance="a"}
+        values: 0x360
+      - series: gradfoldd_job_final_workers{exported_job="fast", instance="a"}
+        values: 0 3 1 2 3x356
+      - series: gradfoldd_job_silent_seconds{exported_job="fast", instance="a"}
+        values: 0x360
+      - series: gradfoldd_job_workers{exported_job="slow", instance="a"}
+        values: 4x360
+      - series: gradfoldd_job_open_round_age_seconds{exported_job="slow", instance="a"}
+        values: 0+10x59 0+10x59 0+10x59 0+10x59 0+10x59 0+10x59
+      - series: gradfoldd_job_final_workers{exported_job="slow", instance="a"}
+        values: 0x56 3x2 0x56 3x2 0x56 3x2 0x56 3x2 0x56 3x2 0x56 3x2
+      - series: gradfoldd_job_silent_seconds{exported_job="slow", instance="a"}
+        values: 0x360
+      - series: gradfoldd_job_workers{exported_job="ended", instance="a"}
+        values: 4x360
+      - series: gradfoldd_job_open_round_age_seconds{exported_job="ended", instance="a"}
+        values: 0x360
+      - series: gradfoldd_job_final_workers{exported_job="ended", instance="a"}
+        values: 0x30 1x330
+      - series: gradfoldd_job_silent_seconds{exported_job="ended", instance="a"}
+        values: 0x360
+      - series: gradfoldd_job_refusals_total{exported_job="fast", code="NON_FINITE", instance="a"}
+        values: _x60 0x300
+      - series: gradfoldd_pushes_waiting{instance="a"}
+        values: 0x60 2x6 0x293
+      - series: gradfoldd_state_free_bytes{instance="a"}
+        values: 90x60 20x300
+      - series: gradfoldd_state_size_bytes{instance="a"}
+        values: 100x360
+      - series: gradfoldd_state_deleted{instance="a"}
+        values: 0x360
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[1h])
+        eval_time: 1h
+        exp_samples: []
+      - expr: count by (alertname) (count_over_time(ALERTS{alertname="GradfoldDown"}[1h]))
+        eval_time: 1h
+        exp_samples: # the alert was pending during the upgrade, so the first query sees the alerts
+          - {labels: '{alertname="GradfoldDown"}', value: 1}

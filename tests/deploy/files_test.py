@@ -88,7 +88,7 @@ class Configuration(unittest.TestCase):
             }
             used = {k: here.get(k, v) for k, v in self.values.items()}
             with Server(environment=used) as running:
-                self.assertIn("ok", running.http("/healthz"))
+                self.assertIn("ok", running.http(f"/{used['GRADFOLDD_ADMIN_KEY']}/healthz"))
 
     def test_a_wrong_value_is_noticed(self):
         done = run(server.binary(), env={"GRADFOLDD_THREADS": "many"})

@@ -1,15 +1,17 @@
 # Tests server/main.c.
-"""The server as a service of systemd: what it tells through $NOTIFY_SOCKET."""
+"""The server as a service: what it tells systemd and Prometheus, and its log file."""
 
 import contextlib
 import ctypes
 import os
+import signal
 import socket
 import tempfile
 import unittest
 
-from server import Server
-from wire import SCALE
+from case import push_message, tensor
+from server import Server, wait_until
+from wire import F32, OK, SCALE, new, node
 
 WATCHDOG_S = 1.2 * min(SCALE, 3)
 SEIZE, INTERRUPT, DETACH, ANY_THREAD = 0x4206, 0x4207, 17, 0x40000000
@@ -81,3 +83,47 @@ class Systemd(unittest.TestCase):
         with Server(environment={"NOTIFY_SOCKET": self.path}):
             self.assertEqual(self.told(), "READY=1")
             self.assertIsNone(self.told(0.5))
+
+
+class LogFile(unittest.TestCase):
+    def log_job(self, server, name):
+        spec = new("JobSpec", name=name, nodes=[node(F32, [1])], world_size=1)
+        with contextlib.closing(server.connect()) as conn:
+            self.assertEqual(conn.call("create_job", spec=spec).code, OK)
+        wait_until(lambda: name in server.log(), "a line in the log")
+
+    def test_sighup_continues_a_rotated_log_in_a_new_file(self):
+        with Server() as server:
+            os.chmod(server.log_path, 0o600)
+            for job in ("job-of-monday", "job-of-tuesday"):
+                os.rename(server.log_path, f"{server.log_path}.1")
+                server.process.send_signal(signal.SIGHUP)
+                wait_until(lambda: {os.readlink(f"/proc/{server.process.pid}/fd/{fd}")
+                                    for fd in (1, 2)} == {os.path.realpath(server.log_path)},
+                           "both outputs have left the old file")
+                self.log_job(server, job)
+                self.assertEqual(os.stat(server.log_path).st_mode & 0o777, 0o600)
+            self.assertNotIn("monday", server.log())
+
+    def test_a_link_in_the_place_of_the_log_is_not_followed(self):
+        with Server() as server:
+            os.rename(server.log_path, f"{server.log_path}.1")
+            os.symlink(f"{server.log_path}.other", server.log_path)
+            server.log_path += ".1"
+            server.process.send_signal(signal.SIGHUP)
+            wait_until(lambda: "cannot open a new log file" in server.log(), "a warning")
+            self.log_job(server, "job-of-monday")
+
+
+class Metrics(unittest.TestCase):
+    def test_an_ended_job_does_not_wait_for_workers(self):
+        """The alert GradfoldRoundStuck would fire for as long as the server keeps the job."""
+        no_age = 'gradfoldd_job_open_round_age_seconds{job="j"} 0\n'
+        with Server() as server, contextlib.closing(server.connect()) as conn:
+            conn.call("create_job", spec=new("JobSpec", name="j", nodes=[node(F32, [1])],
+                                             world_size=2))
+            pushed = conn.call("push", *push_message("j", [tensor(0, [1])], final=True))
+            self.assertEqual(pushed.code, OK)
+            wait_until(lambda: no_age not in server.http("/metrics"), "an age", pause=0.1)
+            self.assertEqual(conn.call("delete_job", job="j", when_needed=True).code, OK)
+            self.assertIn(no_age, server.http("/metrics"))
