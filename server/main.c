@@ -11,12 +11,14 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <fenv.h>
+#include <glob.h>
 #include <limits.h>
 #include <signal.h>
 #include <stddef.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/resource.h>
 #include <sys/signalfd.h>
 #include <sys/socket.h>
@@ -90,14 +92,37 @@ static void fit_state_directory(struct server_options *options, struct log *log)
              LOG_UINT("tensor_bytes", room));
 }
 
-/* Without --unix, the socket lies in a new folder that only this user can enter. Without a folder,
- * there is no socket, and workers on this host send their tensors. */
+/* Deletes what killed servers of this user have left: folders with a socket and without a lock. */
+static void delete_old_sockets(void)
+{
+    glob_t found;
+    struct stat folder;
+    if (glob("/tmp/gradfoldd.??????", GLOB_NOSORT, NULL, &found) != 0)
+        return;
+    for (size_t i = 0; i < found.gl_pathc; i++) {
+        const int fd = open(found.gl_pathv[i], O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
+        if (fd < 0)
+            continue;
+        if (fstat(fd, &folder) == 0 && folder.st_uid == geteuid() &&
+            flock(fd, LOCK_EX | LOCK_NB) == 0 && unlinkat(fd, "socket", 0) == 0)
+            rmdir(found.gl_pathv[i]);
+        close(fd);
+    }
+    globfree(&found);
+}
+
+/* Without --unix, the socket lies in a new folder that only this user can enter. The folder is
+ * locked until the process ends. Without a folder, there is no socket, and workers on this host
+ * send their tensors. */
 static void choose_socket(struct server_options *options, char *folder)
 {
-    if (options->unix_is_default && mkdtemp(folder) != NULL)
-        snprintf(options->unix_path, sizeof options->unix_path, "%s/socket", folder);
-    else
+    if (!options->unix_is_default || mkdtemp(folder) == NULL) {
         folder[0] = '\0';
+        return;
+    }
+    flock(open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC), LOCK_EX);
+    delete_old_sockets();
+    snprintf(options->unix_path, sizeof options->unix_path, "%s/socket", folder);
 }
 
 /* Returns a descriptor from which the signals for the server can be read, or -1. They interrupt no
@@ -256,7 +281,7 @@ static int prepare_and_run(struct server_options *options)
 {
     struct log log;
     char threads[24];
-    char folder[] = "/tmp/gradfoldd-XXXXXX";
+    char folder[] = "/tmp/gradfoldd.XXXXXX";
     log_init(&log, STDERR_FILENO, options->log_level, options->log_format);
     if (!float_mode_is_exact()) {
         log_error(&log, LOG_GROUP_SERVER,

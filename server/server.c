@@ -15,6 +15,7 @@
  *   4  a fold takes long: step 5 waits for it */
 #include "server.h"
 
+#include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/random.h>
@@ -276,10 +277,14 @@ static enum code write_port_file(const struct server *s, const char *path, struc
     return error->code;
 }
 
-/* The server can go on, but must not promise more than it can keep. */
+/* The server can go on, but must not promise more than it can keep. A directory that was moved,
+ * such as to the trash, is lost for the next server, too. */
 static void check_store(struct server *s)
 {
-    if (!s->store || s->handshakes.forgets || !store_is_deleted(s->store))
+    if (!s->store || s->handshakes.forgets)
+        return;
+    const bool is_moved = access(s->options->state_dir, F_OK) != 0 && errno == ENOENT;
+    if (!is_moved && !store_is_deleted(s->store))
         return;
     s->handshakes.forgets = true;
     log_error(s->log, LOG_GROUP_SERVER,

@@ -67,6 +67,21 @@ class DefaultState(unittest.TestCase):
             conn.close()
         self.assertEqual(os.listdir(self.home), [])
 
+    def test_the_socket_of_a_killed_server_is_deleted_and_that_of_a_running_one_stays(self):
+        default = {"GRADFOLDD_UNIX": None}
+        with Server(environment=default) as running:
+            killed = Server(environment=default).start()
+            killed.kill()
+            with Server(environment=default) as last:  # or a server of another test is faster
+                wait_until(lambda: not os.path.exists(os.path.dirname(killed.unix)), "the deletion")
+            self.assertFalse(os.path.exists(os.path.dirname(last.unix)))
+            self.assertTrue(os.path.exists(running.unix))
+
+    def test_a_state_that_is_moved_to_the_trash_counts_as_deleted(self):
+        with self.make() as server:
+            os.rename(f"{self.home}/gradfold", f"{self.home}/trash")
+            wait_until(lambda: "the state directory is deleted" in server.log(), "a log line")
+
     def test_a_folder_that_the_user_has_made_stays(self):
         own = os.path.join(self.home, "own")
         os.mkdir(own)

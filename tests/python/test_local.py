@@ -39,6 +39,12 @@ def server_process(path):
     return struct.unpack("3i", found)[0]
 
 
+def stop_servers(folder):
+    for ports in folder.glob("**/*.ports"):
+        os.kill(server_process(str(ports.with_suffix(""))), signal.SIGTERM)
+        wait_until(lambda ports=ports: not ports.exists(), "the end of a server")
+
+
 def test_a_slow_server_of_the_training_gets_no_second_one(tmp_path, monkeypatch):
     local = pytest.importorskip("gradfold.torch._local")
     monkeypatch.setattr(local, "DEFAULT_ADDRESS", "127.0.0.1:1")
@@ -82,6 +88,17 @@ def test_other_users_reach_only_a_page_that_needs_its_key(local, monkeypatch):
     finally:
         os.kill(server, signal.SIGTERM)
         wait_until(lambda: not os.path.exists(path), "the end of the server")
+
+
+def test_without_a_free_port_the_server_has_no_page(local, tmp_path, monkeypatch):
+    said = []
+    monkeypatch.setattr(local, "warn", said.append)
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        monkeypatch.setattr(local, "_PAGE_ADDRESS", "{}:{}".format(*other.getsockname()))
+        local.Client(local.choose_server(None, "job", 1)).close()
+    stop_servers(tmp_path)
+    assert len(said) == 1 and "has no web page" in said[0]
+    assert "Address already in use" in (tmp_path / "log").read_text()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make sockets of other users")
@@ -137,3 +154,59 @@ def test_torchrun_needs_no_server_and_no_name(tmp_path, monkeypatch):
     for path in servers:
         os.kill(server_process(path), signal.SIGTERM)
         wait_until(lambda path=path: not os.path.exists(path), "the end of a server")
+
+
+OTHERS = """
+import os, sys, torch
+import gradfold.torch, gradfold.torch._local
+gradfold.torch._local.DEFAULT_ADDRESS = "127.0.0.1:1"
+torch.set_num_threads(1)
+model = torch.nn.Linear(3, 1)
+opt = torch.optim.SGD(model.parameters(), lr=0.1)
+if sys.argv[1] == "DiLoCo":
+    with gradfold.torch.DiLoCo(opt, model, rounds=2, sync_every=2, min_workers=2,
+                               overlap=False) as outer:
+        while not outer.done:
+            model(torch.randn(1, 3)).square().sum().backward()
+            opt.step()
+            opt.zero_grad()
+else:
+    opt = gradfold.torch.ElasticOptimizer(opt, model, micro_batches=2)
+    for step in opt.steps(4):
+        for j in opt.mine():
+            model(torch.randn(1, 3)).square().sum().backward()
+        opt.step()
+os.write(1, f"has {model.weight.tolist()}\\n".encode())
+"""
+
+
+@pytest.mark.training
+@pytest.mark.parametrize("kind", ["DiLoCo", "ElasticOptimizer"])
+def test_the_other_optimizers_need_no_server_and_no_name(tmp_path, monkeypatch, kind):
+    pytest.importorskip("torch")
+    program = tmp_path / "program.py"
+    program.write_text(OTHERS, encoding="ascii")
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setenv("PATH", f"{os.environ['GRADFOLD_BIN']}:{os.environ['PATH']}")
+    [said] = run_all([["-m", "torch.distributed.run", "--tee", "1", "--redirects", "1",
+                       "--nproc_per_node", "2", "--master_port", "0", str(program), kind]])
+    stop_servers(tmp_path)
+    first, second = re.findall(r"has (\[\[.*)\n", said)
+    assert first == second and said.count("this training has a server of its own") == 1, said
+
+
+def test_elastic_processes_of_two_launchers_join_the_job_that_they_name(local, tmp_path,
+                                                                        monkeypatch):
+    torch = pytest.importorskip("torch")
+    from gradfold.torch import ElasticOptimizer  # pylint: disable=import-outside-toplevel
+    said = []
+    monkeypatch.setattr(local, "warn", said.append)
+    try:
+        for run in ("first", "second"):
+            monkeypatch.setenv("TORCHELASTIC_RUN_ID", run)
+            model = torch.nn.Linear(3, 1)
+            ElasticOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job="named",
+                             micro_batches=2).close()
+        assert len(said) == 1, said
+    finally:
+        stop_servers(tmp_path)

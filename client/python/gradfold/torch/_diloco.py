@@ -12,8 +12,8 @@ from ._accumulation import ignores_step
 from ._fragment import WIRE, Fragment, LocalWeights, Options
 from ._group import Group, everywhere, has_peers
 from ._joined import OneOrMore, as_one, replace_step
-from ._launcher import job_name
-from ._local import check_default
+from ._launcher import local_processes, open_job_name
+from ._local import check_default, choose_server
 from ._model import Model, Slot, claim
 from ._positions import Positions
 from ._scalars import Scalars
@@ -42,9 +42,11 @@ class DiLoCo:
                     optimizers, pass a list, and call their step() in this order.
     model:          built the same way by every worker. Its forward pass must not change buffers, as
                     BatchNorm does. With DDP or FSDP2, all processes of the model are one worker.
-    address:        of gradfoldd; by default $GRADFOLD_SERVER, or 127.0.0.1:7433
+    address:        of gradfoldd; by default $GRADFOLD_SERVER, or 127.0.0.1:7433. If no server
+                    answers there, and torchrun has started several workers here, they start one.
     job:            the name of this training. Workers that start later under this name join it.
-                    By default $GRADFOLD_JOB, or the name from Ray, SkyPilot or Slurm.
+                    By default $GRADFOLD_JOB, or the name from Ray, SkyPilot or Slurm. Without an
+                    address, also that from torchrun.
     rounds:         `done` is true after so many rounds, and then all have the same weights; None:
                     never
     sync_every:     steps from the result of an exchange to the next exchange
@@ -103,7 +105,7 @@ class DiLoCo:
         has_twins = self.group.size == 1 and has_peers()
         self._last = optimizer[-1] if isinstance(optimizer, (list, tuple)) else optimizer
         self._optimizer = optimizer = as_one(optimizer)
-        self._name = job_name(job)
+        self._name = open_job_name(job, address)
         self.steps = 0  # the number of steps of this worker
         self._clock: Callable[[], float] = time.monotonic if sync_seconds else lambda: self.steps
         self._overlap = overlap and not has_twins
@@ -120,7 +122,13 @@ class DiLoCo:
                        for slots in _divide(self._model.slots, fragments)]
         self._fragments: List[Fragment] = []  # empty, except in the leader of the group
         self._lead(lambda: self._connect(
-            Servers(check_default(address), self._name, timeout, connect), options))
+            Servers(self._choose_server(address), self._name, timeout, connect), options))
+
+    def _choose_server(self, address: Optional[str]) -> Optional[str]:
+        """A single worker starts no server: its user has probably forgotten the address."""
+        if local_processes() > self.group.size:
+            return choose_server(address, self._name, local_processes())
+        return check_default(address)
 
     def _lead(self, work: Callable[[], None]) -> None:
         """Lets the leader of the group do some work, and tell all how far the training is."""

@@ -31,7 +31,7 @@ from ._checks import Checks, read_table, table_node, write_row
 from ._exchange import Bucket
 from ._group import Group
 from ._joined import OneOrMore
-from ._launcher import job_name
+from ._launcher import open_job_name
 from ._local import choose_server
 from ._model import Model, claim, dense, host_array, put_mean
 from ._parts import Parts
@@ -66,7 +66,7 @@ class ElasticOptimizer(WrappedOptimizer):
                    answers there, the first process starts one for processes on this machine
     job:           the name of this training. Processes that start later under this name continue
                    the training; a new training needs a new name. By default $GRADFOLD_JOB, or the
-                   name from Ray, SkyPilot or Slurm.
+                   name from Ray, SkyPilot or Slurm. Without an address, also that from torchrun.
     micro_batches: gradients that one step averages. More processes than this do not help.
     stateful:      schedulers, a GradScaler and other objects with state_dict() that a new process
                    must load
@@ -86,7 +86,7 @@ class ElasticOptimizer(WrappedOptimizer):
                  job: Optional[str] = None, micro_batches: int, stateful: Iterable[Any] = (),
                  patience: float = 10.0, state_every: int = 8, timeout: float = 300.0,
                  **connect: Any):
-        job, group = job_name(job), Group(model)
+        job, group = open_job_name(job, address), Group(model)
         if group.size > 1:
             raise ValueError("each process of ElasticOptimizer computes micro-batches by itself: "
                              "use the model without DDP and FSDP2")

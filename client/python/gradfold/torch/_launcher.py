@@ -88,6 +88,19 @@ def run_name(world_size: int) -> Optional[str]:
         (os.path.basename(folder) or None if is_on_one_machine(world_size) else None)
 
 
+def local_processes() -> int:
+    """How many processes the launcher has started, or 0 if some may be on other machines."""
+    processes = int(_first("WORLD_SIZE") or 1)
+    return processes if is_on_one_machine(processes) else 0
+
+
+def open_job_name(job: Optional[str], address: Optional[str]) -> str:
+    """Returns the name of a job that workers can join at any time. Each torchrun has a name of its
+    own, so that name is used only if no address is given: then no other machine can join."""
+    processes = 0 if address or _first("GRADFOLD_SERVER") else local_processes()
+    return job_name(job, run_name(processes) if processes else None)
+
+
 def place_of(rank: Optional[int], world_size: Optional[int], job: Optional[str],
              processes: int = 1) -> Tuple[int, int, str]:
     """Returns rank, world size and job name. Missing values come from the launcher.

@@ -26,15 +26,18 @@ from typing import Iterator, Optional, Set
 from .. import errors
 from .._client import DEFAULT_ADDRESS, Client
 from .._log import warn
-from ._launcher import is_on_one_machine, is_spread, run_name
+from ._launcher import is_on_one_machine, is_spread
 
+_PAGE_ADDRESS = "127.0.0.1:0"
 _CONNECT_SECONDS = 0.2
 _START_SECONDS = 30.0
 _FIRST_PERSON = 1000  # users with lower numbers are root and system accounts
 
 
-def choose_server(address: Optional[str], job: str, world_size: int) -> Optional[str]:
-    """Returns the address for the clients of this worker. None: the default of Client."""
+def choose_server(address: Optional[str], training: str, world_size: int) -> Optional[str]:
+    """Returns the address for the clients of this worker. None: the default of Client.
+
+    training: a name. Workers with the same name use the same private server."""
     if address is not None or os.environ.get("GRADFOLD_SERVER"):
         return address
     if is_spread():
@@ -45,7 +48,7 @@ def choose_server(address: Optional[str], job: str, world_size: int) -> Optional
     if program is None or not is_on_one_machine(world_size):
         return check_default(None)
     folder = _private_folder()
-    name = hashlib.sha256((run_name(world_size) or job).encode()).hexdigest()[:16]
+    name = hashlib.sha256(training.encode()).hexdigest()[:16]
     socket = os.path.join(folder, name)
     with _lock(folder):
         if _listens(socket):
@@ -122,25 +125,29 @@ def _answers(address: str) -> bool:
     return True
 
 
-def _start(program: str, folder: str, socket: str) -> None:
+def _start(program: str, folder: str, socket: str, has_page: bool = True) -> None:
     ports, log = f"{socket}.ports", os.path.join(folder, "log")
     Path(ports).unlink(missing_ok=True)  # a server that was killed has left this file
     key = os.urandom(16).hex()
     with open(log, "ab") as file:
         before = file.tell()
         server = subprocess.Popen(
-            [program, "--listen", "off", "--admin", "127.0.0.1:0", "--unix", socket,
-             "--port-file", ports, "--idle-exit", "1m", "--log-level", "warn"],
+            [program, "--listen", "off", "--admin", _PAGE_ADDRESS if has_page else "off",
+             "--unix", socket, "--port-file", ports, "--idle-exit", "1m", "--log-level", "warn"],
             env={**os.environ, "GRADFOLDD_ADMIN_KEY": key},  # all users can read a command line
             stdin=subprocess.DEVNULL, stdout=file, stderr=file, cwd="/", start_new_session=True)
     end = time.monotonic() + _START_SECONDS
     while not os.path.exists(ports):
-        if server.poll() is not None or time.monotonic() > end:
+        has_ended = server.poll() is not None
+        if has_ended and has_page:  # perhaps no port is free
+            _start(program, folder, socket, has_page=False)
+            return
+        if has_ended or time.monotonic() > end:
             said = Path(log).read_bytes()[before:].decode(errors="replace").strip()
             raise errors.Unreachable(f"cannot start '{program}' for this training: {said}")
         time.sleep(0.01)
     server.returncode = 0  # else Popen would warn that the server outlives this process
-    [page] = [line.split()[1] for line in Path(ports).read_text("utf-8").splitlines()
-              if line.startswith("admin")]
-    warn("this training has a server of its own, for your workers on this machine. Watch the "
-         f"training at http://{page}/{key}/")
+    addresses = dict(line.split(" ", 1) for line in Path(ports).read_text("utf-8").splitlines())
+    warn("this training has a server of its own, for your workers on this machine. " + (
+        f"Watch the training at http://{addresses['admin']}/{key}/" if has_page else
+        f"The server has no web page: '{log}' tells why"))

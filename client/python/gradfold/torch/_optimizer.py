@@ -14,7 +14,7 @@ from ._checks import Checks
 from ._exchange import Exchange
 from ._group import Group, everywhere
 from ._joined import OneOrMore
-from ._launcher import place_of
+from ._launcher import place_of, run_name
 from ._local import choose_server
 from ._model import Model, Slot, claim, put_mean
 from ._run import Run, open_runs
@@ -143,7 +143,7 @@ class DistributedOptimizer(WrappedOptimizer):
         """Only the leader of the group has clients, an exchange and a run."""
         job, rank, world_size = self._job, self.rank, self.world_size
         connect = {"name": f"{job}/{rank}"[:200], **connect}
-        address = choose_server(address, job, world_size)
+        address = choose_server(address, run_name(world_size) or job, world_size)
         self._servers = Servers(address, job, timeout, connect, stores=rank == 0)
         self._client = self._servers.client
         self._servers.check_list()
