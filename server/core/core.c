@@ -166,6 +166,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     if ((core->push_needs_memory || memory_is_short(core)) &&
         (memory_ended_job(core, UINT64_MAX) != NULL || memory_expendable_part(core) != NULL))
         return now_ms;
+    if (memory_lists_are_short(core))
+        return now_ms;
     for (size_t i = 0; i < sizeof heaps / sizeof *heaps; i++) {
         const struct heap_node *first = heap_first(heaps[i]);
         if (first != NULL && first->key < wake)
@@ -184,7 +186,7 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
  * parts follow if that is not enough. No action of the step names one of their rounds yet. */
 static void reclaim_memory(struct core *core, const struct event *event, struct update *update)
 {
-    bool needed = core->push_needs_memory;
+    bool needed = core->push_needs_memory || memory_lists_are_short(core);
     core->push_needs_memory = false;
     for (; needed || memory_is_short(core); needed = false)
         if (!remove_ended_job(core, update, UINT64_MAX) && !remove_expendable_part(core, update))
@@ -228,7 +230,7 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     uint64_t bytes = RECORD_OWN_BYTES;
     if (event->kind == EVENT_BODY_COMPLETE && !event->peer->intake.push->repeats) {
         part = event->peer->intake.push->part;
-        bytes = record_room_of_push(event->peer->intake.push);
+        bytes += record_room_of_push(event->peer->intake.push);     /* RECORD_ENDED can follow */
     } else if (batch != NULL && batch->purpose == BATCH_IN_PLACE) { /* pushes without a body */
         part = batch->round->part;
         bytes *= batch->round->in_place->n_waiting;

@@ -282,6 +282,7 @@ void parts_remove(struct core *core, struct part *part)
     list_remove(&part->link);
     list_remove(&part->of_job);
     core->reserved_result_bytes -= part->result_bytes;
+    core->deleted_bytes += part->charged_bytes;
     job->result_bytes -= part->expendable ? 0 : part->result_bytes - part->charged_bytes;
     core->n_parts--;
     core->kept_record_bytes -= record_room_kept(part);

@@ -6,8 +6,8 @@
 static uint64_t memory_used(const struct core *core)
 {
     uint64_t used = core->results.used;
-    if (used < core->reserved_result_bytes)
-        used = core->reserved_result_bytes;
+    if (used < core->reserved_result_bytes + core->deleted_bytes)
+        used = core->reserved_result_bytes + core->deleted_bytes;
     return used + core->retired_bytes;
 }
 
@@ -37,6 +37,18 @@ uint64_t memory_reclaimable(const struct core *core, bool expendable)
     return bytes;
 }
 
+uint64_t memory_overdue(const struct core *core)
+{
+    const struct list *const lists[] = {&core->deleted_parts, &core->lingering_parts};
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < 2 && core->deleted_bytes > 0; i++)
+        list_each (link, lists[i]) {
+            const struct part *old = list_entry(link, struct part, link);
+            bytes += part_is_overdue(old) ? old->charged_bytes : 0;
+        }
+    return bytes;
+}
+
 uint64_t core_memory_left(const struct core *core)
 {
     return memory_unused(core) + memory_reclaimable(core, false);
@@ -57,7 +69,8 @@ uint64_t memory_for_sums(const struct core *core, const struct part *part)
     const struct core_config *config = &core->config;
     const uint64_t given = memory_reclaimable(core, !part->expendable);
     uint64_t reserved = core->reserved_result_bytes - given;
-    uint64_t used = memory_used(core) - given + KEPT_FOR_OTHERS(config->memory_bytes);
+    uint64_t used =
+        memory_used(core) - memory_overdue(core) - given + KEPT_FOR_OTHERS(config->memory_bytes);
     return least_of(left_of(config->memory_bytes, used), left_of(config->result_bytes, reserved));
 }
 
@@ -65,6 +78,12 @@ bool memory_is_short(const struct core *core)
 {
     return memory_for_readers(core) == 0 ||
            core->reserved_result_bytes > core->config.result_bytes || core->stats.jobs > LIMIT_JOBS;
+}
+
+bool memory_lists_are_short(const struct core *core)
+{
+    return budget_left(&core->overhead) < core->overhead.bytes_max / 4 &&
+           memory_ended_job(core, UINT64_MAX) != NULL;
 }
 
 struct job *memory_ended_job(const struct core *core, uint64_t before_ms)

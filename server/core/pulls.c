@@ -353,12 +353,13 @@ static uint64_t limit_for(const struct peer *peer, uint64_t limit)
 }
 
 /* A few short pulls of a connection can always wait. The other pulls of a token may use only as
- * much memory as stays free for others. */
+ * much memory as stays free for new jobs, which cannot use the last eighth. */
 static bool charge_pull(struct core *core, const struct peer *peer, struct pull *pull)
 {
     struct job *job = pull->part->job;
     uint64_t bytes = pull_size(pull);
-    uint64_t left = budget_left(&core->overhead);
+    const uint64_t kept = peer->scope.n > 0 ? KEPT_FOR_OTHERS(core->overhead.bytes_max) : 0;
+    uint64_t left = left_of(budget_left(&core->overhead), kept);
     if (pull_bytes(peer->n_pulls, peer->n_pull_nodes) + bytes <= FREE_PULL_BYTES)
         return true;
     if (own_pull_bytes(core, peer, job) + bytes > limit_for(peer, left) ||

@@ -31,11 +31,13 @@ static bool is_shared(const struct core *core, const struct part *part)
            part->grads_bytes >= core->config.share_bytes_min;
 }
 
-static void set_charged(struct results *r, bool charged)
+static void set_charged(struct core *core, struct results *r, bool charged)
 {
     uint64_t cost = pool_cost(r->bytes);
     r->charged = charged;
     r->part->charged_bytes += charged ? cost : -cost;
+    if (r->part->deleted)
+        core->deleted_bytes += charged ? cost : -cost;
     if (r->part->deleted && !r->part->expendable) /* else the job could use this room twice */
         r->part->job->result_bytes += charged ? cost : -cost;
 }
@@ -51,7 +53,7 @@ static bool fits_part(const struct core *core, const struct part *part, uint64_t
 static void charge_results(struct core *core, struct results *r)
 {
     pool_charge(&core->results, pool_cost(r->bytes));
-    set_charged(r, true);
+    set_charged(core, r, true);
 }
 
 static void discharge_results(struct core *core, struct results *r)
@@ -59,7 +61,7 @@ static void discharge_results(struct core *core, struct results *r)
     if (!r->charged)
         return;
     pool_discharge(&core->results, pool_cost(r->bytes));
-    set_charged(r, false);
+    set_charged(core, r, false);
 }
 
 static void take_segment(struct core *core, struct results *r)
@@ -87,7 +89,7 @@ static void results_free(struct core *core, struct results *r)
         discharge_results(core, r);
     } else if (r->data != NULL) {
         if (r->charged)
-            set_charged(r, false);
+            set_charged(core, r, false);
         else
             pool_charge(&core->results, pool_cost(r->bytes)); /* pool_give() ends that */
         pool_give(&core->results, r->data, r->bytes);
@@ -157,7 +159,7 @@ static struct results *take_from_pool(struct core *core, struct results *r)
         results_free(core, r);
         return NULL;
     }
-    set_charged(r, true);
+    set_charged(core, r, true);
     return r;
 }
 

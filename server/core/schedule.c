@@ -201,7 +201,8 @@ static struct round *best_for_early(const struct core *core, const struct scope 
 bool schedule_early(struct core *core, struct update *update, const struct scope *over)
 {
     bool progress = core->stats.folds_running > 0 || core->stats.bodies_receiving > 0 ||
-                    !list_empty(&core->due_rounds) || heap_first(&core->in_place_waits) != NULL;
+                    !list_empty(&core->due_rounds) || heap_first(&core->in_place_waits) != NULL ||
+                    memory_overdue(core) > 0;
     struct round *round;
     for (int i = 0; (round = best_for_early(core, over, &progress)) && !keeps_staging(core); i++) {
         struct batch *started = NULL;

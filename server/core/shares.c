@@ -140,7 +140,7 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     list_each (link, &core->lingering_parts) {
         const struct part *old = list_entry(link, struct part, link);
         const uint64_t sums = resource == RESOURCE_SUMS ? old->charged_bytes : 0;
-        used += sums;
+        used += scope_has(scope, old->job) || !part_is_overdue(old) ? sums : 0;
         if (scope_has(scope, old->job))
             own += resource == RESOURCE_LISTS ? part_overhead_bytes(old) : sums;
     }

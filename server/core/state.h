@@ -34,6 +34,7 @@ struct core {
     struct pool results;
     uint64_t age_at_ms;     /* when the pools next free their unused blocks: see POOL_AGE_MS */
     uint64_t retired_bytes; /* sums of retired rounds, not charged to `results` */
+    uint64_t deleted_bytes; /* sums of deleted parts, still charged to `results` */
     uint64_t unread_bytes;  /* sums of retired rounds that replies still read */
     uint64_t lost_bytes;    /* sums whose views were lost: see LOST_VIEW_MS */
     uint64_t lost_until_ms;
@@ -113,6 +114,12 @@ static inline bool job_can_help(const struct job *job, const struct scope *over)
 {
     return over == NULL || scope_has(over, job) ||
            job->result_bytes + job->staged_bytes > job->memory_peak;
+}
+
+/* True if the sums of a deleted part are free soon: pull_is_overdue() ends their replies. */
+static inline bool part_is_overdue(const struct part *old)
+{
+    return old->job->scope_bytes > 0 && (old->job->ended_ms != 0 || old->expendable);
 }
 
 /* False: no store hears of the part. */
@@ -349,6 +356,9 @@ uint64_t memory_unused(const struct core *core);
 /* What ended jobs have reserved for sums. expendable: also what expendable parts have. */
 uint64_t memory_reclaimable(const struct core *core, bool expendable);
 
+/* What memory_unused() will gain soon: see part_is_overdue(). Others wait for that memory. */
+uint64_t memory_overdue(const struct core *core);
+
 /* What the part may still reserve for sums. Jobs that have ended give their memory, and expendable
  * parts give theirs to parts that are not. Staged pushes do not count: they are folded soon. */
 uint64_t memory_for_sums(const struct core *core, const struct part *part);
@@ -358,6 +368,9 @@ struct part *memory_expendable_part(const struct core *core);
 
 /* True if jobs that have ended, or expendable parts, must give their memory now. */
 bool memory_is_short(const struct core *core);
+
+/* True if a job that has ended must give its memory for nodes and keys. Each step deletes one. */
+bool memory_lists_are_short(const struct core *core);
 
 /* The job that has ended first, if that was before `before_ms`. NULL: there is none. */
 struct job *memory_ended_job(const struct core *core, uint64_t before_ms);

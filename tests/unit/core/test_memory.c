@@ -764,6 +764,34 @@ static void a_job_cannot_use_the_room_of_a_deleted_part_while_its_sums_are_read(
     play_round(f, "good", 1);
 }
 
+static void sums_of_a_deleted_job_count_besides_what_others_have_reserved(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(create(f, "other", 3), CODE_OK);
+    assert_int_equal(push(f, "other", 0, true), CODE_OK);
+    const uint64_t before = stats(f).memory_used;
+    assert_int_equal(create(f, "read", 5), CODE_OK);
+    f->rig.hold_bodies = true;
+    for (int round = 0; round < 5; round++) {
+        assert_int_equal(push(f, "read", 0, true), CODE_OK);
+        rig_pull(&f->rig, 1, &(struct pull_offer){.job = "read"});
+    }
+    rig_delete(&f->rig, 0, "read");
+    assert_int_equal(stats(f).memory_used - before, before / 4 * 5);
+}
+
+static void waiting_pulls_of_a_token_leave_half_of_the_room_for_new_jobs(void **state)
+{
+    struct fixture *f = *state;
+    budget_init(&f->rig.core->overhead, MEMORY / 2);
+    use_token(f, "x");
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+    const uint64_t before = stats(f).overhead_used;
+    for (rig_forget(&f->rig); f->rig.n_replies == 0;)
+        rig_pull(&f->rig, 0, &(struct pull_offer){.job = "x", .wait_ms = 1000});
+    assert_in_range(stats(f).overhead_used - before, MEMORY / 8, MEMORY / 2 * 7 / 16);
+}
+
 static void unread_sums_leave_half_of_what_no_job_keeps(void **state)
 {
     struct fixture *f = *state;
@@ -974,6 +1002,8 @@ int main(void)
         TEST(among_many_parts_pushes_beyond_a_share_are_refused_in_several_steps),
         TEST(among_many_parts_a_job_that_frees_staging_goes_on_at_once),
         TEST(a_job_cannot_use_the_room_of_a_deleted_part_while_its_sums_are_read),
+        TEST(sums_of_a_deleted_job_count_besides_what_others_have_reserved),
+        TEST(waiting_pulls_of_a_token_leave_half_of_the_room_for_new_jobs),
         FOLD_TEST(unread_sums_leave_half_of_what_no_job_keeps),
         TEST(the_share_is_not_checked_for_a_push_that_cannot_overtake),
         FOLD_TEST(a_token_gets_two_thirds_of_the_accumulators),
