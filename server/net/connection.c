@@ -40,6 +40,7 @@
 
 #include "core/limits.h"
 #include "core/pulls.h"
+#include "core/pushes.h"
 #include "net/handshake.h"
 #include "net/sharing.h"
 
@@ -106,7 +107,7 @@ static uint64_t coarse_now_ms(void)
 }
 
 /* A short request about a job with many nodes can take milliseconds. So a turn also ends by the
- * clock. All connections of the same token then rest until the loop has served the others. */
+ * clock. A connection that rests begins no request: see receive(). */
 static bool turn_has_time(struct connection *c)
 {
     const uint64_t now_ms = coarse_now_ms();
@@ -171,6 +172,16 @@ static void body_arrived(struct connection *c, uint64_t n)
     connection_keep_pieces(c, before);
 }
 
+/* A repeated push needs no staging, so no share limits how much the connections of a token copy.
+ * These copies take turns in the loop, because they would keep folds out of the thread pool. */
+static bool copy_repeated(struct connection *c)
+{
+    if (!turn_has_time(c))
+        return false;
+    (void)body_copy(&c->peer.intake);
+    return true;
+}
+
 static bool fill_staging(struct connection *c)
 {
     uint64_t room;
@@ -183,6 +194,8 @@ static bool fill_staging(struct connection *c)
         return true;
     }
     if (c->body_left == 0) { /* the tensors lie in buffers */
+        if (c->peer.intake.push->repeats && connection_has_token(c))
+            return copy_repeated(c);
         sharing_copy(c->sharing);
         return !is_copying(c);
     }
@@ -208,7 +221,8 @@ static bool take_step(struct connection *c)
         return false;
     }
     if (c->reads_header) {
-        if (!turn_has_time(c) || !incoming_continue(c))
+        (void)turn_has_time(c);    /* starts the clock */
+        if (!incoming_continue(c)) /* also during a rest: the long headers of others wait for it */
             return false;
         c->reads_header = false;
         release_header(c);
@@ -472,7 +486,9 @@ static void wait(struct connection *c, bool reads)
     }
 }
 
-/* Reads and handles bytes until the socket has none or the turn has had its share. */
+/* Reads and handles bytes until the socket has none or the turn has had its share. A token can have
+ * thousands of connections. So when the coarse clock ticks during the requests of one, all of them
+ * rest until the loop has served the others. */
 static void receive(struct connection *c, bool readable)
 {
     struct stream *stream = &c->socket.stream;
@@ -486,8 +502,8 @@ static void receive(struct connection *c, bool readable)
         handle_input(c);
     }
     hold_input(c);
-    if (!c->visitor.trusted && c->turn_end_ms > 0 && coarse_now_ms() >= c->turn_end_ms)
-        c->net->resting = c->place.owner;
+    if (connection_has_token(c) && c->turn_end_ms > 0 && coarse_now_ms() > c->turn_end_ms - TURN_MS)
+        *connection_rest(c) = true;
     if (c->abandoned && !readable) /* everything that had arrived is read */
         c->must_close = true;
 }

@@ -11,6 +11,7 @@
 #include "access/gate.h"
 #include "base/arena.h"
 #include "core/core.h"
+#include "net/handshake.h"
 #include "net/incoming.h"
 #include "net/net.h"
 #include "net/sender.h"
@@ -51,8 +52,8 @@ struct net {
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;
     struct description description;
-    const struct crowd_owner *resting; /* had a long turn and must wait; NULL: nobody */
-    uint64_t close_by_ms; /* when the last connections are closed; 0: net is not closing */
+    bool rests[CROWD_OWNERS]; /* the known owners that have had their time, and wait for `idle` */
+    uint64_t close_by_ms;     /* when the last connections are closed; 0: net is not closing */
 
     /* Used with the core's mutex held, by all loops. */
     struct arena replies;      /* the reply that is being packed */
@@ -165,9 +166,20 @@ static inline void connection_set_dirty(struct connection *c)
         list_append(&c->net->dirty, &c->dirty);
 }
 
+static inline bool connection_has_token(const struct connection *c)
+{
+    return !c->visitor.trusted && !c->must_authenticate;
+}
+
+/* The entry of net.rests for the owner of a connection that has a token. */
+static inline bool *connection_rest(const struct connection *c)
+{
+    return &c->net->rests[c->place.owner - c->net->config.handshakes->known.owners];
+}
+
 static inline bool connection_rests(const struct connection *c)
 {
-    return c->net->resting && c->net->resting == c->place.owner;
+    return connection_has_token(c) && *connection_rest(c);
 }
 
 /* Gives an event to the core. */

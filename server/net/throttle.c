@@ -39,7 +39,7 @@ enum {
 /* is_limited: the bytes count for the owner. Differences can be negative: unsigned numbers wrap. */
 static void set_held(struct connection *c, enum holding kind, uint64_t bytes, bool is_limited)
 {
-    const bool has_token = !c->visitor.trusted && !c->must_authenticate;
+    const bool has_token = connection_has_token(c);
     const struct held_bytes was = c->holds[kind], is = {bytes, has_token && is_limited ? bytes : 0};
     if (is.all != was.all)
         counter_add(&c->net->config.counters->held_bytes[kind], is.all - was.all);

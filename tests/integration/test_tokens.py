@@ -16,6 +16,7 @@ import exact
 import wire
 from case import push_message, tensor
 from server import Server, wait_until
+from shared import lying
 from test_tls import SecureConnection, SecureServer, any_server
 from wire import F32, OK, PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNAUTHENTICATED
 
@@ -232,6 +233,37 @@ class Places(unittest.TestCase):
             self.assertEqual([conn.call("list_jobs").code for conn, _ in others], [OK] * 5)
 
 
+class Turns(unittest.TestCase):
+    def test_a_token_and_its_reader_do_not_end_the_rest_of_each_other(self):
+        """Each connection has requests for many turns. The workers begin with a new job, so the
+        list of jobs tells how many of them were served before another token."""
+        pairs = 20
+        with SecureServer("--io-threads", "1") as server:
+            token = server.token()
+
+            def connect(*rules):
+                conn = SecureConnection(server, greets=False)
+                self.addCleanup(conn.close)
+                hello = conn.call("hello", protocol=1, token=narrow(token, *rules))
+                self.assertEqual(hello.code, OK)
+                return conn
+
+            def spec(name, nodes):
+                return wire.new("JobSpec", name=name, nodes=[wire.node()] * nodes, world_size=1)
+
+            other = connect("role=reader")
+            busy = [(connect("job=x*"), connect("job=x*", "role=reader")) for _ in range(pairs)]
+            self.assertEqual(busy[0][0].call("create_job", spec=spec("x", 1 << 16)).code, OK)
+            pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
+            with server.paused():
+                for i, (worker, reader) in enumerate(busy):
+                    create = wire.request_header("create_job", 98, spec=spec(f"x{i}", 1))
+                    worker.send_raw(wire.frame(create) + pulls)
+                    reader.send_raw(pulls)
+                listing = other.send("list_jobs")
+            self.assertLess(len(other.wait(listing).result.jobs), pairs // 2)
+
+
 class Revoking(TokenCase):
     def revoke(self, token):
         with open(os.path.join(self.server.identity, "revoked"), "a", encoding="ascii") as file:
@@ -351,6 +383,17 @@ class UnixSocket(unittest.TestCase):
         self.assertEqual(reader.call("add_buffer", buffer=1, bytes=4096).code, PERMISSION_DENIED)
         pulled = reader.call("pull", job="a", nodes=[0], wait_ms=10000, view=True)
         self.assertEqual(pulled.body, body)
+
+    def test_a_repeated_push_in_a_buffer_is_compared(self):
+        worker, size = self.connect("job=a"), 1 << 18
+        spec = wire.new("JobSpec", name="a", nodes=[wire.node(F32, [size])], world_size=1)
+        self.assertEqual(worker.call("create_job", spec=spec).code, OK)
+        fd = worker.call("add_buffer", buffer=1, bytes=4 * size).fd
+        push = wire.new("Push", job="a", round=0, contributions=[lying(0, 1, 0, [size])] * 32)
+        for verdict in (wire.ACCEPTED, wire.DUPLICATE):
+            self.assertEqual(worker.call("push", push).result.verdict, verdict)
+        os.pwrite(fd, exact.pack(F32, [1]) * size, 0)
+        self.assertEqual(worker.call("push", push).code, wire.CONFLICT)
 
     def test_tls_is_refused(self):
         conn = wire.Connection(self.server.unix)
