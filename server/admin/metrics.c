@@ -292,7 +292,7 @@ static void write_memory(struct text *out)
                  "Address space that the process uses.", size * page);
 }
 
-/* Counting 10,000 descriptors takes 10 ms. So many descriptors are counted only once a second. */
+/* Counting 10,000 descriptors takes 10 ms. So above 256, they are counted once a second. */
 static uint64_t count_descriptors(struct admin *admin, uint64_t now_ms)
 {
     uint64_t n = 0;

@@ -23,8 +23,8 @@ void interrupted_keep(struct core *core, struct peer *peer, uint64_t now_ms);
 void interrupted_continue(struct core *core, struct update *update, const struct event *event,
                           const struct push *probe, uint64_t *received);
 
-/* Frees the push that was interrupted first, among the jobs with job_can_help(). Returns false if
- * there is none. */
+/* Frees the push that was interrupted first, among the jobs for which job_can_help() is true.
+ * Returns false if there is none. */
 bool interrupted_end_first(struct core *core, const struct scope *over);
 
 /* Frees the interrupted pushes of a part. */

@@ -31,7 +31,7 @@ enum {
 #define LIMIT_RESPONSE_HEADER_BYTES (UINT32_C(16) << 20)
 #define LIMIT_HEADER_ARENA_BYTES    (UINT64_C(96) << 20)  /* memory for one unpacked header */
 #define LIMIT_HELLO_ARENA_BYTES     (UINT64_C(256) << 10) /* for the header of an unknown client */
-#define LIMIT_ARENA_FACTOR          128 /* bytes that a known client adds with each header byte */
+#define LIMIT_ARENA_FACTOR          128 /* more for a known client, per byte of its header */
 
 /* -- Jobs -- */
 

@@ -29,7 +29,7 @@ struct job {
     uint64_t over_share_in;       /* core.staging_pass in which its token exceeded the share */
     uint64_t staged_bytes;        /* staging that all pushes of the job use */
     uint64_t staged_terms;        /* tensors in the staging: see LIMIT_STAGED_TERMS */
-    uint64_t result_bytes;        /* sums reserved, or left by deleted parts; none expendable */
+    uint64_t result_bytes;        /* memory for sums of parts that are not expendable */
     uint64_t result_peak;         /* maximum of result_bytes: see shares.h */
     uint64_t memory_peak;         /* maximum of result_bytes + staged_bytes: see shares.h */
     struct budget accumulators;   /* what the job keeps of core.accumulators, if it has a share */

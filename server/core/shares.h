@@ -5,9 +5,9 @@
  *
  * A share shrinks when others take more. But a job keeps the memory for tensors and accumulators
  * that it has needed once. The job can use that memory again without a check, and other tokens
- * count it as used. So a training can always repeat its rounds. Only other jobs of the same token
- * can take what a job keeps and does not use. A job whose workers have crashed never ends, so a job
- * keeps nothing after IDLE_JOB_MS without a push. */
+ * count it as used. So a training can repeat its rounds. Only other jobs of the same token, and
+ * clients without a share, can take what a job keeps and does not use. A job whose workers have
+ * crashed never ends, so a job keeps nothing after IDLE_JOB_MS without a push. */
 #pragma once
 
 #include "core/core.h"

@@ -1,8 +1,9 @@
 """Sends the gradients of one worker and receives the means of all workers.
 
 If the server shares memory with this process:
-1. Each gradient is copied into a buffer as soon as autograd has made it, and `.grad` shows the
-   buffer. So autograd can use its own memory again, which is still in the cache.
+1. Each large gradient is copied into a buffer as soon as autograd has made it, and `.grad` shows
+   the buffer. So autograd can use its own memory again, which is still in the cache. Small
+   gradients are copied after the backward pass.
 2. After the backward pass, one push names the buffer. The server adds the gradients where they lie.
 3. `.grad` shows the means in memory of the server, until nobody uses that `.grad` any more.
 4. If the program writes to the means, as gradient clipping does, the system copies each page, which
@@ -234,7 +235,8 @@ class Exchange:
         self._final = self._client.push_pull_async(
             self._part, self._round, self._rank, len(self.buckets), rest, into, final=True,
             scalars=scalars, weight=weight or 1, view=self.shares_memory, timeout=math.inf)
-        self._view = None  # the server hears of both at once, and is woken only once
+        # The end of the old view follows the push at once, so the server is woken only once.
+        self._view = None
 
     def _share_all(self, gradients: Mapping[int, torch.Tensor],
                    arrays: Mapping[int, NDArray[Any]]) -> Repeated:
