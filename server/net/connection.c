@@ -654,7 +654,7 @@ void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
 struct connection *connection_new(struct net *net, struct stream stream, bool rejected)
 {
     struct connection *c = calloc(1, sizeof *c);
-    bool shares = stream.transport == &transport_unix_server;
+    bool shares = stream.transport != &transport_tcp;
     if (c && shares)
         c->sharing = sharing_new(c);
     if (!c || (shares && !c->sharing)) {

@@ -35,6 +35,7 @@ struct net {
     struct net_config config;
     uv_loop_t *loop;
     struct frame_limits limits;
+    struct transport unix_transport;
     struct list listeners;   /* struct listener.link */
     struct list connections; /* struct connection.link */
     struct list dirty;       /* struct connection.dirty: a turn is due before the next poll */

@@ -21,6 +21,7 @@
 #include "net/connection.h"
 #include "net/handshake.h"
 #include "net/unix_file.h"
+#include "net/unix_guard.h"
 
 enum {
     REJECTS_MAX = 64, /* open connections of clients that get the error of step 3 */
@@ -98,7 +99,7 @@ static void accept_client(struct listener *l, int fd)
     struct net *chosen = choose_net(l->net);
     /* On a Unix socket, frames are short, because tensors lie in shared memory. Waking another
      * thread would take longer than handling them. */
-    if (l->transport == &transport_unix_server)
+    if (l->transport != &transport_tcp)
         chosen = l->net;
     if (!handshake_has_room(l->net, &stream)) {
         reject_client(l->net, stream);
@@ -183,7 +184,10 @@ enum code net_listen_unix(struct net *net, const char *path, mode_t mode, struct
     int fd;
     if (unix_file_listen(&file, path, mode, BACKLOG, &fd, error) != CODE_OK)
         return error->code;
-    const int failure = listener_start(net, fd, &transport_unix_server, &file);
+    net->unix_transport = transport_unix_server;
+    if (!file.refuses_descriptors && net->config.handshakes->local_needs_token)
+        unix_guard(&net->unix_transport);
+    const int failure = listener_start(net, fd, &net->unix_transport, &file);
     if (failure == 0)
         return CODE_OK;
     return error_set(error, CODE_UNAVAILABLE, "cannot listen on unix:%s: %s", path,
@@ -194,7 +198,8 @@ static void listener_on_closed(uv_handle_t *handle)
 {
     struct listener *l = handle->data;
     list_remove(&l->link);
-    close(l->fd);
+    struct stream stream = stream_of(l->transport, l->fd);
+    l->transport->close(&stream); /* closes the connections that were not accepted, too */
     free(l);
 }
 

@@ -3,7 +3,6 @@
 #include "net/unix_file.h"
 
 #include <errno.h>
-#include <stdbool.h>
 #include <string.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
@@ -11,7 +10,7 @@
 #include <unistd.h>
 
 #ifndef SO_PASSRIGHTS
-#define SO_PASSRIGHTS 83 /* since Linux 6.16 */
+#define SO_PASSRIGHTS 83 /* since Linux 6.16; unix_guard.c tells what descriptors can do */
 #endif
 
 _Static_assert(UNIX_PATH_MAX == sizeof(((struct sockaddr_un *)0)->sun_path),
@@ -65,14 +64,13 @@ enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode
     *fd = unix_socket();
     if (*fd < 0)
         return error_system(error, "listen on unix:%s", path);
-    /* The kernel would close a descriptor of a client in the thread that reads, and a socket with
-     * SO_LINGER can block that for days. Older kernels cannot refuse descriptors. */
-    setsockopt(*fd, SOL_SOCKET, SO_PASSRIGHTS, &(int){0}, sizeof(int));
+    const bool refuses = setsockopt(*fd, SOL_SOCKET, SO_PASSRIGHTS, &(int){0}, sizeof(int)) == 0;
     fchmod(*fd, mode); /* bind() creates the file with at most this mode */
     const char *why = bind_to(*fd, &address);
     if (why == NULL && chmod(path, mode) == 0 && listen(*fd, backlog) == 0 &&
         stat(path, &now) == 0) {
-        *file = (struct unix_file){.device = now.st_dev, .inode = now.st_ino};
+        *file = (struct unix_file){
+            .device = now.st_dev, .inode = now.st_ino, .refuses_descriptors = refuses};
         memcpy(file->path, path, n + 1);
         return CODE_OK;
     }

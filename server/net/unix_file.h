@@ -1,6 +1,7 @@
 /* The file of a listening Unix socket. */
 #pragma once
 
+#include <stdbool.h>
 #include <sys/types.h>
 
 #include "base/error.h"
@@ -14,6 +15,7 @@ struct unix_file {
     char path[UNIX_PATH_MAX]; /* "": there is no file */
     dev_t device;
     ino_t inode;
+    bool refuses_descriptors; /* the kernel lets no client send one */
 };
 
 /* Binds a new non-blocking socket to the path, gives the file this mode, and listens. The socket

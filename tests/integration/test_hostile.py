@@ -1,9 +1,14 @@
+# Tests unix_guard.c.
 """Clients that send little, and want the server to keep much or to make others wait."""
 
 import contextlib
+import ctypes
+import errno
 import itertools
+import platform
 import select
 import socket
+import struct
 import time
 import unittest
 
@@ -11,7 +16,7 @@ import wire
 from case import ServerCase, long_pull, push_message, tensor
 from fuse import StuckFile
 from protobuf import bytes_field
-from server import wait_until
+from server import Server, wait_until
 from shared import SharedCase
 from test_tls import SecureConnection, SecureServer, any_server
 from test_tokens import narrow
@@ -19,6 +24,7 @@ from wire import OK, PREFIX, RESOURCE_EXHAUSTED, TOO_LARGE
 
 MIB = 1 << 20
 SO_PASSRIGHTS = 83
+SETSOCKOPT = {"x86_64": 54, "aarch64": 208}
 LONG = int(wire.DEADLINE * 1000)
 
 
@@ -485,6 +491,57 @@ class DescriptorTest(SharedCase):
                 self.expect_alive()
         finally:
             file.end()
+
+
+def as_before_linux_6_16():
+    """Makes setsockopt(SO_PASSRIGHTS) fail in this process, with a seccomp filter."""
+    load, equals, give, no_new_privileges, seccomp = 0x20, 0x15, 0x06, 38, 22
+    rules = [(load, 0, 0, 0), (equals, 0, 3, SETSOCKOPT[platform.machine()]),
+             (load, 0, 0, 32), (equals, 0, 1, SO_PASSRIGHTS),  # the third argument
+             (give, 0, 0, 0x50000 | errno.ENOPROTOOPT), (give, 0, 0, 0x7FFF0000)]
+    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
+    prctl, number = ctypes.CDLL(None).prctl, ctypes.c_ulong
+    assert prctl(no_new_privileges, number(1), number(0), number(0), number(0)) == 0
+    assert prctl(seccomp, number(2), struct.pack("HP", len(rules), ctypes.addressof(code))) == 0
+
+
+@unittest.skipUnless(platform.machine() in SETSOCKOPT, "needs the number of a system call")
+class OldKernelTest(unittest.TestCase):
+    """A stranger sends a socket whose last close() waits. The server has the last descriptor."""
+
+    def setUp(self):
+        self.server = Server("--local", "token", unix=True, preexec=as_before_linux_6_16).start()
+        self.addCleanup(self.server.stop)
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.addCleanup(self.listener.close)  # ends the wait if the test fails
+
+    def send_lingering_socket(self, conn):
+        with socket.create_connection(self.listener.getsockname()) as lingering:
+            lingering.setblocking(False)
+            with contextlib.suppress(BlockingIOError):
+                while True:
+                    lingering.send(bytes(MIB))
+            lingering.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER,
+                                 struct.pack("ii", 1, int(4 * wire.DEADLINE)))
+            socket.send_fds(conn.sock, [b"G"], [lingering.fileno()])
+
+    def expect_dropped(self, count):
+        """The stranger sends `count` sockets. Its connection ends, and others are served."""
+        conn = wire.Connection(self.server.unix)
+        self.addCleanup(conn.close)
+        with self.server.paused():
+            for _ in range(count):
+                self.send_lingering_socket(conn)
+        with contextlib.suppress(ConnectionResetError):
+            self.assertEqual(conn.sock.recv(1), b"")
+        with contextlib.closing(wire.Connection(self.server.unix)) as other:
+            self.assertEqual(other.call("list_jobs").code, wire.UNAUTHENTICATED)
+
+    def test_reading_does_not_wait(self):
+        self.expect_dropped(1)
+
+    def test_closing_a_connection_with_unread_descriptors_does_not_wait(self):
+        self.expect_dropped(3)
 
 
 class BufferTest(SharedCase):
