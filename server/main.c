@@ -32,6 +32,7 @@
 #include "fold/fold.h"
 #include "server.h"
 #include "store/store.h"
+#include "turns.h"
 
 enum {
     EXIT_USAGE = 2,
@@ -295,8 +296,11 @@ static int prepare_and_run(struct server_options *options)
                   LOG_TEXT("kernels", options->kernels));
         return EXIT_FAILURE;
     }
-    /* libuv reads the variable when it starts its pool. Both fold queues leave one thread free. */
-    snprintf(threads, sizeof threads, "%llu", 2 * (unsigned long long)options->threads + 1);
+    /* libuv reads the variable when it starts its pool. The folds leave one thread free. */
+    unsigned long long pool = 1;
+    for (unsigned i = 0; i < FOLD_QUEUES; i++)
+        pool += turns_threads(i, options->threads);
+    snprintf(threads, sizeof threads, "%llu", pool);
     setenv("UV_THREADPOOL_SIZE", threads, 1);
     raise_descriptor_limit(options, &log);
     if (options->state_is_default)

@@ -30,13 +30,6 @@ enum {
     WRITERS = 4 /* threads that write to a disk; it is fastest with several writes at a time */
 };
 
-/* Tasks of folds, which get up to --threads threads of the pool. */
-struct fold_queue {
-    struct turns turns;
-    unsigned waiting;    /* calls of turns_run() that the pool has not got yet; needs the mutex */
-    atomic_uint in_pool; /* calls of turns_run() that the pool has got */
-};
-
 struct server {
     const struct server_options *options;
     const char *kernels;
@@ -67,8 +60,7 @@ struct server {
     bool stopping;
     unsigned threads; /* I/O threads that still run */
 
-    struct fold_queue folds;
-    struct fold_queue slow_folds; /* the tasks of batches with has_slow_blocks */
+    struct turns folds[FOLD_QUEUES];
 
     uv_thread_t writers[WRITERS];
     unsigned n_writers;

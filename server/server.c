@@ -116,8 +116,8 @@ static void free_parts(struct server *s)
     if (drops)
         default_state_delete(s->options);
     secrets_free(s);
-    turns_free(&s->folds.turns);
-    turns_free(&s->slow_folds.turns);
+    for (unsigned i = 0; i < FOLD_QUEUES; i++)
+        turns_free(&s->folds[i]);
     uv_cond_destroy(&s->writes);
     uv_mutex_destroy(&s->mutex);
     free(s);
@@ -139,8 +139,8 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
     list_init(&s->done_actions);
     list_init(&s->held);
     list_init(&s->tickets);
-    turns_init(&s->folds.turns);
-    turns_init(&s->slow_folds.turns);
+    for (unsigned i = 0; i < FOLD_QUEUES; i++)
+        turns_init(&s->folds[i]);
     must(uv_cond_init(&s->writes) == 0 && uv_mutex_init(&s->mutex) == 0); /* cannot fail on Linux */
     if (!make_core(s) || !loops_new(s, loop)) {
         free_parts(s);

@@ -18,7 +18,7 @@
 struct fold_work {
     uv_work_t work;
     struct io_loop *loop;
-    struct fold_queue *queue;
+    struct turns *queue;
     struct fold_task *task; /* the task that the work has completed, of any job */
 };
 
@@ -51,7 +51,7 @@ static struct event event_after(const struct action *action)
 static void fold_on_pool(uv_work_t *work)
 {
     struct fold_work *fold = work->data;
-    fold->task = turns_run(&fold->queue->turns);
+    fold->task = turns_run(fold->queue);
 }
 
 static void fold_on_done(uv_work_t *work, int status)
@@ -67,7 +67,7 @@ static void fold_on_done(uv_work_t *work, int status)
 }
 
 /* Returns false if the thread pool takes no work. */
-static bool start_fold(struct io_loop *l, struct fold_queue *q)
+static bool start_fold(struct io_loop *l, struct turns *q)
 {
     struct fold_work *fold = malloc(sizeof *fold);
     if (!fold)
@@ -84,20 +84,22 @@ static bool start_fold(struct io_loop *l, struct fold_queue *q)
 }
 
 /* The pool has a thread more than it gets folds. So copies and long headers wait for no fold. */
-static void start_folds(struct io_loop *l, struct fold_queue *q)
+static void start_folds(struct io_loop *l)
 {
     struct server *s = l->server;
-    for (; q->waiting > 0 && q->in_pool < s->options->threads; q->waiting--)
-        if (!start_fold(l, q))
-            action_done(s, &turns_run(&q->turns)->action);
+    for (unsigned i = 0; i < FOLD_QUEUES; i++) {
+        struct turns *q = &s->folds[i];
+        for (; q->calls > 0 && q->in_pool < turns_threads(i, s->options->threads); q->calls--)
+            if (!start_fold(l, q))
+                action_done(s, &turns_run(q)->action);
+    }
 }
 
-/* A task cannot pause within a block. So folds with slow blocks have threads of their own. */
 static void queue_fold(struct server *s, struct fold_task *task)
 {
-    struct fold_queue *q = task->batch->has_slow_blocks ? &s->slow_folds : &s->folds;
-    turns_add(&q->turns, task);
-    q->waiting++;
+    struct turns *q = turns_choose(s->folds, task);
+    turns_add(q, task);
+    q->calls++;
 }
 
 /* -- Actions -- */
@@ -173,8 +175,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         disk_store_forget_body(s->store, event->peer);
     if (event->kind == EVENT_PEER_LOST)
         net_forget(event->peer);
-    start_folds(l, &s->folds);
-    start_folds(l, &s->slow_folds);
+    start_folds(l);
     return s->update.wake_at_ms;
 }
 

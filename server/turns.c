@@ -9,7 +9,9 @@
  *
  * What can go wrong:
  *   3  a task can pause only between blocks, and a block can have a thousand contributions: the
- *      next turn is longer by the time that this turn was too long */
+ *      next turn is longer by the time that this turn was too long
+ *   3  a block has so many contributions that it takes seconds: its owner gets a queue with other
+ *      threads, and the kernel makes them take turns. Only if none is free, owners share one */
 #include "turns.h"
 
 #include "core/batch.h"
@@ -107,6 +109,28 @@ struct fold_task *turns_run(struct turns *t)
             atomic_fetch_add(&t->late_ns, now_ns - turn.end_ns);
     }
     return task;
+}
+
+uint64_t turns_threads(unsigned index, uint64_t threads)
+{
+    return index == 0 ? threads : (threads + 1) / 2;
+}
+
+struct turns *turns_choose(struct turns queues[FOLD_QUEUES], const struct fold_task *task)
+{
+    const uint64_t owner = task->batch->owner;
+    struct turns *idle = NULL;
+    if (!task->batch->has_slow_blocks)
+        return queues;
+    for (struct turns *t = queues + 1; t < queues + FOLD_QUEUES; t++) {
+        if (t->owner == owner)
+            return t;
+        idle = t->calls + t->in_pool == 0 ? t : idle;
+    }
+    if (idle == NULL)
+        return queues + 1 + (owner >> 2) % (FOLD_QUEUES - 1);
+    idle->owner = owner;
+    return idle;
 }
 
 void turns_add(struct turns *t, struct fold_task *task)

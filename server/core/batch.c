@@ -13,6 +13,7 @@ enum {
     CACHED_BLOCKS = 32,          /* blocks that are folded, measured and checked together */
     SLICE_WORK = 64,             /* blocks of tensors after which a task can pause */
     SLOW_VALUES = 1 << 20,       /* in one block; chosen values take 50 ns each */
+    TENSOR_VALUES = 16,          /* an empty tensor takes as long as so many values */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
 
@@ -338,7 +339,7 @@ static void cut_into_tasks(struct batch *batch, unsigned tasks_max)
         const uint64_t work = block_work(&batch->items[i]);
         const uint64_t blocks = fold_blocks(batch->items[i].elements);
         batch->has_slow_blocks |=
-            work * least_of(batch->items[i].elements, FOLD_BLOCK) > SLOW_VALUES;
+            work * least_of(batch->items[i].elements + TENSOR_VALUES, FOLD_BLOCK) > SLOW_VALUES;
         for (uint64_t block = 0, n; block < blocks; block += n) {
             if (given >= share) {
                 task++;

@@ -164,6 +164,36 @@ static void many_contributions_to_one_node_make_slow_blocks(void **state)
     rig_step(&f->rig, (struct event){.kind = EVENT_FOLDED, .task = task});
 }
 
+/* Chooses a queue for a task of the owner, and notes the task as the server does. */
+static struct turns *choose(struct turns *queues, uint64_t owner, bool has_slow_blocks)
+{
+    struct batch batch = {.owner = owner, .has_slow_blocks = has_slow_blocks};
+    struct turns *queue = turns_choose(queues, &(struct fold_task){.batch = &batch});
+    assert_in_range(queue - queues, has_slow_blocks, has_slow_blocks ? FOLD_QUEUES - 1 : 0);
+    queue->calls++;
+    return queue;
+}
+
+static void slow_blocks_of_different_owners_get_different_threads(void **state)
+{
+    struct turns queues[FOLD_QUEUES] = {0};
+    (void)state;
+    struct turns *evil = choose(queues, 2, true);
+    for (uint64_t owner = 3; owner < 100; owner++) { /* each is done before the next one comes */
+        assert_ptr_equal(choose(queues, 2, true), evil);
+        choose(queues, owner, false);
+        struct turns *good = choose(queues, owner, true);
+        assert_ptr_not_equal(good, evil);
+        good->calls = 0;
+    }
+    for (uint64_t owner = 3; owner < FOLD_QUEUES + 1; owner++) { /* all at once */
+        struct turns *queue = choose(queues, owner, true);
+        assert_int_equal(queue->calls + queue->in_pool, 1);
+        queue->in_pool = queue->calls--;
+    }
+    assert_true(choose(queues, 100, true)->owner < 100); /* none is free, so it shares one */
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -174,6 +204,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(all_jobs_of_a_token_have_one_turn, setup, teardown),
         cmocka_unit_test_setup_teardown(many_contributions_to_one_node_make_slow_blocks, setup,
                                         teardown),
+        cmocka_unit_test(slow_blocks_of_different_owners_get_different_threads),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
