@@ -1,13 +1,42 @@
 """What clients make the server keep is in its accounts, which the metrics show."""
 
+import contextlib
 import socket
 
 import wire
 from case import ServerCase, push_message, tensor
+from server import binary, has_sanitizer
+from test_kept import KeptCase
 from wire import F32, INVALID_ARGUMENT, OK, PREFIX, node
 
 MIB = 1 << 20
 ACCOUNTS = ("memory_used_bytes", "staging_kept_bytes", "jobs_used_bytes")
+
+
+def unsent_bytes(server):
+    """Returns the bytes that the kernel keeps for each TCP socket of the server."""
+    port = f":{server.address[1]:04X}"
+    with open("/proc/net/tcp", encoding="ascii") as file:
+        return [int(fields[4].split(":")[0], 16) for fields in map(str.split, file)
+                if fields[1].endswith(port)]
+
+
+class Readers(KeptCase):
+    def test_pulls_that_nobody_reads_need_little_memory_with_tls(self):
+        self.start("--memory", "128MiB")
+        worker, count = self.connect("job=a"), 100
+        self.ok(self.create(worker, "a", node(F32, [MIB])))
+        self.play(worker, "a", 4 * MIB, 0)
+        before = self.server.memory_bytes()
+        for _ in range(count):
+            conn = self.connect("job=a", "role=reader")
+            conn.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            with contextlib.suppress(OSError, EOFError):  # the server may end the connection
+                conn.send_raw(wire.frame(wire.request_header("pull", 9, job="a", round=0)) * 70)
+                conn.read(1)  # the server has begun to answer
+        own = 0 if has_sanitizer(binary()) else self.server.memory_bytes() - before
+        self.assertLess((own + sum(unsent_bytes(self.server))) / count, MIB / 2)
+        self.assertEqual(len(worker.call("pull", job="a", round=0).body), 4 * MIB)
 
 
 class Accounts(ServerCase):
@@ -37,11 +66,7 @@ class Accounts(ServerCase):
             self.expect_alive()
 
         self.expect_accounted(attack)
-        port = f":{self.server.address[1]:04X}"
-        with open("/proc/net/tcp", encoding="ascii") as file:
-            unsent = [int(fields[4].split(":")[0], 16) for fields in map(str.split, file)
-                      if fields[1].endswith(port)]
-        self.assertLess(max(unsent), MIB / 2)  # in the kernel, for each connection
+        self.assertLess(max(unsent_bytes(self.server)), MIB / 2)  # for each connection
 
     def test_nodes_that_require_no_gradient(self):
         """Their tensors are dropped, however large they are."""

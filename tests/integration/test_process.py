@@ -375,6 +375,17 @@ class Listeners(unittest.TestCase):
 
             wait_until(is_limited, "lines are left out")
 
+    def test_the_log_has_a_burst_of_lines_and_then_ten_a_second(self):
+        began = time.monotonic()
+        with Server() as server, contextlib.closing(server.connect()) as conn:
+            for i in range(2000):
+                spec = wire.new("JobSpec", name=f"job-{i}-", world_size=1)
+                self.assertEqual(conn.call("create_job", spec=spec).code, OK)
+                self.assertEqual(conn.call("delete_job", job=spec.name).code, OK)
+            log, seconds = server.log(), time.monotonic() - began
+        self.assertTrue(all(f"job-{i}-" in log for i in range(50)))
+        self.assertLess(log.count("\n"), 350 + 11 * seconds)  # one more says how many are missing
+
 
 class Limits(unittest.TestCase):
     def test_max_connections(self):

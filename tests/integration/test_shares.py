@@ -106,6 +106,25 @@ class Shares(unittest.TestCase):
             self.until_refused(lambda: evil.call("push", *push_message(job)), "--memory")
         self.expect_a_new_training(KIB)
 
+    def test_empty_jobs_of_many_workers_do_not_stop_a_running_training(self):
+        self.start("--memory", "1GiB")
+        good, evil = self.connect("job=good"), self.connect("job=x*")
+        self.assertEqual(self.create(good, "good", [16], 4).code, OK)
+
+        def play(rounds):
+            for round, worker, i in itertools.product(rounds, range(4), range(8)):
+                reply = self.push(good, "good", 16, round=round, worker=worker, final=i == 7)
+                self.assertEqual(reply.code, OK, reply)
+                if (worker, i) == (3, 7):
+                    reply = good.call("pull", job="good", round=round, wait_ms=int(DEADLINE * 1000))
+                    self.assertEqual(reply.code, OK, reply)
+
+        play(range(5))
+        for workers, rounds in ((65536, 8), (65536, 1), (4096, 1), (256, 1), (1, 1)):
+            self.until_refused(lambda: self.create(evil, next(self.names), [], workers,
+                                                   retain_rounds=rounds), "--memory")
+        play(range(5, 10))
+
     def test_a_running_job_gets_keys_when_the_root_token_has_made_all_other_jobs(self):
         self.start("--memory", "16MiB")
         good, root = self.connect("job=good"), self.connect()

@@ -176,6 +176,17 @@ class Tls(unittest.TestCase):
         with self.assertRaisesRegex(ssl.SSLError, "(?i)handshake.failure"):
             self.secure(context=costly)
 
+    def test_only_two_groups_are_accepted_for_the_key_exchange(self):
+        """The ssl module cannot ask for groups such as ffdhe8192, the most costly one."""
+        def is_accepted(group):
+            command = ["openssl", "s_client", "-tls1_3", "-groups", group, "-connect",
+                       "%s:%d" % self.server.address]
+            done = subprocess.run(command, input=b"", capture_output=True, check=False)
+            return b"Cipher is TLS_" in done.stdout
+
+        groups = ("X25519", "P-256", "X448", "P-384", "P-521", "ffdhe2048", "ffdhe8192")
+        self.assertEqual(list(filter(is_accepted, groups)), ["X25519", "P-256"])
+
     def test_a_connection_cannot_be_resumed(self):
         """So there are no requests before the end of a handshake, which others could repeat."""
         conn = self.secure()

@@ -2,6 +2,7 @@
 """Tokens, made and changed by a client that shares no code with the server."""
 
 import base64
+import contextlib
 import hashlib
 import hmac
 import itertools
@@ -175,6 +176,15 @@ class Requests(TokenCase):
         for fields in ({}, {"part": "p"}, {"when_needed": True}):
             self.assertEqual(conn.call("delete_job", job="a", **fields).code, PERMISSION_DENIED)
 
+    def test_only_a_token_for_all_workers_closes_and_deletes_a_part(self):
+        one, _ = self.greet(narrow(self.root, "role=worker", "job=c", "worker=3"))
+        every, _ = self.greet(narrow(self.root, "role=worker", "job=c"))
+        spec = wire.new("JobSpec", name="c", part="p", nodes=[wire.node(F32, [2])], world_size=4)
+        self.assertEqual(every.call("create_job", spec=spec).code, OK)
+        for conn, code in ((one, PERMISSION_DENIED), (every, OK)):
+            self.assertEqual(conn.call("close_round", job="c", part="p", round=0).code, code)
+            self.assertEqual(conn.call("delete_job", job="c", part="p").code, code)
+
     def test_the_list_has_the_jobs_of_the_token(self):
         conn, _ = self.greet(narrow(self.root, "job=a"))
         self.assertEqual(conn.call("list_jobs").result.jobs, ["a"])
@@ -231,6 +241,19 @@ class Places(unittest.TestCase):
             self.assertTrue(many[0].ended())  # the only one that waited for nothing
             self.assertEqual(server.metric("gradfoldd_connections_refused_total"), 1 + 5)
             self.assertEqual([conn.call("list_jobs").code for conn, _ in others], [OK] * 5)
+
+    def test_silent_connections_of_a_reader_make_room_for_a_worker(self):
+        with SecureServer("--max-connections", "20") as server:
+            def connect(*rules):
+                conn = SecureConnection(server, greets=False)
+                self.addCleanup(conn.close)
+                hello = conn.call("hello", protocol=1, token=narrow(server.token(), *rules))
+                self.assertEqual(hello.code, OK)
+                return conn
+
+            readers = [connect("job=evil", "role=reader") for _ in range(20)]
+            self.assertEqual([conn.call("list_jobs").code for conn in readers], [OK] * 20)
+            self.assertEqual(connect("job=good", "role=worker").call("list_jobs").code, OK)
 
 
 class Turns(unittest.TestCase):
@@ -394,6 +417,23 @@ class UnixSocket(unittest.TestCase):
             self.assertEqual(worker.call("push", push).result.verdict, verdict)
         os.pwrite(fd, exact.pack(F32, [1]) * size, 0)
         self.assertEqual(worker.call("push", push).code, wire.CONFLICT)
+
+    def test_a_token_that_has_ended_loses_its_connection_with_its_buffers(self):
+        def get_buffer():
+            """On a slow machine, the token may end too early."""
+            conn = wire.Connection(self.server.unix)
+            self.addCleanup(conn.close)
+            token = narrow(self.server.token(), f"until={utc(3)}")
+            with contextlib.suppress(ConnectionError, EOFError):
+                conn.call("hello", protocol=1, token=token)
+                conn.send("add_buffer", buffer=1, bytes=4096)
+                return conn.receive().code == OK and conn
+            return None
+
+        conn = wait_until(get_buffer, "a buffer while the token is valid")
+        self.assertEqual(conn.receive().code, UNAUTHENTICATED)
+        self.assertTrue(conn.ended())
+        wait_until(lambda: self.server.held()[1] == 0, "the server has no buffer")
 
     def test_tls_is_refused(self):
         conn = wire.Connection(self.server.unix)

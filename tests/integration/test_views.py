@@ -4,15 +4,18 @@
 import mmap
 import os
 import tempfile
+import time
 import unittest
 
 import exact
 import wire
+from case import tensor
 from shared import SharedCase, lying
 from wire import F32, INVALID_ARGUMENT, OK, RESOURCE_EXHAUSTED
 
 LARGE = 32 << 10  # elements; sums of this size lie in a segment
 VIEWS_MAX = 64
+LOST_VIEW_SECONDS = 60
 
 
 class Segments:
@@ -193,6 +196,33 @@ class Views(SharedCase):
             self.segments.learn(reply)
             self.assertEqual(set(self.segments.values(reply.result)[0]), {n})
             self.end_view(reply)
+
+
+class KeptDescriptors(SharedCase):
+    """Clients keep the descriptors of the sums of deleted jobs."""
+
+    OPTIONS = ("--memory", "64MiB")
+    JOBS, ELEMENTS = 40, 1 << 19
+
+    def count_views(self, ends):
+        views = 0
+        for _ in range(self.JOBS):
+            job, reader = self.vector_job(self.ELEMENTS, retain_rounds=1), self.connect_local()
+            self.accept(job, [tensor(0, data=bytes(4 * self.ELEMENTS))], final=True)
+            reply = self.view(job, conn=reader)
+            views += reply.result.has("segment")
+            if ends:
+                self.end_view(reply, conn=reader)
+            reader.close()
+            self.expect(self.conn.call("delete_job", job=job), OK)
+        return views
+
+    def test_lost_views_count_and_ended_ones_do_not(self):
+        self.assertEqual(self.count_views(ends=True), self.JOBS)
+        began = time.monotonic()
+        kept = 4 * self.ELEMENTS * self.count_views(ends=False)
+        periods = 1 + (time.monotonic() - began) // LOST_VIEW_SECONDS
+        self.assertLessEqual(kept, periods * (32 << 20))
 
 
 class ViewsOfFiles(Views):
