@@ -90,6 +90,12 @@ static const struct request_kind end_view_kind = {
     .of_connection = true,
 };
 
+static void lease_ended(struct request *end)
+{
+    end->link->segments.n_ends--;
+    request_free(end);
+}
+
 static struct lease *lease_new(struct link *link, uint64_t pull, struct mapping *segment)
 {
     Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
@@ -102,7 +108,7 @@ static struct lease *lease_new(struct link *link, uint64_t pull, struct mapping 
     message.op_case = GRADFOLD__V1__REQUEST__OP_END_VIEW;
     message.end_view = &end;
     lease->end.kind = &end_view_kind;
-    lease->end.ended = request_free;
+    lease->end.ended = lease_ended;
     request_begin(link, &lease->end, GF_NO_TIMEOUT);
     if (request_pack(&lease->end, &message, NULL) != GF_OK) {
         request_free(&lease->end);
@@ -130,6 +136,8 @@ gf_code lease_receive(struct link *link, const Gradfold__V1__Response *response,
     }
     if (!result->has_segment)
         return GF_OK;
+    if (segments->n_ends >= ENDS_MAX)
+        return report(error, GF_CLIENT_PROTOCOL, "the server sends views, and ends none");
     if (result->has_segment_bytes)
         code = segment_add(link, result->segment, result->segment_bytes, error);
     if (code != GF_OK)
@@ -162,6 +170,7 @@ bool lease_end(struct link *link, struct lease *lease)
         request_free(&lease->end);
         return false;
     }
+    link->segments.n_ends++;
     request_submit(&lease->end);
     return true;
 }

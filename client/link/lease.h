@@ -16,12 +16,14 @@
 #include "link/request.h"
 
 enum {
-    SEGMENTS_MAX = 4096 /* a limit for wrong servers; a normal one has a few segments */
+    SEGMENTS_MAX = 4096, /* a limit for wrong servers; a normal one has a few segments */
+    ENDS_MAX = 4096      /* a limit for wrong servers; a normal one lends 64 views at a time */
 };
 
 struct segments {
     struct list known;
     unsigned n;
+    unsigned n_ends; /* EndView requests that have no answer yet */
 };
 
 struct lease {

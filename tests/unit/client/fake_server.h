@@ -59,6 +59,7 @@ struct fake_faults {
         LIE_MISALIGNED,
         LIE_BODY,        /* the answer has a body too */
         LIE_NOT_ASKED,   /* a segment for an ordinary pull */
+        LIE_MANY_VIEWS,  /* views of no request come first, and no EndView is read */
         LIE_DESCRIPTORS, /* descriptors come with answers that need none */
         LIE_END
     } lie;

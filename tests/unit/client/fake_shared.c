@@ -198,6 +198,11 @@ void fake_show(struct fake_wire *wire, uint64_t id, Gradfold__V1__Response *resp
         offset += result->gradients[i]->shape[0] * sizeof(float);
     }
     spoil(wire, result, lie);
+    for (unsigned i = 0; lie == LIE_MANY_VIEWS && i < 20000; i++) {
+        if (!fake_answer(wire, UINT64_MAX, response, 0))
+            return;
+        result->has_segment_bytes = false;
+    }
     for (size_t i = 0; i < VIEWS; i++)
         if (shared->views[i] == 0) {
             shared->views[i] = id;
