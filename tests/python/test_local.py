@@ -59,6 +59,14 @@ def test_a_slow_server_of_the_training_gets_no_second_one(tmp_path, monkeypatch)
     assert local.choose_server(None, "job", 1) == address and len(started) == 2
 
 
+def test_a_folder_that_others_can_write_gets_no_server(tmp_path, monkeypatch):
+    local = pytest.importorskip("gradfold.torch._local")
+    monkeypatch.setattr(local.tempfile, "tempdir", str(tmp_path))
+    os.chmod(local._private_folder(), 0o777)
+    with pytest.raises(PermissionError, match="other users can write to it.*TMPDIR"):
+        local._private_folder()
+
+
 @pytest.fixture(name="local")
 def local_without_a_default_server(tmp_path, monkeypatch):
     local = pytest.importorskip("gradfold.torch._local")

@@ -15,6 +15,7 @@ torch = pytest.importorskip("torch")
 
 import gradfold.torch  # noqa: E402
 from gradfold.torch._state import pack, unpack  # noqa: E402
+from gradfold.torch._training import describe_optimizer, load_optimizer  # noqa: E402
 
 
 def test_a_state_comes_back_as_it_was():
@@ -98,6 +99,23 @@ def test_a_state_cannot_make_a_package_import_more(monkeypatch):
 def test_the_tensors_of_a_state_cannot_be_larger_than_its_bytes():
     with pytest.raises(ValueError, match="negative size"):
         unpack(forged([{"tensor": ["torch.uint8", [-1], [0]]}] * 10))
+
+
+@pytest.mark.parametrize("fused_by", ["program", "state"])
+@pytest.mark.parametrize("key", ["exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer",
+                                 "sum"])
+def test_a_fused_optimizer_gets_no_state_of_another_shape(fused_by, key):
+    """Another worker chooses the state, and the options with it. No step is made."""
+    (model, opt), (other, other_opt) = training(), training()
+    (opt if fused_by == "program" else other_opt).param_groups[0]["fused"] = True
+    other_opt.state[other.bias][key] = torch.ones(2)
+    honest = unpack(pack(describe_optimizer(other, other_opt)))
+    other_opt.state[other.bias][key] = torch.ones(3)
+    with pytest.raises(ValueError, match=f"its {key} has another shape than the parameter"):
+        load_optimizer(model, opt, unpack(pack(describe_optimizer(other, other_opt))))
+    assert all(value.shape in ((), (2,)) for value in opt.state[model.bias].values())
+    load_optimizer(model, opt, honest)
+    assert opt.state[model.bias][key].tolist() == [1, 1]
 
 
 def test_a_checkpoint_file_never_runs_code(tmp_path):

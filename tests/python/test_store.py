@@ -1,5 +1,6 @@
 """gradfold/torch/_store.py: versions of some bytes on the server."""
 
+import contextlib
 import os
 import re
 import threading
@@ -17,7 +18,10 @@ torch = pytest.importorskip("torch")
 import gradfold  # noqa: E402
 from gradfold.torch import DistributedOptimizer, ElasticOptimizer, _run, _store  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
+from gradfold.torch._rendezvous import Member, Rendezvous  # noqa: E402
 from gradfold.torch._state import pack, pieces, unpack  # noqa: E402
+
+LARGE = 1 << 22  # elements
 
 
 @pytest.fixture
@@ -34,6 +38,17 @@ def read(store):
     return version, bytes(data)
 
 
+def peak_bytes(call):
+    """The most memory that Python and NumPy have during a call, which may fail."""
+    tracemalloc.start()
+    try:
+        with contextlib.suppress(gradfold.Error):
+            call()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
 def test_the_newest_complete_version_is_read(store, client, name):
     assert store.read() is None
     assert store.write(3, pieces_of(b"three")) and read(store) == (3, b"three")
@@ -44,6 +59,26 @@ def test_the_newest_complete_version_is_read(store, client, name):
     # an incomplete version, as a killed process leaves it
     client.create_job(Parts(name).states[13], [gradfold.Node("", (2,), "i64")], 1)
     assert read(store) == (12, b"")
+
+
+@pytest.mark.parametrize("shape, requires_grad", [((LARGE,), False), ((LARGE, 0), True)])
+def test_a_version_is_no_larger_than_its_memory_on_the_server(store, client, name, shape,
+                                                              requires_grad):
+    """Another worker makes a node of any size, for which the server needs no memory."""
+    nodes = [gradfold.Node("", (1, 2), "i64"),
+             gradfold.Node("", shape, "i64", requires_grad=requires_grad)]
+    job = client.create_job(Parts(name).states[0], nodes, 1)
+    client.push_pull(job, 0, 0, 0, {0: np.array([[8 * LARGE, 0]])}, [0])
+    assert peak_bytes(store.read) < LARGE
+
+
+def test_the_table_of_a_rendezvous_is_no_larger_than_the_own_one(client, name):
+    table = gradfold.Node("place", (1, LARGE), "i64", requires_grad=False)
+    client.create_job(Parts(name).rendezvous, [table], 64, quorum=1, grace=0.001)
+    rendezvous = Rendezvous(client, name, 0, 1, 0)
+    with contextlib.closing(rendezvous):
+        assert peak_bytes(rendezvous.watch) < LARGE
+        assert peak_bytes(lambda: rendezvous.poll(Member(False, 0, 0, ""))) < LARGE
 
 
 def test_old_versions_are_deleted(store, client, name):

@@ -95,7 +95,7 @@ def _private_folder() -> str:
     found = os.lstat(folder)
     if found.st_uid != os.getuid() or found.st_mode & 0o170077 != 0o040000:
         raise PermissionError(f"cannot start a server in '{folder}': other users can write to it. "
-                              "Delete it, or start gradfoldd yourself")
+                              "Delete it, set TMPDIR to your own folder, or start gradfoldd")
     return folder
 
 

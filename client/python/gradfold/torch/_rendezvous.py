@@ -98,7 +98,7 @@ class Rendezvous:
         self.close()
         with contextlib.suppress(*_OUTDATED, *NO_ANSWER):
             job = self._client.describe(self._part, CALL_SECONDS)
-            self._watch = self._client.pull_async(job, job.open_round, [0], timeout=math.inf)
+            self._watch = self._pull_table(job, job.open_round, math.inf)
 
     def was_deleted(self) -> bool:
         """Returns True if the job was deleted since watch(), and False if the server was restarted.
@@ -140,7 +140,12 @@ class Rendezvous:
         latest = self._client.describe(job, CALL_SECONDS).rounds[-1]
         if latest.round == number and len(latest.final_workers) >= self._world_size:
             self._client.close_round(job, number, CALL_SECONDS)
-        self._pull = self._client.pull_async(job, number, [0], timeout=CALL_SECONDS)
+        self._pull = self._pull_table(job, number, CALL_SECONDS)
+
+    def _pull_table(self, job: Job, number: int, timeout: float) -> Operation[PullResult]:
+        """Another worker may have made the part, so its node does not decide the size."""
+        table = np.empty((self._world_size, _COLUMNS), np.int64)
+        return self._client.pull_async(job, number, {0: table}, timeout=timeout)
 
     def _open_part(self, busy: bool) -> Optional[Job]:
         """Returns the part with the table. Returns None if the table has another number of rows:

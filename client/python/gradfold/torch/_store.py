@@ -17,6 +17,7 @@ import contextlib
 import functools
 import hashlib
 import itertools
+import math
 import queue
 import threading
 import time
@@ -155,11 +156,15 @@ class Store:
         with contextlib.suppress(errors.NotFound):
             job = self._client.describe(part)
             if _is_complete(job):
-                sizes, hashes = self._client.pull(part, 0, [0])[0].T
+                # Only nodes with sums count for the server's memory. Others can have any size.
+                if not all(node.requires_grad and node.dtype == "i64" for node in job.nodes):
+                    raise errors.ProtocolError(f"cannot load the state of job '{part.job}': "
+                                               "gradfold.torch did not write it")
+                sizes, hashes = self._client.pull(job, 0, [0])[0].T
                 length, known, missing = int(sizes.sum()), {}, []
                 if own and hashes.any():
                     known = {found: chunk for chunk, found in _hashed(own())}
-                data = np.empty(sum(node.shape[0] for node in job.nodes[1:]), np.int64)
+                data = np.empty(sum(math.prod(node.shape) for node in job.nodes[1:]), np.int64)
                 chunks = np.split(data, sizes.cumsum()[:-1] // _WORD)
                 for node, (chunk, found) in enumerate(zip(chunks, hashes.tolist()), 1):
                     if found in known:

@@ -58,6 +58,10 @@ def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
                 "in pruning, a new process must begin with the changed model")
         arranged.append({**state["param_groups"][number],
                          "params": [saved[number][name] for name in names]})
+    for group, mine in zip(arranged, optimizer.param_groups):
+        if group.get("fused") or mine.get("fused"):
+            for number, parameter in zip(group["params"], mine["params"]):
+                _check_shapes(state["state"].get(number, {}), parameter)
     shards = {number: {key: shard_like(value, parameter)
                        for key, value in state["state"][number].items()}
               for group, mine in zip(arranged, optimizer.param_groups)
@@ -74,6 +78,14 @@ def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
         for number, parameter in zip(group["params"], loaded["params"]):
             if number in state["state"]:
                 states[parameter] = _exact(states[parameter], state["state"][number])
+
+
+def _check_shapes(state: Mapping[str, Any], parameter: torch.Tensor) -> None:
+    """Another process has chosen the state, and fused optimizers give it to native code."""
+    for key in ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum"):
+        if isinstance(state.get(key), torch.Tensor) and state[key].shape != parameter.shape:
+            raise ValueError(f"cannot load the state of the optimizer: its {key} has another shape "
+                             "than the parameter")
 
 
 def _exact(loaded: Any, saved: Any) -> Any:
