@@ -80,8 +80,10 @@ services:
   grafana:
     image: grafana/grafana:13.2.3
     environment:
-      # No login is needed, because only this machine can reach Grafana.
+      # All users of this machine can watch. Nobody can log in: the first password is public.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_AUTH_BASIC_ENABLED: "false"
+      GF_AUTH_DISABLE_LOGIN_FORM: "true"
       # Other web pages in the same browser cannot read it under another name.
       GF_SERVER_DOMAIN: 127.0.0.1
       GF_SERVER_ENFORCE_DOMAIN: "true"

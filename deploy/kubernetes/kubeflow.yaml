@@ -31,6 +31,7 @@ spec:
                       image: gradfoldd:0.1.0 # of deploy/Dockerfile
                       env:
                         - {name: GRADFOLDD_IDENTITY, value: /secrets}
+                        - {name: GRADFOLDD_LOCAL, value: token} # as in servers.yaml
                         - {name: GRADFOLDD_STATE_DIR, value: /state/jobs}
                       securityContext:
                         allowPrivilegeEscalation: false

@@ -33,6 +33,7 @@ spec:
           image: gradfoldd
           env:
             - {name: GRADFOLDD_IDENTITY, value: /secrets}
+            - {name: GRADFOLDD_LOCAL, value: token} # a service mesh connects through loopback
             - {name: GRADFOLDD_STATE_DIR, value: /var/lib/gradfold/jobs}
             - {name: GRADFOLD_TOKEN_FILE, value: /secrets/root.token}
           envFrom: # for `kubectl exec gradfold-0 -- gradfold status`

@@ -162,6 +162,25 @@ class Containers(unittest.TestCase):
             for port in service.get("ports", []):
                 self.assertTrue(port.startswith("127.0.0.1:"), f"{name}: {port}")
 
+    def test_grafana_accepts_no_password(self):
+        """Every user of the machine could log in with the first password of its administrator."""
+        variables = self.services["grafana"]["environment"]
+        self.assertEqual(variables.get("GF_AUTH_BASIC_ENABLED"), "false")
+        self.assertEqual(variables.get("GF_AUTH_DISABLE_LOGIN_FORM"), "true")
+
+    def test_workers_reach_only_the_server_and_prometheus_gets_a_narrow_token(self):
+        def having(key, start):
+            return {name for name, service in self.services.items()
+                    if any(entry.startswith(start) for entry in service.get(key, []))}
+
+        self.assertEqual(having("networks", "workers"), {"gradfoldd"})
+        self.assertEqual(having("volumes", "secrets:"), {"gradfoldd", "tokens"})
+        self.assertEqual(having("volumes", "tokens:"), {"tokens", "prometheus"})
+        self.assertIn("--role metrics --for 1h", self.services["tokens"]["command"][0])
+        [scrape] = self.yaml.safe_load(text_of("prometheus.yml"))["scrape_configs"]
+        self.assertEqual((scrape["scheme"], set(scrape["tls_config"])),
+                         ("https", {"ca_file", "server_name"}))
+
     def test_the_dashboard_asks_the_datasource_that_is_provisioned(self):
         uid = self.yaml.safe_load(text_of("grafana", "datasource.yaml"))["datasources"][0]["uid"]
         dashboard = json.loads(text_of("grafana", "dashboard.json"))
@@ -196,6 +215,26 @@ class Kubernetes(unittest.TestCase):
                 self.assertIn(f"{name}=", text_of("gradfoldd.conf"))
             else:  # of the tool
                 self.assertIn(f".It Ev {name}\n", text_of("man/gradfold.1"))
+
+    def test_clients_of_a_proxy_in_the_pod_need_a_token(self):
+        """The proxy of a service mesh connects from a loopback address."""
+        jobs = self.objects("kubeflow.yaml")[0]["spec"]["template"]["spec"]["replicatedJobs"]
+        for servers in (self.objects("servers.yaml")[0], jobs[0]["template"]):
+            container = servers["spec"]["template"]["spec"]["containers"][0]
+            self.assertIn({"name": "GRADFOLDD_LOCAL", "value": "token"}, container["env"])
+
+    def test_prometheus_checks_the_server_and_has_a_narrow_token(self):
+        monitor, _, renewal = self.objects("monitor.yaml")[:3]
+        [endpoint] = monitor["spec"]["endpoints"]
+        self.assertEqual((endpoint["scheme"], set(endpoint["tlsConfig"])),
+                         ("https", {"ca", "serverName"}))
+        self.assertIn("--role metrics --for 1h", json.dumps(renewal))
+
+    def test_the_network_policy_covers_the_servers(self):
+        servers, *_, policy = self.objects("servers.yaml")
+        self.assertEqual(policy["kind"], "NetworkPolicy")
+        self.assertEqual(policy["spec"]["podSelector"], servers["spec"]["selector"])
+        self.assertTrue(all(rule["from"] and rule["ports"] for rule in policy["spec"]["ingress"]))
 
     def test_the_image_has_the_version_of_the_server(self):
         image = self.objects("kustomization.yaml")[0]["images"][0]
