@@ -69,8 +69,8 @@ GF_API uint64_t gf_spec_add_node(gf_spec *spec, const char *name, gf_dtype dtype
  * care about, so `gradfold status` and the web page do not show it. */
 GF_API void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool helper);
 
-/* The server deletes the part if it would otherwise refuse others for lack of memory. Default:
- * false. */
+/* The server deletes the part if it would otherwise refuse the same token, or a client that may use
+ * all jobs, for lack of memory. Default: false. */
 GF_API void gf_spec_set_expendable(gf_spec *spec, bool expendable);
 
 /* The node has other numbers than gradients. The web page does not show their norm. */

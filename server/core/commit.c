@@ -39,22 +39,24 @@ static enum code check_body(const struct intake *intake, struct error *error)
     return CODE_OK;
 }
 
-static enum code check_complete_push(const struct core *core, const struct intake *intake,
+static enum code check_complete_push(struct core *core, const struct peer *peer,
                                      struct round **round, const struct key **repeated,
                                      struct error *error)
 {
-    const struct push *push = intake->push;
+    const struct push *push = peer->intake.push;
     enum code code = push_check_round(push->part, push, round, repeated, error);
     if (code != CODE_OK || *repeated != NULL)
         return code;
     code = push_check_expected(push, *round, error);
     slots_forget_offered((*round)->slots, push->terms, push->n_terms);
     if (code == CODE_OK)
-        code = check_body(intake, error);
+        code = check_body(&peer->intake, error);
     if (code == CODE_OK && (*round)->keys.count >= LIMIT_KEYS_PER_ROUND)
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "round %" PRIu64 " has %" PRIu32 " pushes, which is the limit",
                          (*round)->number, LIMIT_KEYS_PER_ROUND);
+    if (code == CODE_OK) /* not with the offer: many pushes would pass that check together */
+        code = round_check_share(core, &peer->scope, *round, 1, error);
     if (code == CODE_OK && !round_reserve_keys(*round, 1))
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "there is no memory for the keys of more pushes (--memory)");
@@ -127,7 +129,7 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     struct reply *reply = reply_to_push(event->peer, push);
     struct round *round = NULL;
     const struct key *repeated = NULL;
-    enum code code = check_complete_push(core, intake, &round, &repeated, &reply->error);
+    enum code code = check_complete_push(core, event->peer, &round, &repeated, &reply->error);
     intake_take(core, event->peer);
     if (code == CODE_OK && repeated == NULL) {
         commit_push(core, update, event->peer, round, push, event->now_ms);

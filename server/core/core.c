@@ -163,10 +163,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
         wake = core->staging_wake_ms;
     if (core->age_at_ms < wake && core->staging.kept + core->results.kept > 0)
         wake = core->age_at_ms;
-    if ((core->push_needs_memory || memory_is_short(core)) &&
-        (memory_ended_job(core, UINT64_MAX) != NULL || memory_expendable_part(core) != NULL))
-        return now_ms;
-    if (memory_lists_are_short(core))
+    if (core->has_expended || ((core->push_needs_memory || memory_is_short(core)) &&
+                               memory_ended_job(core, UINT64_MAX) != NULL))
         return now_ms;
     for (size_t i = 0; i < sizeof heaps / sizeof *heaps; i++) {
         const struct heap_node *first = heap_first(heaps[i]);
@@ -182,15 +180,15 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     return unfinished && wake > now_ms + RETRY_MS ? now_ms + RETRY_MS : wake;
 }
 
-/* Deletes jobs that have ended, if others need their memory or if they ended long ago. Expendable
- * parts follow if that is not enough. No action of the step names one of their rounds yet. */
+/* Deletes expended parts, and jobs that ended long ago. While others need the room of ended jobs,
+ * each step deletes one of them. No action of the step names one of their rounds yet. */
 static void reclaim_memory(struct core *core, const struct event *event, struct update *update)
 {
-    bool needed = core->push_needs_memory || memory_lists_are_short(core);
-    core->push_needs_memory = false;
-    for (; needed || memory_is_short(core); needed = false)
-        if (!remove_ended_job(core, update, UINT64_MAX) && !remove_expendable_part(core, update))
-            break;
+    if (core->has_expended)
+        remove_expended_parts(core, update);
+    const bool removed = (core->push_needs_memory || memory_is_short(core)) &&
+                         remove_ended_job(core, update, UINT64_MAX);
+    core->push_needs_memory &= removed && shares_are_short(core); /* the job may have had little */
     if (event->kind != EVENT_CREATE_JOB || event->now_ms < ENDED_JOB_MS)
         return;
     while (remove_ended_job(core, update, event->now_ms - ENDED_JOB_MS))

@@ -9,6 +9,7 @@ void intake_grant(struct core *core, struct update *update, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
     core->stats.bodies_receiving++;
+    intake->push->part->job->bodies_receiving++;
     intake->state = INTAKE_GRANTED;
     intake->action.kind = ACTION_GRANT;
     intake->action.peer = peer;
@@ -24,6 +25,7 @@ struct push *intake_take(struct core *core, struct peer *peer)
         in_place_leave(core, push);
     } else {
         core->stats.bodies_receiving--;
+        push->part->job->bodies_receiving--;
         push->part->job->over_share_in = 0; /* an early fold may be possible now */
     }
     list_remove(&intake->link);

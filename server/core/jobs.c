@@ -89,12 +89,17 @@ static const struct job *largest_job(const struct core *core)
     return largest == NULL ? NULL : largest->job;
 }
 
+/* expends: the expendable parts of the scope may be deleted for these sums */
 static enum code check_results(struct core *core, const struct scope *scope,
-                               const struct part *part, uint64_t need, struct reply *reply)
+                               const struct part *part, uint64_t need, bool expends,
+                               struct reply *reply)
 {
-    const uint64_t left = memory_for_sums(core, part);
+    const uint64_t unused = memory_for_sums(core, NULL);
+    const uint64_t left = expends && !part->expendable ? memory_for_sums(core, scope) : unused;
+    const uint64_t more = left_of(need, left - unused); /* what no expendable part gives */
     if (need <= left)
-        return share_check(core, scope, part, RESOURCE_SUMS, need, &reply->error);
+        return more == 0 ? CODE_OK
+                         : share_check(core, scope, part, RESOURCE_SUMS, more, &reply->error);
     reply->largest = largest_job(core);
     return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
                      "the sums of the job's rounds need %" PRIu64 " bytes more, and %" PRIu64
@@ -112,7 +117,7 @@ static void reserve_results(struct core *core, struct part *part, uint64_t more)
 {
     core->reserved_result_bytes += more;
     part->result_bytes += more;
-    part->job->result_bytes += part->expendable ? 0 : more;
+    part->job->result_bytes += more;
 }
 
 enum code parts_reserve_results(struct core *core, const struct scope *scope, struct push *push,
@@ -121,10 +126,14 @@ enum code parts_reserve_results(struct core *core, const struct scope *scope, st
     struct part *part = push->part;
     const uint64_t latest = push->any_round ? LIMIT_RETAIN_ROUNDS : round_open(part)->number;
     const uint64_t more = more_results(part, latest);
-    if (more > 0 && check_results(core, scope, part, more, reply) != CODE_OK)
+    if (more > 0 && check_results(core, scope, part, more, true, reply) != CODE_OK)
         return reply->error.code;
-    push->lacks_results = more > 0 && share_check(core, scope, part, RESOURCE_STAGING, more,
-                                                  &reply->error) != CODE_OK;
+    if (more > 0 && scope->n == 0) /* for clients with a share, staging.c does this */
+        memory_expend(core, scope, left_of(more, memory_for_sums(core, NULL)));
+    push->lacks_results =
+        more > 0 && scope->n > 0 &&
+        (check_results(core, scope, part, more, false, reply) != CODE_OK ||
+         share_check(core, scope, part, RESOURCE_STAGING, more, &reply->error) != CODE_OK);
     if (!push->lacks_results)
         reserve_results(core, part, more);
     return reply->error.code;
@@ -166,7 +175,8 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
                     uint64_t round, uint64_t now_ms, struct error *error)
 {
     struct job *job = core_find_job(core, name);
-    enum code code = part_reserve(part, rounds_overhead(part), &core->overhead, error);
+    enum code code = part_reserve(part, rounds_overhead(part), &core->overhead,
+                                  core->reserved_list_bytes, error);
     if (code != CODE_OK)
         return code;
     struct job *made = job == NULL ? job_new(name) : NULL;
@@ -176,6 +186,7 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
         free(made);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
+    core->reserved_list_bytes += part->tape_bytes + part->reserved_bytes;
     core->kept_record_bytes += record_room_kept(part);
     part->id = id;
     if (id > core->parts_made)
@@ -218,10 +229,11 @@ static enum code admit_part(struct core *core, const struct event *event, struct
     const struct scope *scope = &event->peer->scope;
     const uint64_t lists = part->tape_bytes + rounds_overhead(part);
     struct error *error = &reply->error;
-    if (check_results(core, scope, part, needed_results(part, 0), reply) != CODE_OK ||
+    if (check_results(core, scope, part, needed_results(part, 0), true, reply) != CODE_OK ||
         (part->job == NULL && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
         share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK ||
         share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK ||
+        share_check(core, scope, part, RESOURCE_RESERVE, lists, error) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||
         record_charge_part(core, scope, part, error) != CODE_OK ||
         parts_add(core, event->spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
@@ -282,8 +294,9 @@ void parts_remove(struct core *core, struct part *part)
     list_remove(&part->link);
     list_remove(&part->of_job);
     core->reserved_result_bytes -= part->result_bytes;
+    core->reserved_list_bytes -= part->tape_bytes + part->reserved_bytes;
     core->deleted_bytes += part->charged_bytes;
-    job->result_bytes -= part->expendable ? 0 : part->result_bytes - part->charged_bytes;
+    job->result_bytes -= part->result_bytes - part->charged_bytes;
     core->n_parts--;
     core->kept_record_bytes -= record_room_kept(part);
     forget_stored(core, part);
@@ -309,6 +322,7 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
     if (round != round_open(part))
         return round;
     if (record_check_room(core, part, error) != CODE_OK ||
+        round_check_share(core, &event->peer->scope, round, 0, error) != CODE_OK ||
         record_charge_end(core, &event->peer->scope, round, error) != CODE_OK) {
         error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
         return NULL;

@@ -26,12 +26,13 @@ uint64_t memory_for_readers(const struct core *core)
     return left_of(memory_for_pushes(core), KEPT_FOR_OTHERS(core->config.memory_bytes));
 }
 
-uint64_t memory_reclaimable(const struct core *core, bool expendable)
+/* What ended jobs have reserved for sums, and expendable parts of the scope, if not NULL. */
+static uint64_t memory_reclaimable(const struct core *core, const struct scope *scope)
 {
     uint64_t bytes = 0;
     list_each (link, &core->parts) {
         const struct part *part = list_entry(link, struct part, link);
-        if (part->job->ended_ms != 0 || (expendable && part->expendable))
+        if (part->job->ended_ms != 0 || (scope && part->expendable && scope_has(scope, part->job)))
             bytes += part->result_bytes;
     }
     return bytes;
@@ -51,23 +52,27 @@ uint64_t memory_overdue(const struct core *core)
 
 uint64_t core_memory_left(const struct core *core)
 {
-    return memory_unused(core) + memory_reclaimable(core, false);
+    return memory_unused(core) + memory_reclaimable(core, NULL);
 }
 
-struct part *memory_expendable_part(const struct core *core)
+bool memory_expend(struct core *core, const struct scope *scope, uint64_t bytes)
 {
+    uint64_t given = 0;
     list_each (link, &core->parts) {
         struct part *part = list_entry(link, struct part, link);
-        if (part->expendable && part->result_bytes > 0)
-            return part;
+        if (given < bytes && part->expendable && part->result_bytes > 0 &&
+            part->job->ended_ms == 0 && scope_has(scope, part->job)) {
+            given += part->result_bytes;
+            core->has_expended = part->expended = true;
+        }
     }
-    return NULL;
+    return given > 0;
 }
 
-uint64_t memory_for_sums(const struct core *core, const struct part *part)
+uint64_t memory_for_sums(const struct core *core, const struct scope *expending)
 {
     const struct core_config *config = &core->config;
-    const uint64_t given = memory_reclaimable(core, !part->expendable);
+    const uint64_t given = memory_reclaimable(core, expending);
     uint64_t reserved = core->reserved_result_bytes - given;
     uint64_t used =
         memory_used(core) - memory_overdue(core) - given + KEPT_FOR_OTHERS(config->memory_bytes);
@@ -76,14 +81,9 @@ uint64_t memory_for_sums(const struct core *core, const struct part *part)
 
 bool memory_is_short(const struct core *core)
 {
-    return memory_for_readers(core) == 0 ||
-           core->reserved_result_bytes > core->config.result_bytes || core->stats.jobs > LIMIT_JOBS;
-}
-
-bool memory_lists_are_short(const struct core *core)
-{
-    return budget_left(&core->overhead) < core->overhead.bytes_max / 4 &&
-           memory_ended_job(core, UINT64_MAX) != NULL;
+    return memory_for_readers(core) == 0 || core->stats.jobs > LIMIT_JOBS ||
+           core->reserved_result_bytes > core->config.result_bytes ||
+           budget_left(&core->overhead) < core->overhead.bytes_max / 4;
 }
 
 struct job *memory_ended_job(const struct core *core, uint64_t before_ms)

@@ -189,13 +189,13 @@ static bool charge_lists(struct push *push)
     return push->list_bytes > 0;
 }
 
-/* Long lists, and the keys of many pushes, need more than the part has reserved. */
+/* Long lists need more than the part has reserved. */
 static enum code check_shares(struct core *core, const struct scope *scope, struct push *push,
                               struct error *error)
 {
     const struct part *part = push->part;
     const uint64_t lists = long_list_bytes(push);
-    if (part->used_bytes + lists > part->reserved_bytes && (lists > 0 || !push->repeats) &&
+    if (lists > 0 && part->used_bytes + lists > part->reserved_bytes &&
         share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK)
         return error->code;
     if (scope->n > 0 && !push->final && !push->repeats &&

@@ -178,13 +178,12 @@ uint64_t part_overhead_bytes(const struct part *part)
     return part->tape_bytes + (exceeds ? part->used_bytes : part->reserved_bytes);
 }
 
-enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget,
+enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget, uint64_t reserved,
                        struct error *error)
 {
     uint64_t need = part->tape_bytes + bytes;
-    uint64_t left = budget_left(budget);
-    uint64_t kept = KEPT_FOR_OTHERS(budget->bytes_max);
-    left = left > kept ? left - kept : 0;
+    uint64_t left = left_of(budget->bytes_max - KEPT_FOR_OTHERS(budget->bytes_max), reserved);
+    left = least_of(left, budget_left(budget));
     if (need > left || !budget_charge(budget, need))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "its nodes and rounds need %" PRIu64

@@ -29,7 +29,8 @@ struct job {
     uint64_t over_share_in;       /* core.staging_pass in which its token exceeded the share */
     uint64_t staged_bytes;        /* staging that all pushes of the job use */
     uint64_t staged_terms;        /* tensors in the staging: see LIMIT_STAGED_TERMS */
-    uint64_t result_bytes;        /* memory for sums of parts that are not expendable */
+    unsigned bodies_receiving;    /* number of its bodies that are arriving */
+    uint64_t result_bytes;        /* memory for the sums of its parts, deleted ones included */
     uint64_t result_peak;         /* maximum of result_bytes: see shares.h */
     uint64_t memory_peak;         /* maximum of result_bytes + staged_bytes: see shares.h */
     struct budget accumulators;   /* what the job keeps of core.accumulators, if it has a share */
@@ -60,7 +61,8 @@ struct part {
     char *name;
     uint32_t number; /* decides which of several servers has the part */
     bool helper;     /* the part has no sums that people care about */
-    bool expendable; /* the part is deleted if others need its memory */
+    bool expendable; /* the part is deleted if its memory is needed: see memory_expend() */
+    bool expended;   /* the next step deletes the part */
     struct part_rules rules;
     struct tape tape;         /* owned, with its names and shapes */
     uint64_t grads_bytes;     /* size of the sums of one round */
@@ -117,10 +119,10 @@ MUST_USE enum code part_create(const struct part_spec *spec, uint64_t model_byte
 MUST_USE enum code part_compare(const struct part *part, const struct part_spec *spec,
                                 struct error *error);
 
-/* Reserves memory for the part's nodes, and `bytes` for its rounds. CODE_RESOURCE_EXHAUSTED: the
- * budget has too little left. */
+/* Reserves memory for the part's nodes, and `bytes` for its rounds. reserved: what other parts
+ * have reserved. CODE_RESOURCE_EXHAUSTED: the budget has too little left. */
 MUST_USE enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget,
-                                struct error *error);
+                                uint64_t reserved, struct error *error);
 
 /* What the part takes from the budget. */
 uint64_t part_overhead_bytes(const struct part *part);

@@ -41,17 +41,16 @@ void remove_part(struct core *core, struct part *part)
     record_add(core, part, &part->record, (struct record){.kind = RECORD_GONE});
 }
 
-/* only: NULL for all parts */
-static void remove_parts(struct core *core, struct update *update, const struct job *job,
-                         const struct part *only)
+static void refuse_and_remove(struct core *core, struct update *update, struct part *part)
 {
-    list_each (link, &job->parts) {
-        struct part *part = list_entry(link, struct part, of_job);
-        if (only != NULL && part != only)
-            continue;
-        refuse_waiting(core, update, part, CODE_NOT_FOUND, "the job was deleted");
-        remove_part(core, part);
-    }
+    refuse_waiting(core, update, part, CODE_NOT_FOUND, "the job was deleted");
+    remove_part(core, part);
+}
+
+static void remove_parts(struct core *core, struct update *update, const struct job *job)
+{
+    list_each (link, &job->parts)
+        refuse_and_remove(core, update, list_entry(link, struct part, of_job));
 }
 
 bool remove_ended_job(struct core *core, struct update *update, uint64_t before_ms)
@@ -59,17 +58,19 @@ bool remove_ended_job(struct core *core, struct update *update, uint64_t before_
     const struct job *first = memory_ended_job(core, before_ms);
     if (first == NULL)
         return false;
-    remove_parts(core, update, first, NULL);
+    remove_parts(core, update, first);
     core->stats.jobs_removed++;
     return true;
 }
 
-bool remove_expendable_part(struct core *core, struct update *update)
+void remove_expended_parts(struct core *core, struct update *update)
 {
-    const struct part *part = memory_expendable_part(core);
-    if (part != NULL)
-        remove_parts(core, update, part->job, part);
-    return part != NULL;
+    core->has_expended = false;
+    list_each (link, &core->parts) {
+        struct part *part = list_entry(link, struct part, link);
+        if (part->expended)
+            refuse_and_remove(core, update, part);
+    }
 }
 
 /* Without room for the record of its end, the next server takes the job for one that goes on. */
@@ -83,8 +84,10 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     if (event->when_needed) {
         named->job->ended_ms = event->now_ms;
         share_give_up(named->job);
+    } else if (event->part == NULL) {
+        remove_parts(core, update, named->job);
     } else {
-        remove_parts(core, update, named->job, event->part == NULL ? NULL : named);
+        refuse_and_remove(core, update, named);
     }
     if (!event->when_needed)
         record_end_again(core, named);

@@ -36,10 +36,10 @@ static void set_charged(struct core *core, struct results *r, bool charged)
     uint64_t cost = pool_cost(r->bytes);
     r->charged = charged;
     r->part->charged_bytes += charged ? cost : -cost;
-    if (r->part->deleted)
-        core->deleted_bytes += charged ? cost : -cost;
-    if (r->part->deleted && !r->part->expendable) /* else the job could use this room twice */
-        r->part->job->result_bytes += charged ? cost : -cost;
+    if (!r->part->deleted)
+        return;
+    core->deleted_bytes += charged ? cost : -cost;
+    r->part->job->result_bytes += charged ? cost : -cost; /* else the job could use it twice */
 }
 
 /* A part uses no more than it has reserved. So it never takes what others have reserved. But a

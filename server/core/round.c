@@ -108,6 +108,22 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
     return round;
 }
 
+enum code round_check_share(struct core *core, const struct scope *scope, struct round *open,
+                            uint32_t n, struct error *error)
+{
+    const struct part *part = open->part;
+    struct keys *keys = &open->keys;
+    const uint64_t room = left_of(part->reserved_bytes, part->used_bytes);
+    const uint64_t added = keys->count + n > keys->n_buckets ? keys->n_buckets + n + KEYS_MIN : 0;
+    const uint64_t hinted = keys->n_buckets == 0 ? keys->hint + keys->hint / 8 : 0;
+    const uint64_t most = (added + hinted) * KEY_BYTES;
+    if (most < room || share_check(core, scope, part, RESOURCE_LISTS, most, NULL) == CODE_OK)
+        return CODE_OK;
+    keys->hint = 0; /* the table begins small */
+    const uint64_t least = added * KEY_BYTES;
+    return least < room ? CODE_OK : share_check(core, scope, part, RESOURCE_LISTS, least, error);
+}
+
 bool round_reserve_keys(struct round *round, uint32_t n)
 {
     struct keys *keys = &round->keys;

@@ -95,6 +95,11 @@ void round_due(struct core *core, struct round *round);
  * stays open and tries again soon. */
 bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms);
 
+/* Before n more keys, or the end of the round: checks the share of the scope, if the part needs
+ * more than it has reserved. */
+MUST_USE enum code round_check_share(struct core *core, const struct scope *scope,
+                                     struct round *open, uint32_t n, struct error *error);
+
 /* Makes room for the keys of n more pushes. */
 MUST_USE bool round_reserve_keys(struct round *round, uint32_t n);
 

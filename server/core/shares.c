@@ -6,23 +6,22 @@ static uint64_t part_uses(const struct part *part, enum resource resource)
 {
     if (resource == RESOURCE_LISTS)
         return part_overhead_bytes(part);
+    if (resource == RESOURCE_RESERVE)
+        return part->tape_bytes + part->reserved_bytes;
     if (resource == RESOURCE_JOBS)
         return 0;
     if (resource == RESOURCE_ROUNDS)
         return 1 + part->n_closing;
-    return resource <= RESOURCE_DISK ? part->stored_peak[resource] : part->result_bytes;
+    return part->stored_peak[resource];
 }
 
-/* expends: without expendable parts */
-static uint64_t job_uses(const struct job *job, enum resource resource, bool expends)
+static uint64_t job_uses(const struct job *job, enum resource resource)
 {
     uint64_t uses = resource == RESOURCE_JOBS;
-    if (resource == RESOURCE_STAGING)
-        return job->staged_bytes;
-    list_each (link, &job->parts) {
-        const struct part *part = list_entry(link, struct part, of_job);
-        uses += expends && part->expendable ? 0 : part_uses(part, resource);
-    }
+    if (resource == RESOURCE_SUMS || resource == RESOURCE_STAGING)
+        return job->result_bytes + (resource == RESOURCE_STAGING ? job->staged_bytes : 0);
+    list_each (link, &job->parts)
+        uses += part_uses(list_entry(link, struct part, of_job), resource);
     return uses;
 }
 
@@ -109,21 +108,23 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     const bool is_memory = resource == RESOURCE_SUMS || resource == RESOURCE_STAGING;
     if (scope->n == 0 || is_kept(part->job, resource, need))
         return CODE_OK;
-    const uint64_t memory = core->config.memory_bytes;
+    const uint64_t memory = core->config.memory_bytes, lists = core->overhead.bytes_max;
     const struct {
         const char *unit;
         uint64_t max;
-        uint64_t used;
+        uint64_t used; /* of the memory for tensors: only what no job has */
     } all[] = {
         [RESOURCE_LOG] = {"bytes of the log in --state-dir", core->config.log_bytes,
                           core->stored_peak[RESOURCE_LOG]},
         [RESOURCE_DISK] = {"bytes of the disk (tokens share 7/16 of what was free at the start)",
                            core->config.disk_bytes, core->stored_peak[RESOURCE_DISK]},
         [RESOURCE_SUMS] = {"bytes of --memory for sums", memory - KEPT_FOR_OTHERS(memory),
-                           core->reserved_result_bytes + core->retired_bytes},
-        [RESOURCE_STAGING] = {"bytes of --memory for pushes", memory, memory - memory_unused(core)},
-        [RESOURCE_LISTS] = {"bytes of --memory for nodes and keys", core->overhead.bytes_max,
+                           core->retired_bytes},
+        [RESOURCE_STAGING] = {"bytes of --memory for sums and pushes", memory, core->retired_bytes},
+        [RESOURCE_LISTS] = {"bytes of --memory for nodes and keys", lists,
                             atomic_load(&core->overhead.bytes_used)},
+        [RESOURCE_RESERVE] = {"bytes of --memory for nodes and rounds",
+                              lists - KEPT_FOR_OTHERS(lists), core->reserved_list_bytes},
         [RESOURCE_JOBS] = {"jobs", LIMIT_JOBS, core->stats.jobs},
         [RESOURCE_ROUNDS] = {"parts and rounds that are closing", LIMIT_UNCLOSED_ROUNDS,
                              core->n_parts + core->closing},
@@ -134,12 +135,13 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         return CODE_OK;
     if (is_memory) /* pushes can also use the eighth that sums cannot */
         used += left_of(shares_spared(core, scope), memory - max);
-    const bool expends = is_memory && !part->expendable;
     uint64_t own = 0;
+    uint64_t own_sums = 0;
     uint64_t given = 0; /* is deleted if the room is needed */
     list_each (link, &core->lingering_parts) {
         const struct part *old = list_entry(link, struct part, link);
-        const uint64_t sums = resource == RESOURCE_SUMS ? old->charged_bytes : 0;
+        const bool is_in_job = old->job->n_parts > 0 && old->job->ended_ms == 0;
+        const uint64_t sums = is_memory && !is_in_job ? old->charged_bytes : 0;
         used += scope_has(scope, old->job) || !part_is_overdue(old) ? sums : 0;
         if (scope_has(scope, old->job))
             own += resource == RESOURCE_LISTS ? part_overhead_bytes(old) : sums;
@@ -148,24 +150,35 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         struct job *job = list_entry(link, struct job, link);
         if (resource == RESOURCE_STAGING && job != part->job && scope_has(scope, job))
             pass_spared(job, part->job, need);
-        if (job->ended_ms == 0 && scope_has(scope, job))
-            own += job_uses(job, resource, expends);
-        else if (job->ended_ms != 0 && resource != RESOURCE_SUMS)
-            given += job_uses(job, resource, false);
+        used += is_memory ? job_uses(job, resource) : 0;
+        if (job->ended_ms != 0) {
+            given += job_uses(job, resource);
+        } else if (scope_has(scope, job)) {
+            own += job_uses(job, resource);
+            own_sums += job->result_bytes;
+        }
     }
-    if (is_memory && own + need > SHARE_OF(left_of(max, left_of(used, own))))
-        given += memory_reclaimable(core, expends); /* takes long if there are many parts */
-    const uint64_t share = SHARE_OF(left_of(max, left_of(used, own + given)));
+    const uint64_t left = left_of(max, left_of(used, own + given));
+    uint64_t share = SHARE_OF(left);
+    if (resource == RESOURCE_STAGING)
+        share = least_of(own_sums + SHARE_OF(left_of(left, own_sums)), TENSOR_SHARE_OF(left));
     if (own + need > share && !is_kept(part->job, resource, need))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the jobs of this token need %" PRIu64 " %s, and their share is %" PRIu64
-                         ": two thirds of what others leave. Delete a job, retain fewer rounds, or "
+                         ": others leave %" PRIu64 ". Delete a job, retain fewer rounds, or "
                          "use a token for all jobs",
-                         own + need, all[resource].unit, share);
+                         own + need, all[resource].unit, share, left);
     /* memory.c and staging.c tell when tensors need the room of ended jobs. */
     if (!is_memory && given > 0 && used + need > max / 4 * 3)
         core->push_needs_memory = true;
     return CODE_OK;
+}
+
+bool shares_are_short(const struct core *core)
+{
+    return core->stored_peak[RESOURCE_LOG] > core->config.log_bytes / 4 * 3 ||
+           core->stored_peak[RESOURCE_DISK] > core->config.disk_bytes / 4 * 3 ||
+           core->n_parts + core->closing > LIMIT_UNCLOSED_ROUNDS / 4 * 3;
 }
 
 enum code share_resume(struct core *core, const struct scope *scope, struct job *job, bool helper,

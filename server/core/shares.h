@@ -3,6 +3,11 @@
  * count for nobody, and are deleted when their room is needed. A client that may use all jobs has
  * no such limit, because it can end them anyway.
  *
+ * Sums and pushes have one memory. Pushes get two thirds of what the token's sums leave, and both
+ * together at most three quarters. Expendable parts count like all others. So whatever one token
+ * does, a quarter of this memory and a third of each other budget remain for the others. Only sums
+ * of retired rounds that clients still read come on top of a share: see results_retire().
+ *
  * A share shrinks when others take more. But a job keeps the memory for tensors and accumulators
  * that it has needed once. The job can use that memory again without a check, and other tokens
  * count it as used. So a training can repeat its rounds. Only other jobs of the same token, and
@@ -16,8 +21,9 @@ enum resource {
     RESOURCE_LOG,  /* records in the log of a store, with small tensors */
     RESOURCE_DISK, /* large tensors that a store has copied */
     RESOURCE_SUMS,
-    RESOURCE_STAGING,
-    RESOURCE_LISTS, /* core.overhead */
+    RESOURCE_STAGING, /* pushes, together with the sums */
+    RESOURCE_LISTS,   /* core.overhead */
+    RESOURCE_RESERVE, /* what parts reserve of core.overhead: seven eighths at most */
     RESOURCE_JOBS,
     RESOURCE_ROUNDS, /* rounds that are not closed; each part has at least one */
     RESOURCE_COUNT
@@ -32,6 +38,9 @@ enum {
 MUST_USE enum code share_check(struct core *core, const struct scope *scope,
                                const struct part *part, enum resource resource, uint64_t need,
                                struct error *error);
+
+/* True if three quarters of the store or of the rounds are used, so that ended jobs must go. */
+bool shares_are_short(const struct core *core);
 
 /* The sum of job_spares() of the jobs outside a scope. except NULL: of all jobs. */
 uint64_t shares_spared(const struct core *core, const struct scope *except);

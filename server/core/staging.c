@@ -8,10 +8,9 @@
  * tensors can be exceeded, by an eighth for all jobs together.
  *
  * If the first waiting push does not fit, interrupted pushes are dropped, and then jobs that have
- * ended. Then staged pushes are folded early, and then expendable parts are deleted. The expendable
- * part of another job is deleted without waiting for these folds. If nothing can free staging, the
- * push is refused: it would wait for ever. But a job that has less there than another one first
- * waits for the late workers of that job.
+ * ended. Then staged pushes are folded early, and then expendable parts of the client's own token
+ * are deleted. If nothing can free staging, the push is refused: it would wait for ever. But a job
+ * that has less there than another one first waits for the late workers of that job.
  *
  * A push that exceeds the share of its token (shares.h) delays no push of another token. To find
  * that out, the server looks at all parts. So with many parts, the result stays for up to
@@ -158,25 +157,6 @@ static void grant_modest(struct core *core, struct update *update)
     }
 }
 
-/* Does a push wait while another job has an expendable part? That job could keep a body arriving
- * for days. So the push must not wait for that. */
-static bool waits_for_expendable(const struct core *core)
-{
-    const struct job *checked = NULL;
-    list_each (link, &core->parts) {
-        const struct part *kept = list_entry(link, struct part, link);
-        if (!kept->expendable || kept->result_bytes == 0 || kept->job == checked)
-            continue;
-        checked = kept->job;
-        list_each (turn, &core->staging_queue) {
-            const struct part *part = list_entry(turn, struct part, turn);
-            if (part->job != kept->job && !list_empty(&part->waiting))
-                return true;
-        }
-    }
-    return false;
-}
-
 /* Returns the most staging that a job has whose last push is recent: its late workers may still
  * come. Sets when that ends. The jobs of `own` do not count. */
 static uint64_t most_staged_lately(struct core *core, const struct scope *own, uint64_t now_ms)
@@ -205,19 +185,39 @@ static bool wait_in_place(struct core *core, struct part *part, uint64_t now_ms)
     return joined;
 }
 
+/* True if a body of the scope is arriving, or if its folds or rounds will end without help. */
+static bool scope_is_busy(const struct core *core, const struct scope *scope)
+{
+    list_each (link, &core->parts) {
+        const struct part *part = list_entry(link, struct part, link);
+        const struct round *open = round_open(part);
+        if (scope_has(scope, part->job) && (part->job->bodies_receiving + part->n_closing > 0 ||
+                                            open->batch != NULL || heap_contains(&open->grace)))
+            return true;
+    }
+    return false;
+}
+
 /* The first push of the part exceeds its share. It waits behind all others, if staging can become
- * free. */
+ * free. What the token can do by itself does not wait for other tokens: they can always be busy. */
 static void put_off(struct core *core, struct update *update, struct part *part, struct list *later,
                     uint64_t now_ms)
 {
     struct peer *peer = first_waiting(part);
-    const bool is_first_of_scope = core->over_share == &peer->scope;
-    if (is_first_of_scope && !schedule_early(core, update, &peer->scope) && list_empty(later)) {
+    const struct scope *scope = &peer->scope;
+    const bool is_first_of_scope = core->over_share == scope;
+    const bool is_stuck =
+        is_first_of_scope && !schedule_early(core, update, scope) && list_empty(later);
+    if (is_stuck || (is_first_of_scope && !scope_is_busy(core, scope))) {
         const struct error why = peer->intake.reply.error;
-        begin_pass(core, now_ms);
-        if (interrupted_end_first(core, &peer->scope) || wait_in_place(core, part, now_ms))
+        const bool helped = interrupted_end_first(core, scope) || wait_in_place(core, part, now_ms);
+        part->job->over_share_in = core->staging_pass; /* else each drop means a slow check */
+        if (helped || is_stuck)
+            begin_pass(core, now_ms);
+        if (helped)
             return;
-        if (most_staged_lately(core, &peer->scope, now_ms) <= part->job->staged_bytes) {
+        if ((part->expendable || !memory_expend(core, scope, 1)) && is_stuck &&
+            most_staged_lately(core, scope, now_ms) <= part->job->staged_bytes) {
             intake_refuse(core, update, peer, why.code, why.message);
             return;
         }
@@ -252,10 +252,8 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
             break;
         } else if (schedule_early(core, update, NULL)) {
             grant_modest(core, update);
-            core->push_needs_memory |= waits_for_expendable(core);
             break;
-        } else if (memory_expendable_part(core) != NULL) {
-            core->push_needs_memory = true;
+        } else if (memory_expend(core, &first_waiting(part)->scope, 1)) {
             break;
         } else if (!wait_in_place(core, part, now_ms) &&
                    (most = most_staged_lately(core, NULL, now_ms)) <= part->job->staged_bytes) {

@@ -40,6 +40,7 @@ struct core {
     uint64_t lost_until_ms;
     uint64_t shares_expire_ms;             /* when shares_expire() next looks at all jobs */
     uint64_t reserved_result_bytes;        /* sum of part.result_bytes of all parts */
+    uint64_t reserved_list_bytes;          /* what all parts have reserved of `overhead` */
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
     uint64_t stored_peak[STORED_COUNT];    /* sum of part.stored_peak of all parts */
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
@@ -58,7 +59,8 @@ struct core {
     struct part *restored_parts;          /* root of part.by_id; valid until the first step */
 
     struct list staging_queue;      /* struct part.turn: parts with pushes that wait for staging */
-    bool push_needs_memory;         /* the next step deletes an ended job or an expendable part */
+    bool push_needs_memory;         /* the next step deletes an ended job */
+    bool has_expended;              /* the next step deletes the parts with part.expended */
     uint64_t staging_wake_ms;       /* until when pushes wait for the late workers of another job */
     const struct scope *over_share; /* last scope that staging_grant() found over its share */
     uint64_t staging_pass;          /* counts the checks of all shares: see job.over_share_in */
@@ -109,11 +111,11 @@ static inline uint64_t job_spares(const struct job *job)
 }
 
 /* Does a scope that exceeds its share get more if the job frees staging? A share does not grow by
- * what other jobs keep anyway. over NULL: the whole staging is full. */
+ * what other jobs keep anyway, or have after their end. over NULL: the whole staging is full. */
 static inline bool job_can_help(const struct job *job, const struct scope *over)
 {
     return over == NULL || scope_has(over, job) ||
-           job->result_bytes + job->staged_bytes > job->memory_peak;
+           (job->ended_ms == 0 && job->result_bytes + job->staged_bytes > job->memory_peak);
 }
 
 /* True if the sums of a deleted part are free soon: pull_is_overdue() ends their replies. */
@@ -331,7 +333,7 @@ MUST_USE enum code parts_add(struct core *core, const char *job, struct part *pa
 /* Reserves memory for the sums of all rounds that the part may have at the same time, before its
  * first contribution. So no fold waits for the memory of another part, and a part that nobody uses
  * keeps no memory from others. CODE_RESOURCE_EXHAUSTED: other parts have reserved too much. If the
- * reason is only that the staging is too full for now, push.lacks_results is set. */
+ * push only has to wait for staging or for expendable parts, push.lacks_results is set. */
 MUST_USE enum code parts_reserve_results(struct core *core, const struct scope *scope,
                                          struct push *push, struct reply *reply);
 
@@ -353,24 +355,19 @@ uint64_t memory_for_readers(const struct core *core);
 /* What nobody uses or has reserved, not even a job that has ended. */
 uint64_t memory_unused(const struct core *core);
 
-/* What ended jobs have reserved for sums. expendable: also what expendable parts have. */
-uint64_t memory_reclaimable(const struct core *core, bool expendable);
-
 /* What memory_unused() will gain soon: see part_is_overdue(). Others wait for that memory. */
 uint64_t memory_overdue(const struct core *core);
 
-/* What the part may still reserve for sums. Jobs that have ended give their memory, and expendable
- * parts give theirs to parts that are not. Staged pushes do not count: they are folded soon. */
-uint64_t memory_for_sums(const struct core *core, const struct part *part);
+/* What a part may still reserve for sums. Ended jobs give their memory, and so do the expendable
+ * parts of a scope that is not NULL. Staged pushes do not count: they are folded soon. */
+uint64_t memory_for_sums(const struct core *core, const struct scope *expending);
 
-/* The oldest expendable part that has memory for sums. NULL: there is none. */
-struct part *memory_expendable_part(const struct core *core);
+/* Lets the next step delete the oldest expendable parts of the scope, until they have given so many
+ * bytes. So a token never costs another token a part. Returns false if it has chosen no part. */
+bool memory_expend(struct core *core, const struct scope *scope, uint64_t bytes);
 
-/* True if jobs that have ended, or expendable parts, must give their memory now. */
+/* True if jobs that have ended must give their memory now. */
 bool memory_is_short(const struct core *core);
-
-/* True if a job that has ended must give its memory for nodes and keys. Each step deletes one. */
-bool memory_lists_are_short(const struct core *core);
 
 /* The job that has ended first, if that was before `before_ms`. NULL: there is none. */
 struct job *memory_ended_job(const struct core *core, uint64_t before_ms);
@@ -385,8 +382,8 @@ void remove_part(struct core *core, struct part *part);
  * no such job. */
 bool remove_ended_job(struct core *core, struct update *update, uint64_t before_ms);
 
-/* Deletes memory_expendable_part(). Returns false if there is none. */
-bool remove_expendable_part(struct core *core, struct update *update);
+/* Deletes the parts that memory_expend() has chosen. */
+void remove_expended_parts(struct core *core, struct update *update);
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms);
 
 /* Refuses all requests that wait, and all later ones. */

@@ -211,7 +211,8 @@ class OtherJobs(KeptCase):
 
     def take_memory_back(self, expendable):
         self.start("--memory", "64MiB")
-        evil, good, root = self.connect("job=x*"), self.connect("job=good"), self.connect()
+        evil, root = self.connect("job=x*"), self.connect()
+        good = root if expendable else self.connect("job=good")  # a token gets no parts of others
         self.ok(self.create(evil, "x", node(F32, [MIB]), retain_rounds=5, expendable=expendable))
         for round in range(5):
             self.play(evil, "x", 4 * MIB, round)

@@ -223,7 +223,7 @@ class Client:
                        are not lost
         helper:        True for a part without sums that people care about: `gradfold status` and
                        the web page do not show it
-        expendable:    True: the server deletes the part if others need its memory
+        expendable:    True: the server deletes the part if its token needs the memory
 
         Raises AlreadyExists if the job exists with another spec, and ResourceExhausted if the
         server has too little memory for the job. `Job.created` may be False for a new job if the

@@ -1,7 +1,8 @@
 /* Tests shares.c, staging.c, results.c, record.c. */
 /* A hostile token plays random series of requests, and repeats a series while that gains memory.
- * Meanwhile a training of another token must complete its rounds, and a third token must be able to
- * start a job. No step may write more records than it has room for, or exceed the memory.
+ * Meanwhile a training of another token must complete its rounds, keep its stored state and be able
+ * to grow. A third token must be able to start a job. No step may write more records than it has
+ * room for, or exceed the memory.
  *
  * The checks use no formula of the core: memory is counted at malloc() and mmap(), and records are
  * written as a store does. GRADFOLD_TEST_TRACE=1 prints all moves and refusals. */
@@ -50,6 +51,7 @@ static struct world {
     struct error verdict; /* of the last honest request; CODE_COUNT: it has no reply yet */
     char job[16], part[16];
     unsigned names, turn, worker;
+    unsigned states;   /* number of states that the training has stored */
     unsigned halvings; /* of the size of new parts, so that a series fills the last gap */
     uint64_t sequence, room;
     bool store_is_full, slow_folds;
@@ -312,11 +314,68 @@ static void work(struct peer *peer, uint32_t worker)
     await(peer, "sums");
 }
 
+/* The training stores bytes in a part with one round. */
+static void store_part(const char *part, uint64_t bytes, bool expendable)
+{
+    struct peer *peer = &w.peers[HOSTILE];
+    create(peer,
+           (struct part_spec){"old", part, .helper = true, .expendable = expendable, .n_nodes = 1,
+                              .rules = rig_rules(1)},
+           bytes, 0);
+    await(peer, "new part");
+    offer(peer, (struct push_offer){"old", part, .final = true, .n_contributions = 1});
+    await(peer, "push to a new part");
+    run_folds();
+}
+
+static void delete_part(const char *part)
+{
+    struct peer *peer = &w.peers[HOSTILE];
+    step((struct event){.kind = EVENT_DELETE_JOB, .peer = peer, .job = "old", .part = part});
+    await(peer, "deletion of a part");
+}
+
+static const char *state_name(unsigned number)
+{
+    return number % 2 == 0 ? "even" : "odd";
+}
+
+static void replace_state(void)
+{
+    store_part(state_name(++w.states), TENSORS / 256, true);
+    if (w.states > 1)
+        delete_part(state_name(w.states - 1));
+}
+
+/* A small training grows to a sixth of the memory: its share of a quarter. The new part needs its
+ * size twice, for the push and for the sums. Unread sums can take half of the quarter. */
+static void grow(void)
+{
+    store_part("new", w.rig.core->retired_bytes > 0 ? TENSORS / 48 : TENSORS / 16, below(2) == 0);
+    delete_part("new");
+}
+
+/* Jobs without a share take two thirds of the memory for nodes and keys. */
+static void fill_lists(struct peer *peer)
+{
+    const struct scope scope = peer->scope;
+    char name[16];
+    peer->scope.n = 0;
+    for (int i = 0; w.rig.core->overhead.bytes_used < w.rig.core->overhead.bytes_max / 3 * 2; i++) {
+        snprintf(name, sizeof name, "%d", i);
+        create(peer, (struct part_spec){"lists", name, .n_nodes = 16, .rules = rig_rules(1)}, 0, 0);
+        await(peer, "creation");
+    }
+    peer->scope = scope;
+}
+
 static void check_others(bool newcomer)
 {
     struct peer *peer = &w.peers[HOSTILE + 1];
     w.store_is_full = false;
     work(&w.peers[HOSTILE], w.worker++ % 2);
+    CHECK(w.states == 0 || parts_find(w.rig.core, "old", state_name(w.states)) != NULL,
+          "the state of the training was deleted");
     if (!newcomer)
         return;
     start_job(peer, TENSORS / 256);
@@ -510,16 +569,28 @@ static void one_seed(void)
         peer_init(&w.peers[p]);
         w.peers[p].scope = (struct scope){p < HOSTILE ? "x" : p == HOSTILE ? "old" : "new", 1};
     }
-    start_job(&w.peers[HOSTILE], any_size(TENSORS / 24, 6));
+    const uint32_t bytes = any_size(TENSORS / 24, 6);
+    const bool is_small = bytes <= TENSORS / 192;
+    const uint32_t grows_after = is_small ? below(SERIES) : SERIES;
+    start_job(&w.peers[HOSTILE], bytes);
     while (w.worker < 6) /* until the training has all its rounds */
         check_others(false);
+    const bool lists_are_full = below(4) == 0;
+    while (w.states < 2 && (!is_small || lists_are_full))
+        replace_state();
+    if (lists_are_full)
+        fill_lists(&w.peers[HOSTILE + 1]);
     const uint64_t honest = in_use();
-    for (int i = 0; i < SERIES; i++) {
+    for (uint32_t i = 0; i < SERIES; i++) {
         play_series();
         check_others(true);
+        if (i == grows_after && !lists_are_full)
+            grow();
+        if (i % 8 == 7 && !lists_are_full)
+            replace_state();
         pass_time(1);
         /* Two thirds, and half of the rest for replies. What the core may delete does not count. */
-        if (!memory_ended_job(w.rig.core, UINT64_MAX) && !memory_expendable_part(w.rig.core))
+        if (memory_ended_job(w.rig.core, UINT64_MAX) == NULL)
             CHECK(in_use() <= honest + MEMORY / 6 * 5, "the token holds %" PRIu64 " bytes",
                   in_use() - honest);
     }

@@ -23,7 +23,7 @@ static int setup_with(void **state, bool has_disk)
     rig_free(&f->rig);
     config.records = config.store_copies = has_disk;
     config.log_bytes = config.disk_bytes = MEMORY;
-    config.memory_bytes = config.staging_bytes = config.result_bytes = MEMORY;
+    config.memory_bytes = config.staging_bytes = config.result_bytes = MEMORY << has_disk;
     f->nodes[W].shape = shape;
     f->spec.rules.world_size = 1;
     if (!rig_init(&f->rig, &config))
@@ -402,6 +402,25 @@ static void ended_jobs_give_their_room_on_the_disk(void **state)
     }
 }
 
+/* The server deletes the job that has ended first, and that job can be empty. */
+static void empty_jobs_that_have_ended_do_not_let_a_token_fill_the_disk(void **state)
+{
+    struct fixture *f = *state;
+    char name[8];
+    use_token(f, "x");
+    for (int i = 0; i < 40; i++) {
+        rig_forget(&f->rig);
+        snprintf(name, sizeof name, "x%d", i);
+        assert_int_equal(create(f, name, 1), CODE_OK);
+        rig_end(&f->rig, 0, name);
+    }
+    f->spec.helper = true; /* its pushes do not make the job go on */
+    assert_int_equal(create(f, "xlarge", 1), CODE_OK);
+    rig_advance(&f->rig, 1);
+    rig_end(&f->rig, 0, "xlarge");
+    assert_in_range(count_accepted(f, "xlarge"), 1, 16);
+}
+
 static void an_ended_job_goes_on_only_within_the_share(void **state)
 {
     struct fixture *f = *state;
@@ -421,6 +440,7 @@ static void pushes_beyond_a_share_wait_and_delay_no_other_token(void **state)
     struct fixture *f = *state;
     const int other = RIG_PEERS - 1;
     assert_int_equal(create(f, "x", 1), CODE_OK);
+    f->spec.helper = true; /* with the sums of two rounds, the job would exceed its own share */
     assert_int_equal(create(f, "y", 1), CODE_OK);
     use_token(f, "x");
     f->rig.peers[other].scope.job = f->rig.peers[other - 1].scope.job = "y";
@@ -453,16 +473,42 @@ static void sums_of_a_deleted_job_count_while_a_reply_reads_them(void **state)
     assert_int_equal(push(f, "y", 0, true), CODE_OK);
 }
 
-static void expendable_parts_of_others_do_not_reduce_a_share(void **state)
+static void store_state(struct fixture *f, const char *job, uint32_t retain_rounds)
+{
+    f->spec.expendable = true;
+    assert_int_equal(create(f, job, retain_rounds), CODE_OK);
+    assert_int_equal(push(f, job, 0, true), CODE_OK);
+    f->spec.expendable = false;
+}
+
+static void a_token_gets_the_memory_only_of_its_own_expendable_parts(void **state)
 {
     struct fixture *f = *state;
-    f->spec.expendable = true;
-    assert_int_equal(create(f, "state", 5), CODE_OK);
-    assert_int_equal(push(f, "state", 0, true), CODE_OK);
-    f->spec.expendable = false;
+    store_state(f, "state", 1);
     use_token(f, "x");
-    assert_int_equal(create(f, "x", 5), CODE_OK);
-    assert_int_equal(push(f, "x", 0, true), CODE_OK);
+    store_state(f, "xstate", 2);
+    assert_int_equal(create(f, "x", 5), CODE_RESOURCE_EXHAUSTED);
+    assert_int_equal(create(f, "x", 4), CODE_OK);
+    assert_true(exists(f, "xstate"));
+    assert_int_equal(push_and_wait(f, "x", 0, true), CODE_OK);
+    assert_false(exists(f, "xstate"));
+    assert_true(exists(f, "state"));
+}
+
+/* Another token can keep a body arriving for days. */
+static void a_token_deletes_its_expendable_part_while_others_are_busy(void **state)
+{
+    struct fixture *f = *state;
+    struct push_offer offer = offer_of("busy", 0, false);
+    use_token(f, "busy");
+    assert_int_equal(create(f, "busy", 1), CODE_OK);
+    rig_offer(&f->rig, 1, &offer);
+    f->rig.peers[0].scope = (struct scope){"x", 1};
+    store_state(f, "xstate", 2);
+    assert_int_equal(create(f, "x", 2), CODE_OK);
+    assert_int_equal(push_and_wait(f, "x", 0, true), CODE_OK);
+    assert_false(exists(f, "xstate"));
+    rig_lose(&f->rig, 1);
 }
 
 static void pushes_of_ended_jobs_do_not_reduce_a_share(void **state)
@@ -694,8 +740,8 @@ static void a_step_checks_the_share_of_each_token_once(void **state)
     assert_int_equal(checked, 2);
 }
 
-/* Makes the check of a share slow, and lets all peers offer a push to the job "good". */
-static void offer_among_many_parts(struct fixture *f, uint32_t quorum)
+/* Makes the check of a share slow, and creates the job "good". */
+static void create_among_many_parts(struct fixture *f, uint32_t quorum)
 {
     char job[8], part[8];
     f->spec.name = part;
@@ -711,6 +757,11 @@ static void offer_among_many_parts(struct fixture *f, uint32_t quorum)
     use_token(f, "good");
     assert_int_equal(create(f, "good", 1), CODE_OK);
     rig_forget(&f->rig);
+}
+
+static void offer_among_many_parts(struct fixture *f, uint32_t quorum)
+{
+    create_among_many_parts(f, quorum);
     for (int p = 0; p < RIG_PEERS; p++) {
         const struct push_offer offer = offer_of("good", (uint64_t)p, false);
         rig_offer(&f->rig, p, &offer);
@@ -738,6 +789,32 @@ static void among_many_parts_pushes_beyond_a_share_are_refused_in_several_steps(
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
 }
 
+/* The share is checked again after each of them, and a token can have thousands. */
+static void among_many_parts_interrupted_pushes_are_dropped_in_several_steps(void **state)
+{
+    struct fixture *f = *state;
+    struct push_offer offer = offer_of("good", 0, false);
+    const struct contribution w = offer.contributions[0];
+    uint64_t room;
+    f->rig.core->config.continue_bytes_min = 1;
+    create_among_many_parts(f, 1);
+    for (; offer.sequence < 8; offer.sequence++) {
+        rig_offer(&f->rig, 1, &offer);
+        memset(body_room(&f->rig.peers[1].intake, &room), 0, 1000);
+        body_received(&f->rig.peers[1].intake, 1000);
+        rig_lose(&f->rig, 1);
+    }
+    offer.contributions = (struct contribution[]){w, w, w, w};
+    offer.n_contributions = 4;
+    offer.body_bytes *= 4;
+    rig_offer(&f->rig, 0, &offer);
+    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_WAITING);
+    while (f->rig.peers[0].intake.state == INTAKE_WAITING)
+        rig_advance(&f->rig, f->rig.wake_at_ms - f->rig.now_ms);
+    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_GRANTED);
+    rig_lose(&f->rig, 0);
+}
+
 static void among_many_parts_a_job_that_frees_staging_goes_on_at_once(void **state)
 {
     struct fixture *f = *state;
@@ -760,6 +837,7 @@ static void a_job_cannot_use_the_room_of_a_deleted_part_while_its_sums_are_read(
             .kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "x", .part = "read"};
         rig_step(&f->rig, event);
     }
+    f->spec.helper = true; /* with the sums of two rounds, the job would exceed its own share */
     create_with_quorum(f, "good");
     play_round(f, "good", 1);
 }
@@ -792,19 +870,46 @@ static void waiting_pulls_of_a_token_leave_half_of_the_room_for_new_jobs(void **
     assert_in_range(stats(f).overhead_used - before, MEMORY / 8, MEMORY / 2 * 7 / 16);
 }
 
+/* Many pushes are offered while the tables of keys are full, and each doubles its table. */
+static void pushes_that_arrive_together_get_keys_only_within_the_share(void **state)
+{
+    struct fixture *f = *state;
+    char names[RIG_PEERS][8];
+    budget_init(&f->rig.core->overhead, MEMORY / 3);
+    use_token(f, "x");
+    for (int p = 1; p < RIG_PEERS; p++) {
+        snprintf(names[p], sizeof names[p], "x%d", p);
+        assert_int_equal(create(f, names[p], 1), CODE_OK);
+        struct push_offer offer = *offer_empty(0, 0, false);
+        offer.job = names[p];
+        for (const struct keys *keys = &round_open(parts_find(f->rig.core, offer.job, ""))->keys;
+             keys->count < 100 || keys->count < keys->n_buckets; offer.sequence++) {
+            rig_forget(&f->rig);
+            rig_push(&f->rig, 0, &offer, NULL);
+            assert_code(rig_last(&f->rig), CODE_OK);
+        }
+        rig_offer(&f->rig, p, &offer);
+    }
+    for (int p = 1; p < RIG_PEERS; p++)
+        rig_body(&f->rig, p, NULL);
+    assert_in_range(stats(f).overhead_used, 0, SHARE_OF(MEMORY / 3));
+}
+
 static void unread_sums_leave_half_of_what_no_job_keeps(void **state)
 {
     struct fixture *f = *state;
     use_token(f, "x");
     f->spec.rules.quorum = 1;
     assert_int_equal(create(f, "x", 15), CODE_OK);
-    play_round(f, "x", 26);
+    play_round(f, "x", 25);
     f->rig.hold_bodies = true;
     for (int round = 0; round < RIG_VIEWS - 1; round++) {
         rig_pull(&f->rig, 1, &(struct pull_offer){.job = "x"});
         push_and_wait(f, "x", 0, true);
         rig_advance(&f->rig, f->spec.rules.grace_ms + 1);
     }
+    const uint64_t left = 4 * MEMORY - core_find_job(f->rig.core, "x")->memory_peak;
+    assert_in_range(f->rig.core->unread_bytes, 1, left / 2);
     create_with_quorum(f, "good");
     play_round(f, "good", 1);
 }
@@ -982,10 +1087,12 @@ int main(void)
         TEST(a_push_beyond_its_share_waits_for_the_late_worker_of_another_job),
         DISK_TEST(a_token_gets_two_thirds_of_the_disk_that_others_leave),
         DISK_TEST(a_job_keeps_the_room_on_the_disk_that_it_has_needed),
+        DISK_TEST(empty_jobs_that_have_ended_do_not_let_a_token_fill_the_disk),
         DISK_TEST(ended_jobs_give_their_room_on_the_disk),
         TEST(an_ended_job_goes_on_only_within_the_share),
         TEST(sums_of_a_deleted_job_count_while_a_reply_reads_them),
-        TEST(expendable_parts_of_others_do_not_reduce_a_share),
+        TEST(a_token_gets_the_memory_only_of_its_own_expendable_parts),
+        TEST(a_token_deletes_its_expendable_part_while_others_are_busy),
         TEST(pushes_of_ended_jobs_do_not_reduce_a_share),
         TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
         TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
@@ -1000,9 +1107,11 @@ int main(void)
         TEST(a_push_beyond_its_share_drops_no_interrupted_push_of_another_token),
         TEST(a_step_checks_the_share_of_each_token_once),
         TEST(among_many_parts_pushes_beyond_a_share_are_refused_in_several_steps),
+        TEST(among_many_parts_interrupted_pushes_are_dropped_in_several_steps),
         TEST(among_many_parts_a_job_that_frees_staging_goes_on_at_once),
         TEST(a_job_cannot_use_the_room_of_a_deleted_part_while_its_sums_are_read),
         TEST(sums_of_a_deleted_job_count_besides_what_others_have_reserved),
+        TEST(pushes_that_arrive_together_get_keys_only_within_the_share),
         TEST(waiting_pulls_of_a_token_leave_half_of_the_room_for_new_jobs),
         FOLD_TEST(unread_sums_leave_half_of_what_no_job_keeps),
         TEST(the_share_is_not_checked_for_a_push_that_cannot_overtake),
