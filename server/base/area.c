@@ -10,6 +10,7 @@
 #include <sys/vfs.h>
 #include <unistd.h>
 
+#include "base/heap.h"
 #include "base/list.h"
 
 enum {
@@ -18,7 +19,8 @@ enum {
 };
 
 struct extent {
-    struct list link;
+    struct list link;       /* area.unused */
+    struct heap_node given; /* area.given */
     uint64_t start;
     uint64_t end;
 };
@@ -29,7 +31,7 @@ struct area {
     uint64_t bytes;
     uint64_t old_bytes; /* length of the file before area_open() */
     struct list unused; /* free ranges, ascending; two of them never touch */
-    struct list given;  /* ranges that area_reuse() will free */
+    struct heap given;  /* ranges that area_reuse() will free, by their start */
 };
 
 /* tmpfs allocates page by page until it is full, and then frees all of them. So look first. */
@@ -71,7 +73,6 @@ struct area *area_new(void)
     if (area == NULL)
         return NULL;
     list_init(&area->unused);
-    list_init(&area->given);
     return area;
 }
 
@@ -124,7 +125,10 @@ void area_free(struct area *area)
 {
     if (area == NULL)
         return;
-    list_move(&area->unused, &area->given);
+    for (struct heap_node *first; (first = heap_first(&area->given)) != NULL;) {
+        heap_remove(&area->given, first);
+        free(list_entry(first, struct extent, given));
+    }
     list_each (link, &area->unused)
         extent_free(list_entry(link, struct extent, link));
     if (area->data != NULL)
@@ -172,7 +176,7 @@ void area_give(struct area *area, void *range, uint64_t bytes)
     must(start != AREA_NONE && bytes <= area->bytes - start);
     struct extent *extent = extent_new(start, start + bytes);
     if (extent != NULL) /* else the range is lost until the next process opens the area */
-        list_append(&area->given, &extent->link);
+        heap_insert(&area->given, &extent->given, start);
 }
 
 static void extent_punch(const struct area *area, const struct extent *extent)
@@ -182,10 +186,10 @@ static void extent_punch(const struct area *area, const struct extent *extent)
                     (off_t)(extent->end - extent->start));
 }
 
-/* Adds the extent to the unused ones, and joins it with its neighbours. */
-static void extent_insert(struct area *area, struct extent *extent)
+/* Adds the extent to the unused ones, and joins it with its neighbours. The search for its place
+ * begins at `after`. Returns the link of the joined extent. */
+static struct list *extent_insert(struct area *area, struct extent *extent, struct list *after)
 {
-    struct list *after = area->unused.next;
     while (after != &area->unused && list_entry(after, struct extent, link)->start < extent->start)
         after = after->next;
     list_append(after, &extent->link);
@@ -198,16 +202,20 @@ static void extent_insert(struct area *area, struct extent *extent)
     if (extent->link.prev != &area->unused && before->end == extent->start) {
         before->end = extent->end;
         extent_free(extent);
+        return &before->link;
     }
+    return &extent->link;
 }
 
+/* In ascending order, one pass finds all places. A client can make 100,000 gaps at a time. */
 void area_reuse(struct area *area)
 {
-    list_each (link, &area->given) {
-        struct extent *extent = list_entry(link, struct extent, link);
+    struct list *after = area->unused.next;
+    for (struct heap_node *first; (first = heap_first(&area->given)) != NULL;) {
+        struct extent *extent = list_entry(first, struct extent, given);
         extent_punch(area, extent);
-        list_remove(link);
-        extent_insert(area, extent);
+        heap_remove(&area->given, first);
+        after = extent_insert(area, extent, after);
     }
 }
 

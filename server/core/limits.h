@@ -58,8 +58,8 @@ enum {
     OVER_SHARE_MS = 20           /* the longest delay of that check: see staging.c */
 };
 
-/* Limit for the records that a restart needs. The log grows to four times as much, 4 GiB. */
-#define LIMIT_LOG_BYTES (UINT64_C(1) << 30)
+/* What tokens share for the records that a restart needs. Clients wait while they are copied. */
+#define LIMIT_LOG_BYTES (UINT64_C(256) << 20)
 
 enum {
     LIMIT_JOBS = 4096,

@@ -8,16 +8,14 @@ static uint64_t part_uses(const struct part *part, enum resource resource)
         return part_overhead_bytes(part);
     if (resource == RESOURCE_RESERVE)
         return part->tape_bytes + part->reserved_bytes;
-    if (resource == RESOURCE_JOBS)
-        return 0;
-    if (resource == RESOURCE_ROUNDS)
-        return 1 + part->n_closing;
-    return part->stored_peak[resource];
+    return resource == RESOURCE_ROUNDS ? 1 + part->n_closing : part->stored_peak[resource];
 }
 
 static uint64_t job_uses(const struct job *job, enum resource resource)
 {
-    uint64_t uses = resource == RESOURCE_JOBS;
+    uint64_t uses = 0;
+    if (resource == RESOURCE_JOBS)
+        return 1;
     if (resource == RESOURCE_SUMS || resource == RESOURCE_STAGING)
         return job->result_bytes + (resource == RESOURCE_STAGING ? job->staged_bytes : 0);
     list_each (link, &job->parts)

@@ -273,12 +273,38 @@ static void returned_memory_keeps_its_contents_until_it_is_reused(void **state)
     close(fd);
 }
 
+static void ranges_that_are_returned_in_any_order_join_again(void **state)
+{
+    enum {
+        RANGES = 256,
+        BYTES = 8192
+    };
+    const struct folder *f = *state;
+    struct error error;
+    void *ranges[RANGES];
+    int fd = openat(f->fd, "tensors", O_RDWR | O_CREAT, 0600);
+    struct area *area = area_new();
+    assert_int_equal(area_open(area, fd, RANGES * BYTES, &error), CODE_OK);
+    for (int i = 0; i < RANGES; i++)
+        assert_non_null(ranges[i] = area_take(area, BYTES));
+    for (int i = 0; i < RANGES; i++) {
+        assert_null(area_take(area, RANGES * BYTES));
+        area_give(area, ranges[i * 77 % RANGES], BYTES);
+        if (i % 32 == 31)
+            area_reuse(area);
+    }
+    assert_ptr_equal(area_take(area, RANGES * BYTES), ranges[0]);
+    area_free(area);
+    close(fd);
+}
+
 int main(void)
 {
 #define STORE_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
     const struct CMUnitTest tests[] = {
         STORE_TEST(a_new_core_gets_what_was_written),
         STORE_TEST(a_new_job_does_not_get_the_number_of_a_deleted_one),
+        STORE_TEST(ranges_that_are_returned_in_any_order_join_again),
         STORE_TEST(a_log_that_grows_is_renewed),
         STORE_TEST(the_copy_of_a_killed_server_is_removed),
         STORE_TEST(a_record_can_need_more_memory_than_the_log_has),
