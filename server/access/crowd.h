@@ -28,6 +28,7 @@ struct crowd_owner {
     uint64_t key; /* hash of the owner's name */
     unsigned n;
     struct list places; /* struct crowd_place.link, from the oldest to the newest */
+    unsigned copies;    /* pushes that the thread pool copies; only for the first loop */
 
     /* Any thread can use these. */
     atomic_uint_fast64_t header_bytes;  /* memory for long headers, in both directions */

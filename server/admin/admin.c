@@ -39,7 +39,7 @@ static void admin_on_connection(uv_poll_t *poll, int status, int events)
             uv_timer_start(&admin->timer, admin_on_retry, RETRY_MS, 0);
         }
         if (fd < 0)
-            return; /* the loop calls again if other clients wait */
+            break; /* the loop calls again if other clients wait */
         if (admin->n_connections >= admin->config.limits.connections)
             http_drop_oldest(admin);
         if (admin->config.credentials)
@@ -47,6 +47,7 @@ static void admin_on_connection(uv_poll_t *poll, int status, int events)
         else
             http_add(admin, fd, &peer);
     }
+    http_run(admin);
 }
 
 static void admin_on_retry(uv_timer_t *timer)

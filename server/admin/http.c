@@ -148,7 +148,7 @@ static uint64_t http_expire(struct admin *admin)
 static void http_on_wakeup(uv_timer_t *timer);
 static void http_on_turn(uv_idle_t *idle);
 
-static void http_run(struct admin *admin)
+void http_run(struct admin *admin)
 {
     MHD_UNSIGNED_LONG_LONG wait_ms = 0;
     MHD_run(admin->daemon);
@@ -187,11 +187,11 @@ int http_start(struct admin *admin, uv_loop_t *loop)
     admin->daemon = MHD_start_daemon(
         MHD_USE_EPOLL | MHD_USE_NO_LISTEN_SOCKET | MHD_USE_ERROR_LOG, 0, NULL, NULL,
         http_on_request, admin, MHD_OPTION_EXTERNAL_LOGGER, http_on_message, admin,
-        MHD_OPTION_CONNECTION_LIMIT, limits->connections + 1, MHD_OPTION_CONNECTION_TIMEOUT,
-        limits->idle_s, MHD_OPTION_CONNECTION_MEMORY_LIMIT, (size_t)CONNECTION_BYTES,
-        MHD_OPTION_NOTIFY_CONNECTION, http_on_connection, admin, MHD_OPTION_NOTIFY_COMPLETED,
-        http_on_answered, admin, MHD_OPTION_UNESCAPE_CALLBACK, http_keep_escapes, NULL,
-        MHD_OPTION_END);
+        MHD_OPTION_CONNECTION_LIMIT, 4 * limits->connections, /* closed ones count until a run */
+        MHD_OPTION_CONNECTION_TIMEOUT, limits->idle_s, MHD_OPTION_CONNECTION_MEMORY_LIMIT,
+        (size_t)CONNECTION_BYTES, MHD_OPTION_NOTIFY_CONNECTION, http_on_connection, admin,
+        MHD_OPTION_NOTIFY_COMPLETED, http_on_answered, admin, MHD_OPTION_UNESCAPE_CALLBACK,
+        http_keep_escapes, NULL, MHD_OPTION_END);
     if (admin->daemon == NULL)
         return UV_ENOMEM;
     const union MHD_DaemonInfo *info = MHD_get_daemon_info(admin->daemon, MHD_DAEMON_INFO_EPOLL_FD);
@@ -215,13 +215,12 @@ void http_drop_oldest(struct admin *admin)
         return;
     shutdown(list_entry(first, struct http_connection, link)->fd, SHUT_RDWR);
     list_remove(first);
-    http_run(admin);
 }
 
 void http_add(struct admin *admin, int fd, const struct ip_address *peer)
 {
     MHD_add_connection(admin->daemon, fd, &peer->any, peer->length); /* closes fd on failure */
-    http_run(admin);
+    uv_idle_start(&admin->again, http_on_turn); /* a run can be long: newcomers share one */
 }
 
 void http_on_closed(uv_handle_t *handle)

@@ -69,8 +69,9 @@ void tunnels_close(struct admin *admin);
 /* Returns 0 or an error of libuv. After an error there is nothing to close. */
 MUST_USE int http_start(struct admin *admin, uv_loop_t *loop);
 
-/* Serves a connection, and closes its descriptor at the end. */
+/* Serves a connection from the next http_run() on, and closes its descriptor at the end. */
 void http_add(struct admin *admin, int fd, const struct ip_address *peer);
+void http_run(struct admin *admin);
 
 /* Closes the connection that has waited longest for a complete request. */
 void http_drop_oldest(struct admin *admin);

@@ -267,7 +267,9 @@ bool results_lend(struct core *core, struct results *results)
         return false;
     if (results->views == 0) {
         uint64_t cost = pool_cost(results->bytes);
-        if (cost > lendable_bytes(core))
+        const bool has_share = results->part->job->scope_bytes > 0;
+        if (cost > lendable_bytes(core) ||
+            (has_share && core->stats.lent_bytes + cost > lendable_max(core) / 2))
             return false;
         core->stats.lent_bytes += cost;
     }

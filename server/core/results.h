@@ -7,7 +7,7 @@
  *
  * A view lends a segment to a client for as long as the client wants. When the round is retired,
  * lent segments leave the budget, so that no other round waits for them. All lent segments together
- * may take a quarter of the memory; beyond that, pulls are answered with a body. */
+ * may take a quarter of the memory, or an eighth for jobs with a share. Other pulls get a body. */
 #pragma once
 
 #include "base/segment.h"

@@ -49,6 +49,8 @@ enum {
     TURN_BYTES = 1 << 20,   /* read from a connection in one turn */
     REQUEST_COST = 1 << 10, /* added to the bytes of a turn for each request */
     TURN_MS = 2,            /* a turn begins no further request after this time */
+    POOL_COPIES = 2,        /* pushes of a token that the thread pool copies at a time */
+    FDS_PAUSE_SWEEPS = 240, /* a minute in which clients get no new buffers and views */
     GOODBYE_MS = 1000,
     HURRY_MS = 2000, /* replaces idle_ms for unread replies, while they keep too much memory */
     HEADER_FREE_BYTES = 16 << 10, /* smaller headers are in no budget */
@@ -106,17 +108,22 @@ static uint64_t coarse_now_ms(void)
     return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
 }
 
+static void continue_later(struct connection *c)
+{
+    if (list_empty(&c->again))
+        list_append(&c->net->again, &c->again);
+}
+
 /* A short request about a job with many nodes can take milliseconds. So a turn also ends by the
- * clock. A connection that rests begins no request: see receive(). */
+ * clock. */
 static bool turn_has_time(struct connection *c)
 {
     const uint64_t now_ms = coarse_now_ms();
-    if (c->turn_end_ms == 0 && !connection_rests(c))
+    if (c->turn_end_ms == 0)
         c->turn_end_ms = now_ms + TURN_MS;
     if (now_ms < c->turn_end_ms)
         return true;
-    if (list_empty(&c->again))
-        list_append(&c->net->again, &c->again);
+    continue_later(c);
     return false;
 }
 
@@ -172,13 +179,15 @@ static void body_arrived(struct connection *c, uint64_t n)
     connection_keep_pieces(c, before);
 }
 
-/* A repeated push needs no staging, so no share limits how much the connections of a token copy.
- * These copies take turns in the loop, because they would keep folds out of the thread pool. */
-static bool copy_repeated(struct connection *c)
+/* The copies of a token would keep the work of others out of the thread pool. So repeated pushes,
+ * and pushes beyond POOL_COPIES, take turns in the loop. */
+static bool copy_in_turns(struct connection *c)
 {
+    const uint64_t before = c->peer.intake.check.received;
     if (!turn_has_time(c))
         return false;
     (void)body_copy(&c->peer.intake);
+    connection_keep_pieces(c, before);
     return true;
 }
 
@@ -194,8 +203,9 @@ static bool fill_staging(struct connection *c)
         return true;
     }
     if (c->body_left == 0) { /* the tensors lie in buffers */
-        if (c->peer.intake.push->repeats && connection_has_token(c))
-            return copy_repeated(c);
+        if (connection_has_token(c) &&
+            (c->peer.intake.push->repeats || c->place.owner->copies >= POOL_COPIES))
+            return copy_in_turns(c);
         sharing_copy(c->sharing);
         return !is_copying(c);
     }
@@ -221,8 +231,8 @@ static bool take_step(struct connection *c)
         return false;
     }
     if (c->reads_header) {
-        (void)turn_has_time(c);    /* starts the clock */
-        if (!incoming_continue(c)) /* also during a rest: the long headers of others wait for it */
+        (void)turn_has_time(c); /* starts the clock */
+        if (!incoming_continue(c))
             return false;
         c->reads_header = false;
         release_header(c);
@@ -324,10 +334,13 @@ static bool has_unsent(const struct connection *c)
 
 static void flush(struct connection *c)
 {
-    if (c->state == CONNECTION_ARRIVING)
+    if (c->state == CONNECTION_ARRIVING || !has_unsent(c))
         return;
-    if (sender_flush(&c->sender, &c->socket.stream, uv_now(c->net->loop),
-                     &c->net->config.counters->bytes_sent) != 0)
+    const int failure = sender_flush(&c->sender, &c->socket.stream, uv_now(c->net->loop),
+                                     &c->net->config.counters->bytes_sent);
+    if (failure == -ETOOMANYREFS) /* clients keep too many descriptors in their sockets */
+        c->net->fds_pause = FDS_PAUSE_SWEEPS;
+    if (failure != 0)
         c->must_close = true;
     return_pulls(c);
 }
@@ -416,6 +429,9 @@ static void connection_close(struct connection *c)
     sender_drop(&c->sender);
     return_pulls(c);
     throttle_forget(c);
+    uv_mutex_lock(c->net->config.mutex);
+    crowd_leave(&c->place); /* other loops can use the descriptor until then */
+    uv_mutex_unlock(c->net->config.mutex);
     if (c->net->close_by_ms == 0 && throttle_kernel_sends(c))
         socket_reset_at_close(&c->socket);
     socket_close(&c->socket, connection_on_closed);
@@ -467,8 +483,8 @@ static void wait(struct connection *c, bool reads)
 {
     const struct stream *stream = &c->socket.stream;
     const bool has_bytes = c->state != CONNECTION_ARRIVING && stream->transport->pending(stream);
-    if (reads && has_bytes && list_empty(&c->again))
-        list_append(&c->net->again, &c->again);
+    if (reads && has_bytes)
+        continue_later(c);
     if (reads && !c->sharing && is_in_frame(c))
         tcp_acknowledge(c->socket.stream.fd);
     if (reads && !(c->socket.wanted & UV_READABLE))
@@ -486,14 +502,11 @@ static void wait(struct connection *c, bool reads)
     }
 }
 
-/* Reads and handles bytes until the socket has none or the turn has had its share. A token can have
- * thousands of connections. So when the coarse clock ticks during the requests of one, all of them
- * rest until the loop has served the others. */
+/* Reads and handles bytes until the socket has none or the turn has had its share. */
 static void receive(struct connection *c, bool readable)
 {
     struct stream *stream = &c->socket.stream;
     c->turn_bytes = 0;
-    c->turn_end_ms = 0;
     readable |= c->abandoned;
     handle_input(c);
     readable = readable || stream->transport->pending(stream);
@@ -502,14 +515,12 @@ static void receive(struct connection *c, bool readable)
         handle_input(c);
     }
     hold_input(c);
-    if (connection_has_token(c) && c->turn_end_ms > 0 && coarse_now_ms() > c->turn_end_ms - TURN_MS)
-        *connection_rest(c) = true;
     if (c->abandoned && !readable) /* everything that had arrived is read */
         c->must_close = true;
 }
 
 /* Each part of a turn acts on what the parts before it have noted. */
-void connection_turn(struct connection *c, bool readable)
+static void act_on_notes(struct connection *c, bool readable)
 {
     const bool arrives = c->state == CONNECTION_ARRIVING && !c->must_close;
     if (arrives && !handshake_continue(c)) {
@@ -525,6 +536,23 @@ void connection_turn(struct connection *c, bool readable)
         connection_close(c);
     else
         wait(c, wants_bytes(c));
+}
+
+/* A token can have thousands of connections. So when the coarse clock ticks during the turn of one,
+ * all of them rest until the loop has served the others. Strangers rest together, too. */
+void connection_turn(struct connection *c, bool readable)
+{
+    bool *rest = connection_rest(c);
+    if (connection_rests(c)) {
+        list_remove(&c->dirty);
+        continue_later(c);
+        must(socket_want(&c->socket, false, false) == 0); /* only starting to poll can fail */
+        return;
+    }
+    c->turn_end_ms = rest ? coarse_now_ms() + TURN_MS : 0;
+    act_on_notes(c, readable);
+    if (rest && coarse_now_ms() > c->turn_end_ms - TURN_MS)
+        *rest = true;
 }
 
 static void connection_on_ready(struct socket *socket, bool readable, bool writable)

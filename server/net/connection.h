@@ -19,7 +19,8 @@
 #include "proto/frame.h"
 
 enum {
-    READ_BYTES = 64 << 10, /* the most that one read of headers, or of a dropped body, returns */
+    READ_BYTES = 64 << 10,   /* the most that one read of headers, or of a dropped body, returns */
+    STRANGERS = CROWD_OWNERS /* the entry of net.rests for all unauthenticated clients */
 };
 
 /* The reply to a DescribeJob. A job can have many nodes, so the reply is packed after the step,
@@ -43,6 +44,7 @@ struct net {
     unsigned next_net;       /* the net that gets the next connection, if several have the fewest */
     unsigned rejects;        /* number of open connections that are refused for the limit */
     size_t n_buffers;        /* shared buffers of all clients; one loop serves all of them */
+    atomic_uint fds_pause;   /* sweeps until clients get descriptors again: see flush() */
     uv_async_t wakeup;       /* another loop has mail or connections for this one */
     uv_prepare_t prepare;
     uv_idle_t idle; /* active while `again` has connections: then polling does not wait */
@@ -53,8 +55,8 @@ struct net {
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;
     struct description description;
-    bool rests[CROWD_OWNERS]; /* the known owners that have had their time, and wait for `idle` */
-    uint64_t close_by_ms;     /* when the last connections are closed; 0: net is not closing */
+    bool rests[STRANGERS + 1]; /* the owners that have had their time, and wait for `idle` */
+    uint64_t close_by_ms;      /* when the last connections are closed; 0: net is not closing */
 
     /* Used with the core's mutex held, by all loops. */
     struct arena replies;      /* the reply that is being packed */
@@ -132,7 +134,7 @@ struct connection {
     enum intake_state intake; /* the core's last decision about the current push */
     uint64_t read_ms;         /* when bytes were read last, or reading was resumed */
     size_t turn_bytes;        /* bytes read in this turn, and REQUEST_COST for each request */
-    uint64_t turn_end_ms;     /* when this turn ends; 0: the turn has had no request yet */
+    uint64_t turn_end_ms;     /* when this turn ends; 0: its clock has not started yet */
     size_t header_bytes;      /* what a header in pieces uses of net_config.headers */
     bool reads_header;        /* the thread pool reads a long header, or will */
     struct list long_header;  /* net.long_headers.waiting */
@@ -172,15 +174,19 @@ static inline bool connection_has_token(const struct connection *c)
     return !c->visitor.trusted && !c->must_authenticate;
 }
 
-/* The entry of net.rests for the owner of a connection that has a token. */
+/* The entry of net.rests for the owner of a connection. NULL: the client needs no token. */
 static inline bool *connection_rest(const struct connection *c)
 {
+    if (!connection_has_token(c))
+        return c->must_authenticate ? &c->net->rests[STRANGERS] : NULL;
     return &c->net->rests[c->place.owner - c->net->config.handshakes->known.owners];
 }
 
+/* A connection does not rest while others wait for its descriptor or its place for long headers. */
 static inline bool connection_rests(const struct connection *c)
 {
-    return connection_has_token(c) && *connection_rest(c);
+    const bool *rest = connection_rest(c);
+    return rest && *rest && !c->must_close && c->net->long_headers.connection != c;
 }
 
 /* Gives an event to the core. */

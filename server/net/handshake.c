@@ -72,7 +72,8 @@ static void remove_oldest(const struct crowd_owner *owner, char name[static NET_
         break;
     }
     memcpy(name, oldest->name, sizeof oldest->name);
-    oldest->must_close = true; /* its loop sees that at the next sweep */
+    oldest->must_close = true;
+    shutdown(oldest->socket.stream.fd, SHUT_RD); /* wakes its loop, which frees the descriptor */
     crowd_leave(&oldest->place);
 }
 

@@ -125,7 +125,9 @@ static void listener_on_readable(uv_poll_t *poll, int status, int events)
         pause_accepting(l, -status);
         return;
     }
-    for (int i = 0; i < ACCEPTS_PER_TURN; i++) {
+    /* More newcomers would replace the clients whose handshakes wait for a turn. */
+    const int most = l->net->rests[STRANGERS] ? ACCEPTS_PER_TURN / 8 : ACCEPTS_PER_TURN;
+    for (int i = 0; i < most; i++) {
         int fd = accept4(l->fd, NULL, NULL, SOCK_NONBLOCK | SOCK_CLOEXEC);
         if (fd >= 0)
             accept_client(l, fd);

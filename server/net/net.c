@@ -89,6 +89,7 @@ static void net_on_sweep(uv_timer_t *timer)
     uint64_t now_ms = uv_now(net->loop);
     bool late = net->close_by_ms > 0 && now_ms >= net->close_by_ms;
     listeners_resume(net);
+    net->fds_pause -= net->fds_pause > 0;
     uv_mutex_lock(net->config.mutex);
     bool hurry = core_readers_hurry(net->config.core);
     uv_mutex_unlock(net->config.mutex);

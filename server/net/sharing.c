@@ -48,6 +48,7 @@ static void on_copied(uv_work_t *work, int status)
     struct sharing *s = work->data;
     (void)status; /* uv_cancel() is never called */
     s->copying = false;
+    s->connection->place.owner->copies--;
     connection_set_dirty(s->connection);
 }
 
@@ -59,6 +60,7 @@ void sharing_copy(struct sharing *s)
     s->is_cancelled = false;
     s->copying = bytes > COPIED_AT_ONCE_BYTES &&
                  uv_queue_work(s->connection->net->loop, &s->work, on_copy, on_copied) == 0;
+    s->connection->place.owner->copies += s->copying;
     if (!s->copying)
         on_copy(&s->work);
 }
@@ -80,7 +82,7 @@ static enum code add_buffer(struct sharing *s, uint64_t number, uint64_t bytes, 
                          : error_set(error, CODE_RESOURCE_EXHAUSTED,
                                      "all clients together can have %d buffers", LIMIT_ALL_BUFFERS);
     if (code == CODE_OK) {
-        struct mapping *mapping = mapping_make(bytes, fd);
+        struct mapping *mapping = net->fds_pause == 0 ? mapping_make(bytes, fd) : NULL;
         if (mapping) {
             buffers_add(&s->buffers, number, mapping);
             net->n_buffers++;

@@ -9,7 +9,7 @@
  * and is reset if it cannot stay open.
  *
  * A connection also keeps memory of the process: input that waits, TLS buffers, short lists and
- * unsent responses. A client can fill all its connections in less than a second.
+ * unsent responses with their descriptors. A client can fill all its connections within a second.
  * 4. This memory is counted after each turn, in a second account. Step 3 applies to it, too.
  *
  * The body of a refused push costs as much CPU time as that of an accepted push.
@@ -31,6 +31,7 @@
 enum {
     SECOND_MS = 1000,
     BUFFER_FREE_BYTES = 16 << 10, /* a connection that holds less is never stalled */
+    DESCRIPTORS_MAX = 512,        /* so many unsent descriptors fill the account of step 4 */
     KEPT_FREE_BYTES = 8 << 10     /* less memory of the process is part of CONNECTION_OWN_BYTES */
 };
 
@@ -93,9 +94,10 @@ static void limit_held(struct connection *c, enum holding kind)
 void throttle_count_kept(struct connection *c)
 {
     const size_t header = c->header_bytes > 0 ? 0 : c->reader.partial_capacity;
+    const uint64_t fds = c->sender.queue.fds * (c->net->config.held_bytes_max / DESCRIPTORS_MAX);
     const uint64_t bytes = (c->input.held ? c->input.held_bytes : 0) + header + c->core_bytes +
                            c->sender.queue.unbudgeted_bytes + tls_buffer_bytes(&c->socket.stream);
-    set_held(c, HOLDING_PROCESS, bytes, bytes > KEPT_FREE_BYTES && !c->must_close);
+    set_held(c, HOLDING_PROCESS, bytes + fds, bytes + fds > KEPT_FREE_BYTES && !c->must_close);
     limit_held(c, HOLDING_PROCESS);
 }
 

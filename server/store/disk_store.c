@@ -22,7 +22,7 @@
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
  *   6    power is lost        the old log is complete until the new one is safe
- *   6    the disk is full     the old log goes on
+ *   6    the disk is full     the old log goes on, as it does if there is no descriptor
  *   1    the disk is full     the push is refused
  *   3    the disk is full     new pushes are refused. The log has room for the end of rounds; if
  *                             that is used up, nobody gets a reply until there is space
@@ -38,9 +38,11 @@
 
 #include "base/heap.h"
 #include "base/pool.h"
+#include "core/round.h"
 
 enum {
     PART_LISTS = 64,
+    OWNERS = 1024,
     SCATTER = 2 /* the file of bodies may be so much longer than the bodies */
 };
 
@@ -55,7 +57,7 @@ const struct disk_store_sizes disk_store_sizes_default = {
 struct disk_body {
     struct stored_body stored; /* first: intake.stored and sums_copy.stored point here */
     struct list place;         /* disk_store.bodies */
-    struct list list;          /* disk_store.queue, .parts[] or .over */
+    struct list list;          /* disk_store.parts[] or .over */
     struct heap_node unsorted; /* disk_store.unsorted */
     uint64_t bytes;            /* size of the range: `length` in whole blocks */
     uint64_t part;             /* id of the body's part; 0: no record names the body yet */
@@ -66,6 +68,8 @@ struct disk_body {
     /* While the body is being written. */
     struct peer *peer;      /* NULL: the push counts or was dropped, or these are sums */
     struct sums_copy *copy; /* NULL: this is a body */
+    struct heap_node turn;  /* disk_store.queue */
+    struct scope scope;     /* of the token; borrowed from the peer or the job */
     const unsigned char *data;
     uint64_t length;
     uint64_t arrived; /* bytes that may be written */
@@ -90,7 +94,9 @@ struct disk_store {
     struct list bodies; /* struct disk_body.place, ascending */
     struct list *next;  /* the place in `bodies` where the search for space begins */
     uint64_t body_bytes;
-    struct list queue;             /* bodies with a piece to write */
+    struct heap queue;             /* bodies with a piece to write, by their turn */
+    uint64_t turn;                 /* the turn of the piece that was taken last */
+    uint64_t last_turns[OWNERS];   /* the latest turn of each token, by the hash of its scope */
     struct list parts[PART_LISTS]; /* bodies of pushes that count, in this order */
     struct list over;              /* bodies whose space is free after a batch */
 
@@ -205,6 +211,16 @@ static bool has_piece(const struct disk_store *w, const struct disk_body *body)
            (body->arrived == body->length || body->arrived - body->begun >= w->sizes.piece);
 }
 
+/* A token can have thousands of bodies, and gets one piece in each turn. */
+static void queue_body(struct disk_store *w, struct disk_body *body)
+{
+    if (!has_piece(w, body) || heap_contains(&body->turn))
+        return;
+    uint64_t *last = &w->last_turns[XXH3_64bits(body->scope.job, body->scope.n) % OWNERS];
+    *last = (*last > w->turn ? *last : w->turn) + 1;
+    heap_insert(&w->queue, &body->turn, *last);
+}
+
 static bool body_is_written(const struct disk_body *body)
 {
     return body->running == 0 && (body->begun == body->length || body->full);
@@ -223,6 +239,7 @@ static struct disk_body *begin_body(struct disk_store *w, struct peer *peer)
     if (body == NULL)
         return NULL;
     body->peer = peer;
+    body->scope = peer->scope;
     body->data = data;
     place_body(w, body);
     peer->intake.stored = &body->stored;
@@ -239,12 +256,11 @@ bool disk_store_keep_body(struct store *store, struct peer *peer, bool drop)
     if (body == NULL)
         return true;
     if (drop) { /* the body ends with the pieces that tasks have already */
-        list_remove(&body->list);
+        heap_remove(&w->queue, &body->turn);
         body->length = body->begun;
     }
     body->arrived = intake->check.received < body->length ? intake->check.received : body->length;
-    if (has_piece(w, body) && list_empty(&body->list))
-        list_append(&w->queue, &body->list);
+    queue_body(w, body);
     intake->check.not_stored = body->full;
     return body_is_written(body);
 }
@@ -278,11 +294,12 @@ static struct stored_body *begin_copy(struct disk_store *w, struct sums_copy *co
     if (body == NULL)
         return NULL;
     body->copy = copy;
+    body->scope = (struct scope){copy->round->part->job->name, copy->round->part->job->scope_bytes};
     body->data = data;
     body->arrived = body->length;
     copy->unwritten++;
     place_body(w, body);
-    list_append(&w->queue, &body->list);
+    queue_body(w, body);
     return &body->stored;
 }
 
@@ -422,7 +439,7 @@ static bool has_batch(const struct disk_store *w)
 
 bool disk_store_has_task(struct store *store)
 {
-    return has_batch(on_disk(store)) || !list_empty(&on_disk(store)->queue);
+    return has_batch(on_disk(store)) || on_disk(store)->queue.root != NULL;
 }
 
 static bool take_batch(struct disk_store *w, struct disk_task *task)
@@ -432,8 +449,9 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
         return false;
     /* The file can be 128 times as long as the copy: each batch takes whole blocks. */
     const uint64_t file_end = w->log.end + w->copy.head->end - w->taken;
-    if (!w->renews && file_end > w->renew_at && !renew_copy(w, &w->copy, &error))
-        w->renew_at += w->sizes.renew; /* no memory or space; the old log goes on */
+    if (!w->renews && file_end > w->renew_at &&
+        (disk_create_log(w->disk) != 0 || !renew_copy(w, &w->copy, &error)))
+        w->renew_at += w->sizes.renew; /* no descriptor, memory or space; the old log goes on */
     *task = (struct disk_task){.store = w,
                                .data = (const char *)w->copy.head + w->taken,
                                .bytes = w->copy.head->end - w->taken,
@@ -448,13 +466,13 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
 bool disk_store_take_task(struct store *store, struct disk_task *task)
 {
     struct disk_store *w = on_disk(store);
-    struct list *first = list_first(&w->queue);
+    struct heap_node *first = heap_first(&w->queue);
     /* On a full disk, a body finds out that it must be refused. */
     if ((!w->full || first == NULL) && take_batch(w, task))
         return true;
     if (first == NULL)
         return false;
-    struct disk_body *body = list_entry(first, struct disk_body, list);
+    struct disk_body *body = list_entry(first, struct disk_body, turn);
     uint64_t left = body->arrived - body->begun;
     *task = (struct disk_task){.store = w,
                                .body = body,
@@ -464,9 +482,9 @@ bool disk_store_take_task(struct store *store, struct disk_task *task)
                                .at = body->stored.offset + body->begun};
     body->begun += task->bytes;
     body->running++;
-    list_remove(first);
-    if (has_piece(w, body))
-        list_append(&w->queue, first); /* the other bodies come first */
+    w->turn = first->key;
+    heap_remove(&w->queue, first);
+    queue_body(w, body); /* the other bodies come first */
     return true;
 }
 
@@ -545,7 +563,7 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
     body->running--;
     if (task->error != 0) {
         body->full = true;
-        list_remove(&body->list);
+        heap_remove(&w->queue, &body->turn);
     }
     if (!body_is_written(body))
         return DISK_NOTHING;
@@ -695,8 +713,7 @@ static void disk_free(struct store *store)
 {
     struct disk_store *w = on_disk(store);
     struct error error;
-    list_each (link, &w->queue) /* the core that had these bodies and sums is gone */
-        list_remove(link);
+    w->queue.root = NULL; /* the core that had these bodies and sums is gone */
     if (w->restored && renew_copy(w, &w->copy, &error) && run_tasks(w) == 0)
         trim_bodies(w);
     list_each (link, &w->bodies)
@@ -722,7 +739,6 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes)
     w->copy.fd = -1;
     w->restoring.max = UINT64_MAX / 2;
     list_init(&w->bodies);
-    list_init(&w->queue);
     list_init(&w->over);
     for (size_t i = 0; i < PART_LISTS; i++)
         list_init(&w->parts[i]);

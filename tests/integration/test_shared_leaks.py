@@ -3,12 +3,14 @@
 
 import os
 import resource
+import select
 import signal
+import socket
 import unittest
 
 import exact
 import wire
-from case import push_message
+from case import push_message, tensor
 from server import Server
 from shared import SharedCase, lying
 from wire import F32, INVALID_ARGUMENT, OK, RESOURCE_EXHAUSTED, Connection
@@ -205,9 +207,9 @@ class Neighbours(SharedCase):
         self.assertLess(self.server.memory_bytes() - before, 1 << 28)
 
 
-def poor():
+def poor(limit=256):
     """Becomes a user for whom the system counts descriptors."""
-    resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     if os.geteuid() == 0:
         os.setgroups([])
         os.setgid(65534)
@@ -234,6 +236,30 @@ class Unreceived(unittest.TestCase):
                 conn.close()
             for _ in range(60):  # and they still get theirs
                 self.assertIsNotNone(silent[0].receive().fd)
+
+    def test_descriptors_in_the_sockets_of_ended_connections_stop_no_client(self):
+        server = Server("--io-threads", "1", unix=True, preexec=lambda: poor(64))
+        os.chmod(server.folder.name, 0o777)
+        with server:
+            def connect():
+                conn = Connection(server.unix)
+                self.addCleanup(conn.close)
+                return conn
+
+            for _ in range(70):
+                conn = connect()
+                conn.send("add_buffer", buffer=1, bytes=4096)
+                conn.sock.shutdown(socket.SHUT_WR)
+                ended = select.poll()
+                ended.register(conn.sock, select.POLLHUP)
+                self.assertTrue(ended.poll(wire.DEADLINE * 1000))
+            conn, data = connect(), bytes([1]) * 65536
+            self.assertEqual(conn.call("add_buffer", buffer=1, bytes=4096).code, RESOURCE_EXHAUSTED)
+            spec = wire.new("JobSpec", name="a", nodes=[wire.node(F32, [16384])], world_size=1)
+            conn.call("create_job", spec=spec)
+            conn.call("push", *push_message("a", [tensor(0, data=data)], final=True))
+            pulled = conn.call("pull", job="a", round=0, wait_ms=3600000, view=True)
+            self.assertTrue(pulled.body == data, pulled)
 
 
 if __name__ == "__main__":

@@ -5,9 +5,13 @@ import base64
 import contextlib
 import hashlib
 import hmac
+import http.client
 import itertools
 import json
 import os
+import resource
+import socket
+import ssl
 import time
 import unittest
 import urllib.error
@@ -16,6 +20,7 @@ import urllib.request
 import exact
 import wire
 from case import push_message, tensor
+from protobuf import bytes_field
 from server import Server, wait_until
 from shared import lying
 from test_tls import SecureConnection, SecureServer, any_server
@@ -255,36 +260,127 @@ class Places(unittest.TestCase):
             self.assertEqual([conn.call("list_jobs").code for conn in readers], [OK] * 20)
             self.assertEqual(connect("job=good", "role=worker").call("list_jobs").code, OK)
 
+    def test_strangers_that_are_replaced_keep_no_descriptors(self):
+        with SecureServer("--io-threads", "1") as server:
+            resource.prlimit(server.process.pid, resource.RLIMIT_NOFILE, (400, 400))
+            with server.paused():
+                for _ in range(800):
+                    self.addCleanup(socket.create_connection(server.address).close)
+            server.connect().close()
+            self.assertEqual(server.metric("gradfoldd_accept_pauses_total"), 0)
+
 
 class Turns(unittest.TestCase):
+    """The server is paused while clients send. So the order of its work is known."""
+
+    def setUp(self):
+        self.server = SecureServer("--io-threads", "1").start()
+        self.addCleanup(self.server.stop)
+        self.token = self.server.token()
+
+    def connect(self, *rules):
+        conn = SecureConnection(self.server, greets=False)
+        self.addCleanup(conn.close)
+        self.assertEqual(conn.call("hello", protocol=1, token=narrow(self.token, *rules)).code, OK)
+        return conn
+
+    def spec(self, name, nodes):
+        return wire.new("JobSpec", name=name, nodes=[wire.node()] * nodes, world_size=1)
+
     def test_a_token_and_its_reader_do_not_end_the_rest_of_each_other(self):
         """Each connection has requests for many turns. The workers begin with a new job, so the
         list of jobs tells how many of them were served before another token."""
         pairs = 20
-        with SecureServer("--io-threads", "1") as server:
-            token = server.token()
+        other = self.connect("role=reader")
+        busy = [(self.connect("job=x*"), self.connect("job=x*", "role=reader"))
+                for _ in range(pairs)]
+        self.assertEqual(busy[0][0].call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+        pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
+        with self.server.paused():
+            for i, (worker, reader) in enumerate(busy):
+                create = wire.request_header("create_job", 98, spec=self.spec(f"x{i}", 1))
+                worker.send_raw(wire.frame(create) + pulls)
+                reader.send_raw(pulls)
+            listing = other.send("list_jobs")
+        self.assertLess(len(other.wait(listing).result.jobs), pairs // 2)
 
-            def connect(*rules):
-                conn = SecureConnection(server, greets=False)
-                self.addCleanup(conn.close)
-                hello = conn.call("hello", protocol=1, token=narrow(token, *rules))
-                self.assertEqual(hello.code, OK)
-                return conn
+    def test_bodies_on_many_connections_of_a_token_take_turns_with_others(self):
+        """Each byte of the bodies has a TLS record of its own, which takes a microsecond."""
+        other, busy = self.connect("role=reader"), [self.connect("job=x") for _ in range(800)]
+        spec = wire.new("JobSpec", name="x", nodes=[wire.node(F32, [30])], world_size=1)
+        self.assertEqual(busy[0].call("create_job", spec=spec).code, OK)
+        for conn in busy:
+            message, body = push_message("x", [tensor(0, [1] * 30)])
+            conn.send_raw(wire.frame(wire.request_header("push", 99, message), body)[:-len(body)])
+        wait_until(lambda: self.server.metric("gradfoldd_bodies_receiving") == len(busy), "offers")
+        with self.server.paused():
+            for conn, byte in itertools.product(busy, body):
+                conn.send_raw(bytes([byte]))
+            asked = other.send("describe_job", job="x")
+        self.assertLess(other.wait(asked).result.job.rounds[0].pushes, len(busy) * 3 // 4)
+        self.assertEqual({conn.wait(99).code for conn in busy}, {OK})
 
-            def spec(name, nodes):
-                return wire.new("JobSpec", name=name, nodes=[wire.node()] * nodes, world_size=1)
+    def test_a_connection_that_rests_does_not_keep_the_place_for_long_headers(self):
+        """The busy connections end their token's time whenever they are served. Each begins with a
+        new job, so the list of jobs tells how long the header of another token has waited."""
+        def long_header(op, **fields):
+            return wire.request_header(op, 97, **fields) + bytes_field(100, bytes(1 << 16))
 
-            other = connect("role=reader")
-            busy = [(connect("job=x*"), connect("job=x*", "role=reader")) for _ in range(pairs)]
-            self.assertEqual(busy[0][0].call("create_job", spec=spec("x", 1 << 16)).code, OK)
-            pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
-            with server.paused():
-                for i, (worker, reader) in enumerate(busy):
-                    create = wire.request_header("create_job", 98, spec=spec(f"x{i}", 1))
-                    worker.send_raw(wire.frame(create) + pulls)
-                    reader.send_raw(pulls)
-                listing = other.send("list_jobs")
-            self.assertLess(len(other.wait(listing).result.jobs), pairs // 2)
+        other, first = self.connect("role=worker"), self.connect("job=x*")
+        busy = [self.connect("job=x*") for _ in range(200)]
+        self.assertEqual(first.call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+        frames = {conn: wire.frame(long_header("list_jobs")) for conn in (first, other)}
+        for conn, frame in frames.items():
+            before = self.server.metric("gradfoldd_received_bytes_total")
+            conn.send_raw(frame[:-1])
+            wait_until(lambda: self.server.metric("gradfoldd_received_bytes_total") ==
+                       before + len(frame) - 1, "the header")
+        pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
+        with self.server.paused():
+            first.send_raw(frames[first][-1:])
+            for i, conn in enumerate(busy):
+                create = wire.request_header("create_job", 98, spec=self.spec(f"x{i}", 1))
+                conn.send_raw(wire.frame(create) + pulls)
+            other.send_raw(frames[other][-1:])
+        self.assertLess(len(other.wait(97).result.jobs), len(busy) * 3 // 4)
+
+    def test_handshakes_of_strangers_take_turns_with_workers(self):
+        """Each handshake fails after the costly part. The log tells the order."""
+        worker, sent = self.connect(), ssl.MemoryBIO()
+        with self.assertRaises(ssl.SSLWantReadError):
+            any_server().wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
+        hello = sent.read() + bytes(100)
+        strangers = [socket.create_connection(self.server.address, wire.DEADLINE,
+                                              (f"127.0.1.{1 + i % 4}", 0)) for i in range(240)]
+        wait_until(lambda: self.server.metric("gradfoldd_connections_accepted_total") == 241, "all")
+        before = len(self.server.log())
+        with self.server.paused():
+            for stranger in strangers:
+                self.addCleanup(stranger.close)
+                stranger.sendall(hello)
+            created = worker.send("create_job", spec=self.spec("x", 1))
+        self.assertEqual(worker.wait(created).code, OK)
+        earlier = self.server.log()[before:].partition("job created")[0]
+        self.assertLess(earlier.count("handshake failed"), len(strangers) * 3 // 4)
+
+    def test_new_http_connections_do_not_give_the_others_more_turns(self):
+        """One client has sent many requests. The metrics tell when the worker was served."""
+        worker = self.connect()
+        request = f"GET /metrics HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {self.token}\r\n"
+        client = http.client.HTTPConnection(*self.server.admin, timeout=wire.DEADLINE)
+        self.addCleanup(client.close)
+        client.request("GET", "/healthz")
+        client.getresponse().read()
+        with self.server.paused():
+            client.sock.sendall(f"{request}\r\n".encode() * 19 +
+                                f"{request}Connection: close\r\n\r\n".encode())
+            for _ in range(16):
+                newcomer = socket.create_connection(self.server.admin)
+                self.addCleanup(newcomer.close)
+                newcomer.sendall(b"G")
+            worker.send("create_job", spec=self.spec("x", 1))
+        with client.sock.makefile("rb") as answers:
+            self.assertLess(answers.read().count(b"\ngradfoldd_jobs 0\n"), 3)
 
 
 class Revoking(TokenCase):
@@ -385,7 +481,7 @@ class UnixSocket(unittest.TestCase):
     """With --local token, clients of the Unix socket need tokens, too. They do not need TLS."""
 
     def setUp(self):
-        self.server = SecureServer(unix=True).start()
+        self.server = SecureServer("--memory", "256MiB", unix=True).start()
         self.addCleanup(self.server.stop)
 
     def connect(self, *rules):
@@ -434,6 +530,61 @@ class UnixSocket(unittest.TestCase):
         self.assertEqual(conn.receive().code, UNAUTHENTICATED)
         self.assertTrue(conn.ended())
         wait_until(lambda: self.server.held()[1] == 0, "the server has no buffer")
+
+    def test_large_pushes_in_buffers_of_many_connections_give_the_right_sum(self):
+        """The thread pool copies some of them, and the I/O loop copies the others."""
+        workers, size = [self.connect("job=a") for _ in range(6)], 1 << 19
+        spec = wire.new("JobSpec", name="a", nodes=[wire.node(F32, [size])], world_size=1)
+        self.assertEqual(workers[0].call("create_job", spec=spec).code, OK)
+        for i, worker in enumerate(workers):
+            fd = worker.call("add_buffer", buffer=1, bytes=4 * size).fd
+            os.pwrite(fd, exact.pack(F32, [1 << i]) * size, 0)
+        with self.server.paused():
+            ids = [worker.send("push", job="a", round=0, sequence=i,
+                               contributions=[lying(0, 1, 0, [size])])
+                   for i, worker in enumerate(workers)]
+        self.assertEqual({worker.wait(id).code for worker, id in zip(workers, ids)}, {OK})
+        self.assertEqual(workers[0].call("push", *push_message("a", final=True)).code, OK)
+        pulled = workers[0].call("pull", job="a", round=0, wait_ms=int(wire.DEADLINE * 1000))
+        self.assertTrue(pulled.body == exact.pack(F32, [63]) * size)
+
+    def test_views_that_nobody_receives_leave_descriptors_for_others(self):
+        worker, parts = self.connect("job=a"), [str(i) for i in range(60)]
+        for part in parts:
+            spec = wire.new("JobSpec", name="a", part=part, nodes=[wire.node(F32, [16384])],
+                            world_size=1)
+            self.assertEqual(worker.call("create_job", spec=spec).code, OK)
+        for conn, part in itertools.product([self.connect("job=a") for _ in range(30)], parts):
+            conn.send("pull", job="a", part=part, round=0, wait_ms=3600000, view=True)
+        wait_until(lambda: self.server.metric("gradfoldd_pulls_waiting") == 1800, "the pulls")
+        worker, tensors = self.connect(), [tensor(0, data=bytes(65536))]
+        for part in parts:
+            reply = worker.call("push", *push_message("a", tensors, part=part, final=True))
+            self.assertEqual(reply.code, OK)
+        wait_until(lambda: self.server.metric("gradfoldd_pulls_waiting") == 0, "the answers")
+        wait_until(lambda: self.server.held()[0] < 900, "fewer descriptors")
+
+    def test_views_of_old_sums_leave_memory_for_a_new_job(self):
+        """The token takes views, then its whole share, and then retires the viewed rounds."""
+        def create(conn, name, size):
+            spec = wire.new("JobSpec", name=name, nodes=[wire.node(F32, [size // 4])],
+                            world_size=1, retain_rounds=1)
+            return conn.call("create_job", spec=spec).code == OK and run(conn, name, size, 0)
+
+        def run(conn, name, size, round, view=False):
+            push = push_message(name, [tensor(0, data=bytes(size))], round=round, final=True)
+            return conn.call("push", *push).code == OK and conn.call(
+                "pull", job=name, round=round, wait_ms=3600000, view=view).code == OK
+
+        evil, size, viewed = self.connect("job=x*"), 2 << 20, [f"x{i}" for i in range(24)]
+        for name in viewed:
+            self.assertTrue(create(evil, name, size) and run(evil, name, size, 1, view=True))
+        for i in itertools.count(len(viewed)):
+            if not create(evil, f"x{i}", size):
+                break
+        for name in viewed:
+            run(evil, name, size, 2)
+        self.assertTrue(create(self.connect("job=good"), "good", 8 << 20))
 
     def test_tls_is_refused(self):
         conn = wire.Connection(self.server.unix)

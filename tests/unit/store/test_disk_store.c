@@ -276,6 +276,64 @@ static void short_batches_do_not_fill_the_disk(void **state)
     stop(&l);
 }
 
+/* Clients can take all descriptors of the process for a while. */
+static void the_old_log_goes_on_without_a_descriptor_for_a_new_one(void **state)
+{
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    struct life l;
+    struct rlimit limit;
+    sizes.renew = 4 * DISK_BLOCK;
+    assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
+    create(&l, false);
+    assert_int_equal(getrlimit(RLIMIT_NOFILE, &limit), 0);
+    assert_int_equal(setrlimit(RLIMIT_NOFILE, &(struct rlimit){0, limit.rlim_max}), 0);
+    for (uint64_t sequence = 1; sequence < 64; sequence += 2)
+        assert_int_equal(push(&l, sequence), VERDICT_ACCEPTED);
+    assert_int_equal(setrlimit(RLIMIT_NOFILE, &limit), 0);
+    stop(&l);
+    assert_int_equal(begin(&l, *state), CODE_OK);
+    assert_int_equal(l.summary.pushes, 32);
+    stop(&l);
+}
+
+static void the_bodies_of_tokens_take_turns(void **state)
+{
+    const uint64_t shape = LARGE;
+    const struct contribution contribution = {.dtype = DTYPE_F32, .shape = &shape, .ndim = 1};
+    const int last = 3; /* the only peer with another token */
+    struct life l;
+    struct disk_task task;
+    uint64_t room;
+    begin_with_pushes(&l, *state);
+    for (int p = 0; p <= last; p++) {
+        struct peer *peer = &l.rig.peers[p];
+        rig_offer(&l.rig, p,
+                  &(struct push_offer){.job = "job",
+                                       .has_round = true,
+                                       .sequence = 10 + (uint64_t)p,
+                                       .weight = 1,
+                                       .contributions = &contribution,
+                                       .n_contributions = 1,
+                                       .body_bytes = shape * sizeof(float)});
+        assert_int_equal(peer->intake.state, INTAKE_GRANTED);
+        peer->scope = (struct scope){"job", p == last ? 1 : 2};
+        unsigned char *to = body_room(&peer->intake, &room);
+        memset(to, 0, room);
+        body_received(&peer->intake, room);
+        assert_false(disk_store_keep_body(l.rig.store, peer, false));
+    }
+    for (int i = 0; i < 2; i++) {
+        assert_true(disk_store_take_task(l.rig.store, &task));
+        disk_task_run(&task);
+        assert_int_equal(disk_store_end_task(l.rig.store, &task), DISK_BODY_READY);
+    }
+    assert_true(disk_store_keep_body(l.rig.store, &l.rig.peers[last], false));
+    run_tasks(&l);
+    for (int p = 0; p <= last; p++)
+        rig_step(&l.rig, (struct event){.kind = EVENT_BODY_COMPLETE, .peer = &l.rig.peers[p]});
+    stop(&l);
+}
+
 static void change_byte(const struct folder *f, const char *name, off_t at)
 {
     unsigned char byte;
@@ -366,6 +424,8 @@ int main(void)
         WRITTEN_TEST(sums_that_carry_on_do_not_fill_the_log),
         WRITTEN_TEST(a_full_disk_refuses_pushes_and_answers_the_rest),
         WRITTEN_TEST(short_batches_do_not_fill_the_disk),
+        WRITTEN_TEST(the_old_log_goes_on_without_a_descriptor_for_a_new_one),
+        WRITTEN_TEST(the_bodies_of_tokens_take_turns),
         WRITTEN_TEST(a_damaged_body_is_refused),
         WRITTEN_TEST(only_the_last_batch_may_be_incomplete),
         WRITTEN_TEST(gaps_take_no_space_if_the_disk_is_half_full),
