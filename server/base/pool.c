@@ -155,6 +155,12 @@ bool pool_fits(const struct pool *pool, uint64_t bytes)
     return cost <= pool->max && pool->used <= pool->max - cost;
 }
 
+bool pool_lacks_block(const struct pool *pool, uint64_t bytes)
+{
+    unsigned index;
+    return class_size(bytes, &index) >= LARGE && !pool->recent[index] && !pool->idle[index];
+}
+
 void *pool_take(struct pool *pool, uint64_t bytes)
 {
     unsigned index;

@@ -45,8 +45,9 @@ void *pool_restore(struct area *area, uint64_t offset, const void *copy, uint64_
 /* The part of the budget that a block of `bytes` needs. */
 uint64_t pool_cost(uint64_t bytes);
 
-/* Does the budget have room for a block of `bytes`? */
+/* Does the budget have room for a block of `bytes`? Would pool_take() need a new large block? */
 bool pool_fits(const struct pool *pool, uint64_t bytes);
+bool pool_lacks_block(const struct pool *pool, uint64_t bytes);
 
 /* pool_charge() counts memory outside the pool in the pool's budget, until pool_discharge(). The
  * budget can be exceeded. */

@@ -145,9 +145,7 @@ bool fold_task_continue(struct fold_task *task, bool must_pause(void *ctx), void
     struct batch *batch = task->batch;
     struct fold_item *item = &batch->items[task->item];
     for (uint64_t block = task->block, left = task->blocks; left > 0;) {
-        uint64_t n = fold_blocks(item->elements) - block;
-        n = n < left ? n : left;
-        n = n < CACHED_BLOCKS ? n : CACHED_BLOCKS;
+        uint64_t n = least_of(fold_blocks(item->elements) - block, least_of(left, CACHED_BLOCKS));
         list_staged(batch, item);
         n = fold_item_blocks(batch, item, block, n, must_pause, ctx);
         left -= n;
@@ -349,8 +347,7 @@ static void cut_into_tasks(struct batch *batch, unsigned tasks_max)
                 if (block > 0) /* two tasks share the item */
                     list_staged(batch, &batch->items[i]);
             }
-            n = (share - given + work - 1) / work;
-            n = n < blocks - block ? n : blocks - block;
+            n = least_of((share - given + work - 1) / work, blocks - block);
             task->blocks += n;
             given += n * work;
         }

@@ -253,6 +253,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     list_init(&update->records);
     list_init(&update->actions);
     core->store_is_full = event->store_is_full;
+    core->now_ms = event->now_ms;
     core->answered_numbers = 0;
     free_leftovers(core);
     /* This comes first, because nothing may be answered to a lost peer. */
@@ -268,7 +269,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     interrupted_expire(core, event->now_ms);
     handle_event(core, event, update);
     schedule_run(core, update, event->now_ms);
-    staging_grant(core, update, event->now_ms);
+    staging_grant(core, update);
     trim_pools(core);
     age_pools(core, event->now_ms);
     list_move(&update->records, &core->records);

@@ -109,8 +109,7 @@ static enum code check_results(struct core *core, const struct scope *scope,
 
 static uint64_t more_results(const struct part *part, uint64_t round)
 {
-    uint64_t need = needed_results(part, round);
-    return need > part->result_bytes ? need - part->result_bytes : 0;
+    return left_of(needed_results(part, round), part->result_bytes);
 }
 
 static void reserve_results(struct core *core, struct part *part, uint64_t more)

@@ -1,4 +1,5 @@
 #include <inttypes.h>
+#include <xxhash.h>
 
 #include "core/state.h"
 
@@ -91,6 +92,16 @@ bool share_more_accumulators(const struct core *core, const struct part *part)
     return more > 0 || idle != NULL;
 }
 
+bool share_take_pages(struct core *core, const struct job *job, uint64_t bytes)
+{
+    const uint64_t hash = XXH3_64bits_withSeed(job->name, job->scope_bytes, core->config.hash_seed);
+    const uint64_t owed_ms = left_of(core->pages_paid_ms[hash % LIMIT_JOBS], core->now_ms);
+    const bool may = owed_ms <= core->config.memory_bytes / 4 / NEW_BYTES_PER_MS;
+    if (may && core->config.area != NULL && job->scope_bytes > 0)
+        core->pages_paid_ms[hash % LIMIT_JOBS] = core->now_ms + owed_ms + bytes / NEW_BYTES_PER_MS;
+    return may;
+}
+
 /* job NULL: the job is new. */
 static bool is_kept(const struct job *job, enum resource resource, uint64_t need)
 {
@@ -134,7 +145,7 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     if (is_memory) /* pushes can also use the eighth that sums cannot */
         used += left_of(shares_spared(core, scope), memory - max);
     uint64_t own = 0;
-    uint64_t own_sums = 0;
+    uint64_t own_sums = 0, own_ended = 0;
     uint64_t given = 0; /* is deleted if the room is needed */
     list_each (link, &core->lingering_parts) {
         const struct part *old = list_entry(link, struct part, link);
@@ -151,6 +162,7 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         used += is_memory ? job_uses(job, resource) : 0;
         if (job->ended_ms != 0) {
             given += job_uses(job, resource);
+            own_ended += scope_has(scope, job) ? job_uses(job, resource) : 0;
         } else if (scope_has(scope, job)) {
             own += job_uses(job, resource);
             own_sums += job->result_bytes;
@@ -160,15 +172,19 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     uint64_t share = SHARE_OF(left);
     if (resource == RESOURCE_STAGING)
         share = least_of(own_sums + SHARE_OF(left_of(left, own_sums)), TENSOR_SHARE_OF(left));
+    /* memory.c and staging.c tell when tensors need the room of ended jobs. */
+    if (!is_memory && given > 0 && used + need > max / 4 * 3 && own + need <= share)
+        core->push_needs_memory = true;
+    /* To delete ended jobs takes many steps. Meanwhile, others need room for their lists. */
+    const uint64_t room = left_of(max, left_of(used, own + own_ended));
+    if ((resource == RESOURCE_LISTS || resource == RESOURCE_RESERVE) && own_ended > 0 && need > 0)
+        share = least_of(share, left_of(room - KEPT_FOR_OTHERS(room), own_ended));
     if (own + need > share && !is_kept(part->job, resource, need))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the jobs of this token need %" PRIu64 " %s, and their share is %" PRIu64
                          ": others leave %" PRIu64 ". Delete a job, retain fewer rounds, or "
                          "use a token for all jobs",
                          own + need, all[resource].unit, share, left);
-    /* memory.c and staging.c tell when tensors need the room of ended jobs. */
-    if (!is_memory && given > 0 && used + need > max / 4 * 3)
-        core->push_needs_memory = true;
     return CODE_OK;
 }
 

@@ -56,17 +56,17 @@ static bool push_fits(const struct core *core, const struct push *push, bool mod
 }
 
 /* Forgets which scopes have exceeded their shares, unless their checks took too long. */
-static void begin_pass(struct core *core, uint64_t now_ms)
+static void begin_pass(struct core *core)
 {
     const uint64_t until_ms =
         core->pass_ms + least_of(core->checked_parts / CHECKED_PARTS_PER_MS, OVER_SHARE_MS);
     core->over_share = NULL;
-    core->next_pass_ms = now_ms < until_ms ? until_ms : NO_WAKE;
-    if (now_ms < until_ms)
+    core->next_pass_ms = core->now_ms < until_ms ? until_ms : NO_WAKE;
+    if (core->now_ms < until_ms)
         return;
-    if (now_ms > core->pass_ms)
+    if (core->now_ms > core->pass_ms)
         core->checked_parts = 0;
-    core->pass_ms = now_ms;
+    core->pass_ms = core->now_ms;
     core->staging_pass++;
 }
 
@@ -90,6 +90,11 @@ static bool is_within_share(struct core *core, struct peer *peer)
     struct push *push = peer->intake.push;
     if (scope->n == 0 || needs_no_staging(push))
         return true;
+    if (pool_lacks_block(&core->staging, push->body_bytes) &&
+        !share_take_pages(core, push->part->job, 0)) {
+        round_due(core, round_open(push->part)); /* so that another step follows soon */
+        return false;
+    }
     if (push->part->job->over_share_in == core->staging_pass)
         return false;
     error_clear(&reply->error);
@@ -122,6 +127,8 @@ static void raise_peaks(const struct core *core, const struct scope *scope, stru
 static bool grant_staging(struct core *core, struct update *update, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
+    if (!intake->push->repeats && pool_lacks_block(&core->staging, intake->push->body_bytes))
+        share_take_pages(core, intake->push->part->job, intake->push->body_bytes);
     if (!push_take_staging(core, intake->push))
         return false;
     if (!needs_no_staging(intake->push) && intake->push->part->job->ended_ms == 0)
@@ -159,14 +166,14 @@ static void grant_modest(struct core *core, struct update *update)
 
 /* Returns the most staging that a job has whose last push is recent: its late workers may still
  * come. Sets when that ends. The jobs of `own` do not count. */
-static uint64_t most_staged_lately(struct core *core, const struct scope *own, uint64_t now_ms)
+static uint64_t most_staged_lately(struct core *core, const struct scope *own)
 {
     uint64_t most = 0;
     list_each (link, &core->parts) {
         const struct part *part = list_entry(link, struct part, link);
         const struct round *round = round_open(part);
         const uint64_t until_ms = round->traces->pushed_ms + core->config.late_worker_ms;
-        if (round->pushes > 0 && now_ms < until_ms && part->job->staged_bytes > most &&
+        if (round->pushes > 0 && core->now_ms < until_ms && part->job->staged_bytes > most &&
             (own == NULL || !scope_has(own, part->job))) {
             most = part->job->staged_bytes;
             core->staging_wake_ms = until_ms;
@@ -177,11 +184,11 @@ static uint64_t most_staged_lately(struct core *core, const struct scope *own, u
 
 /* Pushes in shared memory need no staging if they meet those of all other workers. Returns false if
  * the part has no such push. */
-static bool wait_in_place(struct core *core, struct part *part, uint64_t now_ms)
+static bool wait_in_place(struct core *core, struct part *part)
 {
     bool joined = false;
     list_each (wait, &part->waiting)
-        joined |= in_place_join(core, list_entry(wait, struct intake, wait), now_ms);
+        joined |= in_place_join(core, list_entry(wait, struct intake, wait), core->now_ms);
     return joined;
 }
 
@@ -200,8 +207,7 @@ static bool scope_is_busy(const struct core *core, const struct scope *scope)
 
 /* The first push of the part exceeds its share. It waits behind all others, if staging can become
  * free. What the token can do by itself does not wait for other tokens: they can always be busy. */
-static void put_off(struct core *core, struct update *update, struct part *part, struct list *later,
-                    uint64_t now_ms)
+static void put_off(struct core *core, struct update *update, struct part *part, struct list *later)
 {
     struct peer *peer = first_waiting(part);
     const struct scope *scope = &peer->scope;
@@ -210,14 +216,14 @@ static void put_off(struct core *core, struct update *update, struct part *part,
         is_first_of_scope && !schedule_early(core, update, scope) && list_empty(later);
     if (is_stuck || (is_first_of_scope && !scope_is_busy(core, scope))) {
         const struct error why = peer->intake.reply.error;
-        const bool helped = interrupted_end_first(core, scope) || wait_in_place(core, part, now_ms);
+        const bool helped = interrupted_end_first(core, scope) || wait_in_place(core, part);
         part->job->over_share_in = core->staging_pass; /* else each drop means a slow check */
-        if (helped || is_stuck)
-            begin_pass(core, now_ms);
+        if (helped || is_stuck || part->expendable)
+            begin_pass(core);
         if (helped)
             return;
-        if ((part->expendable || !memory_expend(core, scope, 1)) && is_stuck &&
-            most_staged_lately(core, scope, now_ms) <= part->job->staged_bytes) {
+        if (part->expendable || (!memory_expend(core, scope, 1) && is_stuck &&
+                                 most_staged_lately(core, scope) <= part->job->staged_bytes)) {
             intake_refuse(core, update, peer, why.code, why.message);
             return;
         }
@@ -226,7 +232,7 @@ static void put_off(struct core *core, struct update *update, struct part *part,
     list_append(later, &part->turn);
 }
 
-void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
+void staging_grant(struct core *core, struct update *update)
 {
     struct list *turn;
     struct list later; /* struct part.turn: parts that let all others go first */
@@ -234,14 +240,14 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
     if (list_empty(&core->staging_queue))
         return;
     list_init(&later);
-    begin_pass(core, now_ms);
+    begin_pass(core);
     core->staging_wake_ms = NO_WAKE;
     while ((turn = list_first(&core->staging_queue)) != NULL) {
         struct part *part = list_entry(turn, struct part, turn);
         if (list_empty(&part->waiting)) {
             list_remove(turn);
         } else if (!is_within_share(core, first_waiting(part))) {
-            put_off(core, update, part, &later, now_ms);
+            put_off(core, update, part, &later);
         } else if (grant_first(core, update, part, false) || interrupted_end_first(core, NULL)) {
             continue;
         } else if (part->job->staged_bytes < most) {
@@ -251,12 +257,15 @@ void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
             core->push_needs_memory = true;
             break;
         } else if (schedule_early(core, update, NULL)) {
+            const struct scope own = {part->job->name, strlen(part->job->name) + 1};
+            if (!scope_is_busy(core, &own)) /* other jobs can always be busy */
+                memory_expend(core, &own, 1);
             grant_modest(core, update);
             break;
         } else if (memory_expend(core, &first_waiting(part)->scope, 1)) {
             break;
-        } else if (!wait_in_place(core, part, now_ms) &&
-                   (most = most_staged_lately(core, NULL, now_ms)) <= part->job->staged_bytes) {
+        } else if (!wait_in_place(core, part) &&
+                   (most = most_staged_lately(core, NULL)) <= part->job->staged_bytes) {
             struct peer *peer = first_waiting(part);
             intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
                           push_fits(core, peer->intake.push, false)

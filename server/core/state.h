@@ -44,6 +44,7 @@ struct core {
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
     uint64_t stored_peak[STORED_COUNT];    /* sum of part.stored_peak of all parts */
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
+    uint64_t pages_paid_ms[LIMIT_JOBS];    /* by the hash of a token: see share_take_pages() */
     uint64_t n_segments;
     uint64_t segments_made;
     uint64_t parts_made;
@@ -82,6 +83,7 @@ struct core {
 
     struct list lingering_parts; /* struct part.link: deleted, but a reply or a fold uses them */
 
+    uint64_t now_ms;             /* event.now_ms of this step */
     uint64_t accumulators_freed; /* counts freed accumulators: see round.stuck_at */
     bool store_is_full;          /* event.store_is_full of this step */
     bool stopping;
@@ -310,7 +312,7 @@ static inline void staging_wait_all(struct core *core, struct part *part, struct
 }
 
 /* Grants staging to waiting pushes. Parts take turns. Refuses those that would wait for ever. */
-void staging_grant(struct core *core, struct update *update, uint64_t now_ms);
+void staging_grant(struct core *core, struct update *update);
 
 /* -- jobs.c -- */
 

@@ -40,7 +40,8 @@ static const char tensors_name[] = "tensors";
 
 struct memory_store {
     struct store store;
-    int tensors; /* descriptor of the file `tensors`; -1: not open */
+    int tensors;            /* descriptor of the file `tensors`; -1: not open */
+    uint64_t tensors_bytes; /* the least length of that file */
     struct state_log log;
     struct state_log spare; /* the previous log, which the next copy reuses; may be closed */
     struct segment_folder segments;
@@ -60,13 +61,9 @@ static enum code memory_open(struct store *store, uint64_t bytes, struct error *
     s->segments.fd = store->folder;
     s->tensors =
         openat(s->store.folder, tensors_name, O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0600);
-    if (s->tensors < 0)
-        return error_system(error, "open the file 'tensors'");
-    /* Twice the memory, because free ranges between used ones can be too short. */
-    if (area_open(s->store.area, s->tensors, bytes < TENSORS_MAX / 2 ? 2 * bytes : TENSORS_MAX,
-                  error) != CODE_OK)
-        error_prefix(error, "cannot open the file 'tensors': ");
-    return error->code;
+    /* Gaps take no memory. With each doubling of its sizes, a client can spoil `bytes` more. */
+    s->tensors_bytes = bytes < TENSORS_MAX / 16 ? 16 * bytes : TENSORS_MAX;
+    return s->tensors < 0 ? error_system(error, "open the file 'tensors'") : CODE_OK;
 }
 
 /* -- The log -- */
@@ -176,6 +173,11 @@ static enum code memory_restore(struct store *store, struct core *core, uint64_t
 {
     struct memory_store *s = in_memory(store);
     enum code code = state_log_open(&s->log, s->store.folder, log_name, error);
+    if ((code == CODE_OK || code == CODE_NOT_FOUND) && /* a log that is refused changes no file */
+        area_open(store->area, s->tensors, s->tensors_bytes, error) != CODE_OK) {
+        error_prefix(error, "cannot open the file 'tensors': ");
+        return error->code;
+    }
     if (code == CODE_NOT_FOUND) {
         error_clear(error);
         code = renew_log(s, 0, error);

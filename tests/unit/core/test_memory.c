@@ -511,6 +511,98 @@ static void a_token_deletes_its_expendable_part_while_others_are_busy(void **sta
     rig_lose(&f->rig, 1);
 }
 
+static void keep_a_body_arriving(struct fixture *f)
+{
+    struct push_offer offer = offer_of("busy", 0, false);
+    use_token(f, "busy");
+    assert_int_equal(create(f, "busy", 1), CODE_OK);
+    rig_offer(&f->rig, 1, &offer);
+}
+
+static void a_job_without_a_token_deletes_its_expendable_part_while_others_are_busy(void **state)
+{
+    struct fixture *f = *state;
+    struct push_offer offer = offer_of("busy", 1, false);
+    keep_a_body_arriving(f);
+    rig_offer(&f->rig, 2, &offer);
+    f->rig.peers[0].scope.n = 0;
+    f->spec.helper = true; /* has the sums of one round */
+    store_state(f, "other", 1);
+    f->spec.helper = false;
+    assert_int_equal(create(f, "job", 1), CODE_OK);
+    assert_int_equal(push(f, "job", 0, true), CODE_OK);
+    f->spec.name = "state";
+    f->spec.expendable = true;
+    assert_int_equal(create(f, "job", 4), CODE_OK);
+    offer = offer_of("job", 0, true);
+    offer.part = "state";
+    offer.skip = 1; /* only reserves memory for the sums */
+    rig_offer(&f->rig, 0, &offer);
+    offer = offer_of("job", 0, true);
+    offer.part = "";
+    rig_offer(&f->rig, 0, &offer);
+    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_GRANTED);
+    assert_null(parts_find(f->rig.core, "job", "state"));
+    assert_true(exists(f, "other"));
+    for (int p = 0; p < 3; p++)
+        rig_lose(&f->rig, p);
+}
+
+/* The connection of a push that waits cannot send the pushes of the training. */
+static void an_expendable_push_beyond_its_share_does_not_wait_for_others(void **state)
+{
+    struct fixture *f = *state;
+    struct push_offer offer = offer_of("x", 0, false);
+    keep_a_body_arriving(f);
+    for (int p = 2; p < 6; p++) {
+        struct push_offer more = offer_of("busy", (uint64_t)p, false);
+        rig_offer(&f->rig, p, &more);
+    }
+    f->rig.peers[0].scope = (struct scope){"x", 1};
+    f->spec.expendable = true;
+    assert_int_equal(create(f, "x", 4), CODE_OK);
+    rig_forget(&f->rig);
+    rig_offer(&f->rig, 0, &offer);
+    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_NONE);
+    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
+    for (int p = 1; p < 6; p++)
+        rig_lose(&f->rig, p);
+}
+
+static void create_without_ticks(struct fixture *f, int p)
+{
+    const struct event event = {
+        .kind = EVENT_CREATE_JOB, .peer = &f->rig.peers[p], .spec = &f->spec};
+    rig_step_once(&f->rig, event);
+}
+
+/* Each step deletes one job that has ended, and the first ones can be empty. */
+static void ended_jobs_of_a_token_leave_room_for_the_nodes_of_a_new_job(void **state)
+{
+    struct fixture *f = *state;
+    char name[8];
+    budget_init(&f->rig.core->overhead, 4 * MEMORY);
+    use_token(f, "x");
+    f->rig.peers[1].scope = (struct scope){"good", 4};
+    for (int i = 0; i < 120; i++) {
+        f->spec.job = name;
+        f->spec.rules.world_size = i < 100 ? 1 : i < 110 ? 1024 : 256;
+        snprintf(name, sizeof name, "x%d", i);
+        rig_forget(&f->rig);
+        f->rig.now_ms++;
+        create_without_ticks(f, 0);
+        if (rig_last(&f->rig)->error.code == CODE_OK)
+            rig_step_once(&f->rig, (struct event){.kind = EVENT_DELETE_JOB,
+                                                  .peer = f->rig.peers,
+                                                  .job = name,
+                                                  .when_needed = true});
+    }
+    f->spec.job = "good";
+    f->spec.rules.world_size = 512;
+    create_without_ticks(f, 1);
+    assert_code(rig_last(&f->rig), CODE_OK);
+}
+
 static void pushes_of_ended_jobs_do_not_reduce_a_share(void **state)
 {
     struct fixture *f = *state;
@@ -1093,6 +1185,9 @@ int main(void)
         TEST(sums_of_a_deleted_job_count_while_a_reply_reads_them),
         TEST(a_token_gets_the_memory_only_of_its_own_expendable_parts),
         TEST(a_token_deletes_its_expendable_part_while_others_are_busy),
+        TEST(a_job_without_a_token_deletes_its_expendable_part_while_others_are_busy),
+        TEST(an_expendable_push_beyond_its_share_does_not_wait_for_others),
+        TEST(ended_jobs_of_a_token_leave_room_for_the_nodes_of_a_new_job),
         TEST(pushes_of_ended_jobs_do_not_reduce_a_share),
         TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
         TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),

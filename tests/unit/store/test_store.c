@@ -298,6 +298,89 @@ static void ranges_that_are_returned_in_any_order_join_again(void **state)
     close(fd);
 }
 
+/* A token keeps small ranges at equal distances, and then larger ones that fit no gap. */
+static void scattered_tensors_leave_room_for_a_large_one(void **state)
+{
+    const uint64_t mib = 1 << 20, page = 4096;
+    const struct folder *f = *state;
+    struct rig rig;
+    begin(&rig, f->path);
+    struct area *area = rig.store->area;
+    for (int i = 0; i < 22; i++) {
+        void *range = area_take(area, 2 * mib + page);
+        assert_non_null(range);
+        if (i % 3 != 0)
+            area_give(area, range, 2 * mib + page);
+    }
+    area_reuse(area);
+    for (int i = 0; i < 4; i++) /* the last one is of another token */
+        assert_non_null(area_take(area, 10 * mib + page));
+    rig_free(&rig);
+}
+
+enum {
+    LARGE_ELEMENTS = 2 << 20 /* an eighth of TENSOR_BYTES */
+};
+
+/* Makes the job, and offers its tensor or an empty one. Returns true if the push was granted. */
+static bool offer_to_large_job(struct rig *rig, int p, uint64_t node)
+{
+    static const uint64_t shapes[] = {0, LARGE_ELEMENTS};
+    const struct node_spec nodes[] = {
+        {.name = "", .dtype = DTYPE_F32, .shape = shapes, .ndim = 1, .requires_grad = true},
+        {.name = "", .dtype = DTYPE_F32, .shape = shapes + 1, .ndim = 1, .requires_grad = true}};
+    const struct contribution tensor = {
+        .node = node, .dtype = DTYPE_F32, .shape = shapes + node, .ndim = 1};
+    const char *job = rig->peers[p].scope.job;
+    rig_create(rig, p,
+               &(struct part_spec){.job = job,
+                                   .name = "",
+                                   .nodes = nodes,
+                                   .n_nodes = 2,
+                                   .rules = rig_rules(1),
+                                   .helper = true});
+    rig_offer(rig, p,
+              &(struct push_offer){.job = job,
+                                   .weight = 1,
+                                   .final = true,
+                                   .contributions = &tensor,
+                                   .n_contributions = 1,
+                                   .body_bytes = shapes[node] * sizeof(float)});
+    return rig->peers[p].intake.state == INTAKE_GRANTED;
+}
+
+/* The pages of the directory are allocated in a step, for which all clients wait. */
+static void a_token_gets_new_pages_only_at_a_limited_rate(void **state)
+{
+    const struct folder *f = *state;
+    struct core_config config = rig_config_of(TENSOR_BYTES);
+    struct store_summary summary;
+    struct error error;
+    struct rig rig;
+    config.memory_bytes = TENSOR_BYTES;
+    config.log_bytes = TENSOR_BYTES;
+    config.uses_segments = true;
+    rig_init_stored(&rig, config, store_new(f->path));
+    assert_int_equal(store_open(rig.store, f->path, TENSOR_BYTES, 0, &error), CODE_OK);
+    assert_int_equal(store_restore(rig.store, rig.core, 0, &summary, &error), CODE_OK);
+    rig.peers[0].scope = (struct scope){"x", 1};
+    rig.peers[1].scope = (struct scope){"good", 4};
+    for (int i = 0; i < 8; i++) {
+        assert_true(offer_to_large_job(&rig, 0, 0));
+        rig_body(&rig, 0, NULL);
+        rig_delete(&rig, 0, "x");
+    }
+    assert_int_equal(rig.rounds_closed, 3);
+    assert_false(offer_to_large_job(&rig, 0, 1));
+    assert_true(offer_to_large_job(&rig, 1, 1));
+    for (int i = 0; i < 100 && rig.peers[0].intake.state == INTAKE_WAITING; i++) {
+        assert_true(rig.wake_at_ms < rig.now_ms + 100);
+        rig_advance(&rig, rig.wake_at_ms - rig.now_ms);
+    }
+    assert_int_equal(rig.peers[0].intake.state, INTAKE_GRANTED);
+    rig_free(&rig);
+}
+
 int main(void)
 {
 #define STORE_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
@@ -305,6 +388,8 @@ int main(void)
         STORE_TEST(a_new_core_gets_what_was_written),
         STORE_TEST(a_new_job_does_not_get_the_number_of_a_deleted_one),
         STORE_TEST(ranges_that_are_returned_in_any_order_join_again),
+        STORE_TEST(scattered_tensors_leave_room_for_a_large_one),
+        STORE_TEST(a_token_gets_new_pages_only_at_a_limited_rate),
         STORE_TEST(a_log_that_grows_is_renewed),
         STORE_TEST(the_copy_of_a_killed_server_is_removed),
         STORE_TEST(a_record_can_need_more_memory_than_the_log_has),
