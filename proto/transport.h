@@ -74,3 +74,6 @@ void tcp_set_options(int fd);
 /* Acknowledges received bytes at once, not after 40 ms. The peer may wait for that before it sends
  * the rest of a frame (Nagle's algorithm). */
 void tcp_acknowledge(int fd);
+
+/* close() will reset the connection, so that the kernel frees unsent bytes at once. */
+void tcp_reset_at_close(int fd);

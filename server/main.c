@@ -66,9 +66,10 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
     struct rlimit limit;
     uint64_t wanted = options->max_connections + SPARE_DESCRIPTORS;
     wanted += wanted / (DESCRIPTORS_PER_SEGMENT - 1);
-    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= wanted)
+    const uint64_t ample = wanted + 3 * SPARE_DESCRIPTORS; /* clients can fill all places at once */
+    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= ample)
         return;
-    limit.rlim_cur = limit.rlim_max < wanted ? limit.rlim_max : wanted;
+    limit.rlim_cur = limit.rlim_max < ample ? limit.rlim_max : ample;
     setrlimit(RLIMIT_NOFILE, &limit);
     if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= wanted)
         return;

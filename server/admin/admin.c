@@ -31,7 +31,8 @@ static void admin_on_connection(uv_poll_t *poll, int status, int events)
     struct admin *admin = poll->data;
     (void)status;
     (void)events;
-    for (int i = 0; i < ACCEPTS_PER_TURN; i++) {
+    const uint64_t end_ns = uv_hrtime() + TUNNELS_NS; /* a newcomer begins its handshake at once */
+    for (int i = 0; i < ACCEPTS_PER_TURN && (i == 0 || uv_hrtime() < end_ns); i++) {
         struct ip_address peer = {.length = sizeof peer.v6};
         int fd = accept4(admin->fd, &peer.any, &peer.length, SOCK_NONBLOCK | SOCK_CLOEXEC);
         if (fd < 0 && (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM)) {

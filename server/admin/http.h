@@ -39,6 +39,8 @@ struct admin {
 
     struct list tunnels; /* struct tunnel.link */
     struct crowd crowd;  /* the tunnels, by the address of their client */
+    uint64_t turn_ms;    /* the loop's clock in the last turn in which a tunnel was ready */
+    uint64_t tunnels_ns; /* time that all tunnels have had in that turn */
 };
 
 /* Handlers hold the lock while they read the core. */
@@ -109,8 +111,9 @@ struct MHD_Response *job_response(const struct admin *admin, const char *name, c
 void job_write_node(struct text *out, const struct node *node, size_t id);
 
 enum {
-    MISSING_SHOWN = 6,  /* missing workers that a summary names */
-    PIECE_BYTES = 16384 /* about the length of a piece of an answer */
+    TUNNELS_NS = 1000000, /* in a turn of the loop: time for all tunnels, and for new ones */
+    MISSING_SHOWN = 6,    /* missing workers that a summary names */
+    PIECE_BYTES = 16384   /* about the length of a piece of an answer */
 };
 
 /* Writes the numbers of at most `most` workers for which `is` returns true, separated by commas. */

@@ -9,11 +9,15 @@
  *
  * What can go wrong:
  *   1, 2  the client is slow: the connection is closed after ARRIVAL_MS
+ *   2, 3  clients cause much work: after TUNNELS_NS, the others wait for the loop's next turn
  *   3     the client stops: libmicrohttpd closes its socket after its own timeout
- *   4     the client does not take the rest: the connection is closed after END_MS */
+ *   4     the client does not take the rest: the connection is closed after END_MS
+ *   4     the kernel has much to send, which it would keep for minutes: the connection is reset */
 
 #include <errno.h>
+#include <linux/sockios.h>
 #include <stdlib.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -68,8 +72,11 @@ static void tunnel_on_closed(uv_handle_t *handle)
 
 static void tunnel_close(struct tunnel *t)
 {
+    int unsent = 0;
     if (uv_is_closing((uv_handle_t *)&t->timer))
         return;
+    if (t->outer.fd >= 0 && ioctl(t->outer.fd, SIOCOUTQ, &unsent) == 0 && unsent > LANE_BYTES)
+        tcp_reset_at_close(t->outer.fd);
     list_remove(&t->link);
     crowd_leave(&t->place);
     uv_close((uv_handle_t *)&t->timer, tunnel_on_closed);
@@ -222,12 +229,19 @@ static void tunnel_arrive(struct tunnel *t)
 static void tunnel_on_ready(uv_poll_t *poll, int status, int events)
 {
     struct tunnel *t = poll->data;
-    (void)status; /* reading or writing returns the error */
+    struct admin *admin = t->admin;
+    const uint64_t start_ns = uv_hrtime();
     (void)events;
-    if (t->inner.fd >= 0)
+    admin->tunnels_ns = admin->turn_ms == uv_now(poll->loop) ? admin->tunnels_ns : 0;
+    admin->turn_ms = uv_now(poll->loop);
+    const bool has_time = admin->tunnels_ns < TUNNELS_NS; /* else the next poll reports it first */
+    if (has_time && t->inner.fd >= 0)
         tunnel_carry(t);
-    else
+    else if (has_time)
         tunnel_arrive(t);
+    else if (status < 0) /* libuv has stopped polling; reading or writing will return the error */
+        tunnel_wait(t);
+    admin->tunnels_ns += uv_hrtime() - start_ns;
 }
 
 void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
@@ -253,6 +267,7 @@ void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
     crowd_enter(crowd, crowd_address(crowd, &peer->any), &t->place);
     admin->open++;
     uv_timer_start(&t->timer, tunnel_on_timer, ARRIVAL_MS, 0);
+    tcp_set_options(fd);
     tunnel_arrive(t);
 }
 

@@ -270,5 +270,5 @@ bool core_readers_hurry(const struct core *core);
  * they end. */
 uint64_t core_memory_left(const struct core *core);
 
-/* False: no later pull is answered with the segment of that number. */
-bool core_segment_exists(const struct core *core, uint64_t id);
+/* NULL: no later pull is answered with the segment of that number. */
+struct segment *core_find_segment(const struct core *core, uint64_t id);

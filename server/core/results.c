@@ -16,13 +16,13 @@ static struct list *segment_bucket(const struct core *core, uint64_t id)
     return (struct list *)(uintptr_t)&core->segments[id % SEGMENT_BUCKETS];
 }
 
-bool core_segment_exists(const struct core *core, uint64_t id)
+struct segment *core_find_segment(const struct core *core, uint64_t id)
 {
     struct list *bucket = segment_bucket(core, id);
     list_each (link, bucket)
         if (list_entry(link, struct segment, link)->id == id)
-            return true;
-    return false;
+            return list_entry(link, struct segment, link);
+    return NULL;
 }
 
 static bool is_shared(const struct core *core, const struct part *part)
@@ -203,7 +203,7 @@ static bool keep_spare(struct core *core, struct results *r)
 {
     if (r->segment == NULL || r->view_lost || r->part->deleted || core->stopping)
         return false;
-    if (!r->charged && !fits_part(core, r->part, r->bytes))
+    if (r->segment->is_exposed || (!r->charged && !fits_part(core, r->part, r->bytes)))
         return false;
     if (!r->charged) {
         core->retired_bytes -= pool_cost(r->bytes);

@@ -433,7 +433,7 @@ static void connection_close(struct connection *c)
     crowd_leave(&c->place); /* other loops can use the descriptor until then */
     uv_mutex_unlock(c->net->config.mutex);
     if (c->net->close_by_ms == 0 && throttle_kernel_sends(c))
-        socket_reset_at_close(&c->socket);
+        tcp_reset_at_close(c->socket.stream.fd);
     socket_close(&c->socket, connection_on_closed);
 }
 

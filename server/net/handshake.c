@@ -98,14 +98,17 @@ static void enter(struct connection *c, const struct sockaddr *address)
     net_warn(c->net, not_admitted, name, &error);
 }
 
-/* A client can add rules to its token, but cannot change the first one. Readers have an owner of
- * their own, so that they cannot keep the workers of their job out. */
+/* Workers have the owner of their share: the first rule about jobs. A reader of all jobs could add
+ * any such rule, so other clients count by the very first rule. Readers have an owner of their own,
+ * so that they cannot keep the workers of their job out. */
 static struct crowd_owner *owner_of(const struct net *net, const struct visitor *visitor)
 {
     const struct rights *rights = &visitor->rights;
-    const uint64_t name[] = {visitor->ids.n > 1 ? visitor->ids.at[1]
-                                                : XXH3_64bits(rights->job, rights->job_bytes),
-                             rights->role < ROLE_WORKER};
+    const bool works =
+        rights->role >= ROLE_WORKER && (rights->job_bytes > 0 || rights->job_goes_on);
+    const bool by_job = visitor->ids.n <= 1 || (works && visitor->scope_bytes > 0);
+    const uint64_t name[] = {
+        by_job ? XXH3_64bits(rights->job, visitor->scope_bytes) : visitor->ids.at[1], works};
     return crowd_owner(&net->config.handshakes->known, name, sizeof name);
 }
 

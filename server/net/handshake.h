@@ -35,8 +35,7 @@ struct handshakes {
 
     /* The connections of all nets. Used with the core's mutex held. */
     struct crowd unknown; /* unauthenticated clients, by their address */
-    struct crowd known;   /* by the first rule of the token, which names the job; clients without a
-                             token count as one owner */
+    struct crowd known;   /* by the token: see owner_of(); clients without one are one owner */
 };
 
 /* Is there room for a new connection? False: its owner has most of --max-connections already. Any

@@ -23,6 +23,7 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
+#include "base/segment.h"
 #include "net/connection.h"
 #include "wire/encode.h"
 
@@ -160,9 +161,18 @@ struct sharing *sharing_new(struct connection *connection)
     return s;
 }
 
-/* The core has forgotten the peer, so no other loop uses the views any more. */
+/* The core has forgotten the peer, so no other loop uses the views any more. The client keeps its
+ * segments, but its token can end. */
 void sharing_lose_views(struct sharing *s)
 {
+    const struct net_config *config = &s->connection->net->config;
+    uv_mutex_lock(config->mutex);
+    for (size_t i = 0; i < s->views.n_known && connection_has_token(s->connection); i++) {
+        struct segment *segment = core_find_segment(config->core, s->views.known[i]);
+        if (segment)
+            segment->is_exposed = true;
+    }
+    uv_mutex_unlock(config->mutex);
     while (s->views.n > 0)
         connection_submit(s->connection, (struct event){.kind = EVENT_VIEW_LOST,
                                                         .pull = s->views.held[--s->views.n].pull});

@@ -60,12 +60,6 @@ struct socket_buffers socket_measure(const struct socket *s)
     return (struct socket_buffers){bytes[SK_MEMINFO_RMEM_ALLOC], tcp > local ? tcp : local};
 }
 
-void socket_reset_at_close(const struct socket *s)
-{
-    const struct linger at_once = {.l_onoff = 1, .l_linger = 0};
-    setsockopt(s->stream.fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof at_once);
-}
-
 void socket_close(struct socket *s, uv_close_cb closed)
 {
     uv_close((uv_handle_t *)&s->poll, closed);

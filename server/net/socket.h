@@ -38,8 +38,5 @@ struct socket_buffers {
 /* Returns the memory of the socket's buffers in the kernel. Zeros: the kernel does not tell. */
 struct socket_buffers socket_measure(const struct socket *socket);
 
-/* socket_close() will reset the connection, so that the kernel frees unsent bytes at once. */
-void socket_reset_at_close(const struct socket *socket);
-
 /* Closes the stream at once. The loop calls `closed` later. */
 void socket_close(struct socket *socket, uv_close_cb closed);

@@ -86,7 +86,7 @@ static void limit_held(struct connection *c, enum holding kind)
               kind == HOLDING_KERNEL ? "stalled socket buffers" : "buffers of the server");
     counter_add(&config->counters->connections_timed_out, 1);
     net_warn(c->net, "connection timed out", c->name, &error);
-    socket_reset_at_close(&c->socket);
+    tcp_reset_at_close(c->socket.stream.fd);
     throttle_forget(c);
     c->must_close = true;
 }

@@ -131,7 +131,7 @@ static void remove_unused_sums(int folder, const struct core *core)
     DIR *names = folder_list(folder);
     const struct dirent *file;
     while (names != NULL && (file = readdir(names)) != NULL)
-        if (segment_id(file->d_name) != 0 && !core_segment_exists(core, segment_id(file->d_name)))
+        if (segment_id(file->d_name) != 0 && !core_find_segment(core, segment_id(file->d_name)))
             unlinkat(folder, file->d_name, 0);
     if (names != NULL)
         closedir(names);
@@ -145,7 +145,7 @@ static const char *find_sums(const struct memory_store *s, const struct core *co
     uint64_t id = entry_segment(entry, &offset);
     if (id == 0)
         return NULL;
-    if (core_segment_exists(core, id))
+    if (core_find_segment(core, id))
         return "two rounds have the same sums";
     if (offset > UINT64_MAX - record->sums.bytes)
         return "sums lie outside their file";

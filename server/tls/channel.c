@@ -12,6 +12,7 @@
  *   - The peer has closed the connection: MSG_NOSIGNAL, else the process would get SIGPIPE.
  *   - A peer sends messages again and again, but no data: OpenSSL would not return while bytes
  *     arrive. So IDLE_BYTES without data end the connection.
+ *   - A long ClientHello costs much time. So one beyond CLIENT_HELLO_BYTES ends the connection.
  *   - A peer sends new keys between single bytes of data. A new key has 27 bytes, and costs more
  *     time than a whole record. So a peer can send UPDATES_MAX, and one more for each RECORD_BYTES.
  *   - A peer sends records with one byte of data each, and each record costs a microsecond or more.
@@ -35,6 +36,7 @@ enum {
     READ_AHEAD_BYTES = 64 << 10,
     READ_RECORDS = 128,
     UPDATES_MAX = 16,
+    CLIENT_HELLO_BYTES = 4 << 10, /* browsers send about 2 KiB */
     IDLE_BYTES =
         READ_AHEAD_BYTES + 2 * RECORD_BYTES, /* a handshake is smaller, and so is a record */
 };
@@ -90,14 +92,16 @@ static int channel_bio_write(BIO *bio, const char *from, size_t n, size_t *writt
 static int channel_bio_read(BIO *bio, char *to, size_t room, size_t *n)
 {
     struct tls_channel *c = BIO_get_data(bio);
+    const bool is_first = SSL_is_server(c->ssl) && SSL_get_finished(c->ssl, to, 0) == 0;
+    const size_t most = is_first ? CLIENT_HELLO_BYTES : IDLE_BYTES;
     ssize_t got;
     BIO_clear_retry_flags(bio);
-    if (c->idle >= IDLE_BYTES) {
+    if (c->idle >= most) {
         c->failure = -EPROTO;
         return 0;
     }
     do
-        got = recv(c->fd, to, room, 0);
+        got = recv(c->fd, to, room < most - c->idle ? room : most - c->idle, 0);
     while (got < 0 && errno == EINTR);
     if (got > 0) {
         c->idle += (size_t)got;
@@ -136,10 +140,12 @@ static void channel_on_message(int writes, int version, int type, const void *me
                                SSL *ssl, void *channel)
 {
     struct tls_channel *c = channel;
+    const int kind = !writes && type == SSL3_RT_HANDSHAKE ? *(const uint8_t *)message : -1;
     (void)version;
-    (void)n; /* a handshake message has at least its head */
     c->seen += !writes && type == SSL3_RT_HEADER;
-    if (writes || type != SSL3_RT_HANDSHAKE || *(const uint8_t *)message != SSL3_MT_KEY_UPDATE)
+    if (kind == SSL3_MT_CLIENT_HELLO && n <= c->idle) /* the server can ask for a second one */
+        c->idle -= n;
+    if (kind != SSL3_MT_KEY_UPDATE)
         return;
     c->owed += RECORD_BYTES;
     if (c->owed <= UPDATES_MAX * RECORD_BYTES)

@@ -187,6 +187,14 @@ class Tls(unittest.TestCase):
         groups = ("X25519", "P-256", "X448", "P-384", "P-521", "ffdhe2048", "ffdhe8192")
         self.assertEqual(list(filter(is_accepted, groups)), ["X25519", "P-256"])
 
+    def test_the_first_message_can_be_as_long_as_that_of_a_browser_but_not_much_longer(self):
+        usual, long = any_server(), any_server()
+        usual.set_alpn_protocols(["a" * 250] * 12)
+        long.set_alpn_protocols(["a" * 250] * 20)
+        self.secure(context=usual)
+        with self.assertRaises((ssl.SSLError, ConnectionError)):
+            self.secure(context=long)
+
     def test_a_connection_cannot_be_resumed(self):
         """So there are no requests before the end of a handshake, which others could repeat."""
         conn = self.secure()
@@ -584,6 +592,29 @@ class Https(unittest.TestCase):
                     while part := conn.recv(4096):
                         answer += part
                     self.assertIn(b"gradfoldd_", answer)
+
+    def test_the_kernel_keeps_no_answer_for_a_client_that_was_replaced(self):
+        with SecureServer() as server, socket.socket() as plain:
+            worker = server.connect()
+            self.addCleanup(worker.close)
+            spec = wire.new("JobSpec", name="a", nodes=[wire.node()] * 10000, world_size=1)
+            self.assertEqual(worker.call("create_job", spec=spec).code, OK)
+            plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            plain.connect(server.admin)
+            ports = f":{server.admin[1]:04X} \\w+:{plain.getsockname()[1]:04X}"
+
+            def unsent_bytes():
+                with open("/proc/net/tcp", encoding="ascii") as file:
+                    found = re.search(ports + r" \w+ (\w+):", file.read())
+                return int(found[1], 16) if found else 0
+
+            with any_server().wrap_socket(plain) as conn:
+                conn.sendall(b"GET /v1/jobs/a HTTP/1.1\r\nHost: localhost\r\n"
+                             b"Authorization: Bearer " + server.token().encode() + b"\r\n\r\n")
+                wait_until(lambda: unsent_bytes() > 32 << 10, "the answer")
+                for _ in range(70):
+                    self.addCleanup(socket.create_connection(server.admin).close)
+                wait_until(lambda: unsent_bytes() == 0, "the kernel has dropped the answer")
 
 
 if __name__ == "__main__":

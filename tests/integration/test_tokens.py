@@ -12,6 +12,7 @@ import os
 import resource
 import socket
 import ssl
+import struct
 import time
 import unittest
 import urllib.error
@@ -27,6 +28,7 @@ from test_tls import SecureConnection, SecureServer, any_server
 from wire import F32, OK, PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNAUTHENTICATED
 
 ROLES = ("metrics", "reader", "worker", "admin")
+SO_TIMESTAMPNS = 35
 
 
 def encode(key):
@@ -260,6 +262,25 @@ class Places(unittest.TestCase):
             self.assertEqual([conn.call("list_jobs").code for conn in readers], [OK] * 20)
             self.assertEqual(connect("job=good", "role=worker").call("list_jobs").code, OK)
 
+    def test_workers_count_by_their_job_if_their_tokens_come_from_one_for_all_jobs(self):
+        """Readers do not: the reader of all jobs could be any number of owners."""
+        for role, code in (("worker", OK), ("reader", RESOURCE_EXHAUSTED)):
+            with self.subTest(role), SecureServer("--max-connections", "4") as server:
+                def greet(job, token=narrow(server.token(), f"role={role}")):
+                    conn = SecureConnection(server, greets=False)
+                    self.addCleanup(conn.close)
+                    return conn.call("hello", protocol=1, token=narrow(token, f"job={job}")).code
+
+                self.assertEqual([greet(job) for job in "aaaab"], [OK] * 4 + [code])
+
+    def test_the_server_takes_descriptors_for_all_places_together(self):
+        """Workers, strangers, three for each HTTPS client, unsent ones, and an eighth for sums."""
+        few = 256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        with Server("--max-connections", "100",
+                    preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, few)) as server:
+            limit, _ = resource.prlimit(server.process.pid, resource.RLIMIT_NOFILE)
+            self.assertGreater(limit - limit // 8, 100 + 256 + 3 * 64 + 512 + server.held()[0])
+
     def test_strangers_that_are_replaced_keep_no_descriptors(self):
         with SecureServer("--io-threads", "1") as server:
             resource.prlimit(server.process.pid, resource.RLIMIT_NOFILE, (400, 400))
@@ -362,6 +383,35 @@ class Turns(unittest.TestCase):
         self.assertEqual(worker.wait(created).code, OK)
         earlier = self.server.log()[before:].partition("job created")[0]
         self.assertLess(earlier.count("handshake failed"), len(strangers) * 3 // 4)
+
+    def test_handshakes_on_the_admin_port_take_turns_with_workers(self):
+        """The times at which the kernel has received the answers tell their order."""
+        def arrival(sock):
+            _, (stamp,), _, _ = sock.recvmsg(1, 64)
+            return struct.unpack("ll", stamp[2])
+
+        def has_times():
+            asked = worker.send("list_jobs")
+            stamps = raw.recvmsg(1, 64, socket.MSG_PEEK)[1]
+            return worker.wait(asked).code == OK and stamps
+
+        worker, sent = self.connect(), ssl.MemoryBIO()
+        with self.assertRaises(ssl.SSLWantReadError):
+            any_server().wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
+        hello, raw = sent.read(), socket.socket(fileno=os.dup(worker.sock.fileno()))
+        raw.settimeout(wire.DEADLINE)
+        strangers = [socket.create_connection(self.server.admin, wire.DEADLINE) for _ in range(60)]
+        for sock in [raw, *strangers]:
+            self.addCleanup(sock.close)
+            sock.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
+        wait_until(has_times, "the kernel notes the times")
+        self.assertEqual(self.server.http("/healthz"), "ok\n")  # all strangers are accepted
+        with self.server.paused():
+            for stranger in strangers:
+                stranger.sendall(hello)
+            worker.send("list_jobs")
+        served = arrival(raw)
+        self.assertLess(sum(arrival(each) < served for each in strangers), len(strangers) * 3 // 4)
 
     def test_new_http_connections_do_not_give_the_others_more_turns(self):
         """One client has sent many requests. The metrics tell when the worker was served."""
@@ -530,6 +580,25 @@ class UnixSocket(unittest.TestCase):
         self.assertEqual(conn.receive().code, UNAUTHENTICATED)
         self.assertTrue(conn.ended())
         wait_until(lambda: self.server.held()[1] == 0, "the server has no buffer")
+
+    def test_a_client_that_has_left_cannot_read_later_sums_in_its_segments(self):
+        worker, leaving, size = self.connect("job=a"), self.connect("job=a"), 16384
+        spec = wire.new("JobSpec", name="a", nodes=[wire.node(F32, [size])], world_size=1)
+        self.assertEqual(worker.call("create_job", spec=spec).code, OK)
+
+        def run(round, conn, view):
+            tensors = [tensor(0, data=exact.pack(F32, [round]) * size)]
+            worker.call("push", *push_message("a", tensors, round=round, final=True))
+            return conn.call("pull", job="a", round=round, wait_ms=3600000, view=view)
+
+        for round in range(5):
+            self.assertEqual(leaving.call("end_view", pull=run(round, leaving, True).id).code, OK)
+        leaving.sock.shutdown(socket.SHUT_WR)
+        self.assertTrue(leaving.ended())
+        for round in range(5, 20):
+            self.assertEqual(run(round, worker, False).code, OK)
+        seen = [exact.unpack(F32, os.pread(fd, 4, 8192))[0] for fd in leaving.passed]
+        self.assertLess(max(seen), 10)
 
     def test_large_pushes_in_buffers_of_many_connections_give_the_right_sum(self):
         """The thread pool copies some of them, and the I/O loop copies the others."""
