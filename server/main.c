@@ -298,8 +298,8 @@ static int prepare_and_run(struct server_options *options)
                   LOG_TEXT("kernels", options->kernels));
         return EXIT_FAILURE;
     }
-    /* libuv reads the variable when it starts its pool. The folds leave one thread free. */
-    unsigned long long pool = 1;
+    /* libuv reads the variable when it starts its pool. Folds and trash leave a thread free. */
+    unsigned long long pool = 2;
     for (unsigned i = 0; i < FOLD_QUEUES; i++)
         pool += turns_threads(i, options->threads);
     snprintf(threads, sizeof threads, "%llu", pool);

@@ -23,7 +23,7 @@ struct io_loop {
     struct net *net; /* NULL: closed */
     struct net_counters counters;
     uint64_t sweeps; /* counters.sweeps when server_turns() last returned true */
-    unsigned folds;  /* folds that the thread pool runs for this loop */
+    unsigned folds;  /* folds, and pieces of the trash, that the thread pool has from this loop */
 };
 
 enum {
@@ -61,6 +61,9 @@ struct server {
     unsigned threads; /* I/O threads that still run */
 
     struct turns folds[FOLD_QUEUES];
+    struct trash trash;
+    uv_work_t freeing;           /* frees a piece of the trash; data: the loop that waits for it */
+    const struct list *in_trash; /* the range of that piece; NULL: none is being freed */
 
     uv_thread_t writers[WRITERS];
     unsigned n_writers;

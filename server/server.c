@@ -66,12 +66,14 @@ static bool make_core(struct server *s)
         .fold_tasks = (unsigned)o->threads,
         .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,
         .uses_segments = o->unix_path[0] != '\0',
+        .trash = &s->trash,
     };
     if (o->state_dir[0] != '\0') {
         s->store = store_new(o->state_dir);
         if (!s->store)
             return false;
         s->store->lazy = o->state_is_default;
+        s->store->trash = &s->trash;
         core.records = true;
         core.area = s->store->area;
         core.store_copies = core.area == NULL;
@@ -110,6 +112,9 @@ static void free_parts(struct server *s)
     writers_stop(s);
     loops_free(s);
     bool drops = s->state_is_restored && s->options->state_is_default && !has_jobs(s);
+    for (; !list_empty(&s->trash.ranges); trash_end_piece(&s->trash))
+        trash_free_piece(s->trash.ranges.next);
+    s->trash.allowance = UINT64_MAX;
     core_free(s->core);
     history_free(s->history);
     store_free(s->store, drops);
@@ -139,6 +144,7 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
     list_init(&s->done_actions);
     list_init(&s->held);
     list_init(&s->tickets);
+    list_init(&s->trash.ranges);
     for (unsigned i = 0; i < FOLD_QUEUES; i++)
         turns_init(&s->folds[i]);
     must(uv_cond_init(&s->writes) == 0 && uv_mutex_init(&s->mutex) == 0); /* cannot fail on Linux */

@@ -15,6 +15,10 @@
 #include "root.h"
 #include "store/disk_store.h"
 
+enum {
+    FREED_BYTES = 16 << 20 /* more memory goes to the trash in a step */
+};
+
 struct fold_work {
     uv_work_t work;
     struct io_loop *loop;
@@ -102,6 +106,39 @@ static void queue_fold(struct server *s, struct fold_task *task)
     q->calls++;
 }
 
+/* -- The trash. The pool frees one piece at a time -- */
+
+static void trash_on_pool(uv_work_t *work)
+{
+    trash_free_piece(list_entry(work, struct server, freeing)->in_trash);
+}
+
+static void trash_on_done(uv_work_t *work, int status)
+{
+    struct io_loop *l = work->data;
+    struct server *s = l->server;
+    (void)status; /* it is never cancelled */
+    uv_mutex_lock(&s->mutex);
+    trash_end_piece(&s->trash);
+    s->in_trash = NULL;
+    uv_mutex_unlock(&s->mutex);
+    l->folds--;
+    server_submit(l, &(struct event){.kind = EVENT_TICK});
+}
+
+static void empty_trash(struct io_loop *l)
+{
+    struct server *s = l->server;
+    if (s->in_trash != NULL || list_empty(&s->trash.ranges))
+        return;
+    s->in_trash = s->trash.ranges.next;
+    s->freeing.data = l;
+    if (uv_queue_work(l->uv, &s->freeing, trash_on_pool, trash_on_done) == 0)
+        l->folds++;
+    else
+        s->in_trash = NULL; /* the next step tries again */
+}
+
 /* -- Actions -- */
 
 static void carry_out_action(struct io_loop *l, struct action *action)
@@ -159,6 +196,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         event->kind == EVENT_STORED ? event->copy->stored : (struct stored_sums){0};
     const uint64_t room = s->store ? core_room_needed(s->core, event) : 0;
     event->store_is_full = room > 0 && !s->store->calls->has_room(s->store, room);
+    s->trash.allowance = FREED_BYTES;
     core_step(s->core, event, &s->update);
     logging_push_event(s, event);
     if (s->store)
@@ -176,6 +214,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     if (event->kind == EVENT_PEER_LOST)
         net_forget(event->peer);
     start_folds(l);
+    empty_trash(l);
     return s->update.wake_at_ms;
 }
 

@@ -11,18 +11,20 @@
 #include <unistd.h>
 
 #include "base/heap.h"
-#include "base/list.h"
 
 enum {
     AREA_PAGE = 4096,
-    AREA_HUGE_PAGE = 2 << 20
+    AREA_HUGE_PAGE = 2 << 20,
+    TRASH_PIECE = 16 << 20
 };
 
 struct extent {
-    struct list link;       /* area.unused */
+    struct list link;       /* area.unused or trash.ranges */
     struct heap_node given; /* area.given */
     uint64_t start;
     uint64_t end;
+    struct area *area; /* in the trash: whose range it is; NULL: start and end are addresses */
+    uint64_t freed;    /* in the trash: bytes from `start` on that are freed */
 };
 
 struct area {
@@ -35,7 +37,7 @@ struct area {
 };
 
 /* tmpfs allocates page by page until it is full, and then frees all of them. So look first. */
-bool area_allocate(int fd, uint64_t start, uint64_t bytes)
+static bool has_room(int fd, uint64_t bytes)
 {
     struct statfs system;
     if (fstatfs(fd, &system) != 0)
@@ -44,7 +46,26 @@ bool area_allocate(int fd, uint64_t start, uint64_t bytes)
         errno = ENOSPC;
         return false;
     }
-    return fallocate(fd, FALLOC_FL_KEEP_SIZE, (off_t)start, (off_t)bytes) == 0;
+    return true;
+}
+
+bool area_allocate(int fd, uint64_t start, uint64_t bytes)
+{
+    return has_room(fd, bytes) &&
+           fallocate(fd, FALLOC_FL_KEEP_SIZE, (off_t)start, (off_t)bytes) == 0;
+}
+
+bool area_reserve(int fd, uint64_t start, uint64_t bytes)
+{
+    const bool can_populate = madvise(NULL, 0, MADV_POPULATE_WRITE) == 0;
+    return can_populate ? has_room(fd, bytes) : area_allocate(fd, start, bytes);
+}
+
+bool area_populate(void *data, uint64_t bytes)
+{
+    const uint64_t before = (uintptr_t)data % AREA_PAGE;
+    return madvise((char *)data - before, before + bytes, MADV_POPULATE_WRITE) == 0 ||
+           errno == EINVAL; /* area_reserve() has allocated them */
 }
 
 void *area_map_anonymous(uint64_t n, bool only_addresses)
@@ -163,7 +184,7 @@ void *area_take(struct area *area, uint64_t bytes)
         uint64_t start = (extent->start + align - 1) / align * align;
         if (start >= extent->end || bytes > extent->end - start)
             continue;
-        if (!area_allocate(area->fd, start, bytes) || !extent_cut(extent, start, start + bytes))
+        if (!area_reserve(area->fd, start, bytes) || !extent_cut(extent, start, start + bytes))
             return NULL;
         return area->data + start;
     }
@@ -207,14 +228,73 @@ static struct list *extent_insert(struct area *area, struct extent *extent, stru
     return &extent->link;
 }
 
+/* Returns false if the extent is to be freed now. */
+static bool trash_add(struct trash *trash, struct extent *extent)
+{
+    const uint64_t bytes = extent->end - extent->start;
+    if (trash != NULL && bytes > trash->allowance) {
+        list_append(&trash->ranges, &extent->link);
+        trash->bytes += bytes;
+        return true;
+    }
+    if (trash != NULL)
+        trash->allowance -= bytes;
+    return false;
+}
+
+void trash_unmap(struct trash *trash, void *data, uint64_t bytes)
+{
+    struct extent *extent = extent_new((uintptr_t)data, (uintptr_t)data + bytes);
+    if (extent != NULL && trash_add(trash, extent))
+        return;
+    munmap(data, bytes);
+    free(extent);
+}
+
+static struct extent next_piece(const struct extent *extent)
+{
+    const uint64_t start = extent->start + extent->freed;
+    const bool is_last = extent->end - start <= TRASH_PIECE;
+    return (struct extent){.start = start, .end = is_last ? extent->end : start + TRASH_PIECE};
+}
+
+void trash_free_piece(const struct list *first)
+{
+    const struct extent *extent = list_entry(first, struct extent, link);
+    const struct extent piece = next_piece(extent);
+    if (extent->area != NULL)
+        extent_punch(extent->area, &piece);
+    else
+        munmap((void *)(uintptr_t)piece.start, piece.end - piece.start);
+}
+
+void trash_end_piece(struct trash *trash)
+{
+    struct extent *extent = list_entry(trash->ranges.next, struct extent, link);
+    const struct extent piece = next_piece(extent);
+    trash->bytes -= piece.end - piece.start;
+    extent->freed += piece.end - piece.start;
+    if (piece.end < extent->end)
+        return;
+    list_remove(&extent->link);
+    extent->freed = 0;
+    if (extent->area != NULL)
+        extent_insert(extent->area, extent, extent->area->unused.next);
+    else
+        free(extent);
+}
+
 /* In ascending order, one pass finds all places. A client can make 100,000 gaps at a time. */
-void area_reuse(struct area *area)
+void area_reuse(struct area *area, struct trash *trash)
 {
     struct list *after = area->unused.next;
     for (struct heap_node *first; (first = heap_first(&area->given)) != NULL;) {
         struct extent *extent = list_entry(first, struct extent, given);
-        extent_punch(area, extent);
         heap_remove(&area->given, first);
+        extent->area = area;
+        if (trash_add(trash, extent))
+            continue;
+        extent_punch(area, extent);
         after = extent_insert(area, extent, after);
     }
 }

@@ -9,6 +9,7 @@
 #include <stdint.h>
 
 #include "base/error.h"
+#include "base/list.h"
 #include "base/must.h"
 
 #define AREA_NONE UINT64_MAX
@@ -18,6 +19,31 @@ struct area;
 /* Allocates memory for a part of a file in tmpfs. Returns false and sets errno if the file
  * system is full. Memory that is only mapped would end the process then. */
 MUST_USE bool area_allocate(int fd, uint64_t start, uint64_t bytes);
+
+/* Prepares a sparse file in tmpfs for area_populate(). Returns false if the file system has no room
+ * now. Before Linux 5.14, it allocates the memory at once. */
+MUST_USE bool area_reserve(int fd, uint64_t start, uint64_t bytes);
+
+/* Allocates the pages of a mapping that area_reserve() has prepared. That takes about a second
+ * for a GiB, so whoever writes the memory does it, piece by piece and on any thread. Returns false
+ * if the file system is full. */
+MUST_USE bool area_populate(void *data, uint64_t bytes);
+
+/* Mapped memory that nobody needs any more. To free a GiB takes a quarter of a second, so a step
+ * frees little and leaves the rest here. */
+struct trash {
+    struct list ranges;
+    uint64_t bytes;     /* of all ranges */
+    uint64_t allowance; /* so many more bytes are freed at once; the owner renews it */
+};
+
+/* Unmaps the memory, now or later. trash NULL: now. */
+void trash_unmap(struct trash *trash, void *data, uint64_t bytes);
+
+/* trash_free_piece() frees a piece of the first range, which must exist. Another thread can call
+ * it while ranges are added. Then trash_end_piece() takes the piece out of the trash. */
+void trash_free_piece(const struct list *first);
+void trash_end_piece(struct trash *trash);
 
 /* Maps anonymous memory; 2 MiB and more begin at a huge page. only_addresses: the mapping has no
  * memory, and the caller replaces it. NULL: memory is lacking. */
@@ -34,12 +60,13 @@ MUST_USE enum code area_open(struct area *area, int fd, uint64_t bytes, struct e
 void area_free(struct area *area);
 
 /* Returns a free range of whole pages, or NULL when memory is lacking. Ranges of 2 MiB and more
- * begin at a huge page. */
+ * begin at a huge page. Call area_populate() before you use a page. */
 void *area_take(struct area *area, uint64_t bytes);
 void area_give(struct area *area, void *range, uint64_t bytes);
 
-/* Frees the memory of all ranges that were given back. */
-void area_reuse(struct area *area);
+/* Frees the memory of all ranges that were given back, now or later. trash NULL: now. Empty the
+ * trash before area_free(). */
+void area_reuse(struct area *area, struct trash *trash);
 
 /* Takes the range at the offset. Returns NULL if a part of it is not free, or was not in the file
  * before area_open(): a file that was deleted or cut would give zeros. */

@@ -3,7 +3,6 @@
 #include <stddef.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/mman.h>
 
 #include "base/must.h"
 
@@ -18,6 +17,7 @@ enum {
  * still need the contents. A small block begins with its link. */
 struct kept {
     struct kept *next;
+    uint64_t populated; /* see pool_populated(); only behind a large block, also while it is used */
 };
 
 /* Returns the size of the smallest class that holds `bytes`, and sets its index. */
@@ -49,6 +49,13 @@ uint64_t pool_cost(uint64_t bytes)
     return class_cost(class_size(bytes, &index));
 }
 
+uint64_t *pool_populated(const struct pool *pool, void *buffer, uint64_t bytes)
+{
+    unsigned index;
+    const uint64_t size = pool->area == NULL ? 0 : class_size(bytes, &index);
+    return size < LARGE ? NULL : &((struct kept *)(void *)((char *)buffer + size))->populated;
+}
+
 static void *small_block(uint64_t size)
 {
     void *small;
@@ -63,7 +70,15 @@ static void *new_block(struct pool *pool, uint64_t size)
                                  : area_take(pool->area, size + COLOUR_ROOM);
     if (p == NULL)
         return NULL;
-    return p + pool->colour++ % (COLOUR_ROOM / COLOUR_STEP) * COLOUR_STEP;
+    char *block = p + pool->colour++ % (COLOUR_ROOM / COLOUR_STEP) * COLOUR_STEP;
+    if (pool->area == NULL)
+        return block;
+    if (!area_populate(block + size, sizeof(struct kept))) {
+        area_give(pool->area, p, size + COLOUR_ROOM);
+        return NULL;
+    }
+    *pool_populated(pool, block, size) = 0;
+    return block;
 }
 
 static void free_block(const struct pool *pool, void *buffer, uint64_t size)
@@ -72,7 +87,7 @@ static void free_block(const struct pool *pool, void *buffer, uint64_t size)
     if (size < LARGE)
         free(buffer);
     else if (pool->area == NULL)
-        munmap(start, size + COLOUR_ROOM);
+        trash_unmap(pool->trash, start, size + COLOUR_ROOM);
     else
         area_give(pool->area, start, size + COLOUR_ROOM);
 }

@@ -15,13 +15,14 @@ enum {
     POOL_CLASSES = 64 * 4 /* four sizes to each power of two */
 };
 
-/* Set `max` and `area`, and zero the rest. The owner may raise `max` later. */
+/* Set `max`, `area` and `trash`, and zero the rest. The owner may raise `max` later. */
 struct pool {
     uint64_t max;      /* bytes of the budget, for blocks in use and kept blocks together */
     struct area *area; /* where large blocks lie and survive the process; NULL: anonymous memory */
-    uint64_t used;     /* bytes of the budget for blocks in use */
-    uint64_t kept;     /* bytes of the budget for free blocks */
-    unsigned colour;   /* chooses the offset of the next large block in its page */
+    struct trash *trash;               /* gets anonymous memory that is freed; NULL: none */
+    uint64_t used;                     /* bytes of the budget for blocks in use */
+    uint64_t kept;                     /* bytes of the budget for free blocks */
+    unsigned colour;                   /* chooses the offset of the next large block in its page */
     struct kept *recent[POOL_CLASSES]; /* free blocks of each size, returned since pool_age() */
     struct kept *idle[POOL_CLASSES];   /* free blocks of each size, returned before pool_age() */
 };
@@ -32,6 +33,10 @@ void pool_clear(struct pool *pool);
 /* Returns a block of at least `bytes`, aligned to 64 bytes, or NULL when the budget or the memory
  * is exhausted. */
 void *pool_take(struct pool *pool, uint64_t bytes);
+
+/* Only for a pool with an area: returns where a block counts the bytes at its start that have their
+ * pages. Its user calls area_populate() for the others, and counts them. NULL: all have pages. */
+uint64_t *pool_populated(const struct pool *pool, void *buffer, uint64_t bytes);
 
 /* Returns a block to the pool. bytes: the same as in pool_take(). buffer may be NULL. */
 void pool_give(struct pool *pool, void *buffer, uint64_t bytes);

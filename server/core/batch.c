@@ -144,6 +144,15 @@ bool fold_task_continue(struct fold_task *task, bool must_pause(void *ctx), void
 {
     struct batch *batch = task->batch;
     struct fold_item *item = &batch->items[task->item];
+    for (size_t i = 0; i < 2; i++)
+        while (results_lack_pages(batch->fresh[i])) {
+            if (!results_populate(batch->fresh[i])) {
+                atomic_store(&batch->failed, true);
+                return true;
+            }
+            if (must_pause(ctx))
+                return false;
+        }
     for (uint64_t block = task->block, left = task->blocks; left > 0;) {
         uint64_t n = least_of(fold_blocks(item->elements) - block, least_of(left, CACHED_BLOCKS));
         list_staged(batch, item);
@@ -432,7 +441,11 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
         list_each (wait, &round->in_place->pushes)
             add_in_place(batch, list_entry(wait, struct intake, wait)->push);
     batch->measured_max = (uint64_t)MEASURED_PUSHES * round->traces->n_workers;
-    cut_into_tasks(batch, core->config.fold_tasks);
+    if (purpose != BATCH_EARLY && results_lack_pages(round->results))
+        batch->fresh[0] = round->results;
+    if (purpose != BATCH_EARLY && results_lack_pages(round->rests))
+        batch->fresh[1] = round->rests;
+    cut_into_tasks(batch, batch->fresh[0] || batch->fresh[1] ? 1 : core->config.fold_tasks);
     fold_batch(core, update, batch);
     *started = batch;
     return true;
@@ -442,6 +455,9 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
 
 void batch_drop(struct core *core, struct batch *batch)
 {
+    const bool is_repeated = batch->purpose == BATCH_COMPLETE && atomic_load(&batch->failed);
+    for (size_t i = 0; is_repeated && i < batch->n_items; i++)
+        batch->round->complete[batch->round->n_complete++] = batch->items[i].node_id;
     results_unref(core, batch->before);
     batch->round->batch = NULL;
     free(batch);

@@ -55,8 +55,10 @@ struct batch {
     uint64_t measured_max;   /* nodes with more tensors add nothing to the norms of workers */
     _Atomic uint64_t bytes;  /* bytes of all tensors that are listed */
     struct results *before;  /* the rests of the round before; NULL: none */
-    atomic_bool failed;      /* the sums were not stored, or an in-place fold gave a bad sum */
+    atomic_bool failed;      /* the sums found no room, or an in-place fold gave a bad sum */
     bool has_slow_blocks;    /* one block of a node has so many values that it can take seconds */
+    struct results
+        *fresh[2]; /* sums and rests whose pages the only task allocates first, or NULL */
     unsigned n_tasks;
     unsigned running;
     struct fold_task *tasks;

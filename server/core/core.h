@@ -22,6 +22,7 @@
 #include "core/watch.h"
 
 struct area;
+struct trash;
 struct segment_folder;
 
 struct core_config {
@@ -47,6 +48,7 @@ struct core_config {
     struct area *area;               /* memory of large bodies and sums; NULL: anonymous memory */
     bool uses_segments;              /* large sums lie in segments, which clients can map */
     struct segment_folder *segments; /* where segments survive the process; NULL: they do not */
+    struct trash *trash;             /* gets large memory that is freed; NULL: none */
 };
 
 enum event_kind {

@@ -42,8 +42,7 @@ enum {
 
 /* What the jobs of one token may have of the bytes that other jobs leave: see core/shares.h. */
 #define SHARE_OF(bytes)        ((bytes) / 3 * 2)
-#define TENSOR_SHARE_OF(bytes) ((bytes) / 4 * 3)   /* for sums and pushes together */
-#define NEW_BYTES_PER_MS       (UINT64_C(1) << 19) /* see share_take_pages() */
+#define TENSOR_SHARE_OF(bytes) ((bytes) / 4 * 3) /* for sums and pushes together */
 
 /* A job that has had no push for this time no longer keeps what it has needed: see shares.h. */
 #define IDLE_JOB_MS (UINT64_C(15) * 60 * 1000)

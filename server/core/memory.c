@@ -21,6 +21,15 @@ uint64_t memory_unused(const struct core *core)
     return left_of(memory_for_pushes(core), core->staging.used);
 }
 
+bool memory_has_pages(struct core *core, uint64_t bytes)
+{
+    const struct trash *trash = core->config.trash;
+    const uint64_t used = core->results.used + core->retired_bytes + core->staging.used;
+    const uint64_t room = left_of(core->config.memory_bytes, used + pool_cost(bytes));
+    const uint64_t kept = core->staging.kept + core->results.kept;
+    return trash == NULL || trash->bytes == 0 || kept + trash->bytes <= room;
+}
+
 uint64_t memory_for_readers(const struct core *core)
 {
     return left_of(memory_for_pushes(core), KEPT_FOR_OTHERS(core->config.memory_bytes));

@@ -66,6 +66,7 @@ bool push_take_staging(struct core *core, struct push *push)
         push->body = pool_take(&core->staging, push->body_bytes);
         if (push->body == NULL)
             return false;
+        push->populated = pool_populated(&core->staging, push->body, push->body_bytes);
     }
     charge_own(core, push);
     return true;

@@ -32,6 +32,7 @@ struct push {
     size_t n_sources;
     unsigned char *body; /* the staging of the tensors */
     uint64_t body_bytes;
+    uint64_t *populated;           /* pool_populated() of the body, once it is granted */
     uint64_t own_bytes;            /* size of this structure, the terms and a small body */
     uint64_t list_bytes;           /* charged to the part for long lists, while the push arrives */
     uint64_t stored[STORED_COUNT]; /* bytes in part.stored, until the round takes them over */

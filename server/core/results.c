@@ -9,6 +9,7 @@ enum {
     /* Data of different segments starts at different offsets, to use all sets of the cache. */
     OFFSETS = 8,
     OFFSET_STEP = 512, /* what O_DIRECT needs */
+    POPULATE_BYTES = 1 << 20
 };
 
 static struct list *segment_bucket(const struct core *core, uint64_t id)
@@ -74,6 +75,7 @@ static void take_segment(struct core *core, struct results *r)
     core->segments_made = id;
     list_append(segment_bucket(core, id), &r->segment->link);
     r->data = r->segment->data + id % OFFSETS * OFFSET_STEP;
+    r->populated = core->config.segments == NULL ? NULL : &r->segment->populated;
     charge_results(core, r);
 }
 
@@ -85,6 +87,7 @@ static void results_free(struct core *core, struct results *r)
         core->unread_bytes -= pool_cost(r->bytes);
     if (r->segment != NULL) {
         core->n_segments--;
+        r->segment->trash = core->config.trash;
         segment_free(core->config.segments, r->segment);
         discharge_results(core, r);
     } else if (r->data != NULL) {
@@ -154,13 +157,13 @@ struct results *results_restore(struct core *core, struct part *part, const stru
 /* Returns the results with memory of the pool, or frees them. */
 static struct results *take_from_pool(struct core *core, struct results *r)
 {
-    if (!pool_lacks_block(&core->results, r->bytes) ||
-        share_take_pages(core, r->part->job, r->bytes))
+    if (!pool_lacks_block(&core->results, r->bytes) || memory_has_pages(core, r->bytes))
         r->data = pool_take(&core->results, r->bytes);
     if (r->data == NULL) {
         results_free(core, r);
         return NULL;
     }
+    r->populated = pool_populated(&core->results, r->data, r->bytes);
     set_charged(core, r, true);
     return r;
 }
@@ -173,7 +176,7 @@ struct results *results_new(struct core *core, struct part *part)
             r = allocate_results(part, part->grads_bytes);
         if (r == NULL)
             return NULL;
-        if (is_shared(core, part) && share_take_pages(core, part->job, r->bytes))
+        if (is_shared(core, part) && memory_has_pages(core, r->bytes))
             take_segment(core, r);
         if (r->data == NULL) /* small, or the system cannot make a segment */
             return take_from_pool(core, r);
@@ -190,6 +193,19 @@ struct results *results_new_rests(struct core *core, struct part *part)
         return NULL;
     struct results *r = allocate_results(part, part->rests_bytes);
     return r == NULL ? NULL : take_from_pool(core, r);
+}
+
+bool results_lack_pages(const struct results *r)
+{
+    return r != NULL && r->populated != NULL && *r->populated < r->bytes;
+}
+
+bool results_populate(struct results *r)
+{
+    const uint64_t n = least_of(r->bytes - *r->populated, POPULATE_BYTES);
+    const bool has_pages = area_populate(r->data + *r->populated, n);
+    *r->populated += has_pages ? n : 0;
+    return has_pages;
 }
 
 void results_ref(struct results *results)

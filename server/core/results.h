@@ -19,6 +19,7 @@ struct results {
     struct segment *segment; /* where `data` lies; NULL: in a block of the pool */
     unsigned char *data;
     uint64_t bytes;
+    uint64_t *populated; /* bytes that have had area_populate(); NULL: they need none */
     struct node_sum *nodes;
     unsigned refs;
     unsigned views;
@@ -36,6 +37,12 @@ struct results *results_new_rests(struct core *core, struct part *part);
 
 /* The restored sums or rests of a round. Takes over the tensors of the record. NULL: no memory. */
 struct results *results_restore(struct core *core, struct part *part, const struct record *record);
+
+/* Does the memory lack pages? NULL is allowed. */
+bool results_lack_pages(const struct results *results);
+
+/* Allocates the next piece of these pages, outside a step. False: the state directory is full. */
+bool results_populate(struct results *results);
 
 /* NULL is allowed in both. */
 void results_ref(struct results *results);

@@ -251,6 +251,8 @@ static void end_fold(struct core *core, struct update *update, struct batch *bat
     if (counts) {
         batch_finish(core, batch);
     } else {
+        if (!in_place)
+            round->fold_at_ms = now_ms + FULL_STORE_MS;
         traces_reset_squares(round->traces);
         batch_drop(core, batch);
     }
@@ -279,7 +281,7 @@ void schedule_stored(struct core *core, const struct event *event, struct update
     const bool failed = round->copy.failed;
     core->stats.folds_running--;
     round->storing = false;
-    if (failed && (round->batch == NULL || round->batch->purpose != BATCH_IN_PLACE))
+    if (failed && round->batch == NULL)
         round->fold_at_ms = event->now_ms + FULL_STORE_MS;
     if (round->batch != NULL) {
         if (failed)

@@ -1,5 +1,4 @@
 #include <inttypes.h>
-#include <xxhash.h>
 
 #include "core/state.h"
 
@@ -90,16 +89,6 @@ bool share_more_accumulators(const struct core *core, const struct part *part)
     if (more == 0 && idle != NULL)
         idle->accumulators.bytes_max = 0;
     return more > 0 || idle != NULL;
-}
-
-bool share_take_pages(struct core *core, const struct job *job, uint64_t bytes)
-{
-    const uint64_t hash = XXH3_64bits_withSeed(job->name, job->scope_bytes, core->config.hash_seed);
-    const uint64_t owed_ms = left_of(core->pages_paid_ms[hash % LIMIT_JOBS], core->now_ms);
-    const bool may = owed_ms <= core->config.memory_bytes / 4 / NEW_BYTES_PER_MS;
-    if (may && core->config.area != NULL && job->scope_bytes > 0)
-        core->pages_paid_ms[hash % LIMIT_JOBS] = core->now_ms + owed_ms + bytes / NEW_BYTES_PER_MS;
-    return may;
 }
 
 /* job NULL: the job is new. */

@@ -54,10 +54,6 @@ void shares_expire(struct core *core, uint64_t now_ms);
 /* An early fold of the part lacks accumulators. False: its job gets no more. */
 bool share_more_accumulators(const struct core *core, const struct part *part);
 
-/* All clients wait while a state directory in memory allocates pages. So a token gets a quarter of
- * the memory at once, and then NEW_BYTES_PER_MS. Counts the bytes, or returns false: ask later. */
-bool share_take_pages(struct core *core, const struct job *job, uint64_t bytes);
-
 /* job_goes_on(), if the share has room for a job that has ended. */
 MUST_USE enum code share_resume(struct core *core, const struct scope *scope, struct job *job,
                                 bool helper, struct error *error);

@@ -88,13 +88,13 @@ static bool is_within_share(struct core *core, struct peer *peer)
     struct reply *reply = &peer->intake.reply; /* gets the reason */
     const struct scope *scope = &peer->scope;
     struct push *push = peer->intake.push;
-    if (scope->n == 0 || needs_no_staging(push))
+    if (needs_no_staging(push))
         return true;
     if (pool_lacks_block(&core->staging, push->body_bytes) &&
-        !share_take_pages(core, push->part->job, 0)) {
-        round_due(core, round_open(push->part)); /* so that another step follows soon */
-        return false;
-    }
+        !memory_has_pages(core, push->body_bytes))
+        return false; /* a step follows each piece of the trash */
+    if (scope->n == 0)
+        return true;
     if (push->part->job->over_share_in == core->staging_pass)
         return false;
     error_clear(&reply->error);
@@ -127,8 +127,6 @@ static void raise_peaks(const struct core *core, const struct scope *scope, stru
 static bool grant_staging(struct core *core, struct update *update, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
-    if (!intake->push->repeats && pool_lacks_block(&core->staging, intake->push->body_bytes))
-        share_take_pages(core, intake->push->part->job, intake->push->body_bytes);
     if (!push_take_staging(core, intake->push))
         return false;
     if (!needs_no_staging(intake->push) && intake->push->part->job->ended_ms == 0)

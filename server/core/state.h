@@ -44,7 +44,6 @@ struct core {
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
     uint64_t stored_peak[STORED_COUNT];    /* sum of part.stored_peak of all parts */
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
-    uint64_t pages_paid_ms[LIMIT_JOBS];    /* by the hash of a token: see share_take_pages() */
     uint64_t n_segments;
     uint64_t segments_made;
     uint64_t parts_made;
@@ -356,6 +355,9 @@ uint64_t memory_for_readers(const struct core *core);
 
 /* What nobody uses or has reserved, not even a job that has ended. */
 uint64_t memory_unused(const struct core *core);
+
+/* May the core take a new block now? False: it must wait until more of the trash is freed. */
+bool memory_has_pages(struct core *core, uint64_t bytes);
 
 /* What memory_unused() will gain soon: see part_is_overdue(). Others wait for that memory. */
 uint64_t memory_overdue(const struct core *core);

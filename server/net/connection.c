@@ -45,7 +45,6 @@
 #include "net/sharing.h"
 
 enum {
-    BODY_BYTES = 1 << 20,   /* a read into staging; fits a CPU's cache, where the body is checked */
     TURN_BYTES = 1 << 20,   /* read from a connection in one turn */
     REQUEST_COST = 1 << 10, /* added to the bytes of a turn for each request */
     TURN_MS = 2,            /* a turn begins no further request after this time */
@@ -191,6 +190,15 @@ static bool copy_in_turns(struct connection *c)
     return true;
 }
 
+/* Another program can fill the file system of the state after the grant. The client repeats the
+ * push on a new connection. */
+static bool prepare_staging(struct connection *c)
+{
+    if (!body_prepare(&c->peer.intake))
+        c->must_close = true;
+    return !c->must_close;
+}
+
 static bool fill_staging(struct connection *c)
 {
     uint64_t room;
@@ -202,6 +210,8 @@ static bool fill_staging(struct connection *c)
         connection_submit(c, (struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
         return true;
     }
+    if (!prepare_staging(c))
+        return false;
     if (c->body_left == 0) { /* the tensors lie in buffers */
         if (connection_has_token(c) &&
             (c->peer.intake.push->repeats || c->place.owner->copies >= POOL_COPIES))
@@ -272,8 +282,10 @@ static bool read_some(struct connection *c)
     bool in_staging = c->state == CONNECTION_OPEN && c->intake == INTAKE_GRANTED;
     if (in_staging) {
         uint64_t room;
+        if (!prepare_staging(c))
+            return false;
         to.iov_base = body_room(&c->peer.intake, &room);
-        to.iov_len = room < BODY_BYTES ? (size_t)room : BODY_BYTES;
+        to.iov_len = room < BODY_PIECE ? (size_t)room : BODY_PIECE;
     }
     ssize_t n = stream->transport->read(stream, &to, 1);
     if (n <= 0) {

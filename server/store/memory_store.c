@@ -16,7 +16,7 @@
  * What can go wrong:
  *   any  the process is killed   what was written stays; a step is written completely or not at all
  *   4    killed while copying    the old log is complete until rename() replaces it
- *   2    the memory is full      the push waits, or is refused
+ *   2    the memory is full      the push waits, is refused, or loses its connection
  *   3    the memory is full      the core asked for room before, and refuses pushes and parts */
 
 #include <fcntl.h>
@@ -223,7 +223,7 @@ static bool memory_write(struct store *store, const struct list *records)
             return false;
         renewed = true;
     }
-    area_reuse(s->store.area);
+    area_reuse(s->store.area, s->store.trash);
     segments_end_freed(&s->segments, true);
     if (s->log.head->end > s->renew_at && renew_log(s, log_room(s), &error) != CODE_OK)
         s->renew_at += RENEW_BYTES; /* the file system is full; the old log goes on */

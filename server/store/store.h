@@ -25,7 +25,8 @@ struct store {
     /* For core_config.area, until store_free(). NULL: the directory is on a disk, and the core
      * needs core_config.store_copies instead. */
     struct area *area;
-    struct segment_folder *segments;        /* for core_config.segments; NULL on a disk */
+    struct segment_folder *segments; /* for core_config.segments; NULL on a disk */
+    struct trash *trash; /* gets large ranges of the area; the caller sets it; NULL: none */
     const struct record_progress *progress; /* NULL: in memory, where no reply has to wait */
 };
 

@@ -1,5 +1,6 @@
 """A server with a state directory in a small file system."""
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -7,11 +8,12 @@ import tempfile
 
 import wire
 from case import ServerCase, push_message, tensor
-from server import Server
+from server import Server, wait_until
 from wire import ACCEPTED, DUPLICATE, F32, OK, UNAVAILABLE
 
 NODE = 8192  # elements: such bodies lie in the log
 GRACE_MS = 3000
+MIB = 1 << 20
 
 
 class SmallMemory:
@@ -45,6 +47,10 @@ class SmallMemory:
                         pass
                 except OSError:
                     pass
+
+    def used_bytes(self):
+        system = os.statvfs(os.path.dirname(self.filler))
+        return (system.f_blocks - system.f_bfree) * system.f_frsize
 
     def free(self):
         os.unlink(self.filler)
@@ -119,3 +125,50 @@ class FullStateDirectory(ServerCase):
         total = sum(range(accepted + 2)) + 2
         self.assertEqual(self.pull_closed(job)[1][0], [total] * NODE)
         self.assertEqual(self.pull_closed(graced)[1][0][:3], [1, 1, 1])
+
+
+class LargeTensors(ServerCase):
+    """Their pages are allocated and freed outside the steps, for which all clients wait."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.memory = SmallMemory("256m")
+        cls.addClassCleanup(cls.memory.close)
+        cls.server = Server("--state-dir", cls.memory.state_dir(), unix=True)
+        cls.server.command = cls.memory.enter(cls.server.command)
+        cls.server.start()
+
+    def expect_sum(self, job, data):
+        reply = self.conn.call("pull", job=job, round=0, wait_ms=int(wire.DEADLINE * 1000))
+        self.assertTrue(reply.body == data, reply)
+        self.expect(self.conn.call("delete_job", job=job), OK)
+
+    def test_a_body_whose_memory_another_program_has_taken_can_be_repeated(self):
+        data = b"\0\0\x80\x3f" * (3 * MIB)
+        job = self.vector_job(3 * MIB, retain_rounds=1)
+        message, body = push_message(job, [tensor(0, data=data)], final=True)
+        conn, before = self.connect(), self.memory.used_bytes()
+        conn.send_raw(wire.frame(wire.request_header("push", 1, message), body)[:-len(body)])
+        self.until_metric("bodies_receiving", 1)
+        if tuple(map(int, os.uname().release.split(".")[:2])) < (5, 14):
+            self.skipTest("needs MADV_POPULATE_WRITE")
+        self.assertLess(self.memory.used_bytes() - before, len(body) // 2)
+        self.memory.fill()
+        with contextlib.suppress(ConnectionError):
+            conn.send_raw(body)
+            self.assertEqual(conn.sock.recv(1), b"")
+        self.memory.free()
+        self.assertEqual(self.conn.call("push", message, body).result.verdict, ACCEPTED)
+        self.expect_sum(job, data)
+
+    def test_large_jobs_follow_each_other_in_the_same_memory(self):
+        for number, mib in enumerate((56, 40, 48, 32, 56, 28, 48), 1):
+            data = bytes([number]) * (mib * MIB)
+            job = self.vector_job(len(data) // 4, retain_rounds=1)
+            self.accept(job, [tensor(0, data=data)], final=True)
+            self.expect_sum(job, data)
+        job = self.vector_job(20 * MIB, retain_rounds=1)  # its sums leave no room for kept bodies
+        self.accept(job, [tensor(0, data=bytes(40 * MIB), shape=[20 * MIB], dtype=wire.F16)],
+                    final=True)
+        self.expect_sum(job, bytes(80 * MIB))
+        wait_until(lambda: self.memory.used_bytes() < 80 * MIB, "the sums are freed")

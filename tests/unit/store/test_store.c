@@ -4,6 +4,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -263,7 +264,7 @@ static void returned_memory_keeps_its_contents_until_it_is_reused(void **state)
             assert_int_equal(block[at], 0x5a);
         pool_give(pool, other, 7 << 20);
         assert_null(pool_restore(area, offset, NULL, sizes[i]));
-        area_reuse(area);
+        area_reuse(area, NULL);
         assert_int_equal(block[0], 0);
         assert_ptr_equal(pool_restore(area, offset, NULL, sizes[i]), block);
         assert_null(pool_restore(area, offset, NULL, sizes[i]));
@@ -291,7 +292,7 @@ static void ranges_that_are_returned_in_any_order_join_again(void **state)
         assert_null(area_take(area, RANGES * BYTES));
         area_give(area, ranges[i * 77 % RANGES], BYTES);
         if (i % 32 == 31)
-            area_reuse(area);
+            area_reuse(area, NULL);
     }
     assert_ptr_equal(area_take(area, RANGES * BYTES), ranges[0]);
     area_free(area);
@@ -312,73 +313,140 @@ static void scattered_tensors_leave_room_for_a_large_one(void **state)
         if (i % 3 != 0)
             area_give(area, range, 2 * mib + page);
     }
-    area_reuse(area);
+    area_reuse(area, NULL);
     for (int i = 0; i < 4; i++) /* the last one is of another token */
         assert_non_null(area_take(area, 10 * mib + page));
     rig_free(&rig);
 }
 
-enum {
-    LARGE_ELEMENTS = 2 << 20 /* an eighth of TENSOR_BYTES */
-};
-
-/* Makes the job, and offers its tensor or an empty one. Returns true if the push was granted. */
-static bool offer_to_large_job(struct rig *rig, int p, uint64_t node)
+static uint64_t allocated_bytes(int fd)
 {
-    static const uint64_t shapes[] = {0, LARGE_ELEMENTS};
-    const struct node_spec nodes[] = {
-        {.name = "", .dtype = DTYPE_F32, .shape = shapes, .ndim = 1, .requires_grad = true},
-        {.name = "", .dtype = DTYPE_F32, .shape = shapes + 1, .ndim = 1, .requires_grad = true}};
-    const struct contribution tensor = {
-        .node = node, .dtype = DTYPE_F32, .shape = shapes + node, .ndim = 1};
-    const char *job = rig->peers[p].scope.job;
-    rig_create(rig, p,
-               &(struct part_spec){.job = job,
-                                   .name = "",
-                                   .nodes = nodes,
-                                   .n_nodes = 2,
-                                   .rules = rig_rules(1),
-                                   .helper = true});
-    rig_offer(rig, p,
-              &(struct push_offer){.job = job,
-                                   .weight = 1,
-                                   .final = true,
-                                   .contributions = &tensor,
-                                   .n_contributions = 1,
-                                   .body_bytes = shapes[node] * sizeof(float)});
-    return rig->peers[p].intake.state == INTAKE_GRANTED;
+    struct stat file;
+    assert_int_equal(fstat(fd, &file), 0);
+    return (uint64_t)file.st_blocks * 512;
 }
 
-/* The pages of the directory are allocated in a step, for which all clients wait. */
-static void a_token_gets_new_pages_only_at_a_limited_rate(void **state)
+static void large_memory_is_freed_in_pieces_and_is_not_reused_before(void **state)
 {
+    const uint64_t mib = 1 << 20;
     const struct folder *f = *state;
+    struct trash trash = {.allowance = 2 * mib};
+    struct error error;
+    int fd = openat(f->fd, "tensors", O_RDWR | O_CREAT, 0600);
+    struct area *area = area_new();
+    list_init(&trash.ranges);
+    assert_int_equal(area_open(area, fd, 42 * mib, &error), CODE_OK);
+    void *small = area_take(area, 2 * mib), *large = area_take(area, 40 * mib);
+    assert_true(area_populate(small, 2 * mib) && area_populate(large, 40 * mib));
+    area_give(area, small, 2 * mib);
+    area_give(area, large, 40 * mib);
+    area_reuse(area, &trash);
+    int pieces = 0;
+    for (; !list_empty(&trash.ranges); pieces++) {
+        assert_int_equal(allocated_bytes(fd), trash.bytes);
+        assert_null(area_take(area, 4 * mib));
+        trash_free_piece(trash.ranges.next);
+        trash_end_piece(&trash);
+    }
+    assert_int_equal(pieces, 3);
+    assert_int_equal(allocated_bytes(fd) + trash.bytes, 0);
+    assert_ptr_equal(area_take(area, 42 * mib), small);
+    area_free(area);
+    close(fd);
+}
+
+/* Makes a job with 8 MiB of sums, of which the push has only one number. Holds its fold. */
+static void begin_large_fold(struct rig *rig, const char *path, struct trash *trash, bool final)
+{
+    static const uint64_t shapes[] = {1, 2 << 20};
+    const struct node_spec nodes[] = {
+        {.name = "",
+         .dtype = DTYPE_F32,
+         .shape = shapes,
+         .ndim = 1,
+         .requires_grad = true,
+         .expected = !final},
+        {.name = "", .dtype = DTYPE_F32, .shape = shapes + 1, .ndim = 1, .requires_grad = true}};
+    const struct contribution tensor = {.dtype = DTYPE_F32, .shape = shapes, .ndim = 1};
     struct core_config config = rig_config_of(TENSOR_BYTES);
     struct store_summary summary;
     struct error error;
-    struct rig rig;
-    config.memory_bytes = TENSOR_BYTES;
-    config.log_bytes = TENSOR_BYTES;
+    config.memory_bytes = config.log_bytes = TENSOR_BYTES;
     config.uses_segments = true;
-    rig_init_stored(&rig, config, store_new(f->path));
-    assert_int_equal(store_open(rig.store, f->path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(rig.store, rig.core, 0, &summary, &error), CODE_OK);
-    rig.peers[0].scope = (struct scope){"x", 1};
-    rig.peers[1].scope = (struct scope){"good", 4};
-    for (int i = 0; i < 8; i++) {
-        assert_true(offer_to_large_job(&rig, 0, 0));
-        rig_body(&rig, 0, NULL);
-        rig_delete(&rig, 0, "x");
-    }
-    assert_int_equal(rig.rounds_closed, 3);
-    assert_false(offer_to_large_job(&rig, 0, 1));
-    assert_true(offer_to_large_job(&rig, 1, 1));
-    for (int i = 0; i < 100 && rig.peers[0].intake.state == INTAKE_WAITING; i++) {
-        assert_true(rig.wake_at_ms < rig.now_ms + 100);
-        rig_advance(&rig, rig.wake_at_ms - rig.now_ms);
-    }
-    assert_int_equal(rig.peers[0].intake.state, INTAKE_GRANTED);
-    rig_free(&rig);
+    config.trash = trash;
+    struct store *store = store_new(path);
+    config.segments = store->segments;
+    rig_init_stored(rig, config, store);
+    assert_int_equal(store_open(rig->store, path, TENSOR_BYTES, 0, &error), CODE_OK);
+    assert_int_equal(store_restore(rig->store, rig->core, 0, &summary, &error), CODE_OK);
+    rig->hold_folds = true;
+    rig_create(rig, 0,
+               &(struct part_spec){
+                   .job = "job", .name = "", .nodes = nodes, .n_nodes = 2, .rules = rig_rules(1)});
+    rig_push(rig, 0,
+             &(struct push_offer){.job = "job",
+                                  .weight = 1,
+                                  .final = final,
+                                  .contributions = &tensor,
+                                  .n_contributions = 1,
+                                  .body_bytes = sizeof(float)},
+             &(float){7});
+    rig_forget(rig);
+    rig_pull(rig, 1,
+             &(struct pull_offer){.job = "job",
+                                  .has_round = true,
+                                  .nodes = &(uint64_t){0},
+                                  .n_nodes = 1,
+                                  .wait_ms = 100000});
+}
+
+static void expect_sum_later(struct rig *rig)
+{
+    assert_int_equal(rig->n_replies, 0);
+    rig_advance(rig, 10000);
+    rig_run_folds(rig);
+    assert_int_equal(rig_last(rig)->n_gradients, 1);
+    assert_memory_equal(rig_last(rig)->sums, &(float){7}, sizeof(float));
+    rig_free(rig);
+}
+
+/* A file that is too short has the same effect as a file system that has become full. */
+static void fold_without_pages(const struct folder *f, bool final)
+{
+    struct rig rig;
+    if (madvise(NULL, 0, MADV_POPULATE_WRITE) != 0)
+        skip();
+    begin_large_fold(&rig, f->path, NULL, final);
+    int fd = openat(f->fd, "sums-1", O_RDWR);
+    const off_t length = lseek(fd, 0, SEEK_END);
+    assert_int_equal(allocated_bytes(fd), 0);
+    assert_int_equal(ftruncate(fd, length / 2), 0);
+    rig_run_folds(&rig);
+    assert_int_equal(ftruncate(fd, length), 0);
+    expect_sum_later(&rig);
+    assert_true(allocated_bytes(fd) >= 8 << 20);
+    close(fd);
+}
+
+static void the_fold_allocates_the_pages_of_its_sums_or_is_repeated(void **state)
+{
+    fold_without_pages(*state, true);
+}
+
+static void the_fold_of_a_complete_node_is_repeated_too(void **state)
+{
+    fold_without_pages(*state, false);
+}
+
+static void new_sums_wait_while_the_trash_has_their_memory(void **state)
+{
+    const struct folder *f = *state;
+    struct trash trash = {.bytes = TENSOR_BYTES - (4 << 20), .allowance = UINT64_MAX};
+    struct rig rig;
+    begin_large_fold(&rig, f->path, &trash, true);
+    assert_true(list_empty(&rig.folds));
+    trash.bytes = TENSOR_BYTES / 2;
+    expect_sum_later(&rig);
 }
 
 int main(void)
@@ -389,7 +457,10 @@ int main(void)
         STORE_TEST(a_new_job_does_not_get_the_number_of_a_deleted_one),
         STORE_TEST(ranges_that_are_returned_in_any_order_join_again),
         STORE_TEST(scattered_tensors_leave_room_for_a_large_one),
-        STORE_TEST(a_token_gets_new_pages_only_at_a_limited_rate),
+        STORE_TEST(large_memory_is_freed_in_pieces_and_is_not_reused_before),
+        STORE_TEST(the_fold_allocates_the_pages_of_its_sums_or_is_repeated),
+        STORE_TEST(the_fold_of_a_complete_node_is_repeated_too),
+        STORE_TEST(new_sums_wait_while_the_trash_has_their_memory),
         STORE_TEST(a_log_that_grows_is_renewed),
         STORE_TEST(the_copy_of_a_killed_server_is_removed),
         STORE_TEST(a_record_can_need_more_memory_than_the_log_has),
