@@ -31,6 +31,11 @@ static void admin_on_connection(uv_poll_t *poll, int status, int events)
     struct admin *admin = poll->data;
     (void)status;
     (void)events;
+    if (uv_now(poll->loop) < admin->rest_end_ms) { /* see step 3 of http.c */
+        uv_poll_stop(poll);
+        uv_timer_start(&admin->timer, admin_on_retry, admin->rest_end_ms - uv_now(poll->loop), 0);
+        return;
+    }
     const uint64_t end_ns = uv_hrtime() + TUNNELS_NS; /* a newcomer begins its handshake at once */
     for (int i = 0; i < ACCEPTS_PER_TURN && (i == 0 || uv_hrtime() < end_ns); i++) {
         struct ip_address peer = {.length = sizeof peer.v6};

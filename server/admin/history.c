@@ -244,7 +244,7 @@ void history_note_missing(struct history *h, const struct core *core, uint64_t n
             continue;
         share->waited = open->number + 1;
         struct text workers = {0};
-        workers_write(&workers, open, MISSING_SHOWN, round_worker_missing);
+        workers_write(&workers, open, MISSING_SHOWN, round_missing_bits);
         text_add_bytes(&workers, "", 1);
         if (!workers.failed && workers.length > 1)
             history_add_event(h, open->part, "workers missing", workers.bytes);

@@ -4,6 +4,8 @@
  * 2. When the descriptor is readable or the time has come, MHD_run() does all work that does not
  *    block. A long answer continues in the next turn of the loop, after other clients. An idle
  *    handle does that: libuv would run a timer of 0 ms again at once.
+ * 3. A worker moves about 1 MiB in a turn of the loop, however long the turn is. So on a server
+ *    with tokens, libmicrohttpd rests for as long as a long run took. New clients wait meanwhile.
  *
  * What can go wrong:
  *   A client sends nothing     libmicrohttpd closes the connection after limits.idle_s.
@@ -18,8 +20,10 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
+#include <time.h>
 
 enum {
+    LONG_RUN_MS = 2,
     CONNECTION_BYTES = 16384 /* memory of one connection for its request and answer */
 };
 
@@ -147,16 +151,30 @@ static uint64_t http_expire(struct admin *admin)
 
 static void http_on_wakeup(uv_timer_t *timer);
 static void http_on_turn(uv_idle_t *idle);
+static void http_on_events(uv_poll_t *poll, int status, int events);
 
 void http_run(struct admin *admin)
 {
     MHD_UNSIGNED_LONG_LONG wait_ms = 0;
+    struct timespec from, to;
+    uv_idle_stop(&admin->again);
+    if (uv_now(admin->wakeup.loop) < admin->rest_end_ms)
+        return;
+    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &from);
     MHD_run(admin->daemon);
+    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &to);
+    const int64_t run_ms = (to.tv_sec - from.tv_sec) * 1000 + (to.tv_nsec - from.tv_nsec) / 1000000;
+    const bool rests = run_ms >= LONG_RUN_MS && admin->config.gate != NULL;
     const uint64_t deadline_ms = http_expire(admin);
     if (MHD_get_timeout(admin->daemon, &wait_ms) != MHD_YES || deadline_ms < wait_ms)
         wait_ms = deadline_ms;
+    if (rests) {
+        uv_update_time(admin->wakeup.loop);
+        wait_ms = (uint64_t)run_ms;
+        admin->rest_end_ms = uv_now(admin->wakeup.loop) + wait_ms;
+    }
+    uv_poll_start(&admin->events, rests ? 0 : UV_READABLE, http_on_events);
     uv_timer_stop(&admin->wakeup);
-    uv_idle_stop(&admin->again);
     if (wait_ms == 0)
         uv_idle_start(&admin->again, http_on_turn);
     else if (wait_ms != UINT64_MAX)

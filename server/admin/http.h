@@ -29,6 +29,7 @@ struct admin {
     uv_poll_t events;        /* the epoll descriptor of libmicrohttpd */
     uv_idle_t again;         /* active while libmicrohttpd has more to do at once */
     uv_timer_t wakeup;       /* the next deadline, of libmicrohttpd or of a connection */
+    uint64_t rest_end_ms;    /* libmicrohttpd does not run before this time of the loop's clock */
     struct list connections; /* struct http_connection.link, by deadline */
     unsigned n_connections;
     unsigned answering; /* requests in progress */
@@ -116,9 +117,9 @@ enum {
     PIECE_BYTES = 16384   /* about the length of a piece of an answer */
 };
 
-/* Writes the numbers of at most `most` workers for which `is` returns true, separated by commas. */
+/* Writes the numbers of at most `most` workers whose bit is set, separated by commas. */
 void workers_write(struct text *out, const struct round *round, uint32_t most,
-                   bool is(const struct round *, uint32_t));
+                   uint64_t bits_of(const struct round *, size_t word));
 
 /* -- answer.c -- */
 

@@ -49,11 +49,14 @@ static void write_part(struct text *out, const struct part *part, const struct a
 }
 
 void workers_write(struct text *out, const struct round *round, uint32_t most,
-                   bool is(const struct round *, uint32_t))
+                   uint64_t bits_of(const struct round *, size_t word))
 {
     uint32_t n = 0;
     for (uint32_t worker = 0; worker < round->part->rules.world_size && n < most; worker++) {
-        if (!is(round, worker))
+        const uint64_t bits = bits_of(round, worker / 64) >> (worker % 64);
+        if (bits == 0)
+            worker |= 63; /* a list can have a thousand parts with few of 65,536 workers */
+        if ((bits & 1) == 0)
             continue;
         if (n++ > 0)
             text_add(out, ",");
@@ -62,11 +65,11 @@ void workers_write(struct text *out, const struct round *round, uint32_t most,
 }
 
 static void write_workers(struct text *out, const char *key, const struct round *round,
-                          uint32_t most, bool is(const struct round *, uint32_t))
+                          uint32_t most, uint64_t bits_of(const struct round *, size_t word))
 {
     text_key(out, key);
     text_add(out, "[");
-    workers_write(out, round, most, is);
+    workers_write(out, round, most, bits_of);
     text_add(out, "]");
 }
 
@@ -81,7 +84,7 @@ static void write_summary(struct text *out, const struct part *part, uint64_t no
     text_number(out, "open_round_age_ms", age_at(now_ms, open->opened_ms));
     text_number(out, "final_workers", open->n_final);
     if (activity.is_waiting)
-        write_workers(out, "missing_workers", open, MISSING_SHOWN, round_worker_missing);
+        write_workers(out, "missing_workers", open, MISSING_SHOWN, round_missing_bits);
     text_add(out, "}");
 }
 
@@ -106,9 +109,9 @@ static void write_round(struct text *out, const struct round *round, uint64_t no
     text_number(out, "staged_bytes", round->staged_bytes);
     text_number(out, "result_bytes", sums_bytes(round));
     text_number(out, "final", round->n_final);
-    write_workers(out, "final_workers", round, UINT32_MAX, round_worker_final);
-    write_workers(out, "missing_workers", round, UINT32_MAX, round_worker_missing);
-    write_workers(out, "unfinished_workers", round, UINT32_MAX, round_worker_unfinished);
+    write_workers(out, "final_workers", round, UINT32_MAX, round_final_bits);
+    write_workers(out, "missing_workers", round, UINT32_MAX, round_missing_bits);
+    write_workers(out, "unfinished_workers", round, UINT32_MAX, round_unfinished_bits);
     text_add(out, "}");
 }
 
@@ -155,7 +158,7 @@ static void write_missing(struct text *out, const struct part *part, uint64_t no
     const char *separator = "";
     text_add(out, ",\"missing\":[");
     for (const struct member *m = part->members; m < part->members + part->n_members; m++) {
-        if (!round_worker_missing(round_open(part), m->worker))
+        if (!(round_missing_bits(round_open(part), m->worker / 64) >> (m->worker % 64) & 1))
             continue;
         text_format(out, "%s{\"worker\":%u", separator, m->worker);
         text_string(out, "host", m->host);

@@ -28,7 +28,7 @@
 
 enum {
     ARRIVAL_MS = 5000,
-    END_MS = 5000,
+    END_MS = 60000,
     LANE_BYTES = 16 << 10
 };
 
@@ -70,12 +70,17 @@ static void tunnel_on_closed(uv_handle_t *handle)
     free(t);
 }
 
-static void tunnel_close(struct tunnel *t)
+static bool tunnel_kernel_sends(const struct tunnel *t)
 {
     int unsent = 0;
+    return t->outer.fd >= 0 && ioctl(t->outer.fd, SIOCOUTQ, &unsent) == 0 && unsent > LANE_BYTES;
+}
+
+static void tunnel_close(struct tunnel *t)
+{
     if (uv_is_closing((uv_handle_t *)&t->timer))
         return;
-    if (t->outer.fd >= 0 && ioctl(t->outer.fd, SIOCOUTQ, &unsent) == 0 && unsent > LANE_BYTES)
+    if (tunnel_kernel_sends(t))
         tcp_reset_at_close(t->outer.fd);
     list_remove(&t->link);
     crowd_leave(&t->place);
@@ -148,7 +153,7 @@ static void tunnel_carry(struct tunnel *t)
     if (t->outer.unsent > 0)
         t->outer.transport->write(&t->outer, NULL, 0, NO_DESCRIPTOR);
     bool works = carry(&t->out, &t->inner, &t->outer) && carry(&t->in, &t->outer, &t->inner);
-    if (!works || (t->in.ended && t->out.ended)) {
+    if (!works || (t->in.ended && t->out.ended && !tunnel_kernel_sends(t))) {
         tunnel_close(t);
         return;
     }

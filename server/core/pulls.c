@@ -246,7 +246,7 @@ static void explain_timeout(const struct round *round, struct error *error)
     const uint32_t world_size = round->part->rules.world_size;
     char missing[48] = "";
     for (uint32_t w = 0; w < world_size && w < TRACED_WORKERS && missing[0] == '\0'; w++)
-        if (round->state == ROUND_OPEN && round_worker_missing(round, w))
+        if (round->state == ROUND_OPEN && (round_missing_bits(round, w / 64) >> (w % 64) & 1))
             snprintf(missing, sizeof missing, ", worker %" PRIu32 " is missing", w);
     error_set(error, CODE_DEADLINE_EXCEEDED,
               "cannot pull round %" PRIu64 ": it did not close within wait_ms; %" PRIu32

@@ -262,19 +262,22 @@ bool round_worker_final(const struct round *round, uint32_t worker)
     return round->final[worker / 64] >> (worker % 64) & 1;
 }
 
-bool round_worker_unfinished(const struct round *round, uint32_t worker)
+uint64_t round_final_bits(const struct round *round, size_t word)
 {
-    return (round->pushed[worker / 64] & ~round->final[worker / 64]) >> (worker % 64) & 1;
+    return round->final[word];
 }
 
-bool round_worker_missing(const struct round *round, uint32_t worker)
+uint64_t round_unfinished_bits(const struct round *round, size_t word)
+{
+    return round->pushed[word] & ~round->final[word];
+}
+
+uint64_t round_missing_bits(const struct round *round, size_t word)
 {
     const struct round *before = round_before(round);
-    if (round_worker_final(round, worker))
-        return false;
     if (!has_quorum_rule(round->part) || round->number == 0)
-        return true;
-    return before != NULL && round_worker_final(before, worker);
+        return ~round->final[word];
+    return before != NULL ? before->final[word] & ~round->final[word] : 0;
 }
 
 /* True if all workers that were final in the round before are final in this one. */

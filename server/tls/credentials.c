@@ -14,7 +14,8 @@
 #include "tls/channel.h"
 
 enum {
-    FILES = 3
+    FILES = 3,
+    CHAIN_BYTES = 16 << 10 /* all certificates of a client; reading them takes time */
 };
 
 struct credentials {
@@ -93,12 +94,12 @@ static enum code use_key(SSL_CTX *context, const char *path, const char *certifi
 }
 
 /* Clients without a certificate, or with a wrong one, complete the handshake. So the server can
- * refuse them with a message that says what is wrong. */
-static int on_client_certificate(int ok, X509_STORE_CTX *store)
+ * refuse them with a message that says what is wrong. The check ends at the first fault, because
+ * the signatures of a stranger can take much time. */
+static int on_client_certificate(X509_STORE_CTX *store, void *unused)
 {
-    (void)ok;
-    (void)store;
-    return 1;
+    (void)unused;
+    return X509_verify_cert(store) == 1 || X509_STORE_CTX_get_error(store) != X509_V_OK;
 }
 
 static enum code use_client_ca(SSL_CTX *context, const char *path, struct error *error)
@@ -110,7 +111,9 @@ static enum code use_client_ca(SSL_CTX *context, const char *path, struct error 
                          openssl_reason());
     }
     SSL_CTX_set_client_CA_list(context, names);
-    SSL_CTX_set_verify(context, SSL_VERIFY_PEER, on_client_certificate);
+    SSL_CTX_set_verify(context, SSL_VERIFY_PEER, NULL);
+    SSL_CTX_set_cert_verify_callback(context, on_client_certificate, NULL);
+    SSL_CTX_set_max_cert_list(context, CHAIN_BYTES);
     return CODE_OK;
 }
 

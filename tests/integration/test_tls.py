@@ -465,6 +465,29 @@ class Certificates(unittest.TestCase):
                 self.assertEqual(wrong[1].code, UNAUTHENTICATED, reason)
                 self.assertIn(reason, wrong[1].message)
 
+    def test_the_server_does_little_work_for_the_certificates_of_a_stranger(self):
+        """The check ends at the first fault: the unknown authority. So the server does not come to
+        signatures and dates. Many certificates end the connection."""
+        server = SecureServer()
+        folder = server.folder.name
+        server.command += ["--tls-client-ca", make_certificate(folder, "clients")[0]]
+        other, other_key = make_certificate(folder, "others")
+        chain, key = sign_certificate(folder, other, other_key, "DNS=x", "clientAuth", "-1")
+
+        def greet(more):
+            with open(chain, "a", encoding="ascii") as to, open(other, encoding="ascii") as file:
+                to.write(file.read() * more)
+            context = any_server()
+            context.load_cert_chain(chain, key)
+            conn = SecureConnection(server, greets=False, context=context)
+            self.addCleanup(conn.close)
+            return conn.call("hello", protocol=1)
+
+        with server:
+            self.assertRegex(greet(20).message, "not valid here: self.signed")
+            with self.assertRaises((ssl.SSLError, ConnectionError, EOFError)):
+                greet(60)
+
     def test_the_server_says_what_is_wrong_with_a_file(self):
         server = SecureServer()
         open_to_all = os.path.join(server.folder.name, "open")
@@ -592,6 +615,38 @@ class Https(unittest.TestCase):
                     while part := conn.recv(4096):
                         answer += part
                     self.assertIn(b"gradfoldd_", answer)
+
+    def test_a_slow_client_gets_the_end_of_its_answer(self):
+        """It reads only when the server has given up a silent client that came after the answer.
+        The second client has ended its sending side."""
+        with SecureServer() as server:
+            worker, clients = server.connect(), []
+            self.addCleanup(worker.close)
+            spec = wire.new("JobSpec", name="a", nodes=[wire.node()] * 400, world_size=1)
+            self.assertEqual(worker.call("create_job", spec=spec).code, OK)
+            for _ in range(2):
+                plain = socket.socket()
+                plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+                plain.connect(server.admin)
+                clients.append(any_server().wrap_socket(plain))
+                self.addCleanup(clients[-1].close)
+            with server.paused():
+                for conn in clients:
+                    conn.sendall(b"GET /v1/jobs/a HTTP/1.0\r\nAuthorization: Bearer " +
+                                 server.token().encode() + b"\r\n\r\n")
+                clients[1].setblocking(False)
+                self.assertRaises(ssl.SSLWantReadError, clients[1].unwrap)
+            wait_until(lambda: server.metric("gradfoldd_http_connections") == 1, "the answers")
+            with socket.create_connection(server.admin, wire.DEADLINE) as silent:
+                self.assertEqual(silent.recv(1), b"")
+            for conn in clients:
+                conn.settimeout(wire.DEADLINE)
+                answer = b""
+                while not answer.endswith(b"]}}\n"):
+                    part = conn.recv(4096)
+                    self.assertTrue(part, "the answer is cut")
+                    answer += part
+                self.assertEqual(answer.count(b'{"id":'), 400)
 
     def test_the_kernel_keeps_no_answer_for_a_client_that_was_replaced(self):
         with SecureServer() as server, socket.socket() as plain:

@@ -22,6 +22,8 @@ enum {
 static void fill(void *context, struct admin_numbers *numbers)
 {
     struct fixture *f = context;
+    if (f->on_fill != NULL)
+        f->on_fill(f);
     *numbers = f->numbers;
     numbers->now_ms = f->rig.now_ms;
 }
@@ -35,6 +37,7 @@ void fixture_restart(struct fixture *f, const struct admin_limits *limits)
                                       .core = f->rig.core,
                                       .fill = fill,
                                       .context = f,
+                                      .gate = f->gate,
                                       .version = "1.2.3",
                                       .kernels = "scalar"};
     if (limits != NULL)

@@ -18,7 +18,9 @@ struct fixture {
     struct ip_address address; /* of the admin */
     uv_mutex_t mutex;
     struct admin_config config;
-    unsigned turns; /* of the loop so far */
+    struct gate *gate;                  /* for the next fixture_restart(); can be NULL */
+    unsigned turns;                     /* of the loop so far */
+    void (*on_fill)(struct fixture *f); /* called when the admin needs `numbers`; can be NULL */
 };
 
 /* The data that a client received until the connection was closed. */

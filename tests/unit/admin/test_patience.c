@@ -9,10 +9,13 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/resource.h>
+#include <time.h>
 #include <unistd.h>
 
+#include "access/gate.h"
 #include "fixture.h"
 
 static void expect_healthy(struct fixture *f)
@@ -238,6 +241,52 @@ static void no_connection_is_accepted_after_the_stop(void **state)
     close(fd);
 }
 
+enum {
+    WORK_MS = 40
+};
+
+static uint64_t work_ended_ms, shortest_rest_ms;
+
+static int64_t processor_ms(void)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &now);
+    return now.tv_sec * 1000 + now.tv_nsec / 1000000;
+}
+
+static void work_long(struct fixture *f)
+{
+    const uint64_t rest_ms = uv_hrtime() / 1000000 - work_ended_ms;
+    (void)f;
+    shortest_rest_ms = rest_ms < shortest_rest_ms ? rest_ms : shortest_rest_ms;
+    for (const int64_t end_ms = processor_ms() + WORK_MS; processor_ms() < end_ms;)
+        continue;
+    work_ended_ms = uv_hrtime() / 1000000;
+}
+
+/* A busy machine can only make a rest longer. */
+static void after_long_work_the_loop_has_time_for_workers(void **state)
+{
+    struct fixture *f = *state;
+    char folder[] = "/tmp/gradfold-test-XXXXXX", root[sizeof folder + sizeof ROOT_TOKEN_FILE];
+    struct error error;
+    assert_non_null(mkdtemp(folder));
+    f->gate = gate_new(folder, (const unsigned char[PIN_BYTES]){0}, &error);
+    snprintf(root, sizeof root, "%s/" ROOT_TOKEN_FILE, folder);
+    assert_true(f->gate != NULL && unlink(root) == 0 && rmdir(folder) == 0);
+    fixture_restart(f, NULL);
+    f->on_fill = work_long;
+    shortest_rest_ms = UINT64_MAX;
+    for (int i = 0; i < 4; i++) {
+        struct answer a = fixture_ask(f, "GET /metrics");
+        assert_int_equal(a.status, 200);
+        answer_free(&a);
+    }
+    assert_true(shortest_rest_ms >= WORK_MS / 2);
+    assert_true(fixture_stop(f, 20000));
+    gate_free(f->gate);
+}
+
 int main(void)
 {
 #define PATIENCE_TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
@@ -252,6 +301,7 @@ int main(void)
         PATIENCE_TEST(stopping_closes_silent_connections_at_once),
         PATIENCE_TEST(an_answer_in_progress_ends_before_the_stop),
         PATIENCE_TEST(a_client_that_does_not_read_delays_the_stop_by_stop_ms),
+        PATIENCE_TEST(after_long_work_the_loop_has_time_for_workers),
         PATIENCE_TEST(no_connection_is_accepted_after_the_stop),
     };
     return cmocka_run_group_tests_name("admin_patience", tests, NULL, NULL);
