@@ -145,6 +145,7 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
     list_init(&s->held);
     list_init(&s->tickets);
     list_init(&s->trash.ranges);
+    s->trash.allowance = UINT64_MAX; /* no step empties the trash while the state is restored */
     for (unsigned i = 0; i < FOLD_QUEUES; i++)
         turns_init(&s->folds[i]);
     must(uv_cond_init(&s->writes) == 0 && uv_mutex_init(&s->mutex) == 0); /* cannot fail on Linux */

@@ -11,7 +11,7 @@ import tempfile
 
 import wire
 from case import ServerCase, push_message, tensor
-from server import Server, binary, wait_until
+from server import Server, binary, has_sanitizer, wait_until
 from shared import SharedCase
 from wire import ACCEPTED, DUPLICATE, OK, UNAVAILABLE
 
@@ -38,6 +38,23 @@ class Disk:
         self.server.kill()
         type(self).server = self.make_server()
         self.conn = self.connect()
+
+
+class Restart(Disk, ServerCase):
+    @classmethod
+    def make_server(cls):
+        path = os.path.join(cls.folder.name, "state")
+        return Server("--state-dir", path, "--memory", "32MiB").start()
+
+    def test_a_restart_does_not_keep_all_stored_pushes_in_memory(self):
+        if has_sanitizer(binary()):
+            self.skipTest("a sanitizer keeps freed memory")
+        job = self.vector_job(LARGE)
+        for _ in range(512):  # 128 MiB
+            self.accept(job, [tensor(0, data=bytes(4 * LARGE))])
+        self.restart()
+        with open(f"/proc/{self.server.process.pid}/status", encoding="ascii") as file:
+            self.assertLess(int(re.search(r"VmHWM:\s*(\d+)", file.read())[1]), 96 << 10)
 
 
 class FullDisk(Disk, ServerCase):
