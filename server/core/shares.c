@@ -91,6 +91,37 @@ bool share_more_accumulators(const struct core *core, const struct part *part)
     return more > 0 || idle != NULL;
 }
 
+/* What folds still keep of the scope's deleted jobs. A job counts once for each of its parts. */
+static uint64_t held_by_folds(const struct core *core, const struct scope *scope)
+{
+    const struct list *const lists[] = {&core->deleted_parts, &core->lingering_parts};
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < 2; i++)
+        list_each (link, lists[i]) {
+            const struct job *job = list_entry(link, struct part, link)->job;
+            if (job->n_parts == 0 && job->staged_bytes > 0 && scope_has(scope, job))
+                bytes += job->staged_bytes + (i == 0 ? job->result_bytes : 0); /* else in `sums` */
+        }
+    return bytes;
+}
+
+/* Lets the next step delete the job of the scope that has ended first, and has tensors. */
+static void expend_ended_job(struct core *core, const struct scope *scope, const struct job *except)
+{
+    const struct job *first = NULL;
+    list_each (link, &core->jobs) {
+        const struct job *job = list_entry(link, struct job, link);
+        if (job->ended_ms != 0 && job != except && job_uses(job, RESOURCE_STAGING) > 0 &&
+            scope_has(scope, job) && (first == NULL || job->ended_ms < first->ended_ms))
+            first = job;
+    }
+    if (first == NULL)
+        return;
+    core->expending = scope;
+    list_each (link, &first->parts)
+        core->has_expended = list_entry(link, struct part, of_job)->expended = true;
+}
+
 /* job NULL: the job is new. */
 static bool is_kept(const struct job *job, enum resource resource, uint64_t need)
 {
@@ -168,6 +199,12 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     const uint64_t room = left_of(max, left_of(used, own + own_ended));
     if ((resource == RESOURCE_LISTS || resource == RESOURCE_RESERVE) && own_ended > 0 && need > 0)
         share = least_of(share, left_of(room - KEPT_FOR_OTHERS(room), own_ended));
+    if (resource == RESOURCE_STAGING && need > 0) { /* a fold can keep any of that for long */
+        own += held_by_folds(core, scope);
+        if (own + need <= share && own + own_ended + need > share)
+            expend_ended_job(core, scope, part->job);
+        own += own_ended;
+    }
     if (own + need > share && !is_kept(part->job, resource, need))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the jobs of this token need %" PRIu64 " %s, and their share is %" PRIu64

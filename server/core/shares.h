@@ -1,7 +1,8 @@
 /* The share of a token: its jobs together get at most two thirds of what all other jobs leave. So
  * there is always room for others, and whoever has most is refused first. Jobs that have ended
- * count for nobody, and are deleted when their room is needed. A client that may use all jobs has
- * no such limit, because it can end them anyway.
+ * count for nobody, and are deleted when their room is needed. But a fold can keep their tensors.
+ * So they are also deleted if they do not fit the share beside a new push, which waits for that. A
+ * client that may use all jobs has no such limit, because it can end them anyway.
  *
  * Sums and pushes have one memory. Pushes get two thirds of what the token's sums leave, and both
  * together at most three quarters. Expendable parts count like all others. So whatever one token

@@ -60,7 +60,7 @@ static void begin_pass(struct core *core)
 {
     const uint64_t until_ms =
         core->pass_ms + least_of(core->checked_parts / CHECKED_PARTS_PER_MS, OVER_SHARE_MS);
-    core->over_share = NULL;
+    core->over_share = core->expending = NULL;
     core->next_pass_ms = core->now_ms < until_ms ? until_ms : NO_WAKE;
     if (core->now_ms < until_ms)
         return;
@@ -209,7 +209,7 @@ static void put_off(struct core *core, struct update *update, struct part *part,
 {
     struct peer *peer = first_waiting(part);
     const struct scope *scope = &peer->scope;
-    const bool is_first_of_scope = core->over_share == scope;
+    const bool is_first_of_scope = core->over_share == scope && core->expending != scope;
     const bool is_stuck =
         is_first_of_scope && !schedule_early(core, update, scope) && list_empty(later);
     if (is_stuck || (is_first_of_scope && !scope_is_busy(core, scope))) {

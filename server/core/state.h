@@ -60,6 +60,7 @@ struct core {
 
     struct list staging_queue;      /* struct part.turn: parts with pushes that wait for staging */
     bool push_needs_memory;         /* the next step deletes an ended job */
+    const struct scope *expending;  /* in this pass: waits until its ended job is deleted */
     bool has_expended;              /* the next step deletes the parts with part.expended */
     uint64_t staging_wake_ms;       /* until when pushes wait for the late workers of another job */
     const struct scope *over_share; /* last scope that staging_grant() found over its share */

@@ -304,6 +304,63 @@ static void rounds_that_cannot_close_count_in_the_share(void **state)
     end_rounds_until_refused(*state, true);
 }
 
+/* Pushes 16 KiB to a new job of the peer. Returns how often that was possible, at most `most`. */
+static unsigned stage_in_new_job(struct fixture *f, int p, const char *job, unsigned most)
+{
+    static const uint64_t shape[] = {4096};
+    static const float body[4096];
+    const struct contribution tensor = {.node = W, .dtype = DTYPE_F32, .shape = shape, .ndim = 1};
+    struct push_offer offer = {.job = job,
+                               .weight = 1,
+                               .contributions = &tensor,
+                               .n_contributions = 1,
+                               .body_bytes = sizeof body};
+    f->nodes[W].shape = shape;
+    f->spec.job = job;
+    rig_create(&f->rig, p, &f->spec);
+    for (; offer.sequence < most; offer.sequence++) {
+        rig_forget(&f->rig);
+        rig_push(&f->rig, p, &offer, body);
+        if (f->rig.n_replies == 0 || rig_last(&f->rig)->error.code != CODE_OK)
+            break;
+    }
+    return (unsigned)offer.sequence;
+}
+
+/* No fold ends, and the token gives up each job that has taken its share. */
+static void give_up_jobs_that_fold(struct fixture *f, void give_up(struct rig *, int, const char *))
+{
+    static const char *const jobs[] = {"x0", "x1", "x2", "x3", "x4", "x5"};
+    struct core_config config = rig_config_of(4 << 20);
+    config.memory_bytes = 4 << 20;
+    rig_free(&f->rig);
+    assert_true(rig_init(&f->rig, &config));
+    rig_advance(&f->rig, 1); /* no job can end at time 0 */
+    f->rig.hold_folds = true;
+    for (size_t i = 0; i < sizeof jobs / sizeof *jobs; i++) {
+        f->rig.peers[0].scope = (struct scope){"x", 1};
+        stage_in_new_job(f, 0, jobs[i], 1000);
+        rig_lose(&f->rig, 0);
+        rig_close(&f->rig, 0, jobs[i], 0);
+        give_up(&f->rig, 0, jobs[i]);
+    }
+    f->rig.peers[1].scope = (struct scope){"good", sizeof "good"};
+    assert_int_equal(stage_in_new_job(f, 1, "good", 16), 16);
+    rig_run_folds(&f->rig);
+    f->rig.peers[0].scope = (struct scope){"x", 1};
+    assert_int_equal(stage_in_new_job(f, 0, "x6", 100), 100);
+}
+
+static void a_deleted_job_counts_in_the_share_while_it_folds(void **state)
+{
+    give_up_jobs_that_fold(*state, rig_delete);
+}
+
+static void an_ended_job_counts_in_the_share_while_it_folds(void **state)
+{
+    give_up_jobs_that_fold(*state, rig_end);
+}
+
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup, teardown)
 
 int main(void)
@@ -316,6 +373,8 @@ int main(void)
         TEST(unread_pulls_stall_no_round),
         TEST(jobs_take_turns_for_staging),
         TEST(rounds_that_cannot_close_count_in_the_share),
+        TEST(a_deleted_job_counts_in_the_share_while_it_folds),
+        TEST(an_ended_job_counts_in_the_share_while_it_folds),
         TEST(keys_of_one_job_leave_memory_for_others),
     };
     return cmocka_run_group_tests_name("core: hostile clients", tests, NULL, NULL);
