@@ -67,8 +67,8 @@ static uint64_t inverse(uint64_t odd)
     return x;
 }
 
-/* A sequence number of worker 0 whose hash is 0 if the seed is 0. */
-static uint64_t sequence_with_hash_0(uint32_t i)
+/* The number of a run of 64 sequence numbers of worker 0 whose hash is 0 if the seed is 0. */
+static uint64_t run_with_hash_0(uint32_t i)
 {
     uint64_t h = unshift(i * inverse(UINT64_C(0x94d049bb133111eb)), 27);
     return unshift(h * inverse(UINT64_C(0xbf58476d1ce4e5b9)), 30) - UINT64_C(0x9e3779b97f4a7c15);
@@ -90,9 +90,10 @@ static uint32_t longest_search(const struct keys *keys)
 static uint32_t longest_search_with(uint64_t seed)
 {
     struct keys keys = {.seed = seed};
-    for (uint32_t i = 0; i < 2000; i++) {
+    for (uint32_t i = 0; keys.count < 2000; i++) {
         assert_true(keys_reserve(&keys, 1));
-        keys_insert(&keys, 0, sequence_with_hash_0(i));
+        if (run_with_hash_0(i) <= UINT64_MAX / 64)
+            keys_insert(&keys, 0, run_with_hash_0(i) * 64);
     }
     uint32_t longest = longest_search(&keys);
     keys_free(&keys);
