@@ -23,7 +23,7 @@ struct io_loop {
     struct net *net; /* NULL: closed */
     struct net_counters counters;
     uint64_t sweeps; /* counters.sweeps when server_turns() last returned true */
-    unsigned folds;  /* folds, and pieces of the trash, that the thread pool has from this loop */
+    unsigned folds;  /* folds and trash that the thread pool has got from this loop */
 };
 
 enum {
@@ -62,8 +62,8 @@ struct server {
 
     struct turns folds[FOLD_QUEUES];
     struct trash trash;
-    uv_work_t freeing;           /* frees a piece of the trash; data: the loop that waits for it */
-    const struct list *in_trash; /* the range of that piece; NULL: none is being freed */
+    uv_work_t freeing;  /* empties the trash; data: the loop that waits for that, or NULL */
+    struct area *dense; /* see pool.dense */
 
     uv_thread_t writers[WRITERS];
     unsigned n_writers;

@@ -80,6 +80,9 @@ static bool make_core(struct server *s)
         core.segments = s->store->segments;
         store_divide(o->state_dir, &core);
     }
+    if (core.area == NULL) /* gaps take no memory: see memory_open() */
+        core.dense = s->dense =
+            area_new_anonymous(16 * core.memory_bytes, core.memory_bytes / LIMIT_MAPPED_BLOCKS);
     s->core = core_new(&core);
     s->history = o->has_admin ? history_new(hash_seed) : NULL;
     return s->core && (s->history || !o->has_admin);
@@ -116,6 +119,7 @@ static void free_parts(struct server *s)
         trash_free_piece(s->trash.ranges.next);
     s->trash.allowance = UINT64_MAX;
     core_free(s->core);
+    area_free(s->dense);
     history_free(s->history);
     store_free(s->store, drops);
     if (drops)

@@ -106,22 +106,31 @@ static void queue_fold(struct server *s, struct fold_task *task)
     q->calls++;
 }
 
-/* -- The trash. The pool frees one piece at a time -- */
+/* -- The trash. Clients can wait for it, so its pieces do not wait for a busy loop -- */
 
 static void trash_on_pool(uv_work_t *work)
 {
-    trash_free_piece(list_entry(work, struct server, freeing)->in_trash);
+    struct server *s = list_entry(work, struct server, freeing);
+    uv_mutex_lock(&s->mutex);
+    while (!list_empty(&s->trash.ranges)) {
+        const struct list *piece = trash_begin_piece(&s->trash);
+        uv_mutex_unlock(&s->mutex);
+        trash_free_piece(piece);
+        uv_mutex_lock(&s->mutex);
+        trash_end_piece(&s->trash);
+        s->wake_at_ms = 0;
+        uv_async_send(&s->wakeup);
+    }
+    uv_mutex_unlock(&s->mutex);
 }
 
 static void trash_on_done(uv_work_t *work, int status)
 {
     struct io_loop *l = work->data;
-    struct server *s = l->server;
     (void)status; /* it is never cancelled */
-    uv_mutex_lock(&s->mutex);
-    trash_end_piece(&s->trash);
-    s->in_trash = NULL;
-    uv_mutex_unlock(&s->mutex);
+    uv_mutex_lock(&l->server->mutex);
+    work->data = NULL;
+    uv_mutex_unlock(&l->server->mutex);
     l->folds--;
     server_submit(l, &(struct event){.kind = EVENT_TICK});
 }
@@ -129,14 +138,15 @@ static void trash_on_done(uv_work_t *work, int status)
 static void empty_trash(struct io_loop *l)
 {
     struct server *s = l->server;
-    if (s->in_trash != NULL || list_empty(&s->trash.ranges))
+    if (s->dense != NULL)
+        area_reuse(s->dense, &s->trash);
+    if (s->freeing.data != NULL || list_empty(&s->trash.ranges))
         return;
-    s->in_trash = s->trash.ranges.next;
     s->freeing.data = l;
     if (uv_queue_work(l->uv, &s->freeing, trash_on_pool, trash_on_done) == 0)
         l->folds++;
     else
-        s->in_trash = NULL; /* the next step tries again */
+        s->freeing.data = NULL; /* the next step tries again */
 }
 
 /* -- Actions -- */

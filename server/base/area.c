@@ -15,7 +15,8 @@
 enum {
     AREA_PAGE = 4096,
     AREA_HUGE_PAGE = 2 << 20,
-    TRASH_PIECE = 16 << 20
+    TRASH_PIECE = 16 << 20,
+    SIZES = 64 * 4 /* four to each power of two, as in a pool */
 };
 
 struct extent {
@@ -25,15 +26,18 @@ struct extent {
     uint64_t end;
     struct area *area; /* in the trash: whose range it is; NULL: start and end are addresses */
     uint64_t freed;    /* in the trash: bytes from `start` on that are freed */
+    struct list *last; /* in the trash: the last range of the piece that begins here, or NULL */
 };
 
 struct area {
-    int fd;
+    int fd;              /* -1: anonymous memory */
     unsigned char *data; /* NULL: no file */
     uint64_t bytes;
-    uint64_t old_bytes; /* length of the file before area_open() */
-    struct list unused; /* free ranges, ascending; two of them never touch */
-    struct heap given;  /* ranges that area_reuse() will free, by their start */
+    uint64_t old_bytes;            /* length of the file before area_open() */
+    struct list unused;            /* free ranges, ascending; two of them never touch */
+    struct heap given;             /* ranges that area_reuse() will free, by their start */
+    uint64_t range_max;            /* area_take() gives no longer range */
+    struct list *too_short[SIZES]; /* by size: a search can begin behind this free range, or NULL */
 };
 
 /* tmpfs allocates page by page until it is full, and then frees all of them. So look first. */
@@ -94,6 +98,7 @@ struct area *area_new(void)
     if (area == NULL)
         return NULL;
     list_init(&area->unused);
+    area->range_max = UINT64_MAX;
     return area;
 }
 
@@ -142,6 +147,26 @@ enum code area_open(struct area *area, int fd, uint64_t bytes, struct error *err
     return CODE_OK;
 }
 
+struct area *area_new_anonymous(uint64_t bytes, uint64_t range_max)
+{
+    struct area *area = area_new();
+    struct extent *all = area == NULL ? NULL : extent_new(0, bytes);
+    void *data = all == NULL ? MAP_FAILED
+                             : mmap(NULL, bytes, PROT_READ | PROT_WRITE,
+                                    MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    if (data == MAP_FAILED) {
+        free(all);
+        free(area);
+        return NULL;
+    }
+    madvise(data, bytes, MADV_NOHUGEPAGE); /* huge pages would fill the gaps */
+    madvise(data, bytes, MADV_DONTDUMP);
+    *area = (struct area){.fd = -1, .data = data, .bytes = bytes, .range_max = range_max};
+    list_init(&area->unused);
+    list_append(&area->unused, &all->link);
+    return area;
+}
+
 void area_free(struct area *area)
 {
     if (area == NULL)
@@ -158,7 +183,7 @@ void area_free(struct area *area)
 }
 
 /* Takes [start, end) out of the extent. Returns false if memory is lacking. */
-static bool extent_cut(struct extent *extent, uint64_t start, uint64_t end)
+static bool extent_cut(struct area *area, struct extent *extent, uint64_t start, uint64_t end)
 {
     if (start > extent->start && end < extent->end) {
         struct extent *rest = extent_new(end, extent->end);
@@ -171,20 +196,31 @@ static bool extent_cut(struct extent *extent, uint64_t start, uint64_t end)
     } else if (end < extent->end) {
         extent->start = end;
     } else {
+        for (size_t i = 0; i < SIZES; i++)
+            if (area->too_short[i] == &extent->link)
+                area->too_short[i] = extent->link.prev;
         extent_free(extent);
     }
     return true;
 }
 
+/* One step can take thousands of ranges, so it must not look at all gaps for each of them. */
 void *area_take(struct area *area, uint64_t bytes)
 {
+    if (area == NULL || bytes > area->range_max)
+        return NULL;
+    const unsigned exponent = 63 - (unsigned)__builtin_clzll(bytes | AREA_PAGE);
+    struct list **passed = &area->too_short[exponent * 4 + (bytes >> (exponent - 2)) % 4];
     uint64_t align = bytes >= AREA_HUGE_PAGE ? AREA_HUGE_PAGE : AREA_PAGE;
-    list_each (link, &area->unused) {
-        struct extent *extent = list_entry(link, struct extent, link);
+    if (*passed == NULL)
+        *passed = &area->unused;
+    for (; (*passed)->next != &area->unused; *passed = (*passed)->next) {
+        struct extent *extent = list_entry((*passed)->next, struct extent, link);
         uint64_t start = (extent->start + align - 1) / align * align;
         if (start >= extent->end || bytes > extent->end - start)
             continue;
-        if (!area_reserve(area->fd, start, bytes) || !extent_cut(extent, start, start + bytes))
+        if ((area->fd >= 0 && !area_reserve(area->fd, start, bytes)) ||
+            !extent_cut(area, extent, start, start + bytes))
             return NULL;
         return area->data + start;
     }
@@ -203,14 +239,20 @@ void area_give(struct area *area, void *range, uint64_t bytes)
 static void extent_punch(const struct area *area, const struct extent *extent)
 {
     /* A failure only wastes memory. */
-    (void)fallocate(area->fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)extent->start,
-                    (off_t)(extent->end - extent->start));
+    if (area->fd < 0)
+        madvise(area->data + extent->start, extent->end - extent->start, MADV_DONTNEED);
+    else
+        (void)fallocate(area->fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)extent->start,
+                        (off_t)(extent->end - extent->start));
 }
 
 /* Adds the extent to the unused ones, and joins it with its neighbours. The search for its place
- * begins at `after`. Returns the link of the joined extent. */
+ * can begin at `after`, if that is not NULL. Returns the link of the joined extent. */
 static struct list *extent_insert(struct area *area, struct extent *extent, struct list *after)
 {
+    memset(area->too_short, 0, sizeof area->too_short);
+    if (after == NULL || list_entry(after, struct extent, link)->start > extent->start)
+        after = area->unused.next;
     while (after != &area->unused && list_entry(after, struct extent, link)->start < extent->start)
         after = after->next;
     list_append(after, &extent->link);
@@ -258,36 +300,58 @@ static struct extent next_piece(const struct extent *extent)
     return (struct extent){.start = start, .end = is_last ? extent->end : start + TRASH_PIECE};
 }
 
+const struct list *trash_begin_piece(struct trash *trash)
+{
+    uint64_t bytes = 0;
+    for (struct list *link = trash->ranges.next; link != &trash->ranges; link = link->next) {
+        const struct extent *extent = list_entry(link, struct extent, link);
+        bytes += extent->end - extent->start - extent->freed;
+        if (bytes > TRASH_PIECE)
+            break;
+        list_entry(trash->ranges.next, struct extent, link)->last = link;
+    }
+    return trash->ranges.next;
+}
+
 void trash_free_piece(const struct list *first)
 {
-    const struct extent *extent = list_entry(first, struct extent, link);
-    const struct extent piece = next_piece(extent);
-    if (extent->area != NULL)
-        extent_punch(extent->area, &piece);
-    else
-        munmap((void *)(uintptr_t)piece.start, piece.end - piece.start);
+    const struct list *last = list_entry(first, struct extent, link)->last;
+    for (const struct list *link = first;; link = link->next) {
+        const struct extent *extent = list_entry(link, struct extent, link);
+        const struct extent piece = next_piece(extent);
+        if (extent->area != NULL)
+            extent_punch(extent->area, &piece);
+        else
+            munmap((void *)(uintptr_t)piece.start, piece.end - piece.start);
+        if (last == NULL || link == last)
+            return;
+    }
 }
 
 void trash_end_piece(struct trash *trash)
 {
-    struct extent *extent = list_entry(trash->ranges.next, struct extent, link);
-    const struct extent piece = next_piece(extent);
-    trash->bytes -= piece.end - piece.start;
-    extent->freed += piece.end - piece.start;
-    if (piece.end < extent->end)
-        return;
-    list_remove(&extent->link);
-    extent->freed = 0;
-    if (extent->area != NULL)
-        extent_insert(extent->area, extent, extent->area->unused.next);
-    else
-        free(extent);
+    const struct list *last = list_entry(trash->ranges.next, struct extent, link)->last;
+    struct list *after = NULL;
+    for (bool is_last = false; !is_last;) {
+        struct extent *extent = list_entry(trash->ranges.next, struct extent, link);
+        const struct extent piece = next_piece(extent);
+        is_last = last == NULL || last == &extent->link;
+        trash->bytes -= piece.end - piece.start;
+        extent->freed += piece.end - piece.start;
+        if (piece.end < extent->end)
+            return;
+        list_remove(&extent->link);
+        if (extent->area != NULL)
+            after = extent_insert(extent->area, extent, after);
+        else
+            free(extent);
+    }
 }
 
 /* In ascending order, one pass finds all places. A client can make 100,000 gaps at a time. */
 void area_reuse(struct area *area, struct trash *trash)
 {
-    struct list *after = area->unused.next;
+    struct list *after = NULL;
     for (struct heap_node *first; (first = heap_first(&area->given)) != NULL;) {
         struct extent *extent = list_entry(first, struct extent, given);
         heap_remove(&area->given, first);
@@ -307,7 +371,7 @@ void *area_claim(struct area *area, uint64_t offset, uint64_t bytes)
         struct extent *extent = list_entry(link, struct extent, link);
         if (offset < extent->start || offset >= extent->end)
             continue;
-        if (bytes > extent->end - offset || !extent_cut(extent, offset, offset + bytes))
+        if (bytes > extent->end - offset || !extent_cut(area, extent, offset, offset + bytes))
             return NULL;
         return area->data + offset;
     }

@@ -30,7 +30,7 @@ MUST_USE bool area_reserve(int fd, uint64_t start, uint64_t bytes);
 MUST_USE bool area_populate(void *data, uint64_t bytes);
 
 /* Mapped memory that nobody needs any more. To free a GiB takes a quarter of a second, so a step
- * frees little and leaves the rest here. */
+ * frees little and leaves the rest here. All ranges of an area in it belong to the same area. */
 struct trash {
     struct list ranges;
     uint64_t bytes;     /* of all ranges */
@@ -40,8 +40,10 @@ struct trash {
 /* Unmaps the memory, now or later. trash NULL: now. */
 void trash_unmap(struct trash *trash, void *data, uint64_t bytes);
 
-/* trash_free_piece() frees a piece of the first range, which must exist. Another thread can call
- * it while ranges are added. Then trash_end_piece() takes the piece out of the trash. */
+/* trash_begin_piece() chooses a part of the first range, which must exist, or several short ranges.
+ * Another thread can call trash_free_piece() with the result while ranges are added. Then
+ * trash_end_piece() takes the piece out of the trash. */
+const struct list *trash_begin_piece(struct trash *trash);
 void trash_free_piece(const struct list *first);
 void trash_end_piece(struct trash *trash);
 
@@ -52,6 +54,10 @@ void *area_map_anonymous(uint64_t bytes, bool only_addresses);
 /* Makes an area without a file, which has no ranges. NULL: no memory. */
 struct area *area_new(void);
 
+/* Makes an area in anonymous memory, for ranges of at most range_max. A process can have only
+ * 65,530 mappings, and gaps between ranges do not split this one. NULL: no addresses are free. */
+struct area *area_new_anonymous(uint64_t bytes, uint64_t range_max);
+
 /* Maps the file, which becomes at least `bytes` long. All of it is free. fd is borrowed until
  * area_free(). */
 MUST_USE enum code area_open(struct area *area, int fd, uint64_t bytes, struct error *error);
@@ -60,7 +66,7 @@ MUST_USE enum code area_open(struct area *area, int fd, uint64_t bytes, struct e
 void area_free(struct area *area);
 
 /* Returns a free range of whole pages, or NULL when memory is lacking. Ranges of 2 MiB and more
- * begin at a huge page. Call area_populate() before you use a page. */
+ * begin at a huge page. Call area_populate() before you use a page of a file. area may be NULL. */
 void *area_take(struct area *area, uint64_t bytes);
 void area_give(struct area *area, void *range, uint64_t bytes);
 

@@ -66,8 +66,9 @@ static void *new_block(struct pool *pool, uint64_t size)
 {
     if (size < LARGE)
         return small_block(size);
-    char *p = pool->area == NULL ? area_map_anonymous(size + COLOUR_ROOM, false)
-                                 : area_take(pool->area, size + COLOUR_ROOM);
+    char *p = area_take(pool->area != NULL ? pool->area : pool->dense, size + COLOUR_ROOM);
+    if (p == NULL && pool->area == NULL)
+        p = area_map_anonymous(size + COLOUR_ROOM, false);
     if (p == NULL)
         return NULL;
     char *block = p + pool->colour++ % (COLOUR_ROOM / COLOUR_STEP) * COLOUR_STEP;
@@ -84,12 +85,13 @@ static void *new_block(struct pool *pool, uint64_t size)
 static void free_block(const struct pool *pool, void *buffer, uint64_t size)
 {
     char *start = (char *)buffer - (uintptr_t)buffer % COLOUR_ROOM;
+    struct area *area = pool->area != NULL ? pool->area : pool->dense;
     if (size < LARGE)
         free(buffer);
-    else if (pool->area == NULL)
+    else if (area_offset(area, start) == AREA_NONE)
         trash_unmap(pool->trash, start, size + COLOUR_ROOM);
     else
-        area_give(pool->area, start, size + COLOUR_ROOM);
+        area_give(area, start, size + COLOUR_ROOM);
 }
 
 void *pool_restore(struct area *area, uint64_t offset, const void *copy, uint64_t bytes)

@@ -15,10 +15,11 @@ enum {
     POOL_CLASSES = 64 * 4 /* four sizes to each power of two */
 };
 
-/* Set `max`, `area` and `trash`, and zero the rest. The owner may raise `max` later. */
+/* Set `max`, `area`, `dense` and `trash`, and zero the rest. The owner may raise `max` later. */
 struct pool {
-    uint64_t max;      /* bytes of the budget, for blocks in use and kept blocks together */
-    struct area *area; /* where large blocks lie and survive the process; NULL: anonymous memory */
+    uint64_t max;       /* bytes of the budget, for blocks in use and kept blocks together */
+    struct area *area;  /* where large blocks lie and survive the process; NULL: anonymous memory */
+    struct area *dense; /* without `area`: is asked for large blocks first, or NULL */
     struct trash *trash;               /* gets anonymous memory that is freed; NULL: none */
     uint64_t used;                     /* bytes of the budget for blocks in use */
     uint64_t kept;                     /* bytes of the budget for free blocks */

@@ -23,10 +23,10 @@ struct core *core_new(const struct core_config *config)
         core->config.continue_bytes_min = DEFAULT_CONTINUE_BYTES_MIN;
     if (config->late_worker_ms == 0)
         core->config.late_worker_ms = LATE_WORKER_MS;
-    core->staging =
-        (struct pool){.max = config->staging_bytes, .area = config->area, .trash = config->trash};
-    core->results =
-        (struct pool){.max = config->result_bytes, .area = config->area, .trash = config->trash};
+    core->staging = core->results =
+        (struct pool){.area = config->area, .dense = config->dense, .trash = config->trash};
+    core->staging.max = config->staging_bytes;
+    core->results.max = config->result_bytes;
     budget_init(&core->accumulators, config->accumulator_bytes);
     budget_init(&core->overhead, config->job_bytes == 0 ? DEFAULT_JOB_BYTES : config->job_bytes);
     list_init(&core->records);

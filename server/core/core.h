@@ -46,6 +46,7 @@ struct core_config {
     uint64_t log_bytes;              /* room in a store for records, which tokens share */
     uint64_t disk_bytes;             /* room in a store for large tensors, which tokens share */
     struct area *area;               /* memory of large bodies and sums; NULL: anonymous memory */
+    struct area *dense;              /* see pool.dense */
     bool uses_segments;              /* large sums lie in segments, which clients can map */
     struct segment_folder *segments; /* where segments survive the process; NULL: they do not */
     struct trash *trash;             /* gets large memory that is freed; NULL: none */

@@ -2,6 +2,7 @@
 #include <stdarg.h>
 #include <stddef.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <string.h>
 
 #include <cmocka.h>
@@ -114,9 +115,46 @@ static void a_charge_takes_from_the_budget(void **state)
     pool_clear(pool);
 }
 
+static unsigned count_mappings(void)
+{
+    unsigned n = 0;
+    FILE *maps = fopen("/proc/self/maps", "r");
+    assert_non_null(maps);
+    for (int c; (c = getc(maps)) != EOF;)
+        n += c == '\n';
+    fclose(maps);
+    return n;
+}
+
+/* A process can have only 65,530 mappings. */
+static void gaps_between_blocks_need_no_mappings(void **state)
+{
+    enum {
+        BLOCKS = 1000,
+        BYTES = 64 << 10
+    };
+    (void)state;
+    struct pool pool = {.max = 1 << 30, .dense = area_new_anonymous(1 << 30, 2 * BYTES)};
+    void *blocks[BLOCKS];
+    const unsigned before = count_mappings();
+    for (size_t i = 0; i < BLOCKS; i++)
+        assert_non_null(blocks[i] = pool_take(&pool, BYTES));
+    for (size_t first = 0; first < 2; first++) {
+        for (size_t i = first; i < BLOCKS; i += 2)
+            pool_give(&pool, blocks[i], BYTES);
+        pool_trim(&pool, 0);
+        area_reuse(pool.dense, NULL);
+        assert_in_range(count_mappings(), 0, before + BLOCKS / 10);
+    }
+    pool_give(&pool, pool_take(&pool, 4 * BYTES), 4 * BYTES); /* has a mapping of its own */
+    pool_clear(&pool);
+    area_free(pool.dense);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(gaps_between_blocks_need_no_mappings),
         cmocka_unit_test(buffers_cost_what_pool_cost_says_and_come_back),
         cmocka_unit_test(at_most_a_quarter_is_wasted),
         cmocka_unit_test(the_budget_holds_for_used_and_kept_together),

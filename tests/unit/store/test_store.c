@@ -355,6 +355,36 @@ static void large_memory_is_freed_in_pieces_and_is_not_reused_before(void **stat
     close(fd);
 }
 
+static void short_ranges_are_freed_in_one_piece_and_used_again(void **state)
+{
+    enum {
+        RANGES = 200,
+        BYTES = 68 << 10
+    };
+    (void)state;
+    struct trash trash = {.allowance = 0};
+    struct area *area = area_new_anonymous(RANGES * BYTES, BYTES);
+    char *ranges[RANGES];
+    list_init(&trash.ranges);
+    assert_null(area_take(area, 2 * BYTES));
+    for (size_t i = 0; i < RANGES; i++)
+        *(ranges[i] = area_take(area, BYTES)) = 1;
+    assert_null(area_take(area, BYTES));
+    for (size_t i = RANGES; i > 0; i -= 2) {
+        area_give(area, ranges[i - 2], BYTES);
+        area_reuse(area, &trash);
+    }
+    trash_free_piece(trash_begin_piece(&trash));
+    trash_end_piece(&trash);
+    assert_int_equal(trash.bytes, 0);
+    for (size_t i = 0; i < RANGES; i++) {
+        assert_int_equal(*ranges[i], i % 2);
+        if (i % 2 == 0)
+            assert_ptr_equal(area_take(area, BYTES), ranges[i]);
+    }
+    area_free(area);
+}
+
 /* Makes a job with 8 MiB of sums, of which the push has only one number. Holds its fold. */
 static void begin_large_fold(struct rig *rig, const char *path, struct trash *trash, bool final)
 {
@@ -458,6 +488,7 @@ int main(void)
         STORE_TEST(ranges_that_are_returned_in_any_order_join_again),
         STORE_TEST(scattered_tensors_leave_room_for_a_large_one),
         STORE_TEST(large_memory_is_freed_in_pieces_and_is_not_reused_before),
+        STORE_TEST(short_ranges_are_freed_in_one_piece_and_used_again),
         STORE_TEST(the_fold_allocates_the_pages_of_its_sums_or_is_repeated),
         STORE_TEST(the_fold_of_a_complete_node_is_repeated_too),
         STORE_TEST(new_sums_wait_while_the_trash_has_their_memory),
