@@ -15,10 +15,6 @@
 #include "root.h"
 #include "store/disk_store.h"
 
-enum {
-    FREED_BYTES = 16 << 20 /* more memory goes to the trash in a step */
-};
-
 struct fold_work {
     uv_work_t work;
     struct io_loop *loop;
@@ -206,7 +202,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         event->kind == EVENT_STORED ? event->copy->stored : (struct stored_sums){0};
     const uint64_t room = s->store ? core_room_needed(s->core, event) : 0;
     event->store_is_full = room > 0 && !s->store->calls->has_room(s->store, room);
-    s->trash.allowance = FREED_BYTES;
+    s->trash.allowance = TRASH_ALLOWANCE;
     core_step(s->core, event, &s->update);
     logging_push_event(s, event);
     if (s->store)

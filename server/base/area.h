@@ -12,7 +12,8 @@
 #include "base/list.h"
 #include "base/must.h"
 
-#define AREA_NONE UINT64_MAX
+#define AREA_NONE       UINT64_MAX
+#define TRASH_ALLOWANCE (UINT64_C(16) << 20) /* a step frees so much itself */
 
 struct area;
 

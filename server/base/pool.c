@@ -133,6 +133,7 @@ static void free_kept(struct pool *pool, struct kept *lists[static POOL_CLASSES]
             struct kept *k = lists[i];
             lists[i] = k->next;
             pool->kept -= class_cost(size_of_class(i));
+            pool->freed += class_cost(size_of_class(i));
             free_block(pool, block_of_link(k, size_of_class(i)), size_of_class(i));
         }
     }

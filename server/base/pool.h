@@ -20,10 +20,11 @@ struct pool {
     uint64_t max;       /* bytes of the budget, for blocks in use and kept blocks together */
     struct area *area;  /* where large blocks lie and survive the process; NULL: anonymous memory */
     struct area *dense; /* without `area`: is asked for large blocks first, or NULL */
-    struct trash *trash;               /* gets anonymous memory that is freed; NULL: none */
-    uint64_t used;                     /* bytes of the budget for blocks in use */
-    uint64_t kept;                     /* bytes of the budget for free blocks */
-    unsigned colour;                   /* chooses the offset of the next large block in its page */
+    struct trash *trash; /* gets anonymous memory that is freed; NULL: none */
+    uint64_t used;       /* bytes of the budget for blocks in use */
+    uint64_t kept;       /* bytes of the budget for free blocks */
+    uint64_t freed;      /* bytes of kept blocks that were freed; the owner can reset it */
+    unsigned colour;     /* chooses the offset of the next large block in its page */
     struct kept *recent[POOL_CLASSES]; /* free blocks of each size, returned since pool_age() */
     struct kept *idle[POOL_CLASSES];   /* free blocks of each size, returned before pool_age() */
 };

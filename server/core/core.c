@@ -257,6 +257,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     core->store_is_full = event->store_is_full;
     core->now_ms = event->now_ms;
     core->answered_numbers = 0;
+    core->staging.freed = core->results.freed = 0;
     free_leftovers(core);
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)

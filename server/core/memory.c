@@ -26,8 +26,16 @@ bool memory_has_pages(struct core *core, uint64_t bytes)
     const struct trash *trash = core->config.trash;
     const uint64_t used = core->results.used + core->retired_bytes + core->staging.used;
     const uint64_t room = left_of(core->config.memory_bytes, used + pool_cost(bytes));
-    const uint64_t kept = core->staging.kept + core->results.kept;
-    return trash == NULL || trash->bytes == 0 || kept + trash->bytes <= room;
+    if (trash == NULL)
+        return true;
+    if (room > 0 && core->staging.kept + core->results.kept > room) {
+        pool_trim(&core->staging, room / 2);
+        pool_trim(&core->results, room / 2);
+    }
+    /* What the pools have freed in this step may not be in the trash yet. */
+    const uint64_t freed = core->staging.freed + core->results.freed;
+    const uint64_t unfreed = trash->bytes + left_of(freed, TRASH_ALLOWANCE);
+    return unfreed == 0 || core->staging.kept + core->results.kept + unfreed <= room;
 }
 
 uint64_t memory_for_readers(const struct core *core)

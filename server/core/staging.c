@@ -91,8 +91,10 @@ static bool is_within_share(struct core *core, struct peer *peer)
     if (needs_no_staging(push))
         return true;
     if (pool_lacks_block(&core->staging, push->body_bytes) &&
-        !memory_has_pages(core, push->body_bytes))
-        return false; /* a step follows each piece of the trash */
+        !memory_has_pages(core, push->body_bytes)) {
+        round_due(core, round_open(push->part)); /* so that another step follows soon */
+        return false;
+    }
     if (scope->n == 0)
         return true;
     if (push->part->job->over_share_in == core->staging_pass)

@@ -357,7 +357,8 @@ uint64_t memory_for_readers(const struct core *core);
 /* What nobody uses or has reserved, not even a job that has ended. */
 uint64_t memory_unused(const struct core *core);
 
-/* May the core take a new block now? False: it must wait until more of the trash is freed. */
+/* May the core take a new block now? False: it must wait until more of the trash is freed. Frees
+ * kept blocks first, so that whoever needs their room waits for that, and not the next one. */
 bool memory_has_pages(struct core *core, uint64_t bytes);
 
 /* What memory_unused() will gain soon: see part_is_overdue(). Others wait for that memory. */

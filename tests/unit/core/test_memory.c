@@ -1161,6 +1161,29 @@ static void a_token_can_end_a_round_that_takes_no_more_pushes(void **state)
 #define FOLD_TEST(f) cmocka_unit_test_setup_teardown(f, setup_accumulators, teardown)
 #define MANY_TEST(f) cmocka_unit_test_setup_teardown(f, setup_much_memory, teardown)
 
+/* Else the large block would overfill the memory, and the next small one would wait instead. */
+static void a_large_block_waits_until_the_kept_blocks_that_it_replaces_are_freed(void **state)
+{
+    const uint64_t mib = 1 << 20;
+    struct trash trash = {.allowance = 0};
+    struct core_config config = rig_config_of(128 * mib);
+    struct rig rig;
+    (void)state;
+    list_init(&trash.ranges);
+    config.memory_bytes = 128 * mib;
+    config.trash = &trash;
+    assert_true(rig_init(&rig, &config));
+    pool_give(&rig.core->staging, pool_take(&rig.core->staging, 80 * mib), 80 * mib);
+    assert_false(memory_has_pages(rig.core, 64 * mib));
+    rig_advance(&rig, 1);
+    assert_false(memory_has_pages(rig.core, 64 * mib));
+    assert_true(memory_has_pages(rig.core, 8 * mib));
+    for (; !list_empty(&trash.ranges); trash_end_piece(&trash))
+        trash_free_piece(trash_begin_piece(&trash));
+    assert_true(memory_has_pages(rig.core, 64 * mib));
+    rig_free(&rig);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -1188,6 +1211,7 @@ int main(void)
         TEST(a_job_without_a_token_deletes_its_expendable_part_while_others_are_busy),
         TEST(an_expendable_push_beyond_its_share_does_not_wait_for_others),
         TEST(ended_jobs_of_a_token_leave_room_for_the_nodes_of_a_new_job),
+        cmocka_unit_test(a_large_block_waits_until_the_kept_blocks_that_it_replaces_are_freed),
         TEST(pushes_of_ended_jobs_do_not_reduce_a_share),
         TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
         TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
