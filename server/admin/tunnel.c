@@ -124,10 +124,10 @@ static bool carry(struct lane *lane, struct stream *from, struct stream *to)
         }
         ssize_t put = to->transport->write(
             to, &(struct iovec){lane->bytes + lane->at, lane->n - lane->at}, 1, NO_DESCRIPTOR);
-        if (put == -EPIPE)
-            lane->ended = true; /* the other direction can still have bytes */
+        if (put == -EPIPE && !to->tls)
+            lane->ended = true; /* libmicrohttpd has closed, but its answer can still be unread */
         if (put < 0)
-            return put == -EAGAIN || put == -EPIPE;
+            return put == -EAGAIN || lane->ended;
         lane->at += (size_t)put;
     }
     return true;

@@ -74,6 +74,13 @@ def any_server():
     return context
 
 
+def unsent_bytes(sender, receiver):
+    """Returns what the kernel has not delivered on the connection between these addresses."""
+    with open("/proc/net/tcp", encoding="ascii") as file:
+        found = re.search(rf":{sender[1]:04X} \w+:{receiver[1]:04X} \w+ (\w+):", file.read())
+    return int(found[1], 16) if found else 0
+
+
 class SecureServer(Server):
     """A server whose clients need TLS and a token, although they are on this machine."""
 
@@ -648,6 +655,28 @@ class Https(unittest.TestCase):
                     answer += part
                 self.assertEqual(answer.count(b'{"id":'), 400)
 
+    def test_a_client_that_leaves_during_a_long_answer_is_closed_at_once(self):
+        """It has ended its sending side before. Its socket is always ready then, so it would keep
+        the server busy."""
+        with SecureServer() as server, socket.socket() as plain:
+            worker = server.connect()
+            self.addCleanup(worker.close)
+            spec = wire.new("JobSpec", name="a", nodes=[wire.node()] * 10000, world_size=1)
+            self.assertEqual(worker.call("create_job", spec=spec).code, OK)
+            before = server.held()[0]
+            plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            plain.connect(server.admin)
+            with any_server().wrap_socket(plain) as conn:
+                with server.paused():
+                    conn.sendall(b"GET /v1/jobs/a HTTP/1.0\r\nAuthorization: Bearer " +
+                                 server.token().encode() + b"\r\n\r\n")
+                    conn.setblocking(False)
+                    self.assertRaises(ssl.SSLWantReadError, conn.unwrap)
+                    conn.shutdown(socket.SHUT_WR)
+                wait_until(lambda: unsent_bytes(server.admin, conn.getsockname()) > 32 << 10,
+                           "the answer")
+            wait_until(lambda: server.held()[0] <= before, "the connection is closed")
+
     def test_the_kernel_keeps_no_answer_for_a_client_that_was_replaced(self):
         with SecureServer() as server, socket.socket() as plain:
             worker = server.connect()
@@ -656,20 +685,14 @@ class Https(unittest.TestCase):
             self.assertEqual(worker.call("create_job", spec=spec).code, OK)
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             plain.connect(server.admin)
-            ports = f":{server.admin[1]:04X} \\w+:{plain.getsockname()[1]:04X}"
-
-            def unsent_bytes():
-                with open("/proc/net/tcp", encoding="ascii") as file:
-                    found = re.search(ports + r" \w+ (\w+):", file.read())
-                return int(found[1], 16) if found else 0
-
+            ends = server.admin, plain.getsockname()
             with any_server().wrap_socket(plain) as conn:
                 conn.sendall(b"GET /v1/jobs/a HTTP/1.1\r\nHost: localhost\r\n"
                              b"Authorization: Bearer " + server.token().encode() + b"\r\n\r\n")
-                wait_until(lambda: unsent_bytes() > 32 << 10, "the answer")
+                wait_until(lambda: unsent_bytes(*ends) > 32 << 10, "the answer")
                 for _ in range(70):
                     self.addCleanup(socket.create_connection(server.admin).close)
-                wait_until(lambda: unsent_bytes() == 0, "the kernel has dropped the answer")
+                wait_until(lambda: unsent_bytes(*ends) == 0, "the kernel has dropped the answer")
 
 
 if __name__ == "__main__":
