@@ -1,7 +1,7 @@
 /* How a connection is accepted. libuv's own listener would close new connections, or use all CPU
  * time, when descriptors run out.
  *
- * 1. The socket is readable: up to ACCEPTS_PER_TURN connections are accepted.
+ * 1. The socket is readable: some connections are accepted, see accepts_in_turn().
  * 2. A TCP connection goes to the net that has the fewest. A connection of a Unix socket stays in
  *    this loop.
  * 3. If the server has max_connections already, whoever has most of them loses one. If that would
@@ -14,6 +14,7 @@
 
 #include <errno.h>
 #include <limits.h>
+#include <netinet/tcp.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -117,6 +118,17 @@ static bool lacks_resources(int reason)
     return reason == EMFILE || reason == ENFILE || reason == ENOBUFS || reason == ENOMEM;
 }
 
+/* More newcomers would replace the clients whose handshakes wait for a turn. But if turns are long,
+ * a flood fills the queue of the kernel, which then drops the clients of all addresses. */
+static int accepts_in_turn(const struct listener *l)
+{
+    struct tcp_info info = {0};
+    getsockopt(l->fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info});
+    if (info.tcpi_unacked > BACKLOG / 2) /* for a listener, this is the length of its queue */
+        return HANDSHAKES_MAX;
+    return l->net->rests[STRANGERS] ? ACCEPTS_PER_TURN / 8 : ACCEPTS_PER_TURN;
+}
+
 static void listener_on_readable(uv_poll_t *poll, int status, int events)
 {
     struct listener *l = poll->data;
@@ -125,8 +137,7 @@ static void listener_on_readable(uv_poll_t *poll, int status, int events)
         pause_accepting(l, -status);
         return;
     }
-    /* More newcomers would replace the clients whose handshakes wait for a turn. */
-    const int most = l->net->rests[STRANGERS] ? ACCEPTS_PER_TURN / 8 : ACCEPTS_PER_TURN;
+    const int most = accepts_in_turn(l);
     for (int i = 0; i < most; i++) {
         int fd = accept4(l->fd, NULL, NULL, SOCK_NONBLOCK | SOCK_CLOEXEC);
         if (fd >= 0)

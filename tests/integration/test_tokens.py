@@ -413,6 +413,17 @@ class Turns(unittest.TestCase):
         served = arrival(raw)
         self.assertLess(sum(arrival(each) < served for each in strangers), len(strangers) * 3 // 4)
 
+    def test_a_flood_leaves_the_queue_of_the_kernel_before_its_handshakes(self):
+        """A full queue would drop the workers of all addresses. The log tells the order."""
+        with self.server.paused():
+            for _ in range(600):
+                stranger = socket.create_connection(self.server.address, wire.DEADLINE)
+                self.addCleanup(stranger.close)
+                stranger.sendall(b"\x16" + bytes(100))
+        wait_until(lambda: self.server.log().count("client not admitted") > 150, "the log")
+        earlier = self.server.log().partition("handshake failed")[0]
+        self.assertGreater(earlier.count("too many clients"), 150)
+
     def test_new_http_connections_do_not_give_the_others_more_turns(self):
         """One client has sent many requests. The metrics tell when the worker was served."""
         worker = self.connect()
