@@ -51,14 +51,15 @@ void shares_expire(struct core *core, uint64_t now_ms)
     }
 }
 
-/* Gives the job what it lacks for `need` bytes, as far as the other job of its token spares it. */
+/* Gives the job what it lacks for `need` bytes, as far as the other job of its token spares it. A
+ * job that has ended keeps nothing. The other job still loses the bytes, or both could use them. */
 static void pass_spared(struct job *other, struct job *job, uint64_t need)
 {
     const uint64_t lacks = left_of(job->result_bytes + job->staged_bytes + need, job->memory_peak);
-    const uint64_t bytes = job->ended_ms != 0 ? 0 : least_of(lacks, job_spares(other));
+    const uint64_t bytes = least_of(job->ended_ms != 0 ? need : lacks, job_spares(other));
     other->memory_peak -= bytes;
     other->result_peak = other->result_bytes;
-    job->memory_peak += bytes;
+    job->memory_peak += job->ended_ms != 0 ? 0 : bytes;
 }
 
 /* Folds take accumulators on other threads, so the job gets a limit in advance. A limit that grows

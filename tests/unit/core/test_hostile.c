@@ -362,6 +362,34 @@ static void an_ended_job_counts_in_the_share_while_it_folds(void **state)
     give_up_jobs_that_fold(*state, rig_end);
 }
 
+/* Job xa keeps the whole share without using it. Then job xb, which has ended, takes the share. */
+static void an_ended_job_takes_what_other_jobs_of_its_token_keep(void **state)
+{
+    static const char *const jobs[] = {"xa", "xb", "xa"};
+    struct fixture *f = *state;
+    struct core_config config = rig_config_of(4 << 20);
+    config.memory_bytes = 4 << 20;
+    rig_free(&f->rig);
+    assert_true(rig_init(&f->rig, &config));
+    rig_advance(&f->rig, 1); /* no job can end at time 0 */
+    f->rig.hold_folds = true;
+    for (size_t i = 0; i < sizeof jobs / sizeof *jobs; i++) {
+        f->rig.peers[0].scope = (struct scope){"x", 1};
+        f->spec.helper = i == 1; /* its pushes do not resume the job */
+        stage_in_new_job(f, 0, jobs[i], 0);
+        if (f->spec.helper)
+            rig_end(&f->rig, 0, jobs[i]);
+        stage_in_new_job(f, 0, jobs[i], 1000);
+        rig_lose(&f->rig, 0);
+        rig_close(&f->rig, 0, jobs[i], i / 2);
+        if (i == 0)
+            rig_run_folds(&f->rig);
+    }
+    f->rig.peers[1].scope = (struct scope){"good", sizeof "good"};
+    assert_int_equal(stage_in_new_job(f, 1, "good", 16), 16);
+    rig_run_folds(&f->rig);
+}
+
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup, teardown)
 
 int main(void)
@@ -376,6 +404,7 @@ int main(void)
         TEST(rounds_that_cannot_close_count_in_the_share),
         TEST(a_deleted_job_counts_in_the_share_while_it_folds),
         TEST(an_ended_job_counts_in_the_share_while_it_folds),
+        TEST(an_ended_job_takes_what_other_jobs_of_its_token_keep),
         TEST(keys_of_one_job_leave_memory_for_others),
     };
     return cmocka_run_group_tests_name("core: hostile clients", tests, NULL, NULL);
