@@ -1,8 +1,6 @@
 #include "core/batch.h"
 
 #include <stdlib.h>
-#include <string.h>
-#include <xxhash.h>
 
 #include "core/in_place.h"
 #include "core/pushes.h"
@@ -391,12 +389,6 @@ static bool ensure_results(struct core *core, struct round *round)
         round->rests = results_new_rests(core, round->part);
     round->lacks_results = round->results == NULL || (carries && round->rests == NULL);
     return !round->lacks_results;
-}
-
-static uint64_t owner_of_job(const struct core *core, const struct job *job)
-{
-    const size_t n = job->scope_bytes > 0 ? job->scope_bytes : strlen(job->name) + 1;
-    return XXH3_64bits_withSeed(job->name, n, core->config.hash_seed) | 2;
 }
 
 bool batch_start(struct core *core, struct update *update, struct round *round,

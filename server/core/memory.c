@@ -1,5 +1,7 @@
 /* One memory for the tensors of all jobs: the sums that parts have reserved, and the pushes that
  * are not folded yet. Each may use what the other leaves. An eighth is kept for pushes. */
+#include <xxhash.h>
+
 #include "core/state.h"
 
 /* Everything but pushes. */
@@ -36,6 +38,31 @@ bool memory_has_pages(struct core *core, uint64_t bytes)
     const uint64_t freed = core->staging.freed + core->results.freed;
     const uint64_t unfreed = trash->bytes + left_of(freed, TRASH_ALLOWANCE);
     return unfreed == 0 || core->staging.kept + core->results.kept + unfreed <= room;
+}
+
+uint64_t owner_of_job(const struct core *core, const struct job *job)
+{
+    const size_t n = job->scope_bytes > 0 ? job->scope_bytes : strlen(job->name) + 1;
+    return XXH3_64bits_withSeed(job->name, n, core->config.hash_seed) | 2;
+}
+
+bool memory_claim_pages(struct core *core, const struct job *job, uint64_t bytes)
+{
+    struct page_claim *claim = &core->claim;
+    const uint64_t owner = owner_of_job(core, job);
+    const bool is_foreign = claim->owner != owner && core->now_ms < claim->until_ms;
+    if (memory_has_pages(core, bytes + (is_foreign ? claim->bytes : 0))) {
+        claim->is_served |= claim->owner == owner;
+        return true;
+    }
+    if (is_foreign && !claim->is_served)
+        return false;
+    if (claim->owner != owner || core->now_ms >= claim->until_ms)
+        *claim = (struct page_claim){.owner = owner};
+    claim->bytes += left_of(bytes, claim->bytes);
+    claim->bytes = least_of(claim->bytes, KEPT_FOR_OTHERS(core->config.memory_bytes));
+    claim->until_ms = core->now_ms + CLAIM_MS;
+    return false;
 }
 
 uint64_t memory_for_readers(const struct core *core)

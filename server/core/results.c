@@ -157,7 +157,8 @@ struct results *results_restore(struct core *core, struct part *part, const stru
 /* Returns the results with memory of the pool, or frees them. */
 static struct results *take_from_pool(struct core *core, struct results *r)
 {
-    if (!pool_lacks_block(&core->results, r->bytes) || memory_has_pages(core, r->bytes))
+    if (!pool_lacks_block(&core->results, r->bytes) ||
+        memory_claim_pages(core, r->part->job, r->bytes))
         r->data = pool_take(&core->results, r->bytes);
     if (r->data == NULL) {
         results_free(core, r);
@@ -176,7 +177,7 @@ struct results *results_new(struct core *core, struct part *part)
             r = allocate_results(part, part->grads_bytes);
         if (r == NULL)
             return NULL;
-        if (is_shared(core, part) && memory_has_pages(core, r->bytes))
+        if (is_shared(core, part) && memory_claim_pages(core, part->job, r->bytes))
             take_segment(core, r);
         if (r->data == NULL) /* small, or the system cannot make a segment */
             return take_from_pool(core, r);

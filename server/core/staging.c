@@ -91,7 +91,7 @@ static bool is_within_share(struct core *core, struct peer *peer)
     if (needs_no_staging(push))
         return true;
     if (pool_lacks_block(&core->staging, push->body_bytes) &&
-        !memory_has_pages(core, push->body_bytes)) {
+        !memory_claim_pages(core, push->part->job, push->body_bytes)) {
         round_due(core, round_open(push->part)); /* so that another step follows soon */
         return false;
     }

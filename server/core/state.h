@@ -23,7 +23,16 @@
 enum {
     JOB_BUCKETS = 1024,
     SEGMENT_BUCKETS = 64,
-    RETRY_MS = 10 /* after memory was exhausted */
+    RETRY_MS = 10,  /* after memory was exhausted */
+    CLAIM_MS = 1000 /* a page_claim ends if its owner does not ask again for this time */
+};
+
+/* Who gets the next pages that the trash frees: see memory_claim_pages(). */
+struct page_claim {
+    uint64_t owner;    /* see owner_of_job() */
+    uint64_t bytes;    /* what other owners must leave free */
+    uint64_t until_ms; /* when the claim ends */
+    bool is_served;    /* the owner has got a block, so another owner can replace the claim */
 };
 
 struct core {
@@ -59,6 +68,7 @@ struct core {
     struct part *restored_parts;          /* root of part.by_id; valid until the first step */
 
     struct list staging_queue;      /* struct part.turn: parts with pushes that wait for staging */
+    struct page_claim claim;        /* of an owner that waits for the trash */
     bool push_needs_memory;         /* the next step deletes an ended job */
     const struct scope *expending;  /* in this pass: waits until its ended job is deleted */
     bool has_expended;              /* the next step deletes the parts with part.expended */
@@ -360,6 +370,14 @@ uint64_t memory_unused(const struct core *core);
 /* May the core take a new block now? False: it must wait until more of the trash is freed. Frees
  * kept blocks first, so that whoever needs their room waits for that, and not the next one. */
 bool memory_has_pages(struct core *core, uint64_t bytes);
+
+/* memory_has_pages() for a job. Owners that wait take turns: the others leave room for the block,
+ * up to an eighth of the memory. Else small blocks of one token could take each freed page, and the
+ * larger block of another token would wait for ever. */
+bool memory_claim_pages(struct core *core, const struct job *job, uint64_t bytes);
+
+/* A number above 1 for the token of the job if it has a share, else for the job. */
+uint64_t owner_of_job(const struct core *core, const struct job *job);
 
 /* What memory_unused() will gain soon: see part_is_overdue(). Others wait for that memory. */
 uint64_t memory_overdue(const struct core *core);

@@ -1184,6 +1184,33 @@ static void a_large_block_waits_until_the_kept_blocks_that_it_replaces_are_freed
     rig_free(&rig);
 }
 
+/* A token takes small blocks, and makes trash of them as fast as the trash is freed. */
+static void small_blocks_of_another_token_do_not_overtake_a_large_one_for_ever(void **state)
+{
+    const uint64_t mib = 1 << 20;
+    const struct job busy = {.name = "x1", .scope_bytes = 1}, good = {.name = "good"};
+    struct trash trash = {.bytes = 128 * mib};
+    struct core_config config = rig_config_of(128 * mib);
+    struct rig rig;
+    (void)state;
+    config.memory_bytes = 128 * mib;
+    config.trash = &trash;
+    assert_true(rig_init(&rig, &config));
+    unsigned granted = 0;
+    for (unsigned step = 0; step < 64; step++) {
+        trash.bytes -= mib;
+        assert_false(memory_claim_pages(rig.core, &busy, 100 * mib));
+        while (memory_claim_pages(rig.core, &busy, mib))
+            trash.bytes += mib;
+        if (memory_claim_pages(rig.core, &good, 8 * mib)) {
+            trash.bytes += 8 * mib;
+            granted++;
+        }
+    }
+    assert_in_range(granted, 3, 8);
+    rig_free(&rig);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -1212,6 +1239,7 @@ int main(void)
         TEST(an_expendable_push_beyond_its_share_does_not_wait_for_others),
         TEST(ended_jobs_of_a_token_leave_room_for_the_nodes_of_a_new_job),
         cmocka_unit_test(a_large_block_waits_until_the_kept_blocks_that_it_replaces_are_freed),
+        cmocka_unit_test(small_blocks_of_another_token_do_not_overtake_a_large_one_for_ever),
         TEST(pushes_of_ended_jobs_do_not_reduce_a_share),
         TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
         TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
