@@ -58,8 +58,8 @@ struct crowd_place {
  * if nearly all are in use. */
 struct crowd_owner *crowd_owner(struct crowd *crowd, const void *name, size_t bytes);
 
-/* Returns the entry of an address. One machine can have 2^64 addresses of IPv6, which share the
- * first 8 bytes and count as one owner. */
+/* Returns the entry of an address. One customer can get a whole /48 of IPv6 (RFC 6177), so
+ * addresses with the same first 6 bytes count as one owner. */
 struct crowd_owner *crowd_address(struct crowd *crowd, const struct sockaddr *address);
 
 /* Returns the owner with the most connections. Of several, the one whose oldest connection came
