@@ -12,6 +12,7 @@
  *    then, its connection is on the list of held ones.
  *
  * 6. The description of a job is packed after the step, without the core's mutex. It can be long.
+ *    So can the answer to a CreateJob for a part that exists, because it lists the final workers.
  *
  * What can go wrong:
  *   2, 3  A response cannot be encoded or queued: the client gets an error instead. But after an
@@ -207,11 +208,15 @@ void connection_describe(struct connection *c)
     if (!d->part)
         return;
     c->sender.queue.needed = d->needed;
+    const bool is_create =
+        d->parts.response.result_case == GRADFOLD__V1__RESPONSE__RESULT_CREATE_JOB;
     const enum code code =
-        encode_nodes(&d->arena, &d->part->tape, &d->parts)
+        is_create || encode_nodes(&d->arena, &d->part->tape, &d->parts)
             ? send_queue_add(&c->sender.queue, &d->parts.response, NULL, 0, NO_DESCRIPTOR, &error)
             : error_set(&error, CODE_RESOURCE_EXHAUSTED, "the response is too large");
-    if (code != CODE_OK)
+    if (code != CODE_OK && is_create)
+        c->must_close = true;
+    else if (code != CODE_OK)
         queue_error(c, &c->sender.queue, d->parts.response.id, &error);
     uv_mutex_lock(c->net->config.mutex);
     part_unref(d->part);
@@ -223,7 +228,8 @@ void connection_describe(struct connection *c)
 static enum code queue_result(struct connection *c, struct send_queue *queue,
                               const struct reply *reply, struct error *error)
 {
-    if (reply->request == EVENT_DESCRIBE_JOB)
+    if (reply->request == EVENT_DESCRIBE_JOB ||
+        (reply->request == EVENT_CREATE_JOB && !reply->created))
         return begin_description(c, reply, error);
     if (reply->request == EVENT_PUSH) {
         uint8_t header[VERDICT_BYTES_MAX];

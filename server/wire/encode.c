@@ -89,11 +89,10 @@ static Gradfold__V1__RoundStatus *encode_round(struct arena *arena, const struct
     SET(to, bytes, round->bytes);
     SET(to, age_ms, now_ms - round->opened_ms);
     to->final_workers = workers;
-    for (uint32_t w = 0; to->n_final_workers < round->n_final; w++)
-        if (round->final[w / 64] == 0)
-            w += 63; /* a part can have thousands of rounds with few of 65,536 workers */
-        else if (round_worker_final(round, w))
-            workers[to->n_final_workers++] = w;
+    to->n_final_workers = round->n_final;
+    for (uint32_t word = 0, n = 0; n < round->n_final; word++) /* a part can have millions */
+        for (uint64_t bits = round->final[word]; bits != 0; bits &= bits - 1)
+            workers[n++] = word * 64 + (uint32_t)__builtin_ctzll(bits);
     return to;
 }
 
