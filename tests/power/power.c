@@ -553,6 +553,7 @@ static void play(uint64_t seed, uint64_t losses)
         if (n > CALM_STEPS_MAX)
             fail("a round waits for a push that was accepted", NULL);
     }
+    sim_disk_on_sync(NULL, NULL); /* a server ends its writers before it frees the core */
     if (p.failure == NULL)
         end_server();
 }
