@@ -102,7 +102,7 @@ static void queue_fold(struct server *s, struct fold_task *task)
     q->calls++;
 }
 
-/* -- The trash. Clients can wait for it, so its pieces do not wait for a busy loop -- */
+/* -- The trash. One thread of the pool frees all of it, so that a busy loop cannot delay that -- */
 
 static void trash_on_pool(uv_work_t *work)
 {

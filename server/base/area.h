@@ -13,7 +13,7 @@
 #include "base/must.h"
 
 #define AREA_NONE       UINT64_MAX
-#define TRASH_ALLOWANCE (UINT64_C(16) << 20) /* a step frees so much itself */
+#define TRASH_ALLOWANCE (UINT64_C(16) << 20) /* the most that one step frees at once */
 
 struct area;
 
@@ -31,11 +31,11 @@ MUST_USE bool area_reserve(int fd, uint64_t start, uint64_t bytes);
 MUST_USE bool area_populate(void *data, uint64_t bytes);
 
 /* Mapped memory that nobody needs any more. To free a GiB takes a quarter of a second, so a step
- * frees little and leaves the rest here. All ranges of an area in it belong to the same area. */
+ * frees little and leaves the rest here. It can hold the ranges of only one area at a time. */
 struct trash {
     struct list ranges;
     uint64_t bytes;     /* of all ranges */
-    uint64_t allowance; /* so many more bytes are freed at once; the owner renews it */
+    uint64_t allowance; /* bytes that may still be freed at once; renewed for each step */
 };
 
 /* Unmaps the memory, now or later. trash NULL: now. */

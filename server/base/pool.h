@@ -19,7 +19,7 @@ enum {
 struct pool {
     uint64_t max;       /* bytes of the budget, for blocks in use and kept blocks together */
     struct area *area;  /* where large blocks lie and survive the process; NULL: anonymous memory */
-    struct area *dense; /* without `area`: is asked for large blocks first, or NULL */
+    struct area *dense; /* one mapping that blocks share if there is no `area`, or NULL */
     struct trash *trash; /* gets anonymous memory that is freed; NULL: none */
     uint64_t used;       /* bytes of the budget for blocks in use */
     uint64_t kept;       /* bytes of the budget for free blocks */
@@ -36,8 +36,8 @@ void pool_clear(struct pool *pool);
  * is exhausted. */
 void *pool_take(struct pool *pool, uint64_t bytes);
 
-/* Only for a pool with an area: returns where a block counts the bytes at its start that have their
- * pages. Its user calls area_populate() for the others, and counts them. NULL: all have pages. */
+/* Returns the counter of a block's first bytes that have pages. Before its user writes further
+ * bytes, it calls area_populate() and raises the counter. NULL: the block needs no such call. */
 uint64_t *pool_populated(const struct pool *pool, void *buffer, uint64_t bytes);
 
 /* Returns a block to the pool. bytes: the same as in pool_take(). buffer may be NULL. */
@@ -52,8 +52,10 @@ void *pool_restore(struct area *area, uint64_t offset, const void *copy, uint64_
 /* The part of the budget that a block of `bytes` needs. */
 uint64_t pool_cost(uint64_t bytes);
 
-/* Does the budget have room for a block of `bytes`? Would pool_take() need a new large block? */
+/* Does the budget have room for a block of `bytes`? */
 bool pool_fits(const struct pool *pool, uint64_t bytes);
+
+/* Would pool_take() have to allocate a new large block? */
 bool pool_lacks_block(const struct pool *pool, uint64_t bytes);
 
 /* pool_charge() counts memory outside the pool in the pool's budget, until pool_discharge(). The

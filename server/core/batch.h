@@ -57,8 +57,8 @@ struct batch {
     struct results *before;  /* the rests of the round before; NULL: none */
     atomic_bool failed;      /* the sums found no room, or an in-place fold gave a bad sum */
     bool has_slow_blocks;    /* one block of a node has so many values that it can take seconds */
-    struct results
-        *fresh[2]; /* sums and rests whose pages the only task allocates first, or NULL */
+    /* Sums and rests that lack pages, or NULL. The batch then has one task, which gets them. */
+    struct results *fresh[2];
     unsigned n_tasks;
     unsigned running;
     struct fold_task *tasks;

@@ -27,7 +27,7 @@ static uint32_t scale(uint32_t h, uint32_t n)
     return (uint32_t)((uint64_t)h * n / 0x100000000);
 }
 
-/* Most workers count upwards. A run of numbers gets adjacent buckets, which the cache has. */
+/* Most workers count upwards. A run of numbers gets adjacent buckets, for fewer cache misses. */
 static uint32_t bucket_at(uint32_t worker, uint64_t sequence, uint64_t seed, uint32_t n_buckets)
 {
     const uint32_t offset = (uint32_t)(sequence % RUN) * (UINT32_MAX / n_buckets + 1);

@@ -89,7 +89,7 @@ enum {
 
 enum {
     LIMIT_ALL_BUFFERS = 16384,   /* of all connections together */
-    LIMIT_MAPPED_BLOCKS = 16384, /* of the pools; blocks below this part of the memory share one */
+    LIMIT_MAPPED_BLOCKS = 16384, /* blocks below memory / this number share one mapping */
     LIMIT_SEGMENTS = 8192,       /* further sums are sent, not shared */
     DESCRIPTORS_PER_SEGMENT = 8  /* segments get an eighth of the descriptors of the process */
 };

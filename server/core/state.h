@@ -368,7 +368,7 @@ uint64_t memory_for_readers(const struct core *core);
 uint64_t memory_unused(const struct core *core);
 
 /* May the core take a new block now? False: it must wait until more of the trash is freed. Frees
- * kept blocks first, so that whoever needs their room waits for that, and not the next one. */
+ * kept blocks that are in the way first. Else a later request would have to wait for them. */
 bool memory_has_pages(struct core *core, uint64_t bytes);
 
 /* memory_has_pages() for a job. Owners that wait take turns: the others leave room for the block,

@@ -12,7 +12,7 @@
  *    then, its connection is on the list of held ones.
  *
  * 6. The description of a job is packed after the step, without the core's mutex. It can be long.
- *    So can the answer to a CreateJob for a part that exists, because it lists the final workers.
+ *    The same holds for a CreateJob of a part that exists: its answer lists the final workers.
  *
  * What can go wrong:
  *   2, 3  A response cannot be encoded or queued: the client gets an error instead. But after an
