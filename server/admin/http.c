@@ -11,7 +11,8 @@
  *   A client sends nothing     libmicrohttpd closes the connection after limits.idle_s.
  *   A client sends very slowly Each request has a deadline, limits.request_ms after the connection
  *                              or the previous answer.
- *   A client sends no HTTP     libmicrohttpd answers 4xx and closes the connection. */
+ *   A client sends no HTTP     libmicrohttpd answers 4xx and closes the connection.
+ *   A client sends and closes  libmicrohttpd can miss the end: see http_report_ends(). */
 #include "admin/http.h"
 
 #include <openssl/crypto.h>
@@ -31,6 +32,7 @@ struct http_connection {
     struct list link;
     uint64_t deadline_ms; /* of the loop's clock */
     int fd;
+    bool has_ended; /* the client sends no more, and libmicrohttpd has got an event for that */
 };
 
 /* All connections get the same time, so the list stays sorted when c moves to its end. */
@@ -149,6 +151,19 @@ static uint64_t http_expire(struct admin *admin)
     return UINT64_MAX;
 }
 
+/* libmicrohttpd 0.9.75 waits for a new event after a short read. If the end of the stream came with
+ * these bytes, there is none, and the connection would stay. shutdown() causes an event. */
+static void http_report_ends(struct admin *admin)
+{
+    list_each (link, &admin->connections) {
+        struct http_connection *c = list_entry(link, struct http_connection, link);
+        if (c->has_ended || recv(c->fd, &(char){0}, 1, MSG_PEEK | MSG_DONTWAIT) != 0)
+            continue;
+        c->has_ended = true;
+        shutdown(c->fd, SHUT_RD);
+    }
+}
+
 static void http_on_wakeup(uv_timer_t *timer);
 static void http_on_turn(uv_idle_t *idle);
 static void http_on_events(uv_poll_t *poll, int status, int events);
@@ -162,6 +177,7 @@ void http_run(struct admin *admin)
         return;
     clock_gettime(CLOCK_THREAD_CPUTIME_ID, &from);
     MHD_run(admin->daemon);
+    http_report_ends(admin);
     clock_gettime(CLOCK_THREAD_CPUTIME_ID, &to);
     const int64_t run_ms = (to.tv_sec - from.tv_sec) * 1000 + (to.tv_nsec - from.tv_nsec) / 1000000;
     const bool rests = run_ms >= LONG_RUN_MS && admin->config.gate != NULL;
