@@ -53,14 +53,17 @@ bool memory_claim_pages(struct core *core, const struct job *job, uint64_t bytes
     const bool is_foreign = claim->owner != owner && core->now_ms < claim->until_ms;
     if (memory_has_pages(core, bytes + (is_foreign ? claim->bytes : 0))) {
         claim->is_served |= claim->owner == owner;
+        claim->since_ms = claim->owner == owner ? core->now_ms : claim->since_ms;
         return true;
     }
     if (is_foreign && !claim->is_served)
         return false;
     if (claim->owner != owner || core->now_ms >= claim->until_ms)
-        *claim = (struct page_claim){.owner = owner};
+        *claim = (struct page_claim){.owner = owner, .since_ms = core->now_ms};
+    /* A large claim stops all others, so its owner must wait first. */
+    const uint64_t eighths = least_of(1 + (core->now_ms - claim->since_ms) / CLAIM_GROWTH_MS, 8);
     claim->bytes += left_of(bytes, claim->bytes);
-    claim->bytes = least_of(claim->bytes, KEPT_FOR_OTHERS(core->config.memory_bytes));
+    claim->bytes = least_of(claim->bytes, eighths * KEPT_FOR_OTHERS(core->config.memory_bytes));
     claim->until_ms = core->now_ms + CLAIM_MS;
     return false;
 }

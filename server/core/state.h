@@ -23,14 +23,16 @@
 enum {
     JOB_BUCKETS = 1024,
     SEGMENT_BUCKETS = 64,
-    RETRY_MS = 10,  /* after memory was exhausted */
-    CLAIM_MS = 1000 /* a page_claim ends if its owner does not ask again for this time */
+    RETRY_MS = 10,         /* after memory was exhausted */
+    CLAIM_GROWTH_MS = 500, /* a page_claim grows by an eighth of the memory in this time */
+    CLAIM_MS = 1000        /* a page_claim ends if its owner does not ask again for this time */
 };
 
 /* Who gets the next pages that the trash frees: see memory_claim_pages(). */
 struct page_claim {
     uint64_t owner;    /* see owner_of_job() */
     uint64_t bytes;    /* what other owners must leave free */
+    uint64_t since_ms; /* when the claim began, or when its owner got the last block */
     uint64_t until_ms; /* when the claim ends */
     bool is_served;    /* the owner has got a block, so another owner can replace the claim */
 };

@@ -1211,6 +1211,30 @@ static void small_blocks_of_another_token_do_not_overtake_a_large_one_for_ever(v
     rig_free(&rig);
 }
 
+/* The small blocks of the other token would always leave an eighth free, but never half. */
+static void a_block_of_half_the_memory_is_not_overtaken_for_ever(void **state)
+{
+    const uint64_t mib = 1 << 20;
+    const struct job busy = {.name = "x1", .scope_bytes = 1}, good = {.name = "good"};
+    struct trash trash = {.bytes = 128 * mib};
+    struct core_config config = rig_config_of(128 * mib);
+    struct rig rig;
+    (void)state;
+    config.memory_bytes = 128 * mib;
+    config.trash = &trash;
+    assert_true(rig_init(&rig, &config));
+    unsigned steps = 0, overtaken = 0;
+    for (; steps < 1000 && !memory_claim_pages(rig.core, &good, 64 * mib); steps++) {
+        rig_advance(&rig, 10);
+        trash.bytes -= mib;
+        for (; memory_claim_pages(rig.core, &busy, mib); overtaken++)
+            trash.bytes += mib;
+    }
+    assert_in_range(steps, 64, 200);
+    assert_true(overtaken > 0);
+    rig_free(&rig);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -1240,6 +1264,7 @@ int main(void)
         TEST(ended_jobs_of_a_token_leave_room_for_the_nodes_of_a_new_job),
         cmocka_unit_test(a_large_block_waits_until_the_kept_blocks_that_it_replaces_are_freed),
         cmocka_unit_test(small_blocks_of_another_token_do_not_overtake_a_large_one_for_ever),
+        cmocka_unit_test(a_block_of_half_the_memory_is_not_overtaken_for_ever),
         TEST(pushes_of_ended_jobs_do_not_reduce_a_share),
         TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
         TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
