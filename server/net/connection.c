@@ -696,7 +696,7 @@ struct connection *connection_new(struct net *net, struct stream stream, bool re
     struct connection *c = calloc(1, sizeof *c);
     bool shares = stream.transport != &transport_tcp;
     if (c && shares)
-        c->sharing = sharing_new(c);
+        c->sharing = sharing_new(c, stream.fd);
     if (!c || (shares && !c->sharing)) {
         stream.transport->close(&stream);
         free(c);

@@ -3,6 +3,9 @@
  * The server makes all shared memory, and sends its descriptors. It accepts no descriptors: closing
  * one can block for ever, if it belongs to a file system of the client.
  *
+ * A client can keep such a file after the server has freed it, and no account shows that. So a
+ * token with a share (core/shares.h) gets none, unless its user could end the server anyway.
+ *
  * A buffer is memory that the client writes and the server reads in place:
  * 1. AddBuffer asks for a buffer, and the answer brings its descriptor. The server keeps the buffer
  *    until DropBuffer, or until the connection ends.
@@ -22,6 +25,7 @@
 
 #include <inttypes.h>
 #include <stdlib.h>
+#include <unistd.h>
 
 #include "base/segment.h"
 #include "net/connection.h"
@@ -122,7 +126,9 @@ const struct buffers *sharing_buffers(const struct connection *c)
 {
     const bool may_share =
         access_allows(&c->visitor.rights, VERB_SHARE, "", 0, 0) == DENIED_NOTHING;
-    return c->sharing && may_share ? &c->sharing->buffers : NULL;
+    if (!c->sharing || !may_share || (c->sharing->is_other_user && c->peer.scope.n > 0))
+        return NULL;
+    return &c->sharing->buffers;
 }
 
 enum code sharing_request(struct connection *c, const Gradfold__V1__Request *message,
@@ -137,6 +143,9 @@ enum code sharing_request(struct connection *c, const Gradfold__V1__Request *mes
     code = authorize_sharing(c, error);
     if (code != CODE_OK)
         return code;
+    if (!sharing_buffers(c))
+        return error_set(error, CODE_PERMISSION_DENIED,
+                         "other users than the server's need a token for all jobs to share memory");
     if (message->op_case == GRADFOLD__V1__REQUEST__OP_ADD_BUFFER)
         code = add_buffer(c->sharing, message->add_buffer->buffer, message->add_buffer->bytes, &fd,
                           error);
@@ -153,11 +162,15 @@ enum code sharing_request(struct connection *c, const Gradfold__V1__Request *mes
 
 /* -- The beginning and the end -- */
 
-struct sharing *sharing_new(struct connection *connection)
+struct sharing *sharing_new(struct connection *connection, int fd)
 {
+    struct ucred client = {.uid = (uid_t)-1};
     struct sharing *s = calloc(1, sizeof *s);
-    if (s)
-        s->connection = connection;
+    if (!s)
+        return NULL;
+    getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &client, &(socklen_t){sizeof client});
+    s->connection = connection;
+    s->is_other_user = client.uid != 0 && client.uid != geteuid();
     return s;
 }
 

@@ -564,6 +564,30 @@ class UnixSocket(unittest.TestCase):
         pulled = reader.call("pull", job="a", nodes=[0], wait_ms=10000, view=True)
         self.assertEqual(pulled.body, body)
 
+    @unittest.skipUnless(os.geteuid() == 0, "needs root to connect as another user")
+    def test_another_user_gets_files_only_with_a_token_for_all_jobs(self):
+        """No account shows the files that a client keeps after the server has freed them."""
+        os.chmod(self.server.folder.name, 0o755)
+        os.chmod(self.server.unix, 0o666)
+        body = exact.pack(F32, range(20000))
+        for job, rule, shares in (("a", "job=a", False), ("b", "role=worker", True)):
+            token = narrow(self.server.token(), rule)
+            os.seteuid(65534)
+            try:
+                worker = wire.Connection(self.server.unix)
+            finally:
+                os.seteuid(0)
+            self.addCleanup(worker.close)
+            self.assertEqual(worker.call("hello", protocol=1, token=token).code, OK)
+            self.assertEqual(worker.call("add_buffer", buffer=1, bytes=4096).code,
+                             OK if shares else PERMISSION_DENIED)
+            spec = wire.new("JobSpec", name=job, nodes=[wire.node(F32, [20000])], world_size=1)
+            self.assertEqual(worker.call("create_job", spec=spec).code, OK)
+            message, _ = push_message(job, [tensor(0, data=body)], worker=0, final=True)
+            self.assertEqual(worker.call("push", message, body).code, OK)
+            pulled = worker.call("pull", job=job, nodes=[0], wait_ms=10000, view=True)
+            self.assertEqual((pulled.body, len(worker.passed)), (b"", 2) if shares else (body, 0))
+
     def test_a_repeated_push_in_a_buffer_is_compared(self):
         worker, size = self.connect("job=a"), 1 << 18
         spec = wire.new("JobSpec", name="a", nodes=[wire.node(F32, [size])], world_size=1)
