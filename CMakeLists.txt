@@ -35,6 +35,7 @@ add_compile_options(-Wall -Wextra -Wpedantic -Wshadow -Wconversion -Wstrict-prot
     -Wmissing-prototypes -Wvla -fno-common -ffp-contract=off -fstack-protector-strong)
 add_compile_definitions(_GNU_SOURCE)
 add_link_options(-Wl,-z,relro,-z,now)
+add_compile_options(-fno-plt) # with -z now, a call of a library needs no jump in between
 # Binaries do not contain the path of the source folder.
 add_compile_options(-ffile-prefix-map=${CMAKE_SOURCE_DIR}/=)
 if(GRADFOLD_WERROR)

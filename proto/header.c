@@ -68,28 +68,28 @@ enum wire_type {
 
 struct unread {
     const uint8_t *at;
-    size_t n;
+    const uint8_t *end;
 };
 
 static inline uint64_t take_varint(struct unread *s)
 {
+    if (s->at < s->end && *s->at < 0x80) /* most tags and lengths */
+        return *s->at++;
     uint64_t value = 0;
-    for (unsigned shift = 0; s->n > 0 && shift < 64; shift += 7) {
+    for (unsigned shift = 0; s->at < s->end && shift < 64; shift += 7) {
         uint8_t byte = *s->at++;
-        s->n--;
         value |= (uint64_t)(byte & 0x7F) << shift;
         if ((byte & 0x80) == 0)
             return value;
     }
-    s->n = 0;
+    s->at = s->end;
     return value;
 }
 
 static struct unread take_bytes(struct unread *s, uint64_t n)
 {
-    struct unread taken = {.at = s->at, .n = n < s->n ? (size_t)n : s->n};
-    s->at += taken.n;
-    s->n -= taken.n;
+    struct unread taken = {s->at, n < (uint64_t)(s->end - s->at) ? s->at + n : s->end};
+    s->at = taken.end;
     return taken;
 }
 
@@ -118,7 +118,7 @@ static bool field_is_clean(const ProtobufCFieldDescriptor *field, struct unread 
     if (field == NULL)
         return true;
     if (field->type == PROTOBUF_C_TYPE_STRING)
-        return utf8_is_text((const char *)content.at, content.n);
+        return utf8_is_text((const char *)content.at, (size_t)(content.end - content.at));
     if (field->type != PROTOBUF_C_TYPE_MESSAGE || !has_strings(field->descriptor))
         return true;
     return message_is_clean(field->descriptor, content);
@@ -149,7 +149,7 @@ static inline bool skip_field(struct unread *s, uint64_t tag)
  * as clean: unpacking refuses them. */
 static bool message_is_clean(const ProtobufCMessageDescriptor *message, struct unread s)
 {
-    while (s.n > 0) {
+    while (s.at < s.end) {
         uint64_t tag = take_varint(&s);
         if ((tag & 7) != WIRE_BYTES) {
             if (!skip_field(&s, tag))
@@ -169,9 +169,9 @@ uint64_t header_request_id(const uint8_t *bytes, size_t n)
     enum {
         ID_TAG = 1 << 3 | WIRE_VARINT
     };
-    struct unread s = {bytes, n};
+    struct unread s = {bytes, bytes + n};
     uint64_t id = 0;
-    while (s.n > 0) {
+    while (s.at < s.end) {
         uint64_t tag = take_varint(&s);
         if (tag == ID_TAG)
             id = take_varint(&s);
@@ -183,5 +183,5 @@ uint64_t header_request_id(const uint8_t *bytes, size_t n)
 
 bool header_request_strings_ok(const uint8_t *bytes, size_t n)
 {
-    return message_is_clean(&gradfold__v1__request__descriptor, (struct unread){bytes, n});
+    return message_is_clean(&gradfold__v1__request__descriptor, (struct unread){bytes, bytes + n});
 }

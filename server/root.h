@@ -61,6 +61,7 @@ struct server {
     unsigned threads; /* I/O threads that still run */
 
     struct turns folds[FOLD_QUEUES];
+    unsigned fold_calls; /* the sum of turns.calls of all `folds` */
     struct trash trash;
     uv_work_t freeing;  /* empties the trash; data: the loop that waits for that, or NULL */
     struct area *dense; /* see pool.dense */
@@ -109,6 +110,7 @@ void logging_start(const struct server *server);
 void logging_state(const struct server *server, const struct store_summary *summary, uint64_t ms);
 void logging_reply(struct server *server, const struct reply *reply);
 void logging_round(const struct server *server, const struct round *round);
+/* Call it only if the log wants LOG_LEVEL_DEBUG. */
 void logging_push_event(const struct server *server, const struct event *event);
 void logging_intake(const struct server *server, struct peer *peer, const char *message);
 void logging_fold(const struct server *server, const struct fold_task *task);

@@ -87,11 +87,13 @@ static bool start_fold(struct io_loop *l, struct turns *q)
 static void start_folds(struct io_loop *l)
 {
     struct server *s = l->server;
-    for (unsigned i = 0; i < FOLD_QUEUES; i++) {
+    for (unsigned i = 0; s->fold_calls > 0 && i < FOLD_QUEUES; i++) {
         struct turns *q = &s->folds[i];
-        for (; q->calls > 0 && q->in_pool < turns_threads(i, s->options->threads); q->calls--)
+        for (; q->calls > 0 && q->in_pool < turns_threads(i, s->options->threads); q->calls--) {
+            s->fold_calls--;
             if (!start_fold(l, q))
                 action_done(s, &turns_run(q)->action);
+        }
     }
 }
 
@@ -100,6 +102,7 @@ static void queue_fold(struct server *s, struct fold_task *task)
     struct turns *q = turns_choose(s->folds, task);
     turns_add(q, task);
     q->calls++;
+    s->fold_calls++;
 }
 
 /* -- The trash. One thread of the pool frees all of it, so that a busy loop cannot delay that -- */
@@ -147,7 +150,7 @@ static void empty_trash(struct io_loop *l)
 
 /* -- Actions -- */
 
-static void carry_out_action(struct io_loop *l, struct action *action)
+static void carry_out_action(struct io_loop *l, const struct event *event, struct action *action)
 {
     struct server *s = l->server;
     switch (action->kind) {
@@ -158,7 +161,8 @@ static void carry_out_action(struct io_loop *l, struct action *action)
         break;
     case ACTION_GRANT:
         logging_intake(s, action->peer, "staging granted");
-        net_notify(l->net, action->peer);
+        if (action->peer != event->peer) /* server_submit() notifies that one */
+            net_notify(l->net, action->peer);
         break;
     case ACTION_ABANDON:
         net_abandon(l->net, action->peer);
@@ -204,7 +208,8 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     event->store_is_full = room > 0 && !s->store->calls->has_room(s->store, room);
     s->trash.allowance = TRASH_ALLOWANCE;
     core_step(s->core, event, &s->update);
-    logging_push_event(s, event);
+    if (log_wants(s->log, LOG_LEVEL_DEBUG))
+        logging_push_event(s, event);
     if (s->store)
         write_records(s);
     if (event->kind == EVENT_STORED) {
@@ -212,7 +217,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         disk_store_forget_sums(s->store, sums);
     }
     list_each (link, &s->update.actions)
-        carry_out_action(l, list_entry(link, struct action, link));
+        carry_out_action(l, event, list_entry(link, struct action, link));
     const bool ends_body = event->kind == EVENT_BODY_COMPLETE ||
                            event->kind == EVENT_BODY_DROPPED || event->kind == EVENT_PEER_LOST;
     if (ends_body && s->store && s->store->progress)

@@ -39,10 +39,20 @@ size_t utf8_decode(const char *s, size_t n, uint32_t *code)
     return length;
 }
 
+/* Are all 8 bytes from 1 to 127? A byte of 0 borrows in the subtraction, which sets its top bit. */
+static bool is_ascii_word(const char *s)
+{
+    uint64_t word;
+    memcpy(&word, s, sizeof word);
+    return ((word | (word - UINT64_C(0x0101010101010101))) & UINT64_C(0x8080808080808080)) == 0;
+}
+
 bool utf8_is_text(const char *s, size_t n)
 {
     size_t at = 0;
-    while (at < n && (signed char)s[at] > 0) /* names are mostly ASCII */
+    while (n - at >= 8 && is_ascii_word(s + at)) /* names are mostly ASCII */
+        at += 8;
+    while (at < n && (signed char)s[at] > 0)
         at++;
     for (size_t length; at < n; at += length) {
         uint32_t code = 0;

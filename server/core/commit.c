@@ -65,28 +65,29 @@ static enum code check_complete_push(struct core *core, const struct peer *peer,
     return code;
 }
 
-/* The push counts from here on. The caller has reserved room for its key. */
+/* The push counts from here on. Its key is new, and the caller has reserved room for it. The caller
+ * has also called reply_to_push(). */
 static void commit_push(struct core *core, struct update *update, struct peer *peer,
                         struct round *round, struct push *push, uint64_t now_ms)
 {
     sources_free(push->sources, push->n_sources); /* the worker may change that memory now */
     push->sources = NULL;
-    must(keys_find(&round->keys, push->worker, push->sequence) == NULL);
     const struct key *key = round_count_push(round, push);
     bool staged = push->n_terms > 0 && !push->without_body;
-    record_add(core, round->part, &peer->intake.record,
-               (struct record){.kind = RECORD_PUSH,
-                               .round = round->number,
-                               .push = {.key = *key,
-                                        .terms = push->terms,
-                                        .n_terms = staged ? push->n_terms : 0,
-                                        .body = staged ? push->body : NULL,
-                                        .stored = peer->intake.stored}});
+    if (is_recorded(core, round->part)) /* else it would be a waste to fill the record */
+        record_add(core, round->part, &peer->intake.record,
+                   (struct record){.kind = RECORD_PUSH,
+                                   .round = round->number,
+                                   .push = {.key = *key,
+                                            .terms = push->terms,
+                                            .n_terms = staged ? push->n_terms : 0,
+                                            .body = staged ? push->body : NULL,
+                                            .stored = peer->intake.stored}});
     core->stats.pushes_accepted++;
     core->stats.accepted_bytes += push->body_bytes;
     core->stats.contributions_accepted += push->n_terms;
     core->stats.contributions_ignored += push->ignored;
-    struct reply *reply = reply_to_push(peer, push);
+    struct reply *reply = &peer->intake.reply;
     reply->verdict = VERDICT_ACCEPTED;
     reply->round = push->round_number;
     reply->ignored = push->ignored;
@@ -148,6 +149,8 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
         struct push *push = intake_take(core, peer);
         push->in_place = NULL;
         push->without_body = true;
+        must(keys_find(&round->keys, push->worker, push->sequence) == NULL);
+        reply_to_push(peer, push);
         commit_push(core, update, peer, round, push, now_ms);
     }
     record_end_again(core, round->part);

@@ -47,6 +47,12 @@ struct core *core_new(const struct core_config *config)
     return core;
 }
 
+static bool has_leftovers(const struct core *core)
+{
+    return !list_empty(&core->refused_pulls) || !list_empty(&core->retired_rounds) ||
+           !list_empty(&core->deleted_parts);
+}
+
 /* Frees what the actions of the last step could name. */
 static void free_leftovers(struct core *core)
 {
@@ -258,7 +264,8 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     core->now_ms = event->now_ms;
     core->answered_numbers = 0;
     core->staging.freed = core->results.freed = 0;
-    free_leftovers(core);
+    if (has_leftovers(core))
+        free_leftovers(core);
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)
         remove_peer(core, event->peer, event->now_ms);

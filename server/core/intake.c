@@ -32,7 +32,8 @@ struct push *intake_take(struct core *core, struct peer *peer)
     list_remove(&intake->wait);
     part_discharge(push->part, push->list_bytes);
     push->list_bytes = 0;
-    XXH3_freeState(intake->check.hash);
+    if (intake->check.hash != NULL)
+        XXH3_freeState(intake->check.hash);
     intake->check.hash = NULL;
     intake->push = NULL;
     intake->state = INTAKE_NONE;

@@ -115,6 +115,7 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
     struct term *term = push->terms;
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
+        offset += i > 0 ? contribution_bytes(c - 1) : 0;
         if (push->part->tape.nodes[c->node].requires_grad)
             *term++ = (struct term){.push = push,
                                     .offset = offset,
@@ -122,7 +123,6 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
                                     .dtype = (enum dtype)c->dtype};
         else if (push->sources != NULL)
             push->sources[i].ignored = true;
-        offset += contribution_bytes(c);
     }
 }
 

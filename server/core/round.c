@@ -113,6 +113,8 @@ enum code round_check_share(struct core *core, const struct scope *scope, struct
 {
     const struct part *part = open->part;
     struct keys *keys = &open->keys;
+    if (scope->n == 0)
+        return CODE_OK;
     const uint64_t room = left_of(part->reserved_bytes, part->used_bytes);
     const uint64_t added = keys->count + n > keys->n_buckets ? keys->n_buckets + n + KEYS_MIN : 0;
     const uint64_t hinted = keys->n_buckets == 0 ? keys->hint + keys->hint / 8 : 0;

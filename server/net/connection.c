@@ -207,7 +207,7 @@ static bool fill_staging(struct connection *c)
     if (!to) {
         if (!connection_keep_body(c, false))
             return false;
-        connection_submit(c, (struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
+        connection_submit(c, &(struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
         return true;
     }
     if (!prepare_staging(c))
@@ -256,7 +256,7 @@ static bool take_step(struct connection *c)
         return fill_staging(c);
     if (!connection_keep_body(c, true))
         return false;
-    connection_submit(c, (struct event){.kind = EVENT_BODY_DROPPED, .peer = &c->peer});
+    connection_submit(c, &(struct event){.kind = EVENT_BODY_DROPPED, .peer = &c->peer});
     return true;
 }
 
@@ -335,7 +335,7 @@ static void return_pulls(struct connection *c)
 {
     struct pull *pull;
     while ((pull = sender_take_done(&c->sender)))
-        connection_submit(c, (struct event){.kind = EVENT_SENT, .pull = pull});
+        connection_submit(c, &(struct event){.kind = EVENT_SENT, .pull = pull});
 }
 
 /* Are there bytes that the socket has not taken? */
@@ -400,7 +400,7 @@ static bool leave_core(struct connection *c)
         return true;
     if (!connection_keep_body(c, true))
         return false;
-    connection_submit(c, (struct event){.kind = EVENT_PEER_LOST, .peer = &c->peer});
+    connection_submit(c, &(struct event){.kind = EVENT_PEER_LOST, .peer = &c->peer});
     c->known = false;
     if (c->sharing)
         sharing_lose_views(c->sharing);

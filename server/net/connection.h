@@ -191,9 +191,9 @@ static inline bool connection_rests(const struct connection *c)
 }
 
 /* Gives an event to the core. */
-static inline void connection_submit(struct connection *c, struct event event)
+static inline void connection_submit(struct connection *c, const struct event *event)
 {
-    c->net->config.submit(c->net->config.ctx, &event);
+    c->net->config.submit(c->net->config.ctx, event);
 }
 
 enum {

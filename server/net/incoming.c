@@ -103,7 +103,7 @@ static enum code submit_request(struct connection *c, struct decoded *request, s
     if (code != CODE_OK)
         return code;
     request->event.peer = &c->peer;
-    connection_submit(c, request->event);
+    connection_submit(c, &request->event);
     connection_describe(c);
     return CODE_OK;
 }

@@ -56,6 +56,8 @@ void net_abandon(struct net *here, struct peer *peer)
 
 void net_collect(struct net *net)
 {
+    if (list_empty(&net->mailed)) /* the common case, which the compiler can inline */
+        return;
     list_each (link, &net->mailed) {
         struct connection *c = list_entry(link, struct connection, mailed);
         must(c->known);

@@ -118,7 +118,7 @@ static enum code end_view(struct sharing *s, uint64_t id, struct error *error)
     uv_mutex_unlock(mutex);
     if (!pull)
         return error_set(error, CODE_INVALID_ARGUMENT, "there is no view of pull %" PRIu64, id);
-    connection_submit(s->connection, (struct event){.kind = EVENT_SENT, .pull = pull});
+    connection_submit(s->connection, &(struct event){.kind = EVENT_SENT, .pull = pull});
     return CODE_OK;
 }
 
@@ -187,8 +187,8 @@ void sharing_lose_views(struct sharing *s)
     }
     uv_mutex_unlock(config->mutex);
     while (s->views.n > 0)
-        connection_submit(s->connection, (struct event){.kind = EVENT_VIEW_LOST,
-                                                        .pull = s->views.held[--s->views.n].pull});
+        connection_submit(s->connection, &(struct event){.kind = EVENT_VIEW_LOST,
+                                                         .pull = s->views.held[--s->views.n].pull});
 }
 
 void sharing_free(struct sharing *s)

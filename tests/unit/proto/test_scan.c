@@ -38,6 +38,18 @@ static void names_are_utf8_without_nul(void **state)
     assert_false(strings_ok("\xf4\x90\x80\x80", 4)); /* beyond U+10FFFF */
 }
 
+static void each_byte_of_a_long_name_is_checked(void **state)
+{
+    (void)state;
+    char name[27];
+    for (size_t at = 0; at < sizeof name; at++)
+        for (int byte = 0; byte < 256; byte++) {
+            memset(name, at % 2 ? 0x01 : 0x7F, sizeof name);
+            name[at] = (char)byte;
+            assert_int_equal(strings_ok(name, sizeof name), byte > 0 && byte < 0x80);
+        }
+}
+
 static void names_of_nodes_are_checked_too(void **state)
 {
     (void)state;
@@ -90,6 +102,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(names_are_utf8_without_nul),
+        cmocka_unit_test(each_byte_of_a_long_name_is_checked),
         cmocka_unit_test(names_of_nodes_are_checked_too),
         cmocka_unit_test(the_id_is_found_wherever_it_stands),
         cmocka_unit_test(cut_and_random_bytes_are_never_overrun),
