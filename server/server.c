@@ -52,6 +52,7 @@ static bool make_core(struct server *s)
         getrandom(&hash_seed, sizeof hash_seed, 0) != sizeof hash_seed)
         return false;
     s->handshakes.known.seed = s->handshakes.unknown.seed = hash_seed;
+    s->handshakes.answered.seed = s->handshakes.returned.seed = hash_seed;
     s->buffers.bytes_max = o->shared_bytes;
     s->headers.bytes_max = o->connection_bytes;
     struct rlimit descriptors = {0};

@@ -555,6 +555,8 @@ static void act_on_notes(struct connection *c, bool readable)
 void connection_turn(struct connection *c, bool readable)
 {
     bool *rest = connection_rest(c);
+    if (c->is_answered)
+        handshake_wake(c);
     if (connection_rests(c)) {
         list_remove(&c->dirty);
         continue_later(c);

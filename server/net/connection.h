@@ -114,6 +114,7 @@ struct connection {
     enum connection_state state;
     struct visitor visitor;   /* the client and its rights */
     bool must_authenticate;   /* the client must show who it is (handshake.h) */
+    bool is_answered;         /* the client has entered handshakes.answered, and is silent since */
     struct crowd_place place; /* among all connections; under the core's mutex */
     uint64_t opened_ms;
     bool rejected; /* there are too many connections: the core gets no event from this one */

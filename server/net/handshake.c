@@ -3,6 +3,10 @@
  * 1. The address tells whether the client must authenticate: it is on another machine, or all
  *    clients need a token (--local token). There is only limited room for unauthenticated clients.
  * 2. The first byte tells the protocol. 0x16 begins a TLS handshake. Everything else is plain.
+ *    After an answer of TLS, a client needs a round trip, in which a flood would replace it. So it
+ *    waits in the large crowd `answered`. With its next byte, it changes to `returned`, which is as
+ *    small as `unknown`. So the work of strangers forms no long queue, and newcomers replace only
+ *    clients that have made no progress.
  * 3. HTTP clients are told that this is the port for workers.
  * 4. The first request of an unauthenticated client must be Hello, over TLS. Then the client is
  *    known, and gets the usual limits. There is room for max_connections known clients.
@@ -12,6 +16,7 @@
  * What can go wrong:
  *   1  too many unauthenticated clients: the oldest one of the address that has most is
  *      disconnected. So whoever holds many places cannot keep others out
+ *   2  a crowd is full: as in step 1
  *   2  the handshake fails: the connection is closed, and the log has the reason
  *   4  a plain client: the request is refused with advice
  *   4  too many known clients: as in step 1, but by their tokens: see owner_of()
@@ -31,6 +36,7 @@
 enum {
     HANDSHAKE_MS = 5000,
     CROWD_MS = 2000,              /* replaces HANDSHAKE_MS while there are many handshakes */
+    ANSWERED_MAX = 1024,          /* the most places of handshakes.answered */
     HELLO_HEADER_BYTES = 8 << 10, /* of Hello, with a token */
     READER_HEADER_BYTES = 4 * LIMIT_NODES + HELLO_HEADER_BYTES, /* of a pull that names all nodes */
     METHOD_BYTES = 4
@@ -45,18 +51,34 @@ static const char http_answer[] = "HTTP/1.1 426 Upgrade Required\r\n"
 
 /* -- Step 1: room -- */
 
+static struct sockaddr_storage peer_address(const struct stream *stream)
+{
+    struct sockaddr_storage address = {.ss_family = AF_INET};
+    getpeername(stream->fd, (struct sockaddr *)&address, &(socklen_t){sizeof address});
+    return address;
+}
+
 /* Must the client show who it is? */
-static bool is_unknown(const struct net *net, const struct stream *stream,
-                       struct sockaddr_storage *address)
+static bool is_unknown(const struct net *net, const struct stream *stream)
 {
     const struct handshakes *a = net->config.handshakes;
-    bool is_near = stream->transport != &transport_tcp;
-    *address = (struct sockaddr_storage){.ss_family = AF_INET};
     if (!a->credentials)
         return false;
-    getpeername(stream->fd, (struct sockaddr *)address, &(socklen_t){sizeof *address});
-    is_near |= address_is_loopback((const struct sockaddr *)address);
+    const struct sockaddr_storage address = peer_address(stream);
+    const bool is_near = stream->transport != &transport_tcp ||
+                         address_is_loopback((const struct sockaddr *)&address);
     return !is_near || a->local_needs_token;
+}
+
+/* A client of the Unix socket can choose any address, so it counts by its user. */
+static struct crowd_owner *owner_of_stranger(struct crowd *crowd, const struct stream *stream)
+{
+    const struct sockaddr_storage address = peer_address(stream);
+    struct ucred process = {0};
+    if (address.ss_family != AF_UNIX)
+        return crowd_address(crowd, (const struct sockaddr *)&address);
+    getsockopt(stream->fd, SOL_SOCKET, SO_PEERCRED, &process, &(socklen_t){sizeof process});
+    return crowd_owner(crowd, &process.uid, sizeof process.uid);
 }
 
 /* Closes the owner's oldest connection that waits for nothing, or else the oldest. The mutex is
@@ -77,25 +99,65 @@ static void remove_oldest(const struct crowd_owner *owner, char name[static NET_
     crowd_leave(&oldest->place);
 }
 
-/* Enters among the unknown clients. */
-static void enter(struct connection *c, const struct sockaddr *address)
+static void warn_replaced(const struct net *net, const char *name)
 {
-    struct crowd *unknown = &c->net->config.handshakes->unknown;
-    char name[NET_NAME_MAX];
     struct error error;
-    uv_mutex_lock(c->net->config.mutex);
-    struct crowd_owner *own = crowd_address(unknown, address);
-    const bool own_is_full = own->n >= HANDSHAKES_PER_ADDRESS;
-    const bool is_full = own_is_full || unknown->n >= HANDSHAKES_MAX;
-    if (is_full)
-        remove_oldest(own_is_full ? own : crowd_most(unknown, HANDSHAKES_MAX / 2), name);
-    crowd_enter(unknown, own, &c->place);
-    uv_mutex_unlock(c->net->config.mutex);
-    if (!is_full)
+    if (name[0] == '\0')
         return;
     error_set(&error, CODE_RESOURCE_EXHAUSTED,
               "too many clients have not said who they are, and this one is the oldest");
-    net_warn(c->net, not_admitted, name, &error);
+    net_warn(net, not_admitted, name, &error);
+}
+
+/* Enters `unknown` or `returned`, unless another loop has replaced the connection. */
+static void enter(struct connection *c, struct crowd *crowd)
+{
+    char name[NET_NAME_MAX] = "";
+    uv_mutex_lock(c->net->config.mutex);
+    if (!c->must_close) {
+        struct crowd_owner *own = owner_of_stranger(crowd, &c->socket.stream);
+        if (own->n >= HANDSHAKES_PER_ADDRESS)
+            remove_oldest(own, name);
+        else if (crowd->n >= HANDSHAKES_MAX)
+            remove_oldest(crowd_most(crowd, HANDSHAKES_MAX / 2), name);
+        crowd_leave(&c->place);
+        crowd_enter(crowd, own, &c->place);
+    }
+    uv_mutex_unlock(c->net->config.mutex);
+    warn_replaced(c->net, name);
+}
+
+/* `answered` and `returned` get the memory and descriptors that known clients do not use. A
+ * handshake needs the memory of two connections. The mutex is held. */
+static unsigned answered_places(const struct net *net)
+{
+    const unsigned used = net->config.handshakes->known.n + 2 * HANDSHAKES_MAX;
+    const unsigned all = net->config.max_connections, places = used < all ? (all - used) / 2 : 0;
+    return places < ANSWERED_MAX ? places : ANSWERED_MAX;
+}
+
+/* A client stays where it is if `answered` has no more places than the other crowds. */
+static void enter_answered(struct connection *c)
+{
+    struct crowd *answered = &c->net->config.handshakes->answered;
+    char name[NET_NAME_MAX] = "";
+    uv_mutex_lock(c->net->config.mutex);
+    const unsigned places = answered_places(c->net);
+    c->is_answered = places > HANDSHAKES_MAX && !c->must_close;
+    if (c->is_answered) {
+        if (answered->n >= places)
+            remove_oldest(crowd_most(answered, places / 2), name);
+        crowd_leave(&c->place);
+        crowd_enter(answered, owner_of_stranger(answered, &c->socket.stream), &c->place);
+    }
+    uv_mutex_unlock(c->net->config.mutex);
+    warn_replaced(c->net, name);
+}
+
+void handshake_wake(struct connection *c)
+{
+    c->is_answered = false;
+    enter(c, &c->net->config.handshakes->returned);
 }
 
 /* Workers have the owner of their share: the first rule about jobs. A reader of all jobs could add
@@ -117,7 +179,8 @@ static struct crowd_owner *owner_of(const struct net *net, const struct visitor 
 static bool take_place(const struct net *net, const struct visitor *visitor, struct connection *c)
 {
     struct crowd *known = &net->config.handshakes->known;
-    char name[NET_NAME_MAX] = "";
+    struct crowd *answered = &net->config.handshakes->answered;
+    char name[NET_NAME_MAX] = "", stranger[NET_NAME_MAX] = "";
     struct error error;
     uv_mutex_lock(net->config.mutex);
     struct crowd_owner *own = owner_of(net, visitor);
@@ -130,7 +193,10 @@ static bool take_place(const struct net *net, const struct visitor *visitor, str
         crowd_leave(&c->place);
         crowd_enter(known, own, &c->place);
     }
+    if (answered->n > answered_places(net))
+        remove_oldest(crowd_most(answered, answered->n / 2), stranger);
     uv_mutex_unlock(net->config.mutex);
+    warn_replaced(net, stranger);
     if (name[0] == '\0')
         return has_room;
     counter_add(&net->config.counters->connections_refused, 1);
@@ -144,22 +210,20 @@ static bool take_place(const struct net *net, const struct visitor *visitor, str
 
 bool handshake_has_room(const struct net *net, const struct stream *stream)
 {
-    struct sockaddr_storage address;
     struct visitor trusted;
     visitor_trusted(&trusted);
-    return is_unknown(net, stream, &address) || take_place(net, &trusted, NULL);
+    return is_unknown(net, stream) || take_place(net, &trusted, NULL);
 }
 
 void handshake_begin(struct connection *c)
 {
-    struct sockaddr_storage address;
     const bool is_unix = c->socket.stream.transport != &transport_tcp;
     const bool has_tls = !is_unix && c->net->config.handshakes->credentials;
     c->state = has_tls ? CONNECTION_ARRIVING : CONNECTION_OPEN;
     visitor_trusted(&c->visitor);
     if (c->rejected)
         return;
-    if (!is_unknown(c->net, &c->socket.stream, &address)) {
+    if (!is_unknown(c->net, &c->socket.stream)) {
         uv_mutex_lock(c->net->config.mutex);
         crowd_enter(&c->net->config.handshakes->known, owner_of(c->net, &c->visitor), &c->place);
         uv_mutex_unlock(c->net->config.mutex);
@@ -168,7 +232,7 @@ void handshake_begin(struct connection *c)
     c->visitor = (struct visitor){.trusted = false};
     c->must_authenticate = true;
     c->reader.limits = (struct frame_limits){HELLO_HEADER_BYTES, 0};
-    enter(c, (const struct sockaddr *)&address);
+    enter(c, &c->net->config.handshakes->unknown);
 }
 
 /* -- Steps 2 and 3: the protocol -- */
@@ -215,9 +279,15 @@ bool handshake_continue(struct connection *c)
         return false;
     if (!c->socket.stream.tls || c->must_close)
         return true;
-    int failure = tls_handshake(&c->socket.stream, &error);
-    if (failure == -EAGAIN)
+    struct stream *stream = &c->socket.stream;
+    const uint64_t written = tls_written_bytes(stream);
+    int failure = tls_handshake(stream, &error);
+    if (failure == -EAGAIN) {
+        if (c->must_authenticate && tls_written_bytes(stream) > written &&
+            tls_buffer_bytes(stream) == 0)
+            enter_answered(c);
         return false;
+    }
     if (failure == 0) {
         c->state = c->rejected ? CONNECTION_GOODBYE : CONNECTION_OPEN;
     } else {

@@ -362,6 +362,11 @@ int tls_handshake(struct stream *s, struct error *error)
     return reason != 0 ? reason : -ECONNRESET;
 }
 
+uint64_t tls_written_bytes(const struct stream *s)
+{
+    return BIO_number_written(SSL_get_wbio(s->tls->ssl));
+}
+
 /* OpenSSL frees its buffer for reading when it is empty, unless the body of a record is due. */
 size_t tls_buffer_bytes(const struct stream *s)
 {

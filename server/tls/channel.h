@@ -31,6 +31,9 @@ MUST_USE int tls_wrap(struct stream *stream, SSL_CTX *context);
  * negative errno: it failed, and `error` says why. */
 MUST_USE int tls_handshake(struct stream *stream, struct error *error);
 
+/* All bytes that TLS has made for the socket, with those of the handshake. */
+uint64_t tls_written_bytes(const struct stream *stream);
+
 /* The memory that the stream has for buffers at the moment. 0: the stream is plain. */
 size_t tls_buffer_bytes(const struct stream *stream);
 
