@@ -20,7 +20,7 @@ import gradfold.torch  # noqa: E402
 from gradfold.torch._group import Group  # noqa: E402
 from gradfold.torch._model import Model  # noqa: E402
 from gradfold.torch._state import pack, unpack  # noqa: E402
-from gradfold.torch._training import Training  # noqa: E402
+from gradfold.torch._training import STATE, Training  # noqa: E402
 
 STEPS = 20
 
@@ -139,7 +139,7 @@ def test_training_goes_on_with_the_same_bits(way, tmp_path):
             first.buffers.load(dict(model.named_buffers()))  # an exchange does the same
             data = pack(first.state())
             training = Training(Model(Group(other), fresh), fresh, [late])
-            assert training.difference(unpack(data)) == ""
+            assert training.difference(unpack(data, STATE)) == ""
             training.load(unpack(data))
         else:
             path = str(tmp_path / "saved")

@@ -112,11 +112,11 @@ def _is_private(part: torch.nn.Module, key: str) -> bool:
 
 
 def _may_load(part: torch.nn.Module, key: str) -> bool:
-    """Another process may set only data of the program: no method, property, module or weight."""
+    """Another process may set only data of the program: no method, module, weight or buffer."""
     old = inspect.getattr_static(part, key, None)
     return key in part._non_persistent_buffers_set or not (
         _is_private(part, key) or key in part._modules or key in part._parameters or
-        inspect.isfunction(old) or inspect.isdatadescriptor(old))
+        key in part._buffers or inspect.isfunction(old) or inspect.isdatadescriptor(old))
 
 
 def _places_of(name: str, part: torch.nn.Module) -> List[Place]:

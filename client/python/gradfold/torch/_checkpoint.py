@@ -1,6 +1,7 @@
 """Saves and loads the state of a worker. A checkpoint contains numbers and text, never code: see
 _state.py."""
 
+import math
 import os
 from typing import Any, Dict, Optional
 
@@ -43,11 +44,10 @@ def load_checkpoint(path: str, model: torch.nn.Module,
         data = np.memmap(path, np.uint8, "r")
         if bytes(data[:len(_HEAD)]) != _HEAD:
             raise ValueError("the file has another head")
-        content = unpack(data[len(_HEAD):])
+        content = unpack(data[len(_HEAD):], growth=math.inf)
     except FileNotFoundError:
         return None
-    except (AttributeError, KeyError, RecursionError, RuntimeError, TypeError,
-            ValueError) as error:
+    except (TypeError, ValueError) as error:
         raise ValueError(f"cannot load '{path}': the file is damaged, or save_checkpoint() did not "
                          "write it") from error
     model.load_state_dict(content["model"])

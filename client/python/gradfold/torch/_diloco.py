@@ -18,7 +18,7 @@ from ._model import Model, Slot, claim
 from ._positions import Positions
 from ._scalars import Scalars
 from ._servers import Servers, warn_of_earlier_run
-from ._training import Training
+from ._training import Training, check_options
 
 # Rounds between two stored states, which have 12 bytes for a parameter. The sums of these rounds
 # have at least 16 bytes. So states add less than a tenth to the traffic of four workers.
@@ -215,8 +215,9 @@ class DiLoCo:
             raise ValueError(f"cannot join job '{self._name}'{difference}")
         self._training.load_surroundings(surroundings)
         if self._training.stateful:
+            check_options(self._optimizer, surroundings["groups"])
             for group, settings in zip(self._optimizer.param_groups, surroundings["groups"]):
-                group.update(settings)
+                group.update(settings, params=group["params"])
 
     def log(self, **scalars: float) -> None:
         """Shows up to 7 numbers of this process on the web page of the server, for example

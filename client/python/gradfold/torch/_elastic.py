@@ -39,7 +39,7 @@ from ._patience import completes
 from ._seeds import seed_everything
 from ._servers import Servers, draw, warn_of_earlier_run
 from ._state import pieces, unpack
-from ._training import ROUND, Training
+from ._training import STATE, ROUND, Training
 from ._wrapped import WrappedOptimizer, whole_weight
 
 
@@ -143,7 +143,7 @@ class ElasticOptimizer(WrappedOptimizer):
         version, data = self._states.first(lambda: pieces(self._training.state(first=self.round)))
         while version < self._client.describe(self._part).rounds[0].round:  # later sums are deleted
             version, data = self._states.next(version, self._part)
-        state = unpack(data)
+        state = unpack(data, {**STATE, "first": int})
         difference = self._training.difference(state)
         if difference:
             raise RuntimeError(f"this process cannot join job '{self._job}'{difference}. A new "

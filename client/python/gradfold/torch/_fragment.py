@@ -50,13 +50,17 @@ from ._scalars import Scalars
 from ._servers import CALL_SECONDS, Servers, draw
 from ._shards import shard_like, whole
 from ._state import Pieces, pieces, unpack
-from ._training import Training
+from ._training import NONE, SURROUNDINGS, Training
 
 _WORKERS = 1024  # a worker chooses one of so many numbers
 WIRE = {"f32": "f32", "bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # dtypes of nodes
 _SAMPLE = 4096  # elements of a change that are compared with those of other workers
 _EQUAL_ROUNDS = 3  # so many rounds with equal changes are no coincidence
 _JOIN_SECONDS = 1.0  # how long a new worker waits for the surroundings of a round that has begun
+# The forms of Fragment.state() and Fragment._pieces(), for unpack()
+_COMMON = dict(enumerate([[(NONE, int, float, torch.Tensor)], int, int, torch.Tensor,
+                          (NONE, torch.Tensor)]))
+_STATE = dict(enumerate([int, [int], int, int, int, _COMMON, (NONE, SURROUNDINGS)]))
 
 
 def _array_of(node: Node, memory: NDArray[Any]) -> Any:
@@ -250,7 +254,8 @@ class Fragment:
 
     def load(self, state: List[Any]) -> None:
         settings, number, total_steps, weights, velocity = state
-        if weights.shape != self.common.weights.shape:
+        if any(one is not None and one.shape != self.common.weights.shape
+               for one in (weights, velocity)):
             raise self._servers.other_training("its model is another one")
         if settings != self._outer_settings():
             raise self._servers.other_training(
@@ -277,7 +282,7 @@ class Fragment:
     def _unpack(self, data: NDArray[Any]) -> Any:
         """Takes over the state, and returns its surroundings."""
         (self._run, self._replaced, self.origin, servers, self._first, state,
-         surroundings) = unpack(data)
+         surroundings) = unpack(data, _STATE)
         if servers != self._server_count:
             raise errors.AlreadyExists(
                 f"cannot join job '{self._job}': its workers use {servers} servers, and this one "
@@ -334,7 +339,7 @@ class Fragment:
     def _is_replaced(self) -> bool:
         """Takes over the checkpoint of a worker that has called _replace()."""
         found = self._states.read()
-        if found is None or self._run not in unpack(found[1])[1]:
+        if found is None or self._run not in unpack(found[1], _STATE)[1]:
             return False
         self._news = self._unpack(found[1])
         warn(f"another worker has brought a newer checkpoint to job '{self._job}': this process "
@@ -487,7 +492,7 @@ class Fragment:
             if found is not None:
                 newest, data = found
             if newest >= number or time.monotonic() > end:
-                return None if data is None else unpack(data)
+                return None if data is None else unpack(data, SURROUNDINGS)
             time.sleep(POLL)
 
     def between_steps(self) -> Any:

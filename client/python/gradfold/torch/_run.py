@@ -35,15 +35,16 @@ from ._parts import Parts
 from ._patience import POLL, Patience, completes
 from ._rendezvous import Agreement, Member, Rendezvous
 from ._servers import Servers
-from ._state import Pieces, pieces, size_of, unpack
+from ._state import Pieces, checked, pieces, size_of, unpack
 from ._stop import stop_signal
 from ._store import Store
-from ._training import Training
+from ._training import STATE, Training
 
 _PATIENCE = 1.0  # seconds until a worker that waits joins the rendezvous
 _ANSWER_SECONDS = 2.0  # the timeout of the question who is missing
 _PROGRESS_SECONDS = 2.0  # the time between two questions about the progress of other workers
 _STORE_COST = 0.01  # the part of the time that storing states may take
+_STATE = {**STATE, "exchanges": int}  # the form of a state, for unpack()
 _open: List["Run"] = []  # the runs of this process
 _loaded: Dict[str, Any] = {}  # states of further jobs that the first run of this process has found
 _begun: Set[str] = set()  # jobs that this process has trained
@@ -197,9 +198,9 @@ class Run:
         """Returns the newest state of this job, or None. The program's first run may have it."""
         stored, states = self._states.read(), [_loaded.pop(self._job, None)]
         if stored is not None:
-            _loaded.update(unpack(stored[1]))
+            _loaded.update(unpack(stored[1], dict))
             states.append(_loaded.pop(self._job, None))
-        return max(states, key=lambda state: state["exchanges"] if state else -1)
+        return max(states, key=lambda state: checked(state, _STATE)["exchanges"] if state else -1)
 
     def _store_at(self, when: float) -> None:
         for run in self._together:
@@ -350,7 +351,7 @@ class Run:
             new = self._wait(has_arrived, lambda: self._sent.received(agreement.run))
             if data is None:
                 return new
-            found = unpack(data)
+            found = unpack(data, _STATE)
             problem = self._training.difference(found)
             if found["passes"]:
                 problem = (f" now: the others are in pass {found['passes'] + 1} of a step with "

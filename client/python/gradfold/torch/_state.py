@@ -8,25 +8,35 @@ The bytes contain numbers and text, never code. So a process can load what anoth
 In the JSON, an object has one member, which tells its type: {"tensor": …}, {"dict": …}. Lists,
 numbers, text and None stand for themselves. A tensor that occurs twice, such as a tied weight, is
 stored once.
+
+Another process may have forged the bytes. So unpack() limits what few bytes can stand for, and
+checks the types of the parts that gradfold reads. It cannot know which numbers make sense.
 """
 
 import collections
+import contextlib
+import itertools
 import json
 import math
 import sys
 import zlib
-from typing import Any, Callable, Dict, List
+from typing import Any, Callable, Dict, Iterator, List
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from .._log import printable
 from ._shards import is_opaque, whole
 
 Pieces = List[NDArray[Any]]  # arrays of bytes that follow each other
 
 _LENGTH_BYTES = 8
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
+_GROWTH = 16  # repeated tensors may have so many times the bytes of their state, and _SPARE more
+_SPARE = 1 << 20  # bytes
+_DEPTH = 300  # levels of JSON. With a high recursion limit, deeper ones overflow the stack
+_DIMENSIONS = 64  # of a tensor, as in most operations of PyTorch
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _RUN = 1 << 16  # elements whose bits are added to one number of a hash
 _PLAIN = (bool, int, float, str)
@@ -70,10 +80,66 @@ def without_functions(state: Any) -> Any:
     return state
 
 
-def unpack(data: Any) -> Any:
-    """Returns the state from which pack() made the bytes. Its tensors are in host memory."""
+@contextlib.contextmanager
+def loading() -> Iterator[None]:
+    """Turns any failure with a state into one error without control characters."""
+    try:
+        yield
+    except Exception as error:
+        kind, text = type(error), printable(str(error))
+        if kind not in (TypeError, ValueError) or not text.startswith("cannot "):
+            name = "" if kind is ValueError else f"{kind.__name__}: "
+            kind, text = ValueError, f"cannot load the state: {name}{text}"
+        raise kind(text).with_traceback(error.__traceback__) from None
+
+
+@loading()
+def unpack(data: Any, form: Any = object, growth: float = _GROWTH) -> Any:
+    """Returns the state from which pack() made the bytes. Its tensors are in host memory.
+
+    form: as for checked(); growth: infinite for the program's own bytes"""
     end = _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
-    return _Reader(data, end).read(json.loads(bytes(data[_LENGTH_BYTES:end])))
+    text = bytes(data[_LENGTH_BYTES:end])
+    _require(_depth(text) <= _DEPTH, "its containers are nested too deeply")
+    reader = _Reader(data, end, growth * len(data) + _SPARE)
+    return checked(reader.read(json.loads(text.decode())), form)
+
+
+def checked(state: Any, form: Any) -> Any:
+    """Returns the state, if it has the form. A form is a type, a tuple of alternative forms, [form]
+    for a list, {str: form} for a dictionary of names, or a dictionary with a form for some keys.
+    A missing key counts as None. Numbers as keys are the places of a list."""
+    _require(_has_form(state, form), "a part is missing or has another type")
+    return state
+
+
+def _has_form(value: Any, form: Any) -> bool:
+    if isinstance(form, type):
+        return isinstance(value, form)
+    if isinstance(form, tuple):
+        return any(_has_form(value, one) for one in form)
+    if isinstance(form, list):
+        return isinstance(value, list) and all(_has_form(item, form[0]) for item in value)
+    if 0 in form:
+        return isinstance(value, list) and len(value) == len(form) and all(
+            map(_has_form, value, form.values()))
+    if str in form:
+        return isinstance(value, dict) and all(
+            isinstance(key, str) and _has_form(item, form[str]) for key, item in value.items())
+    return isinstance(value, dict) and all(_has_form(value.get(key), form[key]) for key in form)
+
+
+def _require(condition: bool, otherwise: str) -> None:
+    if not condition:
+        raise ValueError(f"cannot load the state: {otherwise}")
+
+
+def _depth(text: bytes) -> int:
+    """The deepest level of brackets in JSON, outside of its strings."""
+    codes = np.frombuffer(text.replace(b"\\\\", b"").replace(b'\\"', b""), np.uint8)
+    outside = codes[~np.logical_xor.accumulate(codes == ord('"'))] | 32  # a [ becomes a {
+    steps = (outside == ord("{")).view(np.int8) - (outside == ord("}")).view(np.int8)
+    return int(steps.cumsum(dtype=np.int32).max(initial=0))
 
 
 def bytes_of(tensor: torch.Tensor) -> NDArray[Any]:
@@ -126,6 +192,7 @@ class _Writer:
     def __init__(self) -> None:
         self.tensors: List[NDArray[Any]] = []
         self._known: Dict[Any, int] = {}
+        self._room = _SPARE  # bytes of repeated tensors that a reader still accepts
 
     def describe(self, value: Any) -> Any:
         if value is None or type(value) in _PLAIN:
@@ -172,8 +239,11 @@ class _Writer:
                             f"{value.layout}, device {value.device}")
         place = (value.data_ptr(), str(value.device), str(value.dtype), tuple(value.shape),
                  value.stride())
-        if value.numel() and place in self._known:
+        size = value.numel() * value.element_size()
+        if 0 < size <= self._room and place in self._known:
+            self._room -= size
             return {"same": self._known[place]}
+        self._room += _GROWTH * size
         self._known[place] = len(self.tensors)
         order = sorted(range(value.dim()), key=lambda i: -value.stride()[i])  # as in memory
         self.tensors.append(bytes_of(value.permute(order)))
@@ -189,10 +259,12 @@ class _Writer:
 
 
 class _Reader:
-    """Reads the tensors in the order in which the JSON names them."""
+    """Reads the tensors in the order in which the JSON names them.
 
-    def __init__(self, data: Any, at: int):
-        self._data, self._at = data, at
+    most: the limit for the bytes of all repeated tensors, and for the elements of one tensor"""
+
+    def __init__(self, data: Any, at: int, most: float):
+        self._data, self._at, self._most, self._repeated = data, at, most, 0
         self._tensors: List[torch.Tensor] = []
 
     def read(self, value: Any) -> Any:
@@ -208,18 +280,29 @@ class _Reader:
             return _MAPPINGS[kind](pairs)
         if kind in _SEQUENCES:
             return _SEQUENCES[kind](self.read(item) for item in content)
-        if kind == "same":
-            return self._tensors[content]
+        if kind == "same":  # PyTorch may copy the tensor for each place
+            tensor = self._tensors[content]
+            self._repeated += tensor.numel() * tensor.element_size()
+            _require(self._repeated <= self._most, "it repeats tensors too often")
+            return tensor
         if kind == "array":
             return self.read(content).numpy()
         if kind == "bounded":
-            return collections.deque(*self.read(content))
+            return collections.deque(*checked(self.read(content), {0: list, 1: int}))
         return {**_CONVERSIONS, "tensor": self._tensor, "composed": self._composed}[kind](content)
+
+    def _check_shape(self, shape: List[int]) -> None:
+        """A tensor without elements needs no bytes, but a loop over it makes each of its rows."""
+        _require(len(checked(shape, [int])) <= _DIMENSIONS, "a tensor has too many dimensions")
+        _require(min(shape, default=0) >= 0, "a tensor has a negative size")
+        _require(math.prod(itertools.takewhile(bool, shape)) <= self._most,
+                 "a tensor is too large for the bytes of the state")
 
     def _tensor(self, content: List[Any]) -> torch.Tensor:
         name, shape, order = content
-        if any(size < 0 for size in shape):  # NumPy would copy all remaining bytes
-            raise ValueError("cannot load a tensor with a negative size")
+        self._check_shape(shape)
+        _require(sorted(order) == list(range(len(shape))), "a tensor has a wrong order")
+        _require(not name.startswith("torch.q"), "a tensor is quantized, but has no scale")
         dtype, stored = _DTYPES[name], [shape[i] for i in order]
         size = math.prod(shape) * torch.empty(0, dtype=dtype, device="cpu").element_size()
         memory = np.frombuffer(self._data, np.uint8, size, self._at).copy()
@@ -238,5 +321,6 @@ class _Reader:
         if not (isinstance(kind, type) and issubclass(kind, torch.Tensor)):
             raise TypeError(f"cannot load a tensor of the type {module}.{name}: import {module} "
                             "before")
+        self._check_shape(shape)
         tensors = {key: self.read(tensor) for key, tensor in inner}
         return getattr(kind, "__tensor_unflatten__")(tensors, self.read(more), shape, stride)

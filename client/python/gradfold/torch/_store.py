@@ -17,7 +17,6 @@ import contextlib
 import functools
 import hashlib
 import itertools
-import math
 import queue
 import threading
 import time
@@ -75,6 +74,12 @@ def _words(chunk: NDArray[Any]) -> NDArray[Any]:
 
 def _is_complete(version: Job) -> bool:
     return version.open_round > 0 and bool(version.rounds[0].final_workers)
+
+
+def _require(part: Part, condition: bool) -> None:
+    if not condition:
+        raise errors.ProtocolError(f"cannot load the state of job '{part.job}': gradfold.torch did "
+                                   "not write it")
 
 
 class Store:
@@ -157,14 +162,17 @@ class Store:
             job = self._client.describe(part)
             if _is_complete(job):
                 # Only nodes with sums count for the server's memory. Others can have any size.
-                if not all(node.requires_grad and node.dtype == "i64" for node in job.nodes):
-                    raise errors.ProtocolError(f"cannot load the state of job '{part.job}': "
-                                               "gradfold.torch did not write it")
+                _require(part, all(node.requires_grad and node.dtype == "i64" for node in job.nodes)
+                         and any(node.shape[1:] == (2,) and node.shape[0] < len(job.nodes)
+                                 for node in job.nodes[:1]))
                 sizes, hashes = self._client.pull(job, 0, [0])[0].T
+                shapes = [(-(-size // _WORD),) for size in sizes.tolist()]
+                _require(part, shapes == [node.shape for node in job.nodes[1:len(sizes) + 1]]
+                         and not (sizes[:-1] % _WORD).any() and bool((sizes > 0).all()))
                 length, known, missing = int(sizes.sum()), {}, []
                 if own and hashes.any():
                     known = {found: chunk for chunk, found in _hashed(own())}
-                data = np.empty(sum(math.prod(node.shape) for node in job.nodes[1:]), np.int64)
+                data = np.empty(-(-length // _WORD), np.int64)
                 chunks = np.split(data, sizes.cumsum()[:-1] // _WORD)
                 for node, (chunk, found) in enumerate(zip(chunks, hashes.tolist()), 1):
                     if found in known:

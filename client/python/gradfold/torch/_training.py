@@ -8,23 +8,38 @@ must begin with the same ones, which is checked.
 
 import collections
 import itertools
+import math
 import zlib
 from typing import Any, Dict, Iterable, List, Mapping, Optional
 
 import numpy as np
 import torch
 
-from .._log import warn
+from .._log import printable, warn
 from ._begin import Begin
 from ._buffers import Buffers
 from ._group import everywhere
+from ._joined import JoinedOptimizer
 from ._model import Model, groups_of
 from ._shards import is_sharded, shard_like, whole
-from ._state import hash_of, hash_of_order, hash_of_settings, without_functions
+from ._state import hash_of, hash_of_order, hash_of_settings, loading, without_functions
 
 _SAMPLE = 1024  # elements of each first weight that are compared
 _moments = itertools.count(1)
 ROUND = "gradfold_round"  # a key of the first parameter group, so that every checkpoint has it
+# The forms of surroundings() and state(), for unpack()
+NONE = type(None)
+SURROUNDINGS = {"frozen": {str: (int, torch.Tensor)}, "groups": [dict], "stateful": list,
+                "attributes": {str: object}, "trained": {str: bool}, "first_weights": int,
+                "buffers": (NONE, {str: torch.Tensor}), "orders": (NONE, {str: int})}
+STATE: Dict[str, Any] = {
+    **SURROUNDINGS, "weights": {str: torch.Tensor}, "settings": int, "seed": int, "modes": dict,
+    "optimizer": {"groups": [[str]], "state": {"state": dict, "param_groups": [{"params": list}]}},
+    "passes": int}
+# What the optimizers of PyTorch keep for a parameter. Fused ones give the first to native code.
+_FUSED = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum")
+_KEPT = (*_FUSED, "acc_delta", "ax", "col_var", "eta", "exp_inf", "grad_avg", "mu", "mu_product",
+         "prev", "row_var", "square_avg", "step", "step_size", "variance")
 
 
 def round_of(optimizer: torch.optim.Optimizer) -> int:
@@ -58,10 +73,12 @@ def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
                 "in pruning, a new process must begin with the changed model")
         arranged.append({**state["param_groups"][number],
                          "params": [saved[number][name] for name in names]})
-    for group, mine in zip(arranged, optimizer.param_groups):
-        if group.get("fused") or mine.get("fused"):
+    check_options(optimizer, arranged)
+    for group, mine, owner in zip(arranged, optimizer.param_groups, _owners(optimizer)):
+        fused = bool(group.get("fused") or mine.get("fused"))
+        if fused or _is_from_pytorch(owner):
             for number, parameter in zip(group["params"], mine["params"]):
-                _check_shapes(state["state"].get(number, {}), parameter)
+                _check_shapes(state["state"].get(number, {}), parameter, fused)
     shards = {number: {key: shard_like(value, parameter)
                        for key, value in state["state"][number].items()}
               for group, mine in zip(arranged, optimizer.param_groups)
@@ -80,12 +97,55 @@ def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
                 states[parameter] = _exact(states[parameter], state["state"][number])
 
 
-def _check_shapes(state: Mapping[str, Any], parameter: torch.Tensor) -> None:
-    """Another process has chosen the state, and fused optimizers give it to native code."""
-    for key in ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum"):
-        if isinstance(state.get(key), torch.Tensor) and state[key].shape != parameter.shape:
-            raise ValueError(f"cannot load the state of the optimizer: its {key} has another shape "
-                             "than the parameter")
+def _owners(optimizer: Any) -> List[Any]:
+    """The optimizer that makes the steps, for each group of parameters."""
+    if isinstance(optimizer, JoinedOptimizer):
+        return [owner for one in optimizer.optimizers for owner in _owners(one)]
+    if hasattr(optimizer, "gradient_state"):  # Accelerate
+        return _owners(optimizer.optimizer)
+    return [optimizer] * len(optimizer.param_groups)
+
+
+def _is_from_pytorch(thing: Any) -> bool:
+    """Other optimizers and schedulers may keep anything, also under the same names."""
+    return type(thing).__module__.startswith("torch.optim")
+
+
+def _check_shapes(state: Mapping[str, Any], parameter: torch.Tensor, fused: bool) -> None:
+    """Another process has chosen the state. Tensors of other shapes broadcast to huge ones."""
+    for key in _KEPT:
+        if isinstance(state.get(key), torch.Tensor):
+            shape = state[key].shape
+            fits = len(shape) <= max(parameter.dim(), 1) and all(
+                size in (1, full) for size, full in zip(shape[::-1], (*parameter.shape[::-1], 1)))
+            if not fits or fused and key in _FUSED and shape != parameter.shape:
+                raise ValueError(f"cannot load the state of the optimizer: its {key} has another "
+                                 "shape than the parameter")
+
+
+def check_options(optimizer: torch.optim.Optimizer, groups: List[Dict[str, Any]]) -> None:
+    """Checks the learning rates and other options that another process has chosen."""
+    for group, owner in zip(groups, _owners(optimizer)):
+        if _is_from_pytorch(owner):
+            _check_numbers(owner, owner.defaults, group)
+
+
+def _check_numbers(owner: Any, mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> None:
+    """Numbers and lists of numbers must stay so. A product with a text or a list repeats it."""
+    def is_number(value: Any) -> bool:
+        return bool(math.prod(value.shape) == 1) if hasattr(value, "shape") else \
+            value is None or isinstance(value, (int, float))
+
+    def is_like(old: Any, new: Any) -> bool:
+        if isinstance(old, (list, tuple)):
+            return all(map(is_like, old, new)) if isinstance(new, (list, tuple)) else \
+                getattr(new, "shape", None) == (len(old),)
+        return old is None or not is_number(old) or is_number(new)
+
+    for key in mine.keys() & theirs.keys():
+        if not is_like(mine[key], theirs[key]):
+            raise ValueError(f"cannot load the state of this {type(owner).__name__}: its {key} "
+                             "has another type")
 
 
 def _exact(loaded: Any, saved: Any) -> Any:
@@ -244,13 +304,15 @@ class Training:
         return [{key: value for key, value in group.items() if key not in ("params", ROUND)}
                 for group in self.optimizer.param_groups]
 
+    @loading()
     def difference(self, found: Mapping[str, Any]) -> str:
         """Says why this process cannot continue the training with this state, or returns ""."""
         shapes = {slot.name: slot.tensor.shape for slot in self.model.slots}
         theirs = {name: weight.shape for name, weight in found["weights"].items()}
         if shapes != theirs:
             other = sorted(name for name, _ in shapes.items() ^ theirs.items())
-            return f", whose model is another one: {other[0]} is not trained there in the same way"
+            return (f", whose model is another one: {printable(other[0])} is not trained there in "
+                    "the same way")
         if 0 not in (self._settings, found["settings"]) and self._settings != found["settings"]:
             return (", which began with another learning rate, other options of the optimizer or "
                     "other states of the objects in stateful")
@@ -260,6 +322,7 @@ class Training:
                     "its state is sent")
         return self.difference_of_surroundings(found)
 
+    @loading()
     def difference_of_surroundings(self, found: Mapping[str, Any]) -> str:
         frozen, orders = found["frozen"], found.get("orders", self._orders)  # old states have none
         other = [name for name in {**self._frozen, **frozen}
@@ -267,11 +330,12 @@ class Training:
                  (self._frozen.get(name), self._orders.get(name)) !=
                  (frozen.get(name), orders.get(name))]
         if other:
-            return (f", whose frozen parameter {other[0]} is another one. Frozen parameters are "
-                    "not exchanged: load or initialize them alike in all processes")
-        return self.buffers.difference(found["buffers"]) if "buffers" in found else ""
+            return (f", whose frozen parameter {printable(other[0])} is another one. Frozen "
+                    "parameters are not exchanged: load or initialize them alike in all processes")
+        return printable(self.buffers.difference(found["buffers"])) if "buffers" in found else ""
 
     @everywhere
+    @loading()
     @torch.no_grad()
     def load(self, found: Mapping[str, Any], keep_settings: bool = False) -> None:
         """Loads a state that difference() accepts.
@@ -305,6 +369,7 @@ class Training:
                          "begin a new job from the checkpoint")
                     return
 
+    @loading()
     def load_surroundings(self, found: Mapping[str, Any], keep_settings: bool = False) -> None:
         self._take_first_weights(found["first_weights"])
         self.buffers.load(found.get("buffers", {}))
@@ -317,6 +382,8 @@ class Training:
                     if isinstance(value, torch.Tensor) and name in self.model.frozen:
                         self.model.frozen[name].copy_(shard_like(value, self.model.frozen[name]))
             for thing, state in zip(self.stateful, found["stateful"]):
+                if _is_from_pytorch(thing) and hasattr(thing, "get_last_lr"):
+                    _check_numbers(thing, vars(thing), state)
                 thing.load_state_dict(state)
 
     def _take_first_weights(self, theirs: int) -> None:
@@ -335,4 +402,6 @@ def _follows_scheduler(groups: Iterable[Dict[str, Any]]) -> bool:
 
 def _plain(value: Any) -> Any:
     """A number of NumPy or torch becomes one of Python when a state is sent."""
+    if isinstance(value, torch.Tensor) and value.dim() > 1:  # its lists could be huge
+        value = value.flatten()
     return value.tolist() if isinstance(value, (np.generic, torch.Tensor)) else value
