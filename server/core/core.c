@@ -37,8 +37,10 @@ struct core *core_new(const struct core_config *config)
     for (size_t i = 0; i < SEGMENT_BUCKETS; i++)
         list_init(&core->segments[i]);
     list_init(&core->staging_queue);
+    list_init(&core->parts_aside);
     list_init(&core->interrupted);
     list_init(&core->due_rounds);
+    list_init(&core->rounds_aside);
     list_init(&core->ready_pulls);
     list_init(&core->refused_pulls);
     list_init(&core->retired_rounds);
@@ -81,6 +83,7 @@ void core_free(struct core *core)
         remove_part(core, list_entry(link, struct part, link));
     free_leftovers(core);
     list_remove(&core->lingering_parts); /* watchers may keep them longer */
+    list_remove(&core->parts_aside);
     pool_clear(&core->staging);
     pool_clear(&core->results);
     free(core);
@@ -167,8 +170,10 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces,
                                         &core->in_place_waits};
     uint64_t wake = interrupted_wake_ms(core);
-    if (core->staging_wake_ms < wake && !list_empty(&core->staging_queue))
+    if (core->staging_wake_ms < wake && has_waiting_parts(core))
         wake = core->staging_wake_ms;
+    if (!list_empty(&core->rounds_aside))
+        wake = least_of(wake, core->rounds_back_ms);
     if (core->age_at_ms < wake && core->staging.kept + core->results.kept > 0)
         wake = core->age_at_ms;
     if (core->has_expended || ((core->push_needs_memory || memory_is_short(core)) &&
@@ -266,6 +271,8 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     core->staging.freed = core->results.freed = 0;
     if (has_leftovers(core))
         free_leftovers(core);
+    if (!list_empty(&core->parts_aside))
+        staging_take_back(core);
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)
         remove_peer(core, event->peer, event->now_ms);

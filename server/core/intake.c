@@ -26,7 +26,7 @@ struct push *intake_take(struct core *core, struct peer *peer)
     } else {
         core->stats.bodies_receiving--;
         push->part->job->bodies_receiving--;
-        push->part->job->over_share_in = 0; /* an early fold may be possible now */
+        staging_check_again(core, push->part->job); /* an early fold may be possible now */
     }
     list_remove(&intake->link);
     list_remove(&intake->wait);

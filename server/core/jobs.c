@@ -152,6 +152,7 @@ static struct job *job_new(const char *name)
         return NULL;
     snprintf(job->name, sizeof job->name, "%s", name);
     list_init(&job->parts);
+    list_init(&job->aside);
     return job;
 }
 

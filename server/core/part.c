@@ -90,6 +90,7 @@ enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, st
     list_init(&p->intakes);
     list_init(&p->waiting);
     list_init(&p->turn);
+    list_init(&p->aside);
     list_init(&p->spare);
     p->name = strdup(spec->name);
     p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
@@ -231,6 +232,7 @@ void part_unref(struct part *part)
     if (part->budget != NULL)
         budget_discharge(part->budget, part_overhead_bytes(part));
     list_remove(&part->turn);
+    list_remove(&part->aside);
     list_remove(&part->link);
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);

@@ -23,10 +23,12 @@ struct job {
     struct list link;   /* core.jobs, oldest first */
     struct list bucket; /* core.job_buckets, by name */
     struct list parts;  /* struct part.of_job, oldest first; empty: the job was deleted */
+    struct list aside;  /* struct part.aside */
     unsigned n_parts;
     uint64_t ended_ms;            /* when the job ended; 0: the job goes on */
     uint64_t offered_ms;          /* time of the last push or new part: see IDLE_JOB_MS */
     uint64_t over_share_in;       /* core.staging_pass in which its token exceeded the share */
+    uint64_t blocked_in;          /* core.staging_pass in which it waited for a full staging */
     uint64_t staged_bytes;        /* staging that all pushes of the job use */
     uint64_t staged_terms;        /* tensors in the staging: see LIMIT_STAGED_TERMS */
     unsigned bodies_receiving;    /* number of its bodies that are arriving */
@@ -78,7 +80,9 @@ struct part {
     unsigned n_closing;   /* number of rounds that are closing */
     struct list rounds;   /* struct round, ascending; the last one is open */
     struct list waiting;  /* struct intake.wait: pushes that wait for staging */
-    struct list turn;     /* core.staging_queue */
+    struct list turn;     /* core.staging_queue or .parts_aside */
+    struct list aside;    /* job.aside, while the part is in core.parts_aside */
+    uint64_t immodest_in; /* core.staging_pass in which grant_modest() left the part waiting */
     struct list intakes;  /* struct intake.link: pushes that wait, or whose body is arriving */
     struct list spare;    /* struct results, for later rounds */
     struct record record; /* RECORD_PART or RECORD_GONE */

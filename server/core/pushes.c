@@ -84,7 +84,7 @@ void push_end(struct core *core, struct push *push)
         pool_discharge(&core->staging, push->own_bytes);
         push->part->job->staged_bytes -= push_cost(push);
         push->part->job->staged_terms -= push->n_terms + TERMS_PER_PUSH;
-        push->part->job->over_share_in = 0;
+        staging_check_again(core, push->part->job);
     }
     for (int r = 0; r < STORED_COUNT; r++)
         push->part->stored[r] -= push->stored[r];

@@ -277,7 +277,7 @@ void results_retire(struct core *core, struct results *results)
 
 bool core_readers_hurry(const struct core *core)
 {
-    return core->unread_bytes > lendable_max(core) / 2 || !list_empty(&core->due_rounds);
+    return core->unread_bytes > lendable_max(core) / 2 || has_due_rounds(core);
 }
 
 bool results_lend(struct core *core, struct results *results)

@@ -42,7 +42,7 @@ struct round {
     uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
 
-    struct list due;           /* core.due_rounds */
+    struct list due;           /* core.due_rounds or .rounds_aside */
     struct batch *batch;       /* the fold that runs */
     struct in_place *in_place; /* NULL: no push could be folded in place */
     uint64_t stuck_at;         /* an early fold freed nothing at this 1 + core.accumulators_freed */

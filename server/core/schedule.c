@@ -162,17 +162,28 @@ static bool serve_round(struct core *core, struct update *update, struct round *
     return true;
 }
 
+/* Each step tries again the rounds that lack memory. If they are many, they pause between tries. */
 void schedule_run(struct core *core, struct update *update, uint64_t now_ms)
 {
     struct list without_memory;
     struct list *link;
+    uint64_t checks = 0;
     list_init(&without_memory);
+    if (!list_empty(&core->rounds_aside) && now_ms >= core->rounds_back_ms) {
+        list_move(&core->rounds_aside, &core->due_rounds); /* the oldest come first */
+        list_move(&core->due_rounds, &core->rounds_aside);
+    }
     while ((link = list_first(&core->due_rounds)) != NULL) {
         list_remove(link);
-        if (!serve_round(core, update, list_entry(link, struct round, due), now_ms))
-            list_append(&without_memory, link);
+        if (serve_round(core, update, list_entry(link, struct round, due), now_ms))
+            continue;
+        list_append(&without_memory, link);
+        checks += CHECKS_PER_WAITER;
     }
-    list_move(&core->due_rounds, &without_memory);
+    const uint64_t pause_ms = least_of(checks / CHECKED_PARTS_PER_MS, RETRY_MS);
+    if (pause_ms > 0 && list_empty(&core->rounds_aside))
+        core->rounds_back_ms = now_ms + pause_ms;
+    list_move(pause_ms > 0 ? &core->rounds_aside : &core->due_rounds, &without_memory);
 }
 
 /* If staging is kept for a store, no push is folded early.
@@ -201,7 +212,7 @@ static struct round *best_for_early(const struct core *core, const struct scope 
 bool schedule_early(struct core *core, struct update *update, const struct scope *over)
 {
     bool progress = core->stats.folds_running > 0 || core->stats.bodies_receiving > 0 ||
-                    !list_empty(&core->due_rounds) || heap_first(&core->in_place_waits) != NULL ||
+                    has_due_rounds(core) || heap_first(&core->in_place_waits) != NULL ||
                     memory_overdue(core) > 0;
     struct round *round;
     for (int i = 0; (round = best_for_early(core, over, &progress)) && !keeps_staging(core); i++) {

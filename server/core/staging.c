@@ -12,9 +12,12 @@
  * are deleted. If nothing can free staging, the push is refused: it would wait for ever. But a job
  * that has less there than another one first waits for the late workers of that job.
  *
- * A push that exceeds the share of its token (shares.h) delays no push of another token. To find
- * that out, the server looks at all parts. So with many parts, the result stays for up to
- * OVER_SHARE_MS, or until a body of the job has arrived or is freed. */
+ * A push that exceeds the share of its token (shares.h) delays no push of another token.
+ *
+ * To find out why pushes must wait, the server looks at all parts. That is a pass, and usually each
+ * step begins a new one. But with many parts, the results of a pass stay for up to OVER_SHARE_MS,
+ * or until a body of the job has arrived or is freed. Meanwhile, the parts that were put off lie
+ * aside. So the steps of one token do not look at what another token keeps waiting. */
 #include "core/in_place.h"
 #include "core/interrupted.h"
 #include "core/state.h"
@@ -31,8 +34,10 @@ void staging_wait(struct core *core, struct intake *intake)
     struct part *part = intake->push->part;
     bool first = needs_no_staging(intake->push);
     list_append(first ? part->waiting.next : &part->waiting, &intake->wait);
-    if (first)
+    if (first) {
         list_remove(&part->turn);
+        list_remove(&part->aside);
+    }
     if (list_empty(&part->turn))
         list_append(first ? core->staging_queue.next : &core->staging_queue, &part->turn);
 }
@@ -55,11 +60,34 @@ static bool push_fits(const struct core *core, const struct push *push, bool mod
     return needs_no_staging(push) || ((little || !modest) && used <= max && cost <= max - used);
 }
 
+static uint64_t pass_end_ms(const struct core *core)
+{
+    return core->pass_ms + least_of(core->checked_parts / CHECKED_PARTS_PER_MS, OVER_SHARE_MS);
+}
+
+static void set_aside(struct core *core, struct list *parts)
+{
+    list_each (turn, parts) {
+        struct part *part = list_entry(turn, struct part, turn);
+        part->immodest_in = 0;
+        list_append(&part->job->aside, &part->aside);
+    }
+    list_move(&core->parts_aside, parts);
+}
+
+void staging_take_back(struct core *core)
+{
+    if (core->now_ms < pass_end_ms(core))
+        return;
+    list_each (turn, &core->parts_aside)
+        list_remove(&list_entry(turn, struct part, turn)->aside);
+    list_move(&core->staging_queue, &core->parts_aside);
+}
+
 /* Forgets which scopes have exceeded their shares, unless their checks took too long. */
 static void begin_pass(struct core *core)
 {
-    const uint64_t until_ms =
-        core->pass_ms + least_of(core->checked_parts / CHECKED_PARTS_PER_MS, OVER_SHARE_MS);
+    const uint64_t until_ms = pass_end_ms(core);
     core->over_share = core->expending = NULL;
     core->next_pass_ms = core->now_ms < until_ms ? until_ms : NO_WAKE;
     if (core->now_ms < until_ms)
@@ -145,22 +173,34 @@ static bool grant_first(struct core *core, struct update *update, struct part *p
     struct peer *peer = first_waiting(part);
     if (!push_fits(core, peer->intake.push, modest) || !grant_staging(core, update, peer))
         return false;
+    part->immodest_in = 0;
     list_remove(&part->turn);
     if (!list_empty(&part->waiting))
         list_append(&core->staging_queue, &part->turn);
     return true;
 }
 
-/* Grants staging to all pushes that fit and whose job has little there. Every step does that
- * for every waiting part, so the slow check of the share comes last. */
+/* Grants staging to all pushes that fit and whose job has little there. The slow check of the
+ * share comes last. Parts that this pass has not seen yet are at the end of the queue. */
 static void grant_modest(struct core *core, struct update *update)
 {
-    list_each (turn, &core->staging_queue) {
+    struct list *const queue = &core->staging_queue;
+    struct list *seen = queue->prev;
+    while (seen != queue && list_entry(seen, struct part, turn)->immodest_in != core->staging_pass)
+        seen = seen->prev;
+    for (struct list *turn = seen->next, *next; turn != queue; turn = next) {
         struct part *part = list_entry(turn, struct part, turn);
+        next = turn->next;
         while (!list_empty(&part->waiting) &&
                push_fits(core, first_waiting(part)->intake.push, true) &&
                is_within_share(core, first_waiting(part)) && grant_first(core, update, part, true))
             ;
+        if (list_empty(&part->waiting)) {
+            list_remove(turn);
+            continue;
+        }
+        part->immodest_in = core->staging_pass;
+        core->checked_parts += CHECKS_PER_WAITER;
     }
 }
 
@@ -205,6 +245,13 @@ static bool scope_is_busy(const struct core *core, const struct scope *scope)
     return false;
 }
 
+static void let_others_go(struct core *core, struct part *part, struct list *later)
+{
+    core->checked_parts += CHECKS_PER_WAITER;
+    list_remove(&part->turn);
+    list_append(later, &part->turn);
+}
+
 /* The first push of the part exceeds its share. It waits behind all others, if staging can become
  * free. What the token can do by itself does not wait for other tokens: they can always be busy. */
 static void put_off(struct core *core, struct update *update, struct part *part, struct list *later)
@@ -212,8 +259,8 @@ static void put_off(struct core *core, struct update *update, struct part *part,
     struct peer *peer = first_waiting(part);
     const struct scope *scope = &peer->scope;
     const bool is_first_of_scope = core->over_share == scope && core->expending != scope;
-    const bool is_stuck =
-        is_first_of_scope && !schedule_early(core, update, scope) && list_empty(later);
+    const bool is_stuck = is_first_of_scope && !schedule_early(core, update, scope) &&
+                          list_empty(later) && list_empty(&core->parts_aside);
     if (is_stuck || (is_first_of_scope && !scope_is_busy(core, scope))) {
         const struct error why = peer->intake.reply.error;
         const bool helped = interrupted_end_first(core, scope) || wait_in_place(core, part);
@@ -228,8 +275,14 @@ static void put_off(struct core *core, struct update *update, struct part *part,
             return;
         }
     }
-    list_remove(&part->turn);
-    list_append(later, &part->turn);
+    let_others_go(core, part, later);
+}
+
+/* True if the first push does not fit, and this pass has already done for it what it can. */
+static bool is_still_blocked(const struct core *core, const struct part *part)
+{
+    return part->job->blocked_in == core->staging_pass &&
+           !push_fits(core, first_waiting(part)->intake.push, false);
 }
 
 void staging_grant(struct core *core, struct update *update)
@@ -237,7 +290,7 @@ void staging_grant(struct core *core, struct update *update)
     struct list *turn;
     struct list later; /* struct part.turn: parts that let all others go first */
     uint64_t most = 0;
-    if (list_empty(&core->staging_queue))
+    if (!has_waiting_parts(core))
         return;
     list_init(&later);
     begin_pass(core);
@@ -246,13 +299,19 @@ void staging_grant(struct core *core, struct update *update)
         struct part *part = list_entry(turn, struct part, turn);
         if (list_empty(&part->waiting)) {
             list_remove(turn);
+        } else if (is_still_blocked(core, part)) {
+            grant_modest(core, update);
+            break;
+        } else if (part->job->staged_bytes < most && core->now_ms < pass_end_ms(core) &&
+                   !push_fits(core, first_waiting(part)->intake.push, false)) {
+            let_others_go(core, part, &later); /* without the slow check of the share */
         } else if (!is_within_share(core, first_waiting(part))) {
             put_off(core, update, part, &later);
         } else if (grant_first(core, update, part, false) || interrupted_end_first(core, NULL)) {
             continue;
         } else if (part->job->staged_bytes < most) {
-            list_remove(turn);
-            list_append(&later, turn);
+            core->checked_parts += core->n_parts;
+            let_others_go(core, part, &later);
         } else if (memory_ended_job(core, UINT64_MAX) != NULL) {
             core->push_needs_memory = true;
             break;
@@ -260,10 +319,14 @@ void staging_grant(struct core *core, struct update *update)
             const struct scope own = {part->job->name, strlen(part->job->name) + 1};
             if (!scope_is_busy(core, &own)) /* other jobs can always be busy */
                 memory_expend(core, &own, 1);
+            core->checked_parts += core->n_parts;
+            part->job->blocked_in = core->staging_pass;
             grant_modest(core, update);
             break;
         } else if (memory_expend(core, &first_waiting(part)->scope, 1)) {
             break;
+        } else if (!list_empty(&core->parts_aside)) { /* they may be able to free staging */
+            let_others_go(core, part, &later);
         } else if (!wait_in_place(core, part) &&
                    (most = most_staged_lately(core, NULL)) <= part->job->staged_bytes) {
             struct peer *peer = first_waiting(part);
@@ -274,6 +337,9 @@ void staging_grant(struct core *core, struct update *update)
                                 "(--memory)");
         }
     }
-    list_move(&core->staging_queue, &later);
+    if (core->now_ms < pass_end_ms(core))
+        set_aside(core, &later);
+    else
+        list_move(&core->staging_queue, &later);
     core->staging_wake_ms = least_of(core->staging_wake_ms, core->next_pass_ms);
 }

@@ -70,6 +70,7 @@ struct core {
     struct part *restored_parts;          /* root of part.by_id; valid until the first step */
 
     struct list staging_queue;      /* struct part.turn: parts with pushes that wait for staging */
+    struct list parts_aside;        /* struct part.turn: parts that wait for the next pass */
     struct page_claim claim;        /* of an owner that waits for the trash */
     bool push_needs_memory;         /* the next step deletes an ended job */
     const struct scope *expending;  /* in this pass: waits until its ended job is deleted */
@@ -78,11 +79,13 @@ struct core {
     const struct scope *over_share; /* last scope that staging_grant() found over its share */
     uint64_t staging_pass;          /* counts the checks of all shares: see job.over_share_in */
     uint64_t pass_ms;               /* when staging_pass last grew */
-    uint64_t checked_parts;         /* parts that checks of exceeded shares saw since pass_ms */
+    uint64_t checked_parts;         /* parts that slow checks have seen since pass_ms */
     uint64_t next_pass_ms;          /* when exceeded shares are checked again; NO_WAKE: each step */
     uint64_t answered_numbers;      /* cost of the answers of this step: see STEP_NUMBERS */
     struct list interrupted;        /* struct interrupted.link */
     struct list due_rounds;         /* struct round.due: rounds that may have something to fold */
+    struct list rounds_aside;       /* struct round.due: many rounds that lack memory */
+    uint64_t rounds_back_ms;        /* when rounds_aside are due again */
     struct list ready_pulls;        /* struct pull.link: of each token, the first pull to answer */
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
@@ -111,6 +114,16 @@ static inline uint64_t left_of(uint64_t bytes, uint64_t used)
 static inline uint64_t least_of(uint64_t a, uint64_t b)
 {
     return a < b ? a : b;
+}
+
+static inline bool has_due_rounds(const struct core *core)
+{
+    return !list_empty(&core->due_rounds) || !list_empty(&core->rounds_aside);
+}
+
+static inline bool has_waiting_parts(const struct core *core)
+{
+    return !list_empty(&core->staging_queue) || !list_empty(&core->parts_aside);
 }
 
 static inline bool scope_has(const struct scope *scope, const struct job *job)
@@ -322,6 +335,21 @@ static inline void staging_wait_all(struct core *core, struct part *part, struct
     if (list_empty(&part->turn))
         list_append(&core->staging_queue, &part->turn);
 }
+
+/* A body of the job has arrived or is freed. So its pushes do not wait for the next pass. */
+static inline void staging_check_again(struct core *core, struct job *job)
+{
+    job->over_share_in = job->blocked_in = 0;
+    list_each (link, &job->aside) {
+        struct part *part = list_entry(link, struct part, aside);
+        list_remove(link);
+        list_remove(&part->turn);
+        list_append(&core->staging_queue, &part->turn);
+    }
+}
+
+/* Returns core.parts_aside to the queue, if this step begins a new pass. */
+void staging_take_back(struct core *core);
 
 /* Grants staging to waiting pushes. Parts take turns. Refuses those that would wait for ever. */
 void staging_grant(struct core *core, struct update *update);
