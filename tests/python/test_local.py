@@ -67,6 +67,19 @@ def test_a_folder_that_others_can_write_gets_no_server(tmp_path, monkeypatch):
         local._private_folder()
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to make a folder for another user")
+def test_another_user_cannot_take_the_folder_of_the_server(tmp_path, monkeypatch):
+    local = pytest.importorskip("gradfold.torch._local")
+    monkeypatch.setattr(local.tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    usual = local._private_folder()
+    os.chown(usual, 65534, 65534)
+    other = local._private_folder()
+    assert os.path.dirname(other) == str(tmp_path / "home")
+    os.rmdir(usual)
+    assert local._private_folder() == other
+
+
 @pytest.fixture(name="local")
 def local_without_a_default_server(tmp_path, monkeypatch):
     local = pytest.importorskip("gradfold.torch._local")

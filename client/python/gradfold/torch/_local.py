@@ -88,10 +88,18 @@ def _stranger(owners: Set[int]) -> str:
 
 
 def _private_folder() -> str:
-    """Makes a folder that only this user can use. $XDG_RUNTIME_DIR would end at logout."""
+    """Makes a folder that only this user can use. $XDG_RUNTIME_DIR would end at logout.
+
+    If another user has taken its name, the folder is in the home directory. It stays there, so that
+    he cannot lead workers to different servers by giving the name back."""
     folder = os.path.join(tempfile.gettempdir(), f"gradfold-{os.getuid()}")
+    at_home = os.path.expanduser(f"~/.gradfold-{os.uname().nodename.partition('.')[0]}")
     with contextlib.suppress(FileExistsError):
         os.mkdir(folder, 0o700)
+    if os.path.isdir(at_home) or os.lstat(folder).st_uid != os.getuid():
+        with contextlib.suppress(OSError):  # no home directory: the check below fails
+            os.makedirs(at_home, 0o700, exist_ok=True)
+            folder = at_home
     found = os.lstat(folder)
     if found.st_uid != os.getuid() or found.st_mode & 0o170077 != 0o040000:
         raise PermissionError(f"cannot start a server in '{folder}': other users can write to it. "
