@@ -66,3 +66,17 @@ int ip_address_bind(struct ip_address *a, int backlog)
     errno = reason;
     return -1;
 }
+
+/* With SO_REUSEADDR, another socket could still be bound, because this one does not listen. */
+int ip_address_reserve_twin(const struct ip_address *a, bool is_loopback)
+{
+    static const char *const hosts[2][2] = {{"[::]", "[::1]"}, {"0.0.0.0", "127.0.0.1"}};
+    char text[IP_ADDRESS_TEXT_MAX];
+    struct ip_address twin;
+    snprintf(text, sizeof text, "%s:%u", hosts[a->any.sa_family == AF_INET6][is_loopback],
+             ip_address_port(a));
+    const int fd = ip_address_parse(text, &twin) ? ip_address_bind(&twin, 0) : -1;
+    if (fd >= 0)
+        setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &(int){0}, sizeof(int));
+    return fd;
+}

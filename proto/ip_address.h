@@ -32,3 +32,7 @@ unsigned ip_address_port(const struct ip_address *address);
  * by the chosen port. An IPv6 socket accepts only IPv6, so 0.0.0.0 and [::] can both be used.
  * backlog: for listen(); 0: the socket does not listen. */
 int ip_address_bind(struct ip_address *address, int backlog);
+
+/* Returns a socket that keeps other programs from using the port of the address with the other
+ * version of IP, or -1. Connections to it are refused. For loopback, it reserves only loopback. */
+int ip_address_reserve_twin(const struct ip_address *address, bool is_loopback);

@@ -10,6 +10,7 @@
 #include "net/net.h"
 #include "server.h"
 #include "store/store.h"
+#include "tls/identity.h"
 #include "turns.h"
 
 /* One event loop with its connections. The first loop belongs to the caller of server_new() and has
@@ -37,6 +38,10 @@ struct server {
     struct ip_address listen[OPTIONS_LISTEN_MAX]; /* as in the options, with the chosen ports */
     struct ip_address admin_address;
     char unix_path[PATH_MAX + OPTIONS_UNIX_PATH_MAX]; /* absolute; "": none */
+    char identity[IDENTITY_PATH_MAX];                 /* path of the folder of the secrets */
+    char held_identity[IDENTITY_PATH_MAX];            /* the same folder, even after a rename */
+    int guards[OPTIONS_LISTEN_MAX + 2]; /* descriptors of that folder and of reserved ports */
+    unsigned n_guards;
 
     uv_mutex_t mutex; /* for the fields up to `threads`, and for the mail between nets */
     struct core *core;
@@ -98,6 +103,10 @@ void server_numbers(void *server, struct admin_numbers *numbers);
 /* Sets handshakes.credentials and handshakes.gate, unless the server needs none. */
 MUST_USE enum code secrets_open(struct server *server, struct error *error);
 void secrets_free(struct server *server);
+
+/* With --local token, keeps other users from listening beside the server. Call it after all
+ * addresses are bound. */
+void secrets_reserve_ports(struct server *server);
 
 /* -- default_state.c -- */
 

@@ -349,6 +349,8 @@ enum code server_start(struct server *s, struct error *error)
         code = start_listeners(s, error);
     if (code == CODE_OK)
         code = start_admin(s, error);
+    if (code == CODE_OK)
+        secrets_reserve_ports(s);
     if (code == CODE_OK && port_file[0])
         code = write_port_file(s, port_file, error);
     if (code != CODE_OK)

@@ -27,6 +27,7 @@
 
 enum {
     PAUSE_S = 1, /* the shortest pause before a silent server is asked again */
+    IDLE_S = 10, /* silent connections are closed, so that they do not keep the browser out */
     PATH_ROOM = 1024,
     ID_ROOM = 24,
     KEY_BYTES = 16
@@ -249,7 +250,8 @@ static struct MHD_Daemon *start_daemon(struct page *page, unsigned port)
                                         .sin_addr = {htonl(INADDR_LOOPBACK)}};
     signal(SIGPIPE, SIG_IGN); /* a closed connection must not end the command */
     return MHD_start_daemon(MHD_USE_INTERNAL_POLLING_THREAD | MHD_USE_EPOLL, 0, NULL, NULL,
-                            on_request, page, MHD_OPTION_SOCK_ADDR, &address, MHD_OPTION_END);
+                            on_request, page, MHD_OPTION_SOCK_ADDR, &address,
+                            MHD_OPTION_CONNECTION_TIMEOUT, (unsigned)IDLE_S, MHD_OPTION_END);
 }
 
 static bool make_key(struct page *page)

@@ -5,7 +5,8 @@
  *    block. A long answer continues in the next turn of the loop, after other clients. An idle
  *    handle does that: libuv would run a timer of 0 ms again at once.
  * 3. A worker moves about 1 MiB in a turn of the loop, however long the turn is. So on a server
- *    with tokens, libmicrohttpd rests for as long as a long run took. New clients wait meanwhile.
+ *    with tokens or a key, libmicrohttpd rests for as long as a long run took. New clients wait
+ *    meanwhile.
  *
  * What can go wrong:
  *   A client sends nothing     libmicrohttpd closes the connection after limits.idle_s.
@@ -180,7 +181,7 @@ void http_run(struct admin *admin)
     http_report_ends(admin);
     clock_gettime(CLOCK_THREAD_CPUTIME_ID, &to);
     const int64_t run_ms = (to.tv_sec - from.tv_sec) * 1000 + (to.tv_nsec - from.tv_nsec) / 1000000;
-    const bool rests = run_ms >= LONG_RUN_MS && admin->config.gate != NULL;
+    const bool rests = run_ms >= LONG_RUN_MS && (admin->config.gate || admin->config.key);
     const uint64_t deadline_ms = http_expire(admin);
     if (MHD_get_timeout(admin->daemon, &wait_ms) != MHD_YES || deadline_ms < wait_ms)
         wait_ms = deadline_ms;

@@ -19,6 +19,7 @@ import exact
 import wire
 from case import push_message, tensor
 from server import BIN, Server, wait_until
+from test_process import has_ipv6
 from wire import ACCEPTED, F32, OK, UNAUTHENTICATED
 
 READY = b"GFD1"
@@ -134,6 +135,29 @@ class Tls(unittest.TestCase):
         self.assertEqual(os.stat(self.server.identity).st_mode & 0o777, 0o700)
         for path in glob.glob(self.server.identity + "/*"):
             self.assertEqual(os.stat(path).st_mode & 0o777, 0o600, path)
+
+    def test_a_folder_that_replaces_the_identity_gives_no_rights(self):
+        """Whoever may write to the parent of the folder can replace it."""
+        with SecureServer() as server:
+            own = server.token()
+            os.rename(server.identity, server.identity + ".old")
+            subprocess.run([os.path.join(BIN[0], "gradfold"), "token", "init", server.identity],
+                           check=True, capture_output=True)
+            for token, code in ((server.token(), UNAUTHENTICATED), (own, OK)):
+                conn = SecureConnection(server, greets=False)
+                self.addCleanup(conn.close)
+                self.assertEqual(conn.call("hello", protocol=1, token=token).code, code)
+            wait_until(lambda: f"'{server.identity}' was replaced" in server.log(), "the warning")
+
+    @unittest.skipUnless(has_ipv6(), "no IPv6 here")
+    def test_nobody_can_listen_on_the_same_port_with_ipv6(self):
+        """Clients that are given a host name would try that address first."""
+        for port in (self.server.address[1], self.server.admin[1]):
+            for host in ("::", "::1"):
+                with self.assertRaisesRegex(OSError, "in use"):
+                    socket.create_server((host, port), family=socket.AF_INET6).close()
+            with self.assertRaises(ConnectionRefusedError):
+                socket.create_connection(("::1", port)).close()
 
     def test_sums_are_those_of_a_plain_connection(self):
         conn = self.secure()
