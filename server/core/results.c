@@ -65,6 +65,14 @@ static void discharge_results(struct core *core, struct results *r)
     set_charged(core, r, false);
 }
 
+/* Unread results count with their list of nodes, which can be much larger than the sums. */
+static void end_unread(struct core *core, struct results *r)
+{
+    core->unread_bytes -= r->unread_bytes;
+    core->retired_bytes -= left_of(r->unread_bytes, pool_cost(r->bytes));
+    r->unread_bytes = 0;
+}
+
 static void take_segment(struct core *core, struct results *r)
 {
     uint64_t id = core->segments_made + 1;
@@ -83,8 +91,6 @@ static void results_free(struct core *core, struct results *r)
 {
     if (r->data != NULL && !r->charged)
         core->retired_bytes -= pool_cost(r->bytes);
-    if (r->unread)
-        core->unread_bytes -= pool_cost(r->bytes);
     if (r->segment != NULL) {
         core->n_segments--;
         r->segment->trash = core->config.trash;
@@ -233,13 +239,11 @@ void results_unref(struct core *core, struct results *results)
 {
     if (results == NULL || --results->refs > 0)
         return;
+    end_unread(core, results);
     if (!keep_spare(core, results)) {
         results_free(core, results);
         return;
     }
-    if (results->unread)
-        core->unread_bytes -= pool_cost(results->bytes);
-    results->unread = false;
     core->stats.results_spare += pool_cost(results->bytes);
     list_append(&results->part->spare, &results->link);
 }
@@ -260,17 +264,16 @@ void results_retire(struct core *core, struct results *results)
 {
     if (results == NULL || !results->charged)
         return;
-    uint64_t cost = pool_cost(results->bytes);
     const bool unread = results->views == 0 && results->refs > 1; /* a reply reads from them */
+    const uint64_t list_bytes = unread ? results->part->tape.size * sizeof *results->nodes : 0;
+    const uint64_t cost = pool_cost(results->bytes) + list_bytes;
     const bool has_share = results->part->job->scope_bytes > 0;
     const uint64_t twice = core->unread_bytes + 2 * cost; /* half is for others */
     if (unread && (cost > lendable_bytes(core) || twice > memory_for_readers(core) ||
                    (has_share && twice + shares_spared(core, NULL) > memory_unused(core))))
         return;
-    if (unread) {
-        core->unread_bytes += cost;
-        results->unread = true;
-    }
+    results->unread_bytes = unread ? cost : 0;
+    core->unread_bytes += results->unread_bytes;
     core->retired_bytes += cost;
     discharge_results(core, results);
 }

@@ -21,10 +21,10 @@ struct results {
     uint64_t bytes;
     uint64_t *populated; /* bytes that have had area_populate(); NULL: they need none */
     struct node_sum *nodes;
+    uint64_t unread_bytes; /* of data and nodes, if only replies still need them; else 0 */
     unsigned refs;
     unsigned views;
     bool charged;   /* counted in core.results; false: in core.retired_bytes */
-    bool unread;    /* the round is retired, and a reply still reads the sums */
     bool view_lost; /* a view was lost: its client may read the segment for ever */
 };
 

@@ -662,7 +662,7 @@ static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
 static void check_bodies(struct connection *c)
 {
     struct error error;
-    if (!c->sender.blocked || c->sender.queue.pulls == 0 || c->visitor.trusted)
+    if (c->sender.queue.pulls == 0 || c->visitor.trusted)
         return;
     if (sends_pull(c, pull_is_overdue))
         error_set(&error, CODE_RESOURCE_EXHAUSTED, "others need the memory of old sums (--memory)");

@@ -768,6 +768,49 @@ static void unread_sums_take_no_staging_that_a_job_has_needed(void **state)
     play_round(f, "good", 6);
 }
 
+static void unread_sums_count_with_their_list_of_nodes(void **state)
+{
+    enum {
+        N = 4096
+    };
+    static struct node_spec nodes[N];
+    struct fixture *f = *state;
+    struct push_offer offer = offer_of("x", 0, true);
+    offer.contributions = &(struct contribution){.node = 0, .dtype = DTYPE_F32};
+    offer.body_bytes = sizeof(float);
+    for (size_t i = 0; i < N; i++)
+        nodes[i] = (struct node_spec){.name = "", .dtype = DTYPE_F32, .requires_grad = i == 0};
+    f->spec.nodes = nodes;
+    f->spec.n_nodes = N;
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+    f->rig.hold_bodies = true;
+    const uint64_t closed = f->rig.rounds_closed;
+    for (uint64_t round = 0; round < 32 && f->rig.rounds_closed == closed + round; round++) {
+        rig_forget(&f->rig);
+        rig_push(&f->rig, 0, &offer, &(float){1});
+        rig_pull(&f->rig, 1,
+                 &(struct pull_offer){.job = "x",
+                                      .has_round = true,
+                                      .round = round,
+                                      .nodes = &(uint64_t){0},
+                                      .n_nodes = 1});
+    }
+    assert_in_range(f->rig.rounds_closed - closed, 3, MEMORY / (N * sizeof(struct node_sum)));
+    assert_true(f->rig.core->retired_bytes > N * sizeof(struct node_sum));
+}
+
+/* A restored job has no owner either. Without one, each job of a token has its own turns. */
+static void closing_a_round_makes_a_token_the_owner_of_the_job(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(create(f, "x1", 1), CODE_OK);
+    const struct job *job = list_entry(f->rig.core->jobs.next, struct job, link);
+    assert_int_equal(job->scope_bytes, 0);
+    use_token(f, "x");
+    rig_close(&f->rig, 0, "x1", 0);
+    assert_int_equal(job->scope_bytes, 1);
+}
+
 static void without_tokens_no_round_waits_for_what_other_jobs_keep(void **state)
 {
     struct fixture *f = *state;
@@ -1275,6 +1318,8 @@ int main(void)
         TEST(the_jobs_of_a_token_keep_only_one_share_together),
         TEST(an_ended_job_gets_nothing_that_another_job_keeps),
         TEST(unread_sums_take_no_staging_that_a_job_has_needed),
+        TEST(unread_sums_count_with_their_list_of_nodes),
+        TEST(closing_a_round_makes_a_token_the_owner_of_the_job),
         TEST(without_tokens_no_round_waits_for_what_other_jobs_keep),
         TEST(a_push_beyond_its_share_drops_no_interrupted_push_of_another_token),
         TEST(a_step_checks_the_share_of_each_token_once),
