@@ -26,22 +26,14 @@ enum {
 
 static void admin_on_retry(uv_timer_t *timer);
 
-static void admin_on_connection(uv_poll_t *poll, int status, int events)
+static void admin_accept(struct admin *admin)
 {
-    struct admin *admin = poll->data;
-    (void)status;
-    (void)events;
-    if (uv_now(poll->loop) < admin->rest_end_ms) { /* see step 3 of http.c */
-        uv_poll_stop(poll);
-        uv_timer_start(&admin->timer, admin_on_retry, admin->rest_end_ms - uv_now(poll->loop), 0);
-        return;
-    }
     const uint64_t end_ns = uv_hrtime() + TUNNELS_NS; /* a newcomer begins its handshake at once */
     for (int i = 0; i < ACCEPTS_PER_TURN && (i == 0 || uv_hrtime() < end_ns); i++) {
         struct ip_address peer = {.length = sizeof peer.v6};
         int fd = accept4(admin->fd, &peer.any, &peer.length, SOCK_NONBLOCK | SOCK_CLOEXEC);
         if (fd < 0 && (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM)) {
-            uv_poll_stop(poll);
+            uv_poll_stop(&admin->listener);
             uv_timer_start(&admin->timer, admin_on_retry, RETRY_MS, 0);
         }
         if (fd < 0)
@@ -56,10 +48,25 @@ static void admin_on_connection(uv_poll_t *poll, int status, int events)
     http_run(admin);
 }
 
+static void admin_on_connection(uv_poll_t *poll, int status, int events)
+{
+    struct admin *admin = poll->data;
+    (void)status;
+    (void)events;
+    if (uv_now(poll->loop) >= admin->rest_end_ms) {
+        admin_accept(admin);
+        return;
+    }
+    uv_poll_stop(poll); /* see step 3 of http.c */
+    uv_timer_start(&admin->timer, admin_on_retry, admin->rest_end_ms - uv_now(poll->loop), 0);
+}
+
+/* Accepts at once: busy connections may have caused the next rest already. */
 static void admin_on_retry(uv_timer_t *timer)
 {
     struct admin *admin = timer->data;
     uv_poll_start(&admin->listener, UV_READABLE, admin_on_connection);
+    admin_accept(admin);
 }
 
 static void admin_configure(struct admin *admin, const struct admin_config *config)

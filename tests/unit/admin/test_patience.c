@@ -267,20 +267,21 @@ static int64_t processor_ms(void)
     return now.tv_sec * 1000 + now.tv_nsec / 1000000;
 }
 
+static unsigned long_works;
+
 static void work_long(struct fixture *f)
 {
     const uint64_t rest_ms = uv_hrtime() / 1000000 - work_ended_ms;
     (void)f;
+    long_works++;
     shortest_rest_ms = rest_ms < shortest_rest_ms ? rest_ms : shortest_rest_ms;
     for (const int64_t end_ms = processor_ms() + WORK_MS; processor_ms() < end_ms;)
         continue;
     work_ended_ms = uv_hrtime() / 1000000;
 }
 
-/* A busy machine can only make a rest longer. */
-static void after_long_work_the_loop_has_time_for_workers(void **state)
+static void restart_with_tokens_and_long_work(struct fixture *f)
 {
-    struct fixture *f = *state;
     char folder[] = "/tmp/gradfold-test-XXXXXX", root[sizeof folder + sizeof ROOT_TOKEN_FILE];
     struct error error;
     assert_non_null(mkdtemp(folder));
@@ -289,6 +290,36 @@ static void after_long_work_the_loop_has_time_for_workers(void **state)
     assert_true(f->gate != NULL && unlink(root) == 0 && rmdir(folder) == 0);
     fixture_restart(f, NULL);
     f->on_fill = work_long;
+}
+
+static void a_new_client_is_served_while_another_causes_rest_after_rest(void **state)
+{
+    enum {
+        REQUESTS = 60
+    };
+    struct fixture *f = *state;
+    restart_with_tokens_and_long_work(f);
+    long_works = 0;
+    int busy = fixture_connect(f);
+    for (int i = 0; i < REQUESTS; i++)
+        assert_true(dprintf(busy, "HEAD /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n") > 0);
+    while (long_works == 0)
+        fixture_run(f, 1);
+    const unsigned before = long_works;
+    struct answer a = fixture_ask(f, "GET /healthz");
+    assert_int_equal(a.status, 200);
+    assert_in_range(long_works - before, 1, 10);
+    answer_free(&a);
+    close(busy);
+    assert_true(fixture_stop(f, 20000));
+    gate_free(f->gate);
+}
+
+/* A busy machine can only make a rest longer. */
+static void after_long_work_the_loop_has_time_for_workers(void **state)
+{
+    struct fixture *f = *state;
+    restart_with_tokens_and_long_work(f);
     shortest_rest_ms = UINT64_MAX;
     for (int i = 0; i < 4; i++) {
         struct answer a = fixture_ask(f, "GET /metrics");
@@ -315,6 +346,7 @@ int main(void)
         PATIENCE_TEST(stopping_closes_silent_connections_at_once),
         PATIENCE_TEST(an_answer_in_progress_ends_before_the_stop),
         PATIENCE_TEST(a_client_that_does_not_read_delays_the_stop_by_stop_ms),
+        PATIENCE_TEST(a_new_client_is_served_while_another_causes_rest_after_rest),
         PATIENCE_TEST(after_long_work_the_loop_has_time_for_workers),
         PATIENCE_TEST(no_connection_is_accepted_after_the_stop),
     };
