@@ -15,7 +15,6 @@ gradfold_layer(net
         throttle.c
         ticket.c
         unix_file.c
-        unix_guard.c
         views.c
     LINKS wire log core access tls proto PkgConfig::UV PkgConfig::XXHASH
 )

@@ -22,7 +22,6 @@
 #include "net/connection.h"
 #include "net/handshake.h"
 #include "net/unix_file.h"
-#include "net/unix_guard.h"
 
 enum {
     REJECTS_MAX = 64, /* open connections of clients that get the error of step 3 */
@@ -195,12 +194,15 @@ enum code net_listen_unix(struct net *net, const char *path, mode_t mode, struct
 {
     struct unix_file file;
     int fd;
-    if (unix_file_listen(&file, path, mode, BACKLOG, &fd, error) != CODE_OK)
+    const bool has_strangers = net->config.handshakes->local_needs_token;
+    if (unix_file_listen(&file, path, mode, has_strangers, BACKLOG, &fd, error) != CODE_OK)
         return error->code;
-    net->unix_transport = transport_unix_server;
-    if (!file.refuses_descriptors && net->config.handshakes->local_needs_token)
-        unix_guard(&net->unix_transport);
-    const int failure = listener_start(net, fd, &net->unix_transport, &file);
+    if (file.mode != mode)
+        log_warn(net->config.log, LOG_GROUP_NET,
+                 "other users must connect over TCP: with --local token, they can use the Unix "
+                 "socket only since Linux 6.16",
+                 LOG_TEXT("unix", path));
+    const int failure = listener_start(net, fd, &transport_unix_server, &file);
     if (failure == 0)
         return CODE_OK;
     return error_set(error, CODE_UNAVAILABLE, "cannot listen on unix:%s: %s", path,

@@ -1,10 +1,10 @@
-# Tests unix_guard.c.
 """Clients that send little, and want the server to keep much or to make others wait."""
 
 import contextlib
 import ctypes
 import errno
 import itertools
+import os
 import platform
 import select
 import socket
@@ -507,41 +507,13 @@ def as_before_linux_6_16():
 
 @unittest.skipUnless(platform.machine() in SETSOCKOPT, "needs the number of a system call")
 class OldKernelTest(unittest.TestCase):
-    """A stranger sends a socket whose last close() waits. The server has the last descriptor."""
+    """The server would have to close the descriptors of strangers, which can take long."""
 
-    def setUp(self):
-        self.server = Server("--local", "token", unix=True, preexec=as_before_linux_6_16).start()
-        self.addCleanup(self.server.stop)
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.addCleanup(self.listener.close)  # ends the wait if the test fails
-
-    def send_lingering_socket(self, conn):
-        with socket.create_connection(self.listener.getsockname()) as lingering:
-            lingering.setblocking(False)
-            with contextlib.suppress(BlockingIOError):
-                while True:
-                    lingering.send(bytes(MIB))
-            lingering.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER,
-                                 struct.pack("ii", 1, int(4 * wire.DEADLINE)))
-            socket.send_fds(conn.sock, [b"G"], [lingering.fileno()])
-
-    def expect_dropped(self, count):
-        """The stranger sends `count` sockets. Its connection ends, and others are served."""
-        conn = wire.Connection(self.server.unix)
-        self.addCleanup(conn.close)
-        with self.server.paused():
-            for _ in range(count):
-                self.send_lingering_socket(conn)
-        with contextlib.suppress(ConnectionResetError):
-            self.assertEqual(conn.sock.recv(1), b"")
-        with contextlib.closing(wire.Connection(self.server.unix)) as other:
-            self.assertEqual(other.call("list_jobs").code, wire.UNAUTHENTICATED)
-
-    def test_reading_does_not_wait(self):
-        self.expect_dropped(1)
-
-    def test_closing_a_connection_with_unread_descriptors_does_not_wait(self):
-        self.expect_dropped(3)
+    def test_with_tokens_only_the_own_user_can_connect_to_the_unix_socket(self):
+        for rule, mode in (("token", 0o600), ("open", 0o660)):
+            with Server("--local", rule, unix=True, preexec=as_before_linux_6_16) as server:
+                self.assertEqual(os.stat(server.unix).st_mode & 0o777, mode)
+                self.assertEqual("must connect over TCP" in server.log(), rule == "token")
 
 
 class BufferTest(SharedCase):
