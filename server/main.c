@@ -66,11 +66,14 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
     struct rlimit limit;
     uint64_t wanted = options->max_connections + SPARE_DESCRIPTORS;
     wanted += wanted / (DESCRIPTORS_PER_SEGMENT - 1);
-    const uint64_t ample = wanted + 3 * SPARE_DESCRIPTORS; /* clients can fill all places at once */
+    /* Clients can fill all places at once. */
+    const uint64_t ample = wanted + 4 * SPARE_DESCRIPTORS + options->answered_places;
     if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= ample)
         return;
     limit.rlim_cur = limit.rlim_max < ample ? limit.rlim_max : ample;
     setrlimit(RLIMIT_NOFILE, &limit);
+    if (limit.rlim_cur < ample)
+        options->answered_places = 0;
     if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= wanted)
         return;
     limit.rlim_cur -= limit.rlim_cur / DESCRIPTORS_PER_SEGMENT;

@@ -147,6 +147,7 @@ enum code secrets_open(struct server *s, struct error *error)
     credentials_pin(s->handshakes.credentials, pin);
     s->handshakes.gate = gate_new(s->held_identity, pin, error);
     s->handshakes.local_needs_token = o->local_needs_token;
+    s->handshakes.answered_places = (unsigned)o->answered_places;
     s->handshakes.refresh = server_refresh;
     s->handshakes.server = s;
     if (s->handshakes.gate)

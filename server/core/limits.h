@@ -92,6 +92,7 @@ enum {
     LIMIT_ALL_BUFFERS = 16384,   /* of all connections together */
     LIMIT_MAPPED_BLOCKS = 16384, /* blocks below memory / this number share one mapping */
     LIMIT_SEGMENTS = 8192,       /* further sums are sent, not shared */
+    LIMIT_ANSWERED = 1024,       /* strangers that are silent since an answer of TLS */
     DESCRIPTORS_PER_SEGMENT = 8  /* segments get an eighth of the descriptors of the process */
 };
 

@@ -36,7 +36,6 @@
 enum {
     HANDSHAKE_MS = 5000,
     CROWD_MS = 2000,              /* replaces HANDSHAKE_MS while there are many handshakes */
-    ANSWERED_MAX = 1024,          /* the most places of handshakes.answered */
     HELLO_HEADER_BYTES = 8 << 10, /* of Hello, with a token */
     READER_HEADER_BYTES = 4 * LIMIT_NODES + HELLO_HEADER_BYTES, /* of a pull that names all nodes */
     METHOD_BYTES = 4
@@ -127,22 +126,13 @@ static void enter(struct connection *c, struct crowd *crowd)
     warn_replaced(c->net, name);
 }
 
-/* `answered` and `returned` get the memory and descriptors that known clients do not use. A
- * handshake needs the memory of two connections. The mutex is held. */
-static unsigned answered_places(const struct net *net)
-{
-    const unsigned used = net->config.handshakes->known.n + 2 * HANDSHAKES_MAX;
-    const unsigned all = net->config.max_connections, places = used < all ? (all - used) / 2 : 0;
-    return places < ANSWERED_MAX ? places : ANSWERED_MAX;
-}
-
 /* A client stays where it is if `answered` has no more places than the other crowds. */
 static void enter_answered(struct connection *c)
 {
     struct crowd *answered = &c->net->config.handshakes->answered;
     char name[NET_NAME_MAX] = "";
     uv_mutex_lock(c->net->config.mutex);
-    const unsigned places = answered_places(c->net);
+    const unsigned places = c->net->config.handshakes->answered_places;
     c->is_answered = places > HANDSHAKES_MAX && !c->must_close;
     if (c->is_answered) {
         if (answered->n >= places)
@@ -179,8 +169,7 @@ static struct crowd_owner *owner_of(const struct net *net, const struct visitor 
 static bool take_place(const struct net *net, const struct visitor *visitor, struct connection *c)
 {
     struct crowd *known = &net->config.handshakes->known;
-    struct crowd *answered = &net->config.handshakes->answered;
-    char name[NET_NAME_MAX] = "", stranger[NET_NAME_MAX] = "";
+    char name[NET_NAME_MAX] = "";
     struct error error;
     uv_mutex_lock(net->config.mutex);
     struct crowd_owner *own = owner_of(net, visitor);
@@ -193,10 +182,7 @@ static bool take_place(const struct net *net, const struct visitor *visitor, str
         crowd_leave(&c->place);
         crowd_enter(known, own, &c->place);
     }
-    if (answered->n > answered_places(net))
-        remove_oldest(crowd_most(answered, answered->n / 2), stranger);
     uv_mutex_unlock(net->config.mutex);
-    warn_replaced(net, stranger);
     if (name[0] == '\0')
         return has_room;
     counter_add(&net->config.counters->connections_refused, 1);

@@ -30,6 +30,7 @@ struct handshakes {
                                         are known */
     struct gate *gate;                /* checks tokens; NULL if `credentials` is NULL */
     bool local_needs_token;           /* clients on this machine must authenticate, too */
+    unsigned answered_places;         /* the most clients in `answered` */
     void (*refresh)(struct server *); /* reads changed files; called before a handshake */
     struct server *server;
 

@@ -45,6 +45,7 @@ struct server_options {
     uint64_t min_rate;         /* least bytes a second of a frame; 0: no limit */
     uint64_t max_body_bytes;
     uint64_t max_connections;
+    uint64_t answered_places; /* for strangers in a TLS handshake: see net/handshake.c */
     uint64_t idle_ms;
     uint64_t idle_exit_ms; /* time without a worker until the server stops; 0: never */
     uint64_t threads;      /* threads that fold */

@@ -61,7 +61,10 @@ class Floods(unittest.TestCase):
         self.assertNotIn("no Hello in time", self.server.log())
 
     def test_newcomers_do_not_replace_a_client_that_has_an_answer(self):
-        self.start()
+        """The connections of a token take no places from handshakes."""
+        self.start("--max-connections", "1040")
+        for _ in range(100):
+            self.addCleanup(self.server.connect().close)
         worker = Handshake()
         sock = self.connect(worker.first)
         worker.received.write(sock.recv(1 << 16))
@@ -86,14 +89,9 @@ class Floods(unittest.TestCase):
             sock.sendall(b"\x17")
         self.expect_replaced(strangers, FLOOD - PLACES)
 
-    def test_clients_with_an_answer_get_only_the_places_that_workers_leave(self):
-        """512 connections are set aside, and each of the 260 places counts as two."""
-        self.start("--max-connections", str(512 + 2 * 260))
-        strangers = self.answered(261)
-        self.expect_replaced(strangers, 1)
-        for _ in range(6):
-            self.addCleanup(self.server.connect().close)
-        self.expect_replaced(strangers, 4)
+    def test_clients_with_an_answer_get_a_quarter_as_many_places_as_workers(self):
+        self.start("--max-connections", str(4 * 260))
+        self.expect_replaced(self.answered(264), 4)
 
     def test_a_user_of_the_unix_socket_counts_as_one_with_any_addresses(self):
         self.start(unix=True)
