@@ -60,6 +60,7 @@ struct server {
     struct list tickets; /* struct ticket.link */
     struct update update;
     struct list done_actions; /* struct action.link: their events are still to be sent */
+    struct list paused_sums;  /* struct action.link: stored sums that wait for the next batch */
     unsigned storing;         /* number of sums that the store is copying */
     uint64_t wake_at_ms;      /* when the core needs a tick */
     bool stopping;

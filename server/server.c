@@ -147,6 +147,7 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
     s->ctx = ctx;
     s->wake_at_ms = NO_WAKE;
     list_init(&s->done_actions);
+    list_init(&s->paused_sums);
     list_init(&s->held);
     list_init(&s->tickets);
     list_init(&s->trash.ranges);

@@ -7,11 +7,13 @@
  * 3. Some actions are done at once: a fold if the thread pool cannot take it, and the reply to a
  *    connection that is closed. They lead to an event, which must wait until all actions of the
  *    step are carried out. The action itself is queued, so that no memory is needed. The writers of
- *    a store queue the sums that they have copied in the same way. */
+ *    a store queue the sums that they have copied in the same way. These sums wait while their
+ *    token has no room in the next batch of records. */
 #include <stdlib.h>
 
 #include "core/batch.h"
 #include "core/pulls.h"
+#include "core/round.h"
 #include "root.h"
 #include "store/disk_store.h"
 
@@ -198,6 +200,22 @@ static void write_records(struct server *s)
     must(written);
 }
 
+static unsigned owner_of_sums(const struct sums_copy *copy)
+{
+    const struct job *job = copy->round->part->job;
+    return record_owner(&(struct scope){job->name, job->scope_bytes});
+}
+
+/* Whose room in a batch do the records of the event use? RECORD_OWNERS: nobody's. */
+static unsigned owner_of_event(const struct server *s, const struct event *event)
+{
+    if (event->kind == EVENT_STORED)
+        return owner_of_sums(event->copy);
+    const bool has_share =
+        s->store && s->store->progress && event->peer && event->peer->scope.n > 0;
+    return has_share ? record_owner(&event->peer->scope) : RECORD_OWNERS;
+}
+
 /* Returns the time when the core needs a tick. */
 static uint64_t step_core(struct io_loop *l, struct event *event)
 {
@@ -205,6 +223,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     struct stored_sums sums =
         event->kind == EVENT_STORED ? event->copy->stored : (struct stored_sums){0};
     const uint64_t room = s->store ? core_room_needed(s->core, event) : 0;
+    const unsigned owner = owner_of_event(s, event);
     event->store_is_full = room > 0 && !s->store->calls->has_room(s->store, room);
     s->trash.allowance = TRASH_ALLOWANCE;
     core_step(s->core, event, &s->update);
@@ -212,6 +231,8 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         logging_push_event(s, event);
     if (s->store)
         write_records(s);
+    if (owner < RECORD_OWNERS)
+        disk_store_charge(s->store, owner);
     if (event->kind == EVENT_STORED) {
         s->storing--;
         disk_store_forget_sums(s->store, sums);
@@ -240,7 +261,11 @@ static uint64_t step_until_done(struct io_loop *l, const struct event *first)
         list_remove(link);
         event = event_after(list_entry(link, struct action, link));
         event.now_ms = now_ms;
-        wake_at_ms = step_core(l, &event);
+        if (event.kind == EVENT_STORED &&
+            !record_may_add(s->store->progress, owner_of_sums(event.copy)))
+            list_append(&s->paused_sums, link);
+        else
+            wake_at_ms = step_core(l, &event);
     }
     return wake_at_ms;
 }

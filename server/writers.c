@@ -48,8 +48,19 @@ static void wait_for_space(struct server *s)
     uv_mutex_lock(&s->mutex);
 }
 
+/* The next step of the core comes at once, in the first loop. */
+static void step_soon(struct server *s)
+{
+    s->wake_at_ms = 0;
+    uv_async_send(&s->wakeup);
+}
+
 static void run_task(struct server *s, struct disk_task *task)
 {
+    if (task->body == NULL && !list_empty(&s->paused_sums)) { /* the next batch has room */
+        list_move(&s->done_actions, &s->paused_sums);
+        step_soon(s);
+    }
     writers_wake(s); /* there may be another task */
     uv_mutex_unlock(&s->mutex);
     uint64_t start_ms = server_now_ms();
@@ -59,14 +70,6 @@ static void run_task(struct server *s, struct disk_task *task)
         log_warn(s->log, LOG_GROUP_SERVER, "the disk is slow",
                  LOG_TEXT("dir", s->options->state_dir), LOG_UINT("ms", ms));
     uv_mutex_lock(&s->mutex);
-}
-
-/* The next step of the core comes at once, in the first loop. */
-static void sums_are_ready(struct server *s, struct sums_copy *copy)
-{
-    list_append(&s->done_actions, &copy->action.link);
-    s->wake_at_ms = 0;
-    uv_async_send(&s->wakeup);
 }
 
 static void end_task(struct server *s, struct disk_task *task)
@@ -82,7 +85,8 @@ static void end_task(struct server *s, struct disk_task *task)
         net_notify(NULL, task->ready);
         break;
     case DISK_SUMS_READY:
-        sums_are_ready(s, task->copy);
+        list_append(&s->done_actions, &task->copy->action.link);
+        step_soon(s);
         break;
     case DISK_FULL:
         wait_for_space(s);

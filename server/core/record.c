@@ -3,6 +3,7 @@
  * A push is refused if its record does not fit. But a round with accepted pushes must end. So room
  * is kept for the end of each open round, of each round that closes, and of each part. */
 #include <string.h>
+#include <xxhash.h>
 
 #include "core/state.h"
 
@@ -70,6 +71,11 @@ uint64_t record_room_of_push(const struct push *push)
 }
 
 /* -- Shares -- */
+
+unsigned record_owner(const struct scope *scope)
+{
+    return (unsigned)(XXH3_64bits(scope->job, scope->n) % RECORD_OWNERS);
+}
 
 static enum code charge_stored(struct core *core, const struct scope *scope, struct part *part,
                                const uint64_t bytes[static STORED_COUNT], struct error *error)

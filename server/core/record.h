@@ -34,20 +34,32 @@
 #include "core/keys.h"
 
 struct part_spec;
+struct scope;
 struct segment;
 struct term;
 
 enum {
     PUSH_INLINE_BYTES = 1024,       /* larger bodies have memory of their own */
     RECORD_OWN_BYTES = 128,         /* a record needs no more, without its lists and tensors */
+    RECORD_OWNERS = 1024,           /* see record_owner() */
     RECORD_TENSOR_BYTES = 64 * 1024 /* a store may copy smaller tensors, and needs room for them */
 };
 
 /* How far a store has come that writes records behind the steps, in batches. */
 struct record_progress {
-    uint64_t needed;       /* number of the batch that new replies must wait for */
-    _Atomic uint64_t safe; /* the last batch that is safe; any thread can read it */
+    uint64_t needed;                      /* number of the batch that new replies must wait for */
+    _Atomic uint64_t safe;                /* the last batch that is safe; any thread can read it */
+    _Atomic uint32_t room[RECORD_OWNERS]; /* bytes that each owner may add to the next batch */
 };
+
+/* A store tells tokens apart by a hash of their scope, which is less than RECORD_OWNERS. */
+unsigned record_owner(const struct scope *scope);
+
+/* False: requests and sums of the owner must wait until the store has taken the next batch. */
+static inline bool record_may_add(const struct record_progress *progress, unsigned owner)
+{
+    return progress->room[owner] > 0;
+}
 
 /* A store's own copy of a body, or of the sums of a round. */
 struct stored_body {

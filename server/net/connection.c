@@ -126,11 +126,16 @@ static bool turn_has_time(struct connection *c)
     return false;
 }
 
+static bool takes_requests(struct connection *c)
+{
+    return !sender_full(&c->sender) && throttle_may_record(c);
+}
+
 static bool read_header(struct connection *c)
 {
     struct error error;
     size_t used = 0;
-    if (c->input.n == 0 || sender_full(&c->sender) || !turn_has_time(c))
+    if (c->input.n == 0 || !takes_requests(c) || !turn_has_time(c))
         return false;
     enum frame_event event = frame_reader_feed(&c->reader, c->input.at, c->input.n, &used, &error);
     c->input.at += used;
@@ -205,7 +210,7 @@ static bool fill_staging(struct connection *c)
     unsigned char *to = body_room(&c->peer.intake, &room);
     const unsigned char *from = c->input.at;
     if (!to) {
-        if (!connection_keep_body(c, false))
+        if (!connection_keep_body(c, false) || !throttle_may_record(c))
             return false;
         connection_submit(c, &(struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
         return true;
@@ -269,8 +274,7 @@ static bool wants_bytes(struct connection *c)
     if (c->state != CONNECTION_OPEN)
         return c->state == CONNECTION_GOODBYE;
     if (c->intake == INTAKE_NONE)
-        return !c->reads_header &&
-               (c->body_left > 0 ? throttle_may_drop(c) : !sender_full(&c->sender));
+        return !c->reads_header && (c->body_left > 0 ? throttle_may_drop(c) : takes_requests(c));
     return c->intake == INTAKE_GRANTED && c->body_left > 0;
 }
 
@@ -481,8 +485,8 @@ static void handle_input(struct connection *c)
             ;
         list_remove(&c->dirty); /* the next lines act on the notes up to here */
         flush(c);
-    } while (c->input.n > 0 && c->intake == INTAKE_NONE && !c->reads_header &&
-             !sender_full(&c->sender) && turn_has_time(c));
+    } while (c->input.n > 0 && c->intake == INTAKE_NONE && !c->reads_header && takes_requests(c) &&
+             turn_has_time(c));
 }
 
 static bool is_in_frame(const struct connection *c)
@@ -504,10 +508,8 @@ static void wait(struct connection *c, bool reads)
     bool sends = c->state != CONNECTION_ARRIVING && !sender_idle(&c->sender);
     const bool passes = sends && sender_passes(&c->sender);
     bool writes = c->socket.stream.unsent > 0 || (sends && !passes && !sender_held(&c->sender));
-    if (passes && list_empty(&c->passing))
-        list_append(&c->net->passing, &c->passing);
-    if (passes && !uv_is_active((uv_handle_t *)&c->net->soon))
-        uv_timer_start(&c->net->soon, net_on_soon, 1, 0);
+    if (passes)
+        connection_try_soon(c);
     if (socket_want(&c->socket, reads, !c->must_close && writes) != 0) {
         c->must_close = true;
         connection_set_dirty(c);

@@ -48,7 +48,7 @@ struct net {
     uv_prepare_t prepare;
     uv_idle_t idle; /* active while `again` has connections: then polling does not wait */
     uv_timer_t sweep;
-    struct list passing;     /* struct connection.passing: see sender_passes() */
+    struct list passing;     /* struct connection.passing: see connection_try_soon() */
     uv_timer_t soon;         /* active while `passing` has connections */
     unsigned handles;        /* how many of wakeup, prepare, idle, sweep and soon are open */
     struct incoming request; /* the short request that is being handled */
@@ -215,8 +215,17 @@ static inline void connection_keep_pieces(struct connection *c, uint64_t before)
 
 /* -- net.c -- */
 
-/* Gives a turn to the connections that wait until a descriptor has arrived. */
+/* Gives a turn to the connections that have called connection_try_soon(). */
 void net_on_soon(uv_timer_t *timer);
+
+/* The connection waits for something that no event tells: it gets a turn in about a millisecond. */
+static inline void connection_try_soon(struct connection *c)
+{
+    if (list_empty(&c->passing))
+        list_append(&c->net->passing, &c->passing);
+    if (!uv_is_active((uv_handle_t *)&c->net->soon))
+        uv_timer_start(&c->net->soon, net_on_soon, 1, 0);
+}
 
 /* -- listener.c -- */
 
@@ -280,6 +289,9 @@ void heartbeat_sweep(struct connection *connection, uint64_t now_ms);
 
 /* May the rest of a refused body be read now? If not, the connection gets a turn when it may. */
 bool throttle_may_drop(struct connection *connection);
+
+/* May the next request add records now? If not, the connection gets another turn soon. */
+bool throttle_may_record(struct connection *connection);
 
 /* Measures the socket's buffers, and notes that the connection must close if they hold too much. */
 void throttle_sweep(struct connection *connection, uint64_t now_ms);

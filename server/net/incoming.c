@@ -187,7 +187,8 @@ static struct connection *find_next(const struct long_headers *h)
     struct connection *next = NULL;
     list_each (link, &h->waiting) {
         struct connection *c = list_entry(link, struct connection, long_header);
-        if (!next || c->place.owner->served_ns < next->place.owner->served_ns)
+        if ((!next || c->place.owner->served_ns < next->place.owner->served_ns) &&
+            throttle_may_record(c))
             next = c;
     }
     return next;
@@ -221,6 +222,8 @@ static void end_long_header(struct long_headers *h)
 bool incoming_continue(struct connection *c)
 {
     struct long_headers *h = &c->net->long_headers;
+    if (!h->connection && throttle_may_record(c)) /* find_next() has skipped the connection */
+        read_next(h);
     if (h->connection != c || !h->is_read)
         return false;
     handle_incoming(c, &h->request);

@@ -19,6 +19,10 @@
  * 6. While the owner has no time left, its next such body is not read. So a client that retries
  *    without a pause blocks in its socket. It has the refusal already, and gets heartbeats.
  *
+ * With a store on a disk, all replies wait for whole batches of records.
+ * 7. While a token has no room in the next batch, its requests wait. Its connections try again
+ *    each millisecond, one after the other.
+ *
  * What can go wrong:
  *   1  the kernel gives no numbers: the connection counts as empty */
 #include <inttypes.h>
@@ -121,6 +125,19 @@ bool throttle_may_drop(struct connection *c)
     c->is_throttled = false;
     return true;
 }
+
+/* -- Step 7 -- */
+
+bool throttle_may_record(struct connection *c)
+{
+    const struct record_progress *progress = c->net->config.progress;
+    if (!progress || c->peer.scope.n == 0 || record_may_add(progress, record_owner(&c->peer.scope)))
+        return true;
+    connection_try_soon(c);
+    return false;
+}
+
+/* -- The sweep -- */
 
 void throttle_sweep(struct connection *c, uint64_t now_ms)
 {

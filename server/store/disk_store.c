@@ -8,7 +8,8 @@
  * 2. When the last piece is written, the core counts the push. The records of each step are
  *    appended to a copy of the log in memory.
  * 3. One task at a time syncs the bodies, and then appends all new records to the log as a batch.
- *    Records of later steps wait for the next batch.
+ *    Records of later steps wait for the next batch. Everybody waits for whole batches. So when a
+ *    token has added sizes.turn bytes to one, its requests and sums wait for the next.
  * 4. A reply leaves when the last batch that it rests on is safe. So a client never hears of
  *    something that a restart forgets.
  * 5. Bodies are kept until their round is retired. Their space is used again when the record that
@@ -17,7 +18,8 @@
  *    take their place before the pushes count. Sums that carry on what rounding took away are
  *    written, too. Their rests are kept until the next round is closed.
  * 6. If the log has grown, its copy is renewed without what is over, and written to a new file that
- *    replaces the old one.
+ *    replaces the old one. That can take seconds. So batches still go to the old file, each
+ *    followed by a longer piece of the new one, until the rest of the new file is short.
  *
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
@@ -42,8 +44,8 @@
 
 enum {
     PART_LISTS = 64,
-    OWNERS = 1024,
-    SCATTER = 2 /* the file of bodies may be so much longer than the bodies */
+    RENEWING_TURNS = 8, /* turns are so many times shorter while a new log is being written */
+    SCATTER = 2         /* the file of bodies may be so much longer than the bodies */
 };
 
 const struct disk_store_sizes disk_store_sizes_default = {
@@ -51,7 +53,8 @@ const struct disk_store_sizes disk_store_sizes_default = {
     .piece = 1 << 20,
     .block = DISK_BLOCK,
     .ahead = 1 << 20,
-    .renew = 64 << 20};
+    .renew = 64 << 20,
+    .turn = 2 << 20};
 
 /* A range of the file `tensors`: a body, or the sums or rests of a round. */
 struct disk_body {
@@ -94,11 +97,11 @@ struct disk_store {
     struct list bodies; /* struct disk_body.place, ascending */
     struct list *next;  /* the place in `bodies` where the search for space begins */
     uint64_t body_bytes;
-    struct heap queue;             /* bodies with a piece to write, by their turn */
-    uint64_t turn;                 /* the turn of the piece that was taken last */
-    uint64_t last_turns[OWNERS];   /* the latest turn of each token, by the hash of its scope */
-    struct list parts[PART_LISTS]; /* bodies of pushes that count, in this order */
-    struct list over;              /* bodies whose space is free after a batch */
+    struct heap queue;                  /* bodies with a piece to write, by their turn */
+    uint64_t turn;                      /* the turn of the piece that was taken last */
+    uint64_t last_turns[RECORD_OWNERS]; /* the latest turn of each token */
+    struct list parts[PART_LISTS];      /* bodies of pushes that count, in this order */
+    struct list over;                   /* bodies whose space is free after a batch */
 
     /* Batches. A running task uses the log. */
     struct disk_log log;
@@ -108,6 +111,12 @@ struct disk_store {
     bool renews;      /* the next batch begins a new log */
     bool has_bodies;  /* the next batch names new bodies */
     uint64_t renew_at;
+    uint64_t step_bytes; /* size of the records of the last step */
+
+    /* Step 6. */
+    struct state_log renewed; /* replaces `copy`, and gets the same records; head NULL: none */
+    uint64_t early;           /* bytes of its entries that the new file has */
+    uint64_t renewed_bytes;   /* its size before it got new records */
 };
 
 static struct disk_store *on_disk(struct store *store)
@@ -216,7 +225,7 @@ static void queue_body(struct disk_store *w, struct disk_body *body)
 {
     if (!has_piece(w, body) || heap_contains(&body->turn))
         return;
-    uint64_t *last = &w->last_turns[XXH3_64bits(body->scope.job, body->scope.n) % OWNERS];
+    uint64_t *last = &w->last_turns[record_owner(&body->scope)];
     *last = (*last > w->turn ? *last : w->turn) + 1;
     heap_insert(&w->queue, &body->turn, *last);
 }
@@ -371,20 +380,30 @@ static bool can_fold_again(const struct record *record)
     return record->kind == RECORD_SUMS && !record->sums.needed;
 }
 
-static bool disk_write_records(struct store *store, const struct list *records)
+static bool append_records(struct state_log *copy, const struct list *records)
 {
-    struct disk_store *w = on_disk(store);
-    if (list_empty(records)) /* there may be no log, if the start was refused */
-        return true;
-    struct entry_room room = state_log_room(&w->copy);
+    struct entry_room room = state_log_room(copy);
     list_each (link, records) {
         const struct record *record = list_entry(link, struct record, link);
         struct record closed = {.kind = RECORD_SUMS, .part = record->part, .round = record->round};
-        entry_write(&room, can_fold_again(record) ? &closed : record, NULL, w->copy.head->seed);
+        entry_write(&room, can_fold_again(record) ? &closed : record, NULL, copy->head->seed);
     }
-    if (room.full)
+    if (!room.full)
+        state_log_commit(copy, &room);
+    return !room.full;
+}
+
+static bool disk_write_records(struct store *store, const struct list *records)
+{
+    struct disk_store *w = on_disk(store);
+    w->step_bytes = 0;
+    if (list_empty(records)) /* there may be no log, if the start was refused */
+        return true;
+    const uint64_t before = w->copy.head->end;
+    if (!append_records(&w->copy, records))
         return false;
-    state_log_commit(&w->copy, &room);
+    w->step_bytes = w->copy.head->end - before;
+    must(w->renewed.head == NULL || append_records(&w->renewed, records)); /* it is not longer */
     list_each (link, records) {
         const struct record *record = list_entry(link, struct record, link);
         take_over_body(w, record);
@@ -401,6 +420,14 @@ static bool disk_write_records(struct store *store, const struct list *records)
     return true;
 }
 
+void disk_store_charge(struct store *store, unsigned owner)
+{
+    struct disk_store *w = on_disk(store);
+    const uint32_t room = w->progress.room[owner];
+    if (w->step_bytes > 0)
+        w->progress.room[owner] = w->step_bytes < room ? room - (uint32_t)w->step_bytes : 0;
+}
+
 /* -- Tasks -- */
 
 /* Both logs need space until the new one is safe, and bodies may come meanwhile. */
@@ -409,32 +436,62 @@ static bool new_log_fits(const struct disk_store *w, const struct state_log *cop
     return disk_free_bytes(w->disk) / 2 > copy->head->end + w->sizes.ahead;
 }
 
+/* Makes w->renewed of what is not over in `old`. */
+static bool begin_renewal(struct disk_store *w, struct state_log *old, struct error *error)
+{
+    state_log_close(&w->renewed);
+    w->early = 0;
+    if (state_log_create_copy(&w->renewed, error) != CODE_OK)
+        return false;
+    if ((old != NULL && state_log_copy(old, &w->renewed, error) != CODE_OK) ||
+        (w->restored && !new_log_fits(w, &w->renewed))) {
+        state_log_close(&w->renewed);
+        return false;
+    }
+    w->renewed_bytes = w->renewed.head->end;
+    return true;
+}
+
+/* The next batch completes the new file. */
+static void use_renewed(struct disk_store *w)
+{
+    state_log_close(&w->copy);
+    w->copy = w->renewed;
+    w->renewed = (struct state_log){.fd = -1};
+    w->taken = STATE_LOG_HEAD_BYTES;
+    w->renews = true;
+    const uint64_t end = w->renewed_bytes;
+    const uint64_t grown = w->sizes.renew + 2 * end; /* the copy takes memory */
+    const uint64_t half_full = end + (w->copy.bytes - end) / 2;
+    w->renew_at = grown < half_full ? grown : half_full;
+}
+
 /* Drops from the copy what is over. */
 static bool renew_copy(struct disk_store *w, struct state_log *old, struct error *error)
 {
-    struct state_log copy;
-    if (state_log_create_copy(&copy, error) != CODE_OK)
+    if (!begin_renewal(w, old, error))
         return false;
-    if ((old != NULL && state_log_copy(old, &copy, error) != CODE_OK) ||
-        (w->restored && !new_log_fits(w, &copy))) {
-        state_log_close(&copy);
-        return false;
-    }
-    state_log_close(&w->copy);
-    w->copy = copy;
-    w->taken = STATE_LOG_HEAD_BYTES;
-    w->renews = true;
-    const uint64_t end = copy.head->end;
-    const uint64_t grown = w->sizes.renew + 2 * end; /* the copy takes memory */
-    const uint64_t half_full = end + (copy.bytes - end) / 2;
-    w->renew_at = grown < half_full ? grown : half_full;
+    use_renewed(w);
     return true;
+}
+
+/* Returns how much of the new file is written after the next batch. That is twice the batch at
+ * least, so that the file catches up with the records before it has doubled. */
+static uint64_t continue_renewal(struct disk_store *w)
+{
+    const uint64_t twice = 2 * (w->copy.head->end - w->taken);
+    const uint64_t piece = twice > w->sizes.piece ? twice : w->sizes.piece;
+    if (w->renewed.head->end - STATE_LOG_HEAD_BYTES - w->early > piece)
+        return piece;
+    use_renewed(w);
+    return 0;
 }
 
 static bool has_batch(const struct disk_store *w)
 {
     bool look_again = w->almost_full && w->asked; /* there may be space now */
-    return !w->writing && (w->renews || look_again || w->copy.head->end != w->taken);
+    bool renewing = w->renews || w->renewed.head != NULL;
+    return !w->writing && (renewing || look_again || w->copy.head->end != w->taken);
 }
 
 bool disk_store_has_task(struct store *store)
@@ -449,13 +506,18 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
         return false;
     /* The file can be 128 times as long as the copy: each batch takes whole blocks. */
     const uint64_t file_end = w->log.end + w->copy.head->end - w->taken;
-    if (!w->renews && file_end > w->renew_at &&
-        (disk_create_log(w->disk) != 0 || !renew_copy(w, &w->copy, &error)))
+    if (!w->renews && w->renewed.head == NULL && file_end > w->renew_at &&
+        (disk_create_log(w->disk) != 0 || !begin_renewal(w, &w->copy, &error)))
         w->renew_at += w->sizes.renew; /* no descriptor, memory or space; the old log goes on */
+    const uint64_t early = w->renewed.head == NULL ? 0 : continue_renewal(w);
+    const uint32_t turn = w->sizes.turn / (early > 0 ? RENEWING_TURNS : 1);
+    for (size_t i = 0; i < RECORD_OWNERS; i++)
+        atomic_store_explicit(&w->progress.room[i], turn, memory_order_relaxed);
     *task = (struct disk_task){.store = w,
                                .data = (const char *)w->copy.head + w->taken,
                                .bytes = w->copy.head->end - w->taken,
                                .number = ++w->batches,
+                               .early = early,
                                .renews = w->renews,
                                .has_bodies = w->has_bodies};
     w->writing = true;
@@ -501,7 +563,7 @@ static int run_batch(struct disk_task *task)
     if (task->has_bodies && disk_sync(w->disk, DISK_TENSORS) != 0)
         return EIO;
     if (task->renews)
-        error = disk_log_create(&w->log, w->disk, &w->copy);
+        error = disk_log_create(&w->log, w->disk, &w->copy, w->early);
     if (error == 0)
         error = disk_log_reserve(&w->log, w->disk, file, task->bytes, w->sizes.ahead);
     task->almost_full = is_full(error) && disk_log_fits(&w->log, task->bytes);
@@ -515,12 +577,29 @@ static int run_batch(struct disk_task *task)
     return error;
 }
 
+/* On a full disk the renewal ends, because the old log needs the space. */
+static void write_early(struct disk_task *task)
+{
+    struct disk_store *w = task->store;
+    const int error = task->error != 0 ? task->error
+                      : task->almost_full
+                          ? ENOSPC
+                          : disk_log_write_early(w->disk, &w->renewed, w->early, task->early);
+    task->ends_renewal = is_full(error);
+    if (task->ends_renewal)
+        disk_trim(w->disk, DISK_NEW_LOG, 0);
+    else
+        task->error = error;
+}
+
 void disk_task_run(struct disk_task *task)
 {
     const struct disk_store *w = task->store;
     uint64_t block = w->sizes.block;
     if (task->body == NULL) {
         task->error = run_batch(task);
+        if (task->early > 0)
+            write_early(task);
         return;
     }
     /* The memory behind a body reaches to the end of its last block. */
@@ -534,6 +613,11 @@ static enum disk_news end_batch(struct disk_store *w, const struct disk_task *ta
     w->writing = false;
     w->full = is_full(task->error);
     w->almost_full = task->almost_full;
+    w->early = task->renews ? 0 : w->early + task->early;
+    if (task->ends_renewal) {
+        state_log_close(&w->renewed);
+        w->renew_at += w->sizes.renew;
+    }
     if (w->full) { /* the next batch has the same records, and more */
         w->renews |= task->renews;
         return DISK_FULL;
@@ -719,6 +803,7 @@ static void disk_free(struct store *store)
     list_each (link, &w->bodies)
         free_body(w, body_at(link));
     state_log_close(&w->copy);
+    state_log_close(&w->renewed);
     pool_clear(&w->restoring);
     disk_close(w->disk);
     free(w);
@@ -736,7 +821,7 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes)
         return NULL;
     w->store = (struct store){.calls = &calls, .folder = -1, .lock = -1, .progress = &w->progress};
     w->sizes = *sizes;
-    w->copy.fd = -1;
+    w->copy.fd = w->renewed.fd = -1;
     w->restoring.max = UINT64_MAX / 2;
     list_init(&w->bodies);
     list_init(&w->over);

@@ -15,6 +15,7 @@ struct disk_store_sizes {
     uint64_t block;    /* ranges for bodies are multiples of it */
     uint64_t ahead;    /* bytes of zeros that are kept behind the end of the log */
     uint64_t renew;    /* a log with fewer bytes is not renewed */
+    uint32_t turn;     /* a token that has added so many bytes to a batch waits for the next one */
 };
 
 extern const struct disk_store_sizes disk_store_sizes_default;
@@ -37,18 +38,23 @@ bool disk_store_keep_sums(struct store *store, struct sums_copy *copy);
 /* The records of the step with EVENT_STORED are written. Frees a copy that they do not name. */
 void disk_store_forget_sums(struct store *store, struct stored_sums stored);
 
+/* The records of the last step count for this record_owner(). */
+void disk_store_charge(struct store *store, unsigned owner);
+
 /* Work for any thread. */
 struct disk_task {
     struct disk_store *store;
     struct disk_body *body; /* NULL: a batch of records */
     const void *data;
     uint64_t bytes;
-    uint64_t number;  /* number of the batch, or of the piece in its body */
-    uint64_t at;      /* offset of the piece in the file `tensors` */
-    uint64_t hash;    /* hash of the piece */
-    bool renews;      /* the batch begins a new log */
-    bool has_bodies;  /* the batch names new bodies */
-    bool almost_full; /* the batch fits the log, but there is little space for more */
+    uint64_t number;   /* number of the batch, or of the piece in its body */
+    uint64_t at;       /* offset of the piece in the file `tensors` */
+    uint64_t early;    /* bytes of the next log that are written after the batch */
+    uint64_t hash;     /* hash of the piece */
+    bool renews;       /* the batch begins a new log */
+    bool has_bodies;   /* the batch names new bodies */
+    bool almost_full;  /* the batch fits the log, but there is little space for more */
+    bool ends_renewal; /* the disk has no space for the next log */
     int error;
     struct peer *ready;     /* with DISK_BODY_READY: the peer whose body is written */
     struct sums_copy *copy; /* with DISK_SUMS_READY: the sums that are written */

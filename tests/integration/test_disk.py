@@ -6,13 +6,18 @@ import os
 import re
 import resource
 import shutil
+import signal
+import struct
 import subprocess
 import tempfile
+import unittest
 
 import wire
 from case import ServerCase, push_message, tensor
 from server import Server, binary, has_sanitizer, wait_until
 from shared import SharedCase
+from test_tls import SecureConnection, SecureServer
+from test_tokens import narrow
 from wire import ACCEPTED, DUPLICATE, OK, UNAVAILABLE
 
 SMALL = 64          # elements: the body lies in the log
@@ -228,6 +233,79 @@ class FullDisk(Disk, ServerCase):
         for job, size in ((small, SMALL), (large, LARGE)):
             reply = self.conn.call("push", *self.message(job, size, 0))
             self.assertEqual(reply.result.verdict, DUPLICATE)
+
+
+class ShortBatches(unittest.TestCase):
+    """All replies wait for whole batches. So one token must not make a batch long."""
+
+    def setUp(self):
+        folder = tempfile.TemporaryDirectory(prefix="gradfold-", dir="/var/tmp")
+        self.addCleanup(folder.cleanup)
+        self.log = os.path.join(folder.name, "log")
+        self.server = SecureServer("--state-dir", folder.name, "--memory", "2GiB",
+                                   "--io-threads", "1").start()
+        self.addCleanup(self.server.stop)
+
+    def connect(self):
+        conn = SecureConnection(self.server, greets=False)
+        self.addCleanup(conn.close)
+        token = narrow(self.server.token(), "job=x")
+        self.assertEqual(conn.call("hello", protocol=1, token=token).code, OK)
+        return conn
+
+    def spec(self, nodes, **fields):
+        return wire.new("JobSpec", name="x", nodes=nodes, world_size=1, retain_rounds=1, **fields)
+
+    def complete_together(self, conns, frames):
+        for conn, frame in zip(conns, frames):
+            conn.send_raw(frame[:-1])
+        self.server.process.send_signal(signal.SIGSTOP)
+        for conn, frame in zip(conns, frames):
+            conn.send_raw(frame[-1:])
+        self.server.process.send_signal(signal.SIGCONT)
+        for conn in conns:
+            self.assertEqual(conn.receive().code, OK)
+
+    def expect_short_batches(self, count, record):
+        """The log has `count` records of less than `record` bytes, but more than half of it."""
+        sizes = []
+        with open(self.log, "rb") as file:
+            log, at = file.read(), 4096
+        while at < len(log) and (size := struct.unpack_from("<8xQQ", log, at))[0] > 0:
+            sizes.append(size[1])
+            at += (32 + size[1] + 4095) // 4096 * 4096
+        self.assertGreater(sum(sizes), count * record / 2)
+        self.assertLess(max(sizes), (2 << 20) + record)
+
+    def test_small_bodies_that_become_complete_together(self):
+        conns, size = [self.connect() for _ in range(500)], 56000
+        spec = self.spec([wire.node(wire.F32, [size // 4])])
+        self.assertEqual(conns[0].call("create_job", spec=spec).code, OK)
+        pushes = (push_message("x", [tensor(0, data=bytes(size))]) for _ in conns)
+        self.complete_together(conns, [wire.frame(wire.request_header("push", 1000, message), body)
+                                       for message, body in pushes])
+        self.expect_short_batches(len(conns), 60000)
+
+    def test_sums_of_empty_rounds(self):
+        conn, elements, rounds = self.connect(), 14000, 500
+        spec = self.spec([wire.node(wire.BF16, [elements])], carry=True)
+        self.assertEqual(conn.call("create_job", spec=spec).code, OK)
+        tensors = [tensor(0, [3] * elements, wire.BF16)]
+        self.assertEqual(conn.call("push", *push_message("x", tensors)).code, OK)
+        conn.send_raw(b"".join(
+            wire.frame(wire.request_header("close_round", conn.take_id(), job="x", round=round))
+            for round in range(rounds)))
+        reply = conn.call("pull", job="x", round=rounds - 1, wait_ms=int(wire.DEADLINE * 1000))
+        self.assertEqual(reply.code, OK, reply)
+        self.expect_short_batches(rounds, 90000)
+
+    def test_long_headers_that_become_complete_together(self):
+        conns = [self.connect() for _ in range(100)]
+        nodes = [wire.node(wire.F32, [1], name=f"{i:0250}") for i in range(1000)]
+        header = wire.request_header("create_job", 1000, spec=self.spec(nodes, part="part000"))
+        self.complete_together(conns, [wire.frame(header.replace(b"part000", b"part%03d" % i))
+                                       for i in range(len(conns))])
+        self.expect_short_batches(len(conns), 300000)
 
 
 class SharedMemory(Disk, SharedCase):

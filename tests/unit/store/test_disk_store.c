@@ -3,6 +3,7 @@
  * that losses of power do no harm. */
 #include <fcntl.h>
 #include <signal.h>
+#include <stdio.h>
 #include <string.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
@@ -296,6 +297,90 @@ static void the_old_log_goes_on_without_a_descriptor_for_a_new_one(void **state)
     stop(&l);
 }
 
+/* Creates a job, and writes one batch. Returns the task. */
+static struct disk_task write_job(struct life *l, unsigned number)
+{
+    char name[16];
+    struct disk_task task;
+    snprintf(name, sizeof name, "job%u", number);
+    rig_forget(&l->rig);
+    rig_create(&l->rig, 0, &(struct part_spec){.job = name, .name = "", .rules = rig_rules(1)});
+    assert_int_equal(last_code(l), CODE_OK);
+    assert_true(disk_store_take_task(l->rig.store, &task));
+    disk_task_run(&task);
+    assert_int_equal(disk_store_end_task(l->rig.store, &task), DISK_MOVED);
+    assert_true(l->rig.store->progress->needed <= l->rig.store->progress->safe);
+    assert_in_range(task.bytes * !task.renews + task.early, 0, 2 * DISK_BLOCK);
+    return task;
+}
+
+/* The log has 100 pushes, and its renewal has begun. Returns the number of jobs. */
+static unsigned begin_with_renewal(struct life *l, const struct folder *f)
+{
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    unsigned jobs = 1;
+    sizes.piece = DISK_BLOCK;
+    sizes.renew = 110 * DISK_BLOCK; /* each batch takes a block */
+    assert_int_equal(begin_with_sizes(l, f, &sizes), CODE_OK);
+    create(l, false);
+    for (uint64_t i = 0; i < 100; i++)
+        push(l, 2 * i + 1);
+    while (write_job(l, jobs++).early == 0)
+        assert_in_range(jobs, 0, 20);
+    return jobs;
+}
+
+static void expect_after_restart(struct life *l, const struct folder *f, unsigned jobs)
+{
+    stop(l);
+    assert_int_equal(begin(l, f), CODE_OK);
+    assert_int_equal(l->summary.jobs, jobs);
+    assert_int_equal(l->summary.pushes, 100);
+    stop(l);
+}
+
+static void records_become_safe_while_a_new_log_is_written(void **state)
+{
+    struct life l;
+    unsigned jobs = begin_with_renewal(&l, *state);
+    const unsigned before = jobs;
+    while (!write_job(&l, jobs++).renews)
+        assert_in_range(jobs, 0, before + 30);
+    assert_true(jobs > before + 10);
+    expect_after_restart(&l, *state, jobs);
+}
+
+static void the_old_log_is_complete_while_a_new_one_is_written(void **state)
+{
+    struct life l;
+    unsigned jobs = begin_with_renewal(&l, *state);
+    assert_false(write_job(&l, jobs++).renews);
+    expect_after_restart(&l, *state, jobs);
+}
+
+static void a_renewal_gives_its_space_back_if_the_disk_is_full(void **state)
+{
+    const struct folder *f = *state;
+    struct life l;
+    struct stat new_log;
+    struct rlimit limit;
+    struct disk_task task;
+    unsigned jobs = begin_with_renewal(&l, f);
+    signal(SIGXFSZ, SIG_IGN);
+    assert_int_equal(getrlimit(RLIMIT_FSIZE, &limit), 0);
+    assert_true(disk_store_take_task(l.rig.store, &task));
+    assert_int_equal(setrlimit(RLIMIT_FSIZE, &(struct rlimit){0, limit.rlim_max}), 0);
+    disk_task_run(&task);
+    assert_int_equal(setrlimit(RLIMIT_FSIZE, &limit), 0);
+    assert_int_equal(disk_store_end_task(l.rig.store, &task), DISK_MOVED);
+    assert_false(disk_store_has_task(l.rig.store));
+    assert_int_equal(fstatat(f->fd, "log.new", &new_log, 0), 0);
+    assert_int_equal(new_log.st_size, 0);
+    while (!write_job(&l, jobs++).renews) /* the next attempt */
+        assert_in_range(jobs, 0, 200);
+    expect_after_restart(&l, f, jobs);
+}
+
 static void the_bodies_of_tokens_take_turns(void **state)
 {
     const uint64_t shape = LARGE;
@@ -425,6 +510,9 @@ int main(void)
         WRITTEN_TEST(a_full_disk_refuses_pushes_and_answers_the_rest),
         WRITTEN_TEST(short_batches_do_not_fill_the_disk),
         WRITTEN_TEST(the_old_log_goes_on_without_a_descriptor_for_a_new_one),
+        WRITTEN_TEST(records_become_safe_while_a_new_log_is_written),
+        WRITTEN_TEST(the_old_log_is_complete_while_a_new_one_is_written),
+        WRITTEN_TEST(a_renewal_gives_its_space_back_if_the_disk_is_full),
         WRITTEN_TEST(the_bodies_of_tokens_take_turns),
         WRITTEN_TEST(a_damaged_body_is_refused),
         WRITTEN_TEST(only_the_last_batch_may_be_incomplete),
