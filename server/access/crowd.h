@@ -32,7 +32,6 @@ struct crowd_owner {
 
     /* Any thread can use these. */
     atomic_uint_fast64_t header_bytes;  /* memory for long headers, in both directions */
-    atomic_uint_fast64_t served_ns;     /* when the thread pool got its last long header */
     atomic_uint_fast64_t drops_from_ms; /* when the next refused body may be read */
     atomic_uint_fast64_t held_bytes[HOLDING_COUNT];
 };

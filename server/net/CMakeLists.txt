@@ -9,6 +9,7 @@ gradfold_layer(net
         authorize.c
         pieces.c
         replies.c
+        rests.c
         sender.c
         sharing.c
         socket.c

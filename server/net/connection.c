@@ -36,7 +36,6 @@
 #include <poll.h>
 #include <stdlib.h>
 #include <string.h>
-#include <time.h>
 
 #include "core/limits.h"
 #include "core/pulls.h"
@@ -98,13 +97,6 @@ static void release_header(struct connection *c)
 {
     discharge_header(c, c->header_bytes);
     frame_reader_trim(&c->reader);
-}
-
-static uint64_t coarse_now_ms(void)
-{
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
-    return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
 }
 
 static void continue_later(struct connection *c)
@@ -552,11 +544,9 @@ static void act_on_notes(struct connection *c, bool readable)
         wait(c, wants_bytes(c));
 }
 
-/* A token can have thousands of connections. So when the coarse clock ticks during the turn of one,
- * all of them rest until the loop has served the others. Strangers rest together, too. */
 void connection_turn(struct connection *c, bool readable)
 {
-    bool *rest = connection_rest(c);
+    struct rest *rest = connection_rest(c);
     if (c->is_answered)
         handshake_wake(c);
     if (connection_rests(c)) {
@@ -567,8 +557,10 @@ void connection_turn(struct connection *c, bool readable)
     }
     c->turn_end_ms = rest ? coarse_now_ms() + TURN_MS : 0;
     act_on_notes(c, readable);
-    if (rest && coarse_now_ms() > c->turn_end_ms - TURN_MS)
-        *rest = true;
+    c->net->rests.has_served = true;
+    const uint64_t took_ms = rest ? coarse_now_ms() - (c->turn_end_ms - TURN_MS) : 0;
+    if (took_ms > 0)
+        rests_begin(&c->net->rests, rest, took_ms);
 }
 
 static void connection_on_ready(struct socket *socket, bool readable, bool writable)

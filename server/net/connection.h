@@ -2,7 +2,7 @@
  *
  * The files call each other in one direction:
  * net.c → listener.c → connection.c → incoming.c → handshake.c, heartbeat.c, sharing.c,
- * throttle.c → replies.c → sender.c, views.c, socket.c.
+ * throttle.c → replies.c → rests.c, sender.c, views.c, socket.c.
  * The lower files note in the connection what happened, and call connection_set_dirty().
  * connection_turn() acts on the notes. */
 #pragma once
@@ -14,13 +14,13 @@
 #include "net/handshake.h"
 #include "net/incoming.h"
 #include "net/net.h"
+#include "net/rests.h"
 #include "net/sender.h"
 #include "net/socket.h"
 #include "proto/frame.h"
 
 enum {
-    READ_BYTES = 64 << 10,   /* the most that one read of headers, or of a dropped body, returns */
-    STRANGERS = CROWD_OWNERS /* the entry of net.rests for all unauthenticated clients */
+    READ_BYTES = 64 << 10 /* the most that one read of headers, or of a dropped body, returns */
 };
 
 /* The reply to a DescribeJob. A job can have many nodes, so the reply is packed after the step,
@@ -54,8 +54,8 @@ struct net {
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;
     struct description description;
-    bool rests[STRANGERS + 1]; /* the owners that have had their time, and wait for `idle` */
-    uint64_t close_by_ms;      /* when the last connections are closed; 0: net is not closing */
+    struct rests rests;
+    uint64_t close_by_ms; /* when the last connections are closed; 0: net is not closing */
 
     /* Used with the core's mutex held, by all loops. */
     struct arena replies;      /* the reply that is being packed */
@@ -174,19 +174,25 @@ static inline bool connection_has_token(const struct connection *c)
     return !c->visitor.trusted && !c->must_authenticate;
 }
 
+/* The number of the owner of a known client, below CROWD_OWNERS. */
+static inline size_t connection_owner(const struct connection *c)
+{
+    return (size_t)(c->place.owner - c->net->config.handshakes->known.owners);
+}
+
 /* The entry of net.rests for the owner of a connection. NULL: the client needs no token. */
-static inline bool *connection_rest(const struct connection *c)
+static inline struct rest *connection_rest(const struct connection *c)
 {
     if (!connection_has_token(c))
-        return c->must_authenticate ? &c->net->rests[STRANGERS] : NULL;
-    return &c->net->rests[c->place.owner - c->net->config.handshakes->known.owners];
+        return c->must_authenticate ? &c->net->rests.owners[STRANGERS] : NULL;
+    return &c->net->rests.owners[connection_owner(c)];
 }
 
 /* A connection does not rest while others wait for its descriptor or its place for long headers. */
 static inline bool connection_rests(const struct connection *c)
 {
-    const bool *rest = connection_rest(c);
-    return rest && *rest && !c->must_close && c->net->long_headers.connection != c;
+    const struct rest *rest = connection_rest(c);
+    return rest && rest->is_on && !c->must_close && c->net->long_headers.connection != c;
 }
 
 /* Gives an event to the core. */

@@ -150,14 +150,19 @@ void handshake_wake(struct connection *c)
     enter(c, &c->net->config.handshakes->returned);
 }
 
+/* Two rules about jobs can exclude each other. Such a token is for no job. */
+static bool can_work(const struct rights *rights)
+{
+    return rights->role >= ROLE_WORKER && (rights->job_bytes > 0 || rights->job_goes_on);
+}
+
 /* Workers have the owner of their share: the first rule about jobs. A reader of all jobs could add
  * any such rule, so other clients count by the very first rule. Readers have an owner of their own,
  * so that they cannot keep the workers of their job out. */
 static struct crowd_owner *owner_of(const struct net *net, const struct visitor *visitor)
 {
     const struct rights *rights = &visitor->rights;
-    const bool works =
-        rights->role >= ROLE_WORKER && (rights->job_bytes > 0 || rights->job_goes_on);
+    const bool works = can_work(rights);
     const bool by_job = visitor->ids.n <= 1 || (works && visitor->scope_bytes > 0);
     const uint64_t name[] = {
         by_job ? XXH3_64bits(rights->job, visitor->scope_bytes) : visitor->ids.at[1], works};
@@ -307,7 +312,7 @@ enum code handshake_check(struct connection *c, const Gradfold__V1__Request *mes
     c->must_authenticate = false;
     c->sender.queue.owner_bytes = c->mail.owner_bytes = &c->place.owner->header_bytes;
     c->reader.limits = c->net->limits;
-    if (c->visitor.rights.role < ROLE_WORKER) /* only workers send long lists */
+    if (!can_work(&c->visitor.rights)) /* only workers send long lists */
         c->reader.limits.header_bytes_max = READER_HEADER_BYTES;
     return CODE_OK;
 }

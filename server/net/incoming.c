@@ -6,7 +6,7 @@
  *    answered here. All others become events of the core.
  *
  * A header of 4 MiB needs 0.2 s, so the thread pool reads long headers. The connection does nothing
- * else until then. Owners of connections (crowd.h) take turns.
+ * else until then. The owners of connections (crowd.h) whose headers wait get equal time.
  *
  * What can go wrong:
  *   1  the header is not valid, or needs too much memory: the request is refused
@@ -181,15 +181,20 @@ static void incoming_begin(struct incoming *r, const struct connection *c)
     r->buffers = sharing_buffers(c);
 }
 
-/* Returns the connection whose owner was served longest ago. NULL: none waits. */
-static struct connection *find_next(const struct long_headers *h)
+/* Returns the first connection of the owners that have used least time. NULL: none waits. */
+static struct connection *find_next(struct long_headers *h)
 {
     struct connection *next = NULL;
+    uint64_t least_ns = UINT64_MAX;
     list_each (link, &h->waiting) {
         struct connection *c = list_entry(link, struct connection, long_header);
-        if ((!next || c->place.owner->served_ns < next->place.owner->served_ns) &&
-            throttle_may_record(c))
+        uint64_t *used_ns = &h->used_ns[connection_owner(c)];
+        if (*used_ns < h->least_ns)
+            *used_ns = h->least_ns;
+        if (*used_ns < least_ns && throttle_may_record(c)) {
+            least_ns = *used_ns;
             next = c;
+        }
     }
     return next;
 }
@@ -200,7 +205,8 @@ static void read_next(struct long_headers *h)
     if (!next)
         return;
     list_remove(&next->long_header);
-    next->place.owner->served_ns = uv_hrtime();
+    h->least_ns = h->used_ns[connection_owner(next)];
+    h->began_ns = uv_hrtime();
     h->connection = next;
     h->is_read = false;
     h->work.data = h;
@@ -214,8 +220,9 @@ static void read_next(struct long_headers *h)
 /* The header of h->connection is handled, or not needed any more. */
 static void end_long_header(struct long_headers *h)
 {
-    h->connection = NULL;
     incoming_forget(&h->request);
+    h->used_ns[connection_owner(h->connection)] += uv_hrtime() - h->began_ns;
+    h->connection = NULL;
     read_next(h);
 }
 

@@ -3,6 +3,7 @@
 
 #include <uv.h>
 
+#include "access/crowd.h"
 #include "base/arena.h"
 #include "core/core.h"
 #include "wire/decode.h"
@@ -34,7 +35,10 @@ struct long_headers {
     struct connection *connection; /* whose header is in `request`; NULL: no header is being read */
     bool is_read;
     uv_work_t work;
-    struct list waiting; /* struct connection.long_header */
+    struct list waiting;            /* struct connection.long_header */
+    uint64_t began_ns;              /* when `connection` got its turn */
+    uint64_t used_ns[CROWD_OWNERS]; /* the time that the headers of each owner have taken */
+    uint64_t least_ns;              /* no owner counts with less, so none can save up time */
 };
 
 /* Handles the header that connection.reader has found. Returns false if it is long: then the

@@ -125,7 +125,9 @@ static int accepts_in_turn(const struct listener *l)
     getsockopt(l->fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info});
     if (info.tcpi_unacked > BACKLOG / 2) /* for a listener, this is the length of its queue */
         return HANDSHAKES_MAX;
-    return l->net->rests[STRANGERS] ? ACCEPTS_PER_TURN / 8 : ACCEPTS_PER_TURN;
+    if (l->net->rests.skips_strangers && !list_empty(&l->net->again))
+        return 0; /* a rest can last for many passes of the loop */
+    return l->net->rests.owners[STRANGERS].is_on ? ACCEPTS_PER_TURN / 8 : ACCEPTS_PER_TURN;
 }
 
 static void listener_on_readable(uv_poll_t *poll, int status, int events)

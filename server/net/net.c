@@ -9,7 +9,6 @@
 #include "net/net.h"
 
 #include <stdlib.h>
-#include <string.h>
 
 #include "core/limits.h"
 #include "net/connection.h"
@@ -39,7 +38,7 @@ static void net_on_idle(uv_idle_t *idle)
     list_init(&again);
     list_init(&rested);
     list_move(&again, &net->again);
-    memset(net->rests, 0, sizeof net->rests);
+    rests_pass(&net->rests, coarse_now_ms());
     while ((link = list_first(&again))) {
         struct connection *c = list_entry(link, struct connection, again);
         list_remove(link);

@@ -324,6 +324,23 @@ class OwnerTest(unittest.TestCase):
         created = self.connect()[0].call("list_jobs").result.jobs  # the oldest first
         self.assertLess(created.index("good"), 15)
 
+    def test_owners_get_equal_time_for_long_headers(self):
+        """All cheap headers together take less time than one of the costly ones."""
+        self.start()
+        costly = [(self.connect("job=evil*")[0], long_request(f"evil{i}")) for i in range(12)]
+        listing = wire.request_header("list_jobs", 99) + bytes_field(100, bytes(1 << 16))
+        cheap = [(self.connect("job=*")[0], wire.frame(listing)) for _ in costly]
+        received = self.server.metric("gradfoldd_received_bytes_total")
+        for conn, frame in costly + cheap:
+            conn.send_raw(frame[:-1])
+            received += len(frame) - 1
+        wait_until(lambda: self.server.metric("gradfoldd_received_bytes_total") == received, "all")
+        with self.server.paused():
+            for conn, frame in costly + cheap:
+                conn.send_raw(frame[-1:])
+        self.assertLess(max(len(conn.wait(99).result.jobs) for conn, _ in cheap), 9)
+        self.assertEqual({conn.wait(99).code for conn, _ in costly}, {OK})
+
     def test_owners_take_turns_with_costly_requests(self):
         self.start()
         good, evil = self.connect("job=*")[0], [self.connect("job=evil")[0] for _ in range(200)]
@@ -339,6 +356,12 @@ class OwnerTest(unittest.TestCase):
     def test_readers_send_no_long_headers(self):
         self.start()
         conn = self.connect("role=reader")[0]
+        conn.send_raw(PREFIX.pack(wire.MAGIC, MIB, 0))
+        self.assertEqual(conn.receive().code, TOO_LARGE)
+
+    def test_a_token_for_no_job_sends_no_long_headers(self):
+        self.start()
+        conn = self.connect("job=x", "job=y")[0]
         conn.send_raw(PREFIX.pack(wire.MAGIC, MIB, 0))
         self.assertEqual(conn.receive().code, TOO_LARGE)
 

@@ -325,6 +325,25 @@ class Turns(unittest.TestCase):
             listing = other.send("list_jobs")
         self.assertLess(len(other.wait(listing).result.jobs), pairs // 2)
 
+    def test_a_token_with_short_turns_gets_more_turns_than_tokens_with_long_ones(self):
+        """A turn reads 128 TLS records, so the request of the other token needs 200 short turns.
+        The workers begin with a new job, so the list of jobs tells how many turns they had."""
+        pairs = 100
+        other = self.connect("role=reader")
+        busy = [(self.connect("job=x*"), self.connect("job=x*", "role=reader"))
+                for _ in range(pairs)]
+        self.assertEqual(busy[0][0].call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+        pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
+        listing = wire.request_header("list_jobs", 97) + bytes_field(100, bytes(256 * pairs))
+        with self.server.paused():
+            for i, (worker, reader) in enumerate(busy):
+                create = wire.request_header("create_job", 98, spec=self.spec(f"x{i}", 1))
+                worker.send_raw(wire.frame(create) + pulls)
+                reader.send_raw(pulls)
+            for byte in wire.frame(listing):
+                other.send_raw(bytes([byte]))
+        self.assertLess(len(other.wait(97).result.jobs), pairs // 2)
+
     def test_bodies_on_many_connections_of_a_token_take_turns_with_others(self):
         """Each byte of the bodies has a TLS record of its own, which takes a microsecond."""
         other, busy = self.connect("role=reader"), [self.connect("job=x") for _ in range(800)]

@@ -1,0 +1,33 @@
+#include "net/rests.h"
+
+enum {
+    FREE_DEBT_MS = 10, /* the longest tick: a single tick can hit the shortest turn */
+    DEBT_MS_MAX = 100,
+    EMPTY_PASS_MS = 4 /* what a pass without a turn takes off all debts */
+};
+
+void rests_begin(struct rests *rests, struct rest *owner, uint64_t took_ms)
+{
+    const uint64_t debt_ms = owner->debt_ms + took_ms;
+    *owner = (struct rest){true, debt_ms < DEBT_MS_MAX ? (uint8_t)debt_ms : DEBT_MS_MAX};
+    rests->counted_ms += took_ms;
+    rests->has_debts = true;
+}
+
+void rests_pass(struct rests *rests, uint64_t now_ms)
+{
+    const uint64_t paid_ms = now_ms - rests->counted_ms + (rests->has_served ? 0 : EMPTY_PASS_MS);
+    rests->counted_ms = now_ms;
+    rests->has_served = false;
+    if (!rests->has_debts)
+        return;
+    rests->has_debts = false;
+    for (struct rest *owner = rests->owners; owner <= &rests->owners[STRANGERS]; owner++) {
+        if (owner->debt_ms == 0)
+            continue;
+        owner->debt_ms = owner->debt_ms > paid_ms ? (uint8_t)(owner->debt_ms - paid_ms) : 0;
+        owner->is_on = owner->debt_ms > FREE_DEBT_MS;
+        rests->has_debts = true;
+    }
+    rests->skips_strangers = rests->owners[STRANGERS].is_on;
+}
