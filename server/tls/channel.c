@@ -13,6 +13,8 @@
  *   - A peer sends messages again and again, but no data: OpenSSL would not return while bytes
  *     arrive. So IDLE_BYTES without data end the connection.
  *   - A long ClientHello costs much time. So one beyond CLIENT_HELLO_BYTES ends the connection.
+ *   - OpenSSL decodes all certificates of a peer before it checks one, which can take long. So a
+ *     chain must be short, and its curves must have names, as RFC 5480 demands.
  *   - A peer sends new keys between single bytes of data. A new key has 27 bytes, and costs more
  *     time than a whole record. So a peer can send UPDATES_MAX, and one more for each RECORD_BYTES.
  *   - A peer sends records with one byte of data each, and each record costs a microsecond or more.
@@ -36,6 +38,7 @@ enum {
     READ_AHEAD_BYTES = 64 << 10,
     READ_RECORDS = 128,
     UPDATES_MAX = 16,
+    CERTIFICATES_MAX = 6,
     CLIENT_HELLO_BYTES = 4 << 10, /* enough for curl, Python and Go */
     IDLE_BYTES =
         READ_AHEAD_BYTES + 2 * RECORD_BYTES, /* a handshake is smaller, and so is a record */
@@ -45,11 +48,12 @@ struct tls_channel {
     SSL *ssl;
     BIO_METHOD *method;
     int fd;
-    int failure; /* a negative errno that ends the connection; 0: none */
-    bool dry;    /* nothing can be decrypted before more bytes arrive */
-    size_t idle; /* bytes received since the last data of the peer */
-    size_t owed; /* bytes of data that the peer must still send for its new keys */
-    size_t seen; /* records that OpenSSL has begun in the current read */
+    int failure;          /* a negative errno that ends the connection; 0: none */
+    bool dry;             /* nothing can be decrypted before more bytes arrive */
+    bool has_wrong_chain; /* chain_is_plain() has refused the certificates of the peer */
+    size_t idle;          /* bytes received since the last data of the peer */
+    size_t owed;          /* bytes of data that the peer must still send for its new keys */
+    size_t seen;          /* records that OpenSSL has begun in the current read */
     unsigned char *out;
     size_t out_at, out_n, out_room;
 };
@@ -134,6 +138,18 @@ static BIO_METHOD *bio_method(void)
 
 /* -- Reading -- */
 
+/* Reads a Certificate message (RFC 8446, 4.4.2). OpenSSL finds other faults of it. */
+static bool chain_is_plain(const uint8_t *message, size_t n)
+{
+    static const uint8_t field_type[] = {0x2a, 0x86, 0x48, 0xce, 0x3d, 0x01}; /* of ANSI X9.62 */
+    unsigned count = 0;
+    for (size_t at = n > 4 ? 8 + (size_t)message[4] : n; at + 3 <= n; count++) {
+        at += 3 + ((size_t)message[at] << 16 | (size_t)message[at + 1] << 8 | message[at + 2]);
+        at += 2 + (at + 2 <= n ? (size_t)message[at] << 8 | message[at + 1] : 0); /* extensions */
+    }
+    return count <= CERTIFICATES_MAX && memmem(message, n, field_type, sizeof field_type) == NULL;
+}
+
 /* OpenSSL calls this function for each message. After SSL_set_shutdown(), it handles no further
  * message of the bytes that it has read ahead. */
 static void channel_on_message(int writes, int version, int type, const void *message, size_t n,
@@ -145,6 +161,12 @@ static void channel_on_message(int writes, int version, int type, const void *me
     c->seen += !writes && type == SSL3_RT_HEADER;
     if (kind == SSL3_MT_CLIENT_HELLO && n <= c->idle) /* the server can ask for a second one */
         c->idle -= n;
+    if (kind == SSL3_MT_CERTIFICATE && !chain_is_plain(message, n)) {
+        /* No callback can refuse a message before it is decoded. Wrong lengths can. */
+        memset((uint8_t *)(uintptr_t)message + SSL3_HM_HEADER_LENGTH, 0xff,
+               n - SSL3_HM_HEADER_LENGTH);
+        c->has_wrong_chain = true;
+    }
     if (kind != SSL3_MT_KEY_UPDATE)
         return;
     c->owed += RECORD_BYTES;
@@ -335,6 +357,9 @@ int tls_wrap(struct stream *s, SSL_CTX *context)
     SSL_set_bio(c->ssl, bio, bio);
     SSL_set_msg_callback(c->ssl, channel_on_message);
     SSL_set_msg_callback_arg(c->ssl, c);
+#ifdef SSL_OP_NO_RX_CERTIFICATE_COMPRESSION /* chain_is_plain() would not see such certificates */
+    SSL_set_options(c->ssl, SSL_OP_NO_RX_CERTIFICATE_COMPRESSION);
+#endif
     SSL_set_read_ahead(c->ssl, 1);
     SSL_set_default_read_buffer_len(c->ssl, READ_AHEAD_BYTES);
     SSL_set_mode(c->ssl, SSL_MODE_RELEASE_BUFFERS);
@@ -358,6 +383,8 @@ int tls_handshake(struct stream *s, struct error *error)
     if (result == 1 || reason == -EAGAIN)
         return c->failure != 0 ? c->failure : reason;
     const char *text = queued != 0 ? ERR_reason_error_string(queued) : strerror(-reason);
+    if (c->has_wrong_chain)
+        text = "the peer has sent too many certificates, or one whose curve has no name";
     error_set(error, CODE_UNAVAILABLE, "the TLS handshake failed: %s", text ? text : "unknown");
     return reason != 0 ? reason : -ECONNRESET;
 }

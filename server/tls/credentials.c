@@ -165,20 +165,23 @@ static enum code read_files(char path[static FILES][PATH_MAX], SSL_CTX **made, s
 
 /* -- Clients with certificates -- */
 
+/* Fails for several names: one that is ignored could be the one that limits the rights. */
 static bool copy_rules(const X509 *certificate, char rules[static CREDENTIALS_RULES_MAX])
 {
     static const char start[] = "gradfold:";
     GENERAL_NAMES *names = X509_get_ext_d2i(certificate, NID_subject_alt_name, NULL, NULL);
+    unsigned n_names = 0;
     bool found = false;
-    for (int i = 0; i < sk_GENERAL_NAME_num(names) && !found; i++) {
+    for (int i = 0; i < sk_GENERAL_NAME_num(names); i++) {
         int type;
         const ASN1_STRING *uri = GENERAL_NAME_get0_value(sk_GENERAL_NAME_value(names, i), &type);
         if (type != GEN_URI)
             continue;
         const char *text = (const char *)ASN1_STRING_get0_data(uri);
         size_t n = (size_t)ASN1_STRING_length(uri);
-        found = n < CREDENTIALS_RULES_MAX && strlen(text) == n &&
-                strncmp(text, start, sizeof start - 1) == 0;
+        if (strncmp(text, start, sizeof start - 1) != 0)
+            continue;
+        found = ++n_names == 1 && n < CREDENTIALS_RULES_MAX && strlen(text) == n;
         if (found)
             memcpy(rules, text + sizeof start - 1, n + 2 - sizeof start);
     }
@@ -209,8 +212,8 @@ enum code credentials_rules(const SSL *connection, uint64_t *end_s,
     if (copy_rules(certificate, rules))
         return CODE_OK;
     return error_set(error, CODE_UNAUTHENTICATED,
-                     "the certificate of this client does not say what it may do; it needs a name "
-                     "such as URI:gradfold:role=worker,job=digits-*");
+                     "the certificate of this client does not say what it may do; it needs exactly "
+                     "one name such as URI:gradfold:role=worker,job=digits-*");
 }
 
 /* -- Changes -- */

@@ -492,6 +492,8 @@ class Certificates(unittest.TestCase):
                 (answer(ca, ca_key, worker, "serverAuth"), "not valid here"),
                 (answer(ca, ca_key, "DNS=x"), "does not say what it may do"),
                 (answer(ca, ca_key, "URI=gradfold:role=king"), "certificate"),
+                (answer(ca, ca_key, "URI.1=gradfold:role=worker\nURI.2=gradfold:job=a"),
+                 "exactly one name"),
             ):
                 self.assertEqual(wrong[1].code, UNAUTHENTICATED, reason)
                 self.assertIn(reason, wrong[1].message)
@@ -515,9 +517,27 @@ class Certificates(unittest.TestCase):
             return conn.call("hello", protocol=1)
 
         with server:
-            self.assertRegex(greet(20).message, "not valid here: self.signed")
-            with self.assertRaises((ssl.SSLError, ConnectionError, EOFError)):
-                greet(60)
+            self.assertRegex(greet(5).message, "not valid here: self.signed")
+            for more in (1, 60):
+                with self.assertRaises((ssl.SSLError, ConnectionError, EOFError)):
+                    greet(more)
+            wait_until(lambda: "too many certificates" in server.log(), "the reason")
+
+    def test_a_certificate_whose_curve_has_no_name_ends_the_connection(self):
+        """The curve is the usual P-256, but it is given by its numbers."""
+        server = SecureServer()
+        folder = server.folder.name
+        server.command += ["--tls-client-ca", make_certificate(folder, "clients")[0]]
+        chain, key = make_certificate(folder, "client")
+        unnamed, _ = make_certificate(folder, "unnamed", "-pkeyopt", "ec_param_enc:explicit")
+        with open(chain, "a", encoding="ascii") as to, open(unnamed, encoding="ascii") as file:
+            to.write(file.read())
+        context = any_server()
+        context.load_cert_chain(chain, key)
+        with server:
+            conn = SecureConnection(server, greets=False, context=context)
+            self.addCleanup(conn.close)
+            wait_until(lambda: "whose curve has no name" in server.log(), "the reason")
 
     def test_the_server_says_what_is_wrong_with_a_file(self):
         server = SecureServer()
