@@ -72,13 +72,16 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
         return;
     limit.rlim_cur = limit.rlim_max < ample ? limit.rlim_max : ample;
     setrlimit(RLIMIT_NOFILE, &limit);
-    if (limit.rlim_cur < ample)
-        options->answered_places = 0;
-    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= wanted)
+    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= ample)
         return;
-    limit.rlim_cur -= limit.rlim_cur / DESCRIPTORS_PER_SEGMENT;
-    uint64_t possible = limit.rlim_cur > 2 * SPARE_DESCRIPTORS ? limit.rlim_cur - SPARE_DESCRIPTORS
-                                                               : SPARE_DESCRIPTORS;
+    /* Handshakes keep their least places, unless that would take half of all descriptors. */
+    const uint64_t usable = limit.rlim_cur - limit.rlim_cur / DESCRIPTORS_PER_SEGMENT;
+    const uint64_t with_places = 2 * SPARE_DESCRIPTORS + LIMIT_ANSWERED / 2;
+    options->answered_places = usable > 2 * with_places ? LIMIT_ANSWERED / 2 : 0;
+    const uint64_t spare = options->answered_places > 0 ? with_places : SPARE_DESCRIPTORS;
+    const uint64_t possible = usable > 2 * spare ? usable - spare : SPARE_DESCRIPTORS;
+    if (possible >= options->max_connections)
+        return;
     log_warn(log, LOG_GROUP_SERVER,
              "the limit of file descriptors allows fewer connections than --max-connections",
              LOG_UINT("max_connections", options->max_connections), LOG_UINT("possible", possible));

@@ -126,14 +126,14 @@ static void enter(struct connection *c, struct crowd *crowd)
     warn_replaced(c->net, name);
 }
 
-/* A client stays where it is if `answered` has no more places than the other crowds. */
+/* A client stays where it is if the server has no descriptors for `answered`. */
 static void enter_answered(struct connection *c)
 {
     struct crowd *answered = &c->net->config.handshakes->answered;
     char name[NET_NAME_MAX] = "";
     uv_mutex_lock(c->net->config.mutex);
     const unsigned places = c->net->config.handshakes->answered_places;
-    c->is_answered = places > HANDSHAKES_MAX && !c->must_close;
+    c->is_answered = places > 0 && !c->must_close;
     if (c->is_answered) {
         if (answered->n >= places)
             remove_oldest(crowd_most(answered, places / 2), name);

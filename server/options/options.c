@@ -428,8 +428,7 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         o.max_body_bytes = command_line_number(&line, "max-body-bytes");
         o.max_connections =
             connection_count(command_line_number(&line, "max-connections"), machine->memory_bytes);
-        o.answered_places =
-            o.max_connections / 4 < LIMIT_ANSWERED ? o.max_connections / 4 : LIMIT_ANSWERED;
+        o.answered_places = LIMIT_ANSWERED / (o.max_connections < 4 * LIMIT_ANSWERED ? 2u : 1u);
         o.idle_ms = command_line_number(&line, "idle-timeout");
         o.idle_exit_ms = command_line_number(&line, "idle-exit");
         o.threads = thread_count(&line, "threads", machine->cpus, THREADS_MAX);

@@ -1,6 +1,7 @@
 """A flood of connections from the address of a worker that is in its handshake."""
 
 import contextlib
+import resource
 import select
 import socket
 import ssl
@@ -61,8 +62,9 @@ class Floods(unittest.TestCase):
         self.assertNotIn("no Hello in time", self.server.log())
 
     def test_newcomers_do_not_replace_a_client_that_has_an_answer(self):
-        """The connections of a token take no places from handshakes."""
-        self.start("--max-connections", "1040")
+        """Neither few descriptors nor the connections of a token take places from handshakes."""
+        self.start("--max-connections", "1040",
+                   preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096)))
         for _ in range(100):
             self.addCleanup(self.server.connect().close)
         worker = Handshake()
@@ -89,9 +91,9 @@ class Floods(unittest.TestCase):
             sock.sendall(b"\x17")
         self.expect_replaced(strangers, FLOOD - PLACES)
 
-    def test_clients_with_an_answer_get_a_quarter_as_many_places_as_workers(self):
-        self.start("--max-connections", str(4 * 260))
-        self.expect_replaced(self.answered(264), 4)
+    def test_clients_with_an_answer_have_limited_places(self):
+        self.start("--max-connections", "1000")
+        self.expect_replaced(self.answered(516), 4)
 
     def test_a_user_of_the_unix_socket_counts_as_one_with_any_addresses(self):
         self.start(unix=True)
