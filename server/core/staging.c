@@ -144,11 +144,13 @@ static struct peer *first_waiting(const struct part *part)
     return list_entry(list_entry(part->waiting.next, struct intake, wait), struct peer, intake);
 }
 
-/* A client without a share can fill the staging, but its job keeps only a third. */
+/* A client without a share can fill the staging. Its job keeps only a third, if early folds let it
+ * go on with less. */
 static void raise_peaks(const struct core *core, const struct scope *scope, struct job *job)
 {
     const uint64_t all = least_of(memory_for_pushes(core), core->staging.max);
-    const uint64_t staged = least_of(job->staged_bytes, scope->n > 0 ? all : all / 3);
+    const bool keeps_all = scope->n > 0 || keeps_staging(core);
+    const uint64_t staged = least_of(job->staged_bytes, keeps_all ? all : all / 3);
     job->result_peak += left_of(job->result_bytes, job->result_peak);
     job->memory_peak += left_of(job->result_bytes + staged, job->memory_peak);
 }

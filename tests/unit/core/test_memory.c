@@ -676,6 +676,26 @@ static void a_job_keeps_the_staging_that_it_has_needed(void **state)
     play_round(f, "good", 7);
 }
 
+/* With a store in memory, no push is folded early. So the job cannot go on with less. */
+static void a_job_without_a_share_keeps_the_staging_that_its_rounds_need(void **state)
+{
+    struct fixture *f = *state;
+    struct core_config config = f->rig.core->config;
+    config.records = true;
+    rig_free(&f->rig);
+    assert_true(rig_init(&f->rig, &config));
+    rig_advance(&f->rig, 1);
+    create_with_quorum(f, "good");
+    for (int round = 0; round < 2; round++) {
+        use_token(f, "");
+        for (uint64_t i = 0; i < 8; i++)
+            assert_int_equal(push_and_wait(f, "good", i, i == 7), CODE_OK);
+        rig_advance(&f->rig, f->spec.rules.grace_ms + 1);
+        if (round == 0)
+            take_all_memory(f);
+    }
+}
+
 /* A training stores its state in a new part from time to time. */
 static void a_job_keeps_the_room_for_sums_that_it_has_needed(void **state)
 {
@@ -1312,6 +1332,7 @@ int main(void)
         TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
         TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
         TEST(a_job_keeps_the_staging_that_it_has_needed),
+        TEST(a_job_without_a_share_keeps_the_staging_that_its_rounds_need),
         TEST(a_job_keeps_the_room_for_sums_that_it_has_needed),
         TEST(a_job_that_has_ended_keeps_no_staging),
         TEST(a_job_without_pushes_keeps_its_staging_only_for_a_while),
