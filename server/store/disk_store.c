@@ -43,9 +43,11 @@
 #include "core/round.h"
 
 enum {
-    PART_LISTS = 64,
+    PART_LISTS = 4096,
     RENEWING_TURNS = 8, /* turns are so many times shorter while a new log is being written */
-    SCATTER = 2         /* the file of bodies may be so much longer than the bodies */
+    SCATTER = 2,        /* the file of bodies may be so much longer than the bodies */
+    SEARCH_STEPS = 64,  /* the search for space visits so many bodies, */
+    SEARCH_BYTES = 1024 /* and one more for so many bytes of the new body */
 };
 
 const struct disk_store_sizes disk_store_sizes_default = {
@@ -60,19 +62,21 @@ const struct disk_store_sizes disk_store_sizes_default = {
 struct disk_body {
     struct stored_body stored; /* first: intake.stored and sums_copy.stored point here */
     struct list place;         /* disk_store.bodies */
-    struct list list;          /* disk_store.parts[] or .over */
+    struct list list;          /* a ring (see first_body()), or disk_store.over */
+    struct list first;         /* disk_store.parts[], if the body is the first of its ring */
     struct heap_node unsorted; /* disk_store.unsorted */
     uint64_t bytes;            /* size of the range: `length` in whole blocks */
     uint64_t part;             /* id of the body's part; 0: no record names the body yet */
     uint64_t round;
     bool is_rests;
     uint64_t over_after; /* the range is free when this batch is safe */
+    unsigned owner;      /* record_owner() of the token; 0 after a restart */
+    bool punches;        /* the body is over, and waits in the queue to give its space back */
 
     /* While the body is being written. */
     struct peer *peer;      /* NULL: the push counts or was dropped, or these are sums */
     struct sums_copy *copy; /* NULL: this is a body */
     struct heap_node turn;  /* disk_store.queue */
-    struct scope scope;     /* of the token; borrowed from the peer or the job */
     const unsigned char *data;
     uint64_t length;
     uint64_t arrived; /* bytes that may be written */
@@ -97,10 +101,11 @@ struct disk_store {
     struct list bodies; /* struct disk_body.place, ascending */
     struct list *next;  /* the place in `bodies` where the search for space begins */
     uint64_t body_bytes;
-    struct heap queue;                  /* bodies with a piece to write, by their turn */
+    struct heap queue;                  /* bodies with a task, by their turn */
     uint64_t turn;                      /* the turn of the piece that was taken last */
     uint64_t last_turns[RECORD_OWNERS]; /* the latest turn of each token */
-    struct list parts[PART_LISTS];      /* bodies of pushes that count, in this order */
+    struct list parts[PART_LISTS];      /* struct disk_body.first, by a hash of the part */
+    uint64_t seed;                      /* of that hash */
     struct list over;                   /* bodies whose space is free after a batch */
 
     /* Batches. A running task uses the log. */
@@ -166,19 +171,31 @@ static bool body_fits(struct disk_store *w, struct disk_body *body, struct list 
 }
 
 /* Bodies come and go in about the same order. So the space behind the newest one is likely to be
- * free, and the search is short. */
+ * free, and the search is short. But a client can make many gaps that are too short. Then the body
+ * goes to the end of the file, and the next search continues this one. */
 static void place_body(struct disk_store *w, struct disk_body *body)
 {
-    uint64_t end = end_of(w, w->bodies.prev);
-    struct list *after = w->next == &w->bodies ? w->bodies.next : w->next->next;
-    while (after != &w->bodies && !body_fits(w, body, after))
+    const uint64_t end = end_of(w, w->bodies.prev);
+    bool begins_again = end + body->bytes > SCATTER * (w->body_bytes + body->bytes);
+    struct list *after = w->next->next;
+    for (uint64_t steps = SEARCH_STEPS + body->bytes / SEARCH_BYTES; steps > 0; steps--) {
+        if (after == &w->bodies && begins_again)
+            begins_again = false;
+        else if (body_fits(w, body, after))
+            return;
         after = after->next;
-    if (!list_empty(&body->place))
-        return;
-    bool scattered = end + body->bytes > SCATTER * (w->body_bytes + body->bytes);
-    after = scattered ? w->bodies.next : &w->bodies;
-    while (!body_fits(w, body, after))
-        after = after->next;
+    }
+    struct list *visited = after->prev;
+    must(body_fits(w, body, &w->bodies));
+    w->next = visited;
+}
+
+/* A token can have thousands of bodies, and gets one task in each turn. */
+static void await_turn(struct disk_store *w, struct disk_body *body)
+{
+    uint64_t *last = &w->last_turns[body->owner];
+    *last = (*last > w->turn ? *last : w->turn) + 1;
+    heap_insert(&w->queue, &body->turn, *last);
 }
 
 static void free_body(struct disk_store *w, struct disk_body *body)
@@ -188,16 +205,26 @@ static void free_body(struct disk_store *w, struct disk_body *body)
     w->body_bytes -= body->bytes;
     list_remove(&body->place);
     list_remove(&body->list);
+    list_remove(&body->first);
     free(body);
 }
 
-/* The body is over. Its space stays in the file for the next body, unless the file is longer than
- * the disk has room: otherwise a client could fill the disk with gaps that no body fits. */
-static void release_body(struct disk_store *w, struct disk_body *body)
+/* The space of a body stays in the file for the next body, unless the file is longer than the disk
+ * has room: otherwise a client could fill the disk with gaps that no body fits. */
+static bool must_punch(const struct disk_store *w)
 {
-    if (disk_free_bytes(w->disk) < disk_bytes(w->disk, DISK_TENSORS))
-        disk_punch(w->disk, DISK_TENSORS, body->stored.offset, body->bytes);
-    free_body(w, body);
+    return disk_free_bytes(w->disk) < disk_bytes(w->disk, DISK_TENSORS);
+}
+
+/* The body is over. To punch a hole is slow, so a task does it, in a turn of the body's token. */
+static void release_body(struct disk_store *w, struct disk_body *body, bool punches)
+{
+    list_remove(&body->list);
+    body->punches = punches;
+    if (punches)
+        await_turn(w, body);
+    else
+        free_body(w, body);
 }
 
 static struct disk_body *body_new(const struct disk_store *w, uint64_t length)
@@ -207,6 +234,7 @@ static struct disk_body *body_new(const struct disk_store *w, uint64_t length)
         return NULL;
     list_init(&body->place);
     list_init(&body->list);
+    list_init(&body->first);
     body->length = length;
     body->bytes = (length + w->sizes.block - 1) / w->sizes.block * w->sizes.block;
     return body;
@@ -220,14 +248,10 @@ static bool has_piece(const struct disk_store *w, const struct disk_body *body)
            (body->arrived == body->length || body->arrived - body->begun >= w->sizes.piece);
 }
 
-/* A token can have thousands of bodies, and gets one piece in each turn. */
 static void queue_body(struct disk_store *w, struct disk_body *body)
 {
-    if (!has_piece(w, body) || heap_contains(&body->turn))
-        return;
-    uint64_t *last = &w->last_turns[record_owner(&body->scope)];
-    *last = (*last > w->turn ? *last : w->turn) + 1;
-    heap_insert(&w->queue, &body->turn, *last);
+    if (has_piece(w, body) && !heap_contains(&body->turn))
+        await_turn(w, body);
 }
 
 static bool body_is_written(const struct disk_body *body)
@@ -248,7 +272,7 @@ static struct disk_body *begin_body(struct disk_store *w, struct peer *peer)
     if (body == NULL)
         return NULL;
     body->peer = peer;
-    body->scope = peer->scope;
+    body->owner = record_owner(&peer->scope);
     body->data = data;
     place_body(w, body);
     peer->intake.stored = &body->stored;
@@ -282,7 +306,7 @@ void disk_store_forget_body(struct store *store, struct peer *peer)
         return;
     must(body->running == 0);
     peer->intake.stored = NULL;
-    release_body(w, body);
+    release_body(w, body, must_punch(w));
 }
 
 static uint64_t piece_hash(const void *data, uint64_t bytes, uint64_t number)
@@ -303,7 +327,8 @@ static struct stored_body *begin_copy(struct disk_store *w, struct sums_copy *co
     if (body == NULL)
         return NULL;
     body->copy = copy;
-    body->scope = (struct scope){copy->round->part->job->name, copy->round->part->job->scope_bytes};
+    const struct job *job = copy->round->part->job;
+    body->owner = record_owner(&(struct scope){job->name, job->scope_bytes});
     body->data = data;
     body->arrived = body->length;
     copy->unwritten++;
@@ -323,7 +348,7 @@ static void forget_copy(struct store *store, struct stored_body *stored)
 {
     struct disk_body *body = disk_body_of(stored);
     if (body != NULL && body->part == 0)
-        release_body(on_disk(store), body);
+        release_body(on_disk(store), body, must_punch(on_disk(store)));
 }
 
 void disk_store_forget_sums(struct store *store, struct stored_sums stored)
@@ -334,13 +359,35 @@ void disk_store_forget_sums(struct store *store, struct stored_sums stored)
 
 /* -- Records -- */
 
+static struct list *part_list(struct disk_store *w, uint64_t part)
+{
+    return &w->parts[XXH3_64bits_withSeed(&part, sizeof part, w->seed) % PART_LISTS];
+}
+
+/* The bodies of a part form a ring in the order of their records, and its rests form another. Only
+ * the first of each ring is in w->parts[], so a record never visits the other bodies that stay. */
+static struct disk_body *first_body(struct disk_store *w, uint64_t part, bool is_rests)
+{
+    const struct list *firsts = part_list(w, part);
+    list_each (link, firsts) {
+        struct disk_body *body = list_entry(link, struct disk_body, first);
+        if (body->part == part && body->is_rests == is_rests)
+            return body;
+    }
+    return NULL;
+}
+
 /* The body is kept until the round of the record is over. */
 static void name_body(struct disk_store *w, const struct record *record, struct disk_body *body)
 {
     body->part = record->part;
     body->round = record->round;
     body->is_rests = record->kind == RECORD_RESTS;
-    list_append(&w->parts[record->part % PART_LISTS], &body->list);
+    struct disk_body *first = first_body(w, body->part, body->is_rests);
+    if (first != NULL)
+        list_append(&first->list, &body->list);
+    else
+        list_append(part_list(w, body->part), &body->first);
 }
 
 /* Takes over the body, sums or rests that a new record names. */
@@ -360,19 +407,26 @@ static void take_over_body(struct disk_store *w, const struct record *record)
     w->has_bodies = true;
 }
 
-/* The rounds of the part before this one do not need their bodies, or only their rests. */
-static void end_bodies(struct disk_store *w, uint64_t part, uint64_t first_round, bool only_rests)
+/* The rounds of the part before this one do not need the bodies of one of its rings. */
+static void end_ring(struct disk_store *w, uint64_t part, uint64_t first_round, bool is_rests)
 {
-    list_each (link, &w->parts[part % PART_LISTS]) {
-        struct disk_body *body = list_entry(link, struct disk_body, list);
-        if (body->part != part || (only_rests && !body->is_rests))
-            continue;
-        if (body->round >= first_round)
-            return;
-        list_remove(link);
+    struct disk_body *body = first_body(w, part, is_rests);
+    while (body != NULL && body->round < first_round) {
+        struct list *next = list_first(&body->list);
+        list_remove(&body->first);
+        list_remove(&body->list);
         body->over_after = w->batches + 1;
-        list_append(&w->over, link);
+        list_append(&w->over, &body->list);
+        body = next == NULL ? NULL : list_entry(next, struct disk_body, list);
     }
+    if (body != NULL && list_empty(&body->first))
+        list_append(part_list(w, part), &body->first);
+}
+
+static void end_bodies(struct disk_store *w, uint64_t part, uint64_t first_round)
+{
+    end_ring(w, part, first_round, false);
+    end_ring(w, part, first_round, true);
 }
 
 static bool can_fold_again(const struct record *record)
@@ -408,11 +462,11 @@ static bool disk_write_records(struct store *store, const struct list *records)
         const struct record *record = list_entry(link, struct record, link);
         take_over_body(w, record);
         if (record->kind == RECORD_SUMS)
-            end_bodies(w, record->part, record->sums.first_round, false);
+            end_bodies(w, record->part, record->sums.first_round);
         else if (record->kind == RECORD_RESTS && record->sums.stored != NULL)
-            end_bodies(w, record->part, record->round, true);
+            end_ring(w, record->part, record->round, true);
         else if (record->kind == RECORD_GONE)
-            end_bodies(w, record->part, UINT64_MAX, false);
+            end_bodies(w, record->part, UINT64_MAX);
         /* A restart gets the same sums without these records. So no reply has to wait for them. */
         if (!can_fold_again(record) && record->kind != RECORD_FOLDS)
             w->progress.needed = w->batches + 1;
@@ -535,6 +589,12 @@ bool disk_store_take_task(struct store *store, struct disk_task *task)
     if (first == NULL)
         return false;
     struct disk_body *body = list_entry(first, struct disk_body, turn);
+    w->turn = first->key;
+    heap_remove(&w->queue, first);
+    if (body->punches) {
+        *task = (struct disk_task){.store = w, .body = body, .punches = true};
+        return true;
+    }
     uint64_t left = body->arrived - body->begun;
     *task = (struct disk_task){.store = w,
                                .body = body,
@@ -544,8 +604,6 @@ bool disk_store_take_task(struct store *store, struct disk_task *task)
                                .at = body->stored.offset + body->begun};
     body->begun += task->bytes;
     body->running++;
-    w->turn = first->key;
-    heap_remove(&w->queue, first);
     queue_body(w, body); /* the other bodies come first */
     return true;
 }
@@ -602,6 +660,10 @@ void disk_task_run(struct disk_task *task)
             write_early(task);
         return;
     }
+    if (task->punches) {
+        disk_punch(w->disk, DISK_TENSORS, task->body->stored.offset, task->body->bytes);
+        return;
+    }
     /* The memory behind a body reaches to the end of its last block. */
     task->hash = piece_hash(task->data, task->bytes, task->number);
     task->error = disk_write(w->disk, DISK_TENSORS, task->at, task->data,
@@ -626,11 +688,12 @@ static enum disk_news end_batch(struct disk_store *w, const struct disk_task *ta
         return DISK_BROKEN;
     w->taken += task->bytes;
     atomic_store(&w->progress.safe, task->number);
+    const bool punches = !list_empty(&w->over) && must_punch(w);
     list_each (link, &w->over) {
         struct disk_body *body = list_entry(link, struct disk_body, list);
         if (body->over_after > task->number)
             break;
-        release_body(w, body);
+        release_body(w, body, punches);
     }
     return DISK_MOVED;
 }
@@ -641,6 +704,10 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
     struct disk_body *body = task->body;
     if (body == NULL)
         return end_batch(w, task);
+    if (task->punches) {
+        free_body(w, body);
+        return DISK_NOTHING;
+    }
     if (task->error != 0 && !is_full(task->error))
         return DISK_BROKEN;
     body->stored.hash += task->hash; /* in any order */
@@ -780,9 +847,11 @@ static enum code disk_restore(struct store *store, struct core *core, uint64_t n
         (void)renew_copy(w, code == CODE_OK ? &old : NULL, error);
     }
     state_log_close(&old);
+    if (error->code != CODE_OK)
+        return error->code;
+    w->seed = w->copy.head->seed;
     struct feeding feeding = {core, now_ms, NULL, restore_from_disk, w, 0};
-    if (error->code != CODE_OK || state_log_feed(&w->copy, &feeding, error) != CODE_OK ||
-        sort_bodies(w, error) != CODE_OK)
+    if (state_log_feed(&w->copy, &feeding, error) != CODE_OK || sort_bodies(w, error) != CODE_OK)
         return error->code;
     trim_bodies(w); /* a full disk may need this space for the log */
     int failure = run_tasks(w);

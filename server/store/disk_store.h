@@ -51,6 +51,7 @@ struct disk_task {
     uint64_t at;       /* offset of the piece in the file `tensors` */
     uint64_t early;    /* bytes of the next log that are written after the batch */
     uint64_t hash;     /* hash of the piece */
+    bool punches;      /* the body is over, and its space goes back to the file system */
     bool renews;       /* the batch begins a new log */
     bool has_bodies;   /* the batch names new bodies */
     bool almost_full;  /* the batch fits the log, but there is little space for more */

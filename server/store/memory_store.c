@@ -11,7 +11,7 @@
  *    afterwards. So a client never hears of something that a restart forgets.
  * 4. If the log has grown, it is replaced by a copy without what is over. The old log stays as the
  *    file `log.new`, and the next copy is written to its memory: fresh memory costs more time than
- *    the records.
+ *    the records. In a small file system, the log is copied earlier, and the old one is deleted.
  *
  * What can go wrong:
  *   any  the process is killed   what was written stays; a step is written completely or not at all
@@ -22,6 +22,7 @@
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/param.h>
 #include <unistd.h>
 
 #include "base/folders.h"
@@ -42,6 +43,7 @@ struct memory_store {
     struct store store;
     int tensors;            /* descriptor of the file `tensors`; -1: not open */
     uint64_t tensors_bytes; /* the least length of that file */
+    uint64_t logs_bytes;    /* what the tensors leave of the file system for both logs */
     struct state_log log;
     struct state_log spare; /* the previous log, which the next copy reuses; may be closed */
     struct segment_folder segments;
@@ -58,6 +60,9 @@ static struct memory_store *in_memory(struct store *store)
 static enum code memory_open(struct store *store, uint64_t bytes, struct error *error)
 {
     struct memory_store *s = in_memory(store);
+    uint64_t unused, size;
+    store_space(store, &unused, &size);
+    s->logs_bytes = size == 0 ? UINT64_MAX : MAX(size - MIN(bytes, size), size / 8);
     s->segments.fd = store->folder;
     s->tensors =
         openat(s->store.folder, tensors_name, O_RDWR | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0600);
@@ -101,10 +106,12 @@ static enum code copy_log(struct memory_store *s, uint64_t room, struct error *e
     return CODE_OK;
 }
 
+/* store_divide() gives the records of all tokens at most a quarter of s->logs_bytes. So the log
+ * takes half of it. The other half is for its copy, and for what both allocate in advance. */
 static void set_copied(struct memory_store *s, uint64_t bytes)
 {
     s->copied = bytes;
-    s->renew_at = RENEW_BYTES + 4 * bytes;
+    s->renew_at = MIN(RENEW_BYTES + 4 * bytes, MAX(s->logs_bytes / 3, 2 * bytes));
 }
 
 /* Replaces the log by a copy without what is over, or makes the first one. room: memory for new
@@ -118,7 +125,7 @@ static enum code renew_log(struct memory_store *s, uint64_t room, struct error *
         s->spare = old;
         set_copied(s, s->log.head->end);
     }
-    if (code != CODE_OK || s->spare.allocated > SPARE_BYTES)
+    if (code != CODE_OK || s->spare.allocated > MIN(SPARE_BYTES, s->logs_bytes / 4))
         drop_spare_log(s);
     return code;
 }
@@ -225,8 +232,9 @@ static bool memory_write(struct store *store, const struct list *records)
     }
     area_reuse(s->store.area, s->store.trash);
     segments_end_freed(&s->segments, true);
+    /* If the file system is full, the old log goes on. */
     if (s->log.head->end > s->renew_at && renew_log(s, log_room(s), &error) != CODE_OK)
-        s->renew_at += RENEW_BYTES; /* the file system is full; the old log goes on */
+        s->renew_at += MIN(RENEW_BYTES, s->logs_bytes / 16);
     return true;
 }
 

@@ -14,7 +14,7 @@
 
 #define STATE_LOG_MAGIC "GFDSTATE"
 #define ROOM_BYTES      (UINT64_C(4) << 30) /* of the mapping, for new entries */
-#define GROW_BYTES      (UINT64_C(1) << 20)
+#define GROW_BYTES      (UINT64_C(256) << 10)
 
 enum {
     FORMAT = 6, /* a server must read all formats from 6 on: tests/upgrade has their states */
@@ -260,7 +260,7 @@ bool state_log_reserve(struct state_log *log, uint64_t bytes)
     if (need <= log->allocated)
         return true;
     uint64_t least = whole_pages(need - log->allocated);
-    return log_grow(log, least + whole_pages(GROW_BYTES + log->allocated / 4)) ||
+    return log_grow(log, least + whole_pages(GROW_BYTES + log->allocated / 8)) ||
            log_grow(log, least);
 }
 

@@ -127,6 +127,30 @@ class FullStateDirectory(ServerCase):
         self.assertEqual(self.pull_closed(graced)[1][0][:3], [1, 1, 1])
 
 
+class SmallLog(ServerCase):
+    """The file system has the size of /dev/shm in Docker."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.memory = SmallMemory("64m")
+        cls.addClassCleanup(cls.memory.close)
+        cls.server = Server("--state-dir", cls.memory.state_dir())
+        cls.server.command = cls.memory.enter(cls.server.command)
+        cls.server.start()
+
+    def test_the_log_stays_in_the_eighth_that_tensors_leave(self):
+        values = [tensor(0, data=bytes(4 * NODE))]
+        kept = self.vector_job(NODE, world_size=2)
+        for sequence in range(56):  # almost all that tokens may keep
+            self.accept(kept, values, sequence=sequence)
+        job = self.vector_job(NODE, retain_rounds=1)
+        for number in range(300):
+            self.accept(job, values, round=number, final=True)
+            self.pull(job, round=number, wait_ms=int(wire.DEADLINE * 1000))
+            self.assertLess(self.memory.used_bytes(), 8 * MIB)
+        self.assertEqual(self.push(kept, values, sequence=0).result.verdict, DUPLICATE)
+
+
 class LargeTensors(ServerCase):
     """Their pages are allocated and freed outside the steps, for which all clients wait."""
 

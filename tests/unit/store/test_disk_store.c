@@ -8,6 +8,7 @@
 #include <sys/resource.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "core/part.h"
@@ -498,6 +499,91 @@ static void gaps_take_no_space_if_the_disk_is_half_full(void **state)
     stop(&l);
 }
 
+/* All clients wait for the end of a batch, and a hole can take a millisecond. */
+static void holes_are_punched_by_tasks(void **state)
+{
+    const struct folder *f = *state;
+    struct life l;
+    struct disk_task batch;
+    struct stat file;
+    begin_with_pushes(&l, f);
+    rig_delete(&l.rig, 0, "job");
+    assert_true(disk_store_take_task(l.rig.store, &batch));
+    disk_task_run(&batch);
+    free_mebibytes = 0;
+    assert_int_equal(disk_store_end_task(l.rig.store, &batch), DISK_MOVED);
+    free_mebibytes = 1 << 20;
+    assert_int_equal(fstatat(f->fd, "tensors", &file, 0), 0);
+    assert_true(file.st_blocks * 512 >= LARGE * 4);
+    run_tasks(&l);
+    assert_int_equal(fstatat(f->fd, "tensors", &file, 0), 0);
+    assert_true(file.st_blocks * 512 < LARGE);
+    stop(&l);
+}
+
+enum {
+    MANY = 40000,
+    RANGE = 64 * 1024
+};
+
+/* Returns a range of the file `tensors`. The tasks end without writing anything. */
+static struct stored_body *new_range(struct life *l, uint64_t bytes)
+{
+    static unsigned char data[2 * RANGE];
+    const struct part *part = job_next_part(core_find_job(l->rig.core, "job"), NULL);
+    struct sums_copy copy = {.round = round_open(part), .data = data, .bytes = bytes};
+    struct disk_task task;
+    assert_false(disk_store_keep_sums(l->rig.store, &copy));
+    while (disk_store_take_task(l->rig.store, &task))
+        disk_store_end_task(l->rig.store, &task);
+    return copy.stored.sums;
+}
+
+static void write_sums(struct life *l, enum record_kind kind, uint64_t part,
+                       const struct stored_body *stored)
+{
+    struct record record = {.kind = kind, .part = part, .sums.stored = stored};
+    struct list all;
+    list_init(&all);
+    list_append(&all, &record.link);
+    assert_true(store_write(l->rig.store, &all));
+}
+
+static void a_record_does_not_visit_the_bodies_that_stay(void **state)
+{
+    struct life l;
+    begin_with_pushes(&l, *state);
+    for (int i = 0; i < MANY; i++)
+        write_sums(&l, RECORD_SUMS, 1, new_range(&l, RANGE));
+    const clock_t start = clock();
+    for (uint64_t i = 1; i < MANY / 4; i++) {
+        write_sums(&l, RECORD_SUMS, 1 + (i << 20), NULL);
+        write_sums(&l, RECORD_RESTS, 1, new_range(&l, RANGE));
+    }
+    assert_in_range(clock() - start, 0, CLOCKS_PER_SEC);
+    stop(&l);
+}
+
+static void the_search_for_space_is_short_and_finds_a_gap_later(void **state)
+{
+    static struct stored_body *ranges[2 * MANY];
+    struct life l;
+    begin_with_pushes(&l, *state);
+    for (int i = 0; i < 2 * MANY; i++)
+        ranges[i] = new_range(&l, RANGE + (i % 2 == 0 ? 0 : RANGE / 2));
+    const uint64_t gap = ranges[MANY - 1]->offset;
+    for (int i = 0; i < 2 * MANY; i++)
+        if (i % 2 == 1 || i == MANY)
+            disk_store_forget_sums(l.rig.store, (struct stored_sums){.sums = ranges[i]});
+    const clock_t start = clock();
+    int in_gap = 0;
+    for (int i = 0; i < MANY / 10; i++)
+        in_gap += new_range(&l, 2 * RANGE)->offset == gap;
+    assert_in_range(clock() - start, 0, CLOCKS_PER_SEC / 2);
+    assert_int_equal(in_gap, 1);
+    stop(&l);
+}
+
 int main(void)
 {
 #define WRITTEN_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
@@ -517,6 +603,9 @@ int main(void)
         WRITTEN_TEST(a_damaged_body_is_refused),
         WRITTEN_TEST(only_the_last_batch_may_be_incomplete),
         WRITTEN_TEST(gaps_take_no_space_if_the_disk_is_half_full),
+        WRITTEN_TEST(holes_are_punched_by_tasks),
+        WRITTEN_TEST(a_record_does_not_visit_the_bodies_that_stay),
+        WRITTEN_TEST(the_search_for_space_is_short_and_finds_a_gap_later),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
