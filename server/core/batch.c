@@ -494,6 +494,7 @@ static void finish_read(struct core *core, struct round *round, struct fold_item
         drop_terms(core, round, slot, item->terms.count);
     round_free_sum(core, slot);
     slot->complete = true;
+    list_move(&round->awaiting[WOKEN_WORKERS], &round->awaiting[item->node_id % NODE_LISTS]);
     round->results->nodes[item->node_id] =
         (struct node_sum){.contributions = (uint32_t)item->contributions,
                           .weight = (uint32_t)item->weight,

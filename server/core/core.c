@@ -41,7 +41,10 @@ struct core *core_new(const struct core_config *config)
     list_init(&core->interrupted);
     list_init(&core->due_rounds);
     list_init(&core->rounds_aside);
+    list_init(&core->rounds_in_line);
+    list_init(&core->woken_rounds);
     list_init(&core->ready_pulls);
+    list_init(&core->dropped_pulls);
     list_init(&core->refused_pulls);
     list_init(&core->retired_rounds);
     list_init(&core->deleted_parts);
@@ -142,6 +145,7 @@ static void handle_event(struct core *core, const struct event *event, struct up
         break;
     case EVENT_TICK:
         pull_answer_more(core, update);
+        schedule_next_in_line(core);
         break;
     case EVENT_STOP:
         remove_all_requests(core, update);
@@ -156,12 +160,19 @@ static void handle_event(struct core *core, const struct event *event, struct up
     }
 }
 
+/* Graces beyond STEP_NODES get longer. They are spread, so that later ones wait for few. */
 static void expire_graces(struct core *core, uint64_t now_ms)
 {
     struct heap_node *first;
+    uint64_t nodes = 0;
     while ((first = heap_first(&core->graces)) != NULL && first->key <= now_ms) {
+        struct round *round = list_entry(first, struct round, grace);
         heap_remove(&core->graces, first);
-        round_start_closing(core, list_entry(first, struct round, grace), now_ms);
+        if (nodes < STEP_NODES)
+            round_start_closing(core, round, now_ms);
+        else
+            heap_insert(&core->graces, first, now_ms + nodes / STEP_NODES);
+        nodes += round_cost(round->part);
     }
 }
 
@@ -185,8 +196,9 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
             wake = first->key;
     }
     const struct heap_node *timeout = heap_first(&core->pull_deadlines);
-    if ((!list_empty(&core->ready_pulls) && wake > now_ms) ||
-        (timeout != NULL && timeout->key <= now_ms))
+    const bool has_more = !list_empty(&core->ready_pulls) || !list_empty(&core->woken_rounds) ||
+                          !list_empty(&core->dropped_pulls) || !list_empty(&core->rounds_in_line);
+    if ((has_more && wake > now_ms) || (timeout != NULL && timeout->key <= now_ms))
         return now_ms + 1; /* meanwhile, other clients are served */
     bool unfinished = !list_empty(&core->due_rounds) || !list_empty(&core->retired_rounds) ||
                       !list_empty(&core->deleted_parts);
@@ -267,7 +279,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     list_init(&update->actions);
     core->store_is_full = event->store_is_full;
     core->now_ms = event->now_ms;
-    core->answered_numbers = 0;
+    core->answered_numbers = core->closed_nodes = 0;
     core->staging.freed = core->results.freed = 0;
     if (has_leftovers(core))
         free_leftovers(core);
@@ -295,5 +307,6 @@ void core_step(struct core *core, const struct event *event, struct update *upda
 
 bool core_idle(const struct core *core)
 {
-    return core->stats.folds_running == 0 && core->closing == 0 && list_empty(&core->ready_pulls);
+    return core->stats.folds_running == 0 && core->closing == 0 && list_empty(&core->ready_pulls) &&
+           list_empty(&core->dropped_pulls);
 }

@@ -77,9 +77,12 @@ enum {
 /* Nodes and their dimensions, in all waiting pulls of a job. To answer them takes a second. */
 #define LIMIT_WAITING_NUMBERS (UINT64_C(1) << 25)
 enum {
-    STEP_NUMBERS = 1 << 18, /* nodes and dimensions after which a step answers no more pulls */
-    NUMBERS_PER_PULL = 64,  /* fixed cost of one answer, in the unit of STEP_NUMBERS */
-    STEP_TIMEOUTS = 256     /* pulls that time out in one step; the others follow */
+    STEP_NUMBERS = 1 << 18,    /* nodes and dimensions after which a step answers no more pulls */
+    NUMBERS_PER_PULL = 64,     /* fixed cost of one answer or check, in the unit of STEP_NUMBERS */
+    NUMBERS_PER_READER = 1024, /* cost of a check of a reader's pull, which each fold repeats */
+    STEP_TIMEOUTS = 256,       /* pulls that time out in one step; the others follow */
+    STEP_NODES = 1 << 12,      /* nodes of the rounds that a step closes; other rounds follow */
+    NODES_PER_ROUND = 64       /* fixed cost of one round, in the unit of STEP_NODES */
 };
 
 #define ENDED_JOB_MS (UINT64_C(7) * 24 * 60 * 60 * 1000) /* a job that has ended stays this long */

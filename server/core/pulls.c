@@ -105,6 +105,7 @@ static void pull_stop_waiting(struct core *core, struct pull *pull)
         list_append(&pull->link, &list_entry(pull->same_token.next, struct pull, same_token)->link);
     list_remove(&pull->same_token);
     list_remove(&pull->link);
+    list_remove(&pull->awaits);
     list_remove(&pull->peer_link);
 }
 
@@ -183,12 +184,13 @@ static bool have_same_token(const struct peer *a, const struct peer *b)
            (a->scope.n == 0 || memcmp(a->scope.job, b->scope.job, a->scope.n) == 0);
 }
 
-/* The waiting pull has its sums or its error. From now on, it does not need the round. */
+/* The waiting pull has its sums. From now on, it does not need the round. */
 static void answer_soon(struct core *core, struct update *update, struct pull *pull)
 {
     heap_remove(&core->pull_deadlines, &pull->deadline);
     pull->round = NULL;
     list_remove(&pull->link);
+    list_remove(&pull->awaits);
     if (core->answered_numbers < STEP_NUMBERS) {
         answer_pull(core, update, pull);
         return;
@@ -203,14 +205,67 @@ static void answer_soon(struct core *core, struct update *update, struct pull *p
     list_append(&core->ready_pulls, &pull->link);
 }
 
-void pull_answer_ready(struct core *core, struct update *update, struct round *round)
+void pull_answer_all(struct core *core, struct update *update, struct round *round)
 {
+    list_remove(&round->woken);
     list_each (link, &round->pulls) {
         struct pull *pull = list_entry(link, struct pull, link);
-        if (!pull_ready(pull, round))
-            continue;
         take_sums(core, pull, round);
         answer_soon(core, update, pull);
+    }
+}
+
+/* The pull is not ready. */
+static void await_node(struct pull *pull, struct round *round)
+{
+    const bool reads_only = pull->reply.peer->reads_only;
+    const size_t i = reads_only ? READER_PULLS : node_at(pull, pull->ready) % NODE_LISTS;
+    list_remove(&pull->awaits);
+    list_append(&round->awaiting[i], &pull->awaits);
+}
+
+static void check_woken(struct core *core, struct update *update, struct round *round)
+{
+    for (uint64_t numbers = 0; numbers < STEP_NUMBERS;) {
+        const bool of_worker = !list_empty(&round->awaiting[WOKEN_WORKERS]);
+        struct list *link = list_first(&round->awaiting[of_worker ? WOKEN_WORKERS : WOKEN_READERS]);
+        if (link == NULL)
+            return;
+        struct pull *pull = list_entry(link, struct pull, awaits);
+        const size_t before = pull->ready;
+        const bool is_ready = pull_ready(pull, round);
+        numbers += pull->ready - before + (of_worker ? NUMBERS_PER_PULL : NUMBERS_PER_READER);
+        if (is_ready) {
+            take_sums(core, pull, round);
+            answer_soon(core, update, pull);
+        } else {
+            await_node(pull, round);
+        }
+    }
+    if (list_empty(&round->woken))
+        list_append(&core->woken_rounds, &round->woken);
+}
+
+void pull_answer_ready(struct core *core, struct update *update, struct round *round)
+{
+    list_move(&round->awaiting[WOKEN_READERS], &round->awaiting[READER_PULLS]);
+    check_woken(core, update, round);
+}
+
+static void explain_drop(const struct core *core, struct pull *pull)
+{
+    const bool stops = core->stopping && !pull->part->deleted;
+    error_set(&pull->reply.error, stops ? CODE_UNAVAILABLE : CODE_NOT_FOUND,
+              "cannot pull round %" PRIu64 ": %s", pull->number,
+              stops ? "the server is stopping" : "the job was deleted");
+}
+
+static void refuse_dropped(struct core *core, struct update *update)
+{
+    while (core->answered_numbers < STEP_NUMBERS && !list_empty(&core->dropped_pulls)) {
+        struct pull *pull = list_entry(core->dropped_pulls.next, struct pull, link);
+        explain_drop(core, pull);
+        answer_pull(core, update, pull);
     }
 }
 
@@ -227,17 +282,21 @@ void pull_answer_more(struct core *core, struct update *update)
         list_remove(first);
         list_append(&core->ready_pulls, first);
     }
+    refuse_dropped(core, update);
+    struct list *woken = list_first(&core->woken_rounds);
+    if (woken != NULL) {
+        list_remove(woken);
+        check_woken(core, update, list_entry(woken, struct round, woken));
+    }
 }
 
-void pull_refuse_all(struct core *core, struct update *update, struct round *round, enum code code,
-                     const char *why)
+void pull_refuse_all(struct core *core, struct update *update, struct round *round)
 {
-    list_each (link, &round->pulls) {
-        struct pull *pull = list_entry(link, struct pull, link);
-        error_set(&pull->reply.error, code, "cannot pull round %" PRIu64 ": %s", round->number,
-                  why);
-        answer_soon(core, update, pull);
-    }
+    for (size_t i = 0; i < PULL_LISTS; i++)
+        list_remove(&round->awaiting[i]);
+    list_move(&round->pulls, &core->dropped_pulls); /* the newest come first */
+    list_move(&core->dropped_pulls, &round->pulls);
+    refuse_dropped(core, update);
 }
 
 /* Looks only at the first workers of a large part, because any client can cause many timeouts. */
@@ -261,7 +320,10 @@ void pull_expire(struct core *core, struct update *update, uint64_t now_ms)
         if (first == NULL || first->key > now_ms)
             return;
         struct pull *pull = list_entry(first, struct pull, deadline);
-        explain_timeout(pull->round, &pull->reply.error);
+        if (pull->part->deleted || core->stopping)
+            explain_drop(core, pull);
+        else
+            explain_timeout(pull->round, &pull->reply.error);
         refuse_pull(core, update, pull);
     }
 }
@@ -297,6 +359,7 @@ static struct pull *pull_create(struct part *part, const struct pull_offer *ask)
     if (pull == NULL)
         return NULL;
     list_init(&pull->link);
+    list_init(&pull->awaits);
     list_init(&pull->same_token);
     list_init(&pull->peer_link);
     pull->part = part;
@@ -316,7 +379,9 @@ static void wait_for_round(struct core *core, const struct event *event, struct 
 {
     uint64_t wait_ms = event->ask->wait_ms < LIMIT_TIME_MS ? event->ask->wait_ms : LIMIT_TIME_MS;
     pull->round = round;
+    pull->number = round->number;
     list_append(&round->pulls, &pull->link);
+    await_node(pull, round);
     list_append(&event->peer->pulls, &pull->peer_link);
     event->peer->n_pulls++;
     event->peer->n_pull_nodes += pull->n_nodes;

@@ -6,12 +6,13 @@
 #include "core/core.h"
 
 struct pull {
-    struct list link;          /* round.pulls while waiting, then core.ready_pulls */
+    struct list link;          /* round.pulls, then core.ready_pulls or .dropped_pulls */
+    struct list awaits;        /* round.awaiting while waiting */
     struct list same_token;    /* ring of the token's pulls that wait for their turn */
     struct list peer_link;     /* peer.pulls while waiting */
     struct heap_node deadline; /* in core.pull_deadlines while waiting */
     struct part *part;         /* referenced */
-    struct round *round;       /* the round that the pull waits for; NULL: none */
+    struct round *round;       /* the round that the pull waits for; not valid if it is dropped */
     struct results *results;   /* referenced; NULL: not answered, or all sums are zero */
     uint64_t number;           /* number of the round whose sums are the answer */
     enum round_state state;    /* CLOSED; OPEN: the nodes were complete before the round closed */
@@ -69,13 +70,19 @@ bool pull_is_overdue(const struct pull *pull);
 
 void pull_ask(struct core *core, const struct event *event, struct update *update);
 
-/* Answers the waiting pulls of the round whose nodes all have final sums. Beyond STEP_NUMBERS, they
- * keep their sums and wait for pull_answer_more(), where tokens take turns. Refusals wait, too. */
+/* Answers all waiting pulls of a round that has closed. Beyond STEP_NUMBERS, they keep their sums
+ * and wait for pull_answer_more(), where tokens take turns. */
+void pull_answer_all(struct core *core, struct update *update, struct round *round);
+
+/* After a fold: answers the waiting pulls whose nodes all have final sums. Checks only the woken
+ * pulls of round.awaiting, workers first. Checks beyond STEP_NUMBERS wait for pull_answer_more(),
+ * where rounds take turns. */
 void pull_answer_ready(struct core *core, struct update *update, struct round *round);
 void pull_answer_more(struct core *core, struct update *update);
 
-void pull_refuse_all(struct core *core, struct update *update, struct round *round, enum code code,
-                     const char *why);
+/* The server stops, or else the part is being deleted. Refusals beyond STEP_NUMBERS wait for
+ * pull_answer_more(), and do not need the round. */
+void pull_refuse_all(struct core *core, struct update *update, struct round *round);
 
 /* Refuses up to STEP_TIMEOUTS pulls that have waited for their whole wait_ms. */
 void pull_expire(struct core *core, struct update *update, uint64_t now_ms);

@@ -11,7 +11,7 @@ static void refuse_waiting(struct core *core, struct update *update, struct part
         intake_refuse(core, update, list_entry(intake, struct peer, intake), code, why);
     }
     list_each (link, &part->rounds)
-        pull_refuse_all(core, update, list_entry(link, struct round, link), code, why);
+        pull_refuse_all(core, update, list_entry(link, struct round, link));
 }
 
 /* A round that closes and a request that deletes its part can meet in one step. The record of the

@@ -104,6 +104,9 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
     list_init(&round->staged);
     list_init(&round->due);
     list_init(&round->pulls);
+    for (size_t i = 0; i < PULL_LISTS; i++)
+        list_init(&round->awaiting[i]);
+    list_init(&round->woken);
     list_append(&part->rounds, &round->link);
     return round;
 }
@@ -206,6 +209,7 @@ void round_free(struct core *core, struct round *round)
     results_unref(core, round->rests);
     heap_remove(&core->graces, &round->grace);
     list_remove(&round->due);
+    list_remove(&round->woken);
     list_remove(&round->link);
     free_memory(round);
 }

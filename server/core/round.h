@@ -15,6 +15,15 @@
 #include "core/results.h"
 #include "core/slots.h"
 
+/* The lists in round.awaiting. */
+enum {
+    NODE_LISTS = 16,           /* pulls of workers, by the node that they wait for, modulo this */
+    READER_PULLS = NODE_LISTS, /* pulls of readers that were checked after the last fold */
+    WOKEN_WORKERS,             /* pulls of workers that a fold may have made ready */
+    WOKEN_READERS,             /* pulls of readers that a fold may have made ready */
+    PULL_LISTS
+};
+
 struct round {
     struct list link; /* part.rounds */
     struct part *part;
@@ -42,7 +51,7 @@ struct round {
     uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
 
-    struct list due;           /* core.due_rounds or .rounds_aside */
+    struct list due;           /* core.due_rounds, .rounds_aside or .rounds_in_line */
     struct batch *batch;       /* the fold that runs */
     struct in_place *in_place; /* NULL: no push could be folded in place */
     uint64_t stuck_at;         /* an early fold freed nothing at this 1 + core.accumulators_freed */
@@ -57,6 +66,9 @@ struct round {
     struct record closing; /* RECORD_CLOSING */
     struct record sums;    /* RECORD_SUMS */
     struct record carried; /* RECORD_RESTS */
+
+    struct list awaiting[PULL_LISTS]; /* struct pull.awaits: all of `pulls` again */
+    struct list woken;                /* core.woken_rounds */
 };
 
 /* What the rounds that exist at a time need, apart from tensors, if each worker pushes once in

@@ -108,9 +108,23 @@ static void close_round(struct core *core, struct update *update, struct round *
     round->action.kind = ACTION_ROUND_CLOSED;
     round->action.round = round;
     list_append(&update->actions, &round->action.link);
-    pull_answer_ready(core, update, round);
+    pull_answer_all(core, update, round);
     retire_old_rounds(core, round->part, first_retained(round));
-    round_due(core, list_entry(round->link.next, struct round, link)); /* the next to close */
+    struct round *next = list_entry(round->link.next, struct round, link);
+    if (core->closed_nodes >= STEP_NODES && next->state == ROUND_CLOSING && list_empty(&next->due))
+        list_append(&core->rounds_in_line, &next->due);
+    else
+        round_due(core, next);
+    core->closed_nodes += round_cost(round->part);
+}
+
+void schedule_next_in_line(struct core *core)
+{
+    struct list *link = list_first(&core->rounds_in_line);
+    if (link == NULL)
+        return;
+    list_remove(link);
+    round_due(core, list_entry(link, struct round, due));
 }
 
 /* Returns false if the store needs no copy of the sums. in_place: of the fold that has ended. */
@@ -213,7 +227,7 @@ bool schedule_early(struct core *core, struct update *update, const struct scope
 {
     bool progress = core->stats.folds_running > 0 || core->stats.bodies_receiving > 0 ||
                     has_due_rounds(core) || heap_first(&core->in_place_waits) != NULL ||
-                    memory_overdue(core) > 0;
+                    memory_overdue(core) > 0 || !list_empty(&core->rounds_in_line);
     struct round *round;
     for (int i = 0; (round = best_for_early(core, over, &progress)) && !keeps_staging(core); i++) {
         struct batch *started = NULL;

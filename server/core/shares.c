@@ -13,7 +13,7 @@ static uint64_t part_uses(const struct part *part, enum resource resource)
 
 static uint64_t job_uses(const struct job *job, enum resource resource)
 {
-    uint64_t uses = 0;
+    uint64_t uses = resource == RESOURCE_LISTS ? job->pull_bytes : 0;
     if (resource == RESOURCE_JOBS)
         return 1;
     if (resource == RESOURCE_SUMS || resource == RESOURCE_STAGING)

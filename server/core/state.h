@@ -82,11 +82,15 @@ struct core {
     uint64_t checked_parts;         /* parts that slow checks have seen since pass_ms */
     uint64_t next_pass_ms;          /* when exceeded shares are checked again; NO_WAKE: each step */
     uint64_t answered_numbers;      /* cost of the answers of this step: see STEP_NUMBERS */
+    uint64_t closed_nodes;          /* cost of the rounds that this step closed: see STEP_NODES */
     struct list interrupted;        /* struct interrupted.link */
     struct list due_rounds;         /* struct round.due: rounds that may have something to fold */
     struct list rounds_aside;       /* struct round.due: many rounds that lack memory */
     uint64_t rounds_back_ms;        /* when rounds_aside are due again */
+    struct list rounds_in_line;     /* struct round.due: next to close, but beyond STEP_NODES */
+    struct list woken_rounds;       /* struct round.woken: rounds with more pulls to check */
     struct list ready_pulls;        /* struct pull.link: of each token, the first pull to answer */
+    struct list dropped_pulls;      /* struct pull.link: pulls that pull_refuse_all() has left */
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
     struct heap in_place_waits; /* struct in_place.deadline */
@@ -119,6 +123,12 @@ static inline uint64_t least_of(uint64_t a, uint64_t b)
 static inline bool has_due_rounds(const struct core *core)
 {
     return !list_empty(&core->due_rounds) || !list_empty(&core->rounds_aside);
+}
+
+/* What it costs to open or close a round of the part, in the unit of STEP_NODES. */
+static inline uint64_t round_cost(const struct part *part)
+{
+    return least_of(NODES_PER_ROUND + part->tape.size + part->rules.world_size / 8, STEP_NODES);
 }
 
 static inline bool has_waiting_parts(const struct core *core)
@@ -306,6 +316,9 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
 
 /* Starts all folds that are due and have memory; closes rounds without a fold. */
 void schedule_run(struct core *core, struct update *update, uint64_t now_ms);
+
+/* Makes the first round of core.rounds_in_line due. So parts take turns to close rounds. */
+void schedule_next_in_line(struct core *core);
 
 /* Folds staged pushes of an open round. False: neither that nor anything in progress can free
  * staging. over: the scope that exceeds its share; NULL: the whole staging is full. */

@@ -188,6 +188,54 @@ static void rounds_that_wait_for_memory_cost_others_nothing(void **state)
     assert_int_equal(f->rig.rounds_closed, PARTS);
 }
 
+static void many_rounds_behind_a_fold_close_in_several_steps(void **state)
+{
+    struct fixture *f = *state;
+    f->rig.hold_folds = true;
+    push_w(f, 0, 0, 1, false);
+    for (uint64_t round = 0; round < PARTS; round++) {
+        rig_forget(&f->rig);
+        rig_close(&f->rig, 0, "job", round);
+    }
+    rig_run_folds(&f->rig);
+    const uint64_t closed = f->rig.rounds_closed;
+    assert_in_range(closed, 2, 100);
+    rig_close(&f->rig, 1, "root", 0); /* it does not wait for them, and closes none of them */
+    assert_int_equal(f->rig.rounds_closed, closed + 1);
+    for (uint64_t before; (before = f->rig.rounds_closed) < PARTS + 1;) {
+        assert_int_equal(f->rig.wake_at_ms, f->rig.now_ms + 1);
+        rig_advance(&f->rig, 1);
+        assert_in_range(f->rig.rounds_closed - before, 1, 100);
+    }
+}
+
+static void many_graces_end_in_several_steps(void **state)
+{
+    struct fixture *f = *state;
+    struct push_offer offer = *offer_empty(0, 0, true);
+    f->spec.rules = rig_rules(2);
+    f->spec.rules.quorum = 1;
+    f->spec.rules.grace_ms = 100;
+    offer.job = "y";
+    for (int i = 0; i < PARTS; i++) {
+        create(f, "y", offer.part = part_name(i));
+        rig_push(&f->rig, 1, &offer, NULL);
+    }
+    f->spec.rules.grace_ms = 101;
+    create(f, "z", offer.part = "");
+    offer.job = "z";
+    rig_push(&f->rig, 1, &offer, NULL);
+    rig_advance(&f->rig, 100);
+    assert_in_range(f->rig.rounds_closed, 1, 100);
+    rig_advance(&f->rig, 1);
+    rig_advance(&f->rig, 1);
+    assert_non_null(round_newest_closed(parts_find(f->rig.core, "z", NULL)));
+    assert_in_range(f->rig.rounds_closed, 1, PARTS / 2);
+    for (int ms = 0; ms < 20; ms++)
+        rig_advance(&f->rig, 1);
+    assert_int_equal(f->rig.rounds_closed, PARTS + 1);
+}
+
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup_parts, teardown)
 
 int main(void)
@@ -197,6 +245,8 @@ int main(void)
         TEST(pushes_that_wait_for_a_full_staging_cost_others_nothing),
         TEST(pushes_that_wait_for_pages_cost_others_nothing),
         TEST(rounds_that_wait_for_memory_cost_others_nothing),
+        TEST(many_rounds_behind_a_fold_close_in_several_steps),
+        TEST(many_graces_end_in_several_steps),
     };
     return cmocka_run_group_tests_name("core: waiting", tests, NULL, NULL);
 }
