@@ -94,14 +94,7 @@ static void refresh_certificate(struct server *s)
 static void refresh_tokens(struct server *s)
 {
     struct error error;
-    struct stat named, held;
     bool broken = gate_refresh(s->handshakes.gate, &error) != CODE_OK;
-    if (stat(s->identity, &named) == 0 && stat(s->held_identity, &held) == 0 &&
-        (named.st_dev != held.st_dev || named.st_ino != held.st_ino)) {
-        error_set(&error, CODE_UNAVAILABLE,
-                  "'%s' was replaced: restart the server to use the new folder", s->identity);
-        broken = true;
-    }
     if (!atomic_exchange(&s->tokens_are_broken, broken) && broken)
         log_error(s->log, LOG_GROUP_SERVER,
                   "cannot read tokens; the ones that were read before stay in use",
@@ -114,6 +107,20 @@ void server_refresh(struct server *s)
         return;
     refresh_certificate(s);
     refresh_tokens(s);
+}
+
+void secrets_check_folder(struct server *s)
+{
+    struct stat named, held;
+    const bool was_replaced = s->identity_is_replaced;
+    s->identity_is_replaced = s->handshakes.gate && stat(s->identity, &named) == 0 &&
+                              stat(s->held_identity, &held) == 0 &&
+                              (named.st_dev != held.st_dev || named.st_ino != held.st_ino);
+    if (s->identity_is_replaced && !was_replaced)
+        log_error(s->log, LOG_GROUP_SERVER,
+                  "the folder of the secrets was replaced: its tokens and revocations count only "
+                  "after a restart",
+                  LOG_TEXT("dir", s->identity));
 }
 
 /* -- The beginning and the end -- */

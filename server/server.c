@@ -324,6 +324,7 @@ static void server_on_second(uv_timer_t *timer)
     if (s->options->idle_exit_ms > 0)
         check_idle(s);
     server_refresh(s);
+    secrets_check_folder(s);
     check_store(s);
     log_count(s->log);
     if (!s->history)

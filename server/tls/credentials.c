@@ -223,7 +223,8 @@ static bool renew_stamps(struct credentials *c)
 {
     bool changed = false;
     for (int i = 0; i < FILES; i++)
-        changed |= stamp_renew(&c->stamp[i], c->path[i]);
+        if (i == 0 || strcmp(c->path[i], c->path[i - 1]) != 0) /* one file can have the key, too */
+            changed |= stamp_renew(&c->stamp[i], c->path[i]);
     return changed;
 }
 

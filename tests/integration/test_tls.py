@@ -147,7 +147,7 @@ class Tls(unittest.TestCase):
                 conn = SecureConnection(server, greets=False)
                 self.addCleanup(conn.close)
                 self.assertEqual(conn.call("hello", protocol=1, token=token).code, code)
-            wait_until(lambda: f"'{server.identity}' was replaced" in server.log(), "the warning")
+            wait_until(lambda: "the secrets was replaced" in server.log(), "the warning")
 
     @unittest.skipUnless(has_ipv6(), "no IPv6 here")
     def test_nobody_can_listen_on_the_same_port_with_ipv6(self):
