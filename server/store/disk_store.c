@@ -46,6 +46,7 @@ enum {
     PART_LISTS = 4096,
     RENEWING_TURNS = 8, /* turns are so many times shorter while a new log is being written */
     SCATTER = 2,        /* the file of bodies may be so much longer than the bodies */
+    SCATTER_MAX = 8,    /* a file that is so much longer grows only if no gap fits */
     SEARCH_STEPS = 64,  /* the search for space visits so many bodies, */
     SEARCH_BYTES = 1024 /* and one more for so many bytes of the new body */
 };
@@ -172,13 +173,15 @@ static bool body_fits(struct disk_store *w, struct disk_body *body, struct list 
 
 /* Bodies come and go in about the same order. So the space behind the newest one is likely to be
  * free, and the search is short. But a client can make many gaps that are too short. Then the body
- * goes to the end of the file, and the next search continues this one. */
+ * goes to the end of the file, and the next search continues this one. That could move the end up
+ * to the limit of the file system. So in a very long file, the search has no limit. */
 static void place_body(struct disk_store *w, struct disk_body *body)
 {
     const uint64_t end = end_of(w, w->bodies.prev);
     bool begins_again = end + body->bytes > SCATTER * (w->body_bytes + body->bytes);
     struct list *after = w->next->next;
-    for (uint64_t steps = SEARCH_STEPS + body->bytes / SEARCH_BYTES; steps > 0; steps--) {
+    const bool is_long = end > SCATTER_MAX * (w->body_bytes + body->bytes);
+    for (uint64_t steps = SEARCH_STEPS + body->bytes / SEARCH_BYTES; steps > 0; steps -= !is_long) {
         if (after == &w->bodies && begins_again)
             begins_again = false;
         else if (body_fits(w, body, after))

@@ -549,18 +549,20 @@ static void write_sums(struct life *l, enum record_kind kind, uint64_t part,
     assert_true(store_write(l->rig.store, &all));
 }
 
+/* The second loop has half as many records as the first. A walk would make it far dearer. */
 static void a_record_does_not_visit_the_bodies_that_stay(void **state)
 {
     struct life l;
     begin_with_pushes(&l, *state);
+    const clock_t start = clock();
     for (int i = 0; i < MANY; i++)
         write_sums(&l, RECORD_SUMS, 1, new_range(&l, RANGE));
-    const clock_t start = clock();
+    const clock_t middle = clock();
     for (uint64_t i = 1; i < MANY / 4; i++) {
         write_sums(&l, RECORD_SUMS, 1 + (i << 20), NULL);
         write_sums(&l, RECORD_RESTS, 1, new_range(&l, RANGE));
     }
-    assert_in_range(clock() - start, 0, CLOCKS_PER_SEC);
+    assert_in_range(clock() - middle, 0, 20 * (middle - start));
     stop(&l);
 }
 
@@ -575,12 +577,27 @@ static void the_search_for_space_is_short_and_finds_a_gap_later(void **state)
     for (int i = 0; i < 2 * MANY; i++)
         if (i % 2 == 1 || i == MANY)
             disk_store_forget_sums(l.rig.store, (struct stored_sums){.sums = ranges[i]});
-    const clock_t start = clock();
+    const uint64_t end = ranges[2 * MANY - 2]->offset;
     int in_gap = 0;
+    for (int i = 0; i < 10; i++) /* a search through the whole file would find the gap at once */
+        assert_true(new_range(&l, 2 * RANGE)->offset > end);
     for (int i = 0; i < MANY / 10; i++)
         in_gap += new_range(&l, 2 * RANGE)->offset == gap;
-    assert_in_range(clock() - start, 0, CLOCKS_PER_SEC / 2);
     assert_int_equal(in_gap, 1);
+    stop(&l);
+}
+
+/* Else a client could move the end of the file up to the limit of the file system. */
+static void a_file_that_is_mostly_gaps_does_not_grow(void **state)
+{
+    static struct stored_body *ranges[MANY];
+    struct life l;
+    begin_with_pushes(&l, *state);
+    for (int i = 0; i < MANY; i++)
+        ranges[i] = new_range(&l, RANGE);
+    for (int i = MANY / 20; i < MANY - 1; i++)
+        disk_store_forget_sums(l.rig.store, (struct stored_sums){.sums = ranges[i]});
+    assert_true(new_range(&l, RANGE)->offset < ranges[MANY - 1]->offset);
     stop(&l);
 }
 
@@ -606,6 +623,7 @@ int main(void)
         WRITTEN_TEST(holes_are_punched_by_tasks),
         WRITTEN_TEST(a_record_does_not_visit_the_bodies_that_stay),
         WRITTEN_TEST(the_search_for_space_is_short_and_finds_a_gap_later),
+        WRITTEN_TEST(a_file_that_is_mostly_gaps_does_not_grow),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
