@@ -160,20 +160,29 @@ static void handle_event(struct core *core, const struct event *event, struct up
     }
 }
 
-/* Graces beyond STEP_NODES get longer. They are spread, so that later ones wait for few. */
-static void expire_graces(struct core *core, uint64_t now_ms)
+/* An owner's graces beyond STEP_NODES get longer. They are spread, so that later ones wait for few.
+ * Owners with the same hash count as one. */
+static void end_graces(struct core *core, uint64_t now_ms)
 {
     struct heap_node *first;
-    uint64_t nodes = 0;
+    uint32_t nodes_of_owner[GRACE_OWNERS] = {0};
     while ((first = heap_first(&core->graces)) != NULL && first->key <= now_ms) {
         struct round *round = list_entry(first, struct round, grace);
+        uint32_t *nodes = &nodes_of_owner[owner_of_job(core, round->part->job) % GRACE_OWNERS];
         heap_remove(&core->graces, first);
-        if (nodes < STEP_NODES)
+        if (*nodes < STEP_NODES)
             round_start_closing(core, round, now_ms);
         else
-            heap_insert(&core->graces, first, now_ms + nodes / STEP_NODES);
-        nodes += round_cost(round->part);
+            heap_insert(&core->graces, first, now_ms + *nodes / STEP_NODES);
+        *nodes += (uint32_t)round_cost(round->part);
     }
+}
+
+static void expire_graces(struct core *core, uint64_t now_ms)
+{
+    const struct heap_node *first = heap_first(&core->graces);
+    if (first != NULL && first->key <= now_ms)
+        end_graces(core, now_ms);
 }
 
 static uint64_t next_wake(const struct core *core, uint64_t now_ms)
@@ -261,6 +270,9 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
         part = batch->round->part;
         bytes += batch->n_items * sizeof(struct node_fold);
     } else if (event->kind == EVENT_CREATE_JOB && (part = event->draft->part) != NULL) {
+        if (event->peer->scope.n > 0 &&
+            record_share_of_part(part) > SHARE_OF(core->config.log_bytes))
+            return 0; /* the part will be refused, and the store would keep its room */
         bytes = record_room_of_part(part);
     } else if (event->kind == EVENT_CLOSE_ROUND &&
                (part = parts_find(core, event->close->job, event->close->part)) != NULL) {

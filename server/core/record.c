@@ -94,15 +94,19 @@ static enum code charge_stored(struct core *core, const struct scope *scope, str
     return CODE_OK;
 }
 
-/* The nodes, the last push of each worker, and the sums of all rounds. */
+uint64_t record_share_of_part(const struct part *part)
+{
+    return 2 * part->tape_bytes + (part->rules.retain_rounds + 2) * record_room_kept(part);
+}
+
 enum code record_charge_part(struct core *core, const struct scope *scope, struct part *part,
                              struct error *error)
 {
     const uint64_t rounds = part->rules.retain_rounds + 2;
     const bool copies = core->config.store_copies && part->rules.carry;
-    const uint64_t bytes[] = {
-        [RESOURCE_LOG] = 2 * part->tape_bytes + rounds * record_room_kept(part),
-        [RESOURCE_DISK] = copies ? rounds * part->grads_bytes + 2 * part->rests_bytes : 0};
+    const uint64_t bytes[] = {[RESOURCE_LOG] = record_share_of_part(part),
+                              [RESOURCE_DISK] =
+                                  copies ? rounds * part->grads_bytes + 2 * part->rests_bytes : 0};
     return is_recorded(core, part) ? charge_stored(core, scope, part, bytes, error) : CODE_OK;
 }
 

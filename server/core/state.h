@@ -218,6 +218,10 @@ enum code record_check_room(const struct core *core, const struct part *part, st
 
 /* The room for the records of a new part, and for the record of a push. */
 uint64_t record_room_of_part(const struct part *part);
+
+/* What a part takes of its token's share of the log: its nodes, the last push of each worker, and
+ * the sums of all rounds. */
+uint64_t record_share_of_part(const struct part *part);
 uint64_t record_room_of_push(const struct push *push);
 
 /* Counts what a store keeps of a new part or of a push, if the share of the scope has room. Else

@@ -5,10 +5,13 @@ import os
 import signal
 import subprocess
 import tempfile
+import unittest
 
 import wire
 from case import ServerCase, push_message, tensor
 from server import Server, wait_until
+from test_tls import SecureConnection, SecureServer
+from test_tokens import narrow
 from wire import ACCEPTED, DUPLICATE, F32, OK, UNAVAILABLE
 
 NODE = 8192  # elements: such bodies lie in the log
@@ -149,6 +152,19 @@ class SmallLog(ServerCase):
             self.pull(job, round=number, wait_ms=int(wire.DEADLINE * 1000))
             self.assertLess(self.memory.used_bytes(), 8 * MIB)
         self.assertEqual(self.push(kept, values, sequence=0).result.verdict, DUPLICATE)
+
+
+class SmallLogWithTokens(unittest.TestCase):
+    def test_a_job_that_is_refused_leaves_no_room_taken(self):
+        memory = SmallMemory("64m")
+        self.addCleanup(memory.close)
+        server = SecureServer("--state-dir", memory.state_dir())
+        server.command = memory.enter(server.command)
+        with server, contextlib.closing(SecureConnection(server, greets=False)) as conn:
+            conn.call("hello", protocol=1, token=narrow(server.token(), "job=x"))
+            spec = wire.new("JobSpec", name="x", nodes=[wire.node()] * 60000, world_size=1)
+            self.assertIn("bytes of the log", conn.call("create_job", spec=spec).message)
+            self.assertLess(memory.used_bytes(), 4 * MIB)
 
 
 class LargeTensors(ServerCase):

@@ -236,6 +236,22 @@ static void many_graces_end_in_several_steps(void **state)
     assert_int_equal(f->rig.rounds_closed, PARTS + 1);
 }
 
+/* The grace of the other job ends last, in the same step. */
+static void many_graces_of_one_owner_do_not_prolong_that_of_another(void **state)
+{
+    struct fixture *f = *state;
+    struct push_offer offer = *offer_empty(0, 0, true);
+    f->spec.rules = rig_rules(2);
+    f->spec.rules.quorum = 1;
+    for (int i = 0; i <= PARTS; i++) {
+        f->spec.rules.grace_ms = i < PARTS ? 100 : 101;
+        create(f, offer.job = i < PARTS ? "y" : "z", offer.part = i < PARTS ? part_name(i) : "");
+        rig_push(&f->rig, 1, &offer, NULL);
+    }
+    rig_advance(&f->rig, 101);
+    assert_non_null(round_newest_closed(parts_find(f->rig.core, "z", NULL)));
+}
+
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup_parts, teardown)
 
 int main(void)
@@ -247,6 +263,7 @@ int main(void)
         TEST(rounds_that_wait_for_memory_cost_others_nothing),
         TEST(many_rounds_behind_a_fold_close_in_several_steps),
         TEST(many_graces_end_in_several_steps),
+        TEST(many_graces_of_one_owner_do_not_prolong_that_of_another),
     };
     return cmocka_run_group_tests_name("core: waiting", tests, NULL, NULL);
 }
