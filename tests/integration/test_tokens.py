@@ -22,7 +22,7 @@ import exact
 import wire
 from case import push_message, tensor
 from protobuf import bytes_field
-from server import Server, wait_until
+from server import Server, binary, has_sanitizer, wait_until
 from shared import lying
 from test_tls import SecureConnection, SecureServer, any_server
 from wire import F32, OK, PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNAUTHENTICATED
@@ -328,6 +328,8 @@ class Turns(unittest.TestCase):
     def test_a_token_with_short_turns_gets_more_turns_than_tokens_with_long_ones(self):
         """A turn reads 128 TLS records, so the request of the other token needs 200 short turns.
         The workers begin with a new job, so the list of jobs tells how many turns they had."""
+        if has_sanitizer(binary()):
+            self.skipTest("with a sanitizer, 128 TLS records make no short turn")
         pairs = 100
         other = self.connect("role=reader")
         busy = [(self.connect("job=x*"), self.connect("job=x*", "role=reader"))
