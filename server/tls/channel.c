@@ -38,7 +38,6 @@ enum {
     READ_AHEAD_BYTES = 64 << 10,
     READ_RECORDS = 128,
     UPDATES_MAX = 16,
-    CERTIFICATES_MAX = 6,
     CLIENT_HELLO_BYTES = 4 << 10, /* enough for curl, Python and Go */
     IDLE_BYTES =
         READ_AHEAD_BYTES + 2 * RECORD_BYTES, /* a handshake is smaller, and so is a record */

@@ -13,6 +13,10 @@
 #include "base/must.h"
 #include "proto/transport.h"
 
+enum {
+    CERTIFICATES_MAX = 6 /* in the chain of a peer */
+};
+
 /* AES-128 first: it is the fastest. */
 #define TLS_CIPHERS "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256"
 

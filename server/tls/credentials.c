@@ -152,6 +152,12 @@ static enum code read_files(char path[static FILES][PATH_MAX], SSL_CTX **made, s
     if (SSL_CTX_use_certificate_chain_file(context, path[0]) != 1)
         code = error_set(error, CODE_UNAVAILABLE, "cannot read a certificate from '%s': %s",
                          path[0], openssl_reason());
+    STACK_OF(X509) *authorities = NULL;
+    SSL_CTX_get0_chain_certs(context, &authorities);
+    if (code == CODE_OK && sk_X509_num(authorities) >= CERTIFICATES_MAX)
+        code = error_set(error, CODE_UNAVAILABLE,
+                         "cannot use '%s': clients accept a chain of %d certificates at most",
+                         path[0], CERTIFICATES_MAX);
     if (code == CODE_OK)
         code = use_key(context, path[1], path[0], error);
     if (code == CODE_OK && path[2][0])

@@ -544,7 +544,11 @@ class Certificates(unittest.TestCase):
         open_to_all = os.path.join(server.folder.name, "open")
         os.mkdir(open_to_all)
         os.chmod(open_to_all, 0o777)
+        chain, key = make_certificate(server.folder.name, "long")
+        with open(chain, "r+", encoding="ascii") as file:
+            file.write(file.read() * 6)
         for options, reason in (
+            (["--tls-cert", chain, "--tls-key", key], "6 certificates at most"),
             (["--tls-cert", "/nowhere.pem"], "/nowhere.pem"),
             (["--identity", "/proc/nowhere"], "--identity"),
             (["--identity", open_to_all], "other users can write to it"),
