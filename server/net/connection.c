@@ -146,7 +146,10 @@ static bool read_header(struct connection *c)
     c->turn_bytes += REQUEST_COST;
     c->body_left = c->reader.prefix.body_bytes;
     atomic_store_explicit(&c->is_throttled, false, memory_order_relaxed);
+    const bool was_stranger = c->must_authenticate;
     c->reads_header = !incoming_handle(c);
+    if (was_stranger) /* the turn ends: its time counts for the strangers, not for the token */
+        c->turn_end_ms = 1;
     if (!c->reads_header && c->header_bytes > 0)
         release_header(c);
     return !c->reads_header;
@@ -555,10 +558,11 @@ void connection_turn(struct connection *c, bool readable)
         must(socket_want(&c->socket, false, false) == 0); /* only starting to poll can fail */
         return;
     }
-    c->turn_end_ms = rest ? coarse_now_ms() + TURN_MS : 0;
+    const uint64_t began_ms = rest ? coarse_now_ms() : 0;
+    c->turn_end_ms = rest ? began_ms + TURN_MS : 0;
     act_on_notes(c, readable);
     c->net->rests.has_served = true;
-    const uint64_t took_ms = rest ? coarse_now_ms() - (c->turn_end_ms - TURN_MS) : 0;
+    const uint64_t took_ms = rest ? coarse_now_ms() - began_ms : 0;
     if (took_ms > 0)
         rests_begin(&c->net->rests, rest, took_ms);
 }

@@ -325,6 +325,25 @@ class Turns(unittest.TestCase):
             listing = other.send("list_jobs")
         self.assertLess(len(other.wait(listing).result.jobs), pairs // 2)
 
+    def test_requests_behind_hello_do_not_use_the_time_of_strangers(self):
+        """The newcomers of a token begin with a new job, so the list of jobs tells how many of
+        them were served before the newcomer of another token."""
+        def hello(*rules):
+            token = narrow(self.token, *rules)
+            return wire.frame(wire.request_header("hello", 96, protocol=1, token=token))
+
+        self.assertEqual(self.connect().call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+        pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
+        *busy, other = conns = [SecureConnection(self.server, greets=False) for _ in range(31)]
+        for conn in conns:
+            self.addCleanup(conn.close)
+        with self.server.paused():
+            for i, conn in enumerate(busy):
+                create = wire.request_header("create_job", 98, spec=self.spec(f"x{i}", 1))
+                conn.send_raw(hello("job=x*") + wire.frame(create) + pulls)
+            other.send_raw(hello("role=reader") + wire.frame(wire.request_header("list_jobs", 97)))
+        self.assertLess(len(other.wait(97).result.jobs), len(busy) * 2 // 3)
+
     def test_a_token_with_short_turns_gets_more_turns_than_tokens_with_long_ones(self):
         """A turn reads 128 TLS records, so the request of the other token needs 200 short turns.
         The workers begin with a new job, so the list of jobs tells how many turns they had."""
