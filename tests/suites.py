@@ -2,9 +2,8 @@
 
 usage: tests/run [quick|all|PART|PART/SUITE]... [--minutes N] [--no-install]
 
-  (nothing)       the everyday suites: at most 10 minutes with two cores, installation and builds
-                  included
-  quick           style, unit tests and integration: under 2 minutes once the tree is built
+  (nothing)       the everyday suites: about 15 minutes with two cores, builds included
+  quick           style, unit tests and integration: 5 minutes once the tree is built
   all             everything, more than an hour
   PART            only the suites of a part: PARTS
   PART/SUITE      only this suite, and the build that it needs
@@ -68,7 +67,7 @@ EVERYDAY = QUICK + [
     Suite("asan/programs", 40, f"{PROGRAMS} -E '^test_sim$'", alone=True),
     Suite("asan/integration", 200, INTEGRATION),
     Suite("release/command-line", 30, "tests/cli/run $BUILD"),
-    Suite("release/python", 55, "tests/python/run --short $BUILD"),
+    Suite("release/python", 200, "tests/python/run --short $BUILD"),
     Suite("release/kill", 50, "tests/kill/run $BUILD --kills 100"),
 ]
 # Those that find most come first: a run with --minutes leaves out the last ones.
