@@ -67,7 +67,7 @@ int ip_address_bind(struct ip_address *a, int backlog)
     return -1;
 }
 
-/* With SO_REUSEADDR, another socket could still be bound, because this one does not listen. */
+/* The socket does not listen. So it must clear SO_REUSEADDR, or others could bind the port, too. */
 int ip_address_reserve_twin(const struct ip_address *a, bool is_loopback)
 {
     static const char *const hosts[2][2] = {{"[::]", "[::1]"}, {"0.0.0.0", "127.0.0.1"}};

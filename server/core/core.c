@@ -160,8 +160,8 @@ static void handle_event(struct core *core, const struct event *event, struct up
     }
 }
 
-/* An owner's graces beyond STEP_NODES get longer. They are spread, so that later ones wait for few.
- * Owners with the same hash count as one. */
+/* A step ends the graces of an owner until their rounds cost STEP_NODES. The owner's further graces
+ * end in the following milliseconds. Owners with the same hash count as one. */
 static void end_graces(struct core *core, uint64_t now_ms)
 {
     struct heap_node *first;

@@ -82,7 +82,7 @@ enum {
     NUMBERS_PER_READER = 1024, /* cost of a check of a reader's pull, which each fold repeats */
     STEP_TIMEOUTS = 256,       /* pulls that time out in one step; the others follow */
     STEP_NODES = 1 << 12,      /* nodes of the rounds that a step closes; other rounds follow */
-    GRACE_OWNERS = 1021,       /* tokens that have a STEP_NODES of their own for graces; a prime */
+    GRACE_OWNERS = 1021,       /* entries of the hash table of owners in end_graces(); a prime */
     NODES_PER_ROUND = 64       /* fixed cost of one round, in the unit of STEP_NODES */
 };
 

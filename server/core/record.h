@@ -52,7 +52,7 @@ struct record_progress {
     _Atomic uint32_t room[RECORD_OWNERS]; /* bytes that each owner may add to the next batch */
 };
 
-/* A store tells tokens apart by a hash of their scope, which is less than RECORD_OWNERS. */
+/* Returns a hash of the scope, below RECORD_OWNERS. A store tells tokens apart by this hash. */
 unsigned record_owner(const struct scope *scope);
 
 /* False: requests and sums of the owner must wait until the store has taken the next batch. */

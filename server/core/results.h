@@ -21,7 +21,7 @@ struct results {
     uint64_t bytes;
     uint64_t *populated; /* bytes that have had area_populate(); NULL: they need none */
     struct node_sum *nodes;
-    uint64_t unread_bytes; /* of data and nodes, if only replies still need them; else 0 */
+    uint64_t unread_bytes; /* size of `data` and `nodes` if only replies need them; else 0 */
     unsigned refs;
     unsigned views;
     bool charged;   /* counted in core.results; false: in core.retired_bytes */

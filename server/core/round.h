@@ -67,7 +67,7 @@ struct round {
     struct record sums;    /* RECORD_SUMS */
     struct record carried; /* RECORD_RESTS */
 
-    struct list awaiting[PULL_LISTS]; /* struct pull.awaits: all of `pulls` again */
+    struct list awaiting[PULL_LISTS]; /* struct pull.awaits: `pulls`, by what they wait for */
     struct list woken;                /* core.woken_rounds */
 };
 

@@ -148,7 +148,7 @@ static bool read_header(struct connection *c)
     atomic_store_explicit(&c->is_throttled, false, memory_order_relaxed);
     const bool was_stranger = c->must_authenticate;
     c->reads_header = !incoming_handle(c);
-    if (was_stranger) /* the turn ends: its time counts for the strangers, not for the token */
+    if (was_stranger) /* end this turn of the strangers, so the token pays for its requests */
         c->turn_end_ms = 1;
     if (!c->reads_header && c->header_bytes > 0)
         release_header(c);

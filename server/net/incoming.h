@@ -38,7 +38,7 @@ struct long_headers {
     struct list waiting;            /* struct connection.long_header */
     uint64_t began_ns;              /* when `connection` got its turn */
     uint64_t used_ns[CROWD_OWNERS]; /* the time that the headers of each owner have taken */
-    uint64_t least_ns;              /* no owner counts with less, so none can save up time */
+    uint64_t least_ns;              /* lower bound of used_ns: idle owners save up no time */
 };
 
 /* Handles the header that connection.reader has found. Returns false if it is long: then the

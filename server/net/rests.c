@@ -1,7 +1,7 @@
 #include "net/rests.h"
 
 enum {
-    FREE_DEBT_MS = 10, /* the longest tick: a single tick can hit the shortest turn */
+    FREE_DEBT_MS = 10, /* an owner that owes no more than one tick rests for one pass only */
     DEBT_MS_MAX = 100,
     EMPTY_PASS_MS = 4 /* what a pass without a turn takes off all debts */
 };

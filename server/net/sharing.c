@@ -145,7 +145,8 @@ enum code sharing_request(struct connection *c, const Gradfold__V1__Request *mes
         return code;
     if (!sharing_buffers(c))
         return error_set(error, CODE_PERMISSION_DENIED,
-                         "other users than the server's need a token for all jobs to share memory");
+                         "cannot share memory: the client needs the server's user id, or a token "
+                         "for all jobs");
     if (message->op_case == GRADFOLD__V1__REQUEST__OP_ADD_BUFFER)
         code = add_buffer(c->sharing, message->add_buffer->buffer, message->add_buffer->bytes, &fd,
                           error);

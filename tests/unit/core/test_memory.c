@@ -1247,18 +1247,25 @@ static void a_large_block_waits_until_the_kept_blocks_that_it_replaces_are_freed
     rig_free(&rig);
 }
 
+/* A core with 128 MiB, all of which lie in the trash. */
+static void begin_with_full_trash(struct rig *rig, struct trash *trash)
+{
+    *trash = (struct trash){.bytes = 128 << 20};
+    struct core_config config = rig_config_of(trash->bytes);
+    config.memory_bytes = trash->bytes;
+    config.trash = trash;
+    assert_true(rig_init(rig, &config));
+}
+
 /* A token takes small blocks, and makes trash of them as fast as the trash is freed. */
 static void small_blocks_of_another_token_do_not_overtake_a_large_one_for_ever(void **state)
 {
     const uint64_t mib = 1 << 20;
     const struct job busy = {.name = "x1", .scope_bytes = 1}, good = {.name = "good"};
-    struct trash trash = {.bytes = 128 * mib};
-    struct core_config config = rig_config_of(128 * mib);
+    struct trash trash;
     struct rig rig;
     (void)state;
-    config.memory_bytes = 128 * mib;
-    config.trash = &trash;
-    assert_true(rig_init(&rig, &config));
+    begin_with_full_trash(&rig, &trash);
     unsigned granted = 0;
     for (unsigned step = 0; step < 64; step++) {
         trash.bytes -= mib;
@@ -1279,13 +1286,10 @@ static void a_block_of_half_the_memory_is_not_overtaken_for_ever(void **state)
 {
     const uint64_t mib = 1 << 20;
     const struct job busy = {.name = "x1", .scope_bytes = 1}, good = {.name = "good"};
-    struct trash trash = {.bytes = 128 * mib};
-    struct core_config config = rig_config_of(128 * mib);
+    struct trash trash;
     struct rig rig;
     (void)state;
-    config.memory_bytes = 128 * mib;
-    config.trash = &trash;
-    assert_true(rig_init(&rig, &config));
+    begin_with_full_trash(&rig, &trash);
     unsigned steps = 0, overtaken = 0;
     for (; steps < 1000 && !memory_claim_pages(rig.core, &good, 64 * mib); steps++) {
         rig_advance(&rig, 10);
