@@ -200,20 +200,20 @@ static void write_records(struct server *s)
     must(written);
 }
 
-static unsigned owner_of_sums(const struct sums_copy *copy)
+static unsigned owner_of_sums(const struct server *s, const struct sums_copy *copy)
 {
     const struct job *job = copy->round->part->job;
-    return record_owner(&(struct scope){job->name, job->scope_bytes});
+    return record_owner(s->store->progress, &(struct scope){job->name, job->scope_bytes});
 }
 
 /* Whose room in a batch do the records of the event use? RECORD_OWNERS: nobody's. */
 static unsigned owner_of_event(const struct server *s, const struct event *event)
 {
     if (event->kind == EVENT_STORED)
-        return owner_of_sums(event->copy);
+        return owner_of_sums(s, event->copy);
     const bool has_share =
         s->store && s->store->progress && event->peer && event->peer->scope.n > 0;
-    return has_share ? record_owner(&event->peer->scope) : RECORD_OWNERS;
+    return has_share ? record_owner(s->store->progress, &event->peer->scope) : RECORD_OWNERS;
 }
 
 /* Returns the time when the core needs a tick. */
@@ -262,7 +262,7 @@ static uint64_t step_until_done(struct io_loop *l, const struct event *first)
         event = event_after(list_entry(link, struct action, link));
         event.now_ms = now_ms;
         if (event.kind == EVENT_STORED &&
-            !record_may_add(s->store->progress, owner_of_sums(event.copy)))
+            !record_may_add(s->store->progress, owner_of_sums(s, event.copy)))
             list_append(&s->paused_sums, link);
         else
             wake_at_ms = step_core(l, &event);

@@ -95,6 +95,12 @@ static void end_task(struct server *s, struct disk_task *task)
         disk_is_broken(s, task->error);
         break;
     }
+    if (!task->renews)
+        return;
+    writers_wake(s); /* another writer takes the next batch */
+    uv_mutex_unlock(&s->mutex);
+    disk_task_clean_up(task);
+    uv_mutex_lock(&s->mutex);
 }
 
 static void writer_thread(void *arg)

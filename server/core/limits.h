@@ -59,7 +59,7 @@ enum {
     OVER_SHARE_MS = 20           /* the longest delay of that check: see staging.c */
 };
 
-/* What tokens share for the records that a restart needs. Clients wait while they are copied. */
+/* What tokens share for the records that a restart needs. */
 #define LIMIT_LOG_BYTES (UINT64_C(256) << 20)
 
 enum {

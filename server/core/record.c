@@ -72,9 +72,9 @@ uint64_t record_room_of_push(const struct push *push)
 
 /* -- Shares -- */
 
-unsigned record_owner(const struct scope *scope)
+unsigned record_owner(const struct record_progress *progress, const struct scope *scope)
 {
-    return (unsigned)(XXH3_64bits(scope->job, scope->n) % RECORD_OWNERS);
+    return (unsigned)(XXH3_64bits_withSeed(scope->job, scope->n, progress->seed) % RECORD_OWNERS);
 }
 
 static enum code charge_stored(struct core *core, const struct scope *scope, struct part *part,

@@ -47,13 +47,14 @@ enum {
 
 /* How far a store has come that writes records behind the steps, in batches. */
 struct record_progress {
-    uint64_t needed;                      /* number of the batch that new replies must wait for */
-    _Atomic uint64_t safe;                /* the last batch that is safe; any thread can read it */
+    uint64_t seed;         /* random: no name can be chosen to share the owner of another token */
+    uint64_t needed;       /* number of the batch that new replies must wait for */
+    _Atomic uint64_t safe; /* the last batch that is safe; any thread can read it */
     _Atomic uint32_t room[RECORD_OWNERS]; /* bytes that each owner may add to the next batch */
 };
 
 /* Returns a hash of the scope, below RECORD_OWNERS. A store tells tokens apart by this hash. */
-unsigned record_owner(const struct scope *scope);
+unsigned record_owner(const struct record_progress *progress, const struct scope *scope);
 
 /* False: requests and sums of the owner must wait until the store has taken the next batch. */
 static inline bool record_may_add(const struct record_progress *progress, unsigned owner)

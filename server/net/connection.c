@@ -436,7 +436,7 @@ static void connection_close(struct connection *c)
     c->state = CONNECTION_CLOSED;
     list_remove(&c->dirty);
     list_remove(&c->again);
-    list_remove(&c->passing);
+    heap_remove(&c->net->passing, &c->passing);
     sender_drop(&c->sender);
     return_pulls(c);
     throttle_forget(c);
@@ -711,7 +711,6 @@ struct connection *connection_new(struct net *net, struct stream stream, bool re
     list_init(&c->link);
     list_init(&c->dirty);
     list_init(&c->again);
-    list_init(&c->passing);
     list_init(&c->mailed);
     list_init(&c->held);
     list_init(&c->long_header);

@@ -10,6 +10,7 @@
 #include "access/crowd.h"
 #include "access/gate.h"
 #include "base/arena.h"
+#include "base/heap.h"
 #include "core/core.h"
 #include "net/handshake.h"
 #include "net/incoming.h"
@@ -48,8 +49,10 @@ struct net {
     uv_prepare_t prepare;
     uv_idle_t idle; /* active while `again` has connections: then polling does not wait */
     uv_timer_t sweep;
-    struct list passing;     /* struct connection.passing: see connection_try_soon() */
-    uv_timer_t soon;         /* active while `passing` has connections */
+    struct heap passing;   /* struct connection.passing, by turn: see connection_try_soon() */
+    uint64_t passing_turn; /* the turn of the connection that has left `passing` last */
+    uint64_t last_turns[STRANGERS + 1]; /* the latest turn of each owner in `passing` */
+    uv_timer_t soon;                    /* active while `passing` has connections */
     unsigned handles;        /* how many of wakeup, prepare, idle, sweep and soon are open */
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;
@@ -102,10 +105,10 @@ struct held_bytes {
 struct connection {
     struct peer peer; /* needs the core's mutex, except for the body of a granted push */
     struct net *net;
-    struct list link;    /* net.connections, or net.accepted */
-    struct list dirty;   /* net.dirty */
-    struct list again;   /* net.again */
-    struct list passing; /* net.passing */
+    struct list link;         /* net.connections, or net.accepted */
+    struct list dirty;        /* net.dirty */
+    struct list again;        /* net.again */
+    struct heap_node passing; /* net.passing */
     struct socket socket;
     char name[NET_NAME_MAX]; /* the client's address, for the log */
 
@@ -224,11 +227,15 @@ static inline void connection_keep_pieces(struct connection *c, uint64_t before)
 /* Gives a turn to the connections that have called connection_try_soon(). */
 void net_on_soon(uv_timer_t *timer);
 
-/* The connection waits for something that no event tells: it gets a turn in about a millisecond. */
+/* The connection waits for something that no event tells: it gets a turn in about a millisecond.
+ * Owners take turns, so the many connections of one owner do not delay those of another. */
 static inline void connection_try_soon(struct connection *c)
 {
-    if (list_empty(&c->passing))
-        list_append(&c->net->passing, &c->passing);
+    uint64_t *last = &c->net->last_turns[connection_has_token(c) ? connection_owner(c) : STRANGERS];
+    if (!heap_contains(&c->passing)) {
+        *last = (*last > c->net->passing_turn ? *last : c->net->passing_turn) + 1;
+        heap_insert(&c->net->passing, &c->passing, *last);
+    }
     if (!uv_is_active((uv_handle_t *)&c->net->soon))
         uv_timer_start(&c->net->soon, net_on_soon, 1, 0);
 }

@@ -54,12 +54,13 @@ static void net_on_idle(uv_idle_t *idle)
 void net_on_soon(uv_timer_t *timer)
 {
     struct net *net = timer->data;
-    struct list *link;
-    for (int i = 0; i < PASSING_TURNS && (link = list_first(&net->passing)); i++) {
-        list_remove(link);
-        connection_set_dirty(list_entry(link, struct connection, passing));
+    struct heap_node *first;
+    for (int i = 0; i < PASSING_TURNS && (first = heap_first(&net->passing)); i++) {
+        net->passing_turn = first->key;
+        heap_remove(&net->passing, first);
+        connection_set_dirty(list_entry(first, struct connection, passing));
     }
-    if (!list_empty(&net->passing))
+    if (heap_first(&net->passing))
         uv_timer_start(timer, net_on_soon, 1, 0);
 }
 
@@ -134,7 +135,6 @@ struct net *net_new(const struct net_config *config)
     list_init(&net->connections);
     list_init(&net->dirty);
     list_init(&net->again);
-    list_init(&net->passing);
     list_init(&net->mailed);
     list_init(&net->accepted);
     arena_init(&net->request.arena, LIMIT_HEADER_ARENA_BYTES);

@@ -131,7 +131,8 @@ bool throttle_may_drop(struct connection *c)
 bool throttle_may_record(struct connection *c)
 {
     const struct record_progress *progress = c->net->config.progress;
-    if (!progress || c->peer.scope.n == 0 || record_may_add(progress, record_owner(&c->peer.scope)))
+    if (!progress || c->peer.scope.n == 0 ||
+        record_may_add(progress, record_owner(progress, &c->peer.scope)))
         return true;
     connection_try_soon(c);
     return false;

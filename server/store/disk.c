@@ -2,6 +2,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/stat.h>
@@ -15,6 +16,7 @@ struct disk {
     int folder;
     bool lazy;
     int files[DISK_FILES]; /* -1: does not exist */
+    atomic_int old_log;    /* the log that was replaced; -1: closed */
 };
 
 static int open_file(struct disk *d, enum disk_file file, int flags)
@@ -29,7 +31,7 @@ int disk_open(int folder, bool lazy, struct disk **disk)
     struct disk *d = *disk = malloc(sizeof *d);
     if (d == NULL)
         return ENOMEM;
-    *d = (struct disk){.folder = folder, .lazy = lazy, .files = {-1, -1, -1}};
+    *d = (struct disk){.folder = folder, .lazy = lazy, .files = {-1, -1, -1}, .old_log = -1};
     int error = open_file(d, DISK_LOG, 0);
     if (error == 0 || error == ENOENT)
         error = open_file(d, DISK_TENSORS, O_CREAT | (lazy ? 0 : O_DIRECT));
@@ -42,8 +44,22 @@ int disk_open(int folder, bool lazy, struct disk **disk)
     return error;
 }
 
+static void set_old_log(struct disk *d, int fd)
+{
+    const int old = atomic_exchange(&d->old_log, fd);
+    if (old >= 0)
+        close(old);
+}
+
+void disk_close_old_log(struct disk *d)
+{
+    set_old_log(d, -1);
+}
+
 void disk_close(struct disk *d)
 {
+    if (d != NULL)
+        disk_close_old_log(d);
     for (size_t i = 0; d != NULL && i < DISK_FILES; i++)
         if (d->files[i] >= 0)
             close(d->files[i]);
@@ -115,8 +131,7 @@ int disk_replace_log(struct disk *d)
     if (renameat(d->folder, file_names[DISK_NEW_LOG], d->folder, file_names[DISK_LOG]) != 0 ||
         (!d->lazy && fsync(d->folder) != 0))
         return errno;
-    if (d->files[DISK_LOG] >= 0)
-        close(d->files[DISK_LOG]);
+    set_old_log(d, d->files[DISK_LOG]);
     d->files[DISK_LOG] = d->files[DISK_NEW_LOG];
     d->files[DISK_NEW_LOG] = -1;
     return 0;

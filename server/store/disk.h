@@ -46,6 +46,9 @@ MUST_USE int disk_create_log(struct disk *disk);
 /* The new log, which must be safe, takes the place of the log. All names are safe then. */
 MUST_USE int disk_replace_log(struct disk *disk);
 
+/* Frees the space of the log that was replaced, if there is one. That can take long. */
+void disk_close_old_log(struct disk *disk);
+
 /* Frees the space of the file behind the first `bytes`. A failure only wastes space. */
 void disk_trim(struct disk *disk, enum disk_file file, uint64_t bytes);
 

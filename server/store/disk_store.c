@@ -17,9 +17,10 @@
  *    exception is a round that was folded in place: of its pushes there are no bodies, so its sums
  *    take their place before the pushes count. Sums that carry on what rounding took away are
  *    written, too. Their rests are kept until the next round is closed.
- * 6. If the log has grown, its copy is renewed without what is over, and written to a new file that
- *    replaces the old one. That can take seconds. So batches still go to the old file, each
- *    followed by a longer piece of the new one, until the rest of the new file is short.
+ * 6. If the log has grown, its copy is renewed without what is over. Each step copies a piece that
+ *    is longer than its own records. The result is written to a new file that replaces the old one.
+ *    That can take seconds. So batches still go to the old file, each followed by a longer piece of
+ *    the new one, until the rest of the new file is short.
  *
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
@@ -57,6 +58,7 @@ const struct disk_store_sizes disk_store_sizes_default = {
     .block = DISK_BLOCK,
     .ahead = 1 << 20,
     .renew = 64 << 20,
+    .copied = 16 << 10,
     .turn = 2 << 20};
 
 /* A range of the file `tensors`: a body, or the sums or rests of a round. */
@@ -106,7 +108,6 @@ struct disk_store {
     uint64_t turn;                      /* the turn of the piece that was taken last */
     uint64_t last_turns[RECORD_OWNERS]; /* the latest turn of each token */
     struct list parts[PART_LISTS];      /* struct disk_body.first, by a hash of the part */
-    uint64_t seed;                      /* of that hash */
     struct list over;                   /* bodies whose space is free after a batch */
 
     /* Batches. A running task uses the log. */
@@ -120,9 +121,9 @@ struct disk_store {
     uint64_t step_bytes; /* size of the records of the last step */
 
     /* Step 6. */
+    struct state_log draft;   /* becomes `renewed` when it has caught up; head NULL: none */
     struct state_log renewed; /* replaces `copy`, and gets the same records; head NULL: none */
     uint64_t early;           /* bytes of its entries that the new file has */
-    uint64_t renewed_bytes;   /* its size before it got new records */
 };
 
 static struct disk_store *on_disk(struct store *store)
@@ -275,7 +276,7 @@ static struct disk_body *begin_body(struct disk_store *w, struct peer *peer)
     if (body == NULL)
         return NULL;
     body->peer = peer;
-    body->owner = record_owner(&peer->scope);
+    body->owner = record_owner(&w->progress, &peer->scope);
     body->data = data;
     place_body(w, body);
     peer->intake.stored = &body->stored;
@@ -331,7 +332,7 @@ static struct stored_body *begin_copy(struct disk_store *w, struct sums_copy *co
         return NULL;
     body->copy = copy;
     const struct job *job = copy->round->part->job;
-    body->owner = record_owner(&(struct scope){job->name, job->scope_bytes});
+    body->owner = record_owner(&w->progress, &(struct scope){job->name, job->scope_bytes});
     body->data = data;
     body->arrived = body->length;
     copy->unwritten++;
@@ -364,7 +365,7 @@ void disk_store_forget_sums(struct store *store, struct stored_sums stored)
 
 static struct list *part_list(struct disk_store *w, uint64_t part)
 {
-    return &w->parts[XXH3_64bits_withSeed(&part, sizeof part, w->seed) % PART_LISTS];
+    return &w->parts[XXH3_64bits_withSeed(&part, sizeof part, w->progress.seed) % PART_LISTS];
 }
 
 /* The bodies of a part form a ring in the order of their records, and its rests form another. Only
@@ -450,17 +451,46 @@ static bool append_records(struct state_log *copy, const struct list *records)
     return !room.full;
 }
 
+/* Both logs need space until the new one is safe, and bodies may come meanwhile. */
+static bool new_log_fits(const struct disk_store *w, const struct state_log *copy)
+{
+    return disk_free_bytes(w->disk) / 2 > copy->head->end + w->sizes.ahead;
+}
+
+/* Copies a piece for step 6, or the whole rest if the old copy could run out of addresses. */
+static void continue_draft(struct disk_store *w, uint64_t piece)
+{
+    struct error error;
+    if (w->draft.head == NULL)
+        return;
+    const uint64_t work = w->copy.head->end > w->copy.bytes / 2 ? UINT64_MAX : piece;
+    const enum code code = state_log_copy_piece(&w->copy, &w->draft, work, w->store.trash, &error);
+    if (code == CODE_OK && !state_log_is_copied(&w->copy, &w->draft))
+        return;
+    if (code == CODE_OK && new_log_fits(w, &w->draft)) {
+        w->renewed = w->draft;
+        w->draft = (struct state_log){.fd = -1};
+        w->early = 0;
+    } else { /* no memory or space; the old log goes on */
+        state_log_discard(&w->draft, w->store.trash);
+        w->renew_at += w->sizes.renew;
+    }
+}
+
 static bool disk_write_records(struct store *store, const struct list *records)
 {
     struct disk_store *w = on_disk(store);
     w->step_bytes = 0;
-    if (list_empty(records)) /* there may be no log, if the start was refused */
+    if (list_empty(records)) { /* there may be no log, if the start was refused */
+        continue_draft(w, w->sizes.copied);
         return true;
+    }
     const uint64_t before = w->copy.head->end;
     if (!append_records(&w->copy, records))
         return false;
     w->step_bytes = w->copy.head->end - before;
     must(w->renewed.head == NULL || append_records(&w->renewed, records)); /* it is not longer */
+    continue_draft(w, w->sizes.copied + 2 * w->step_bytes);
     list_each (link, records) {
         const struct record *record = list_entry(link, struct record, link);
         take_over_body(w, record);
@@ -487,15 +517,10 @@ void disk_store_charge(struct store *store, unsigned owner)
 
 /* -- Tasks -- */
 
-/* Both logs need space until the new one is safe, and bodies may come meanwhile. */
-static bool new_log_fits(const struct disk_store *w, const struct state_log *copy)
-{
-    return disk_free_bytes(w->disk) / 2 > copy->head->end + w->sizes.ahead;
-}
-
 /* Makes w->renewed of what is not over in `old`. */
 static bool begin_renewal(struct disk_store *w, struct state_log *old, struct error *error)
 {
+    state_log_close(&w->draft);
     state_log_close(&w->renewed);
     w->early = 0;
     if (state_log_create_copy(&w->renewed, error) != CODE_OK)
@@ -505,19 +530,18 @@ static bool begin_renewal(struct disk_store *w, struct state_log *old, struct er
         state_log_close(&w->renewed);
         return false;
     }
-    w->renewed_bytes = w->renewed.head->end;
     return true;
 }
 
 /* The next batch completes the new file. */
 static void use_renewed(struct disk_store *w)
 {
-    state_log_close(&w->copy);
+    state_log_discard(&w->copy, w->store.trash);
     w->copy = w->renewed;
     w->renewed = (struct state_log){.fd = -1};
     w->taken = STATE_LOG_HEAD_BYTES;
     w->renews = true;
-    const uint64_t end = w->renewed_bytes;
+    const uint64_t end = w->copy.kept;
     const uint64_t grown = w->sizes.renew + 2 * end; /* the copy takes memory */
     const uint64_t half_full = end + (w->copy.bytes - end) / 2;
     w->renew_at = grown < half_full ? grown : half_full;
@@ -563,8 +587,8 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
         return false;
     /* The file can be 128 times as long as the copy: each batch takes whole blocks. */
     const uint64_t file_end = w->log.end + w->copy.head->end - w->taken;
-    if (!w->renews && w->renewed.head == NULL && file_end > w->renew_at &&
-        (disk_create_log(w->disk) != 0 || !begin_renewal(w, &w->copy, &error)))
+    if (!w->renews && w->renewed.head == NULL && w->draft.head == NULL && file_end > w->renew_at &&
+        (disk_create_log(w->disk) != 0 || state_log_create_copy(&w->draft, &error) != CODE_OK))
         w->renew_at += w->sizes.renew; /* no descriptor, memory or space; the old log goes on */
     const uint64_t early = w->renewed.head == NULL ? 0 : continue_renewal(w);
     const uint32_t turn = w->sizes.turn / (early > 0 ? RENEWING_TURNS : 1);
@@ -673,6 +697,11 @@ void disk_task_run(struct disk_task *task)
                              (task->bytes + block - 1) / block * block);
 }
 
+void disk_task_clean_up(const struct disk_task *task)
+{
+    disk_close_old_log(task->store->disk);
+}
+
 static enum disk_news end_batch(struct disk_store *w, const struct disk_task *task)
 {
     w->writing = false;
@@ -680,7 +709,7 @@ static enum disk_news end_batch(struct disk_store *w, const struct disk_task *ta
     w->almost_full = task->almost_full;
     w->early = task->renews ? 0 : w->early + task->early;
     if (task->ends_renewal) {
-        state_log_close(&w->renewed);
+        state_log_discard(&w->renewed, w->store.trash);
         w->renew_at += w->sizes.renew;
     }
     if (w->full) { /* the next batch has the same records, and more */
@@ -817,6 +846,7 @@ static int run_tasks(struct disk_store *w)
     while (disk_store_take_task(&w->store, &task)) {
         disk_task_run(&task);
         disk_store_end_task(&w->store, &task);
+        disk_task_clean_up(&task);
         if (task.error != 0)
             return task.error;
     }
@@ -852,7 +882,7 @@ static enum code disk_restore(struct store *store, struct core *core, uint64_t n
     state_log_close(&old);
     if (error->code != CODE_OK)
         return error->code;
-    w->seed = w->copy.head->seed;
+    w->progress.seed = w->copy.head->seed;
     struct feeding feeding = {core, now_ms, NULL, restore_from_disk, w, 0};
     if (state_log_feed(&w->copy, &feeding, error) != CODE_OK || sort_bodies(w, error) != CODE_OK)
         return error->code;
@@ -875,6 +905,7 @@ static void disk_free(struct store *store)
     list_each (link, &w->bodies)
         free_body(w, body_at(link));
     state_log_close(&w->copy);
+    state_log_close(&w->draft);
     state_log_close(&w->renewed);
     pool_clear(&w->restoring);
     disk_close(w->disk);
@@ -893,7 +924,7 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes)
         return NULL;
     w->store = (struct store){.calls = &calls, .folder = -1, .lock = -1, .progress = &w->progress};
     w->sizes = *sizes;
-    w->copy.fd = w->renewed.fd = -1;
+    w->copy.fd = w->draft.fd = w->renewed.fd = -1;
     w->restoring.max = UINT64_MAX / 2;
     list_init(&w->bodies);
     list_init(&w->over);

@@ -1,7 +1,7 @@
 /* A store on a disk, which survives a loss of power, unless it is lazy. disk_store.c tells how.
  *
  * The functions take the store that disk_store_new() made, and need the core's mutex. Only
- * disk_task_run() does not. */
+ * disk_task_run() and disk_task_clean_up() do not. */
 #pragma once
 
 #include "core/core.h"
@@ -15,6 +15,7 @@ struct disk_store_sizes {
     uint64_t block;    /* ranges for bodies are multiples of it */
     uint64_t ahead;    /* bytes of zeros that are kept behind the end of the log */
     uint64_t renew;    /* a log with fewer bytes is not renewed */
+    uint64_t copied;   /* a step copies so many bytes of the log, and twice its own records */
     uint32_t turn;     /* a token that has added so many bytes to a batch waits for the next one */
 };
 
@@ -75,3 +76,6 @@ bool disk_store_has_task(struct store *store);
 MUST_USE bool disk_store_take_task(struct store *store, struct disk_task *task);
 void disk_task_run(struct disk_task *task);
 enum disk_news disk_store_end_task(struct store *store, struct disk_task *task);
+
+/* Frees the old log after the end of a task with `renews`, while the next batches go on. */
+void disk_task_clean_up(const struct disk_task *task);

@@ -9,9 +9,11 @@
  *    is received.
  * 3. After each step, store_write() appends the records to the log. The server acts on the step
  *    afterwards. So a client never hears of something that a restart forgets.
- * 4. If the log has grown, it is replaced by a copy without what is over. The old log stays as the
+ * 4. If the log has grown, it is replaced by a copy without what is over. Each step copies a piece
+ *    that is longer than its own records, until the copy has caught up. The old log stays as the
  *    file `log.new`, and the next copy is written to its memory: fresh memory costs more time than
  *    the records. In a small file system, the log is copied earlier, and the old one is deleted.
+ *    If the file system is nearly full, one step makes the whole copy.
  *
  * What can go wrong:
  *   any  the process is killed   what was written stays; a step is written completely or not at all
@@ -33,6 +35,7 @@
 #define RENEW_BYTES (UINT64_C(16) << 20)  /* a log that is shorter is not worth a copy */
 #define SPARE_BYTES (UINT64_C(256) << 20) /* more memory is not kept for the next copy */
 #define GROUP_BYTES (UINT64_C(1) << 20)   /* more memory for records that did not fit */
+#define PIECE_BYTES (UINT64_C(16) << 10)  /* a step copies this, and twice its records */
 #define TENSORS_MAX (UINT64_C(1) << 44)   /* address space for the file */
 
 static const char log_name[] = "log";
@@ -48,6 +51,7 @@ struct memory_store {
     struct state_log spare; /* the previous log, which the next copy reuses; may be closed */
     struct segment_folder segments;
     bool restored;     /* the log and the core have the same state */
+    bool copies;       /* `spare` has a part of the next log */
     uint64_t copied;   /* length of the log after it was copied */
     uint64_t renew_at; /* length of the log at which it is copied again */
 };
@@ -74,35 +78,28 @@ static enum code memory_open(struct store *store, uint64_t bytes, struct error *
 /* -- The log -- */
 
 /* The memory that is allocated behind the last entry. */
-static uint64_t log_room(const struct memory_store *s)
+static uint64_t log_room(const struct state_log *log)
 {
-    struct entry_room room = state_log_room(&s->log);
+    struct entry_room room = state_log_room(log);
     return (uint64_t)(room.end - room.at);
 }
 
-static void drop_spare_log(struct memory_store *s)
+/* trash NULL: the memory is free at once. */
+static void drop_spare_log(struct memory_store *s, struct trash *trash)
 {
+    s->copies = false;
     if (s->spare.fd < 0)
         return;
-    state_log_close(&s->spare);
     unlinkat(s->store.folder, new_log_name, 0);
+    state_log_discard(&s->spare, trash);
 }
 
-/* Makes the copy for renew_log() in s->spare, and swaps the names of the two logs. */
-static enum code copy_log(struct memory_store *s, uint64_t room, struct error *error)
+static enum code begin_copy_of_log(struct memory_store *s, struct error *error)
 {
-    const bool first = s->log.fd < 0;
-    if (s->spare.fd >= 0)
-        state_log_clear(&s->spare);
-    else if (state_log_create(&s->spare, s->store.folder, new_log_name, error) != CODE_OK)
-        return error->code;
-    if (!first && state_log_copy(&s->log, &s->spare, error) != CODE_OK)
-        return error->code;
-    if (!state_log_reserve(&s->spare, room))
-        return error_system(error, "reserve memory for the log");
-    if (renameat2(s->store.folder, new_log_name, s->store.folder, log_name,
-                  first ? 0 : RENAME_EXCHANGE) != 0)
-        return error_system(error, "replace the log");
+    s->copies = true;
+    if (s->spare.fd < 0)
+        return state_log_create(&s->spare, s->store.folder, new_log_name, error);
+    state_log_clear(&s->spare);
     return CODE_OK;
 }
 
@@ -114,20 +111,55 @@ static void set_copied(struct memory_store *s, uint64_t bytes)
     s->renew_at = MIN(RENEW_BYTES + 4 * bytes, MAX(s->logs_bytes / 3, 2 * bytes));
 }
 
-/* Replaces the log by a copy without what is over, or makes the first one. room: memory for new
- * entries that the copy must have, because the core relies on it. */
+/* The copy is complete: the two logs swap their names. room: memory for new entries that the copy
+ * must have, because the core relies on it. */
+static enum code swap_logs(struct memory_store *s, uint64_t room, struct trash *trash,
+                           struct error *error)
+{
+    const struct state_log old = s->log;
+    if (!state_log_reserve(&s->spare, room))
+        return error_system(error, "reserve memory for the log");
+    if (renameat2(s->store.folder, new_log_name, s->store.folder, log_name,
+                  old.fd < 0 ? 0 : RENAME_EXCHANGE) != 0)
+        return error_system(error, "replace the log");
+    s->log = s->spare;
+    s->spare = old;
+    s->copies = false;
+    set_copied(s, s->log.kept);
+    if (s->spare.allocated > MIN(SPARE_BYTES, s->logs_bytes / 4))
+        drop_spare_log(s, trash);
+    return CODE_OK;
+}
+
+/* Replaces the log at once by a copy without what is over, or makes the first one. */
 static enum code renew_log(struct memory_store *s, uint64_t room, struct error *error)
 {
-    enum code code = copy_log(s, room, error);
-    if (code == CODE_OK) {
-        struct state_log old = s->log;
-        s->log = s->spare;
-        s->spare = old;
-        set_copied(s, s->log.head->end);
-    }
-    if (code != CODE_OK || s->spare.allocated > MIN(SPARE_BYTES, s->logs_bytes / 4))
-        drop_spare_log(s);
+    enum code code = begin_copy_of_log(s, error);
+    if (code == CODE_OK && s->log.fd >= 0)
+        code = state_log_copy(&s->log, &s->spare, error);
+    if (code == CODE_OK)
+        code = swap_logs(s, room, NULL, error);
+    if (code != CODE_OK)
+        drop_spare_log(s, NULL);
     return code;
+}
+
+/* Step 4. The room of the copy is allocated in pieces, too. */
+static enum code renew_log_in_pieces(struct memory_store *s, uint64_t piece, struct error *error)
+{
+    const uint64_t room = log_room(&s->log);
+    if (!s->copies && begin_copy_of_log(s, error) != CODE_OK)
+        return error->code;
+    const bool hurries = s->log.head->end + s->spare.head->end > s->logs_bytes / 4 * 3;
+    struct trash *trash = hurries ? NULL : s->store.trash;
+    if (state_log_copy_piece(&s->log, &s->spare, hurries ? UINT64_MAX : piece, trash, error) !=
+            CODE_OK ||
+        !state_log_is_copied(&s->log, &s->spare))
+        return error->code;
+    const uint64_t next_room = log_room(&s->spare) + piece;
+    if (!hurries && next_room < room && state_log_reserve(&s->spare, next_room))
+        return CODE_OK;
+    return swap_logs(s, room, trash, error);
 }
 
 /* -- Restoring -- */
@@ -213,7 +245,8 @@ static bool memory_has_room(struct store *store, uint64_t bytes)
     if (s->log.fd < 0 || state_log_reserve(&s->log, bytes))
         return true;
     bool old = s->restored && s->log.head->end / 2 > s->copied;
-    return old && renew_log(s, log_room(s), &error) == CODE_OK && state_log_reserve(&s->log, bytes);
+    return old && renew_log(s, log_room(&s->log), &error) == CODE_OK &&
+           state_log_reserve(&s->log, bytes);
 }
 
 static bool memory_write(struct store *store, const struct list *records)
@@ -223,18 +256,22 @@ static bool memory_write(struct store *store, const struct list *records)
     bool renewed = false;
     if (!s->restored)
         return list_empty(records);
+    uint64_t before = s->log.head->end;
     while (!list_empty(records) && !state_log_append(&s->log, records, s->store.area)) {
-        if (state_log_reserve(&s->log, log_room(s) + GROUP_BYTES))
+        if (state_log_reserve(&s->log, log_room(&s->log) + GROUP_BYTES))
             continue;
         if (renewed || renew_log(s, 0, &error) != CODE_OK)
             return false;
         renewed = true;
+        before = s->log.head->end;
     }
     area_reuse(s->store.area, s->store.trash);
     segments_end_freed(&s->segments, true);
-    /* If the file system is full, the old log goes on. */
-    if (s->log.head->end > s->renew_at && renew_log(s, log_room(s), &error) != CODE_OK)
-        s->renew_at += MIN(RENEW_BYTES, s->logs_bytes / 16);
+    const uint64_t piece = PIECE_BYTES + 2 * (s->log.head->end - before);
+    if (s->log.head->end > s->renew_at && renew_log_in_pieces(s, piece, &error) != CODE_OK) {
+        drop_spare_log(s, NULL); /* if the file system is full, the old log goes on */
+        s->renew_at = s->log.head->end + MIN(RENEW_BYTES, s->logs_bytes / 16);
+    }
     return true;
 }
 
@@ -244,7 +281,7 @@ static bool memory_write(struct store *store, const struct list *records)
 static void trim_tensors(struct memory_store *s)
 {
     struct error error;
-    drop_spare_log(s); /* its memory can be much larger than the last log */
+    drop_spare_log(s, NULL); /* its memory can be much larger than the last log */
     area_free(s->store.area);
     s->store.area = area_new();
     if (s->store.area == NULL || area_open(s->store.area, s->tensors, 0, &error) != CODE_OK ||
@@ -264,7 +301,7 @@ static void memory_free(struct store *store)
     if (s->restored)
         trim_tensors(s);
     area_free(s->store.area);
-    drop_spare_log(s);
+    drop_spare_log(s, NULL);
     state_log_close(&s->log);
     if (s->tensors >= 0)
         close(s->tensors);

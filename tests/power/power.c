@@ -519,7 +519,8 @@ static void play(uint64_t seed, uint64_t losses)
                                         .piece = 512 * (1 + below(3)),
                                         .block = 512, /* longer bodies are multiples of it */
                                         .ahead = below(2) * 8192,
-                                        .renew = DISK_BLOCK * (4 + below(60))};
+                                        .renew = DISK_BLOCK * (4 + below(60)),
+                                        .copied = 16 << below(10)};
     sim_disk_reset(seed);
     for (unsigned i = 0; i < JOBS; i++) {
         memset(&p.jobs[i], 0, sizeof p.jobs[i]);

@@ -240,6 +240,11 @@ int disk_create_log(struct disk *d)
     return 0;
 }
 
+void disk_close_old_log(struct disk *d)
+{
+    (void)d;
+}
+
 int disk_replace_log(struct disk *d)
 {
     if (power_fails())

@@ -5,6 +5,7 @@
 #include <signal.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/inotify.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
@@ -351,11 +352,54 @@ static void records_become_safe_while_a_new_log_is_written(void **state)
     expect_after_restart(&l, *state, jobs);
 }
 
+/* A file system needs a third of a second to free a long log. */
+static void no_batch_waits_until_the_old_log_is_freed(void **state)
+{
+    const struct folder *f = *state;
+    struct life l;
+    struct disk_task task;
+    unsigned jobs = begin_with_renewal(&l, f);
+    const int old = openat(f->fd, "log", O_RDONLY);
+    const int closes = inotify_init1(IN_NONBLOCK);
+    char path[64], event[256];
+    snprintf(path, sizeof path, "/proc/self/fd/%d", old);
+    assert_true(inotify_add_watch(closes, path, IN_DELETE_SELF) >= 0);
+    close(old);
+    while (!(task = write_job(&l, jobs++)).renews)
+        assert_in_range(jobs, 0, 100);
+    assert_int_equal(read(closes, event, sizeof event), -1);
+    disk_task_clean_up(&task);
+    assert_true(read(closes, event, sizeof event) > 0);
+    close(closes);
+    expect_after_restart(&l, f, jobs);
+}
+
 static void the_old_log_is_complete_while_a_new_one_is_written(void **state)
 {
     struct life l;
     unsigned jobs = begin_with_renewal(&l, *state);
     assert_false(write_job(&l, jobs++).renews);
+    expect_after_restart(&l, *state, jobs);
+}
+
+/* The log has 50 KiB, and a step copies less than one KiB of it. */
+static void no_step_copies_the_whole_log(void **state)
+{
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    struct life l;
+    unsigned jobs = 1;
+    sizes.piece = DISK_BLOCK;
+    sizes.renew = 110 * DISK_BLOCK;
+    sizes.copied = 512;
+    assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
+    create(&l, false);
+    for (uint64_t i = 0; i < 100; i++)
+        push(&l, 2 * i + 1);
+    while (write_job(&l, jobs++).early == 0)
+        assert_in_range(jobs, 0, 200);
+    assert_true(jobs > 50);
+    while (!write_job(&l, jobs++).renews)
+        assert_in_range(jobs, 0, 300);
     expect_after_restart(&l, *state, jobs);
 }
 
@@ -390,7 +434,10 @@ static void the_bodies_of_tokens_take_turns(void **state)
     struct life l;
     struct disk_task task;
     uint64_t room;
+    struct scope first = {"job", 2}, other = {"job", 1};
     begin_with_pushes(&l, *state);
+    if (record_owner(l.rig.store->progress, &first) == record_owner(l.rig.store->progress, &other))
+        other.n = 3;
     for (int p = 0; p <= last; p++) {
         struct peer *peer = &l.rig.peers[p];
         rig_offer(&l.rig, p,
@@ -402,7 +449,7 @@ static void the_bodies_of_tokens_take_turns(void **state)
                                        .n_contributions = 1,
                                        .body_bytes = shape * sizeof(float)});
         assert_int_equal(peer->intake.state, INTAKE_GRANTED);
-        peer->scope = (struct scope){"job", p == last ? 1 : 2};
+        peer->scope = p == last ? other : first;
         unsigned char *to = body_room(&peer->intake, &room);
         memset(to, 0, room);
         body_received(&peer->intake, room);
@@ -418,6 +465,20 @@ static void the_bodies_of_tokens_take_turns(void **state)
     for (int p = 0; p <= last; p++)
         rig_step(&l.rig, (struct event){.kind = EVENT_BODY_COMPLETE, .peer = &l.rig.peers[p]});
     stop(&l);
+}
+
+/* Otherwise a name could be chosen that shares the room of another token in each batch. */
+static void each_start_gives_tokens_other_owners(void **state)
+{
+    unsigned owners[2][4];
+    for (size_t i = 0; i < 2; i++) {
+        struct life l;
+        assert_int_equal(begin(&l, *state), CODE_OK);
+        for (size_t n = 1; n <= 4; n++)
+            owners[i][n - 1] = record_owner(l.rig.store->progress, &(struct scope){"job", n});
+        stop(&l);
+    }
+    assert_memory_not_equal(owners[0], owners[1], sizeof owners[0]);
 }
 
 static void change_byte(const struct folder *f, const char *name, off_t at)
@@ -615,6 +676,9 @@ int main(void)
         WRITTEN_TEST(the_old_log_goes_on_without_a_descriptor_for_a_new_one),
         WRITTEN_TEST(records_become_safe_while_a_new_log_is_written),
         WRITTEN_TEST(the_old_log_is_complete_while_a_new_one_is_written),
+        WRITTEN_TEST(each_start_gives_tokens_other_owners),
+        WRITTEN_TEST(no_batch_waits_until_the_old_log_is_freed),
+        WRITTEN_TEST(no_step_copies_the_whole_log),
         WRITTEN_TEST(a_renewal_gives_its_space_back_if_the_disk_is_full),
         WRITTEN_TEST(the_bodies_of_tokens_take_turns),
         WRITTEN_TEST(a_damaged_body_is_refused),

@@ -105,6 +105,35 @@ static void a_log_that_grows_is_renewed(void **state)
     assert_int_equal(faccessat(f->fd, "log.new", F_OK, 0), -1);
 }
 
+/* Other clients wait for each step. All jobs stay, so the copy is as long as the log. */
+static void no_step_copies_the_whole_log(void **state)
+{
+    const struct folder *f = *state;
+    struct record records[SAMPLES];
+    struct list all;
+    struct stat old, new;
+    struct rig rig;
+    struct state_log log;
+    struct error error;
+    uint64_t job = 0, bytes = 0, entries = 0;
+    begin(&rig, f->path);
+    assert_int_equal(fstatat(f->fd, "log", &old, 0), 0);
+    do {
+        const uint64_t before = bytes;
+        sample_records(records, &all, ++job);
+        assert_true(store_write(rig.store, &all));
+        bytes = bytes_of(f, "log") + bytes_of(f, "log.new");
+        assert_in_range(bytes, 0, before + (2 << 20));
+        assert_int_equal(fstatat(f->fd, "log", &new, 0), 0);
+    } while (new.st_ino == old.st_ino);
+    assert_int_equal(state_log_open(&log, f->fd, "log", &error), CODE_OK);
+    for (const struct entry *e = NULL; (e = state_log_next(&log, e, &error)) != NULL;)
+        entries++;
+    assert_int_equal(entries, job * SAMPLES);
+    state_log_close(&log);
+    rig_free(&rig);
+}
+
 /* A server that is killed leaves the file in which it has made copies of the log. */
 static void the_copy_of_a_killed_server_is_removed(void **state)
 {
@@ -493,6 +522,7 @@ int main(void)
         STORE_TEST(the_fold_of_a_complete_node_is_repeated_too),
         STORE_TEST(new_sums_wait_while_the_trash_has_their_memory),
         STORE_TEST(a_log_that_grows_is_renewed),
+        STORE_TEST(no_step_copies_the_whole_log),
         STORE_TEST(the_copy_of_a_killed_server_is_removed),
         STORE_TEST(a_record_can_need_more_memory_than_the_log_has),
         STORE_TEST(a_renewed_log_keeps_the_room_for_the_end_of_rounds),
