@@ -27,6 +27,7 @@ struct extent {
     struct area *area; /* in the trash: whose range it is; NULL: start and end are addresses */
     uint64_t freed;    /* in the trash: bytes from `start` on that are freed */
     struct list *last; /* in the trash: the last range of the piece that begins here, or NULL */
+    void (*free_thing)(void *thing); /* see trash_call(); `start` is then the thing */
 };
 
 struct area {
@@ -293,10 +294,29 @@ void trash_unmap(struct trash *trash, void *data, uint64_t bytes)
     free(extent);
 }
 
+void trash_call(struct trash *trash, void end(void *thing), void *thing, uint64_t bytes)
+{
+    struct extent *extent = extent_new((uintptr_t)thing, (uintptr_t)thing + bytes);
+    if (extent != NULL)
+        extent->free_thing = end;
+    if (extent != NULL && trash_add(trash, extent))
+        return;
+    end(thing);
+    free(extent);
+}
+
+void trash_release_pages(void *block, uint64_t bytes)
+{
+    const uintptr_t end = ((uintptr_t)block + bytes) / AREA_PAGE * AREA_PAGE;
+    for (uintptr_t at = ((uintptr_t)block + AREA_PAGE - 1) / AREA_PAGE * AREA_PAGE; at < end;
+         at += TRASH_PIECE)
+        madvise((void *)at, end - at < TRASH_PIECE ? end - at : TRASH_PIECE, MADV_DONTNEED);
+}
+
 static struct extent next_piece(const struct extent *extent)
 {
     const uint64_t start = extent->start + extent->freed;
-    const bool is_last = extent->end - start <= TRASH_PIECE;
+    const bool is_last = extent->end - start <= TRASH_PIECE || extent->free_thing != NULL;
     return (struct extent){.start = start, .end = is_last ? extent->end : start + TRASH_PIECE};
 }
 
@@ -319,7 +339,9 @@ void trash_free_piece(const struct list *first)
     for (const struct list *link = first;; link = link->next) {
         const struct extent *extent = list_entry(link, struct extent, link);
         const struct extent piece = next_piece(extent);
-        if (extent->area != NULL)
+        if (extent->free_thing != NULL)
+            extent->free_thing((void *)(uintptr_t)extent->start);
+        else if (extent->area != NULL)
             extent_punch(extent->area, &piece);
         else
             munmap((void *)(uintptr_t)piece.start, piece.end - piece.start);

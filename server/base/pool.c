@@ -126,11 +126,15 @@ static uint64_t size_of_class(unsigned index)
 }
 
 /* Frees the largest blocks first. */
-static void free_kept(struct pool *pool, struct kept *lists[static POOL_CLASSES], uint64_t kept_max)
+static void free_kept(struct pool *pool, struct kept *lists[static POOL_CLASSES], uint64_t kept_max,
+                      bool may_pause)
 {
     for (unsigned i = POOL_CLASSES; i-- > 0;) {
         while (pool->kept > kept_max && lists[i] != NULL) {
             struct kept *k = lists[i];
+            if (may_pause && pool->n_freed >= POOL_FREES)
+                return;
+            pool->n_freed++;
             lists[i] = k->next;
             pool->kept -= class_cost(size_of_class(i));
             pool->freed += class_cost(size_of_class(i));
@@ -139,32 +143,40 @@ static void free_kept(struct pool *pool, struct kept *lists[static POOL_CLASSES]
     }
 }
 
-void pool_trim(struct pool *pool, uint64_t kept_max)
+static void trim_kept(struct pool *pool, uint64_t kept_max, bool may_pause)
 {
     if (pool->kept <= kept_max)
         return;
-    free_kept(pool, pool->idle, kept_max);
-    free_kept(pool, pool->recent, kept_max);
+    free_kept(pool, pool->idle, kept_max, may_pause);
+    free_kept(pool, pool->recent, kept_max, may_pause);
 }
 
-void pool_age(struct pool *pool)
+void pool_trim(struct pool *pool, uint64_t kept_max)
 {
-    free_kept(pool, pool->idle, 0);
+    trim_kept(pool, kept_max, true);
+}
+
+bool pool_age(struct pool *pool)
+{
+    free_kept(pool, pool->idle, 0, true);
+    if (pool->n_freed >= POOL_FREES)
+        return false;
     memcpy(pool->idle, pool->recent, sizeof pool->idle);
     memset(pool->recent, 0, sizeof pool->recent);
+    return true;
 }
 
 /* Frees kept blocks until the budget has room for `need` bytes. */
 static void pool_make_room(struct pool *pool, uint64_t need)
 {
     uint64_t used = pool->used + need;
-    pool_trim(pool, used < pool->max ? pool->max - used : 0);
+    trim_kept(pool, used < pool->max ? pool->max - used : 0, false);
 }
 
 void pool_clear(struct pool *pool)
 {
     must(pool->used == 0);
-    pool_trim(pool, 0);
+    trim_kept(pool, 0, false);
 }
 
 bool pool_fits(const struct pool *pool, uint64_t bytes)

@@ -12,7 +12,8 @@
 #include "base/area.h"
 
 enum {
-    POOL_CLASSES = 64 * 4 /* four sizes to each power of two */
+    POOL_CLASSES = 64 * 4, /* four sizes to each power of two */
+    POOL_FREES = 4096      /* blocks that pool_trim() and pool_age() free: see pool.n_freed */
 };
 
 /* Set `max`, `area`, `dense` and `trash`, and zero the rest. The owner may raise `max` later. */
@@ -24,6 +25,7 @@ struct pool {
     uint64_t used;       /* bytes of the budget for blocks in use */
     uint64_t kept;       /* bytes of the budget for free blocks */
     uint64_t freed;      /* bytes of kept blocks that were freed; the owner can reset it */
+    unsigned n_freed;    /* kept blocks that were freed; the owner resets it, so that more can go */
     unsigned colour;     /* chooses the offset of the next large block in its page */
     struct kept *recent[POOL_CLASSES]; /* free blocks of each size, returned since pool_age() */
     struct kept *idle[POOL_CLASSES];   /* free blocks of each size, returned before pool_age() */
@@ -63,8 +65,9 @@ bool pool_lacks_block(const struct pool *pool, uint64_t bytes);
 void pool_charge(struct pool *pool, uint64_t bytes);
 void pool_discharge(struct pool *pool, uint64_t bytes);
 
-/* Frees kept blocks until at most kept_max bytes are kept. */
+/* Frees kept blocks until at most kept_max bytes are kept, or until n_freed is POOL_FREES. */
 void pool_trim(struct pool *pool, uint64_t kept_max);
 
-/* Frees the kept blocks that nobody has used since the last call. */
-void pool_age(struct pool *pool);
+/* Frees the kept blocks that nobody has used since the last call. Returns false if n_freed has
+ * reached POOL_FREES before: that call does not count, and must be repeated. */
+bool pool_age(struct pool *pool);

@@ -12,6 +12,8 @@ enum {
     SLICE_WORK = 64,             /* blocks of tensors after which a task can pause */
     SLOW_VALUES = 1 << 20,       /* in one block; chosen values take 50 ns each */
     TENSOR_VALUES = 16,          /* an empty tensor takes as long as so many values */
+    LISTED_TERMS = 1 << 15,      /* that a step lists, for nodes that several tasks share */
+    DROPPED_ITEMS = 16,          /* items whose terms are dropped side by side */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
 
@@ -247,7 +249,8 @@ static float *rests_of(const struct results *results, const struct node *node)
     return (float *)(void *)(results->data + node->rests_offset);
 }
 
-/* Skips the node of an early fold if there is no memory for its accumulator. */
+/* Skips the node of an early fold if there is no memory for its accumulator, or if the fold has
+ * made enough of them: to clear their memory takes time. */
 static void add_item(struct core *core, struct batch *batch, uint32_t id, struct tensor **tensors)
 {
     struct round *round = batch->round;
@@ -256,10 +259,13 @@ static void add_item(struct core *core, struct batch *batch, uint32_t id, struct
     struct fold_rule rule = part_rule(round->part, id);
     if (batch->purpose == BATCH_EARLY && slot->sum == NULL && node->elements > 0) {
         struct job *job = round->part->job;
+        if (batch->new_elements >= FOLD_NEW_ELEMENTS)
+            return;
         slot->sum = accumulator_new(
             &rule, node->elements, job->scope_bytes > 0 ? &job->accumulators : &core->accumulators);
         if (slot->sum == NULL)
             return;
+        batch->new_elements += node->elements + TENSOR_VALUES;
     }
     struct fold_item *item = &batch->items[batch->n_items++];
     *item = (struct fold_item){.slot = slot};
@@ -339,6 +345,7 @@ static void cut_into_tasks(struct batch *batch, unsigned tasks_max)
     const uint64_t share = task_work(batch, tasks_max);
     struct fold_task *task = batch->tasks;
     uint64_t given = 0; /* work of this task */
+    uint64_t listed = 0;
     *task = (struct fold_task){.batch = batch};
     for (size_t i = 0; i < batch->n_items; i++) {
         const uint64_t work = block_work(&batch->items[i]);
@@ -346,15 +353,20 @@ static void cut_into_tasks(struct batch *batch, unsigned tasks_max)
         batch->has_slow_blocks |=
             work * least_of(batch->items[i].elements + TENSOR_VALUES, FOLD_BLOCK) > SLOW_VALUES;
         for (uint64_t block = 0, n; block < blocks; block += n) {
+            const uint64_t unlisted = batch->items[i].is_listed ? 0 : batch->items[i].n_staged;
             if (given >= share) {
                 task++;
                 must(task < batch->tasks + tasks_max);
                 *task = (struct fold_task){.batch = batch, .item = i, .block = block};
                 given = 0;
-                if (block > 0) /* two tasks share the item */
-                    list_staged(batch, &batch->items[i]);
             }
             n = least_of((share - given + work - 1) / work, blocks - block);
+            if (listed + unlisted > LISTED_TERMS)
+                n = blocks - block;
+            if (n < blocks - block) { /* two tasks share the item */
+                listed += unlisted;
+                list_staged(batch, &batch->items[i]);
+            }
             task->blocks += n;
             given += n * work;
         }
@@ -455,28 +467,44 @@ void batch_drop(struct core *core, struct batch *batch)
     free(batch);
 }
 
-/* Removes the first n terms of the slot, which are in a sum now. Frees pushes without terms, unless
- * a store may need their bodies until the round is closed. */
-static uint64_t drop_terms(struct core *core, struct round *round, struct slot *slot, uint64_t n)
+/* Removes the first term of the slot, which is in a sum now. Frees a push without terms, unless a
+ * store may need its body until the round is closed. Returns the bytes that this frees. */
+static uint64_t drop_term(struct core *core, struct round *round, struct slot *slot)
+{
+    struct push *push = slot->first->push;
+    slot->folded++;
+    slot->first = slot->first->next;
+    if (slot->first == NULL)
+        slot->last = NULL;
+    __builtin_prefetch(slot->first);
+    if (--push->unfolded > 0 || keeps_staging(core))
+        return 0;
+    const uint64_t freed = push_cost(push);
+    round->staged_bytes -= freed;
+    push_end_soon(core, push);
+    return freed;
+}
+
+/* Drops n_staged terms of each item. Each term is a cache miss that depends on the one before. So
+ * several items take turns, and their misses overlap. */
+static uint64_t drop_folded(struct core *core, struct batch *batch)
 {
     uint64_t freed = 0;
-    slot->folded += n;
-    for (; n > 0; n--) {
-        struct term *term = slot->first;
-        struct push *push = term->push;
-        slot->first = term->next;
-        if (slot->first == NULL)
-            slot->last = NULL;
-        if (--push->unfolded > 0 || keeps_staging(core))
-            continue;
-        round->staged_bytes -= push_cost(push);
-        freed += push_cost(push);
-        push_end(core, push);
+    for (size_t first = 0; first < batch->n_items; first += DROPPED_ITEMS) {
+        const size_t end = least_of(first + DROPPED_ITEMS, batch->n_items);
+        uint32_t most = 1;
+        for (uint32_t done = 0; done < most; done++)
+            for (struct fold_item *item = batch->items + first; item < batch->items + end; item++) {
+                most = item->n_staged > most ? item->n_staged : most;
+                if (done < item->n_staged)
+                    freed += drop_term(core, batch->round, item->slot);
+            }
     }
     return freed;
 }
 
-static uint64_t finish_early(struct core *core, struct round *round, struct fold_item *item)
+/* Leaves in n_staged the terms that the accumulator has taken. */
+static void finish_early(struct core *core, struct fold_item *item)
 {
     uint64_t taken = item->terms.count;
     if (item->sum != NULL)
@@ -484,14 +512,12 @@ static uint64_t finish_early(struct core *core, struct round *round, struct fold
     if (taken > 0)
         core->folded_nodes[core->folds.folds.n_nodes++] =
             (struct node_fold){item->node_id, (uint32_t)(item->terms.first + taken)};
-    return drop_terms(core, round, item->slot, taken);
+    item->n_staged = (uint32_t)taken;
 }
 
 static void finish_read(struct core *core, struct round *round, struct fold_item *item)
 {
     struct slot *slot = item->slot;
-    if (round->batch->purpose == BATCH_COMPLETE) /* else the round closes, and frees all pushes */
-        drop_terms(core, round, slot, item->terms.count);
     round_free_sum(core, slot);
     slot->complete = true;
     list_move(&round->awaiting[WOKEN_WORKERS], &round->awaiting[item->node_id % NODE_LISTS]);
@@ -510,11 +536,14 @@ void batch_finish(struct core *core, struct batch *batch)
         .kind = RECORD_FOLDS, .round = round->number, .folds = {core->folded_nodes}};
     for (size_t i = 0; i < batch->n_items; i++) {
         if (batch->purpose == BATCH_EARLY)
-            freed += finish_early(core, round, &batch->items[i]);
+            finish_early(core, &batch->items[i]);
         else
             finish_read(core, round, &batch->items[i]);
     }
-    if (batch->purpose == BATCH_EARLY && freed == 0 && !share_more_accumulators(core, round->part))
+    if (batch->purpose == BATCH_EARLY || batch->purpose == BATCH_COMPLETE)
+        freed = drop_folded(core, batch); /* else the round closes, and frees all pushes */
+    if (batch->purpose == BATCH_EARLY && freed == 0 && batch->new_elements < FOLD_NEW_ELEMENTS &&
+        !share_more_accumulators(core, round->part))
         round->stuck_at = core->accumulators_freed + 1;
     if (core->folds.folds.n_nodes > 0 && !round->part->deleted && !core->store_is_full)
         record_add(core, round->part, &core->folds, core->folds);
@@ -543,7 +572,7 @@ bool batch_restore(struct core *core, struct round *round, const struct record *
             if (elements > 0 && (slot->sum == NULL ||
                                  !accumulator_add(slot->sum, &terms, 0, fold_blocks(elements))))
                 break;
-            drop_terms(core, round, slot, 1);
+            drop_term(core, round, slot);
         }
     }
     budget->bytes_max = 0; /* share_more_accumulators() raises the limit */

@@ -56,6 +56,7 @@ struct batch {
     _Atomic uint64_t bytes;  /* bytes of all tensors that are listed */
     struct results *before;  /* the rests of the round before; NULL: none */
     atomic_bool failed;      /* the sums found no room, or an in-place fold gave a bad sum */
+    uint64_t new_elements;   /* cost of the accumulators that it has made: see FOLD_NEW_ELEMENTS */
     bool has_slow_blocks;    /* one block of a node has so many values that it can take seconds */
     /* Sums and rests that lack pages, or NULL. The batch then has one task, which gets them. */
     struct results *fresh[2];

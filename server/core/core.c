@@ -49,6 +49,10 @@ struct core *core_new(const struct core_config *config)
     list_init(&core->retired_rounds);
     list_init(&core->deleted_parts);
     list_init(&core->lingering_parts);
+    list_init(&core->unfreed_pushes);
+    list_init(&core->unfreed_parts);
+    core->frees = INT64_MIN; /* core_restore() frees everything at once */
+    core->pull_deadlines.random = config->hash_seed;
     return core;
 }
 
@@ -84,6 +88,11 @@ void core_free(struct core *core)
     free_leftovers(core);
     list_each (link, &core->parts)
         remove_part(core, list_entry(link, struct part, link));
+    while (has_unfreed(core)) {
+        core->frees = 0;
+        remove_unfreed(core);
+        must(core->frees > 0); /* else a pull still waits */
+    }
     free_leftovers(core);
     list_remove(&core->lingering_parts); /* watchers may keep them longer */
     list_remove(&core->parts_aside);
@@ -185,6 +194,12 @@ static void expire_graces(struct core *core, uint64_t now_ms)
         end_graces(core, now_ms);
 }
 
+/* Memory that the last deletion has not freed yet may be enough. */
+static bool needs_ended_job(const struct core *core)
+{
+    return (core->push_needs_memory || memory_is_short(core)) && !has_unfreed(core);
+}
+
 static uint64_t next_wake(const struct core *core, uint64_t now_ms)
 {
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces,
@@ -195,9 +210,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     if (!list_empty(&core->rounds_aside))
         wake = least_of(wake, core->rounds_back_ms);
     if (core->age_at_ms < wake && core->staging.kept + core->results.kept > 0)
-        wake = core->age_at_ms;
-    if (core->has_expended || ((core->push_needs_memory || memory_is_short(core)) &&
-                               memory_ended_job(core, UINT64_MAX) != NULL))
+        wake = core->age_at_ms > now_ms ? core->age_at_ms : now_ms + 1;
+    if (core->has_expended || (needs_ended_job(core) && memory_ended_job(core, UINT64_MAX) != NULL))
         return now_ms;
     for (size_t i = 0; i < sizeof heaps / sizeof *heaps; i++) {
         const struct heap_node *first = heap_first(heaps[i]);
@@ -206,7 +220,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     }
     const struct heap_node *timeout = heap_first(&core->pull_deadlines);
     const bool has_more = !list_empty(&core->ready_pulls) || !list_empty(&core->woken_rounds) ||
-                          !list_empty(&core->dropped_pulls) || !list_empty(&core->rounds_in_line);
+                          !list_empty(&core->dropped_pulls) || !list_empty(&core->rounds_in_line) ||
+                          has_unfreed(core) || pools_have_paused(core);
     if ((has_more && wake > now_ms) || (timeout != NULL && timeout->key <= now_ms))
         return now_ms + 1; /* meanwhile, other clients are served */
     bool unfinished = !list_empty(&core->due_rounds) || !list_empty(&core->retired_rounds) ||
@@ -220,13 +235,15 @@ static void reclaim_memory(struct core *core, const struct event *event, struct 
 {
     if (core->has_expended)
         remove_expended_parts(core, update);
-    const bool removed = (core->push_needs_memory || memory_is_short(core)) &&
-                         remove_ended_job(core, update, UINT64_MAX);
-    core->push_needs_memory &= removed && shares_are_short(core); /* the job may have had little */
+    if (needs_ended_job(core)) { /* the job may have had little */
+        const bool removed = remove_ended_job(core, update, UINT64_MAX);
+        core->push_needs_memory &= removed && shares_are_short(core);
+    }
     if (event->kind != EVENT_CREATE_JOB || event->now_ms < ENDED_JOB_MS)
         return;
-    while (remove_ended_job(core, update, event->now_ms - ENDED_JOB_MS))
-        ;
+    for (int i = 0; i < STEP_OLD_JOBS; i++)
+        if (!remove_ended_job(core, update, event->now_ms - ENDED_JOB_MS))
+            return;
 }
 
 /* The pools keep free blocks for later. Frees them if the memory for tensors is short. */
@@ -243,9 +260,11 @@ static void age_pools(struct core *core, uint64_t now_ms)
 {
     if (now_ms < core->age_at_ms)
         return;
+    core->has_aged_staging = core->has_aged_staging || pool_age(&core->staging);
+    if (!core->has_aged_staging || !pool_age(&core->results))
+        return;
     core->age_at_ms = now_ms + POOL_AGE_MS;
-    pool_age(&core->staging);
-    pool_age(&core->results);
+    core->has_aged_staging = false;
 }
 
 uint64_t core_room_kept(const struct core *core)
@@ -292,9 +311,13 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     core->store_is_full = event->store_is_full;
     core->now_ms = event->now_ms;
     core->answered_numbers = core->closed_nodes = 0;
-    core->staging.freed = core->results.freed = 0;
+    core->checked_pulls = core->checked_jobs = 0;
+    core->frees = 0;
+    core->staging.freed = core->results.freed = core->staging.n_freed = core->results.n_freed = 0;
     if (has_leftovers(core))
         free_leftovers(core);
+    if (has_unfreed(core))
+        remove_unfreed(core);
     if (!list_empty(&core->parts_aside))
         staging_take_back(core);
     /* This comes first, because nothing may be answered to a lost peer. */
@@ -320,5 +343,5 @@ void core_step(struct core *core, const struct event *event, struct update *upda
 bool core_idle(const struct core *core)
 {
     return core->stats.folds_running == 0 && core->closing == 0 && list_empty(&core->ready_pulls) &&
-           list_empty(&core->dropped_pulls);
+           list_empty(&core->dropped_pulls) && list_empty(&core->woken_rounds);
 }

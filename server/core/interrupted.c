@@ -17,12 +17,14 @@ static struct interrupted *interrupted_in(struct list *link)
     return list_entry(link, struct interrupted, link);
 }
 
-static void interrupted_end(struct core *core, struct interrupted *i)
+/* Returns the push, which the caller must end. */
+static struct push *interrupted_end(struct interrupted *i)
 {
+    struct push *push = i->push;
     XXH3_freeState(i->check.hash);
-    push_end(core, i->push);
     list_remove(&i->link);
     free(i);
+    return push;
 }
 
 static bool can_continue(const struct core *core, const struct intake *intake)
@@ -102,17 +104,17 @@ bool interrupted_end_first(struct core *core, const struct scope *over)
     list_each (link, &core->interrupted) {
         if (!job_can_help(interrupted_in(link)->push->part->job, over))
             continue;
-        interrupted_end(core, interrupted_in(link));
+        push_end(core, interrupted_end(interrupted_in(link)));
         return true;
     }
     return false;
 }
 
-void interrupted_end_all(struct core *core, const struct part *part)
+void interrupted_end_deleted(struct core *core)
 {
     list_each (link, &core->interrupted)
-        if (interrupted_in(link)->push->part == part)
-            interrupted_end(core, interrupted_in(link));
+        if (interrupted_in(link)->push->part->deleted)
+            push_end_soon(core, interrupted_end(interrupted_in(link)));
 }
 
 uint64_t interrupted_wake_ms(const struct core *core)
@@ -124,5 +126,5 @@ uint64_t interrupted_wake_ms(const struct core *core)
 void interrupted_expire(struct core *core, uint64_t now_ms)
 {
     while (interrupted_wake_ms(core) <= now_ms)
-        interrupted_end_first(core, NULL);
+        push_end_soon(core, interrupted_end(interrupted_in(core->interrupted.next)));
 }

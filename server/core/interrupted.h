@@ -27,8 +27,8 @@ void interrupted_continue(struct core *core, struct update *update, const struct
  * Returns false if there is none. */
 bool interrupted_end_first(struct core *core, const struct scope *over);
 
-/* Frees the interrupted pushes of a part. */
-void interrupted_end_all(struct core *core, const struct part *part);
+/* Frees the interrupted pushes of deleted parts. */
+void interrupted_end_deleted(struct core *core);
 
 /* Frees the pushes that were interrupted more than INTERRUPTED_MS ago. */
 void interrupted_expire(struct core *core, uint64_t now_ms);

@@ -53,7 +53,7 @@ enum {
     LIMIT_UNCLOSED_ROUNDS = 1 << 14, /* of all parts; tokens share them */
     LIMIT_SHARED_KEYS = 1 << 19,     /* pushes of a round; then it takes only final ones */
     LIMIT_STAGED_TERMS = 1 << 19,    /* tensors of a job in the staging; more are folded early */
-    TERMS_PER_PUSH = 4,
+    TERMS_PER_PUSH = 12,
     CHECKED_PARTS_PER_MS = 1024, /* a check of so many parts delays the next check by 1 ms */
     CHECKS_PER_WAITER = 4,       /* a waiting part or round counts as so many checked parts */
     OVER_SHARE_MS = 20           /* the longest delay of that check: see staging.c */
@@ -78,12 +78,20 @@ enum {
 #define LIMIT_WAITING_NUMBERS (UINT64_C(1) << 25)
 enum {
     STEP_NUMBERS = 1 << 18,    /* nodes and dimensions after which a step answers no more pulls */
-    NUMBERS_PER_PULL = 64,     /* fixed cost of one answer or check, in the unit of STEP_NUMBERS */
+    NUMBERS_PER_PULL = 128,    /* fixed cost of one answer or check, in the unit of STEP_NUMBERS */
     NUMBERS_PER_READER = 1024, /* cost of a check of a reader's pull, which each fold repeats */
     STEP_TIMEOUTS = 256,       /* pulls that time out in one step; the others follow */
     STEP_NODES = 1 << 12,      /* nodes of the rounds that a step closes; other rounds follow */
     GRACE_OWNERS = 1021,       /* entries of the hash table of owners in end_graces(); a prime */
     NODES_PER_ROUND = 64       /* fixed cost of one round, in the unit of STEP_NODES */
+};
+enum {
+    STEP_FREES = 1 << 11,        /* pushes that a step frees; the next steps free the others */
+    FREES_PER_ROUND = 4,         /* fixed cost of a round or part, in the unit of STEP_FREES */
+    BYTES_PER_FREE = 16 << 10,   /* lists of this size cost as much as one push */
+    STEP_OLD_JOBS = 8,           /* jobs that a step deletes because of ENDED_JOB_MS */
+    STEP_CHECKED_JOBS = 1 << 15, /* jobs that checks of shares see before a token's pushes pause */
+    FOLD_NEW_ELEMENTS = 1 << 19  /* of the accumulators that one early fold makes; others follow */
 };
 
 #define ENDED_JOB_MS (UINT64_C(7) * 24 * 60 * 60 * 1000) /* a job that has ended stays this long */

@@ -37,7 +37,8 @@ bool memory_has_pages(struct core *core, uint64_t bytes)
     /* What the pools have freed in this step may not be in the trash yet. */
     const uint64_t freed = core->staging.freed + core->results.freed;
     const uint64_t unfreed = trash->bytes + left_of(freed, TRASH_ALLOWANCE);
-    return unfreed == 0 || core->staging.kept + core->results.kept + unfreed <= room;
+    const bool has_freed_all = unfreed == 0 && !pools_have_paused(core);
+    return has_freed_all || core->staging.kept + core->results.kept + unfreed <= room;
 }
 
 uint64_t owner_of_job(const struct core *core, const struct job *job)

@@ -57,7 +57,7 @@ static inline void job_goes_on(struct job *job, bool helper)
 /* Nodes and rules, with rounds of their own. Most jobs have one part. */
 struct part {
     struct list link;   /* core.parts, .deleted_parts or .lingering_parts */
-    struct list of_job; /* job.parts */
+    struct list of_job; /* job.parts; after the deletion, core.unfreed_parts */
     struct job *job;
     uint64_t id; /* names the part in records; no other part gets it */
     char *name;

@@ -208,11 +208,18 @@ static void answer_soon(struct core *core, struct update *update, struct pull *p
 void pull_answer_all(struct core *core, struct update *update, struct round *round)
 {
     list_remove(&round->woken);
-    list_each (link, &round->pulls) {
-        struct pull *pull = list_entry(link, struct pull, link);
+    while (!list_empty(&round->pulls) && core->checked_pulls < STEP_NUMBERS) {
+        struct pull *pull = list_entry(round->pulls.next, struct pull, link);
+        core->checked_pulls += NUMBERS_PER_PULL;
         take_sums(core, pull, round);
         answer_soon(core, update, pull);
     }
+    if (list_empty(&round->pulls))
+        return;
+    for (size_t i = 0; i < NODE_LISTS; i++)
+        list_move(&round->awaiting[WOKEN_WORKERS], &round->awaiting[i]);
+    list_move(&round->awaiting[WOKEN_READERS], &round->awaiting[READER_PULLS]);
+    list_append(&core->woken_rounds, &round->woken);
 }
 
 /* The pull is not ready. */
@@ -226,15 +233,19 @@ static void await_node(struct pull *pull, struct round *round)
 
 static void check_woken(struct core *core, struct update *update, struct round *round)
 {
-    for (uint64_t numbers = 0; numbers < STEP_NUMBERS;) {
+    const bool is_closed = round->state == ROUND_CLOSED;
+    while (core->checked_pulls < STEP_NUMBERS) {
         const bool of_worker = !list_empty(&round->awaiting[WOKEN_WORKERS]);
         struct list *link = list_first(&round->awaiting[of_worker ? WOKEN_WORKERS : WOKEN_READERS]);
+        if (link == NULL && is_closed && !round->part->deleted)
+            round_due(core, list_entry(round->link.next, struct round, link));
         if (link == NULL)
             return;
         struct pull *pull = list_entry(link, struct pull, awaits);
         const size_t before = pull->ready;
         const bool is_ready = pull_ready(pull, round);
-        numbers += pull->ready - before + (of_worker ? NUMBERS_PER_PULL : NUMBERS_PER_READER);
+        core->checked_pulls +=
+            pull->ready - before + (of_worker || is_closed ? NUMBERS_PER_PULL : NUMBERS_PER_READER);
         if (is_ready) {
             take_sums(core, pull, round);
             answer_soon(core, update, pull);
@@ -283,8 +294,8 @@ void pull_answer_more(struct core *core, struct update *update)
         list_append(&core->ready_pulls, first);
     }
     refuse_dropped(core, update);
-    struct list *woken = list_first(&core->woken_rounds);
-    if (woken != NULL) {
+    while (core->checked_pulls < STEP_NUMBERS && !list_empty(&core->woken_rounds)) {
+        struct list *woken = core->woken_rounds.next;
         list_remove(woken);
         check_woken(core, update, list_entry(woken, struct round, woken));
     }
@@ -292,6 +303,8 @@ void pull_answer_more(struct core *core, struct update *update)
 
 void pull_refuse_all(struct core *core, struct update *update, struct round *round)
 {
+    if (list_empty(&round->pulls))
+        return;
     for (size_t i = 0; i < PULL_LISTS; i++)
         list_remove(&round->awaiting[i]);
     list_move(&round->pulls, &core->dropped_pulls); /* the newest come first */
@@ -322,9 +335,14 @@ void pull_expire(struct core *core, struct update *update, uint64_t now_ms)
         struct pull *pull = list_entry(first, struct pull, deadline);
         if (pull->part->deleted || core->stopping)
             explain_drop(core, pull);
+        else if (pull->round->state == ROUND_CLOSED)
+            take_sums(core, pull, pull->round);
         else
             explain_timeout(pull->round, &pull->reply.error);
-        refuse_pull(core, update, pull);
+        if (pull->reply.error.code == CODE_OK)
+            answer_soon(core, update, pull);
+        else
+            refuse_pull(core, update, pull);
     }
 }
 

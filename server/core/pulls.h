@@ -70,8 +70,9 @@ bool pull_is_overdue(const struct pull *pull);
 
 void pull_ask(struct core *core, const struct event *event, struct update *update);
 
-/* Answers all waiting pulls of a round that has closed. Beyond STEP_NUMBERS, they keep their sums
- * and wait for pull_answer_more(), where tokens take turns. */
+/* Answers all waiting pulls of a round that has closed. Beyond STEP_NUMBERS, they wait for
+ * pull_answer_more(), where rounds and tokens take turns. The next round of the part cannot close
+ * until all of them have taken their sums. */
 void pull_answer_all(struct core *core, struct update *update, struct round *round);
 
 /* After a fold: answers the waiting pulls whose nodes all have final sums. Checks only the woken

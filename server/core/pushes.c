@@ -72,6 +72,16 @@ bool push_take_staging(struct core *core, struct push *push)
     return true;
 }
 
+void push_end_soon(struct core *core, struct push *push)
+{
+    if (core->frees++ < STEP_FREES) {
+        push_end(core, push);
+        return;
+    }
+    list_remove(&push->link);
+    list_append(&core->unfreed_pushes, &push->link);
+}
+
 void push_end(struct core *core, struct push *push)
 {
     if (push->in_place != NULL && push->in_place->state == IN_PLACE_FOLDING) {

@@ -65,6 +65,9 @@ void push_restore_staging(struct core *core, struct push *push, unsigned char *b
 /* Frees the push and its staging; an in-place fold that reads its tensors delays that. */
 void push_end(struct core *core, struct push *push);
 
+/* push_end(), or beyond STEP_FREES in a later step. */
+void push_end_soon(struct core *core, struct push *push);
+
 /* -- sources.c -- */
 
 /* The size of one tensor, and of all together. UINT64_MAX: it overflows, or a dtype is unknown. */

@@ -10,7 +10,10 @@ static void refuse_waiting(struct core *core, struct update *update, struct part
         struct intake *intake = list_entry(link, struct intake, link);
         intake_refuse(core, update, list_entry(intake, struct peer, intake), code, why);
     }
-    list_each (link, &part->rounds)
+    struct round *round = round_open(part); /* pulls of closed rounds still get their sums */
+    while (round_before(round) != NULL && round_before(round)->state != ROUND_CLOSED)
+        round = round_before(round);
+    for (struct list *link = &round->link; link != &part->rounds; link = link->next)
         pull_refuse_all(core, update, list_entry(link, struct round, link));
 }
 
@@ -23,34 +26,79 @@ static void drop_records(struct core *core, const struct part *part)
             list_remove(link);
 }
 
-/* A round that is being folded or stored is freed when that has ended. */
-void remove_part(struct core *core, struct part *part)
+/* A round that is being folded or stored is freed when that has ended. Returns false if the part
+ * needs another step: this one has freed enough, or pulls still have to get their sums. */
+static bool free_rounds(struct core *core, struct part *part)
 {
-    parts_remove(core, part);
-    part->deleted = true;
-    drop_records(core, part);
+    bool is_done = true;
     list_each (link, &part->rounds) {
         struct round *round = list_entry(link, struct round, link);
-        heap_remove(&core->graces, &round->grace);
-        if (round->batch == NULL && !round->storing)
-            round_free(core, round);
+        if (core->frees >= STEP_FREES)
+            return false;
+        is_done &= list_empty(&round->pulls);
+        if (round->batch != NULL || round->storing || !list_empty(&round->pulls))
+            continue;
+        core->frees += FREES_PER_ROUND + (int64_t)(round_list_bytes(round) / BYTES_PER_FREE);
+        round_free(core, round);
     }
-    results_free_spare(core, part);
-    interrupted_end_all(core, part);
+    return is_done;
+}
+
+void remove_unfreed(struct core *core)
+{
+    while (core->frees < STEP_FREES && !list_empty(&core->unfreed_pushes))
+        push_end_soon(core, list_entry(core->unfreed_pushes.next, struct push, link));
+    list_each (link, &core->unfreed_parts) {
+        struct part *part = list_entry(link, struct part, of_job);
+        if (core->frees >= STEP_FREES)
+            return;
+        if (!free_rounds(core, part))
+            continue;
+        core->frees += FREES_PER_ROUND + (int64_t)(part->tape_bytes / BYTES_PER_FREE);
+        results_free_spare(core, part);
+        list_remove(link);
+        part_unref(part);
+    }
+}
+
+/* Call free_deleted() after the last part. */
+static void delete_part(struct core *core, struct part *part)
+{
+    struct round *round = round_open(part);
+    parts_remove(core, part);
+    part->deleted = true;
+    for (; round != NULL && round->state == ROUND_OPEN; round = round_before(round))
+        heap_remove(&core->graces, &round->grace);
+    part_ref(part);
+    list_append(&core->unfreed_parts, &part->of_job);
     list_append(&core->deleted_parts, &part->link);
     record_add(core, part, &part->record, (struct record){.kind = RECORD_GONE});
 }
 
-static void refuse_and_remove(struct core *core, struct update *update, struct part *part)
+static void free_deleted(struct core *core)
+{
+    remove_unfreed(core);
+    interrupted_end_deleted(core);
+}
+
+void remove_part(struct core *core, struct part *part)
+{
+    drop_records(core, part);
+    delete_part(core, part);
+    free_deleted(core);
+}
+
+static void refuse_and_delete(struct core *core, struct update *update, struct part *part)
 {
     refuse_waiting(core, update, part, CODE_NOT_FOUND, "the job was deleted");
-    remove_part(core, part);
+    delete_part(core, part);
 }
 
 static void remove_parts(struct core *core, struct update *update, const struct job *job)
 {
     list_each (link, &job->parts)
-        refuse_and_remove(core, update, list_entry(link, struct part, of_job));
+        refuse_and_delete(core, update, list_entry(link, struct part, of_job));
+    free_deleted(core);
 }
 
 bool remove_ended_job(struct core *core, struct update *update, uint64_t before_ms)
@@ -69,8 +117,9 @@ void remove_expended_parts(struct core *core, struct update *update)
     list_each (link, &core->parts) {
         struct part *part = list_entry(link, struct part, link);
         if (part->expended)
-            refuse_and_remove(core, update, part);
+            refuse_and_delete(core, update, part);
     }
+    free_deleted(core);
 }
 
 /* Without room for the record of its end, the next server takes the job for one that goes on. */
@@ -85,9 +134,12 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
         named->job->ended_ms = event->now_ms;
         share_give_up(named->job);
     } else if (event->part == NULL) {
+        list_each (link, &named->job->parts)
+            drop_records(core, list_entry(link, struct part, of_job));
         remove_parts(core, update, named->job);
     } else {
-        refuse_and_remove(core, update, named);
+        refuse_waiting(core, update, named, CODE_NOT_FOUND, "the job was deleted");
+        remove_part(core, named);
     }
     if (!event->when_needed)
         record_end_again(core, named);

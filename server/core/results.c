@@ -116,7 +116,6 @@ static struct results *take_spare(struct core *core, struct part *part)
     struct results *r = list_entry(link, struct results, link);
     list_remove(link);
     core->stats.results_spare -= pool_cost(r->bytes);
-    memset(r->nodes, 0, part->tape.size * sizeof *r->nodes);
     return r;
 }
 
@@ -187,6 +186,8 @@ struct results *results_new(struct core *core, struct part *part)
             take_segment(core, r);
         if (r->data == NULL) /* small, or the system cannot make a segment */
             return take_from_pool(core, r);
+    } else {
+        memset(r->nodes, 0, part->tape.size * sizeof *r->nodes);
     }
     r->refs = 1;
     return r;

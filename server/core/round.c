@@ -157,30 +157,29 @@ static void end_closing(struct core *core, const struct round *round)
     core->kept_record_bytes -= record_room_of_end(round->part);
 }
 
-static uint64_t free_pushes(struct core *core, struct list *pushes)
+static void free_pushes(struct core *core, struct list *pushes)
 {
-    uint64_t n = 0;
-    list_each (link, pushes) {
-        push_end(core, list_entry(link, struct push, link));
-        n++;
-    }
-    return n;
+    while (!list_empty(pushes) && core->frees < STEP_FREES)
+        push_end_soon(core, list_entry(pushes->next, struct push, link));
+    list_move(&core->unfreed_pushes, pushes);
 }
 
 static void free_all_pushes(struct core *core, struct round *round)
 {
     free_pushes(core, &round->staged);
     round->staged_bytes = 0;
-    for (uint32_t w = 0; round->held != NULL && w < round->part->rules.world_size; w++)
-        if (round->held[w].next != NULL)
-            core->stats.pushes_discarded += free_pushes(core, &round->held[w]);
+    for (uint32_t w = 0; round->n_held > 0 && w < round->part->rules.world_size; w++)
+        if ((round->pushed[w / 64] >> (w % 64) & 1) && round->held[w].next != NULL)
+            free_pushes(core, &round->held[w]);
+    core->stats.pushes_discarded += round->n_held;
+    round->n_held = 0;
 }
 
 void round_free_sum(struct core *core, struct slot *slot)
 {
     if (slot->sum == NULL)
         return;
-    accumulator_free(slot->sum);
+    accumulator_discard(slot->sum, core->config.trash);
     slot->sum = NULL;
     core->accumulators_freed++;
 }
@@ -190,6 +189,12 @@ static void free_sums(struct core *core, struct round *round)
 {
     for (size_t i = 0; round->slots != NULL && round->pushes > 0 && i < round->part->tape.size; i++)
         round_free_sum(core, &round->slots[i]);
+}
+
+uint64_t round_list_bytes(const struct round *round)
+{
+    return kept_bytes(round->part) + round->keys.n_buckets * (uint64_t)KEY_BYTES +
+           (round->state == ROUND_CLOSED ? 0 : unclosed_bytes(round->part));
 }
 
 void round_free(struct core *core, struct round *round)
@@ -371,6 +376,7 @@ static void make_worker_eligible(struct core *core, struct round *round, uint32_
         return;
     list_each (link, &round->held[worker]) {
         list_remove(link);
+        round->n_held--;
         make_eligible(core, round, list_entry(link, struct push, link));
     }
 }
@@ -381,6 +387,7 @@ static void hold_push(struct round *round, struct push *push)
     if (held->next == NULL)
         list_init(held);
     list_append(held, &push->link);
+    round->n_held++;
 }
 
 const struct key *round_count_push(struct round *round, const struct push *push)

@@ -47,6 +47,7 @@ struct round {
     struct list staged;    /* struct push.link: accepted pushes that have staging */
     struct list *held;     /* for each worker, pushes that count if it becomes final; zeroed
                                until the first one. NULL: quorum == world_size, or closed */
+    uint64_t n_held;       /* number of pushes in `held` */
     uint64_t staged_bytes; /* staging that the pushes in `staged` use */
     uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
@@ -81,6 +82,9 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
 /* Frees the round and its pushes. No pull may wait, no fold may run, and no store may copy the
  * sums. */
 void round_free(struct core *core, struct round *round);
+
+/* About how much memory round_free() frees, apart from tensors and pushes. */
+uint64_t round_list_bytes(const struct round *round);
 
 /* Frees the sum that an early fold made. */
 void round_free_sum(struct core *core, struct slot *slot);

@@ -13,11 +13,11 @@ enum {
     EARLY_TRIES = 8      /* early folds that a step tries to start; each try looks at all parts */
 };
 
-/* True if all older rounds are closed. */
+/* True if all older rounds are closed, and all their pulls have taken their sums. */
 static bool is_next_to_close(const struct round *round)
 {
     const struct round *before = round_before(round);
-    return before == NULL || before->state == ROUND_CLOSED;
+    return before == NULL || (before->state == ROUND_CLOSED && list_empty(&before->woken));
 }
 
 static bool may_close(const struct round *round)
@@ -227,7 +227,8 @@ bool schedule_early(struct core *core, struct update *update, const struct scope
 {
     bool progress = core->stats.folds_running > 0 || core->stats.bodies_receiving > 0 ||
                     has_due_rounds(core) || heap_first(&core->in_place_waits) != NULL ||
-                    memory_overdue(core) > 0 || !list_empty(&core->rounds_in_line);
+                    memory_overdue(core) > 0 || !list_empty(&core->rounds_in_line) ||
+                    has_unfreed(core) || !list_empty(&core->woken_rounds);
     struct round *round;
     for (int i = 0; (round = best_for_early(core, over, &progress)) && !keeps_staging(core); i++) {
         struct batch *started = NULL;

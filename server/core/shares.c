@@ -170,11 +170,14 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     uint64_t given = 0; /* is deleted if the room is needed */
     list_each (link, &core->lingering_parts) {
         const struct part *old = list_entry(link, struct part, link);
+        core->checked_jobs++;
         const bool is_in_job = old->job->n_parts > 0 && old->job->ended_ms == 0;
         const uint64_t sums = is_memory && !is_in_job ? old->charged_bytes : 0;
         used += scope_has(scope, old->job) || !part_is_overdue(old) ? sums : 0;
         if (scope_has(scope, old->job))
             own += resource == RESOURCE_LISTS ? part_overhead_bytes(old) : sums;
+        else if (resource == RESOURCE_LISTS && !list_empty(&old->of_job)) /* is free soon */
+            used = left_of(used, part_overhead_bytes(old));
     }
     list_each (link, &core->jobs) {
         struct job *job = list_entry(link, struct job, link);
@@ -189,6 +192,7 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
             own_sums += job->result_bytes;
         }
     }
+    core->checked_jobs += core->stats.jobs;
     const uint64_t left = left_of(max, left_of(used, own + given));
     uint64_t share = SHARE_OF(left);
     if (resource == RESOURCE_STAGING)

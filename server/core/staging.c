@@ -110,7 +110,7 @@ static void note_over_share(struct core *core, const struct scope *scope)
 }
 
 /* The first push of a part also reserves memory for the sums here, if it has not done so yet. If a
- * scope exceeds its share, its later pushes wait without a further check. */
+ * scope exceeds its share, or if the checks take long, its later pushes wait without a check. */
 static bool is_within_share(struct core *core, struct peer *peer)
 {
     struct reply *reply = &peer->intake.reply; /* gets the reason */
@@ -127,6 +127,7 @@ static bool is_within_share(struct core *core, struct peer *peer)
         return true;
     if (push->part->job->over_share_in == core->staging_pass)
         return false;
+    bool is_within = false;
     error_clear(&reply->error);
     if (push->part->job->staged_terms + push->n_terms > LIMIT_STAGED_TERMS)
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
@@ -134,9 +135,16 @@ static bool is_within_share(struct core *core, struct peer *peer)
     else if ((!push->lacks_results || parts_reserve_results(core, scope, push, reply) == CODE_OK) &&
              share_check(core, scope, push->part, RESOURCE_STAGING, push_cost(push),
                          &reply->error) == CODE_OK)
+        is_within = true;
+    if (is_within && core->checked_jobs < STEP_CHECKED_JOBS)
         return true;
     note_over_share(core, scope);
-    return false;
+    if (is_within) { /* only the further pushes of the token wait for the next pass */
+        core->over_share = NULL;
+        core->next_pass_ms = core->now_ms + 1;
+    }
+    core->checked_jobs = 0;
+    return is_within;
 }
 
 static struct peer *first_waiting(const struct part *part)
@@ -244,7 +252,7 @@ static bool scope_is_busy(const struct core *core, const struct scope *scope)
                                             open->batch != NULL || heap_contains(&open->grace)))
             return true;
     }
-    return false;
+    return has_unfreed(core);
 }
 
 static void let_others_go(struct core *core, struct part *part, struct list *later)

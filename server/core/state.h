@@ -44,6 +44,7 @@ struct core {
     struct pool staging;
     struct pool results;
     uint64_t age_at_ms;     /* when the pools next free their unused blocks: see POOL_AGE_MS */
+    bool has_aged_staging;  /* at age_at_ms, only the pool of the results is left */
     uint64_t retired_bytes; /* sums of retired rounds, not charged to `results` */
     uint64_t deleted_bytes; /* sums of deleted parts, still charged to `results` */
     uint64_t unread_bytes;  /* sums of retired rounds that replies still read */
@@ -83,6 +84,9 @@ struct core {
     uint64_t next_pass_ms;          /* when exceeded shares are checked again; NO_WAKE: each step */
     uint64_t answered_numbers;      /* cost of the answers of this step: see STEP_NUMBERS */
     uint64_t closed_nodes;          /* cost of the rounds that this step closed: see STEP_NODES */
+    uint64_t checked_pulls;         /* cost of the waiting pulls that this step has checked */
+    uint64_t checked_jobs;          /* see STEP_CHECKED_JOBS */
+    int64_t frees;                  /* cost of what this step has freed: see STEP_FREES */
     struct list interrupted;        /* struct interrupted.link */
     struct list due_rounds;         /* struct round.due: rounds that may have something to fold */
     struct list rounds_aside;       /* struct round.due: many rounds that lack memory */
@@ -101,6 +105,10 @@ struct core {
     struct list deleted_parts;  /* struct part.link */
 
     struct list lingering_parts; /* struct part.link: deleted, but a reply or a fold uses them */
+
+    /* What exceeded STEP_FREES. It counts as used until a later step frees it. */
+    struct list unfreed_pushes; /* struct push.link */
+    struct list unfreed_parts;  /* struct part.of_job, referenced: deleted, but with rounds */
 
     uint64_t now_ms;             /* event.now_ms of this step */
     uint64_t accumulators_freed; /* counts freed accumulators: see round.stuck_at */
@@ -123,6 +131,18 @@ static inline uint64_t least_of(uint64_t a, uint64_t b)
 static inline bool has_due_rounds(const struct core *core)
 {
     return !list_empty(&core->due_rounds) || !list_empty(&core->rounds_aside);
+}
+
+/* True if the next steps free memory without help. */
+static inline bool has_unfreed(const struct core *core)
+{
+    return !list_empty(&core->unfreed_pushes) || !list_empty(&core->unfreed_parts);
+}
+
+/* True if a pool frees no more kept blocks in this step. */
+static inline bool pools_have_paused(const struct core *core)
+{
+    return core->staging.n_freed >= POOL_FREES || core->results.n_freed >= POOL_FREES;
 }
 
 /* What it costs to open or close a round of the part, in the unit of STEP_NODES. */
@@ -448,6 +468,9 @@ struct job *memory_ended_job(const struct core *core, uint64_t before_ms);
 void remove_job_request(struct core *core, const struct event *event, struct update *update,
                         struct reply *reply);
 void remove_part(struct core *core, struct part *part);
+
+/* Frees core.unfreed_pushes and core.unfreed_parts, up to STEP_FREES. */
+void remove_unfreed(struct core *core);
 
 /* Deletes the job that has ended first, if that was before `before_ms`. Returns false if there is
  * no such job. */

@@ -4,6 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/area.h"
 #include "base/checked.h"
 #include "fold/kernels.h"
 #include "fold/policy.h"
@@ -177,6 +178,33 @@ void accumulator_free(struct accumulator *acc)
         budget_give(acc->budget, acc->blocks[b].extra, acc->blocks[b].extra_bytes);
     budget_give(acc->budget, acc->state, acc->state_bytes);
     budget_give(acc->budget, acc, acc->bytes);
+}
+
+static void free_discarded(void *thing)
+{
+    struct accumulator *acc = thing;
+    for (uint64_t b = 0; b < fold_blocks(acc->elements); b++) {
+        trash_release_pages(acc->blocks[b].extra, acc->blocks[b].extra_bytes);
+        free(acc->blocks[b].extra);
+    }
+    trash_release_pages(acc->state, acc->state_bytes);
+    free(acc->state);
+    free(acc);
+}
+
+void accumulator_discard(struct accumulator *acc, struct trash *trash)
+{
+    uint64_t bytes = acc->bytes + acc->state_bytes;
+    for (uint64_t b = 0; b < fold_blocks(acc->elements); b++)
+        bytes += acc->blocks[b].extra_bytes;
+    if (trash == NULL || bytes <= trash->allowance) {
+        if (trash != NULL)
+            trash->allowance -= bytes;
+        accumulator_free(acc);
+        return;
+    }
+    budget_discharge(acc->budget, bytes);
+    trash_call(trash, free_discarded, acc, bytes);
 }
 
 bool accumulator_add(struct accumulator *acc, const struct terms *terms, uint64_t block,
