@@ -5,8 +5,10 @@
  *    block. A long answer continues in the next turn of the loop, after other clients. An idle
  *    handle does that: libuv would run a timer of 0 ms again at once.
  * 3. A worker moves about 1 MiB in a turn of the loop, however long the turn is. So on a server
- *    with tokens or a key, libmicrohttpd rests for as long as a long run took. New clients wait
- *    meanwhile.
+ *    with tokens or a key, libmicrohttpd rests for twice as long as a long run took. New clients
+ *    wait meanwhile.
+ * 4. After LONG_RUN_MS, a run writes no more answers or pieces. Their connections are suspended,
+ *    and the next runs resume one after the other. Health checks do not wait for that.
  *
  * What can go wrong:
  *   A client sends nothing     libmicrohttpd closes the connection after limits.idle_s.
@@ -29,19 +31,32 @@ enum {
     CONNECTION_BYTES = 16384 /* memory of one connection for its request and answer */
 };
 
-struct http_connection {
-    struct list link;
-    uint64_t deadline_ms; /* of the loop's clock */
-    int fd;
-    bool has_ended; /* the client sends no more, and libmicrohttpd has got an event for that */
-};
-
 /* All connections get the same time, so the list stays sorted when c moves to its end. */
 static void http_renew_deadline(struct admin *admin, struct http_connection *c)
 {
     list_remove(&c->link);
     c->deadline_ms = uv_now(admin->wakeup.loop) + admin->config.limits.request_ms;
     list_append(&admin->connections, &c->link);
+}
+
+static struct http_connection *http_connection_of(struct MHD_Connection *connection)
+{
+    return MHD_get_connection_info(connection, MHD_CONNECTION_INFO_SOCKET_CONTEXT)->socket_context;
+}
+
+static void http_resume(struct http_connection *c)
+{
+    if (!list_empty(&c->suspended))
+        MHD_resume_connection(c->connection);
+    list_remove(&c->suspended);
+}
+
+/* libmicrohttpd closes the connection in its next run. */
+static void http_shut_down(struct http_connection *c)
+{
+    shutdown(c->fd, SHUT_RDWR);
+    list_remove(&c->link);
+    http_resume(c);
 }
 
 /* -- Callbacks of libmicrohttpd -- */
@@ -55,9 +70,11 @@ static void http_on_connection(void *context, struct MHD_Connection *connection,
         admin->n_connections++;
         *socket_context = c = calloc(1, sizeof *c);
         if (c == NULL)
-            return; /* this connection has only the idle timeout of libmicrohttpd */
+            return; /* http_on_request() closes the connection */
+        c->connection = connection;
         c->fd = MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
         list_init(&c->link);
+        list_init(&c->suspended);
         http_renew_deadline(admin, c);
         return;
     }
@@ -87,6 +104,9 @@ static enum MHD_Result http_on_request(void *context, struct MHD_Connection *con
     struct admin *admin = context;
     (void)version;
     (void)upload;
+    admin->asking = http_connection_of(connection);
+    if (admin->asking == NULL)
+        return MHD_NO;
     url = http_skip_key(url, admin->config.key);
     if (*request != NULL)
         return *upload_size > 0 ? MHD_NO : route_request(admin, connection, method, url);
@@ -107,10 +127,7 @@ static void http_on_answered(void *context, struct MHD_Connection *connection, v
         return;
     *request = NULL;
     admin->answering--;
-    const union MHD_ConnectionInfo *info =
-        MHD_get_connection_info(connection, MHD_CONNECTION_INFO_SOCKET_CONTEXT);
-    if (info != NULL && info->socket_context != NULL)
-        http_renew_deadline(admin, info->socket_context);
+    http_renew_deadline(admin, http_connection_of(connection));
 }
 
 /* Disables the decoding of %XX in libmicrohttpd. route.c decodes names, because it must refuse %00
@@ -143,11 +160,10 @@ static uint64_t http_expire(struct admin *admin)
 {
     const uint64_t now_ms = uv_now(admin->wakeup.loop);
     list_each (link, &admin->connections) {
-        const struct http_connection *c = list_entry(link, struct http_connection, link);
+        struct http_connection *c = list_entry(link, struct http_connection, link);
         if (c->deadline_ms > now_ms)
             return c->deadline_ms - now_ms;
-        shutdown(c->fd, SHUT_RDWR);
-        list_remove(link);
+        http_shut_down(c);
     }
     return UINT64_MAX;
 }
@@ -165,6 +181,19 @@ static void http_report_ends(struct admin *admin)
     }
 }
 
+/* Step 4. */
+static void http_run_in_turns(struct admin *admin)
+{
+    admin->run_end_ns = uv_hrtime() + (uint64_t)LONG_RUN_MS * 1000000;
+    do {
+        struct list *first = list_first(&admin->suspended);
+        if (first != NULL)
+            http_resume(admin->resumed = list_entry(first, struct http_connection, suspended));
+        MHD_run(admin->daemon);
+        admin->resumed = NULL;
+    } while (!list_empty(&admin->suspended) && uv_hrtime() < admin->run_end_ns);
+}
+
 static void http_on_wakeup(uv_timer_t *timer);
 static void http_on_turn(uv_idle_t *idle);
 static void http_on_events(uv_poll_t *poll, int status, int events);
@@ -177,17 +206,20 @@ void http_run(struct admin *admin)
     if (uv_now(admin->wakeup.loop) < admin->rest_end_ms)
         return;
     clock_gettime(CLOCK_THREAD_CPUTIME_ID, &from);
-    MHD_run(admin->daemon);
+    http_run_in_turns(admin);
     http_report_ends(admin);
     clock_gettime(CLOCK_THREAD_CPUTIME_ID, &to);
     const int64_t run_ms = (to.tv_sec - from.tv_sec) * 1000 + (to.tv_nsec - from.tv_nsec) / 1000000;
-    const bool rests = run_ms >= LONG_RUN_MS && (admin->config.gate || admin->config.key);
+    const bool is_long = run_ms >= LONG_RUN_MS || !list_empty(&admin->suspended);
+    const bool rests = is_long && (admin->config.gate || admin->config.key);
     const uint64_t deadline_ms = http_expire(admin);
     if (MHD_get_timeout(admin->daemon, &wait_ms) != MHD_YES || deadline_ms < wait_ms)
         wait_ms = deadline_ms;
+    if (!list_empty(&admin->suspended))
+        wait_ms = 0;
     if (rests) {
         uv_update_time(admin->wakeup.loop);
-        wait_ms = (uint64_t)run_ms;
+        wait_ms = 2 * (uint64_t)(run_ms > LONG_RUN_MS ? run_ms : LONG_RUN_MS);
         admin->rest_end_ms = uv_now(admin->wakeup.loop) + wait_ms;
     }
     uv_poll_start(&admin->events, rests ? 0 : UV_READABLE, http_on_events);
@@ -219,9 +251,10 @@ int http_start(struct admin *admin, uv_loop_t *loop)
 {
     const struct admin_limits *limits = &admin->config.limits;
     list_init(&admin->connections);
+    list_init(&admin->suspended);
     admin->daemon = MHD_start_daemon(
-        MHD_USE_EPOLL | MHD_USE_NO_LISTEN_SOCKET | MHD_USE_ERROR_LOG, 0, NULL, NULL,
-        http_on_request, admin, MHD_OPTION_EXTERNAL_LOGGER, http_on_message, admin,
+        MHD_USE_EPOLL | MHD_USE_NO_LISTEN_SOCKET | MHD_USE_ERROR_LOG | MHD_ALLOW_SUSPEND_RESUME, 0,
+        NULL, NULL, http_on_request, admin, MHD_OPTION_EXTERNAL_LOGGER, http_on_message, admin,
         MHD_OPTION_CONNECTION_LIMIT, 4 * limits->connections, /* closed ones count until a run */
         MHD_OPTION_CONNECTION_TIMEOUT, limits->idle_s, MHD_OPTION_CONNECTION_MEMORY_LIMIT,
         (size_t)CONNECTION_BYTES, MHD_OPTION_NOTIFY_CONNECTION, http_on_connection, admin,
@@ -246,10 +279,8 @@ int http_start(struct admin *admin, uv_loop_t *loop)
 void http_drop_oldest(struct admin *admin)
 {
     struct list *first = list_first(&admin->connections);
-    if (first == NULL)
-        return;
-    shutdown(list_entry(first, struct http_connection, link)->fd, SHUT_RDWR);
-    list_remove(first);
+    if (first != NULL)
+        http_shut_down(list_entry(first, struct http_connection, link));
 }
 
 void http_add(struct admin *admin, int fd, const struct ip_address *peer)
@@ -273,5 +304,7 @@ void http_close(struct admin *admin)
     uv_close((uv_handle_t *)&admin->events, http_on_closed);
     uv_close((uv_handle_t *)&admin->again, http_on_closed);
     uv_close((uv_handle_t *)&admin->wakeup, http_on_closed);
+    list_each (link, &admin->suspended) /* libmicrohttpd cannot stop with suspended connections */
+        http_resume(list_entry(link, struct http_connection, suspended));
     MHD_stop_daemon(admin->daemon);
 }

@@ -11,12 +11,22 @@
 #include "admin/text.h"
 #include "core/round.h"
 
+struct http_connection {
+    struct list link;      /* admin.connections; in no list after the server has shut it down */
+    struct list suspended; /* admin.suspended */
+    struct MHD_Connection *connection;
+    uint64_t deadline_ms; /* of the loop's clock */
+    int fd;
+    bool has_ended; /* the client sends no more, and libmicrohttpd has got an event for that */
+};
+
 struct admin {
     struct admin_config config;
     enum admin_state state;
-    double started_s;       /* seconds since 1970 */
-    struct visitor visitor; /* the client whose request is handled now */
-    unsigned open;          /* libuv handles and tunnels; the last one frees the admin */
+    double started_s;               /* seconds since 1970 */
+    struct visitor visitor;         /* the client whose request is handled now */
+    struct http_connection *asking; /* the connection of that client */
+    unsigned open;                  /* libuv handles and tunnels; the last one frees the admin */
     void (*closed)(void *context);
     void *closed_context;
 
@@ -31,6 +41,9 @@ struct admin {
     uv_timer_t wakeup;       /* the next deadline, of libmicrohttpd or of a connection */
     uint64_t rest_end_ms;    /* libmicrohttpd does not run before this time of the loop's clock */
     struct list connections; /* struct http_connection.link, by deadline */
+    uint64_t run_end_ns;     /* the current run of libmicrohttpd begins no work after this time */
+    struct list suspended;   /* struct http_connection.suspended: they wait for a turn, in order */
+    struct http_connection *resumed; /* has waited longest, and gets the next turn */
     unsigned n_connections;
     unsigned answering; /* requests in progress */
     uint64_t requests;  /* all requests since the start */
@@ -101,11 +114,11 @@ bool route_allows(const char *method);
 struct MHD_Response *metrics_response(struct admin *admin);
 
 /* Lists all jobs as JSON. parts: all parts of each job, not only the main one. */
-struct MHD_Response *jobs_response(const struct admin *admin, bool parts);
+struct MHD_Response *jobs_response(struct admin *admin, bool parts);
 
 /* Describes a part of a job as JSON, with its first nodes_max nodes. part: NULL for the main one.
  * found: false if there is no such job or part; the response is NULL then. */
-struct MHD_Response *job_response(const struct admin *admin, const char *name, const char *part,
+struct MHD_Response *job_response(struct admin *admin, const char *name, const char *part,
                                   uint64_t nodes_max, bool *found);
 
 /* Writes one node as JSON. id: the index of the node in its job. */
@@ -123,17 +136,28 @@ void workers_write(struct text *out, const struct round *round, uint32_t most,
 
 /* -- answer.c -- */
 
+enum http_turn {
+    HTTP_NOW,
+    HTTP_LATER, /* the connection is suspended; libmicrohttpd will repeat its call */
+    HTTP_NEVER  /* the server has shut the connection down */
+};
+
+/* Call it before work that reads the core. */
+enum http_turn answer_take_turn(struct admin *admin, struct http_connection *c);
+
 /* The answer to an HTTP request, written in pieces, whenever the client has taken the previous one.
  * The I/O loop serves other clients between two pieces. */
 struct long_answer {
     struct text text; /* a piece; the first one is written before answer_response() */
     size_t sent;      /* bytes of the piece that the client has taken */
     bool complete;    /* no piece follows */
+    struct admin *admin;
+    struct http_connection *connection;
     void (*write)(struct long_answer *answer); /* writes the next piece into the empty text */
     void (*free)(struct long_answer *answer);  /* frees all but the text */
 };
 
-/* Takes the answer, and calls free() at its end. */
+/* Takes the answer for admin.asking, and calls free() at its end. */
 struct MHD_Response *answer_response(struct long_answer *answer);
 
 /* -- activity.c -- */

@@ -173,7 +173,6 @@ static void write_missing(struct text *out, const struct part *part, uint64_t no
 
 struct job_stream {
     struct long_answer answer;
-    const struct admin *admin;
     uint64_t now_ms;                    /* when the request came */
     void (*next)(struct job_stream *s); /* writes the next piece */
 
@@ -226,7 +225,7 @@ static void stream_list(struct job_stream *s)
 {
     while (s->next_name < s->names.length && s->answer.text.length < PIECE_BYTES) {
         const char *name = s->names.bytes + s->next_name;
-        const struct job *job = core_find_job(s->admin->config.core, name);
+        const struct job *job = core_find_job(s->answer.admin->config.core, name);
         const struct part *main = job == NULL ? NULL : job_main_part(job);
         s->next_name += strlen(name) + 1;
         for (const struct part *part = NULL;
@@ -258,35 +257,35 @@ static void stream_job(struct job_stream *s)
 static void stream_write(struct long_answer *answer)
 {
     struct job_stream *s = list_entry(answer, struct job_stream, answer);
-    admin_lock(s->admin);
+    admin_lock(s->answer.admin);
     s->next(s);
-    admin_unlock(s->admin);
+    admin_unlock(s->answer.admin);
 }
 
 static void stream_free(struct long_answer *answer)
 {
     struct job_stream *s = list_entry(answer, struct job_stream, answer);
     text_free(&s->names);
-    admin_lock(s->admin);
+    admin_lock(s->answer.admin);
     if (s->part != NULL)
         part_unref(s->part);
-    admin_unlock(s->admin);
+    admin_unlock(s->answer.admin);
     free(s);
 }
 
-static struct job_stream *stream_new(const struct admin *admin)
+static struct job_stream *stream_new(struct admin *admin)
 {
     struct admin_numbers numbers;
     struct job_stream *s = malloc(sizeof *s);
     admin->config.fill(admin->config.context, &numbers);
     if (s != NULL)
-        *s = (struct job_stream){.answer = {.write = stream_write, .free = stream_free},
-                                 .admin = admin,
-                                 .now_ms = numbers.now_ms};
+        *s = (struct job_stream){
+            .answer = {.admin = admin, .write = stream_write, .free = stream_free},
+            .now_ms = numbers.now_ms};
     return s;
 }
 
-struct MHD_Response *jobs_response(const struct admin *admin, bool parts)
+struct MHD_Response *jobs_response(struct admin *admin, bool parts)
 {
     struct job_stream *s = stream_new(admin);
     if (s == NULL)
@@ -304,7 +303,7 @@ struct MHD_Response *jobs_response(const struct admin *admin, bool parts)
     return answer_response(&s->answer);
 }
 
-struct MHD_Response *job_response(const struct admin *admin, const char *name, const char *part,
+struct MHD_Response *job_response(struct admin *admin, const char *name, const char *part,
                                   uint64_t nodes_max, bool *found)
 {
     struct job_stream *s = stream_new(admin);

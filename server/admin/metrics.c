@@ -343,7 +343,8 @@ struct MHD_Response *metrics_response(struct admin *admin)
     struct job_metrics *m = malloc(sizeof *m + stats.jobs * sizeof m->jobs[0]);
     if (m == NULL)
         return NULL;
-    *m = (struct job_metrics){.answer = {.write = job_metrics_write, .free = job_metrics_free}};
+    *m = (struct job_metrics){
+        .answer = {.admin = admin, .write = job_metrics_write, .free = job_metrics_free}};
     struct text *out = &m->answer.text;
     write_server(out, admin);
     write_metrics(out, core_metrics, COUNT(core_metrics), &stats);

@@ -281,5 +281,8 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
     if (status == 0 &&
         gate_decide(admin->config.gate, &admin->visitor, &asked, 0, &error) != CODE_OK)
         status = MHD_HTTP_FORBIDDEN;
-    return status == 0 ? route->get(&r) : send_http_error(&r, status, error.message);
+    if (status != 0)
+        return send_http_error(&r, status, error.message);
+    const enum http_turn turn = answer_take_turn(admin, admin->asking);
+    return turn == HTTP_NOW ? route->get(&r) : turn == HTTP_LATER ? MHD_YES : MHD_NO;
 }

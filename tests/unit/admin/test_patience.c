@@ -331,6 +331,64 @@ static void after_long_work_the_loop_has_time_for_workers(void **state)
     gate_free(f->gate);
 }
 
+enum {
+    SLOW_CLIENTS = 12
+};
+
+static unsigned last_turn, most_works_in_a_turn;
+
+static void work_and_count(struct fixture *f)
+{
+    long_works = f->turns == last_turn ? long_works : 0;
+    last_turn = f->turns;
+    work_long(f);
+    most_works_in_a_turn = long_works > most_works_in_a_turn ? long_works : most_works_in_a_turn;
+}
+
+/* All requests arrive before the loop runs again. */
+static void ask_together(struct fixture *f, int clients[static SLOW_CLIENTS])
+{
+    f->on_fill = work_and_count;
+    long_works = most_works_in_a_turn = 0;
+    for (int i = 0; i < SLOW_CLIENTS; i++)
+        clients[i] = fixture_connect(f);
+    fixture_run(f, 50);
+    for (int i = 0; i < SLOW_CLIENTS; i++)
+        assert_true(dprintf(clients[i], "GET /metrics HTTP/1.0\r\n\r\n") > 0);
+    while (most_works_in_a_turn == 0)
+        fixture_run(f, 1);
+}
+
+static void slow_requests_that_arrive_together_are_answered_in_different_turns(void **state)
+{
+    struct fixture *f = *state;
+    int clients[SLOW_CLIENTS];
+    ask_together(f, clients);
+    for (int i = 0; i < SLOW_CLIENTS; i++) {
+        struct answer a;
+        assert_true(fixture_receive(f, clients[i], 20000, &a));
+        assert_non_null(strstr(a.body, "\ngradfoldd_http_connections "));
+        answer_free(&a);
+    }
+    assert_in_range(most_works_in_a_turn, 1, 3); /* by the idle handle, the poll and the timer */
+}
+
+static void requests_that_wait_for_a_turn_can_be_replaced_and_stopped(void **state)
+{
+    struct fixture *f = *state;
+    int clients[SLOW_CLIENTS], newcomers[SLOW_CLIENTS / 2];
+    fixture_restart(f, &(struct admin_limits){.connections = SLOW_CLIENTS, .stop_ms = 1});
+    ask_together(f, clients);
+    for (int i = 0; i < SLOW_CLIENTS / 2; i++)
+        newcomers[i] = fixture_connect(f);
+    expect_healthy(f);
+    assert_true(fixture_stop(f, 20000));
+    for (int i = 0; i < SLOW_CLIENTS; i++)
+        close(clients[i]);
+    for (int i = 0; i < SLOW_CLIENTS / 2; i++)
+        close(newcomers[i]);
+}
+
 int main(void)
 {
 #define PATIENCE_TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
@@ -348,6 +406,8 @@ int main(void)
         PATIENCE_TEST(a_client_that_does_not_read_delays_the_stop_by_stop_ms),
         PATIENCE_TEST(a_new_client_is_served_while_another_causes_rest_after_rest),
         PATIENCE_TEST(after_long_work_the_loop_has_time_for_workers),
+        PATIENCE_TEST(slow_requests_that_arrive_together_are_answered_in_different_turns),
+        PATIENCE_TEST(requests_that_wait_for_a_turn_can_be_replaced_and_stopped),
         PATIENCE_TEST(no_connection_is_accepted_after_the_stop),
     };
     return cmocka_run_group_tests_name("admin_patience", tests, NULL, NULL);
