@@ -250,12 +250,12 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     return s->update.wake_at_ms;
 }
 
-static uint64_t step_until_done(struct io_loop *l, const struct event *first)
+static uint64_t step_until_done(struct io_loop *l, const struct event *first, uint64_t now_ms)
 {
     struct server *s = l->server;
     struct list *link;
     struct event event = *first;
-    uint64_t now_ms = event.now_ms = server_now_ms();
+    event.now_ms = now_ms;
     uint64_t wake_at_ms = step_core(l, &event);
     while ((link = list_first(&s->done_actions))) {
         list_remove(link);
@@ -318,10 +318,13 @@ void server_submit(void *loop, const struct event *event)
     uv_mutex_lock(&s->mutex);
     if (l->net)
         net_collect(l->net);
-    need_tick(l, step_until_done(l, event));
+    const uint64_t began_ns = uv_hrtime();
+    need_tick(l, step_until_done(l, event, began_ns / 1000000));
     writers_wake(s);
-    if (event->peer)
+    if (event->peer) {
+        net_charge(event->peer, began_ns);
         net_notify(l->net, event->peer);
+    }
     if (s->stopping && l != s->loops)
         uv_async_send(&s->wakeup);
     uv_mutex_unlock(&s->mutex);

@@ -170,6 +170,7 @@ struct peer {
     struct list pulls;  /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
+    uint64_t tape_bytes;       /* part.tape_bytes of the part that the client has named last */
     char host[LIMIT_HOST + 1]; /* the name that the client gives for its host */
 };
 

@@ -56,6 +56,7 @@ struct part *parts_need(const struct core *core, const char *job, const char *na
                         struct reply *reply)
 {
     reply->part = parts_find(core, job, name);
+    reply->peer->tape_bytes = reply->part == NULL ? 0 : reply->part->tape_bytes;
     if (reply->part != NULL)
         reply->unrecorded = reply->part->rules.durability == DURABILITY_MEMORY;
     else if (core_find_job(core, job) == NULL)
@@ -229,6 +230,12 @@ static enum code admit_part(struct core *core, const struct event *event, struct
     const struct scope *scope = &event->peer->scope;
     const uint64_t lists = part->tape_bytes + rounds_overhead(part);
     struct error *error = &reply->error;
+    const uint32_t retain_max = LIMIT_SHARED_WORKERS / part->rules.world_size;
+    if (scope->n > 0 && part->rules.retain_rounds > retain_max) /* a description lists them all */
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "retain_rounds %" PRIu32 "; at most %" PRIu32
+                         " with so many workers, unless the token is for all jobs",
+                         part->rules.retain_rounds, retain_max);
     if (check_results(core, scope, part, needed_results(part, 0), true, reply) != CODE_OK ||
         (part->job == NULL && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
         share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK ||

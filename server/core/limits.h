@@ -72,6 +72,7 @@ enum {
     LIMIT_WORLD_SIZE = 1 << 16,
     LIMIT_RETAIN_ROUNDS = 128,
     LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* retain_rounds × world_size */
+    LIMIT_SHARED_WORKERS = 4 * LIMIT_WORLD_SIZE,    /* the same for clients with a share */
     TRACED_WORKERS = 256, /* a round has details only of the first workers */
 };
 /* Nodes and their dimensions, in all waiting pulls of a job. To answer them takes a second. */

@@ -120,7 +120,7 @@ static bool turn_has_time(struct connection *c)
 
 static bool takes_requests(struct connection *c)
 {
-    return !sender_full(&c->sender) && throttle_may_record(c);
+    return !sender_full(&c->sender) && throttle_may_step(c);
 }
 
 static bool read_header(struct connection *c)
@@ -205,7 +205,7 @@ static bool fill_staging(struct connection *c)
     unsigned char *to = body_room(&c->peer.intake, &room);
     const unsigned char *from = c->input.at;
     if (!to) {
-        if (!connection_keep_body(c, false) || !throttle_may_record(c))
+        if (!connection_keep_body(c, false) || !throttle_may_step(c))
             return false;
         connection_submit(c, &(struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
         return true;
@@ -559,12 +559,15 @@ void connection_turn(struct connection *c, bool readable)
         return;
     }
     const uint64_t began_ms = rest ? coarse_now_ms() : 0;
+    const uint64_t sent = c->sender.sent;
     c->turn_end_ms = rest ? began_ms + TURN_MS : 0;
     act_on_notes(c, readable);
     c->net->rests.has_served = true;
     const uint64_t took_ms = rest ? coarse_now_ms() - began_ms : 0;
     if (took_ms > 0)
         rests_begin(&c->net->rests, rest, took_ms);
+    else if (c->sender.sent > sent && sender_idle(&c->sender) && (!rest || rest->debt_ms == 0))
+        c->net->rests.has_answered = true;
 }
 
 static void connection_on_ready(struct socket *socket, bool readable, bool writable)

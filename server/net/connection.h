@@ -303,8 +303,8 @@ void heartbeat_sweep(struct connection *connection, uint64_t now_ms);
 /* May the rest of a refused body be read now? If not, the connection gets a turn when it may. */
 bool throttle_may_drop(struct connection *connection);
 
-/* May the next request add records now? If not, the connection gets another turn soon. */
-bool throttle_may_record(struct connection *connection);
+/* May the next request go to the core now? If not, the connection gets another turn soon. */
+bool throttle_may_step(struct connection *connection);
 
 /* Measures the socket's buffers, and notes that the connection must close if they hold too much. */
 void throttle_sweep(struct connection *connection, uint64_t now_ms);

@@ -191,7 +191,7 @@ static struct connection *find_next(struct long_headers *h)
         uint64_t *used_ns = &h->used_ns[connection_owner(c)];
         if (*used_ns < h->least_ns)
             *used_ns = h->least_ns;
-        if (*used_ns < least_ns && throttle_may_record(c)) {
+        if (*used_ns < least_ns && throttle_may_step(c)) {
             least_ns = *used_ns;
             next = c;
         }
@@ -229,7 +229,7 @@ static void end_long_header(struct long_headers *h)
 bool incoming_continue(struct connection *c)
 {
     struct long_headers *h = &c->net->long_headers;
-    if (!h->connection && throttle_may_record(c)) /* find_next() has skipped the connection */
+    if (!h->connection && throttle_may_step(c)) /* find_next() has skipped the connection */
         read_next(h);
     if (h->connection != c || !h->is_read)
         return false;

@@ -38,7 +38,7 @@ static void net_on_idle(uv_idle_t *idle)
     list_init(&again);
     list_init(&rested);
     list_move(&again, &net->again);
-    rests_pass(&net->rests, coarse_now_ms());
+    rests_pass(&net->rests, coarse_now_ms(), uv_now(net->loop));
     while ((link = list_first(&again))) {
         struct connection *c = list_entry(link, struct connection, again);
         list_remove(link);

@@ -104,6 +104,9 @@ MUST_USE bool net_reply(struct net *here, const struct reply *reply);
  * NULL if the caller is no I/O loop. */
 void net_notify(struct net *here, struct peer *peer);
 
+/* Call it with the mutex held, after work for the peer that began at began_ns of uv_hrtime(). */
+void net_charge(struct peer *peer, uint64_t began_ns);
+
 /* Closes the connection when everything is read that has arrived. */
 void net_abandon(struct net *here, struct peer *peer);
 

@@ -209,6 +209,7 @@ void connection_describe(struct connection *c)
     struct error error;
     if (!d->part)
         return;
+    const uint64_t began_ns = uv_hrtime();
     c->sender.queue.needed = d->needed;
     const bool is_create =
         d->parts.response.result_case == GRADFOLD__V1__RESPONSE__RESULT_CREATE_JOB;
@@ -222,6 +223,7 @@ void connection_describe(struct connection *c)
         queue_error(c, &c->sender.queue, d->parts.response.id, &error);
     uv_mutex_lock(c->net->config.mutex);
     part_unref(d->part);
+    net_charge(&c->peer, began_ns);
     uv_mutex_unlock(c->net->config.mutex);
     d->part = NULL;
     arena_reset(&d->arena);

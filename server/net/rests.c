@@ -3,7 +3,8 @@
 enum {
     FREE_DEBT_MS = 10, /* an owner that owes no more than one tick rests for one pass only */
     DEBT_MS_MAX = 100,
-    EMPTY_PASS_MS = 4 /* what a pass without a turn takes off all debts */
+    EMPTY_PASS_MS = 4, /* what a pass without a turn takes off all debts */
+    AWAIT_MS = 2
 };
 
 void rests_begin(struct rests *rests, struct rest *owner, uint64_t took_ms)
@@ -14,11 +15,14 @@ void rests_begin(struct rests *rests, struct rest *owner, uint64_t took_ms)
     rests->has_debts = true;
 }
 
-void rests_pass(struct rests *rests, uint64_t now_ms)
+void rests_pass(struct rests *rests, uint64_t now_ms, uint64_t loop_ms)
 {
-    const uint64_t paid_ms = now_ms - rests->counted_ms + (rests->has_served ? 0 : EMPTY_PASS_MS);
+    if (rests->has_answered)
+        rests->awaits_ms = loop_ms + AWAIT_MS;
+    const bool is_empty = !rests->has_served && loop_ms >= rests->awaits_ms;
+    const uint64_t paid_ms = now_ms - rests->counted_ms + (is_empty ? EMPTY_PASS_MS : 0);
     rests->counted_ms = now_ms;
-    rests->has_served = false;
+    rests->has_served = rests->has_answered = false;
     if (!rests->has_debts)
         return;
     rests->has_debts = false;

@@ -9,6 +9,9 @@
  *    that need no token.
  * 4. After a pass in which no connection was served, all debts fall. So the loop does not wait
  *    while an owner has work, and the owner that owes least continues first.
+ * 5. A client that has got an answer often sends its next request at once. So after an answer to a
+ *    client without debts, step 4 pauses for a millisecond or two. Else each of these requests
+ *    would wait for a turn of a busy owner.
  *
  * What can go wrong:
  *   1  the system stops the thread during a turn: a debt has a limit
@@ -36,8 +39,10 @@ struct rests {
     struct rest owners[STRANGERS + 1];
     bool has_debts;
     bool has_served;      /* a connection has had a turn since the last pass */
+    bool has_answered;    /* a turn has ended as in step 5 since the last pass */
     bool skips_strangers; /* the strangers get no turn in this pass */
     uint64_t counted_ms;  /* the time of the last pass, plus the debts made since then */
+    uint64_t awaits_ms;   /* step 4 pauses until this time of the loop's clock */
 };
 
 static inline uint64_t coarse_now_ms(void)
@@ -50,5 +55,6 @@ static inline uint64_t coarse_now_ms(void)
 /* Step 1. */
 void rests_begin(struct rests *rests, struct rest *owner, uint64_t took_ms);
 
-/* Steps 2 to 4. Call it in each pass of the loop while connections wait for a turn. */
-void rests_pass(struct rests *rests, uint64_t now_ms);
+/* Steps 2 to 5. Call it in each pass of the loop while connections wait for a turn. now_ms is from
+ * the coarse clock, and loop_ms from the loop's clock. */
+void rests_pass(struct rests *rests, uint64_t now_ms, uint64_t loop_ms);

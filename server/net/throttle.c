@@ -23,8 +23,14 @@
  * 7. While a token has no room in the next batch, its requests wait. Its connections try again
  *    each millisecond, one after the other.
  *
+ * A request about 65,536 nodes keeps the core's mutex for milliseconds, and so stops all loops.
+ * 8. While other owners are connected, long steps may take a quarter of the time. The requests of
+ *    their owner wait in all loops, as in step 7.
+ *
  * What can go wrong:
- *   1  the kernel gives no numbers: the connection counts as empty */
+ *   1  the kernel gives no numbers: the connection counts as empty
+ *   8  a step also does work for other jobs, or the system stops the thread: a step counts for no
+ *      more time than the sizes of its request and of its part can explain */
 #include <inttypes.h>
 
 #include "core/limits.h"
@@ -34,10 +40,22 @@
 
 enum {
     SECOND_MS = 1000,
+    MILLISECOND_NS = 1000000,
+    LONG_STEP_NS = MILLISECOND_NS / 4,
+    HEADER_BYTE_NS = 32,          /* the most that a step needs for each byte of a header */
+    TAPE_BYTE_NS = 4,             /* the most that a step needs for each of part.tape_bytes */
+    STEP_FACTOR = 4,              /* a long step counts so many times */
+    EARLY_MS = 2,                 /* a shorter rest is left to the next step */
     BUFFER_FREE_BYTES = 16 << 10, /* a connection that holds less is never stalled */
     DESCRIPTORS_MAX = 512,        /* so many unsent descriptors fill the account of step 4 */
     KEPT_FREE_BYTES = 8 << 10     /* less memory of the process is part of CONNECTION_OWN_BYTES */
 };
+
+/* A worker's or admin's token for all jobs has no limits, like a client that needs no token. */
+static bool has_limits(const struct connection *c)
+{
+    return c->peer.scope.n > 0 || c->peer.reads_only;
+}
 
 /* -- Steps 1 to 4 -- */
 
@@ -111,7 +129,7 @@ void throttle_count_kept(struct connection *c)
  * the error of a client, which sends the whole body first. An owner can save up one second. */
 bool throttle_may_drop(struct connection *c)
 {
-    if (!c->is_throttled || (c->peer.scope.n == 0 && !c->peer.reads_only))
+    if (!c->is_throttled || !has_limits(c))
         return true;
     const uint64_t now_ms = uv_now(c->net->loop);
     const uint64_t cost_ms = c->body_left / (REFUSED_BYTES_PER_S / SECOND_MS);
@@ -126,13 +144,33 @@ bool throttle_may_drop(struct connection *c)
     return true;
 }
 
-/* -- Step 7 -- */
+/* -- Steps 7 and 8 -- */
 
-bool throttle_may_record(struct connection *c)
+void net_charge(struct peer *peer, uint64_t began_ns)
+{
+    const struct connection *c = list_entry(peer, struct connection, peer);
+    const uint64_t most_ns =
+        (uint64_t)c->reader.prefix.header_bytes * HEADER_BYTE_NS + peer->tape_bytes * TAPE_BYTE_NS;
+    if (most_ns < LONG_STEP_NS || !has_limits(c) ||
+        c->place.owner->n == c->net->config.handshakes->known.n)
+        return;
+    const uint64_t took_ns = uv_hrtime() - began_ns, from_ns = c->place.owner->steps_from_ns;
+    if (took_ns >= LONG_STEP_NS)
+        c->place.owner->steps_from_ns = (from_ns > began_ns ? from_ns : began_ns) +
+                                        STEP_FACTOR * (took_ns < most_ns ? took_ns : most_ns);
+}
+
+static bool may_record(const struct connection *c)
 {
     const struct record_progress *progress = c->net->config.progress;
-    if (!progress || c->peer.scope.n == 0 ||
-        record_may_add(progress, record_owner(progress, &c->peer.scope)))
+    return !progress || c->peer.scope.n == 0 ||
+           record_may_add(progress, record_owner(progress, &c->peer.scope));
+}
+
+bool throttle_may_step(struct connection *c)
+{
+    const uint64_t due_ns = (uv_now(c->net->loop) + EARLY_MS) * MILLISECOND_NS;
+    if (!has_limits(c) || (c->place.owner->steps_from_ns <= due_ns && may_record(c)))
         return true;
     connection_try_soon(c);
     return false;

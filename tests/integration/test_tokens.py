@@ -325,6 +325,34 @@ class Turns(unittest.TestCase):
             listing = other.send("list_jobs")
         self.assertLess(len(other.wait(listing).result.jobs), pairs // 2)
 
+    def test_requests_about_many_nodes_leave_most_of_the_time_to_other_tokens(self):
+        """The round is open, so the answers are short. A busy machine only makes the pauses longer."""
+        def processor_s():
+            with open(f"/proc/{self.server.process.pid}/schedstat", encoding="ascii") as file:
+                return int(file.read().split()[0]) / 1e9
+
+        self.connect("job=other")
+        busy = self.connect("job=x")
+        self.assertEqual(busy.call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+        pulls = wire.frame(wire.request_header("pull", 0, job="x", round=0)) * 200
+        began_s, used_s = time.monotonic(), processor_s()
+        busy.send_raw(pulls)
+        for _ in range(200):
+            busy.receive()
+        self.assertGreater(time.monotonic() - began_s, 2 * (processor_s() - used_s))
+
+    def test_a_token_with_a_share_retains_fewer_rounds_of_many_workers(self):
+        def create(conn, name, rounds):
+            return conn.call("create_job", spec=wire.new(
+                "JobSpec", name=name, nodes=[wire.node()], world_size=1 << 14, retain_rounds=rounds))
+
+        limited = self.connect("job=x*")
+        self.assertEqual(create(limited, "x1", 16).code, OK)
+        refusal = create(limited, "x2", 17)
+        self.assertEqual(refusal.code, RESOURCE_EXHAUSTED)
+        self.assertIn("at most 16", refusal.message)
+        self.assertEqual(create(self.connect(), "x2", 17).code, OK)
+
     def test_requests_behind_hello_do_not_use_the_time_of_strangers(self):
         """The newcomers of a token begin with a new job, so the list of jobs tells how many of
         them were served before the newcomer of another token."""

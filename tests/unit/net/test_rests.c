@@ -25,7 +25,7 @@ static void run_passes(struct loop *l, const uint64_t turn_ms[static OWNERS], ui
 {
     for (unsigned empty = 0; l->now_ms < RUN_MS; empty = l->rests.has_served ? 0 : empty + 1) {
         assert_in_range(empty, 0, 25);
-        rests_pass(&l->rests, l->now_ms);
+        rests_pass(&l->rests, l->now_ms, l->now_ms);
         for (size_t i = 0; i < OWNERS; i++) {
             if (turn_ms[i] == 0 || l->rests.owners[i].is_on)
                 continue;
@@ -71,7 +71,7 @@ static void a_single_tick_costs_one_pass(void **state)
     (void)state;
     rests_begin(&rests, &rests.owners[STRANGERS], 10);
     assert_true(rests.owners[STRANGERS].is_on);
-    rests_pass(&rests, 10);
+    rests_pass(&rests, 10, 10);
     assert_false(rests.owners[STRANGERS].is_on);
     assert_false(rests.skips_strangers);
 }
@@ -81,11 +81,25 @@ static void a_stopped_thread_causes_no_long_rest(void **state)
     struct rests rests = {.has_served = true};
     (void)state;
     rests_begin(&rests, &rests.owners[STRANGERS], RUN_MS);
-    rests_pass(&rests, RUN_MS);
+    rests_pass(&rests, RUN_MS, RUN_MS);
     assert_true(rests.skips_strangers);
     rests.has_served = true;
-    rests_pass(&rests, RUN_MS + 90);
+    rests_pass(&rests, RUN_MS + 90, RUN_MS + 90);
     assert_false(rests.skips_strangers);
+}
+
+static void a_busy_owner_waits_a_moment_for_the_next_request_of_another(void **state)
+{
+    struct rests rests = {.has_served = true, .has_answered = true};
+    struct rest *busy = &rests.owners[0];
+    (void)state;
+    rests_begin(&rests, busy, 20);
+    for (int pass = 0; pass < 100; pass++)
+        rests_pass(&rests, 20, 21);
+    assert_true(busy->is_on);
+    for (int pass = 0; pass < 3; pass++) /* no request has come */
+        rests_pass(&rests, 20, 23);
+    assert_false(busy->is_on);
 }
 
 int main(void)
@@ -94,6 +108,7 @@ int main(void)
         cmocka_unit_test(short_turns_get_as_much_time_as_long_ones),
         cmocka_unit_test(clients_without_a_token_get_the_time_of_one_owner),
         cmocka_unit_test(an_owner_that_is_alone_gets_all_time),
+        cmocka_unit_test(a_busy_owner_waits_a_moment_for_the_next_request_of_another),
         cmocka_unit_test(a_single_tick_costs_one_pass),
         cmocka_unit_test(a_stopped_thread_causes_no_long_rest),
     };
