@@ -45,11 +45,8 @@
 
 enum {
     PART_LISTS = 4096,
-    RENEWING_TURNS = 8, /* turns are so many times shorter while a new log is being written */
-    SCATTER = 2,        /* the file of bodies may be so much longer than the bodies */
-    SCATTER_MAX = 8,    /* a file that is so much longer grows only if no gap fits */
-    SEARCH_STEPS = 64,  /* the search for space visits so many bodies, */
-    SEARCH_BYTES = 1024 /* and one more for so many bytes of the new body */
+    RENEWING_TURNS = 8,  /* turns are so many times shorter while a new log is being written */
+    GAP_CLASSES = 4 * 64 /* four for each power of two */
 };
 
 const struct disk_store_sizes disk_store_sizes_default = {
@@ -68,6 +65,8 @@ struct disk_body {
     struct list list;          /* a ring (see first_body()), or disk_store.over */
     struct list first;         /* disk_store.parts[], if the body is the first of its ring */
     struct heap_node unsorted; /* disk_store.unsorted */
+    struct heap_node gap;      /* the space in front of the body, by its offset */
+    struct heap *gaps;         /* the one of disk_store.gaps that has `gap`; NULL: none */
     uint64_t bytes;            /* size of the range: `length` in whole blocks */
     uint64_t part;             /* id of the body's part; 0: no record names the body yet */
     uint64_t round;
@@ -101,9 +100,8 @@ struct disk_store {
     bool almost_full;      /* the last batch fitted, but the disk has no room for more */
     bool asked;            /* a step has asked for room since the last batch */
 
-    struct list bodies; /* struct disk_body.place, ascending */
-    struct list *next;  /* the place in `bodies` where the search for space begins */
-    uint64_t body_bytes;
+    struct list bodies;                 /* struct disk_body.place, ascending */
+    struct heap gaps[GAP_CLASSES];      /* struct disk_body.gap, by gap_class() */
     struct heap queue;                  /* bodies with a task, by their turn */
     uint64_t turn;                      /* the turn of the piece that was taken last */
     uint64_t last_turns[RECORD_OWNERS]; /* the latest turn of each token */
@@ -158,40 +156,46 @@ static uint64_t end_of(const struct disk_store *w, struct list *place)
     return place == &w->bodies ? 0 : body_at(place)->stored.offset + body_at(place)->bytes;
 }
 
-/* Inserts the body in front of `after` if there is space. */
-static bool body_fits(struct disk_store *w, struct disk_body *body, struct list *after)
+static uint64_t gap_bytes(const struct disk_store *w, const struct disk_body *body)
 {
-    uint64_t from = end_of(w, after->prev);
-    uint64_t to = after == &w->bodies ? UINT64_MAX : body_at(after)->stored.offset;
-    if (to - from < body->bytes)
-        return false;
-    body->stored.offset = from;
-    list_append(after, &body->place);
-    w->next = &body->place;
-    w->body_bytes += body->bytes;
-    return true;
+    return body->stored.offset - end_of(w, body->place.prev);
 }
 
-/* Bodies come and go in about the same order. So the space behind the newest one is likely to be
- * free, and the search is short. But a client can make many gaps that are too short. Then the body
- * goes to the end of the file, and the next search continues this one. That could move the end up
- * to the limit of the file system. So in a very long file, the search has no limit. */
+/* Longer gaps have the same or a higher class. bytes must not be 0. */
+static unsigned gap_class(uint64_t bytes)
+{
+    const unsigned zeros = (unsigned)__builtin_clzll(bytes);
+    return 4 * (63 - zeros) + (unsigned)(bytes << zeros >> 61 & 3);
+}
+
+/* Call it when the space in front of the place has changed. */
+static void note_gap(struct disk_store *w, struct list *place)
+{
+    if (place == &w->bodies)
+        return;
+    struct disk_body *body = body_at(place);
+    const uint64_t bytes = gap_bytes(w, body);
+    heap_remove(body->gaps, &body->gap);
+    body->gaps = bytes == 0 ? NULL : &w->gaps[gap_class(bytes)];
+    if (body->gaps != NULL)
+        heap_insert(body->gaps, &body->gap, body->stored.offset);
+}
+
+/* First fit, among the first gaps of the classes. If a client could choose the place, it could move
+ * the end of the file to the limit of the file system with a few small bodies. */
 static void place_body(struct disk_store *w, struct disk_body *body)
 {
-    const uint64_t end = end_of(w, w->bodies.prev);
-    bool begins_again = end + body->bytes > SCATTER * (w->body_bytes + body->bytes);
-    struct list *after = w->next->next;
-    const bool is_long = end > SCATTER_MAX * (w->body_bytes + body->bytes);
-    for (uint64_t steps = SEARCH_STEPS + body->bytes / SEARCH_BYTES; steps > 0; steps -= !is_long) {
-        if (after == &w->bodies && begins_again)
-            begins_again = false;
-        else if (body_fits(w, body, after))
-            return;
-        after = after->next;
+    struct list *after = &w->bodies;
+    for (unsigned i = gap_class(body->bytes); i < GAP_CLASSES; i++) {
+        struct heap_node *first = heap_first(&w->gaps[i]);
+        struct disk_body *next = first == NULL ? NULL : list_entry(first, struct disk_body, gap);
+        if (next != NULL && gap_bytes(w, next) >= body->bytes &&
+            (after == &w->bodies || first->key < body_at(after)->stored.offset))
+            after = &next->place;
     }
-    struct list *visited = after->prev;
-    must(body_fits(w, body, &w->bodies));
-    w->next = visited;
+    body->stored.offset = end_of(w, after->prev);
+    list_append(after, &body->place);
+    note_gap(w, after);
 }
 
 /* A token can have thousands of bodies, and gets one task in each turn. */
@@ -204,10 +208,10 @@ static void await_turn(struct disk_store *w, struct disk_body *body)
 
 static void free_body(struct disk_store *w, struct disk_body *body)
 {
-    if (w->next == &body->place)
-        w->next = body->place.prev;
-    w->body_bytes -= body->bytes;
+    struct list *after = body->place.next;
+    heap_remove(body->gaps, &body->gap);
     list_remove(&body->place);
+    note_gap(w, after);
     list_remove(&body->list);
     list_remove(&body->first);
     free(body);
@@ -790,6 +794,8 @@ static enum code sort_bodies(struct disk_store *w, struct error *error)
         list_append(&w->bodies, &body->place);
         end = end_of(w, &body->place);
     }
+    list_each (link, &w->bodies)
+        note_gap(w, link);
     return CODE_OK;
 }
 
@@ -806,7 +812,6 @@ static enum code load(struct disk_store *w, const struct record *record,
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
     body->stored = *stored;
-    w->body_bytes += body->bytes;
     list_append(&w->bodies, &body->place);
     heap_insert(&w->unsorted, &body->unsorted, stored->offset);
     name_body(w, record, body);
@@ -930,6 +935,5 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes)
     list_init(&w->over);
     for (size_t i = 0; i < PART_LISTS; i++)
         list_init(&w->parts[i]);
-    w->next = &w->bodies;
     return &w->store;
 }

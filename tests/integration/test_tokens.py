@@ -326,7 +326,7 @@ class Turns(unittest.TestCase):
         self.assertLess(len(other.wait(listing).result.jobs), pairs // 2)
 
     def test_requests_about_many_nodes_leave_most_of_the_time_to_other_tokens(self):
-        """The round is open, so the answers are short. A busy machine only makes the pauses longer."""
+        """A busy machine only makes the pauses longer."""
         def processor_s():
             with open(f"/proc/{self.server.process.pid}/schedstat", encoding="ascii") as file:
                 return int(file.read().split()[0]) / 1e9
@@ -343,8 +343,9 @@ class Turns(unittest.TestCase):
 
     def test_a_token_with_a_share_retains_fewer_rounds_of_many_workers(self):
         def create(conn, name, rounds):
-            return conn.call("create_job", spec=wire.new(
-                "JobSpec", name=name, nodes=[wire.node()], world_size=1 << 14, retain_rounds=rounds))
+            spec = wire.new("JobSpec", name=name, nodes=[wire.node()], world_size=1 << 14,
+                            retain_rounds=rounds)
+            return conn.call("create_job", spec=spec)
 
         limited = self.connect("job=x*")
         self.assertEqual(create(limited, "x1", 16).code, OK)

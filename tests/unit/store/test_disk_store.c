@@ -590,7 +590,7 @@ enum {
 /* Returns a range of the file `tensors`. The tasks end without writing anything. */
 static struct stored_body *new_range(struct life *l, uint64_t bytes)
 {
-    static unsigned char data[2 * RANGE];
+    static unsigned char data[80 * RANGE];
     const struct part *part = job_next_part(core_find_job(l->rig.core, "job"), NULL);
     struct sums_copy copy = {.round = round_open(part), .data = data, .bytes = bytes};
     struct disk_task task;
@@ -627,7 +627,7 @@ static void a_record_does_not_visit_the_bodies_that_stay(void **state)
     stop(&l);
 }
 
-static void the_search_for_space_is_short_and_finds_a_gap_later(void **state)
+static void the_only_gap_that_fits_is_found_at_once(void **state)
 {
     static struct stored_body *ranges[2 * MANY];
     struct life l;
@@ -639,12 +639,9 @@ static void the_search_for_space_is_short_and_finds_a_gap_later(void **state)
         if (i % 2 == 1 || i == MANY)
             disk_store_forget_sums(l.rig.store, (struct stored_sums){.sums = ranges[i]});
     const uint64_t end = ranges[2 * MANY - 2]->offset;
-    int in_gap = 0;
-    for (int i = 0; i < 10; i++) /* a search through the whole file would find the gap at once */
-        assert_true(new_range(&l, 2 * RANGE)->offset > end);
-    for (int i = 0; i < MANY / 10; i++)
-        in_gap += new_range(&l, 2 * RANGE)->offset == gap;
-    assert_int_equal(in_gap, 1);
+    assert_int_equal(new_range(&l, 2 * RANGE)->offset, gap);
+    assert_int_equal(new_range(&l, 2 * RANGE)->offset, gap + 2 * RANGE);
+    assert_true(new_range(&l, 2 * RANGE)->offset > end);
     stop(&l);
 }
 
@@ -659,6 +656,22 @@ static void a_file_that_is_mostly_gaps_does_not_grow(void **state)
     for (int i = MANY / 20; i < MANY - 1; i++)
         disk_store_forget_sums(l.rig.store, (struct stored_sums){.sums = ranges[i]});
     assert_true(new_range(&l, RANGE)->offset < ranges[MANY - 1]->offset);
+    stop(&l);
+}
+
+/* Each large body is longer than the one before, and leaves when a small one has come. */
+static void small_bodies_cannot_move_the_end_of_the_file(void **state)
+{
+    struct life l;
+    uint64_t end = 0;
+    begin_with_pushes(&l, *state);
+    for (uint64_t i = 0; i < 100; i++) {
+        struct stored_body *large = new_range(&l, 64 * RANGE + i * DISK_BLOCK);
+        end = large->offset > end ? large->offset : end;
+        new_range(&l, RANGE);
+        disk_store_forget_sums(l.rig.store, (struct stored_sums){.sums = large});
+    }
+    assert_in_range(end, 0, 4 * 64 * RANGE);
     stop(&l);
 }
 
@@ -686,7 +699,8 @@ int main(void)
         WRITTEN_TEST(gaps_take_no_space_if_the_disk_is_half_full),
         WRITTEN_TEST(holes_are_punched_by_tasks),
         WRITTEN_TEST(a_record_does_not_visit_the_bodies_that_stay),
-        WRITTEN_TEST(the_search_for_space_is_short_and_finds_a_gap_later),
+        WRITTEN_TEST(the_only_gap_that_fits_is_found_at_once),
+        WRITTEN_TEST(small_bodies_cannot_move_the_end_of_the_file),
         WRITTEN_TEST(a_file_that_is_mostly_gaps_does_not_grow),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
