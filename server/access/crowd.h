@@ -33,6 +33,7 @@ struct crowd_owner {
     /* Any thread can use these. */
     atomic_uint_fast64_t header_bytes;  /* memory for long headers, in both directions */
     atomic_uint_fast64_t drops_from_ms; /* when the next refused body may be read */
+    atomic_uint wide_requests;          /* requests about many nodes that loops work on now */
     atomic_uint_fast64_t steps_from_ns; /* when the rest after long steps of the core ends */
     atomic_uint_fast64_t held_bytes[HOLDING_COUNT];
 };

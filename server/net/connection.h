@@ -198,10 +198,28 @@ static inline bool connection_rests(const struct connection *c)
     return rest && rest->is_on && !c->must_close && c->net->long_headers.connection != c;
 }
 
+enum {
+    HEADER_BYTE_NS = 32,   /* the most that a step needs for each byte of a header */
+    TAPE_BYTE_NS = 4,      /* the most that a step needs for each of part.tape_bytes */
+    WIDE_STEP_NS = 4000000 /* steps that can take so long do not queue up for the core's mutex */
+};
+
+/* The longest step that the sizes of the request and of its part can explain. */
+static inline uint64_t connection_step_ns(const struct connection *c)
+{
+    return (uint64_t)c->reader.prefix.header_bytes * HEADER_BYTE_NS +
+           c->peer.tape_bytes * TAPE_BYTE_NS;
+}
+
 /* Gives an event to the core. */
 static inline void connection_submit(struct connection *c, const struct event *event)
 {
+    struct crowd_owner *wide = connection_step_ns(c) >= WIDE_STEP_NS ? c->place.owner : NULL;
+    if (wide)
+        wide->wide_requests++;
     c->net->config.submit(c->net->config.ctx, event);
+    if (wide)
+        wide->wide_requests--;
 }
 
 enum {

@@ -209,6 +209,9 @@ static void read_next(struct long_headers *h)
     h->began_ns = uv_hrtime();
     h->connection = next;
     h->is_read = false;
+    h->wide = connection_step_ns(next) >= WIDE_STEP_NS ? next->place.owner : NULL;
+    if (h->wide)
+        h->wide->wide_requests++;
     h->work.data = h;
     incoming_begin(&h->request, h->connection);
     if (uv_queue_work(h->connection->net->loop, &h->work, on_read, on_read_done) == 0)
@@ -222,6 +225,8 @@ static void end_long_header(struct long_headers *h)
 {
     incoming_forget(&h->request);
     h->used_ns[connection_owner(h->connection)] += uv_hrtime() - h->began_ns;
+    if (h->wide)
+        h->wide->wide_requests--;
     h->connection = NULL;
     read_next(h);
 }

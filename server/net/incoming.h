@@ -34,6 +34,7 @@ struct long_headers {
     struct incoming request;
     struct connection *connection; /* whose header is in `request`; NULL: no header is being read */
     bool is_read;
+    struct crowd_owner *wide; /* counts the header in its wide_requests; can be NULL */
     uv_work_t work;
     struct list waiting;            /* struct connection.long_header */
     uint64_t began_ns;              /* when `connection` got its turn */

@@ -25,7 +25,8 @@
  *
  * A request about 65,536 nodes keeps the core's mutex for milliseconds, and so stops all loops.
  * 8. While other owners are connected, long steps may take a quarter of the time. The requests of
- *    their owner wait in all loops, as in step 7.
+ *    their owner wait in all loops, as in step 7. They also wait while a loop works on a request of
+ *    the owner that can take milliseconds. Else each loop could add such a step to one delay.
  *
  * What can go wrong:
  *   1  the kernel gives no numbers: the connection counts as empty
@@ -42,8 +43,6 @@ enum {
     SECOND_MS = 1000,
     MILLISECOND_NS = 1000000,
     LONG_STEP_NS = MILLISECOND_NS / 4,
-    HEADER_BYTE_NS = 32,          /* the most that a step needs for each byte of a header */
-    TAPE_BYTE_NS = 4,             /* the most that a step needs for each of part.tape_bytes */
     STEP_FACTOR = 4,              /* a long step counts so many times */
     EARLY_MS = 2,                 /* a shorter rest is left to the next step */
     BUFFER_FREE_BYTES = 16 << 10, /* a connection that holds less is never stalled */
@@ -149,8 +148,7 @@ bool throttle_may_drop(struct connection *c)
 void net_charge(struct peer *peer, uint64_t began_ns)
 {
     const struct connection *c = list_entry(peer, struct connection, peer);
-    const uint64_t most_ns =
-        (uint64_t)c->reader.prefix.header_bytes * HEADER_BYTE_NS + peer->tape_bytes * TAPE_BYTE_NS;
+    const uint64_t most_ns = connection_step_ns(c);
     if (most_ns < LONG_STEP_NS || !has_limits(c) ||
         c->place.owner->n == c->net->config.handshakes->known.n)
         return;
@@ -170,7 +168,9 @@ static bool may_record(const struct connection *c)
 bool throttle_may_step(struct connection *c)
 {
     const uint64_t due_ns = (uv_now(c->net->loop) + EARLY_MS) * MILLISECOND_NS;
-    if (!has_limits(c) || (c->place.owner->steps_from_ns <= due_ns && may_record(c)))
+    const struct crowd_owner *owner = c->place.owner;
+    if (!has_limits(c) ||
+        (owner->wide_requests == 0 && owner->steps_from_ns <= due_ns && may_record(c)))
         return true;
     connection_try_soon(c);
     return false;
