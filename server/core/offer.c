@@ -13,53 +13,57 @@
 #define XXH_STATIC_LINKING_ONLY /* for a state on the stack */
 #include <xxhash.h>
 
+#include "base/checked.h"
 #include "core/in_place.h"
 #include "core/interrupted.h"
 #include "core/pulls.h"
 #include "core/state.h"
 
 enum {
-    HEAD_WORDS = 3,
-    FLAT_WORDS = 64 /* contributions of that size are hashed in one call */
+    FLAT_WORDS = 1024 /* are hashed in one call */
 };
 
-static void write_head(uint64_t head[static HEAD_WORDS], const struct contribution *c)
+struct flat_words {
+    XXH3_state_t state;
+    bool has_state; /* earlier words are in the state */
+    size_t n;
+    uint64_t words[FLAT_WORDS];
+};
+
+static void hash_words(struct flat_words *flat)
 {
-    head[0] = c->node;
-    head[1] = (uint64_t)(int64_t)c->dtype;
-    head[2] = c->ndim;
+    if (!flat->has_state)
+        XXH3_128bits_reset(&flat->state);
+    XXH3_128bits_update(&flat->state, flat->words, flat->n * sizeof *flat->words);
+    flat->has_state = true;
+    flat->n = 0;
 }
 
-static XXH128_hash_t hash_many(const struct push_offer *offer)
+static void add_word(struct flat_words *flat, uint64_t word)
 {
-    XXH3_state_t state;
-    XXH3_128bits_reset(&state);
-    for (size_t i = 0; i < offer->n_contributions; i++) {
-        const struct contribution *c = &offer->contributions[i];
-        uint64_t head[HEAD_WORDS];
-        write_head(head, c);
-        XXH3_128bits_update(&state, head, sizeof head);
-        if (c->ndim > 0)
-            XXH3_128bits_update(&state, c->shape, c->ndim * sizeof *c->shape);
-    }
-    return XXH3_128bits_digest(&state);
+    if (flat->n == FLAT_WORDS)
+        hash_words(flat);
+    flat->words[flat->n++] = word;
 }
 
 /* The hash does not depend on the number of calls that it takes. */
 static XXH128_hash_t hash_contributions(const struct push_offer *offer)
 {
-    uint64_t flat[FLAT_WORDS];
-    size_t n = 0;
+    struct flat_words flat;
+    flat.has_state = false;
+    flat.n = 0;
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
-        if (c->ndim > FLAT_WORDS || n + HEAD_WORDS + c->ndim > FLAT_WORDS)
-            return hash_many(offer);
-        write_head(flat + n, c);
-        n += HEAD_WORDS;
+        add_word(&flat, c->node);
+        add_word(&flat, (uint64_t)(int64_t)c->dtype);
+        add_word(&flat, c->ndim);
         for (size_t d = 0; d < c->ndim; d++)
-            flat[n++] = c->shape[d];
+            add_word(&flat, c->shape[d]);
     }
-    return XXH3_128bits(flat, n * sizeof *flat);
+    if (!flat.has_state)
+        return XXH3_128bits(flat.words, flat.n * sizeof *flat.words);
+    hash_words(&flat);
+    return XXH3_128bits_digest(&flat.state);
 }
 
 static struct key_print make_print(const struct push_offer *offer)
@@ -72,6 +76,14 @@ static struct key_print make_print(const struct push_offer *offer)
                               .has_checksum = offer->has_checksum,
                               .final = offer->final,
                               .weight = offer->weight};
+}
+
+/* contribution_bytes() of a valid contribution. Only an ignored one has a shape of its own. */
+static uint64_t valid_bytes(const struct tape *tape, const struct contribution *c)
+{
+    const struct node *node = &tape->nodes[c->node];
+    return node->requires_grad ? dtype_array_bytes((enum dtype)c->dtype, node->elements)
+                               : contribution_bytes(c);
 }
 
 /* Reports the first error of the list: either the contribution is not valid by itself, or its node
@@ -87,16 +99,21 @@ static enum code check_contributions(struct push *probe, struct round *round,
     size_t valid = grad_decide_list(tape, list, n, &ignored, error);
     enum code code = CODE_OK;
     size_t checked = 0;
-    for (; round != NULL && checked < valid && code == CODE_OK; checked++)
-        if (tape->nodes[list[checked].node].requires_grad)
-            code = push_check_node(round, (uint32_t)list[checked].node, offer->weight, error);
-    for (size_t i = 0; i < checked; i++)
+    uint64_t bytes = 0;
+    for (; checked < valid && code == CODE_OK; checked++) {
+        const struct contribution *c = &list[checked];
+        if (!checked_add(bytes, valid_bytes(tape, c), &bytes))
+            bytes = UINT64_MAX;
+        if (round != NULL && tape->nodes[c->node].requires_grad)
+            code = push_check_node(round, (uint32_t)c->node, offer->weight, error);
+    }
+    for (size_t i = 0; round != NULL && i < checked; i++)
         round->slots[list[i].node].offered = 0;
     if (code != CODE_OK || valid < n)
         return error->code;
     probe->ignored = (uint32_t)ignored;
     probe->n_terms = (uint32_t)(n - ignored);
-    probe->body_bytes = offer->sources != NULL ? probe->print.body_bytes : sources_bytes(offer);
+    probe->body_bytes = bytes;
     if (probe->body_bytes == UINT64_MAX)
         return error_set(error, CODE_MALFORMED, "the tensors' sizes overflow");
     if (offer->sources != NULL)
@@ -115,7 +132,7 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
     struct term *term = push->terms;
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
-        offset += i > 0 ? contribution_bytes(c - 1) : 0;
+        offset += i > 0 ? valid_bytes(&push->part->tape, c - 1) : 0;
         if (push->part->tape.nodes[c->node].requires_grad)
             *term++ = (struct term){.push = push,
                                     .offset = offset,
