@@ -223,6 +223,22 @@ static void forget_stored(struct core *core, const struct part *part)
         core->stored_peak[r] -= part->stored_peak[r];
 }
 
+/* A step about a part at the general limits takes more than 10 ms, and all clients wait for it. */
+static enum code check_shared_sizes(const struct part *part, struct error *error)
+{
+    const uint32_t retain_max = LIMIT_SHARED_WORKERS / part->rules.world_size;
+    if (part->tape.size > LIMIT_SHARED_NODES)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "%zu nodes; a token for some jobs may have %d. Use a token for all jobs",
+                         part->tape.size, LIMIT_SHARED_NODES);
+    if (part->rules.retain_rounds > retain_max)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "retain_rounds %" PRIu32 "; at most %" PRIu32
+                         " with so many workers. Retain fewer rounds, or use a token for all jobs",
+                         part->rules.retain_rounds, retain_max);
+    return CODE_OK;
+}
+
 /* Adds the part that the event asks for, if there is room for it. */
 static enum code admit_part(struct core *core, const struct event *event, struct part *part,
                             struct reply *reply)
@@ -230,12 +246,8 @@ static enum code admit_part(struct core *core, const struct event *event, struct
     const struct scope *scope = &event->peer->scope;
     const uint64_t lists = part->tape_bytes + rounds_overhead(part);
     struct error *error = &reply->error;
-    const uint32_t retain_max = LIMIT_SHARED_WORKERS / part->rules.world_size;
-    if (scope->n > 0 && part->rules.retain_rounds > retain_max) /* a description lists them all */
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "retain_rounds %" PRIu32 "; at most %" PRIu32
-                         " with so many workers, unless the token is for all jobs",
-                         part->rules.retain_rounds, retain_max);
+    if (scope->n > 0 && check_shared_sizes(part, error) != CODE_OK)
+        return error->code;
     if (check_results(core, scope, part, needed_results(part, 0), true, reply) != CODE_OK ||
         (part->job == NULL && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
         share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK ||

@@ -51,8 +51,10 @@ enum {
  * counts as TERMS_PER_PUSH tensors more than it has. */
 enum {
     LIMIT_UNCLOSED_ROUNDS = 1 << 14, /* of all parts; tokens share them */
-    LIMIT_SHARED_KEYS = 1 << 19,     /* pushes of a round; then it takes only final ones */
-    LIMIT_STAGED_TERMS = 1 << 19,    /* tensors of a job in the staging; more are folded early */
+    LIMIT_SHARED_NODES = 1 << 14,   /* of a new part; a push may have so many tensors in any part */
+    LIMIT_SHARED_WORKERS = 1 << 18, /* retain_rounds × world_size: a description lists them all */
+    LIMIT_SHARED_KEYS = 1 << 19,    /* pushes of a round; then it takes only final ones */
+    LIMIT_STAGED_TERMS = 1 << 19,   /* tensors of a job in the staging; more are folded early */
     TERMS_PER_PUSH = 12,
     CHECKED_PARTS_PER_MS = 1024, /* a check of so many parts delays the next check by 1 ms */
     CHECKS_PER_WAITER = 4,       /* a waiting part or round counts as so many checked parts */
@@ -72,7 +74,6 @@ enum {
     LIMIT_WORLD_SIZE = 1 << 16,
     LIMIT_RETAIN_ROUNDS = 128,
     LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* retain_rounds × world_size */
-    LIMIT_SHARED_WORKERS = 4 * LIMIT_WORLD_SIZE,    /* the same for clients with a share */
     TRACED_WORKERS = 256, /* a round has details only of the first workers */
 };
 /* Nodes and their dimensions, in all waiting pulls of a job. To answer them takes a second. */

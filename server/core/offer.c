@@ -284,10 +284,11 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                          part->rules.world_size - 1);
     if (offer->any_round && offer->has_round)
         return error_set(error, CODE_INVALID_ARGUMENT, "the push has both a round and any_round");
-    if (offer->n_contributions > LIMIT_NODES)
+    const bool is_limited = event->peer->scope.n > 0 && part->tape.size <= LIMIT_SHARED_NODES;
+    const int most = is_limited ? LIMIT_SHARED_NODES : LIMIT_NODES;
+    if (offer->n_contributions > (size_t)most)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "the push has %zu tensors; the limit is %d", offer->n_contributions,
-                         LIMIT_NODES);
+                         "the push has %zu tensors; the limit is %d", offer->n_contributions, most);
     size_t dimensions = 0;
     for (size_t i = 0; i < offer->n_contributions; i++)
         dimensions += offer->contributions[i].ndim;

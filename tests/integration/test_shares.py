@@ -120,7 +120,7 @@ class Shares(unittest.TestCase):
                     self.assertEqual(reply.code, OK, reply)
 
         play(range(5))
-        for workers, rounds in ((65536, 8), (65536, 1), (4096, 1), (256, 1), (1, 1)):
+        for workers, rounds in ((65536, 4), (65536, 1), (4096, 1), (256, 1), (1, 1)):
             self.until_refused(lambda: self.create(evil, next(self.names), [], workers,
                                                    retain_rounds=rounds), "--memory")
         play(range(5, 10))

@@ -162,7 +162,8 @@ class SmallLogWithTokens(unittest.TestCase):
         server.command = memory.enter(server.command)
         with server, contextlib.closing(SecureConnection(server, greets=False)) as conn:
             conn.call("hello", protocol=1, token=narrow(server.token(), "job=x"))
-            spec = wire.new("JobSpec", name="x", nodes=[wire.node()] * 60000, world_size=1)
+            nodes = [wire.node(name=f"{i:0240}") for i in range(16000)]
+            spec = wire.new("JobSpec", name="x", nodes=nodes, world_size=1)
             self.assertIn("bytes of the log", conn.call("create_job", spec=spec).message)
             self.assertLess(memory.used_bytes(), 4 * MIB)
 

@@ -308,6 +308,9 @@ class Turns(unittest.TestCase):
     def spec(self, name, nodes):
         return wire.new("JobSpec", name=name, nodes=[wire.node()] * nodes, world_size=1)
 
+    def create_wide_job(self):
+        self.assertEqual(self.connect().call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+
     def test_a_token_and_its_reader_do_not_end_the_rest_of_each_other(self):
         """Each connection has requests for many turns. The workers begin with a new job, so the
         list of jobs tells how many of them were served before another token."""
@@ -315,7 +318,7 @@ class Turns(unittest.TestCase):
         other = self.connect("role=reader")
         busy = [(self.connect("job=x*"), self.connect("job=x*", "role=reader"))
                 for _ in range(pairs)]
-        self.assertEqual(busy[0][0].call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+        self.create_wide_job()
         pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
         with self.server.paused():
             for i, (worker, reader) in enumerate(busy):
@@ -333,13 +336,28 @@ class Turns(unittest.TestCase):
 
         self.connect("job=other")
         busy = self.connect("job=x")
-        self.assertEqual(busy.call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+        self.create_wide_job()
         pulls = wire.frame(wire.request_header("pull", 0, job="x", round=0)) * 200
         began_s, used_s = time.monotonic(), processor_s()
         busy.send_raw(pulls)
         for _ in range(200):
             busy.receive()
         self.assertGreater(time.monotonic() - began_s, 2 * (processor_s() - used_s))
+
+    def test_only_a_token_for_all_jobs_creates_a_job_with_very_many_nodes(self):
+        def push(job, count):
+            return limited.call("push", *push_message(job, [tensor(0, [1], shape=[])] * count))
+
+        most, limited = 1 << 14, self.connect("job=x*")
+        self.assertEqual(limited.call("create_job", spec=self.spec("x1", most)).code, OK)
+        refusal = limited.call("create_job", spec=self.spec("x2", most + 1))
+        self.assertEqual(refusal.code, RESOURCE_EXHAUSTED)
+        self.assertIn("Use a token for all jobs", refusal.message)
+        self.assertEqual(push("x1", most + 1).code, RESOURCE_EXHAUSTED)
+        self.assertEqual(push("x1", most).code, OK)
+        self.assertEqual(self.connect().call("create_job", spec=self.spec("x2", most + 1)).code, OK)
+        self.assertEqual(limited.call("create_job", spec=self.spec("x2", most + 1)).code, OK)
+        self.assertEqual(push("x2", most + 1).code, OK)
 
     def test_a_token_with_a_share_retains_fewer_rounds_of_many_workers(self):
         def create(conn, name, rounds):
@@ -361,7 +379,7 @@ class Turns(unittest.TestCase):
             token = narrow(self.token, *rules)
             return wire.frame(wire.request_header("hello", 96, protocol=1, token=token))
 
-        self.assertEqual(self.connect().call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+        self.create_wide_job()
         pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
         *busy, other = conns = [SecureConnection(self.server, greets=False) for _ in range(31)]
         for conn in conns:
@@ -382,7 +400,7 @@ class Turns(unittest.TestCase):
         other = self.connect("role=reader")
         busy = [(self.connect("job=x*"), self.connect("job=x*", "role=reader"))
                 for _ in range(pairs)]
-        self.assertEqual(busy[0][0].call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+        self.create_wide_job()
         pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
         listing = wire.request_header("list_jobs", 97) + bytes_field(100, bytes(256 * pairs))
         with self.server.paused():
@@ -418,7 +436,7 @@ class Turns(unittest.TestCase):
 
         other, first = self.connect("role=worker"), self.connect("job=x*")
         busy = [self.connect("job=x*") for _ in range(200)]
-        self.assertEqual(first.call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
+        self.create_wide_job()
         frames = {conn: wire.frame(long_header("list_jobs")) for conn in (first, other)}
         for conn, frame in frames.items():
             before = self.server.metric("gradfoldd_received_bytes_total")
