@@ -28,11 +28,11 @@ SETSOCKOPT = {"x86_64": 54, "aarch64": 208}
 LONG = int(wire.DEADLINE * 1000)
 
 
-def long_request(job, n=65_536, last="last"):
-    """Returns a CreateJob with n nodes that have names."""
+def long_request(job, n=65_536, last="last", repeats=1):
+    """Returns a CreateJob with n nodes that have names, and with world_size so many times."""
     names = [b"%x" % i for i in range(n - 1)] + [last.encode()]
     nodes = b"".join(bytes_field(2, bytes_field(1, name) + b"\x10\x01") for name in names)
-    spec = bytes_field(1, job.encode()) + b"\x18\x01" + nodes
+    spec = bytes_field(1, job.encode()) + b"\x18\x01" * repeats + nodes
     return wire.frame(b"\x08\x63" + bytes_field(3, bytes_field(1, spec)))
 
 
@@ -327,7 +327,8 @@ class OwnerTest(unittest.TestCase):
     def test_owners_get_equal_time_for_long_headers(self):
         """All cheap headers together take less time than one of the costly ones."""
         self.start()
-        costly = [(self.connect("job=evil*")[0], long_request(f"evil{i}")) for i in range(12)]
+        costly = [(self.connect("job=evil*")[0], long_request(f"evil{i}", 16_384, repeats=1 << 18))
+                  for i in range(12)]
         listing = wire.request_header("list_jobs", 99) + bytes_field(100, bytes(1 << 16))
         cheap = [(self.connect("job=*")[0], wire.frame(listing)) for _ in costly]
         received = self.server.metric("gradfoldd_received_bytes_total")
