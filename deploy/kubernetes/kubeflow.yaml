@@ -22,6 +22,7 @@ spec:
               template:
                 spec:
                   restartPolicy: OnFailure
+                  automountServiceAccountToken: false
                   securityContext:
                     runAsNonRoot: true
                     seccompProfile: {type: RuntimeDefault}

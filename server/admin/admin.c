@@ -19,17 +19,18 @@
 
 enum {
     BACKLOG = 128,
-    ACCEPTS_PER_TURN = 16,
+    ACCEPTS_PER_TURN = 32,
     RETRY_MS = 100,
     STOP_CHECK_MS = 10
 };
 
 static void admin_on_retry(uv_timer_t *timer);
 
+/* Handshakes begin later. Else a flood would fill the queue of the kernel, which drops the clients
+ * of all addresses. */
 static void admin_accept(struct admin *admin)
 {
-    const uint64_t end_ns = uv_hrtime() + TUNNELS_NS; /* a newcomer begins its handshake at once */
-    for (int i = 0; i < ACCEPTS_PER_TURN && (i == 0 || uv_hrtime() < end_ns); i++) {
+    for (int i = 0; i < ACCEPTS_PER_TURN; i++) {
         struct ip_address peer = {.length = sizeof peer.v6};
         int fd = accept4(admin->fd, &peer.any, &peer.length, SOCK_NONBLOCK | SOCK_CLOEXEC);
         if (fd < 0 && (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM)) {
@@ -38,7 +39,9 @@ static void admin_accept(struct admin *admin)
         }
         if (fd < 0)
             break; /* the loop calls again if other clients wait */
-        if (admin->n_connections >= admin->config.limits.connections)
+        /* Tunnels replace each other by address, and end in libmicrohttpd a little later. */
+        const unsigned factor = admin->config.credentials ? 2 : 1;
+        if (admin->n_connections >= factor * admin->config.limits.connections)
             http_drop_oldest(admin);
         if (admin->config.credentials)
             tunnels_add(admin, fd, &peer);

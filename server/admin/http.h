@@ -125,7 +125,7 @@ struct MHD_Response *job_response(struct admin *admin, const char *name, const c
 void job_write_node(struct text *out, const struct node *node, size_t id);
 
 enum {
-    TUNNELS_NS = 1000000, /* in a turn of the loop: time for all tunnels, and for new ones */
+    TUNNELS_NS = 1000000, /* in a turn of the loop: time for all tunnels */
     MISSING_SHOWN = 6,    /* missing workers that a summary names */
     PIECE_BYTES = 16384   /* about the length of a piece of an answer */
 };
@@ -142,7 +142,7 @@ enum http_turn {
     HTTP_NEVER  /* the server has shut the connection down */
 };
 
-/* Call it before work that reads the core. */
+/* Call it before work that checks a token or reads the core. */
 enum http_turn answer_take_turn(struct admin *admin, struct http_connection *c);
 
 /* The answer to an HTTP request, written in pieces, whenever the client has taken the previous one.

@@ -276,13 +276,13 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
         return send_http_error(&r, MHD_HTTP_METHOD_NOT_ALLOWED, "use GET or HEAD");
     if (route->is_public)
         return route->get(&r);
+    const enum http_turn turn = answer_take_turn(admin, admin->asking);
+    if (turn != HTTP_NOW)
+        return turn == HTTP_LATER ? MHD_YES : MHD_NO;
     const struct access asked = {route->verb, "", 0};
     unsigned status = find_visitor(&r, &error);
     if (status == 0 &&
         gate_decide(admin->config.gate, &admin->visitor, &asked, 0, &error) != CODE_OK)
         status = MHD_HTTP_FORBIDDEN;
-    if (status != 0)
-        return send_http_error(&r, status, error.message);
-    const enum http_turn turn = answer_take_turn(admin, admin->asking);
-    return turn == HTTP_NOW ? route->get(&r) : turn == HTTP_LATER ? MHD_YES : MHD_NO;
+    return status == 0 ? route->get(&r) : send_http_error(&r, status, error.message);
 }

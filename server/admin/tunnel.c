@@ -200,6 +200,8 @@ static void leave_plain(struct tunnel *t)
     }
     t->outer.fd = -1;
     tunnel_close(t); /* frees it later */
+    if (t->admin->n_connections >= t->admin->config.limits.connections)
+        http_drop_oldest(t->admin);
     http_add(t->admin, fd, &t->peer);
 }
 
@@ -273,7 +275,7 @@ void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
     admin->open++;
     uv_timer_start(&t->timer, tunnel_on_timer, ARRIVAL_MS, 0);
     tcp_set_options(fd);
-    tunnel_arrive(t);
+    tunnel_wait(t);
 }
 
 void tunnels_close(struct admin *admin)

@@ -337,11 +337,10 @@ class Turns(unittest.TestCase):
         self.connect("job=other")
         busy = self.connect("job=x")
         self.create_wide_job()
-        pulls = wire.frame(wire.request_header("pull", 0, job="x", round=0)) * 200
+        requests = [wire.request_header("close_round", i, job="x", round=i) for i in range(100)]
         began_s, used_s = time.monotonic(), processor_s()
-        busy.send_raw(pulls)
-        for _ in range(200):
-            busy.receive()
+        busy.send_raw(b"".join(map(wire.frame, requests)))
+        self.assertEqual({busy.receive().code for _ in requests}, {OK})
         self.assertGreater(time.monotonic() - began_s, 2 * (processor_s() - used_s))
 
     def test_only_a_token_for_all_jobs_creates_a_job_with_very_many_nodes(self):
@@ -470,6 +469,42 @@ class Turns(unittest.TestCase):
         self.assertEqual(worker.wait(created).code, OK)
         earlier = self.server.log()[before:].partition("job created")[0]
         self.assertLess(earlier.count("handshake failed"), len(strangers) * 3 // 4)
+
+    def test_a_flood_on_the_admin_port_leaves_the_queue_of_the_kernel_before_its_handshakes(self):
+        """The port has 64 places. So the first clients are replaced before they get an answer."""
+        def is_answered(sock):
+            with contextlib.suppress(ConnectionResetError):
+                return sock.recv(1) != b""
+            return False
+
+        sent = ssl.MemoryBIO()
+        with self.assertRaises(ssl.SSLWantReadError):
+            any_server().wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
+        hello = sent.read()
+        with self.server.paused():
+            flood = [socket.create_connection(self.server.admin, wire.DEADLINE) for _ in range(120)]
+            for stranger in flood:
+                self.addCleanup(stranger.close)
+                stranger.sendall(hello)
+        self.assertLess(sum(map(is_answered, flood)), len(flood))
+
+    def test_clients_of_the_admin_port_replace_those_of_their_own_address(self):
+        def ask_health(conn):
+            conn.request("GET", "/healthz")
+            self.assertEqual(conn.getresponse().read(), b"ok\n")
+
+        def connect(address):
+            conn = http.client.HTTPSConnection(*self.server.admin, timeout=wire.DEADLINE,
+                                               source_address=(address, 0), context=context)
+            self.addCleanup(conn.close)
+            ask_health(conn)
+            return conn
+
+        context = any_server()
+        watcher = connect("127.0.0.2")
+        for _ in range(80):
+            connect("127.0.0.3")
+        ask_health(watcher)
 
     def test_handshakes_on_the_admin_port_take_turns_with_workers(self):
         """The times at which the kernel has received the answers tell their order."""
