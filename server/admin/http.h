@@ -53,8 +53,8 @@ struct admin {
 
     struct list tunnels; /* struct tunnel.link */
     struct crowd crowd;  /* the tunnels, by the address of their client */
-    uint64_t turn_ms;    /* the loop's clock in the last turn in which a tunnel was ready */
-    uint64_t tunnels_ns; /* time that all tunnels have had in that turn */
+    uint64_t period;     /* number of the last period in which a tunnel was ready */
+    uint64_t tunnels_ns; /* time that all tunnels have had in that period */
 };
 
 /* Handlers hold the lock while they read the core. */
@@ -125,9 +125,8 @@ struct MHD_Response *job_response(struct admin *admin, const char *name, const c
 void job_write_node(struct text *out, const struct node *node, size_t id);
 
 enum {
-    TUNNELS_NS = 1000000, /* in a turn of the loop: time for all tunnels */
-    MISSING_SHOWN = 6,    /* missing workers that a summary names */
-    PIECE_BYTES = 16384   /* about the length of a piece of an answer */
+    MISSING_SHOWN = 6,  /* missing workers that a summary names */
+    PIECE_BYTES = 16384 /* about the length of a piece of an answer */
 };
 
 /* Writes the numbers of at most `most` workers whose bit is set, separated by commas. */

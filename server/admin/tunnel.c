@@ -9,7 +9,7 @@
  *
  * What can go wrong:
  *   1, 2  the client is slow: the connection is closed after ARRIVAL_MS
- *   2, 3  clients cause much work: after TUNNELS_NS, the others wait for the loop's next turn
+ *   2, 3  clients cause much work: after TUNNELS_NS, the others wait for the next period
  *   3     the client stops: libmicrohttpd closes its socket after its own timeout
  *   4     the client does not take the rest: the connection is closed after END_MS
  *   4     the kernel has much to send, which it would keep for minutes: the connection is reset */
@@ -29,6 +29,8 @@
 enum {
     ARRIVAL_MS = 5000,
     END_MS = 60000,
+    PERIOD_MS = 3, /* tunnels get TUNNELS_NS of it; workers get the rest */
+    TUNNELS_NS = 1000000,
     LANE_BYTES = 16 << 10
 };
 
@@ -239,8 +241,9 @@ static void tunnel_on_ready(uv_poll_t *poll, int status, int events)
     struct admin *admin = t->admin;
     const uint64_t start_ns = uv_hrtime();
     (void)events;
-    admin->tunnels_ns = admin->turn_ms == uv_now(poll->loop) ? admin->tunnels_ns : 0;
-    admin->turn_ms = uv_now(poll->loop);
+    const uint64_t period = uv_now(poll->loop) / PERIOD_MS;
+    admin->tunnels_ns = admin->period == period ? admin->tunnels_ns : 0;
+    admin->period = period;
     const bool has_time = admin->tunnels_ns < TUNNELS_NS; /* else the next poll reports it first */
     if (has_time && t->inner.fd >= 0)
         tunnel_carry(t);
