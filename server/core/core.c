@@ -194,10 +194,11 @@ static void expire_graces(struct core *core, uint64_t now_ms)
         end_graces(core, now_ms);
 }
 
-/* Memory that the last deletion has not freed yet may be enough. */
+/* Memory that the last deletion has not freed yet may be enough, but gives no place. */
 static bool needs_ended_job(const struct core *core)
 {
-    return (core->push_needs_memory || memory_is_short(core)) && !has_unfreed(core);
+    return core->stats.jobs > LIMIT_JOBS ||
+           ((core->push_needs_memory || memory_is_short(core)) && !has_unfreed(core));
 }
 
 static uint64_t next_wake(const struct core *core, uint64_t now_ms)

@@ -129,7 +129,7 @@ uint64_t memory_for_sums(const struct core *core, const struct scope *expending)
 
 bool memory_is_short(const struct core *core)
 {
-    return memory_for_readers(core) == 0 || core->stats.jobs > LIMIT_JOBS ||
+    return memory_for_readers(core) == 0 ||
            core->reserved_result_bytes > core->config.result_bytes ||
            budget_left(&core->overhead) < core->overhead.bytes_max / 4;
 }

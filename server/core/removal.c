@@ -46,8 +46,6 @@ static bool free_rounds(struct core *core, struct part *part)
 
 void remove_unfreed(struct core *core)
 {
-    while (core->frees < STEP_FREES && !list_empty(&core->unfreed_pushes))
-        push_end_soon(core, list_entry(core->unfreed_pushes.next, struct push, link));
     list_each (link, &core->unfreed_parts) {
         struct part *part = list_entry(link, struct part, of_job);
         if (core->frees >= STEP_FREES)
@@ -59,6 +57,8 @@ void remove_unfreed(struct core *core)
         list_remove(link);
         part_unref(part);
     }
+    while (core->frees < STEP_FREES && !list_empty(&core->unfreed_pushes))
+        push_end_soon(core, list_entry(core->unfreed_pushes.next, struct push, link));
 }
 
 /* Call free_deleted() after the last part. */

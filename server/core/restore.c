@@ -184,8 +184,10 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
     core->overhead.bytes_max = UINT64_MAX; /* what an earlier core had is never refused */
     enum code code = restore(core, record, now_ms, error);
     core->overhead.bytes_max = overhead_max;
-    if (core->staging.kept > 0) /* the next body comes with its own memory */
+    do { /* the next body comes with its own memory */
+        core->staging.n_freed = core->results.n_freed = 0;
         pool_trim(&core->staging, 0);
+    } while (pools_have_paused(core));
     list_init(&core->records); /* a store has them already */
     if (code != CODE_OK)
         error_prefix(error, "cannot restore job %" PRIu64 ", round %" PRIu64 ": ", record->part,

@@ -170,9 +170,10 @@ static void add_name(Gradfold__V1__ListJobsResult *to, const char *name, const s
 static bool encode_names(struct arena *arena, const struct core *core, const char *job,
                          Gradfold__V1__ListJobsResult *to)
 {
-    /* A new job can exceed the limit until the next step, and a restart can keep that state. */
-    const size_t most = job[0] ? LIMIT_PARTS : LIMIT_JOBS + 1;
     const struct job *found = job[0] ? core_find_job(core, job) : NULL;
+    size_t most = found ? found->n_parts : 0;
+    for (const struct job *next = NULL; !job[0] && (next = core_next_job(core, next));)
+        most++;
     to->jobs = arena_alloc(arena, most * sizeof *to->jobs);
     to->numbers = arena_alloc(arena, most * sizeof *to->numbers);
     if (!to->jobs || !to->numbers)

@@ -206,6 +206,48 @@ static void a_step_deletes_few_jobs_that_ended_long_ago(void **state)
     assert_in_range(f->rig.core->stats.jobs_removed, 2, 50);
 }
 
+static void stage_many_pushes(struct fixture *f)
+{
+    create(f);
+    for (uint64_t i = 0; i < MANY; i++) {
+        rig_forget(&f->rig);
+        assert_code(push_w(f, 0, i, 1, false), CODE_OK);
+    }
+}
+
+static void jobs_keep_their_limit_while_a_deleted_job_is_freed(void **state)
+{
+    struct fixture *f = *state;
+    char name[8];
+    stage_many_pushes(f);
+    rig_advance(&f->rig, 1); /* no job can end at time 0 */
+    f->spec.job = name;
+    for (int i = 1; i < LIMIT_JOBS + 5; i++) {
+        if (i == LIMIT_JOBS)
+            rig_delete(&f->rig, 0, "job");
+        snprintf(name, sizeof name, "x%d", i);
+        create(f);
+        if (i < 10)
+            rig_end(&f->rig, 0, name);
+        assert_in_range(f->rig.core->stats.jobs, 0, LIMIT_JOBS + 1);
+    }
+    tick_until_done(f);
+}
+
+/* Else a new job of the same size would be refused. */
+static void the_parts_of_a_deleted_job_are_freed_before_its_pushes(void **state)
+{
+    struct fixture *f = *state;
+    stage_many_pushes(f);
+    f->spec.name = "second";
+    create(f);
+    rig_delete(&f->rig, 0, "job");
+    rig_advance(&f->rig, 1);
+    assert_true(list_empty(&f->rig.core->unfreed_parts));
+    assert_true(has_unfreed(f->rig.core));
+    tick_until_done(f);
+}
+
 /* -- Accumulators -- */
 
 static void early_folds_make_few_accumulators_each_and_the_trash_frees_them(void **state)
@@ -293,6 +335,8 @@ int main(void)
         TEST(many_pushes_of_a_round_are_freed_in_several_steps),
         TEST(many_kept_blocks_are_freed_in_several_steps),
         TEST(a_step_deletes_few_jobs_that_ended_long_ago),
+        TEST(jobs_keep_their_limit_while_a_deleted_job_is_freed),
+        TEST(the_parts_of_a_deleted_job_are_freed_before_its_pushes),
         TEST(early_folds_make_few_accumulators_each_and_the_trash_frees_them),
         TEST(a_step_checks_the_share_of_few_pushes_and_other_tokens_go_on),
     };
