@@ -75,10 +75,10 @@ static void loop_thread(void *arg)
     struct io_loop *l = arg;
     struct server *s = l->server;
     uv_run(l->uv, UV_RUN_DEFAULT);
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     s->threads--;
     uv_async_send(&s->wakeup); /* under the mutex: the handle is closed once threads is 0 */
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
 }
 
 enum code loops_start(struct server *s, struct error *error)
@@ -115,9 +115,9 @@ void loops_close(struct server *s)
 
 bool loops_closed(struct server *s)
 {
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     bool closed = s->threads == 0 && s->storing == 0;
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
     return closed && !s->loops[0].net && s->loops[0].folds == 0;
 }
 

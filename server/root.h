@@ -43,7 +43,7 @@ struct server {
     int guards[OPTIONS_LISTEN_MAX + 2]; /* descriptors of that folder and of reserved ports */
     unsigned n_guards;
 
-    uv_mutex_t mutex; /* for the fields up to `threads`, and for the mail between nets */
+    struct fair_mutex mutex; /* for the fields up to `threads`, and for the mail between nets */
     struct core *core;
     struct history *history;       /* NULL: no admin interface */
     struct store *store;           /* NULL: no state directory */

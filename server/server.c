@@ -129,7 +129,6 @@ static void free_parts(struct server *s)
     for (unsigned i = 0; i < FOLD_QUEUES; i++)
         turns_free(&s->folds[i]);
     uv_cond_destroy(&s->writes);
-    uv_mutex_destroy(&s->mutex);
     free(s);
 }
 
@@ -154,7 +153,8 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
     s->trash.allowance = UINT64_MAX; /* no step empties the trash while the state is restored */
     for (unsigned i = 0; i < FOLD_QUEUES; i++)
         turns_init(&s->folds[i]);
-    must(uv_cond_init(&s->writes) == 0 && uv_mutex_init(&s->mutex) == 0); /* cannot fail on Linux */
+    s->mutex = FAIR_MUTEX_INIT;
+    must(uv_cond_init(&s->writes) == 0); /* cannot fail on Linux */
     if (!make_core(s) || !loops_new(s, loop)) {
         free_parts(s);
         return NULL;
@@ -329,9 +329,9 @@ static void server_on_second(uv_timer_t *timer)
     log_count(s->log);
     if (!s->history)
         return;
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     history_note_missing(s->history, s->core, server_now_ms());
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
 }
 
 enum code server_start(struct server *s, struct error *error)
@@ -425,9 +425,9 @@ static void server_on_stop_time(uv_timer_t *timer)
 
 static bool core_is_idle(struct server *s)
 {
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     bool idle = s->state_is_broken || core_idle(s->core);
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
     return idle;
 }
 
@@ -444,9 +444,9 @@ void server_stop(struct server *s)
 {
     if (s->stopping)
         return;
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     s->stopping = true;
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
     log_info(s->log, LOG_GROUP_SERVER, "stopping", LOG_NONE);
     if (s->admin)
         admin_set_state(s->admin, ADMIN_STOPPING);

@@ -112,26 +112,26 @@ static void queue_fold(struct server *s, struct fold_task *task)
 static void trash_on_pool(uv_work_t *work)
 {
     struct server *s = list_entry(work, struct server, freeing);
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     while (!list_empty(&s->trash.ranges)) {
         const struct list *piece = trash_begin_piece(&s->trash);
-        uv_mutex_unlock(&s->mutex);
+        fair_unlock(&s->mutex);
         trash_free_piece(piece);
-        uv_mutex_lock(&s->mutex);
+        fair_lock(&s->mutex);
         trash_end_piece(&s->trash);
         s->wake_at_ms = 0;
         uv_async_send(&s->wakeup);
     }
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
 }
 
 static void trash_on_done(uv_work_t *work, int status)
 {
     struct io_loop *l = work->data;
     (void)status; /* it is never cancelled */
-    uv_mutex_lock(&l->server->mutex);
+    fair_lock(&l->server->mutex);
     work->data = NULL;
-    uv_mutex_unlock(&l->server->mutex);
+    fair_unlock(&l->server->mutex);
     l->folds--;
     server_submit(l, &(struct event){.kind = EVENT_TICK});
 }
@@ -275,9 +275,9 @@ static uint64_t step_until_done(struct io_loop *l, const struct event *first, ui
 static void server_on_tick(uv_timer_t *timer)
 {
     struct server *s = timer->data;
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     s->wake_at_ms = NO_WAKE;
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
     server_submit(s->loops, &(struct event){.kind = EVENT_TICK});
 }
 
@@ -292,9 +292,9 @@ static void set_tick(struct server *s)
 void server_on_wakeup(uv_async_t *wakeup)
 {
     struct server *s = wakeup->data;
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     set_tick(s);
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
 }
 
 static void need_tick(struct io_loop *l, uint64_t at_ms)
@@ -315,7 +315,7 @@ void server_submit(void *loop, const struct event *event)
 {
     struct io_loop *l = loop;
     struct server *s = l->server;
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     if (l->net)
         net_collect(l->net);
     const uint64_t began_ns = uv_hrtime();
@@ -327,5 +327,5 @@ void server_submit(void *loop, const struct event *event)
     }
     if (s->stopping && l != s->loops)
         uv_async_send(&s->wakeup);
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
 }

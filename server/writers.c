@@ -43,9 +43,9 @@ static void wait_for_space(struct server *s)
                  "the disk is full, so replies have to wait; free some space",
                  LOG_TEXT("dir", s->options->state_dir));
     s->disk_is_full = true;
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
     uv_sleep(FULL_DISK_MS);
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
 }
 
 /* The next step of the core comes at once, in the first loop. */
@@ -62,14 +62,14 @@ static void run_task(struct server *s, struct disk_task *task)
         step_soon(s);
     }
     writers_wake(s); /* there may be another task */
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
     uint64_t start_ms = server_now_ms();
     disk_task_run(task);
     uint64_t ms = server_now_ms() - start_ms;
     if (ms >= SLOW_MS)
         log_warn(s->log, LOG_GROUP_SERVER, "the disk is slow",
                  LOG_TEXT("dir", s->options->state_dir), LOG_UINT("ms", ms));
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
 }
 
 static void end_task(struct server *s, struct disk_task *task)
@@ -98,16 +98,16 @@ static void end_task(struct server *s, struct disk_task *task)
     if (!task->renews)
         return;
     writers_wake(s); /* another writer takes the next batch */
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
     disk_task_clean_up(task);
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
 }
 
 static void writer_thread(void *arg)
 {
     struct server *s = arg;
     struct disk_task task;
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     while (true) {
         if (s->writers_end && s->disk_is_full)
             break; /* nobody was told of what is not written */
@@ -117,10 +117,10 @@ static void writer_thread(void *arg)
         } else if (s->writers_end) {
             break;
         } else {
-            uv_cond_wait(&s->writes, &s->mutex);
+            uv_cond_wait(&s->writes, &s->mutex.plain);
         }
     }
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
 }
 
 enum code writers_start(struct server *s, struct error *error)
@@ -137,10 +137,10 @@ enum code writers_start(struct server *s, struct error *error)
 
 void writers_stop(struct server *s)
 {
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     s->writers_end = true;
     uv_cond_broadcast(&s->writes);
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
     while (s->n_writers > 0)
         uv_thread_join(&s->writers[--s->n_writers]);
 }
@@ -148,9 +148,9 @@ void writers_stop(struct server *s)
 bool writers_keep_body(void *loop, struct peer *peer, bool drop)
 {
     struct server *s = ((struct io_loop *)loop)->server;
-    uv_mutex_lock(&s->mutex);
+    fair_lock(&s->mutex);
     bool written = disk_store_keep_body(s->store, peer, drop);
     writers_wake(s);
-    uv_mutex_unlock(&s->mutex);
+    fair_unlock(&s->mutex);
     return written;
 }

@@ -14,6 +14,7 @@
 
 #include <uv.h>
 
+#include "access/fair_mutex.h"
 #include "base/error.h"
 #include "base/must.h"
 #include "core/core.h"
@@ -52,7 +53,7 @@ struct history;
 /* All pointers are borrowed until the admin server is closed. */
 struct admin_config {
     const struct core *core;
-    uv_mutex_t *mutex; /* protects the core */
+    struct fair_mutex *mutex; /* protects the core */
     const struct history *history;
     void (*fill)(void *context, struct admin_numbers *numbers); /* sets all numbers */
     void *context;

@@ -55,8 +55,8 @@ struct history {
     uint64_t hash_seed;
 
     /* The thread that writes the file `history`. A full file becomes `history.old`. */
-    uv_mutex_t *mutex;   /* the core's; NULL: there is no thread, and nothing is saved */
-    struct text unsaved; /* lines for the file */
+    struct fair_mutex *mutex; /* the core's; NULL: there is no thread, and nothing is saved */
+    struct text unsaved;      /* lines for the file */
     char path[PATH_MAX], old_path[PATH_MAX];
     uv_thread_t writer;
     uv_cond_t end_writer;
@@ -340,20 +340,21 @@ static void run_writer(void *history)
 {
     struct history *h = history;
     for (bool last = false; !last;) {
-        uv_mutex_lock(h->mutex);
+        fair_lock(h->mutex);
         if (!h->ending)
-            uv_cond_timedwait(&h->end_writer, h->mutex, UINT64_C(1000000000));
+            uv_cond_timedwait(&h->end_writer, &h->mutex->plain, UINT64_C(1000000000));
         struct text lines = h->unsaved;
         h->unsaved = (struct text){0};
         last = h->ending;
-        uv_mutex_unlock(h->mutex);
+        fair_unlock(h->mutex);
         if (!lines.failed && lines.length > 0)
             write_lines(h, &lines);
         text_free(&lines);
     }
 }
 
-void history_open(struct history *h, const char *folder, const struct core *core, uv_mutex_t *mutex)
+void history_open(struct history *h, const char *folder, const struct core *core,
+                  struct fair_mutex *mutex)
 {
     snprintf(h->path, sizeof h->path, "%s/history", folder);
     snprintf(h->old_path, sizeof h->old_path, "%s/history.old", folder);
@@ -384,10 +385,10 @@ void history_free(struct history *h)
     if (h == NULL)
         return;
     if (h->mutex != NULL) {
-        uv_mutex_lock(h->mutex);
+        fair_lock(h->mutex);
         h->ending = true;
         uv_cond_signal(&h->end_writer);
-        uv_mutex_unlock(h->mutex);
+        fair_unlock(h->mutex);
         uv_thread_join(&h->writer);
     }
     for (size_t i = 0; i < SHARES; i++)

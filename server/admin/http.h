@@ -60,12 +60,12 @@ struct admin {
 /* Handlers hold the lock while they read the core. */
 static inline void admin_lock(const struct admin *admin)
 {
-    uv_mutex_lock(admin->config.mutex);
+    fair_lock(admin->config.mutex);
 }
 
 static inline void admin_unlock(const struct admin *admin)
 {
-    uv_mutex_unlock(admin->config.mutex);
+    fair_unlock(admin->config.mutex);
 }
 
 /* The time from since_ms to now_ms, or 0 if since_ms is later. */

@@ -361,9 +361,9 @@ static void flush(struct connection *c)
 /* Does a pull wait, or has another loop queued a response that is not sent yet? */
 static bool will_answer(struct connection *c)
 {
-    uv_mutex_lock(c->net->config.mutex);
+    fair_lock(c->net->config.mutex);
     bool will = !list_empty(&c->mailed) || c->peer.n_pulls > 0;
-    uv_mutex_unlock(c->net->config.mutex);
+    fair_unlock(c->net->config.mutex);
     return will;
 }
 
@@ -409,10 +409,10 @@ static bool leave_core(struct connection *c)
 static void connection_free(struct connection *c)
 {
     must(list_empty(&c->mailed) && list_empty(&c->held));
-    uv_mutex_lock(c->net->config.mutex);
+    fair_lock(c->net->config.mutex);
     list_remove(&c->ticket.link);
     crowd_leave(&c->place);
-    uv_mutex_unlock(c->net->config.mutex);
+    fair_unlock(c->net->config.mutex);
     if (c->rejected)
         c->net->rejects--;
     else
@@ -440,9 +440,9 @@ static void connection_close(struct connection *c)
     sender_drop(&c->sender);
     return_pulls(c);
     throttle_forget(c);
-    uv_mutex_lock(c->net->config.mutex);
+    fair_lock(c->net->config.mutex);
     crowd_leave(&c->place); /* other loops can use the descriptor until then */
-    uv_mutex_unlock(c->net->config.mutex);
+    fair_unlock(c->net->config.mutex);
     if (c->net->close_by_ms == 0 && throttle_kernel_sends(c))
         tcp_reset_at_close(c->socket.stream.fd);
     socket_close(&c->socket, connection_on_closed);
@@ -450,9 +450,9 @@ static void connection_close(struct connection *c)
 
 static bool waits_for_records(struct connection *c)
 {
-    uv_mutex_lock(c->net->config.mutex);
+    fair_lock(c->net->config.mutex);
     bool waits = !list_empty(&c->held);
-    uv_mutex_unlock(c->net->config.mutex);
+    fair_unlock(c->net->config.mutex);
     return waits || sender_held(&c->sender);
 }
 
@@ -621,9 +621,9 @@ static bool keeps_headers_from_others(const struct connection *c)
 
 static bool sends_pull(const struct connection *c, bool is(const struct pull *pull))
 {
-    uv_mutex_lock(c->net->config.mutex);
+    fair_lock(c->net->config.mutex);
     const bool found = sender_has_pull(&c->sender, is);
-    uv_mutex_unlock(c->net->config.mutex);
+    fair_unlock(c->net->config.mutex);
     return found;
 }
 

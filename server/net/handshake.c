@@ -112,7 +112,7 @@ static void warn_replaced(const struct net *net, const char *name)
 static void enter(struct connection *c, struct crowd *crowd)
 {
     char name[NET_NAME_MAX] = "";
-    uv_mutex_lock(c->net->config.mutex);
+    fair_lock(c->net->config.mutex);
     if (!c->must_close) {
         struct crowd_owner *own = owner_of_stranger(crowd, &c->socket.stream);
         if (own->n >= HANDSHAKES_PER_ADDRESS)
@@ -122,7 +122,7 @@ static void enter(struct connection *c, struct crowd *crowd)
         crowd_leave(&c->place);
         crowd_enter(crowd, own, &c->place);
     }
-    uv_mutex_unlock(c->net->config.mutex);
+    fair_unlock(c->net->config.mutex);
     warn_replaced(c->net, name);
 }
 
@@ -131,7 +131,7 @@ static void enter_answered(struct connection *c)
 {
     struct crowd *answered = &c->net->config.handshakes->answered;
     char name[NET_NAME_MAX] = "";
-    uv_mutex_lock(c->net->config.mutex);
+    fair_lock(c->net->config.mutex);
     const unsigned places = c->net->config.handshakes->answered_places;
     c->is_answered = places > 0 && !c->must_close;
     if (c->is_answered) {
@@ -140,7 +140,7 @@ static void enter_answered(struct connection *c)
         crowd_leave(&c->place);
         crowd_enter(answered, owner_of_stranger(answered, &c->socket.stream), &c->place);
     }
-    uv_mutex_unlock(c->net->config.mutex);
+    fair_unlock(c->net->config.mutex);
     warn_replaced(c->net, name);
 }
 
@@ -176,7 +176,7 @@ static bool take_place(const struct net *net, const struct visitor *visitor, str
     struct crowd *known = &net->config.handshakes->known;
     char name[NET_NAME_MAX] = "";
     struct error error;
-    uv_mutex_lock(net->config.mutex);
+    fair_lock(net->config.mutex);
     struct crowd_owner *own = owner_of(net, visitor);
     const bool is_full = known->n >= net->config.max_connections;
     const struct crowd_owner *most = is_full ? crowd_most(known, 0) : NULL;
@@ -187,7 +187,7 @@ static bool take_place(const struct net *net, const struct visitor *visitor, str
         crowd_leave(&c->place);
         crowd_enter(known, own, &c->place);
     }
-    uv_mutex_unlock(net->config.mutex);
+    fair_unlock(net->config.mutex);
     if (name[0] == '\0')
         return has_room;
     counter_add(&net->config.counters->connections_refused, 1);
@@ -215,9 +215,9 @@ void handshake_begin(struct connection *c)
     if (c->rejected)
         return;
     if (!is_unknown(c->net, &c->socket.stream)) {
-        uv_mutex_lock(c->net->config.mutex);
+        fair_lock(c->net->config.mutex);
         crowd_enter(&c->net->config.handshakes->known, owner_of(c->net, &c->visitor), &c->place);
-        uv_mutex_unlock(c->net->config.mutex);
+        fair_unlock(c->net->config.mutex);
         return;
     }
     c->visitor = (struct visitor){.trusted = false};
@@ -320,9 +320,9 @@ enum code handshake_check(struct connection *c, const Gradfold__V1__Request *mes
 /* How long may a client stay unknown? */
 static unsigned patience_ms(const struct connection *c)
 {
-    uv_mutex_lock(c->net->config.mutex);
+    fair_lock(c->net->config.mutex);
     bool crowded = c->net->config.handshakes->unknown.n > HANDSHAKES_MAX / 2;
-    uv_mutex_unlock(c->net->config.mutex);
+    fair_unlock(c->net->config.mutex);
     return crowded ? CROWD_MS : HANDSHAKE_MS;
 }
 

@@ -89,10 +89,10 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
         config->handshakes->forgets ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING : config->survives);
     if (c->takes_heartbeats)
         SET(&parts.hello, heartbeat_ms, heartbeat_ms(c));
-    uv_mutex_lock(config->mutex);
+    fair_lock(config->mutex);
     SET(&parts.hello, memory_left, core_memory_left(config->core));
     ticket_answer(c, hello, &parts.hello, proof);
-    uv_mutex_unlock(config->mutex);
+    fair_unlock(config->mutex);
     connection_answer(c, &parts.response, NO_DESCRIPTOR);
     return CODE_OK;
 }

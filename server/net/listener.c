@@ -70,10 +70,10 @@ static void hand_over(struct net *net, struct connection *c)
         connection_open(c);
         return;
     }
-    uv_mutex_lock(net->config.mutex);
+    fair_lock(net->config.mutex);
     list_append(&c->net->accepted, &c->link);
     uv_async_send(&c->net->wakeup);
-    uv_mutex_unlock(net->config.mutex);
+    fair_unlock(net->config.mutex);
 }
 
 static void reject_client(struct net *net, struct stream stream)

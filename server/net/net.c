@@ -90,9 +90,9 @@ static void net_on_sweep(uv_timer_t *timer)
     bool late = net->close_by_ms > 0 && now_ms >= net->close_by_ms;
     listeners_resume(net);
     net->fds_pause -= net->fds_pause > 0;
-    uv_mutex_lock(net->config.mutex);
+    fair_lock(net->config.mutex);
     bool hurry = core_readers_hurry(net->config.core);
-    uv_mutex_unlock(net->config.mutex);
+    fair_unlock(net->config.mutex);
     counter_add(&net->config.counters->sweeps, 1);
     list_each (link, &net->connections) {
         struct connection *c = list_entry(link, struct connection, link);
@@ -107,11 +107,11 @@ static void net_on_wakeup(uv_async_t *wakeup)
     struct net *net = wakeup->data;
     struct list accepted;
     list_init(&accepted);
-    uv_mutex_lock(net->config.mutex);
+    fair_lock(net->config.mutex);
     net_collect(net);
     list_move(&accepted, &net->accepted);
     bool close = net->closed && net->close_by_ms == 0;
-    uv_mutex_unlock(net->config.mutex);
+    fair_unlock(net->config.mutex);
     list_each (link, &accepted) {
         list_remove(link);
         connection_open(list_entry(link, struct connection, link));
@@ -177,13 +177,13 @@ void net_start(struct net *net, uv_loop_t *loop)
 
 void net_close(struct net *net, uint64_t farewell_ms, void (*closed)(void *ctx), void *ctx)
 {
-    uv_mutex_lock(net->config.mutex);
+    fair_lock(net->config.mutex);
     must(!net->closed);
     net->farewell_ms = farewell_ms;
     net->closed = closed;
     net->closed_ctx = ctx;
     uv_async_send(&net->wakeup);
-    uv_mutex_unlock(net->config.mutex);
+    fair_unlock(net->config.mutex);
 }
 
 const char *net_peer_name(const struct peer *peer)

@@ -12,6 +12,7 @@
 #include <uv.h>
 
 #include "access/crowd.h"
+#include "access/fair_mutex.h"
 #include "base/counter.h"
 #include "core/core.h"
 #include "log/log.h"
@@ -41,7 +42,7 @@ struct net_counters {
 /* All pointers must stay valid until the net is closed; counters until all nets are closed. */
 struct net_config {
     const struct core *core; /* read while replies are encoded */
-    uv_mutex_t *mutex;
+    struct fair_mutex *mutex;
     struct log *log; /* NULL: none */
     struct net_counters *counters;
     struct net *const *nets; /* all nets of the server */

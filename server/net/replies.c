@@ -104,9 +104,9 @@ static void count_for_job(const struct connection *c, enum code code)
     const struct rights *rights = &c->visitor.rights;
     if (rights->job_bytes == 0 || rights->job_goes_on)
         return;
-    uv_mutex_lock(c->net->config.mutex);
+    fair_lock(c->net->config.mutex);
     core_count_refusal(c->net->config.core, rights->job, code);
-    uv_mutex_unlock(c->net->config.mutex);
+    fair_unlock(c->net->config.mutex);
 }
 
 void connection_refuse(struct connection *c, uint64_t request_id, const struct error *error)
@@ -221,10 +221,10 @@ void connection_describe(struct connection *c)
         c->must_close = true;
     else if (code != CODE_OK)
         queue_error(c, &c->sender.queue, d->parts.response.id, &error);
-    uv_mutex_lock(c->net->config.mutex);
+    fair_lock(c->net->config.mutex);
     part_unref(d->part);
     net_charge(&c->peer, began_ns);
-    uv_mutex_unlock(c->net->config.mutex);
+    fair_unlock(c->net->config.mutex);
     d->part = NULL;
     arena_reset(&d->arena);
 }

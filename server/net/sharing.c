@@ -112,10 +112,10 @@ static enum code drop_buffer(struct sharing *s, uint64_t number, struct error *e
 
 static enum code end_view(struct sharing *s, uint64_t id, struct error *error)
 {
-    uv_mutex_t *mutex = s->connection->net->config.mutex;
-    uv_mutex_lock(mutex);
+    struct fair_mutex *mutex = s->connection->net->config.mutex;
+    fair_lock(mutex);
     struct pull *pull = views_end(&s->views, id);
-    uv_mutex_unlock(mutex);
+    fair_unlock(mutex);
     if (!pull)
         return error_set(error, CODE_INVALID_ARGUMENT, "there is no view of pull %" PRIu64, id);
     connection_submit(s->connection, &(struct event){.kind = EVENT_SENT, .pull = pull});
@@ -180,13 +180,13 @@ struct sharing *sharing_new(struct connection *connection, int fd)
 void sharing_lose_views(struct sharing *s)
 {
     const struct net_config *config = &s->connection->net->config;
-    uv_mutex_lock(config->mutex);
+    fair_lock(config->mutex);
     for (size_t i = 0; i < s->views.n_known && connection_has_token(s->connection); i++) {
         struct segment *segment = core_find_segment(config->core, s->views.known[i]);
         if (segment)
             segment->is_exposed = true;
     }
-    uv_mutex_unlock(config->mutex);
+    fair_unlock(config->mutex);
     while (s->views.n > 0)
         connection_submit(s->connection, &(struct event){.kind = EVENT_VIEW_LOST,
                                                          .pull = s->views.held[--s->views.n].pull});

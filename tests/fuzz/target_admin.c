@@ -26,7 +26,7 @@ struct scene {
     struct rig rig;
     struct history *history;
     struct admin *admin;
-    uv_mutex_t mutex;
+    struct fair_mutex mutex;
     int fd;
     bool eof;
     size_t n;
@@ -71,7 +71,7 @@ static void scene_begin(struct scene *s)
     must((s->history = history_new(0)) != NULL);
     make_jobs(&s->rig);
     history_add_event(s->history, job_main_part(core_next_job(s->rig.core, NULL)), "fuzz", "\"");
-    must(uv_mutex_init(&s->mutex) == 0);
+    s->mutex = FAIR_MUTEX_INIT;
     must((s->admin = malloc(sizeof *s->admin)) != NULL);
     *s->admin = (struct admin){
         .config = {.mutex = &s->mutex,

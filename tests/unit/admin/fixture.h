@@ -16,7 +16,7 @@ struct fixture {
     struct admin *admin; /* NULL once it has closed */
     struct admin_numbers numbers;
     struct ip_address address; /* of the admin */
-    uv_mutex_t mutex;
+    struct fair_mutex mutex;
     struct admin_config config;
     struct gate *gate;                  /* for the next fixture_restart(); can be NULL */
     unsigned turns;                     /* of the loop so far */

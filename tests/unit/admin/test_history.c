@@ -20,7 +20,7 @@
 
 struct world {
     struct rig rig;
-    uv_mutex_t mutex;
+    struct fair_mutex mutex;
     struct history *history;
     char folder[32];
     char file[64];
@@ -39,7 +39,7 @@ static int set_up_world(void **state)
         rig_create(&w->rig, 0, &spec);
         assert_int_equal(rig_last(&w->rig)->error.code, CODE_OK);
     }
-    uv_mutex_init(&w->mutex);
+    w->mutex = FAIR_MUTEX_INIT;
     snprintf(w->folder, sizeof w->folder, "/tmp/history.XXXXXX");
     assert_non_null(mkdtemp(w->folder));
     snprintf(w->file, sizeof w->file, "%s/history", w->folder);
@@ -55,16 +55,15 @@ static int tear_down_world(void **state)
     unlink(w->file);
     rmdir(w->folder);
     rig_free(&w->rig);
-    uv_mutex_destroy(&w->mutex);
     free(w);
     return 0;
 }
 
 static void add_event(struct world *w, const char *job, const char *detail)
 {
-    uv_mutex_lock(&w->mutex);
+    fair_lock(&w->mutex);
     history_add_event(w->history, job_main_part(core_find_job(w->rig.core, job)), "test", detail);
-    uv_mutex_unlock(&w->mutex);
+    fair_unlock(&w->mutex);
 }
 
 /* Returns the details of all events, with spaces between them. */
@@ -74,9 +73,9 @@ static const char *details(struct world *w, const char *job)
     struct text text = {0};
     size_t i;
     json_t *event;
-    uv_mutex_lock(&w->mutex);
+    fair_lock(&w->mutex);
     history_write(w->history, job, 0, &text);
-    uv_mutex_unlock(&w->mutex);
+    fair_unlock(&w->mutex);
     json_t *all = json_loadb(text.bytes, text.length, 0, NULL);
     assert_non_null(all);
     found[0] = '\0';

@@ -28,7 +28,7 @@ enum {
     STAGING_BYTES = 2 << 20
 };
 
-static uv_mutex_t *mutex; /* of the core */
+static struct fair_mutex *mutex; /* of the core */
 
 static int setup(void **state)
 {
@@ -239,9 +239,9 @@ static atomic_uint described, described_with_the_mutex;
 
 bool __wrap_encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *to)
 {
-    bool free = uv_mutex_trylock(mutex) == 0;
+    bool free = pthread_mutex_trylock(&mutex->plain) == 0;
     if (free)
-        uv_mutex_unlock(mutex);
+        fair_unlock(mutex);
     atomic_fetch_add(&described, 1);
     atomic_fetch_add(&described_with_the_mutex, !free);
     return __real_encode_nodes(arena, tape, to);
