@@ -50,7 +50,7 @@ enum {
 /* Limits for clients with a share, so that no step takes long. Each part has one open round. A push
  * counts as TERMS_PER_PUSH tensors more than it has. */
 enum {
-    LIMIT_UNCLOSED_ROUNDS = 1 << 14, /* of all parts; tokens share them */
+    LIMIT_UNCLOSED_ROUNDS = 1 << 12, /* of all parts, also deleted ones; tokens share them */
     LIMIT_SHARED_NODES = 1 << 14,   /* of a new part; a push may have so many tensors in any part */
     LIMIT_SHARED_WORKERS = 1 << 18, /* retain_rounds × world_size: a description lists them all */
     LIMIT_SHARED_KEYS = 1 << 19,    /* pushes of a round; then it takes only final ones */

@@ -122,7 +122,8 @@ enum code round_check_share(struct core *core, const struct scope *scope, struct
     const uint64_t added = keys->count + n > keys->n_buckets ? keys->n_buckets + n + KEYS_MIN : 0;
     const uint64_t hinted = keys->n_buckets == 0 ? keys->hint + keys->hint / 8 : 0;
     const uint64_t most = (added + hinted) * KEY_BYTES;
-    if (most < room || share_check(core, scope, part, RESOURCE_LISTS, most, NULL) == CODE_OK)
+    if (most == 0 || most < room ||
+        share_check(core, scope, part, RESOURCE_LISTS, most, NULL) == CODE_OK)
         return CODE_OK;
     keys->hint = 0; /* the table begins small */
     const uint64_t least = added * KEY_BYTES;

@@ -902,7 +902,7 @@ static void create_among_many_parts(struct fixture *f, uint32_t quorum)
     f->spec.name = part;
     f->spec.rules.world_size = 2;
     f->spec.rules.quorum = quorum;
-    for (int n = 0; n < 5000; n++) {
+    for (int n = 0; n < 4000; n++) {
         rig_forget(&f->rig);
         snprintf(job, sizeof job, "x%d", n / 100);
         snprintf(part, sizeof part, "%d", n % 100);
@@ -1146,6 +1146,23 @@ static void a_token_has_a_share_of_the_parts(void **state)
     assert_int_equal(create(f, "y", 1), CODE_OK);
 }
 
+static void deleted_parts_count_for_a_token_while_replies_keep_them(void **state)
+{
+    struct fixture *f = *state;
+    static struct part *kept[LIMIT_UNCLOSED_ROUNDS];
+    int n = 0;
+    use_token(f, "x");
+    for (; n < LIMIT_UNCLOSED_ROUNDS && create(f, "x", 1) == CODE_OK; n++) {
+        part_ref(kept[n] = parts_find(f->rig.core, "x", NULL));
+        rig_delete(&f->rig, 0, "x");
+        rig_forget(&f->rig);
+    }
+    assert_int_equal(n, SHARE_OF(LIMIT_UNCLOSED_ROUNDS));
+    while (n > 0)
+        part_unref(kept[--n]);
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+}
+
 static void a_token_has_a_share_of_the_rounds_that_are_closing(void **state)
 {
     struct fixture *f = *state;
@@ -1361,6 +1378,7 @@ int main(void)
         FOLD_TEST(a_job_keeps_the_accumulators_that_it_has_needed),
         FOLD_TEST(a_job_gets_the_accumulators_that_another_job_of_its_token_does_not_use),
         MANY_TEST(a_token_has_a_share_of_the_parts),
+        MANY_TEST(deleted_parts_count_for_a_token_while_replies_keep_them),
         MANY_TEST(a_token_has_a_share_of_the_rounds_that_are_closing),
         MANY_TEST(a_token_can_end_a_round_that_takes_no_more_pushes),
         MANY_TEST(very_many_tensors_are_folded_early),
