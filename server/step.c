@@ -233,6 +233,8 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         write_records(s);
     if (owner < RECORD_OWNERS)
         disk_store_charge(s->store, owner);
+    if (event->peer && s->store && s->store->progress)
+        disk_store_note_request(s->store, &event->peer->scope);
     if (event->kind == EVENT_STORED) {
         s->storing--;
         disk_store_forget_sums(s->store, sums);

@@ -17,8 +17,9 @@
 
 enum {
     EXIT_DISK = 3,
-    FULL_DISK_MS = 100, /* until the next attempt */
-    SLOW_MS = 1000      /* a write that takes longer gets a line in the log */
+    FULL_DISK_MS = 100,  /* until the next attempt */
+    PAUSED_NS = 2000000, /* until a writer tries again to take a task that pauses */
+    SLOW_MS = 1000       /* a write that takes longer gets a line in the log */
 };
 
 void writers_wake(struct server *s)
@@ -111,9 +112,12 @@ static void writer_thread(void *arg)
     while (true) {
         if (s->writers_end && s->disk_is_full)
             break; /* nobody was told of what is not written */
+        disk_store_set_time(s->store, server_now_ms());
         if (disk_store_take_task(s->store, &task)) {
             run_task(s, &task);
             end_task(s, &task);
+        } else if (disk_store_has_task(s->store)) {
+            (void)uv_cond_timedwait(&s->writes, &s->mutex, PAUSED_NS);
         } else if (s->writers_end) {
             break;
         } else {

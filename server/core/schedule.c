@@ -10,6 +10,7 @@
 
 enum {
     FULL_STORE_MS = 200, /* until the sums of a round are stored again */
+    STOP_ROUNDS = 2,     /* a stop leaves more closing rounds with carry to the next start */
     EARLY_TRIES = 8      /* early folds that a step tries to start; each try looks at all parts */
 };
 
@@ -160,6 +161,9 @@ static bool serve_round(struct core *core, struct update *update, struct round *
     if (round->state != ROUND_OPEN)
         in_place_release(core, round);
     if (round->batch != NULL || round->storing)
+        return true;
+    if (core->stopping && core->config.store_copies && round->part->rules.carry &&
+        round->part->n_closing > STOP_ROUNDS)
         return true;
     if (now_ms < round->fold_at_ms)
         return false;

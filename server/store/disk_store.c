@@ -9,7 +9,8 @@
  *    appended to a copy of the log in memory.
  * 3. One task at a time syncs the bodies, and then appends all new records to the log as a batch.
  *    Records of later steps wait for the next batch. Everybody waits for whole batches. So when a
- *    token has added sizes.turn bytes to one, its requests and sums wait for the next.
+ *    token has added sizes.turn bytes to one, its requests and sums wait for the next. A sync also
+ *    waits for the pieces that the device has. So these pause at times: see must_pause().
  * 4. A reply leaves when the last batch that it rests on is safe. So a client never hears of
  *    something that a restart forgets.
  * 5. Bodies are kept until their round is retired. Their space is used again when the record that
@@ -107,6 +108,13 @@ struct disk_store {
     uint64_t last_turns[RECORD_OWNERS]; /* the latest turn of each token */
     struct list parts[PART_LISTS];      /* struct disk_body.first, by a hash of the part */
     struct list over;                   /* bodies whose space is free after a batch */
+
+    /* See must_pause(). */
+    uint64_t now_ms;
+    uint64_t given[RECORD_OWNERS]; /* bytes of the pieces of each token in this period */
+    unsigned waiter;               /* the token with the least of `given` that waits for batches */
+    uint64_t waiter_batch;         /* the batch that the waiter needs; 0: that batch is safe */
+    uint64_t waiter_until_ms;      /* the waiter's next request is expected before this time */
 
     /* Batches. A running task uses the log. */
     struct disk_log log;
@@ -519,6 +527,42 @@ void disk_store_charge(struct store *store, unsigned owner)
         w->progress.room[owner] = w->step_bytes < room ? room - (uint32_t)w->step_bytes : 0;
 }
 
+/* -- Pauses -- */
+
+void disk_store_set_time(struct store *store, uint64_t now_ms)
+{
+    struct disk_store *w = on_disk(store);
+    if (now_ms / DISK_PERIOD_MS != w->now_ms / DISK_PERIOD_MS)
+        memset(w->given, 0, sizeof w->given);
+    w->now_ms = now_ms;
+    if (w->waiter_batch > 0)
+        w->waiter_until_ms = now_ms + DISK_LINGER_MS;
+    if (w->waiter_batch <= w->progress.safe)
+        w->waiter_batch = 0;
+}
+
+void disk_store_note_request(struct store *store, const struct scope *scope)
+{
+    struct disk_store *w = on_disk(store);
+    if (w->step_bytes == 0)
+        return;
+    const unsigned owner = record_owner(&w->progress, scope);
+    const bool has_waiter = w->waiter_batch > 0 || w->now_ms < w->waiter_until_ms;
+    if (has_waiter && w->given[owner] > w->given[w->waiter])
+        return;
+    w->waiter = owner;
+    w->waiter_batch = w->batches + 1;
+}
+
+/* The end of each period belongs to a token that waits for batches, if the body's token has written
+ * far more. A piece of the waiter must not be stuck in the queue behind the body. */
+static bool must_pause(const struct disk_store *w, const struct disk_body *body)
+{
+    return w->now_ms % DISK_PERIOD_MS >= DISK_PERIOD_MS - DISK_PAUSE_MS &&
+           w->now_ms < w->waiter_until_ms && w->last_turns[w->waiter] < body->turn.key &&
+           w->given[body->owner] > 2 * w->given[w->waiter] + w->sizes.turn;
+}
+
 /* -- Tasks -- */
 
 /* Makes w->renewed of what is not over in `old`. */
@@ -620,6 +664,8 @@ bool disk_store_take_task(struct store *store, struct disk_task *task)
     if (first == NULL)
         return false;
     struct disk_body *body = list_entry(first, struct disk_body, turn);
+    if (!w->full && must_pause(w, body))
+        return false;
     w->turn = first->key;
     heap_remove(&w->queue, first);
     if (body->punches) {
@@ -634,6 +680,7 @@ bool disk_store_take_task(struct store *store, struct disk_task *task)
                                .number = body->begun / w->sizes.piece,
                                .at = body->stored.offset + body->begun};
     body->begun += task->bytes;
+    w->given[body->owner] += task->bytes;
     body->running++;
     queue_body(w, body); /* the other bodies come first */
     return true;

@@ -8,6 +8,12 @@
 #include "store/disk_log.h"
 #include "store/store.h"
 
+enum {
+    DISK_PERIOD_MS = 300,
+    DISK_PAUSE_MS = 100, /* so long in each period, the pieces of one token can wait for another */
+    DISK_LINGER_MS = 10  /* a pause goes on for so long after the other token's last batch */
+};
+
 /* Sizes that tests make small. */
 struct disk_store_sizes {
     uint64_t body_min; /* bodies with fewer bytes lie in the log */
@@ -42,6 +48,12 @@ void disk_store_forget_sums(struct store *store, struct stored_sums stored);
 /* The records of the last step count for this record_owner(). */
 void disk_store_charge(struct store *store, unsigned owner);
 
+/* A client with this scope waits for the records of the last step, if there are any. */
+void disk_store_note_request(struct store *store, const struct scope *scope);
+
+/* Call it before disk_store_take_task(). Without a time, tasks never pause. */
+void disk_store_set_time(struct store *store, uint64_t now_ms);
+
 /* Work for any thread. */
 struct disk_task {
     struct disk_store *store;
@@ -71,7 +83,7 @@ enum disk_news {
     DISK_BROKEN,     /* task.error: the process must end, and must not send anything before */
 };
 
-/* Both return false if there is nothing to do. */
+/* Both return false if there is nothing to do. In a pause, there is a task but none is taken. */
 bool disk_store_has_task(struct store *store);
 MUST_USE bool disk_store_take_task(struct store *store, struct disk_task *task);
 void disk_task_run(struct disk_task *task);

@@ -467,6 +467,86 @@ static void the_bodies_of_tokens_take_turns(void **state)
     stop(&l);
 }
 
+/* Makes a job that carries, with sums in round 0. Closes its rounds, while no task runs. */
+static void close_rounds(struct life *l, uint64_t last)
+{
+    create(l, true);
+    assert_int_equal(push_to(l, 0, 0, false), VERDICT_ACCEPTED);
+    for (uint64_t round = 0; round <= last; round++) {
+        rig_close(&l->rig, 0, "job", round);
+        assert_int_equal(last_code(l), CODE_OK);
+    }
+}
+
+/* Runs the batches that are due, and one piece. False: no piece was given. */
+static bool writes_piece_at(struct life *l, uint64_t now_ms)
+{
+    struct disk_task task;
+    do {
+        disk_store_set_time(l->rig.store, now_ms);
+        if (!disk_store_take_task(l->rig.store, &task))
+            return false;
+        disk_task_run(&task);
+        assert_int_not_equal(disk_store_end_task(l->rig.store, &task), DISK_BROKEN);
+    } while (task.body == NULL);
+    return true;
+}
+
+static void sums_pause_for_a_token_that_waits_for_batches(void **state)
+{
+    const uint64_t pause_ms = DISK_PERIOD_MS - DISK_PAUSE_MS;
+    const struct scope own = {"job", 0};
+    struct scope other = {"job", 1};
+    struct life l;
+    uint64_t round = 1;
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    sizes.piece = sizes.turn = DISK_BLOCK;
+    assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
+    close_rounds(&l, 0);
+    struct store *store = l.rig.store;
+    if (record_owner(store->progress, &own) == record_owner(store->progress, &other))
+        other.n = 2;
+    const struct {
+        const struct scope *asks;
+        uint64_t now_ms;
+        bool writes;
+    } steps[] = {{&other, pause_ms - DISK_LINGER_MS, true}, /* it is too early */
+                 {&other, pause_ms, false},
+                 {&own, pause_ms + 1, false}, /* own requests do not end the pause */
+                 {NULL, pause_ms + DISK_LINGER_MS - 1, false},
+                 {NULL, pause_ms + DISK_LINGER_MS + 1, true}, /* the other token has left */
+                 {&own, pause_ms + DISK_LINGER_MS + 1, true}, /* a token that is alone */
+                 {NULL, DISK_PERIOD_MS - 1, true},
+                 {&other, DISK_PERIOD_MS - 1, false},
+                 {&other, DISK_PERIOD_MS, true}}; /* the pause is over */
+    for (size_t i = 0; i < sizeof steps / sizeof steps[0]; i++) {
+        if (steps[i].asks != NULL) {
+            rig_close(&l.rig, 0, "job", round++);
+            disk_store_note_request(store, steps[i].asks);
+        }
+        assert_int_equal(writes_piece_at(&l, steps[i].now_ms), steps[i].writes);
+        assert_true(disk_store_has_task(store));
+    }
+    run_tasks(&l);
+    stop(&l);
+}
+
+static void a_stop_leaves_many_closing_rounds_to_the_next_start(void **state)
+{
+    struct life l;
+    assert_int_equal(begin(&l, *state), CODE_OK);
+    close_rounds(&l, 9);
+    rig_step(&l.rig, (struct event){.kind = EVENT_STOP});
+    run_tasks(&l);
+    assert_int_equal(l.rig.rounds_closed, 1);
+    stop(&l);
+    assert_int_equal(begin(&l, *state), CODE_OK);
+    rig_advance(&l.rig, 1);
+    run_tasks(&l);
+    assert_int_equal(l.rig.rounds_closed, 9);
+    stop(&l);
+}
+
 /* Otherwise a name could be chosen that shares the room of another token in each batch. */
 static void each_start_gives_tokens_other_owners(void **state)
 {
@@ -694,6 +774,8 @@ int main(void)
         WRITTEN_TEST(no_step_copies_the_whole_log),
         WRITTEN_TEST(a_renewal_gives_its_space_back_if_the_disk_is_full),
         WRITTEN_TEST(the_bodies_of_tokens_take_turns),
+        WRITTEN_TEST(sums_pause_for_a_token_that_waits_for_batches),
+        WRITTEN_TEST(a_stop_leaves_many_closing_rounds_to_the_next_start),
         WRITTEN_TEST(a_damaged_body_is_refused),
         WRITTEN_TEST(only_the_last_batch_may_be_incomplete),
         WRITTEN_TEST(gaps_take_no_space_if_the_disk_is_half_full),
