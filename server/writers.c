@@ -117,7 +117,7 @@ static void writer_thread(void *arg)
             run_task(s, &task);
             end_task(s, &task);
         } else if (disk_store_has_task(s->store)) {
-            (void)uv_cond_timedwait(&s->writes, &s->mutex, PAUSED_NS);
+            (void)uv_cond_timedwait(&s->writes, &s->mutex.plain, PAUSED_NS);
         } else if (s->writers_end) {
             break;
         } else {
