@@ -111,12 +111,13 @@ struct disk_store {
 
     /* See must_pause(). */
     uint64_t now_ms;
-    uint64_t given[RECORD_OWNERS]; /* bytes of the pieces of each token in this period */
+    uint64_t given[RECORD_OWNERS]; /* bytes of each token's pieces and records in this period */
     unsigned waiter;               /* the token with the least of `given` that waits for batches */
     uint64_t waiter_batch;         /* the batch that the waiter needs; 0: that batch is safe */
     uint64_t waiter_until_ms;      /* the waiter's next request is expected before this time */
 
     /* Batches. A running task uses the log. */
+    bool has_paused; /* a token has no room in the next batch, because of must_pause() */
     struct disk_log log;
     uint64_t taken;   /* the end of the last batch in the copy */
     uint64_t batches; /* number of batches that this process has begun */
@@ -523,6 +524,7 @@ void disk_store_charge(struct store *store, unsigned owner)
 {
     struct disk_store *w = on_disk(store);
     const uint32_t room = w->progress.room[owner];
+    w->given[owner] += w->step_bytes;
     if (w->step_bytes > 0)
         w->progress.room[owner] = w->step_bytes < room ? room - (uint32_t)w->step_bytes : 0;
 }
@@ -554,13 +556,17 @@ void disk_store_note_request(struct store *store, const struct scope *scope)
     w->waiter_batch = w->batches + 1;
 }
 
-/* The end of each period belongs to a token that waits for batches, if the body's token has written
- * far more. A piece of the waiter must not be stuck in the queue behind the body. */
-static bool must_pause(const struct disk_store *w, const struct disk_body *body)
+static bool is_pause(const struct disk_store *w)
 {
     return w->now_ms % DISK_PERIOD_MS >= DISK_PERIOD_MS - DISK_PAUSE_MS &&
-           w->now_ms < w->waiter_until_ms && w->last_turns[w->waiter] < body->turn.key &&
-           w->given[body->owner] > 2 * w->given[w->waiter] + w->sizes.turn;
+           w->now_ms < w->waiter_until_ms;
+}
+
+/* The end of each period belongs to a token that waits for batches, if the owner has written far
+ * more. Then the owner's pieces wait, and it adds no records. */
+static bool must_pause(const struct disk_store *w, unsigned owner)
+{
+    return is_pause(w) && w->given[owner] > 2 * w->given[w->waiter] + w->sizes.turn;
 }
 
 /* -- Tasks -- */
@@ -620,12 +626,14 @@ static bool has_batch(const struct disk_store *w)
 {
     bool look_again = w->almost_full && w->asked; /* there may be space now */
     bool renewing = w->renews || w->renewed.head != NULL;
-    return !w->writing && (renewing || look_again || w->copy.head->end != w->taken);
+    bool resumes = w->has_paused && !is_pause(w); /* only a batch gives room again */
+    return !w->writing && (renewing || look_again || resumes || w->copy.head->end != w->taken);
 }
 
 bool disk_store_has_task(struct store *store)
 {
-    return has_batch(on_disk(store)) || on_disk(store)->queue.root != NULL;
+    const struct disk_store *w = on_disk(store);
+    return has_batch(w) || w->queue.root != NULL || w->has_paused;
 }
 
 static bool take_batch(struct disk_store *w, struct disk_task *task)
@@ -640,8 +648,14 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
         w->renew_at += w->sizes.renew; /* no descriptor, memory or space; the old log goes on */
     const uint64_t early = w->renewed.head == NULL ? 0 : continue_renewal(w);
     const uint32_t turn = w->sizes.turn / (early > 0 ? RENEWING_TURNS : 1);
-    for (size_t i = 0; i < RECORD_OWNERS; i++)
+    w->has_paused = false;
+    for (unsigned i = 0; i < RECORD_OWNERS; i++)
         atomic_store_explicit(&w->progress.room[i], turn, memory_order_relaxed);
+    for (unsigned i = 0, n = is_pause(w) ? RECORD_OWNERS : 0; i < n; i++)
+        if (must_pause(w, i)) {
+            w->progress.room[i] = 0;
+            w->has_paused = true;
+        }
     *task = (struct disk_task){.store = w,
                                .data = (const char *)w->copy.head + w->taken,
                                .bytes = w->copy.head->end - w->taken,
@@ -664,7 +678,8 @@ bool disk_store_take_task(struct store *store, struct disk_task *task)
     if (first == NULL)
         return false;
     struct disk_body *body = list_entry(first, struct disk_body, turn);
-    if (!w->full && must_pause(w, body))
+    /* A piece of the waiter must not be stuck in the queue behind the body. */
+    if (!w->full && must_pause(w, body->owner) && w->last_turns[w->waiter] < first->key)
         return false;
     w->turn = first->key;
     heap_remove(&w->queue, first);

@@ -531,6 +531,31 @@ static void sums_pause_for_a_token_that_waits_for_batches(void **state)
     stop(&l);
 }
 
+static void records_pause_for_a_token_that_waits_for_batches(void **state)
+{
+    struct life l;
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    sizes.turn = 1;
+    assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
+    struct store *store = l.rig.store;
+    const struct scope other = {"other", 5};
+    const unsigned heavy = (record_owner(store->progress, &other) + 1) % RECORD_OWNERS;
+    create(&l, false);
+    disk_store_charge(store, heavy);
+    disk_store_note_request(store, &other);
+    assert_false(writes_piece_at(&l, DISK_PERIOD_MS - 1));
+    assert_false(record_may_add(store->progress, heavy));
+    assert_true(disk_store_has_task(store)); /* so a writer will try again */
+    assert_false(writes_piece_at(&l, DISK_PERIOD_MS));
+    assert_true(record_may_add(store->progress, heavy));
+    assert_false(disk_store_has_task(store));
+    assert_int_equal(push_to(&l, 0, 0, false), VERDICT_ACCEPTED);
+    stop(&l);
+    assert_int_equal(begin(&l, *state), CODE_OK); /* the log has an empty batch */
+    assert_int_equal(push_to(&l, 0, 0, false), VERDICT_DUPLICATE);
+    stop(&l);
+}
+
 static void a_stop_leaves_many_closing_rounds_to_the_next_start(void **state)
 {
     struct life l;
@@ -775,6 +800,7 @@ int main(void)
         WRITTEN_TEST(a_renewal_gives_its_space_back_if_the_disk_is_full),
         WRITTEN_TEST(the_bodies_of_tokens_take_turns),
         WRITTEN_TEST(sums_pause_for_a_token_that_waits_for_batches),
+        WRITTEN_TEST(records_pause_for_a_token_that_waits_for_batches),
         WRITTEN_TEST(a_stop_leaves_many_closing_rounds_to_the_next_start),
         WRITTEN_TEST(a_damaged_body_is_refused),
         WRITTEN_TEST(only_the_last_batch_may_be_incomplete),
