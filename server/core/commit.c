@@ -57,6 +57,8 @@ static enum code check_complete_push(struct core *core, const struct peer *peer,
                          (*round)->number, LIMIT_KEYS_PER_ROUND);
     if (code == CODE_OK) /* not with the offer: many pushes would pass that check together */
         code = round_check_share(core, &peer->scope, *round, 1, error);
+    if (code == CODE_OK && push->final && push->part->n_closing >= 2)
+        code = share_check(core, &peer->scope, push->part, RESOURCE_ROUNDS, 1, error);
     if (code == CODE_OK && !round_reserve_keys(*round, 1))
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "there is no memory for the keys of more pushes (--memory)");

@@ -250,7 +250,7 @@ static enum code admit_part(struct core *core, const struct event *event, struct
         return error->code;
     if (check_results(core, scope, part, needed_results(part, 0), true, reply) != CODE_OK ||
         (part->job == NULL && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
-        share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK ||
+        share_check(core, scope, part, RESOURCE_PARTS, 1, error) != CODE_OK ||
         share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK ||
         share_check(core, scope, part, RESOURCE_RESERVE, lists, error) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||

@@ -47,10 +47,11 @@ enum {
 /* A job that has had no push for this time no longer keeps what it has needed: see shares.h. */
 #define IDLE_JOB_MS (UINT64_C(15) * 60 * 1000)
 
-/* Limits for clients with a share, so that no step takes long. Each part has one open round. A push
+/* Limits for clients with a share, so that no step takes long. A push
  * counts as TERMS_PER_PUSH tensors more than it has. */
 enum {
-    LIMIT_UNCLOSED_ROUNDS = 1 << 12, /* of all parts, also deleted ones; tokens share them */
+    LIMIT_ALL_PARTS = 1 << 12,      /* of all jobs; tokens share them */
+    LIMIT_CLOSING_ROUNDS = 5 << 12, /* tokens share them; two of each part are never refused */
     LIMIT_SHARED_NODES = 1 << 14,   /* of a new part; a push may have so many tensors in any part */
     LIMIT_SHARED_WORKERS = 1 << 18, /* retain_rounds × world_size: a description lists them all */
     LIMIT_SHARED_KEYS = 1 << 19,    /* pushes of a round; then it takes only final ones */

@@ -219,9 +219,6 @@ static enum code check_shares(struct core *core, const struct scope *scope, stru
         round_open(part)->keys.count >= LIMIT_SHARED_KEYS)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the round has %d pushes, and takes only final ones", LIMIT_SHARED_KEYS);
-    if (push->final && !push->repeats && part->n_closing >= 2 &&
-        share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK)
-        return error->code;
     return record_charge_push(core, scope, push, error);
 }
 

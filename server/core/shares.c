@@ -8,7 +8,9 @@ static uint64_t part_uses(const struct part *part, enum resource resource)
         return part_overhead_bytes(part);
     if (resource == RESOURCE_RESERVE)
         return part->tape_bytes + part->reserved_bytes;
-    return resource == RESOURCE_ROUNDS ? 1 + part->n_closing : part->stored_peak[resource];
+    if (resource == RESOURCE_PARTS)
+        return 1;
+    return resource == RESOURCE_ROUNDS ? part->n_closing : part->stored_peak[resource];
 }
 
 static uint64_t job_uses(const struct job *job, enum resource resource)
@@ -156,8 +158,8 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         [RESOURCE_RESERVE] = {"bytes of --memory for nodes and rounds",
                               lists - KEPT_FOR_OTHERS(lists), core->reserved_list_bytes},
         [RESOURCE_JOBS] = {"jobs", LIMIT_JOBS, core->stats.jobs},
-        [RESOURCE_ROUNDS] = {"parts and rounds that are closing", LIMIT_UNCLOSED_ROUNDS,
-                             core->n_parts + core->closing},
+        [RESOURCE_PARTS] = {"parts", LIMIT_ALL_PARTS, core->n_parts},
+        [RESOURCE_ROUNDS] = {"rounds that are closing", LIMIT_CLOSING_ROUNDS, core->closing},
     };
     const uint64_t max = all[resource].max;
     uint64_t used = all[resource].used;
@@ -175,7 +177,7 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         const uint64_t sums = is_memory && !is_in_job ? old->charged_bytes : 0;
         used += scope_has(scope, old->job) || !part_is_overdue(old) ? sums : 0;
         /* Checks walk over these parts, so they count until their replies are sent. */
-        const bool is_listed = resource == RESOURCE_ROUNDS && list_empty(&old->of_job);
+        const bool is_listed = resource == RESOURCE_PARTS && list_empty(&old->of_job);
         used += is_listed;
         if (scope_has(scope, old->job))
             own += resource == RESOURCE_LISTS ? part_overhead_bytes(old) : sums + is_listed;
@@ -226,7 +228,7 @@ bool shares_are_short(const struct core *core)
 {
     return core->stored_peak[RESOURCE_LOG] > core->config.log_bytes / 4 * 3 ||
            core->stored_peak[RESOURCE_DISK] > core->config.disk_bytes / 4 * 3 ||
-           core->n_parts + core->closing > LIMIT_UNCLOSED_ROUNDS / 4 * 3;
+           core->n_parts > LIMIT_ALL_PARTS / 4 * 3 || core->closing > LIMIT_CLOSING_ROUNDS / 4 * 3;
 }
 
 enum code share_resume(struct core *core, const struct scope *scope, struct job *job, bool helper,

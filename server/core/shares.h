@@ -26,7 +26,8 @@ enum resource {
     RESOURCE_LISTS,   /* core.overhead */
     RESOURCE_RESERVE, /* what parts reserve of core.overhead: seven eighths at most */
     RESOURCE_JOBS,
-    RESOURCE_ROUNDS, /* rounds that are not closed; each part has at least one */
+    RESOURCE_PARTS,  /* also deleted ones that replies keep */
+    RESOURCE_ROUNDS, /* rounds that are closing */
     RESOURCE_COUNT
 };
 

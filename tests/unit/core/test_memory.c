@@ -1141,7 +1141,7 @@ static void a_token_has_a_share_of_the_parts(void **state)
         snprintf(job, sizeof job, "x%d", n / 100);
         snprintf(part, sizeof part, "%d", n % 100);
     } while (create(f, job, 1) == CODE_OK && ++n < 20000);
-    assert_int_equal(n, SHARE_OF(LIMIT_UNCLOSED_ROUNDS));
+    assert_int_equal(n, SHARE_OF(LIMIT_ALL_PARTS));
     use_token(f, "y");
     assert_int_equal(create(f, "y", 1), CODE_OK);
 }
@@ -1149,18 +1149,44 @@ static void a_token_has_a_share_of_the_parts(void **state)
 static void deleted_parts_count_for_a_token_while_replies_keep_them(void **state)
 {
     struct fixture *f = *state;
-    static struct part *kept[LIMIT_UNCLOSED_ROUNDS];
+    static struct part *kept[LIMIT_ALL_PARTS];
     int n = 0;
     use_token(f, "x");
-    for (; n < LIMIT_UNCLOSED_ROUNDS && create(f, "x", 1) == CODE_OK; n++) {
+    for (; n < LIMIT_ALL_PARTS && create(f, "x", 1) == CODE_OK; n++) {
         part_ref(kept[n] = parts_find(f->rig.core, "x", NULL));
         rig_delete(&f->rig, 0, "x");
         rig_forget(&f->rig);
     }
-    assert_int_equal(n, SHARE_OF(LIMIT_UNCLOSED_ROUNDS));
+    assert_int_equal(n, SHARE_OF(LIMIT_ALL_PARTS));
     while (n > 0)
         part_unref(kept[--n]);
     assert_int_equal(create(f, "x", 1), CODE_OK);
+}
+
+/* Two closing rounds of a part are never refused. */
+static void the_closing_rounds_of_a_token_leave_parts_to_others(void **state)
+{
+    struct fixture *f = *state;
+    char job[8];
+    use_token(f, "x");
+    f->spec.rules.world_size = 1;
+    f->rig.hold_folds = true;
+    for (int n = 0; n < LIMIT_ALL_PARTS / 2; n++) {
+        rig_forget(&f->rig);
+        snprintf(job, sizeof job, "x%d", n);
+        assert_int_equal(create(f, job, 1), CODE_OK);
+    }
+    for (int n = 0; n < LIMIT_ALL_PARTS / 2; n++) {
+        rig_forget(&f->rig);
+        snprintf(job, sizeof job, "x%d", n);
+        struct push_offer offer = *offer_w(0, 0, true);
+        offer.job = job;
+        rig_push(&f->rig, 0, &offer, (const float[16]){0});
+        rig_close(&f->rig, 0, job, 1);
+    }
+    assert_int_equal(f->rig.core->closing, LIMIT_ALL_PARTS);
+    use_token(f, "y");
+    assert_int_equal(create(f, "y", 1), CODE_OK);
 }
 
 static void a_token_has_a_share_of_the_rounds_that_are_closing(void **state)
@@ -1174,7 +1200,7 @@ static void a_token_has_a_share_of_the_rounds_that_are_closing(void **state)
     assert_code(push_w(f, 0, 0, 1, true), CODE_OK);
     while (push_final(f, 0)->error.code == CODE_OK && ++n < 20000)
         ;
-    assert_int_equal(n + 2, SHARE_OF(LIMIT_UNCLOSED_ROUNDS));
+    assert_int_equal(n + 1, SHARE_OF(LIMIT_CLOSING_ROUNDS));
     rig_close(&f->rig, 0, "job", n + 1);
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
 }
@@ -1378,6 +1404,7 @@ int main(void)
         FOLD_TEST(a_job_keeps_the_accumulators_that_it_has_needed),
         FOLD_TEST(a_job_gets_the_accumulators_that_another_job_of_its_token_does_not_use),
         MANY_TEST(a_token_has_a_share_of_the_parts),
+        MANY_TEST(the_closing_rounds_of_a_token_leave_parts_to_others),
         MANY_TEST(deleted_parts_count_for_a_token_while_replies_keep_them),
         MANY_TEST(a_token_has_a_share_of_the_rounds_that_are_closing),
         MANY_TEST(a_token_can_end_a_round_that_takes_no_more_pushes),
