@@ -194,8 +194,8 @@ class Client:
         """Checks that all servers answer."""
         info = gf_server_info()
         self._call(lib.gf_ping, timeout=timeout, results=[info])
-        return ServerInfo(info.version.decode(), info.max_header_bytes, info.max_body_bytes,
-                          info.shared_memory, info.servers, info.memory_left)
+        return ServerInfo(info.version.decode(errors="replace"), info.max_header_bytes,
+                          info.max_body_bytes, info.shared_memory, info.servers, info.memory_left)
 
     def create_job(self, name: Union[str, Part], nodes: Nodes, world_size: int, *, quorum: int = 0,
                    grace: float = 0.0, reduction: str = "sum", accumulation: str = "exact",
