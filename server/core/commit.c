@@ -57,8 +57,8 @@ static enum code check_complete_push(struct core *core, const struct peer *peer,
                          (*round)->number, LIMIT_KEYS_PER_ROUND);
     if (code == CODE_OK) /* not with the offer: many pushes would pass that check together */
         code = round_check_share(core, &peer->scope, *round, 1, error);
-    if (code == CODE_OK && push->final && push->part->n_closing >= 2)
-        code = share_check(core, &peer->scope, push->part, RESOURCE_ROUNDS, 1, error);
+    if (code == CODE_OK && push->final)
+        code = round_check_next(core, &peer->scope, push->part, error);
     if (code == CODE_OK && !round_reserve_keys(*round, 1))
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "there is no memory for the keys of more pushes (--memory)");
@@ -135,6 +135,7 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     enum code code = check_complete_push(core, event->peer, &round, &repeated, &reply->error);
     intake_take(core, event->peer);
     if (code == CODE_OK && repeated == NULL) {
+        scalars_limit(core, &event->peer->scope, push);
         commit_push(core, update, event->peer, round, push, event->now_ms);
         record_end_again(core, round->part);
         return;
@@ -153,6 +154,7 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
         push->without_body = true;
         must(keys_find(&round->keys, push->worker, push->sequence) == NULL);
         reply_to_push(peer, push);
+        scalars_limit(core, &peer->scope, push);
         commit_push(core, update, peer, round, push, now_ms);
     }
     record_end_again(core, round->part);

@@ -344,6 +344,7 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
         part->job->scope_bytes = event->peer->scope.n;
     if (record_check_room(core, part, error) != CODE_OK ||
         round_check_share(core, &event->peer->scope, round, 0, error) != CODE_OK ||
+        round_check_next(core, &event->peer->scope, part, error) != CODE_OK ||
         record_charge_end(core, &event->peer->scope, round, error) != CODE_OK) {
         error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
         return NULL;

@@ -52,6 +52,7 @@ enum {
 enum {
     LIMIT_ALL_PARTS = 1 << 12,      /* of all jobs; tokens share them */
     LIMIT_CLOSING_ROUNDS = 5 << 12, /* tokens share them; two of each part are never refused */
+    LIMIT_CLOSING_OF_PART = 256,    /* closing rounds of one part: requests walk over them */
     LIMIT_SHARED_NODES = 1 << 14,   /* of a new part; a push may have so many tensors in any part */
     LIMIT_SHARED_WORKERS = 1 << 18, /* retain_rounds × world_size: a description lists them all */
     LIMIT_SHARED_KEYS = 1 << 19,    /* pushes of a round; then it takes only final ones */

@@ -120,8 +120,7 @@ enum code record_charge_end(struct core *core, const struct scope *scope, struct
     const uint64_t bytes[STORED_COUNT] = {[RESOURCE_LOG] = end};
     if (part->n_closing < 2)
         return CODE_OK;
-    if (share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK ||
-        charge_stored(core, scope, part, bytes, error) != CODE_OK)
+    if (charge_stored(core, scope, part, bytes, error) != CODE_OK)
         return CODE_RESOURCE_EXHAUSTED;
     open->stored[RESOURCE_LOG] += end;
     return CODE_OK;

@@ -111,6 +111,24 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
     return round;
 }
 
+enum code round_check_next(struct core *core, const struct scope *scope, const struct part *part,
+                           struct error *error)
+{
+    const uint64_t need = kept_bytes(part) + unclosed_bytes(part);
+    if (scope->n == 0 || part->n_closing == 0)
+        return CODE_OK;
+    if (part->n_closing >= LIMIT_CLOSING_OF_PART)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "%d rounds are closing already; pull one of them first",
+                         LIMIT_CLOSING_OF_PART);
+    if (part->n_closing >= 2 &&
+        share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK)
+        return CODE_RESOURCE_EXHAUSTED;
+    return part->used_bytes + need <= part->reserved_bytes
+               ? CODE_OK
+               : share_check(core, scope, part, RESOURCE_LISTS, need, error);
+}
+
 enum code round_check_share(struct core *core, const struct scope *scope, struct round *open,
                             uint32_t n, struct error *error)
 {

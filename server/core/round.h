@@ -111,6 +111,10 @@ void round_due(struct core *core, struct round *round);
  * stays open and tries again soon. */
 bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms);
 
+/* Before a request that can end the open round: may the scope have one more round? */
+MUST_USE enum code round_check_next(struct core *core, const struct scope *scope,
+                                    const struct part *part, struct error *error);
+
 /* Before n more keys, or the end of the round: checks the share of the scope, if the part needs
  * more than it has reserved. */
 MUST_USE enum code round_check_share(struct core *core, const struct scope *scope,

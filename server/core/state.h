@@ -285,6 +285,9 @@ MUST_USE enum code scalars_check(const struct push_offer *offer, struct error *e
 /* Copies the scalars of an offer, after scalars_check(). Returns false without memory. */
 MUST_USE bool scalars_copy(struct push *push, const struct push_offer *offer);
 
+/* Drops the scalars of the push if the share of the scope has no room for them. */
+void scalars_limit(struct core *core, const struct scope *scope, struct push *push);
+
 /* Forgets the norms of the workers, because all tensors will be folded and measured again. */
 void traces_reset_squares(struct traces *traces);
 

@@ -53,6 +53,14 @@ static bool allocate_scalars(struct worker_trace *trace, struct part *part)
     return trace->scalars != NULL;
 }
 
+void scalars_limit(struct core *core, const struct scope *scope, struct push *push)
+{
+    const struct part *part = push->part;
+    if (push->n_scalars > 0 && part->used_bytes + SCALARS_BYTES > part->reserved_bytes &&
+        share_check(core, scope, part, RESOURCE_LISTS, SCALARS_BYTES, NULL) != CODE_OK)
+        push->n_scalars = 0;
+}
+
 /* A later scalar with the same name replaces the earlier one. */
 static void add_scalar(struct worker_trace *trace, const struct kept_scalar *scalar)
 {

@@ -1189,7 +1189,49 @@ static void the_closing_rounds_of_a_token_leave_parts_to_others(void **state)
     assert_int_equal(create(f, "y", 1), CODE_OK);
 }
 
+/* Makes so many jobs, and closes their rounds behind a fold until that is refused. */
+static void close_until_refused(struct fixture *f, int jobs)
+{
+    char job[8];
+    use_token(f, "x");
+    f->spec.rules.world_size = 1;
+    f->rig.hold_folds = true;
+    for (int pass = 0; pass < 2; pass++)
+        for (int n = 0; n < jobs; n++) {
+            struct push_offer offer = *offer_w(0, 0, true);
+            snprintf(job, sizeof job, "x%d", n);
+            offer.job = job;
+            rig_forget(&f->rig);
+            if (pass == 0)
+                assert_int_equal(create(f, job, 1), CODE_OK);
+            else
+                rig_push(&f->rig, 0, &offer, (const float[4]){0});
+            for (uint64_t round = 1; pass == 1 && rig_last(&f->rig)->error.code == CODE_OK;
+                 round++) {
+                rig_forget(&f->rig);
+                rig_close(&f->rig, 0, job, round);
+            }
+        }
+}
+
 static void a_token_has_a_share_of_the_rounds_that_are_closing(void **state)
+{
+    struct fixture *f = *state;
+    close_until_refused(f, 60);
+    assert_in_range(f->rig.core->closing, SHARE_OF(LIMIT_CLOSING_ROUNDS),
+                    SHARE_OF(LIMIT_CLOSING_ROUNDS) + 2 * 60);
+}
+
+static void closing_rounds_count_in_the_share_of_the_lists(void **state)
+{
+    struct fixture *f = *state;
+    struct budget *lists = &f->rig.core->overhead;
+    lists->bytes_max = 4 << 20;
+    close_until_refused(f, 40);
+    assert_true(budget_left(lists) > lists->bytes_max / 5);
+}
+
+static void a_part_of_a_token_has_few_rounds_that_are_closing(void **state)
 {
     struct fixture *f = *state;
     uint64_t n = 0;
@@ -1200,7 +1242,7 @@ static void a_token_has_a_share_of_the_rounds_that_are_closing(void **state)
     assert_code(push_w(f, 0, 0, 1, true), CODE_OK);
     while (push_final(f, 0)->error.code == CODE_OK && ++n < 20000)
         ;
-    assert_int_equal(n + 1, SHARE_OF(LIMIT_CLOSING_ROUNDS));
+    assert_int_equal(n + 1, LIMIT_CLOSING_OF_PART);
     rig_close(&f->rig, 0, "job", n + 1);
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
 }
@@ -1407,6 +1449,8 @@ int main(void)
         MANY_TEST(the_closing_rounds_of_a_token_leave_parts_to_others),
         MANY_TEST(deleted_parts_count_for_a_token_while_replies_keep_them),
         MANY_TEST(a_token_has_a_share_of_the_rounds_that_are_closing),
+        MANY_TEST(closing_rounds_count_in_the_share_of_the_lists),
+        MANY_TEST(a_part_of_a_token_has_few_rounds_that_are_closing),
         MANY_TEST(a_token_can_end_a_round_that_takes_no_more_pushes),
         MANY_TEST(very_many_tensors_are_folded_early),
         MANY_TEST(very_many_tensors_that_cannot_be_folded_are_refused),
