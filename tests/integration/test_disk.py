@@ -287,7 +287,7 @@ class ShortBatches(unittest.TestCase):
         self.expect_short_batches(len(conns), 60000)
 
     def test_sums_of_empty_rounds(self):
-        conn, elements, rounds = self.connect(), 14000, 500
+        conn, elements, rounds = self.connect(), 14000, 250
         spec = self.spec([wire.node(wire.BF16, [elements])], carry=True)
         self.assertEqual(conn.call("create_job", spec=spec).code, OK)
         tensors = [tensor(0, [3] * elements, wire.BF16)]

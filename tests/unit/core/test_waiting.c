@@ -191,6 +191,7 @@ static void rounds_that_wait_for_memory_cost_others_nothing(void **state)
 static void many_rounds_behind_a_fold_close_in_several_steps(void **state)
 {
     struct fixture *f = *state;
+    f->rig.peers[0].scope.n = 0; /* a token for some jobs can have only 256 closing rounds */
     f->rig.hold_folds = true;
     push_w(f, 0, 0, 1, false);
     for (uint64_t round = 0; round < PARTS; round++) {
