@@ -3,6 +3,7 @@
  * 1. admin_new() listens on the address. http.c answers requests on the libuv loop.
  * 2. At most limits.connections clients are connected. A further client replaces the one that has
  *    waited longest for a complete request. So clients that send nothing cannot hide /healthz.
+ *    With TLS, the address with most connections loses one: see tunnels_add().
  * 3. admin_stop() closes the listening socket. Answers in progress get limits.stop_ms to finish.
  * 4. All libuv handles are closed. The last callback frees the admin server and calls closed().
  *
@@ -39,7 +40,7 @@ static void admin_accept(struct admin *admin)
         }
         if (fd < 0)
             break; /* the loop calls again if other clients wait */
-        /* Tunnels replace each other by address, and end in libmicrohttpd a little later. */
+        /* With TLS, libmicrohttpd also counts replaced clients until its next run. */
         const unsigned factor = admin->config.credentials ? 2 : 1;
         if (admin->n_connections >= factor * admin->config.limits.connections)
             http_drop_oldest(admin);

@@ -29,7 +29,7 @@
 enum {
     ARRIVAL_MS = 5000,
     END_MS = 60000,
-    PERIOD_MS = 3, /* tunnels get TUNNELS_NS of it; workers get the rest */
+    PERIOD_MS = 3, /* all tunnels together get TUNNELS_NS in each period */
     TUNNELS_NS = 1000000,
     LANE_BYTES = 16 << 10
 };

@@ -12,7 +12,7 @@ enum {
     SLICE_WORK = 64,             /* blocks of tensors after which a task can pause */
     SLOW_VALUES = 1 << 20,       /* in one block; chosen values take 50 ns each */
     TENSOR_VALUES = 16,          /* an empty tensor takes as long as so many values */
-    LISTED_TERMS = 1 << 15,      /* that a step lists, for nodes that several tasks share */
+    LISTED_TERMS = 1 << 15,      /* most terms that a step lists for nodes with several tasks */
     DROPPED_ITEMS = 16,          /* items whose terms are dropped side by side */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };

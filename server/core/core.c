@@ -194,7 +194,7 @@ static void expire_graces(struct core *core, uint64_t now_ms)
         end_graces(core, now_ms);
 }
 
-/* Memory that the last deletion has not freed yet may be enough, but gives no place. */
+/* For lack of memory, no further job is deleted until the last deletion has freed its memory. */
 static bool needs_ended_job(const struct core *core)
 {
     return core->stats.jobs > LIMIT_JOBS ||
@@ -236,7 +236,7 @@ static void reclaim_memory(struct core *core, const struct event *event, struct 
 {
     if (core->has_expended)
         remove_expended_parts(core, update);
-    if (needs_ended_job(core)) { /* the job may have had little */
+    if (needs_ended_job(core)) { /* one job may free too little, so the need can remain */
         const bool removed = remove_ended_job(core, update, UINT64_MAX);
         core->push_needs_memory &= removed && shares_are_short(core);
     }

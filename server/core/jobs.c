@@ -223,7 +223,7 @@ static void forget_stored(struct core *core, const struct part *part)
         core->stored_peak[r] -= part->stored_peak[r];
 }
 
-/* A step about a part at the general limits takes more than 10 ms, and all clients wait for it. */
+/* Tokens with a share get smaller parts: a step about LIMIT_NODES takes more than 10 ms. */
 static enum code check_shared_sizes(const struct part *part, struct error *error)
 {
     const uint32_t retain_max = LIMIT_SHARED_WORKERS / part->rules.world_size;

@@ -53,7 +53,7 @@ enum {
     LIMIT_ALL_PARTS = 1 << 12,      /* of all jobs; tokens share them */
     LIMIT_CLOSING_ROUNDS = 5 << 12, /* tokens share them; two of each part are never refused */
     LIMIT_CLOSING_OF_PART = 256,    /* closing rounds of one part: requests walk over them */
-    LIMIT_SHARED_NODES = 1 << 14,   /* of a new part; a push may have so many tensors in any part */
+    LIMIT_SHARED_NODES = 1 << 14,   /* nodes of a new part, and tensors of a push to such a part */
     LIMIT_SHARED_WORKERS = 1 << 18, /* retain_rounds × world_size: a description lists them all */
     LIMIT_SHARED_KEYS = 1 << 19,    /* pushes of a round; then it takes only final ones */
     LIMIT_STAGED_TERMS = 1 << 19,   /* tensors of a job in the staging; more are folded early */
@@ -95,7 +95,7 @@ enum {
     BYTES_PER_FREE = 16 << 10,   /* lists of this size cost as much as one push */
     STEP_OLD_JOBS = 8,           /* jobs that a step deletes because of ENDED_JOB_MS */
     STEP_CHECKED_JOBS = 1 << 15, /* jobs that checks of shares see before a token's pushes pause */
-    FOLD_NEW_ELEMENTS = 1 << 19  /* of the accumulators that one early fold makes; others follow */
+    FOLD_NEW_ELEMENTS = 1 << 19  /* elements of the new accumulators of one early fold */
 };
 
 #define ENDED_JOB_MS (UINT64_C(7) * 24 * 60 * 60 * 1000) /* a job that has ended stays this long */

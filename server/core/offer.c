@@ -20,7 +20,7 @@
 #include "core/state.h"
 
 enum {
-    FLAT_WORDS = 1024 /* are hashed in one call */
+    FLAT_WORDS = 1024 /* words that one call hashes */
 };
 
 struct flat_words {

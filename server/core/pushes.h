@@ -65,7 +65,7 @@ void push_restore_staging(struct core *core, struct push *push, unsigned char *b
 /* Frees the push and its staging; an in-place fold that reads its tensors delays that. */
 void push_end(struct core *core, struct push *push);
 
-/* push_end(), or beyond STEP_FREES in a later step. */
+/* Calls push_end() now, or in a later step if this step has reached STEP_FREES. */
 void push_end_soon(struct core *core, struct push *push);
 
 /* -- sources.c -- */

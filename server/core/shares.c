@@ -176,7 +176,7 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         const bool is_in_job = old->job->n_parts > 0 && old->job->ended_ms == 0;
         const uint64_t sums = is_memory && !is_in_job ? old->charged_bytes : 0;
         used += scope_has(scope, old->job) || !part_is_overdue(old) ? sums : 0;
-        /* Checks walk over these parts, so they count until their replies are sent. */
+        /* Deleted parts make this check slow, so they count until their replies are sent. */
         const bool is_listed = resource == RESOURCE_PARTS && list_empty(&old->of_job);
         used += is_listed;
         if (scope_has(scope, old->job))

@@ -43,8 +43,8 @@ enum {
     SECOND_MS = 1000,
     MILLISECOND_NS = 1000000,
     LONG_STEP_NS = MILLISECOND_NS / 4,
-    STEP_FACTOR = 4,              /* a long step counts so many times */
-    EARLY_MS = 2,                 /* a shorter rest is left to the next step */
+    STEP_FACTOR = 4,              /* a long step and its rest take so many times as long */
+    EARLY_MS = 2,                 /* requests may begin this long before a rest ends */
     BUFFER_FREE_BYTES = 16 << 10, /* a connection that holds less is never stalled */
     DESCRIPTORS_MAX = 512,        /* so many unsent descriptors fill the account of step 4 */
     KEPT_FREE_BYTES = 8 << 10     /* less memory of the process is part of CONNECTION_OWN_BYTES */

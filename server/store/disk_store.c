@@ -10,7 +10,7 @@
  * 3. One task at a time syncs the bodies, and then appends all new records to the log as a batch.
  *    Records of later steps wait for the next batch. Everybody waits for whole batches. So when a
  *    token has added sizes.turn bytes to one, its requests and sums wait for the next. A sync also
- *    waits for the pieces that the device has. So these pause at times: see must_pause().
+ *    waits for the pieces that the device has. So a busy token pauses at times: see must_pause().
  * 4. A reply leaves when the last batch that it rests on is safe. So a client never hears of
  *    something that a restart forgets.
  * 5. Bodies are kept until their round is retired. Their space is used again when the record that

@@ -10,7 +10,7 @@
 
 enum {
     DISK_PERIOD_MS = 300,
-    DISK_PAUSE_MS = 100, /* so long in each period, the pieces of one token can wait for another */
+    DISK_PAUSE_MS = 100, /* the longest pause of a busy token in each period */
     DISK_LINGER_MS = 10  /* a pause goes on for so long after the other token's last batch */
 };
 
