@@ -202,6 +202,11 @@ static gf_code pull_show(struct pull_request *pull, struct link *link,
             return report(error, GF_CLIENT_PROTOCOL,
                           "pull: node %" PRIu64 " does not lie in its segment, or is not aligned",
                           at->node);
+        /* The caller may write to a sum that has contributions, but the zeros are read-only. */
+        if (!at->has_offset && (at->contributions != 0 || at->weight != 0))
+            return report(error, GF_CLIENT_PROTOCOL,
+                          "pull: node %" PRIu64 " has contributions, but no place in its segment",
+                          at->node);
         const void *data = at->has_offset ? segment->data + at->offset : zeros;
         /* The caller only reads this memory. `data` is not const, because other pulls write to
          * it. */

@@ -57,6 +57,8 @@ struct fake_faults {
         LIE_BEYOND,     /* a gradient ends behind the segment */
         LIE_FAR_BEYOND, /* offset + size overflows */
         LIE_MISALIGNED,
+        LIE_NO_PLACE,    /* a gradient has contributions, but no offset */
+        LIE_ONLY_WEIGHT, /* a gradient has a weight, but no contributions and no offset */
         LIE_BODY,        /* the answer has a body too */
         LIE_NOT_ASKED,   /* a segment for an ordinary pull */
         LIE_MANY_VIEWS,  /* views of no request come first, and no EndView is read */

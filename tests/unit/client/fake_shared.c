@@ -169,7 +169,14 @@ static void spoil(struct fake_wire *wire, Gradfold__V1__PullResult *result, enum
         last->offset = UINT64_MAX - 3;
     else if (lie == LIE_MISALIGNED)
         result->gradients[0]->offset += 1;
-    else if (lie == LIE_NO_MEMFD)
+    else if (lie == LIE_NO_PLACE)
+        last->has_offset = false;
+    else if (lie == LIE_ONLY_WEIGHT) {
+        last->has_offset = false;
+        last->contributions = 0;
+        last->has_weight = true;
+        last->weight = 1;
+    } else if (lie == LIE_NO_MEMFD)
         wire->give_fd = STDERR_FILENO;
     else if (lie == LIE_NO_DESCRIPTOR)
         wire->give_fd = -1;
@@ -194,6 +201,8 @@ void fake_show(struct fake_wire *wire, uint64_t id, Gradfold__V1__Response *resp
     for (size_t i = 0; i < result->n_gradients; i++) {
         /* Node 3 has no contributions, so its sum has no offset. */
         result->gradients[i]->has_offset = result->gradients[i]->node != 3;
+        if (!result->gradients[i]->has_offset)
+            result->gradients[i]->contributions = 0;
         result->gradients[i]->offset = offset;
         offset += result->gradients[i]->shape[0] * sizeof(float);
     }
