@@ -68,7 +68,7 @@ static json_t *read_server(struct http_client *http)
 /* The main part of a job has the lowest rank: it is no helper, and has the lowest number. */
 static long long job_rank(const json_t *job)
 {
-    return member_integer(job, "number") +
+    return (uint32_t)member_integer(job, "number") +
            (json_is_true(json_object_get(job, "helper")) ? 1LL << 32 : 0);
 }
 
@@ -190,10 +190,10 @@ static json_t *job_rates(const struct snapshot *before, const struct snapshot *n
     json_array_foreach(now->jobs, i, job)
     {
         const json_t *old = json_object_get(earlier, member_text(job, "name"));
-        long long rounds = member_integer(job_open_round(job), "round") -
-                           member_integer(job_open_round(old), "round");
+        double rounds = member_number(job_open_round(job), "round") -
+                        member_number(job_open_round(old), "round");
         if (old != NULL && rounds >= 0) /* else a new job has the name of a deleted one */
-            json_object_set_new(rates, member_text(job, "name"), json_real((double)rounds / s));
+            json_object_set_new(rates, member_text(job, "name"), json_real(rounds / s));
     }
     return rates;
 }

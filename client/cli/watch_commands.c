@@ -1,6 +1,7 @@
 /* gradfold status prints the state of the servers and their jobs once. gradfold top prints it again
  * and again, with rates. */
 #include <inttypes.h>
+#include <limits.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
@@ -78,7 +79,8 @@ static void print_workers(FILE *out, const json_t *list)
     for (size_t i = 0; i < n; i++) {
         long long first = json_integer_value(json_array_get(list, i));
         long long last = first;
-        while (i + 1 < n && json_integer_value(json_array_get(list, i + 1)) == last + 1)
+        while (i + 1 < n && last < LLONG_MAX &&
+               json_integer_value(json_array_get(list, i + 1)) == last + 1)
             last = json_integer_value(json_array_get(list, ++i));
         if (length > 20) {
             fprintf(out, ",...");

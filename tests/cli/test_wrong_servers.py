@@ -2,6 +2,7 @@
 
 import contextlib
 import http.server
+import itertools
 import json
 import os
 import socketserver
@@ -68,6 +69,20 @@ class Admin(http.server.BaseHTTPRequestHandler):
         pass
 
 
+class Counter(Admin):
+    """Answers with the largest and the smallest numbers in turn."""
+
+    numbers = itertools.cycle([2**63 - 1, -2**63])
+
+    def do_GET(self):
+        number = next(self.numbers)
+        job = {"name": "job", "number": 2**63 - 1, "helper": self.path == "/v1/jobs",
+               "rounds": [{"round": number, "pushes": 1, "missing_workers": [2**63 - 1, -2**63]}]}
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(json.dumps({**job, "jobs": [job, job]}).encode())
+
+
 class Talker(Admin):
     """Answers with 300 MiB."""
 
@@ -109,6 +124,10 @@ class WrongServers(Case):
             command, cwd=self.folder, env=environment, text=True).split(), "the names of jobs")
         self.assertFalse(os.path.exists(self.path("ran")))
         self.assertEqual(offered, ["job"])
+
+    def test_large_numbers_do_not_overflow(self):
+        said = self.output("top", "-i", "50ms", "-a", self.serve(Counter))
+        self.assertIn(f"{2**63 - 1},{-2**63}", said)
 
     def test_an_http_answer_has_a_limit(self):
         said = self.error("status", "-a", self.serve(Talker), "--timeout", "10m")
