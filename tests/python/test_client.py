@@ -397,3 +397,11 @@ def test_training_continues_with_a_new_token_in_the_same_file(tmp_path, monkeypa
                 return "admitted who=new" in server.log()
 
             wait_until(is_renewed, "the client uses the new token")
+
+
+def test_a_server_cannot_direct_requests_to_another_job(client, name, monkeypatch):
+    lib = gradfold._library.lib
+    client.create_job(f"other-{name}", [], 1)
+    monkeypatch.setattr(lib, "gf_job_describe", lambda handle, _, *rest, real=lib.gf_job_describe:
+                        real(handle, f"other-{name}".encode(), *rest))  # a wrong answer
+    assert client.describe(name).name == name

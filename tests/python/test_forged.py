@@ -1,7 +1,8 @@
 # Tests _state.py, _training.py.
-"""Another worker chooses the state of a new one. All states here are small, and no optimizer makes
-a step with a wrong one."""
+"""Another worker chooses the state of a new one, and the parts of the job. All states here are
+small, and no optimizer makes a step with a wrong one."""
 
+import dataclasses
 import functools
 import json
 import traceback
@@ -171,3 +172,52 @@ def test_the_table_of_a_version_must_describe_its_chunks(client, name, table):
     client.push_pull(job, 0, 0, 0, {0: np.array(table)}, [0])
     with pytest.raises(gradfold.ProtocolError, match="did not write it"):
         Store(client, Parts(name).states).read()
+
+
+def train_small(kind, address, name, **options):
+    model = torch.nn.Linear(6, 6)
+    model.unused = torch.nn.Parameter(torch.ones(3))
+    train(kind, address, name, 0, 1, model, torch.optim.SGD(model.parameters(), lr=0.1), 6,
+          **options)
+
+
+def replace_part(client, part, change, **rules):
+    old = client.describe(part)
+    client.delete_job(part)
+    client.create_job(part, change(old.nodes), old.world_size, reduction="mean", **rules)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_parts_without_a_number_are_ignored(client, address, name, kind):
+    for part in "state.0.x", "state.0.", "run.0.1.2":
+        client.create_job(gradfold.Part(name, part), [], 1, helper=True)
+    train_small(kind, address, name)
+
+
+@pytest.mark.parametrize("shapes", [[], [()], [(1,)], [(1, 7, 0)]])
+def test_the_part_of_the_rendezvous_must_have_a_table(client, address, name, shapes):
+    client.create_job(Parts(name).rendezvous, [gradfold.Node("", one, "i64") for one in shapes], 1)
+    with pytest.raises(gradfold.ProtocolError, match="did not make its part"):
+        train_small("DistributedOptimizer", address, name)
+
+
+def test_diloco_pulls_only_its_own_nodes(client, address, name):
+    def before(step):
+        if step == 0:
+            runs, more = Parts(name).runs, gradfold.Node("", (7,), requires_grad=False)
+            replace_part(client, runs[runs.numbers(client)[0]], lambda nodes: [*nodes, more],
+                         quorum=1)
+
+    train_small("DiLoCo", address, name, before=before)
+
+
+def test_an_elastic_process_pulls_only_its_own_sizes(client, address, name, monkeypatch):
+    def first(store, make, honest=Store.first):
+        replace_part(client, Parts(name).gradients, lambda nodes: [
+            dataclasses.replace(node, shape=(1 << 20,)) if node.name == "unused" else node
+            for node in nodes])
+        return honest(store, make)
+
+    monkeypatch.setattr(Store, "first", first)
+    with pytest.raises(gradfold.BufferMismatch):
+        train_small("ElasticOptimizer", address, name)

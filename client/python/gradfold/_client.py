@@ -248,7 +248,7 @@ class Client:
             self._call(lib.gf_job_create, spec, timeout=timeout, results=[created, handle])
         finally:
             lib.gf_spec_free(spec)
-        return self._remember(handle, part, nodes, bool(created))
+        return self._remember(handle, (job, part), nodes, bool(created))
 
     def describe(self, job: AnyJob, timeout: Optional[float] = None) -> Job:
         """Returns the current state of a job, or of one of its parts. For the name of a job with
@@ -256,12 +256,11 @@ class Client:
         job."""
         handle, place = ctypes.c_void_p(), _place(job)
         self._call(lib.gf_job_describe, *place, timeout=timeout, results=[handle])
-        return self._remember(handle, place[1])
+        return self._remember(handle, place)
 
-    def _remember(self, handle: Any, part: Optional[gf_part], nodes: Any = None,
-                  created: bool = False) -> Job:
+    def _remember(self, handle: Any, place: Place, nodes: Any = None, created: bool = False) -> Job:
         try:
-            job = _job.job_of(handle, part.number if part else 0, nodes, created)
+            job = _job.job_of(handle, place, nodes, created)
         finally:
             lib.gf_job_free(handle)
         self._jobs[job.part] = job

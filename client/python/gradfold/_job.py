@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Dict, Iterable, Iterator, Mapping, Optional, Tuple, Union
 
 from . import errors
-from ._arrays import CODES, NAMES, Array, dtype_name, shape_array, unsigned
+from ._arrays import CODES, NAMES, Array, Place, dtype_name, shape_array, unsigned
 from ._library import ROUND_STATES, gf_node, gf_round, lib
 
 
@@ -166,14 +166,15 @@ def _rounds(handle: Any) -> Iterator[Round]:
                     found.age_ms / 1000)
 
 
-def job_of(handle: Any, number: int, nodes: Optional[Tuple[Node, ...]], created: bool) -> Job:
+def job_of(handle: Any, place: Place, nodes: Optional[Tuple[Node, ...]], created: bool) -> Job:
     """Copies a gf_job. After gf_job_create(), the gf_job has no nodes: the caller passes them.
 
-    number: of the part. A gf_job does not contain this number."""
+    place: of the request. The answer must not direct later requests to another job."""
+    job, part = place
     rules = {name: getattr(lib, f"gf_job_{name}")(handle)
              for name in ("world_size", "quorum", "retain_rounds", "carry", *_POLICIES)}
     rules.update((name, values[rules[name] - 1]) for name, values in _POLICIES.items())
-    return Job(Part(lib.gf_job_name(handle).decode(), lib.gf_job_part(handle).decode(), number),
+    return Job(Part(job.decode(), lib.gf_job_part(handle).decode(), part.number if part else 0),
                nodes=tuple(_nodes(handle)) if nodes is None else nodes,
                grace=lib.gf_job_grace_ms(handle) / 1000, rounds=tuple(_rounds(handle)),
                created=created, **rules)

@@ -212,7 +212,6 @@ FUNCTIONS = {
     "gf_round_close": (
         _code, (_handle, c_char_p, _part, c_uint64, c_uint32, POINTER(c_int), _error)),
     "gf_job_free": (None, (_handle,)),
-    "gf_job_name": (c_char_p, (_handle,)),
     "gf_job_part": (c_char_p, (_handle,)),
     "gf_job_world_size": (c_uint32, (_handle,)),
     "gf_job_quorum": (c_uint32, (_handle,)),

@@ -119,9 +119,11 @@ class ElasticOptimizer(WrappedOptimizer):
         # The memory for a push, and after the last push of a step for the means.
         self._bucket = Bucket(self._client, self._model.slots, [*self._buffers.nodes, self._place])
         servers.check_size(self._bucket.nbytes)
-        servers.create(self._part, [*nodes, self._place], micro_batches, reduction="mean",
-                       retain_rounds=2 * state_every + 2,
-                       non_finite="propagate" if self._training.scales_gradients else "reject")
+        # Pulls use this description, so that the nodes of this process decide the sizes.
+        self._created = servers.create(
+            self._part, [*nodes, self._place], micro_batches, reduction="mean",
+            retain_rounds=2 * state_every + 2,
+            non_finite="propagate" if self._training.scales_gradients else "reject")
         servers.create(self._claims, [], micro_batches, helper=True)
         servers.check_list()  # others may have started at the same time
         self._join()
@@ -280,7 +282,7 @@ class ElasticOptimizer(WrappedOptimizer):
     def _collect(self) -> Iterator[int]:
         """Waits for the means. Yields micro-batches of slow or failed processes again."""
         nodes = [*range(len(self._model.slots)), self._check_node, *self._buffers.targets()]
-        pull = self._client.pull_async(self._part, self._job_round, nodes, view=True,
+        pull = self._client.pull_async(self._created, self._job_round, nodes, view=True,
                                        timeout=math.inf)
         try:
             if self._job_round == self._doubted:
@@ -304,7 +306,7 @@ class ElasticOptimizer(WrappedOptimizer):
                  f"{len(table)} of {self._micro_batches} micro-batches")
         buffers, weight = sum(row[-2] for row in table), sum(row[-1] for row in table)
         self._buffers.take_result(result, buffers, lambda nodes: self._ask(
-            self._client.pull, self._part, self._job_round, nodes))
+            self._client.pull, self._created, self._job_round, nodes))
         means = self._bucket.targets()
         self._means = {node: mean.data_ptr() for node, mean in means.items()}
         for slot in self._model.slots:

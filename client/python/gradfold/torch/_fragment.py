@@ -412,8 +412,9 @@ class Fragment:
         if self._options.rounds is not None:
             end = min(end, self._options.rounds)
         while self._newest.round < end:
+            run = replace(self.found, part=self._part)  # the nodes of this worker decide the sizes
             try:
-                with self._client.pull_view(self._part, self._newest.round - self._first) as found:
+                with self._client.pull_view(run, self._newest.round - self._first) as found:
                     *means, hashes = found.arrays.values()
             except errors.NotFound:  # the round is retired: the worker was away for long
                 self._unpack(self._states.next(self._newest.round, self._part)[1])

@@ -1,6 +1,7 @@
 """The parts that gradfold.torch makes of a job. No other file contains their names."""
 
 import contextlib
+import re
 from typing import Iterator, List, Optional, Tuple
 
 from .. import errors
@@ -21,8 +22,9 @@ class Series:
 
     def numbers(self, client: Client, timeout: Optional[float] = None) -> List[int]:
         """Returns the numbers of the parts that exist, the largest first."""
-        return sorted((int(name[len(self._head):]) for name in client.parts(self[0], timeout)
-                       if name.startswith(self._head)), reverse=True)
+        matches = (re.fullmatch(re.escape(self._head) + "(-?[0-9]+)", name)
+                   for name in client.parts(self[0], timeout))
+        return sorted((int(match[1]) for match in matches if match), reverse=True)
 
     def describe(self, client: Client,
                  timeout: Optional[float] = None) -> Iterator[Tuple[int, Job]]:

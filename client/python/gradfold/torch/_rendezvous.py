@@ -120,7 +120,8 @@ class Rendezvous:
         """Returns True if another process has deleted the run of this worker. Returns False after a
         restart of the server, which has then lost the table as well."""
         with contextlib.suppress(*_OUTDATED, *NO_ANSWER):
-            return self._client.describe(self._part, CALL_SECONDS).nodes[0].name == place
+            nodes = self._client.describe(self._part, CALL_SECONDS).nodes
+            return any(node.name == place for node in nodes)
         return False
 
     # -- Joining ----------------------------------------------------------------------------------
@@ -160,6 +161,9 @@ class Rendezvous:
                     retain_rounds=8, helper=True, durability="memory", timeout=CALL_SECONDS)
             except errors.InvalidArgument as error:
                 raise ValueError(f"cannot use the job name '{self._job}': {error}") from error
+        if [(node.dtype, node.shape[1:]) for node in job.nodes] != [("i64", (_COLUMNS,))]:
+            raise errors.ProtocolError(f"cannot join job '{self._job}': gradfold.torch did not "
+                                       f"make its part '{self._part.name}'")
         size = job.nodes[0].shape[0]
         if size == self._world_size:
             self._other_size_since = 0.0
