@@ -11,6 +11,7 @@ enum {
     LARGE = 64 * 1024,  /* blocks of this size and more have a mapping of their own */
     COLOUR_ROOM = 4096, /* large blocks begin at different offsets within a page */
     COLOUR_STEP = 512,  /* what O_DIRECT needs */
+    KEPT_SMALL_MAX = 8 << 20
 };
 
 /* A kept block is on the list of its class. The link lies behind a large block, because a store can
@@ -47,6 +48,11 @@ uint64_t pool_cost(uint64_t bytes)
 {
     unsigned index;
     return class_cost(class_size(bytes, &index));
+}
+
+uint64_t pool_heap_cost(uint64_t bytes)
+{
+    return pool_cost(bytes) < LARGE ? pool_cost(bytes) : 0;
 }
 
 uint64_t *pool_populated(const struct pool *pool, void *buffer, uint64_t bytes)
@@ -137,6 +143,7 @@ static void free_kept(struct pool *pool, struct kept *lists[static POOL_CLASSES]
             pool->n_freed++;
             lists[i] = k->next;
             pool->kept -= class_cost(size_of_class(i));
+            pool->kept_small -= pool_heap_cost(size_of_class(i));
             pool->freed += class_cost(size_of_class(i));
             free_block(pool, block_of_link(k, size_of_class(i)), size_of_class(i));
         }
@@ -202,6 +209,7 @@ void *pool_take(struct pool *pool, uint64_t bytes)
     if (k != NULL) {
         *list = k->next;
         pool->kept -= class_cost(size);
+        pool->kept_small -= size < LARGE ? size : 0;
         pool->used += class_cost(size);
         return block_of_link(k, size);
     }
@@ -223,11 +231,16 @@ void pool_give(struct pool *pool, void *buffer, uint64_t bytes)
 #if defined(__SANITIZE_ADDRESS__)
     free_block(pool, buffer, size); /* the sanitizer then reports any later use */
 #else
+    if (size < LARGE && pool->kept_small + size > KEPT_SMALL_MAX) {
+        free(buffer);
+        return;
+    }
     /* A large block has room behind it: it begins at most COLOUR_ROOM - COLOUR_STEP late. */
     struct kept *k = size < LARGE ? buffer : (void *)((char *)buffer + size);
     k->next = pool->recent[index];
     pool->recent[index] = k;
     pool->kept += class_cost(size);
+    pool->kept_small += size < LARGE ? size : 0;
 #endif
 }
 

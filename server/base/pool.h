@@ -3,7 +3,8 @@
  * New memory is slow: its page faults cost more than the fold. So the pool keeps returned blocks
  * for the next request of the same size. It frees them when another size needs the budget, or when
  * nobody has used them for long. Large blocks use huge pages, and begin at different offsets modulo
- * 4 KiB so that they do not share cache lines. Blocks are not zeroed. A pool is not thread-safe. */
+ * 4 KiB so that they do not share cache lines. Small blocks come from malloc(), and the pool keeps
+ * only a few MiB of them. Blocks are not zeroed. A pool is not thread-safe. */
 #pragma once
 
 #include <stdbool.h>
@@ -24,6 +25,7 @@ struct pool {
     struct trash *trash; /* gets anonymous memory that is freed; NULL: none */
     uint64_t used;       /* bytes of the budget for blocks in use */
     uint64_t kept;       /* bytes of the budget for free blocks */
+    uint64_t kept_small; /* the part of `kept` that comes from malloc() */
     uint64_t freed;      /* bytes of kept blocks that were freed; the owner can reset it */
     unsigned n_freed;    /* kept blocks that were freed; the owner resets it, so that more can go */
     unsigned colour;     /* chooses the offset of the next large block in its page */
@@ -53,6 +55,9 @@ void *pool_restore(struct area *area, uint64_t offset, const void *copy, uint64_
 
 /* The part of the budget that a block of `bytes` needs. */
 uint64_t pool_cost(uint64_t bytes);
+
+/* The part of pool_cost() that comes from malloc(): all or nothing. */
+uint64_t pool_heap_cost(uint64_t bytes);
 
 /* Does the budget have room for a block of `bytes`? */
 bool pool_fits(const struct pool *pool, uint64_t bytes);

@@ -244,8 +244,11 @@ static enum code admit_part(struct core *core, const struct event *event, struct
                             struct reply *reply)
 {
     const struct scope *scope = &event->peer->scope;
-    const uint64_t lists = part->tape_bytes + rounds_overhead(part);
     struct error *error = &reply->error;
+    if (scope->n > 0 && core->config.memory_bytes > SMALL_TENSORS_MIN)
+        part->small_sums = (part->rules.retain_rounds + 1) * pool_heap_cost(part->grads_bytes) +
+                           (part->rests_bytes == 0 ? 0 : 2 * pool_heap_cost(part->rests_bytes));
+    const uint64_t lists = part->tape_bytes + rounds_overhead(part);
     if (scope->n > 0 && check_shared_sizes(part, error) != CODE_OK)
         return error->code;
     if (check_results(core, scope, part, needed_results(part, 0), true, reply) != CODE_OK ||

@@ -63,6 +63,10 @@ enum {
     OVER_SHARE_MS = 20           /* the longest delay of that check: see staging.c */
 };
 
+/* The small pushes of a token may have a 16th of the memory for tensors, within these bounds. */
+#define SMALL_TENSORS_MIN (UINT64_C(32) << 20)
+#define SMALL_TENSORS_MAX (UINT64_C(128) << 20)
+
 /* What tokens share for the records that a restart needs. */
 #define LIMIT_LOG_BYTES (UINT64_C(256) << 20)
 

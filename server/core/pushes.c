@@ -20,6 +20,11 @@ uint64_t push_cost(const struct push *push)
            push->own_bytes;
 }
 
+uint64_t push_heap_cost(const struct push *push)
+{
+    return pool_heap_cost(push->body_bytes) > 0 ? push_cost(push) : push->own_bytes;
+}
+
 struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_bytes)
 {
     uint64_t terms_end = sizeof(struct push) + n_terms * sizeof(struct term);
@@ -44,6 +49,8 @@ static void charge_own(struct core *core, struct push *push)
     pool_charge(&core->staging, push->own_bytes);
     push->part->job->staged_bytes += push_cost(push);
     push->part->job->staged_terms += push->n_terms + TERMS_PER_PUSH;
+    push->part->small_pushes += push_heap_cost(push);
+    core->small_pushes += push_heap_cost(push);
     push->granted = true;
 }
 
@@ -94,6 +101,8 @@ void push_end(struct core *core, struct push *push)
         pool_discharge(&core->staging, push->own_bytes);
         push->part->job->staged_bytes -= push_cost(push);
         push->part->job->staged_terms -= push->n_terms + TERMS_PER_PUSH;
+        push->part->small_pushes -= push_heap_cost(push);
+        core->small_pushes -= push_heap_cost(push);
         staging_check_again(core, push->part->job);
     }
     for (int r = 0; r < STORED_COUNT; r++)

@@ -39,7 +39,7 @@ uint64_t rounds_overhead(const struct part *part)
     };
     return (part->rules.retain_rounds + UNCLOSED) *
                (kept_bytes(part) + ((uint64_t)part->rules.world_size + KEYS_MIN) * KEY_BYTES) +
-           UNCLOSED * unclosed_bytes(part);
+           UNCLOSED * unclosed_bytes(part) + part->small_sums;
 }
 
 static void free_unclosed(struct round *round)

@@ -224,6 +224,27 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     return CODE_OK;
 }
 
+enum code share_check_small(struct core *core, const struct scope *scope, const struct push *push,
+                            struct error *error)
+{
+    const struct list *const lists[] = {&core->parts, &core->deleted_parts, &core->lingering_parts};
+    const uint64_t more = left_of(core->config.memory_bytes / 16, SMALL_TENSORS_MIN);
+    const uint64_t max = least_of(SMALL_TENSORS_MIN + more, SMALL_TENSORS_MAX);
+    uint64_t own = push_heap_cost(push);
+    for (size_t i = 0; i < 3 && core->small_pushes + push_heap_cost(push) > max; i++)
+        list_each (link, lists[i]) {
+            const struct part *part = list_entry(link, struct part, link);
+            own += part->small_pushes > 0 && scope_has(scope, part->job) ? part->small_pushes : 0;
+            core->checked_jobs++;
+        }
+    if (own > max)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "the jobs of this token can have %" PRIu64 " bytes in pushes of less than "
+                         "64 KiB. Push more at once, delete a job, or use a token for all jobs",
+                         max);
+    return CODE_OK;
+}
+
 bool shares_are_short(const struct core *core)
 {
     return core->stored_peak[RESOURCE_LOG] > core->config.log_bytes / 4 * 3 ||

@@ -13,7 +13,11 @@
  * that it has needed once. The job can use that memory again without a check, and other tokens
  * count it as used. So a training can repeat its rounds. Only other jobs of the same token, and
  * clients without a share, can take what a job keeps and does not use. A job whose workers have
- * crashed never ends, so a job keeps nothing after IDLE_JOB_MS without a push. */
+ * crashed never ends, so a job keeps nothing after IDLE_JOB_MS without a push.
+ *
+ * Tensors of less than 64 KiB come from malloc(). When they are freed, the C library may keep their
+ * memory, where no large tensor can use it. Or it gives all back at once, and every client waits.
+ * So a token gets few of them: small sums count as lists, too, and small pushes have a limit. */
 #pragma once
 
 #include "core/core.h"
@@ -40,6 +44,10 @@ enum {
 MUST_USE enum code share_check(struct core *core, const struct scope *scope,
                                const struct part *part, enum resource resource, uint64_t need,
                                struct error *error);
+
+/* Is the push within the scope's limit for small pushes? Else returns CODE_RESOURCE_EXHAUSTED. */
+MUST_USE enum code share_check_small(struct core *core, const struct scope *scope,
+                                     const struct push *push, struct error *error);
 
 /* True if three quarters of the store or of the rounds are used, so that ended jobs must go. */
 bool shares_are_short(const struct core *core);

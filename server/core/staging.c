@@ -132,7 +132,8 @@ static bool is_within_share(struct core *core, struct peer *peer)
     if (push->part->job->staged_terms + push->n_terms > LIMIT_STAGED_TERMS)
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
                   "a job can have %d tensors in the staging", LIMIT_STAGED_TERMS);
-    else if ((!push->lacks_results || parts_reserve_results(core, scope, push, reply) == CODE_OK) &&
+    else if (share_check_small(core, scope, push, &reply->error) == CODE_OK &&
+             (!push->lacks_results || parts_reserve_results(core, scope, push, reply) == CODE_OK) &&
              share_check(core, scope, push->part, RESOURCE_STAGING, push_cost(push),
                          &reply->error) == CODE_OK)
         is_within = true;

@@ -47,6 +47,7 @@ struct core {
     bool has_aged_staging;  /* at age_at_ms, only the pool of the results is left */
     uint64_t retired_bytes; /* sums of retired rounds, not charged to `results` */
     uint64_t deleted_bytes; /* sums of deleted parts, still charged to `results` */
+    uint64_t small_pushes;  /* sum of part.small_pushes of all parts */
     uint64_t unread_bytes;  /* sums of retired rounds that replies still read */
     uint64_t lost_bytes;    /* sums whose views were lost: see LOST_VIEW_MS */
     uint64_t lost_until_ms;

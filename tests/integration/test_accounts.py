@@ -7,8 +7,9 @@ import wire
 from case import ServerCase, push_message, tensor
 from server import binary, has_sanitizer
 from test_kept import KeptCase
-from wire import F32, INVALID_ARGUMENT, OK, PREFIX, node
+from wire import F32, INVALID_ARGUMENT, OK, PREFIX, RESOURCE_EXHAUSTED, new, node
 
+KIB = 1 << 10
 MIB = 1 << 20
 ACCOUNTS = ("memory_used_bytes", "staging_kept_bytes", "jobs_used_bytes")
 
@@ -37,6 +38,44 @@ class Readers(KeptCase):
         own = 0 if has_sanitizer(binary()) else self.server.memory_bytes() - before
         self.assertLess((own + sum(unsent_bytes(self.server))) / count, MIB / 2)
         self.assertEqual(len(worker.call("pull", job="a", round=0).body), 4 * MIB)
+
+
+class SmallTensors(KeptCase):
+    """Their memory comes from malloc(), which keeps it while a later allocation is in use."""
+
+    def stage(self, conn, job, size, count):
+        """Pushes to a new job, whose second worker never comes."""
+        spec = new("JobSpec", name=job, nodes=[node(F32, [size // 4])], world_size=2)
+        self.ok(conn.call("create_job", spec=spec))
+        for _ in range(count):
+            self.ok(conn.call("push", *push_message(job, [tensor(0, data=bytes(size))])))
+
+    def test_large_pushes_get_the_memory_of_small_ones(self):
+        self.start("--memory", "512MiB")
+        conn, before = self.connect("job=a*"), self.server.memory_bytes()
+        sizes = (32 * KIB, 40 * KIB, 48 * KIB, 56 * KIB)  # the pool keeps each size separately
+        for size in sizes:
+            self.stage(conn, f"a{size}", size, 40 * MIB // size)
+        self.stage(conn, "a-last", 28 * KIB, 10)
+        for size in sizes:
+            self.ok(conn.call("delete_job", job=f"a{size}"))
+        self.stage(conn, "a-large", 4 * MIB, 40)
+        if not has_sanitizer(binary()):
+            self.assertLess((self.server.memory_bytes() - before) / MIB, 160 + 64)
+
+    def test_the_small_pushes_of_one_token_leave_room_for_those_of_another(self):
+        self.start("--memory", "512MiB")
+        for job in "ab":
+            self.stage(self.connect(f"job={job}"), job, 32 * KIB, 900)
+        self.assertGreater(self.server.metric("gradfoldd_staging_used_bytes"), 56 * MIB)
+
+    def test_small_sums_count_as_lists(self):
+        self.start("--memory", "128MiB")
+        conn = self.connect("job=a")
+        reply = self.create(conn, "a", node(F32, [14 * KIB]), retain_rounds=128)
+        self.assertEqual(reply.code, RESOURCE_EXHAUSTED)
+        self.assertIn("for nodes and", str(reply))
+        self.ok(self.create(conn, "a", node(F32, [16 * KIB]), retain_rounds=128))
 
 
 class Accounts(ServerCase):

@@ -151,11 +151,33 @@ static void gaps_between_blocks_need_no_mappings(void **state)
     area_free(pool.dense);
 }
 
+static void few_small_blocks_are_kept(void **state)
+{
+    (void)state;
+    enum {
+        BLOCKS = 1024,
+        BYTES = 32 << 10
+    };
+    struct pool pool = {.max = 1 << 30};
+    void *blocks[BLOCKS];
+    for (int round = 0; round < 2; round++) {
+        for (size_t i = 0; i < BLOCKS; i++)
+            assert_non_null(blocks[i] = pool_take(&pool, BYTES));
+        for (size_t i = 0; i < BLOCKS; i++)
+            pool_give(&pool, blocks[i], BYTES);
+        assert_in_range(pool.kept, 0, 8 << 20);
+        assert_int_equal(pool.kept_small, pool.kept);
+    }
+    pool_clear(&pool);
+    assert_int_equal(pool.kept_small, 0);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(gaps_between_blocks_need_no_mappings),
         cmocka_unit_test(buffers_cost_what_pool_cost_says_and_come_back),
+        cmocka_unit_test(few_small_blocks_are_kept),
         cmocka_unit_test(at_most_a_quarter_is_wasted),
         cmocka_unit_test(the_budget_holds_for_used_and_kept_together),
         cmocka_unit_test(what_was_given_back_is_used_again),
