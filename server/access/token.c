@@ -105,6 +105,12 @@ static bool is_wider(const struct rights *asked, const struct rights *rights)
            both.job_goes_on != asked->job_goes_on || strcmp(both.job, asked->job) != 0;
 }
 
+static void set_scope(struct token *token)
+{
+    if (token->scope_bytes == 0)
+        token->scope_bytes = token->rights.job_bytes + !token->rights.job_goes_on;
+}
+
 static enum code parse_rule(struct token *token, const struct token_rule *rule, struct error *error)
 {
     char text[RIGHTS_JOB_MAX + 16];
@@ -142,8 +148,8 @@ static enum code parse_rule(struct token *token, const struct token_rule *rule, 
         if (token->wider.n == 0 && is_wider(&rights, &token->rights))
             token->wider = *rule;
         rights_narrow(&token->rights, &rights);
-        if (token->scope_bytes == 0)
-            token->scope_bytes = token->rights.job_bytes + !token->rights.job_goes_on;
+        if (token->rights.role >= ROLE_WORKER)
+            set_scope(token);
         return CODE_OK;
     }
     if (token->unknown.n == 0)
@@ -238,7 +244,9 @@ enum code token_parse_rules(const char *rules, struct token *token, struct error
 {
     *token = (struct token){.has_pin = false};
     rights_all(&token->rights);
-    return parse_rules(rules, token, error);
+    const enum code code = parse_rules(rules, token, error);
+    set_scope(token); /* nobody can add a rule to a certificate */
+    return code;
 }
 
 /* -- Keys -- */

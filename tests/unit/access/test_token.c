@@ -47,6 +47,21 @@ static void a_token_says_what_it_is_for(void **state)
     assert_int_equal(ids.at[5], token_id(token.key));
 }
 
+static void a_reader_of_all_jobs_cannot_choose_a_share(void **state)
+{
+    (void)state;
+    char text[TOKEN_TEXT_MAX];
+    struct token token;
+    make("role=reader,job=ab", text);
+    assert_int_equal(token_parse(text, &token, NULL), CODE_OK);
+    assert_int_equal(token.scope_bytes, 0);
+    make("job=a*,role=reader,job=ab", text);
+    assert_int_equal(token_parse(text, &token, NULL), CODE_OK);
+    assert_int_equal(token.scope_bytes, 1);
+    assert_int_equal(token_parse_rules("role=reader,job=ab", &token, NULL), CODE_OK);
+    assert_int_equal(token.scope_bytes, sizeof "ab");
+}
+
 /* The pin protects only the client, so this test begins behind it. */
 static void any_changed_character_is_noticed(void **state)
 {
@@ -180,6 +195,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_token_says_what_it_is_for),
+        cmocka_unit_test(a_reader_of_all_jobs_cannot_choose_a_share),
         cmocka_unit_test(any_changed_character_is_noticed),
         cmocka_unit_test(a_rule_cannot_be_removed),
         cmocka_unit_test(narrowing_in_steps_is_narrowing_at_once),
