@@ -51,7 +51,7 @@ enum {
  * counts as TERMS_PER_PUSH tensors more than it has. */
 enum {
     LIMIT_ALL_PARTS = 1 << 12,      /* of all jobs; tokens share them */
-    LIMIT_CLOSING_ROUNDS = 5 << 12, /* tokens share them; two of each part are never refused */
+    LIMIT_CLOSING_ROUNDS = 5 << 12, /* tokens share them; two of each part come on top */
     LIMIT_CLOSING_OF_PART = 256,    /* closing rounds of one part: requests walk over them */
     LIMIT_SHARED_NODES = 1 << 14,   /* nodes of a new part, and tensors of a push to such a part */
     LIMIT_SHARED_WORKERS = 1 << 18, /* retain_rounds × world_size: a description lists them all */
@@ -90,6 +90,7 @@ enum {
     NUMBERS_PER_READER = 1024, /* cost of a check of a reader's pull, which each fold repeats */
     STEP_TIMEOUTS = 256,       /* pulls that time out in one step; the others follow */
     STEP_NODES = 1 << 12,      /* nodes of the rounds that a step closes; other rounds follow */
+    LONGER_GRACE_MS = 1000,    /* for a round whose token has no room for the next round */
     GRACE_OWNERS = 1021,       /* entries of the hash table of owners in end_graces(); a prime */
     NODES_PER_ROUND = 64       /* fixed cost of one round, in the unit of STEP_NODES */
 };

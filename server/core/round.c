@@ -115,11 +115,10 @@ enum code round_check_next(struct core *core, const struct scope *scope, const s
                            struct error *error)
 {
     const uint64_t need = kept_bytes(part) + unclosed_bytes(part);
-    if (scope->n == 0 || part->n_closing == 0)
+    if (scope->n == 0)
         return CODE_OK;
     if (part->n_closing >= LIMIT_CLOSING_OF_PART)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "%d rounds are closing already; pull one of them first",
+        return error_set(error, CODE_UNAVAILABLE, "%d rounds are closing already; try again",
                          LIMIT_CLOSING_OF_PART);
     if (part->n_closing >= 2 &&
         share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK)

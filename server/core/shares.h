@@ -6,8 +6,9 @@
  *
  * Sums and pushes have one memory. Pushes get two thirds of what the token's sums leave, and both
  * together at most three quarters. Expendable parts count like all others. So whatever one token
- * does, a quarter of this memory and a third of each other budget remain for the others. Only sums
- * of retired rounds that clients still read come on top of a share: see results_retire().
+ * does, a quarter of this memory and a third of each other budget remain for the others. Only
+ * waiting pulls, and sums of retired rounds that clients still read, come on top of a share: see
+ * charge_pull() and results_retire().
  *
  * A share shrinks when others take more. But a job keeps the memory for tensors and accumulators
  * that it has needed once. The job can use that memory again without a check, and other tokens

@@ -1259,7 +1259,33 @@ static void a_part_of_a_token_has_few_rounds_that_are_closing(void **state)
         ;
     assert_int_equal(n + 1, LIMIT_CLOSING_OF_PART);
     rig_close(&f->rig, 0, "job", n + 1);
+    assert_code(rig_last(&f->rig), CODE_UNAVAILABLE);
+}
+
+/* Keys need no check while the part has reserved their room. Its rounds then lack that room. */
+static void a_round_beyond_the_reserve_of_its_part_counts_in_the_share(void **state)
+{
+    struct fixture *f = *state;
+    struct budget *lists = &f->rig.core->overhead;
+    use_token(f, "job");
+    f->spec.rules.world_size = 2;
+    f->spec.rules.quorum = 1;
+    f->spec.rules.grace_ms = 10;
+    assert_int_equal(create(f, "job", 64), CODE_OK);
+    const struct part *part = job_main_part(core_find_job(f->rig.core, "job"));
+    for (uint64_t n = 0; part->used_bytes <= part->reserved_bytes; n++) {
+        rig_forget(&f->rig);
+        rig_push(&f->rig, 0, offer_empty(0, n, false), NULL);
+    }
+    assert_code(push_final(f, 1), CODE_OK);
+    lists->bytes_max = lists->bytes_used / 4 * 5;
+    rig_advance(&f->rig, 20);
+    rig_close(&f->rig, 0, "job", 0);
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
+    assert_int_equal(round_open(part)->number, 0);
+    lists->bytes_max = 2 * lists->bytes_max;
+    rig_advance(&f->rig, LONGER_GRACE_MS);
+    assert_int_equal(round_open(part)->number, 1);
 }
 
 /* Pushes twice as many tensors as a job may have in the staging. Returns the last code. */
@@ -1467,6 +1493,7 @@ int main(void)
         MANY_TEST(a_token_has_a_share_of_the_rounds_that_are_closing),
         MANY_TEST(closing_rounds_count_in_the_share_of_the_lists),
         MANY_TEST(a_part_of_a_token_has_few_rounds_that_are_closing),
+        MANY_TEST(a_round_beyond_the_reserve_of_its_part_counts_in_the_share),
         MANY_TEST(a_token_can_end_a_round_that_takes_no_more_pushes),
         MANY_TEST(very_many_tensors_are_folded_early),
         MANY_TEST(very_many_tensors_that_cannot_be_folded_are_refused),
