@@ -20,6 +20,8 @@ spec:
           template:
             spec:
               template:
+                metadata:
+                  labels: {app: gradfold-of-trainjob}
                 spec:
                   restartPolicy: OnFailure
                   automountServiceAccountToken: false
@@ -83,3 +85,15 @@ spec:
     numNodes: 2
     image: training:1 # with the Python package of gradfold and client/examples/elastic.py
     command: [python3, elastic.py]
+---
+# Only pods of this namespace reach these servers, and only as workers.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: gradfold-of-trainjob}
+spec:
+  podSelector:
+    matchLabels: {app: gradfold-of-trainjob}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from: [{podSelector: {}}]
+      ports: [{port: 7433}]

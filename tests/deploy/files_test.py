@@ -236,6 +236,12 @@ class Kubernetes(unittest.TestCase):
         self.assertEqual(policy["spec"]["podSelector"], servers["spec"]["selector"])
         self.assertTrue(all(rule["from"] and rule["ports"] for rule in policy["spec"]["ingress"]))
 
+    def test_a_network_policy_covers_the_server_of_kubeflow(self):
+        runtime, _, policy = self.objects("kubeflow.yaml")
+        pod = runtime["spec"]["template"]["spec"]["replicatedJobs"][0]["template"]["spec"]
+        self.assertEqual(policy["spec"]["podSelector"]["matchLabels"],
+                         pod["template"]["metadata"]["labels"])
+
     def test_the_image_has_the_version_of_the_server(self):
         image = self.objects("kustomization.yaml")[0]["images"][0]
         self.assertEqual(f"gradfoldd {image['newTag']}\n", run(server.binary(), "--version").stdout)

@@ -116,7 +116,7 @@ def test_kubeflow_trainer(check):
     import yaml
     from kubeflow_trainer_api import models
     text = text_of("deploy/kubernetes/kubeflow.yaml")
-    runtime, job = yaml.safe_load_all(text)
+    runtime, job, _ = yaml.safe_load_all(text)
     for thing in (runtime, job):  # from_dict() drops unknown fields
         schema = getattr(models, f"TrainerV1alpha1{thing['kind']}")
         assert schema.from_dict(thing).to_dict() == thing
