@@ -57,11 +57,11 @@ static enum code check_complete_push(struct core *core, const struct peer *peer,
                          (*round)->number, LIMIT_KEYS_PER_ROUND);
     if (code == CODE_OK) /* not with the offer: many pushes would pass that check together */
         code = round_check_share(core, &peer->scope, *round, 1, error);
-    if (code == CODE_OK && push->final)
-        code = round_check_next(core, &peer->scope, push->part, error);
     if (code == CODE_OK && !round_reserve_keys(*round, 1))
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "there is no memory for the keys of more pushes (--memory)");
+    if (code == CODE_OK && push->final) /* after the keys, which can use the same reserve */
+        code = round_check_next(core, &peer->scope, push->part, error);
     if (code == CODE_OK)
         code = record_check_room(core, push->part, error);
     return code;

@@ -178,7 +178,7 @@ static void end_graces(struct core *core, uint64_t now_ms)
     while ((first = heap_first(&core->graces)) != NULL && first->key <= now_ms) {
         struct round *round = list_entry(first, struct round, grace);
         uint32_t *nodes = &nodes_of_owner[owner_of_job(core, round->part->job) % GRACE_OWNERS];
-        const struct scope scope = {round->part->job->name, round->part->job->scope_bytes};
+        const struct scope scope = job_scope(round->part->job);
         heap_remove(&core->graces, first);
         if (*nodes >= STEP_NODES)
             heap_insert(&core->graces, first, now_ms + *nodes / STEP_NODES);

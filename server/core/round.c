@@ -32,6 +32,11 @@ static uint64_t unclosed_bytes(const struct part *part)
            (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0);
 }
 
+uint64_t round_new_bytes(const struct part *part)
+{
+    return kept_bytes(part) + unclosed_bytes(part);
+}
+
 uint64_t rounds_overhead(const struct part *part)
 {
     enum {
@@ -83,7 +88,7 @@ static bool allocate_lists(struct round *round)
 
 struct round *round_new(struct core *core, struct part *part, uint64_t number, uint64_t now_ms)
 {
-    uint64_t bytes = kept_bytes(part) + unclosed_bytes(part);
+    uint64_t bytes = round_new_bytes(part);
     if (!part_charge(part, bytes))
         return NULL;
     struct round *round = calloc(1, sizeof *round);
@@ -114,7 +119,7 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
 enum code round_check_next(struct core *core, const struct scope *scope, const struct part *part,
                            struct error *error)
 {
-    const uint64_t need = kept_bytes(part) + unclosed_bytes(part);
+    const uint64_t need = round_new_bytes(part);
     if (scope->n == 0)
         return CODE_OK;
     if (part->n_closing >= LIMIT_CLOSING_OF_PART)

@@ -111,6 +111,9 @@ void round_due(struct core *core, struct round *round);
  * stays open and tries again soon. */
 bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms);
 
+/* What a new round of the part needs of core.overhead. */
+uint64_t round_new_bytes(const struct part *part);
+
 /* Before a request that can end the open round: may the scope have one more round? */
 MUST_USE enum code round_check_next(struct core *core, const struct scope *scope,
                                     const struct part *part, struct error *error);

@@ -69,7 +69,7 @@ static void pass_spared(struct job *other, struct job *job, uint64_t need)
 bool share_more_accumulators(const struct core *core, const struct part *part)
 {
     struct job *job = part->job;
-    const struct scope scope = {job->name, job->scope_bytes};
+    const struct scope scope = job_scope(job);
     struct job *idle = NULL; /* a job of the scope that keeps accumulators, and has no push */
     uint64_t left = budget_left(&core->accumulators);
     uint64_t own = 0;

@@ -162,6 +162,12 @@ static inline bool scope_has(const struct scope *scope, const struct job *job)
     return scope->n == 0 || strncmp(job->name, scope->job, scope->n) == 0;
 }
 
+/* The scope of the last client with a share that has used the job. */
+static inline struct scope job_scope(const struct job *job)
+{
+    return (struct scope){job->name, job->scope_bytes};
+}
+
 /* The memory for tensors that the job keeps and does not use now: see shares.h. */
 static inline uint64_t job_spares(const struct job *job)
 {
@@ -286,7 +292,8 @@ MUST_USE enum code scalars_check(const struct push_offer *offer, struct error *e
 /* Copies the scalars of an offer, after scalars_check(). Returns false without memory. */
 MUST_USE bool scalars_copy(struct push *push, const struct push_offer *offer);
 
-/* Drops the scalars of the push if the share of the scope has no room for them. */
+/* Drops the scalars of the push if the share of the scope has no room for them, beside the round
+ * that a final push can open. */
 void scalars_limit(struct core *core, const struct scope *scope, struct push *push);
 
 /* Forgets the norms of the workers, because all tensors will be folded and measured again. */

@@ -56,8 +56,9 @@ static bool allocate_scalars(struct worker_trace *trace, struct part *part)
 void scalars_limit(struct core *core, const struct scope *scope, struct push *push)
 {
     const struct part *part = push->part;
-    if (push->n_scalars > 0 && part->used_bytes + SCALARS_BYTES > part->reserved_bytes &&
-        share_check(core, scope, part, RESOURCE_LISTS, SCALARS_BYTES, NULL) != CODE_OK)
+    const uint64_t need = SCALARS_BYTES + (push->final ? round_new_bytes(part) : 0);
+    if (push->n_scalars > 0 && part->used_bytes + need > part->reserved_bytes &&
+        share_check(core, scope, part, RESOURCE_LISTS, need, NULL) != CODE_OK)
         push->n_scalars = 0;
 }
 

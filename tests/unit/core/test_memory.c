@@ -1288,6 +1288,30 @@ static void a_round_beyond_the_reserve_of_its_part_counts_in_the_share(void **st
     assert_int_equal(round_open(part)->number, 1);
 }
 
+/* The reserve of the part has room for one round, and the share has none. */
+static void keys_and_scalars_leave_the_reserve_to_the_round_that_their_push_opens(void **state)
+{
+    struct fixture *f = *state;
+    struct budget *lists = &f->rig.core->overhead;
+    use_token(f, "job");
+    f->spec.rules.world_size = 1;
+    assert_int_equal(create(f, "job", 1), CODE_OK);
+    struct part *part = job_main_part(core_find_job(f->rig.core, "job"));
+    const uint64_t keys = KEYS_MIN * KEY_BYTES;
+    const uint64_t taken = part->reserved_bytes - part->used_bytes - round_new_bytes(part) - keys;
+    lists->bytes_max = lists->bytes_used / 4 * 5;
+    assert_true(part_charge(part, taken + 1));
+    assert_code(push_final(f, 0), CODE_RESOURCE_EXHAUSTED);
+    part_discharge(part, 1);
+    struct push_offer offer = *offer_empty(0, 1, true);
+    offer.scalars = &(struct scalar){"loss", 1};
+    offer.n_scalars = 1;
+    rig_push(&f->rig, 0, &offer, NULL);
+    assert_code(rig_last(&f->rig), CODE_OK);
+    assert_null(round_find(part, 0)->traces->workers[0].scalars);
+    part_discharge(part, taken);
+}
+
 /* Pushes twice as many tensors as a job may have in the staging. Returns the last code. */
 static enum code push_many_tensors(struct fixture *f)
 {
@@ -1494,6 +1518,7 @@ int main(void)
         MANY_TEST(closing_rounds_count_in_the_share_of_the_lists),
         MANY_TEST(a_part_of_a_token_has_few_rounds_that_are_closing),
         MANY_TEST(a_round_beyond_the_reserve_of_its_part_counts_in_the_share),
+        MANY_TEST(keys_and_scalars_leave_the_reserve_to_the_round_that_their_push_opens),
         MANY_TEST(a_token_can_end_a_round_that_takes_no_more_pushes),
         MANY_TEST(very_many_tensors_are_folded_early),
         MANY_TEST(very_many_tensors_that_cannot_be_folded_are_refused),
