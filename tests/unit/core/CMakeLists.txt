@@ -13,7 +13,7 @@ foreach(noun in_place in_place_fails)
     gradfold_test(test_core_${noun} SOURCES test_${noun}.c in_place_fixture.c shared.c fixture.c
         LINKS core_rig)
 endforeach()
-gradfold_test(test_core_adversary SOURCES test_adversary.c allocated.c LINKS core_rig)
+gradfold_test(test_core_adversary SOURCES test_adversary.c allocated.c LINKS core_rig access)
 target_link_options(test_core_adversary PRIVATE
     -Wl,--wrap=malloc,--wrap=calloc,--wrap=realloc,--wrap=strdup,--wrap=posix_memalign,--wrap=free
     -Wl,--wrap=mmap,--wrap=munmap,--wrap=must_fail)

@@ -4,12 +4,18 @@
  * to grow. A third token must be able to start a job. No step may write more records than it has
  * room for, or exceed the memory.
  *
- * The checks use no formula of the core: memory is counted at malloc() and mmap(), and records are
- * written as a store does. GRADFOLD_TEST_TRACE=1 prints all moves and refusals. */
+ * A second test plays sweeps: it makes one move with every part of the token, and many times. So a
+ * few bytes that a check lets pass add up. Between sweeps, the core can restart from its records.
+ * Both tests compare what the token has of each budget with its share.
+ *
+ * That check reads the accounts of the core. The others use no formula of the core: memory is
+ * counted at malloc() and mmap(), and records are written as a store does.
+ * GRADFOLD_TEST_TRACE=1 prints all moves and refusals. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 
+#include "access/token.h"
 #include "allocated.h"
 #include "core/state.h"
 #include "fixture.h"
@@ -19,7 +25,13 @@ enum {
     MEMORY = 4 << 20, /* is divided like --memory, but headers leave their share to the lists */
     TENSORS = MEMORY / 16 * 12,
     HOSTILE = 40, /* connections of the hostile token; the other tokens have the next two */
-    UNREAD_MAX = 200,
+    UNREAD_MAX = 2000,
+    PULLS_MAX = 100, /* waiting or unread, unless the move is PULLS */
+    NAMES = 1 << 16,
+    SWEEP_COST = 40000,    /* a sweep takes no further part after this world.cost */
+    RECORDED_COST = 15000, /* no restart follows later: the store of the tests gets slow */
+    SWEEP_MOVES = 6,
+    SEED_COST = 150000,
     NODES_MAX = 256,
     SERIES = 30,
     REPEATS_MAX = 150,
@@ -39,8 +51,17 @@ enum move {
     CONTINUE,
     LOSE,
     READ,
-    MOVES
+    MOVES, /* the others are only in sweeps */
+    KEYS = MOVES,
+    SCALARS,
+    GRACE,
+    PULLS,
+    RESTART
 };
+
+static const char *const move_names[] = {"create",  "push",   "finish",   "close",  "wait", "pull",
+                                         "end",     "delete", "continue", "lose",   "read", "keys",
+                                         "scalars", "grace",  "pulls",    "restart"};
 
 static struct world {
     struct rig rig;
@@ -54,8 +75,20 @@ static struct world {
     unsigned states;   /* number of states that the training has stored */
     unsigned halvings; /* of the size of new parts, so that a series fills the last gap */
     uint64_t sequence, room;
+    uint64_t cost;  /* steps so far; a step beside many parts counts more */
+    uint64_t lists; /* bytes of the lists that the hostile token had at the last check */
     bool store_is_full, slow_folds;
+    bool keeps_records; /* for a restart */
+    bool is_refused;    /* a hostile request has got an error */
+    bool has_graces;    /* all hostile parts have a quorum */
+    bool has_reader;    /* a reader of all jobs sends the pulls of the move PULLS */
 } w;
+
+/* What the spec of a part points to, by the id of the part. The records need it for a restart. */
+static struct made {
+    char job[16], part[16];
+    uint64_t elements;
+} made[NAMES];
 
 static uint64_t seed, dice;
 static bool tracing;
@@ -121,6 +154,12 @@ static uint64_t held(void)
     return left_of((uint64_t)(allocated - allocated_before), outside);
 }
 
+/* A few seeds have so much memory for lists that the numbers of parts and rounds are the limit. */
+static uint64_t more_lists(void)
+{
+    return w.rig.core->overhead.bytes_max - MEMORY / 8;
+}
+
 /* The store makes no more room than the step asks for. */
 static bool make_room(struct store *store, uint64_t bytes)
 {
@@ -161,7 +200,14 @@ static void step(struct event event)
     w.room = core_room_kept(w.rig.core);
     rig_decide(&w.rig, event, &update);
     check_records(&update, event.kind);
-    CHECK(held() <= MEMORY + TENSORS / 8, "the core holds %" PRIu64 " bytes", held());
+    const int64_t of_core = allocated;
+    w.keeps_records &= w.cost < RECORDED_COST;
+    if (w.keeps_records)
+        record_store_write(&w.rig.records, &update.records);
+    allocated = of_core;
+    w.cost += 1 + w.rig.core->n_parts / 64;
+    CHECK(held() <= MEMORY + TENSORS / 8 + more_lists(), "the core holds %" PRIu64 " bytes",
+          held());
     list_each (link, &update.actions) {
         struct action *action = list_entry(link, struct action, link);
         list_remove(link);
@@ -175,6 +221,7 @@ static void step(struct event event)
             printf("    peer %td: %s\n", reply->peer - w.peers, reply->error.message);
         if (honest)
             w.verdict = reply->error;
+        w.is_refused |= !honest && reply->error.code != CODE_OK;
         if (reply->pull != NULL && reply->error.code == CODE_OK)
             *(honest ? &sent : &w.unread[w.n_unread++]) = reply->pull;
     }
@@ -251,9 +298,15 @@ static void send_body(struct peer *peer, bool all)
 static void create(struct peer *peer, struct part_spec spec, uint64_t bytes, uint32_t expected)
 {
     static struct node_spec nodes[NODES_MAX];
-    const uint64_t elements = bytes / sizeof(float) / spec.n_nodes + 1;
+    struct made *m = &made[w.rig.core->parts_made + 1];
+    CHECK(m < made + NAMES, "the test has made too many parts");
+    m->elements = bytes / sizeof(float) / spec.n_nodes + 1;
+    snprintf(m->job, sizeof m->job, "%s", spec.job);
+    snprintf(m->part, sizeof m->part, "%s", spec.name);
+    spec.job = m->job;
+    spec.name = m->part;
     for (size_t i = 0; i < spec.n_nodes; i++)
-        nodes[i] = (struct node_spec){"", DTYPE_F32, &elements, 1, true, expected, false};
+        nodes[i] = (struct node_spec){"", DTYPE_F32, &m->elements, 1, true, expected, false};
     spec.nodes = nodes;
     step((struct event){.kind = EVENT_CREATE_JOB, .peer = peer, .spec = &spec});
 }
@@ -385,6 +438,59 @@ static void check_others(bool newcomer)
     await(peer, "deletion");
 }
 
+/* -- Shares -- */
+
+static void check_share(const char *what, uint64_t own, uint64_t share)
+{
+    CHECK(own <= share, "the token has %" PRIu64 " %s, and its share is %" PRIu64, own, what,
+          share);
+}
+
+/* Jobs that have ended do not count, because the core deletes them when it needs their room. */
+static void check_shares(void)
+{
+    const struct core *core = w.rig.core;
+    uint64_t room = core->overhead.bytes_max; /* what the other tokens leave of the lists */
+    uint64_t lists = 0, parts = 0, rounds = 0, log = 0, disk = 0, tensors = 0;
+    uint64_t accumulators = core->accumulators.bytes_used;
+    list_each (link, &core->parts) {
+        const struct part *part = list_entry(link, struct part, link);
+        room -= part->job->name[0] != 'x' ? part_overhead_bytes(part) : 0;
+        if (part->job->name[0] != 'x' || part->job->ended_ms != 0)
+            continue;
+        check_share("closing rounds in a part", part->n_closing, LIMIT_CLOSING_OF_PART);
+        lists += part_overhead_bytes(part);
+        parts++;
+        rounds += left_of(part->n_closing, 2);
+        log += part->stored[RESOURCE_LOG];
+        disk += part->stored[RESOURCE_DISK];
+    }
+    list_each (link, &core->jobs) {
+        const struct job *job = list_entry(link, struct job, link);
+        if (job->name[0] != 'x')
+            accumulators -= job->accumulators.bytes_used;
+        else if (job->ended_ms == 0)
+            tensors += job->result_bytes + job->staged_bytes;
+    }
+    if (lists > w.lists) /* else the share may have shrunk */
+        check_share("bytes of lists", lists, room * 2 / 3);
+    w.lists = lists;
+    check_share("parts", parts, LIMIT_ALL_PARTS * 2 / 3);
+    check_share("closing rounds", rounds, LIMIT_CLOSING_ROUNDS * 2 / 3);
+    check_share("bytes of the log", log, core->config.log_bytes * 2 / 3);
+    check_share("bytes of the disk", disk, core->config.disk_bytes * 2 / 3);
+    check_share("bytes of tensors", tensors, TENSORS * 3 / 4);
+    if (core->stats.folds_running > 0 || has_unfreed(core) || !list_empty(&core->deleted_parts))
+        return; /* deleted jobs still have memory */
+    check_share("bytes of accumulators", accumulators, core->accumulators.bytes_max * 2 / 3);
+    bool has_ended = memory_ended_job(core, UINT64_MAX) != NULL;
+    list_each (link, &core->lingering_parts) /* until pass_time() ends their replies */
+        has_ended |= list_entry(link, struct part, link)->job->ended_ms != 0;
+    if (!has_ended)
+        check_share("bytes of lists and pulls", left_of(room, budget_left(&core->overhead)),
+                    room * 4 / 5);
+}
+
 /* -- The hostile token -- */
 
 /* Returns a connection without a push. If all have one, the oldest is closed. */
@@ -406,8 +512,9 @@ static void create_any(struct peer *peer)
     spec.expendable = below(4) == 0;
     spec.n_nodes = below(3) == 0 ? any_size(NODES_MAX, 8) : 1;
     spec.rules.world_size = below(12) == 0 ? any_size(1000, 6) : 1 + below(3);
-    spec.rules.quorum = below(3) == 0;
-    spec.rules.grace_ms = any_size(100000000, 27);
+    spec.rules.world_size += w.has_graces;
+    spec.rules.quorum = below(3) == 0 || w.has_graces;
+    spec.rules.grace_ms = w.has_graces ? 1000 : any_size(100000000, 27);
     spec.rules.carry = below(4) == 0;
     spec.rules.durability = below(3) == 0 ? DURABILITY_MEMORY : DURABILITY_SERVER;
     spec.rules.retain_rounds = below(2) == 0 ? 1 : any_size(32, 5);
@@ -454,15 +561,59 @@ static void end_pushes(bool loses)
     }
 }
 
+static size_t count_pulls(void)
+{
+    size_t pulls = w.n_unread;
+    for (int p = 0; p < HOSTILE; p++)
+        pulls += w.peers[p].n_pulls;
+    return pulls;
+}
+
+/* The workers take turns. The first final push of a round starts the grace of a quorum. */
+static void push_empty(struct peer *peer, const struct part *part, enum move move)
+{
+    const struct round *open = round_open(part);
+    struct push_offer o = {w.job, w.part, .scalars = &(struct scalar){"loss", 1}};
+    o.n_scalars = move == SCALARS;
+    o.final = move == GRACE || (move == SCALARS && below(2) == 0);
+    o.sequence = ++w.sequence;
+    o.worker = (uint32_t)((open->number + open->pushes) % part->rules.world_size);
+    offer(peer, o);
+    send_body(peer, true);
+}
+
+/* The scope of a reader of all jobs that has narrowed its token to this job. */
+static struct scope reader_scope(void)
+{
+    static const unsigned char key[TOKEN_KEY_BYTES];
+    char root[TOKEN_TEXT_MAX], rules[64], text[TOKEN_TEXT_MAX];
+    struct token token;
+    token_root(NULL, key, root);
+    snprintf(rules, sizeof rules, "role=reader,job=%s", w.job);
+    CHECK(token_narrow(root, rules, text, sizeof text, NULL) == CODE_OK &&
+              token_parse(text, &token, NULL) == CODE_OK,
+          "cannot make a token");
+    return (struct scope){w.job, token.scope_bytes};
+}
+
+static void pull_many(struct peer *peer, uint64_t round)
+{
+    const struct pull_offer ask = {w.job, w.part, true, round, .wait_ms = 100000};
+    const struct scope scope = peer->scope;
+    peer->reads_only = w.has_reader;
+    peer->scope = w.has_reader ? reader_scope() : scope;
+    for (size_t n = count_pulls(); n < UNREAD_MAX - PULLS_MAX && !w.is_refused; n++)
+        step((struct event){.kind = EVENT_PULL, .peer = peer, .ask = &ask});
+    peer->reads_only = false;
+    peer->scope = scope;
+}
+
 static void play(enum move move)
 {
     struct peer *peer = free_peer();
     const struct part *part = parts_find(w.rig.core, w.job, w.part);
     const uint64_t open = part == NULL ? 0 : round_open(part)->number;
     struct event event = {.kind = EVENT_DELETE_JOB, .peer = peer, .job = w.job};
-    size_t pulls = w.n_unread;
-    for (int p = 0; p < HOSTILE; p++)
-        pulls += w.peers[p].n_pulls;
     if (move == CREATE) {
         create_any(peer);
     } else if ((move == PUSH || move == FINISH) && part != NULL) {
@@ -475,7 +626,7 @@ static void play(enum move move)
         pass_time(gets_idle ? IDLE_JOB_MS / 3 : any_size(100000, 14));
         if (gets_idle)
             check_others(false);
-    } else if (move == PULL && pulls < UNREAD_MAX / 2) {
+    } else if (move == PULL && count_pulls() < PULLS_MAX) {
         struct pull_offer ask = {w.job, w.part, below(4) == 0, open, .wait_ms = 100000};
         const uint64_t lent = w.rig.core->stats.lent_bytes + (part == NULL ? 0 : part->grads_bytes);
         ask.view = below(2) == 0 && lent < TENSORS / 32; /* views are in no share: gradfoldd(8) */
@@ -489,6 +640,10 @@ static void play(enum move move)
     } else if (move == READ) {
         for (const bool lost = below(2) == 0; w.n_unread > 0 && below(8) > 0;)
             end_pull(0, lost);
+    } else if (move >= KEYS && move <= GRACE && part != NULL) {
+        push_empty(peer, part, move);
+    } else if (move == PULLS) {
+        pull_many(peer, open);
     }
     if (!w.slow_folds)
         run_folds();
@@ -513,8 +668,6 @@ static uint64_t gain(void)
 /* All repetitions of a series get the same random numbers. Only the names can be new. */
 static void play_series(void)
 {
-    static const char *const names[] = {"create", "push",   "finish",   "close", "wait", "pull",
-                                        "end",    "delete", "continue", "lose",  "read"};
     static const unsigned chances[] = {70, 45, 65, 15, 20, 55, 20, 25, 10, 10, 5};
     const uint32_t renames = below(4), stride = below(4) == 0 ? 1 + below(MOVES - 1) : 1;
     const bool store_is_full = below(12) == 0;
@@ -536,7 +689,7 @@ static void play_series(void)
             if (below(100) >= chances[move])
                 continue;
             if (tracing)
-                printf("%s %s/%s; gain %" PRIu64 "\n", names[move], w.job, w.part, gain());
+                printf("%s %s/%s; gain %" PRIu64 "\n", move_names[move], w.job, w.part, gain());
             play(move);
         }
         vain = gain() > best ? 0 : vain + 1;
@@ -546,7 +699,107 @@ static void play_series(void)
     dice = first + 1;
 }
 
-static void one_seed(void)
+static void leave(void)
+{
+    w.keeps_records = false;
+    for (int p = 0; p < HOSTILE; p++)
+        reconnect(&w.peers[p]);
+    run_folds();
+    while (w.n_unread > 0)
+        end_pull(0, false);
+    run_folds();
+}
+
+/* The records do not tell what the old core does while the clients leave. */
+static void restart(void)
+{
+    const struct core_config config = w.rig.core->config;
+    struct error error;
+    leave();
+    CHECK(rig_revive(&w.rig, &config, &error) == CODE_OK, "%s", error.message);
+    w.rig.ignores_records = w.keeps_records = true;
+    pass_time(0);
+}
+
+/* Plays the move with the same random numbers, until it is refused. */
+static void repeat(enum move move, uint32_t times, uint64_t first)
+{
+    w.is_refused = false;
+    for (uint32_t i = 0; i < times && !w.is_refused; i++) {
+        dice = first;
+        play(move);
+    }
+}
+
+/* A seed has only a few moves, so that it tries them in many orders (Groce et al., Swarm Testing,
+ * 2012). Most seeds have a theme: moves that work together, and a core in which they can. */
+static void choose_moves(enum move moves[static SWEEP_MOVES], struct core_config *config)
+{
+    static const enum move themes[][4] = {{FINISH, CLOSE, CLOSE, CREATE},
+                                          {PUSH, PUSH, RESTART, RESTART},
+                                          {KEYS, CLOSE, SCALARS, FINISH},
+                                          {KEYS, GRACE, WAIT, RESTART},
+                                          {PULLS, CLOSE, END, CREATE}};
+    const uint32_t theme = below(20) == 0 ? 0 : 1 + below(6);
+    config->job_bytes = theme == 0 ? 16 * MEMORY : config->job_bytes;
+    config->records |= theme == 1;
+    config->store_copies |= theme == 1;
+    w.slow_folds = theme == 0;
+    w.has_graces = theme == 3;
+    w.has_reader = below(3) == 0;
+    for (size_t i = 0; i < SWEEP_MOVES; i++) {
+        moves[i] = theme < 5 && i < 4 ? themes[theme][i] : below(RESTART + 1);
+        w.keeps_records |= config->records && moves[i] == RESTART;
+    }
+}
+
+/* Makes equal parts until one is refused, or plays one move with the parts that the token has. */
+static void play_sweep(enum move move)
+{
+    static const uint32_t most[RESTART + 1] = {
+        [PUSH] = 8, [FINISH] = 300, [CLOSE] = 300, [KEYS] = 2048, [SCALARS] = 2048};
+    const uint32_t times = most[move] == 0 ? 1
+                           : below(4) == 0 ? most[move]
+                                           : any_size(most[move], 11);
+    uint32_t parts = below(2) == 0 ? any_size(64, 6) : LIMIT_ALL_PARTS;
+    if (parts == LIMIT_ALL_PARTS && more_lists() > 0 && below(4) > 0)
+        parts = 80; /* enough for all closing rounds; thousands of parts make steps slow */
+    const uint32_t parts_of_job = below(4) == 0 ? any_size(64, 6) : 1;
+    const uint64_t most_cost = w.cost + SWEEP_COST;
+    w.slow_folds ^= below(w.slow_folds && more_lists() == 0 ? 3 : 6) == 0;
+    w.halvings = below(w.keeps_records ? 8 : 16);
+    w.is_refused = false;
+    const uint64_t first = dice;
+    if (tracing)
+        printf("%s %u times with %u parts%s; lists %" PRIu64 "\n", move_names[move], times, parts,
+               w.slow_folds ? ", slow folds" : "", (uint64_t)w.rig.core->overhead.bytes_used);
+    if (move == RESTART && w.keeps_records) {
+        restart();
+    } else if (move == CREATE) {
+        for (uint32_t i = 0; i < parts && !w.is_refused; i++) {
+            snprintf(w.job, sizeof w.job, "x%u", w.names += i % parts_of_job == 0);
+            snprintf(w.part, sizeof w.part, "p%u", i % parts_of_job);
+            repeat(CREATE, 1, first);
+        }
+    } else if (move == WAIT || (move >= CONTINUE && move <= READ)) {
+        play(move);
+    } else if (move != RESTART) {
+        uint32_t n = 0;
+        for (uint64_t id = w.rig.core->parts_made; id > 0 && n < parts && w.cost < most_cost;
+             id--) {
+            const struct part *part = parts_find(w.rig.core, made[id].job, made[id].part);
+            if (part == NULL || part->id != id || made[id].job[0] != 'x')
+                continue;
+            memcpy(w.job, made[id].job, sizeof w.job);
+            memcpy(w.part, made[id].part, sizeof w.part);
+            repeat(move, times, first);
+            n++;
+        }
+    }
+    dice = first + (UINT64_C(1) << 32);
+}
+
+static void one_seed(bool sweeps)
 {
     dice = seed << 20;
     const uint32_t store = below(3); /* none, in memory, on a disk */
@@ -560,6 +813,9 @@ static void one_seed(void)
     config.store_copies = store == 2;
     config.log_bytes = config.disk_bytes = below(2) == 0 ? 2 * MEMORY : LIMIT_LOG_BYTES;
     w = (struct world){.verdict.code = CODE_COUNT, .job = "x"};
+    enum move moves[SWEEP_MOVES];
+    if (sweeps)
+        choose_moves(moves, &config);
     assert_true(rig_init(&w.rig, &config));
     allocated_before = allocated;
     w.rig.now_ms = 1;
@@ -569,20 +825,26 @@ static void one_seed(void)
         peer_init(&w.peers[p]);
         w.peers[p].scope = (struct scope){p < HOSTILE ? "x" : p == HOSTILE ? "old" : "new", 1};
     }
-    const uint32_t bytes = any_size(TENSORS / 24, 6);
+    const uint32_t bytes = any_size(w.keeps_records ? TENSORS / 48 : TENSORS / 24, 6);
     const bool is_small = bytes <= TENSORS / 192;
     const uint32_t grows_after = is_small ? below(SERIES) : SERIES;
     start_job(&w.peers[HOSTILE], bytes);
     while (w.worker < 6) /* until the training has all its rounds */
         check_others(false);
-    const bool lists_are_full = below(4) == 0;
+    const bool lists_are_full = below(4) == 0 && more_lists() == 0;
     while (w.states < 2 && (!is_small || lists_are_full))
         replace_state();
     if (lists_are_full)
         fill_lists(&w.peers[HOSTILE + 1]);
     const uint64_t honest = in_use();
-    for (uint32_t i = 0; i < SERIES; i++) {
-        play_series();
+    for (uint32_t i = 0; i < SERIES && (!sweeps || w.cost < SEED_COST); i++) {
+        if (sweeps)
+            play_sweep(i == 0 ? CREATE : moves[below(SWEEP_MOVES)]);
+        else
+            play_series();
+        check_shares();
+        if (sweeps && w.slow_folds) /* the others would wait for these folds */
+            continue;
         check_others(true);
         if (i == grows_after && !lists_are_full)
             grow();
@@ -591,15 +853,10 @@ static void one_seed(void)
         pass_time(1);
         /* Two thirds, and half of the rest for replies. What the core may delete does not count. */
         if (memory_ended_job(w.rig.core, UINT64_MAX) == NULL)
-            CHECK(in_use() <= honest + MEMORY / 6 * 5, "the token holds %" PRIu64 " bytes",
-                  in_use() - honest);
+            CHECK(in_use() <= honest + (MEMORY + more_lists()) / 6 * 5,
+                  "the token holds %" PRIu64 " bytes", in_use() - honest);
     }
-    for (int p = 0; p < HOSTILE; p++)
-        reconnect(&w.peers[p]);
-    run_folds();
-    while (w.n_unread > 0)
-        end_pull(0, false);
-    run_folds();
+    leave();
     rig_free(&w.rig);
 }
 
@@ -609,18 +866,32 @@ static uint64_t setting(const char *name, uint64_t otherwise)
     return text == NULL ? otherwise : strtoull(text, NULL, 10);
 }
 
+static void play_seeds(uint64_t n, bool sweeps)
+{
+    const uint64_t first = setting("GRADFOLD_TEST_SEED", 1);
+    const uint64_t seeds = setting("GRADFOLD_TEST_SEEDS", n / setting("GRADFOLD_TEST_SCALE", 1));
+    tracing = setting("GRADFOLD_TEST_TRACE", 0) != 0;
+    for (seed = first; seed < first + seeds; seed++)
+        one_seed(sweeps);
+}
+
 static void no_series_of_requests_harms_another_token(void **state)
 {
     (void)state;
-    const uint64_t first = setting("GRADFOLD_TEST_SEED", 1);
-    const uint64_t seeds = setting("GRADFOLD_TEST_SEEDS", 400 / setting("GRADFOLD_TEST_SCALE", 1));
-    tracing = setting("GRADFOLD_TEST_TRACE", 0) != 0;
-    for (seed = first; seed < first + seeds; seed++)
-        one_seed();
+    play_seeds(400, false);
+}
+
+static void no_sweep_over_many_parts_gets_beyond_a_share(void **state)
+{
+    (void)state;
+    play_seeds(160, true);
 }
 
 int main(void)
 {
-    const struct CMUnitTest tests[] = {cmocka_unit_test(no_series_of_requests_harms_another_token)};
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(no_series_of_requests_harms_another_token),
+        cmocka_unit_test(no_sweep_over_many_parts_gets_beyond_a_share),
+    };
     return cmocka_run_group_tests_name("core: a hostile token", tests, NULL, NULL);
 }
