@@ -15,6 +15,7 @@
 enum {
     AREA_PAGE = 4096,
     AREA_HUGE_PAGE = 2 << 20,
+    HUGE_RANGES = 16 * 8192, /* a 16th of a file is in use; each huge range needs two mappings */
     TRASH_PIECE = 16 << 20,
     SIZES = 64 * 4 /* four to each power of two, as in a pool */
 };
@@ -139,7 +140,7 @@ enum code area_open(struct area *area, int fd, uint64_t bytes, struct error *err
         free(all);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "cannot map %" PRIu64 " bytes", bytes);
     }
-    madvise(data, bytes, MADV_HUGEPAGE); /* without huge pages the area is only slower */
+    madvise(data, bytes, MADV_NOHUGEPAGE); /* see advise_huge_pages() */
     area->fd = fd;
     area->data = data;
     area->bytes = bytes;
@@ -183,6 +184,15 @@ void area_free(struct area *area)
     free(area);
 }
 
+/* A huge page must lie within one range. Else it would fill a gap, with memory that is in no
+ * account and that nobody frees. Without huge pages, a range is only slower. */
+static void advise_huge_pages(const struct area *area, uint64_t start, uint64_t bytes, int advice)
+{
+    if (area->fd >= 0 && start % AREA_HUGE_PAGE == 0 && bytes >= AREA_HUGE_PAGE &&
+        bytes >= area->bytes / HUGE_RANGES)
+        madvise(area->data + start, bytes / AREA_HUGE_PAGE * AREA_HUGE_PAGE, advice);
+}
+
 /* Takes [start, end) out of the extent. Returns false if memory is lacking. */
 static bool extent_cut(struct area *area, struct extent *extent, uint64_t start, uint64_t end)
 {
@@ -223,6 +233,7 @@ void *area_take(struct area *area, uint64_t bytes)
         if ((area->fd >= 0 && !area_reserve(area->fd, start, bytes)) ||
             !extent_cut(area, extent, start, start + bytes))
             return NULL;
+        advise_huge_pages(area, start, bytes, MADV_HUGEPAGE);
         return area->data + start;
     }
     return NULL;
@@ -232,6 +243,7 @@ void area_give(struct area *area, void *range, uint64_t bytes)
 {
     uint64_t start = area_offset(area, range);
     must(start != AREA_NONE && bytes <= area->bytes - start);
+    advise_huge_pages(area, start, bytes, MADV_NOHUGEPAGE);
     struct extent *extent = extent_new(start, start + bytes);
     if (extent != NULL) /* else the range is lost until the next process opens the area */
         heap_insert(&area->given, &extent->given, start);
@@ -395,6 +407,7 @@ void *area_claim(struct area *area, uint64_t offset, uint64_t bytes)
             continue;
         if (bytes > extent->end - offset || !extent_cut(area, extent, offset, offset + bytes))
             return NULL;
+        advise_huge_pages(area, offset, bytes, MADV_HUGEPAGE);
         return area->data + offset;
     }
     return NULL;

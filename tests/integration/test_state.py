@@ -23,6 +23,7 @@ class SmallMemory:
     """A tmpfs in a mount namespace of its own. It survives the servers that run there."""
 
     def __init__(self, size):
+        """size: can be followed by further options of the mount."""
         self.folder = tempfile.TemporaryDirectory(prefix="gradfold-")
         self.user = [] if os.geteuid() == 0 else ["--user"]
         mount = 'mount -t tmpfs -o "size=$1" none "$2" && mkdir "$2/state" && echo && exec cat'
@@ -166,6 +167,26 @@ class SmallLogWithTokens(unittest.TestCase):
             spec = wire.new("JobSpec", name="x", nodes=nodes, world_size=1)
             self.assertIn("bytes of the log", conn.call("create_job", spec=spec).message)
             self.assertLess(memory.used_bytes(), 4 * MIB)
+
+
+class HugePages(ServerCase):
+    """The Debian package mounts such a file system."""
+
+    @classmethod
+    def setUpClass(cls):
+        if not os.path.exists("/sys/kernel/mm/transparent_hugepage"):
+            raise unittest.SkipTest("needs huge pages")
+        cls.memory = SmallMemory("512m,huge=within_size")
+        cls.addClassCleanup(cls.memory.close)
+        cls.server = Server("--state-dir", cls.memory.state_dir())
+        cls.server.command = cls.memory.enter(cls.server.command)
+        cls.server.start()
+
+    def test_pushes_take_no_more_than_their_size(self):
+        job, before = self.vector_job(MIB // 2), self.memory.used_bytes()
+        for _ in range(32):
+            self.accept(job, [tensor(0, data=bytes(2 * MIB))])
+        self.assertLess(self.memory.used_bytes() - before, 72 * MIB)
 
 
 class LargeTensors(ServerCase):
