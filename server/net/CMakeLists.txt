@@ -2,6 +2,7 @@ gradfold_layer(net
     SOURCES
         handshake.c
         connection.c
+        gaps.c
         heartbeat.c
         incoming.c
         listener.c

@@ -1,10 +1,11 @@
 """What clients make the server keep is in its accounts, which the metrics show."""
 
 import contextlib
+import os
 import socket
 
 import wire
-from case import ServerCase, push_message, tensor
+from case import ServerCase, long_pull, push_message, tensor
 from server import binary, has_sanitizer
 from test_kept import KeptCase
 from wire import F32, INVALID_ARGUMENT, OK, PREFIX, RESOURCE_EXHAUSTED, new, node
@@ -86,10 +87,10 @@ class Accounts(ServerCase):
         """Returns the memory of the process that is in no account."""
         return self.server.memory_bytes() - sum(map(self.metric, ACCOUNTS))
 
-    def expect_accounted(self, attack):
+    def expect_accounted(self, attack, most_mib=16):
         before = self.outside()
         attack()
-        self.assertLess((self.outside() - before) / MIB, 16)
+        self.assertLess((self.outside() - before) / MIB, most_mib)
 
     def test_pulls_that_nobody_reads(self):
         job = self.vector_job(MIB)
@@ -132,6 +133,39 @@ class Accounts(ServerCase):
 
         attack()  # the allocator keeps some memory for the next header
         self.expect_accounted(attack)
+
+    def test_gaps_between_waiting_pulls(self):
+        """Each pull lies behind a header that is freed. The next header is too long for that gap."""
+        job, size, gap = self.vector_job(1), 4 * MIB - 64 * KIB, 13_000
+        loops = min(len(os.sched_getaffinity(0)), 4)  # the connections of a loop have one heap
+        first, second, third, puller = [self.connect() for _ in range(4 * loops)][::loops]
+
+        def begin(conn, length):
+            before = self.metric("received_bytes_total")
+            conn.send_raw(wire.frame(bytes(length))[:-1])
+            self.until_metric("received_bytes_total", before + PREFIX.size + length - 1)
+
+        def end(conn):
+            conn.send_raw(b"\0")
+            conn.receive()
+
+        def attack():
+            for i in range(30):
+                begin(first, size + 16 * i + gap)
+                begin(second, size + 16 * i + gap)
+                end(first)
+                begin(third, size + 16 * i)
+                puller.send_raw(long_pull(job, 100 + i, 3000, 0, 3_600_000))
+                self.expect(puller.call("list_jobs"), OK)
+                end(third)
+                end(second)
+
+        begin(first, 4 * MIB - KIB)  # after this, malloc() takes such sizes from its heap
+        end(first)
+        self.expect_accounted(attack, 64)
+        self.expect(self.conn.call("delete_job", job=job), OK)
+        puller.close()
+        self.until_calm()
 
     def test_lists_of_tensors_whose_body_does_not_come(self):
         """A repeated push has no staging, like one that waits."""
