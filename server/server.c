@@ -84,6 +84,8 @@ static bool make_core(struct server *s)
     if (core.area == NULL) /* gaps take no memory: see memory_open() */
         core.dense = s->dense =
             area_new_anonymous(16 * core.memory_bytes, core.memory_bytes / LIMIT_MAPPED_BLOCKS);
+    if (s->store)
+        s->store->dense = s->dense;
     s->core = core_new(&core);
     s->history = o->has_admin ? history_new(hash_seed) : NULL;
     return s->core && (s->history || !o->has_admin);

@@ -181,13 +181,16 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
                        struct error *error)
 {
     uint64_t overhead_max = core->overhead.bytes_max;
-    core->overhead.bytes_max = UINT64_MAX; /* what an earlier core had is never refused */
+    core->overhead.bytes_max = UINT64_MAX;         /* what an earlier core had is never refused */
+    core->staging.freed = core->results.freed = 0; /* else sums would wait for the trash */
     enum code code = restore(core, record, now_ms, error);
     core->overhead.bytes_max = overhead_max;
     do { /* the next body comes with its own memory */
         core->staging.n_freed = core->results.n_freed = 0;
         pool_trim(&core->staging, 0);
     } while (pools_have_paused(core));
+    if (core->config.dense != NULL)
+        area_reuse(core->config.dense, NULL);
     list_init(&core->records); /* a store has them already */
     if (code != CODE_OK)
         error_prefix(error, "cannot restore job %" PRIu64 ", round %" PRIu64 ": ", record->part,

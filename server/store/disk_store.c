@@ -950,8 +950,11 @@ static enum code disk_restore(struct store *store, struct core *core, uint64_t n
     if (error->code != CODE_OK)
         return error->code;
     w->progress.seed = w->copy.head->seed;
+    w->restoring.dense = store->dense; /* a mapping for each body could be too many */
     struct feeding feeding = {core, now_ms, NULL, restore_from_disk, w, 0};
-    if (state_log_feed(&w->copy, &feeding, error) != CODE_OK || sort_bodies(w, error) != CODE_OK)
+    code = state_log_feed(&w->copy, &feeding, error);
+    pool_clear(&w->restoring);
+    if (code != CODE_OK || sort_bodies(w, error) != CODE_OK)
         return error->code;
     trim_bodies(w); /* a full disk may need this space for the log */
     int failure = run_tasks(w);
@@ -974,7 +977,6 @@ static void disk_free(struct store *store)
     state_log_close(&w->copy);
     state_log_close(&w->draft);
     state_log_close(&w->renewed);
-    pool_clear(&w->restoring);
     disk_close(w->disk);
     free(w);
 }

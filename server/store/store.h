@@ -26,6 +26,7 @@ struct store {
      * needs core_config.store_copies instead. */
     struct area *area;
     struct segment_folder *segments; /* for core_config.segments; NULL on a disk */
+    struct area *dense;              /* of the core's pools, for restored bodies; NULL: none */
     struct trash *trash; /* gets large ranges of the area; the caller sets it; NULL: none */
     const struct record_progress *progress; /* NULL: in memory, where no reply has to wait */
 };

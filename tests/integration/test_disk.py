@@ -57,9 +57,46 @@ class Restart(Disk, ServerCase):
         job = self.vector_job(LARGE)
         for _ in range(512):  # 128 MiB
             self.accept(job, [tensor(0, data=bytes(4 * LARGE))])
+        self.expect_small_restart()
+
+    def test_a_restart_does_not_keep_the_pushes_of_closed_rounds_in_memory(self):
+        if has_sanitizer(binary()):
+            self.skipTest("a sanitizer keeps freed memory")
+        job = self.vector_job(2 * LARGE, retain_rounds=24)
+        for round in range(24):  # 192 MiB
+            for i in range(8):
+                self.accept(job, [tensor(0, data=bytes(8 * LARGE))] * 2, round=round, final=i == 7)
+        self.expect(self.conn.call("pull", job=job, round=23, wait_ms=10_000), OK)
+        self.expect_small_restart()
+
+    def expect_small_restart(self):
         self.restart()
         with open(f"/proc/{self.server.process.pid}/status", encoding="ascii") as file:
             self.assertLess(int(re.search(r"VmHWM:\s*(\d+)", file.read())[1]), 96 << 10)
+        for job in self.conn.call("list_jobs").result.jobs:
+            self.expect(self.conn.call("delete_job", job=job), OK)
+
+
+class Mappings(Disk, ServerCase):
+    @classmethod
+    def make_server(cls):
+        path = os.path.join(cls.folder.name, "state")
+        return Server("--state-dir", path, "--memory", "4GiB").start()
+
+    def test_restored_pushes_need_no_mapping_each(self):
+        """A process can have 65,530. The pushes of the closed round leave gaps."""
+        def mappings():
+            with open(f"/proc/{self.server.process.pid}/maps", encoding="utf-8") as file:
+                return len(file.readlines())
+
+        jobs = [self.vector_job(16 * 1024) for _ in range(2)]
+        for job in jobs * 300:
+            self.accept(job, [tensor(0, data=bytes(64 * 1024))])
+        self.accept(jobs[0], [], final=True)
+        self.pull_closed(jobs[0])
+        before = mappings()
+        self.restart()
+        self.assertLess(mappings(), before + 150)
 
 
 class FullDisk(Disk, ServerCase):
