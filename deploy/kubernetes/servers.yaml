@@ -44,7 +44,7 @@ spec:
           startupProbe: # reading the state may take a while
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 1
-            failureThreshold: 300
+            failureThreshold: 3600
           readinessProbe:
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
           livenessProbe:

@@ -17,6 +17,7 @@ enum {
     AREA_HUGE_PAGE = 2 << 20,
     HUGE_RANGES = 16 * 8192, /* a 16th of a file is in use; each huge range needs two mappings */
     TRASH_PIECE = 16 << 20,
+    ZONES = 4096,
     SIZES = 64 * 4 /* four to each power of two, as in a pool */
 };
 
@@ -40,6 +41,8 @@ struct area {
     struct heap given;             /* ranges that area_reuse() will free, by their start */
     uint64_t range_max;            /* area_take() gives no longer range */
     struct list *too_short[SIZES]; /* by size: a search can begin behind this free range, or NULL */
+    struct list *near[ZONES];      /* by offset: where area_claim() begins to search, or NULL */
+    bool has_near;                 /* false: `near` may name ranges that have ended */
 };
 
 /* tmpfs allocates page by page until it is full, and then frees all of them. So look first. */
@@ -223,6 +226,7 @@ void *area_take(struct area *area, uint64_t bytes)
     const unsigned exponent = 63 - (unsigned)__builtin_clzll(bytes | AREA_PAGE);
     struct list **passed = &area->too_short[exponent * 4 + (bytes >> (exponent - 2)) % 4];
     uint64_t align = bytes >= AREA_HUGE_PAGE ? AREA_HUGE_PAGE : AREA_PAGE;
+    area->has_near = false;
     if (*passed == NULL)
         *passed = &area->unused;
     for (; (*passed)->next != &area->unused; *passed = (*passed)->next) {
@@ -263,6 +267,7 @@ static void extent_punch(const struct area *area, const struct extent *extent)
  * can begin at `after`, if that is not NULL. Returns the link of the joined extent. */
 static struct list *extent_insert(struct area *area, struct extent *extent, struct list *after)
 {
+    area->has_near = false;
     memset(area->too_short, 0, sizeof area->too_short);
     if (after == NULL || list_entry(after, struct extent, link)->start > extent->start)
         after = area->unused.next;
@@ -397,20 +402,41 @@ void area_reuse(struct area *area, struct trash *trash)
     }
 }
 
+/* Returns the first free range that ends behind the offset, or the head of the list. A client can
+ * leave 100,000 gaps, so the search begins where an earlier one has ended nearby. */
+static struct list *find_extent(struct area *area, uint64_t offset)
+{
+    struct list *const head = &area->unused;
+    const size_t zone = offset / (area->old_bytes / ZONES + 1);
+    struct list *link = NULL;
+    if (!area->has_near)
+        memset(area->near, 0, sizeof area->near);
+    area->has_near = true;
+    for (size_t i = zone + 1; link == NULL; i--)
+        link = i == 0 ? head : area->near[i - 1];
+    while (link != head && list_entry(link, struct extent, link)->start > offset)
+        link = link->prev;
+    link = link == head ? head->next : link;
+    while (link != head && list_entry(link, struct extent, link)->end <= offset)
+        link = link->next;
+    return area->near[zone] = link;
+}
+
 void *area_claim(struct area *area, uint64_t offset, uint64_t bytes)
 {
     if (offset > area->old_bytes || bytes > area->old_bytes - offset)
         return NULL;
-    list_each (link, &area->unused) {
-        struct extent *extent = list_entry(link, struct extent, link);
-        if (offset < extent->start || offset >= extent->end)
-            continue;
-        if (bytes > extent->end - offset || !extent_cut(area, extent, offset, offset + bytes))
-            return NULL;
-        advise_huge_pages(area, offset, bytes, MADV_HUGEPAGE);
-        return area->data + offset;
-    }
-    return NULL;
+    struct list *link = find_extent(area, offset);
+    struct extent *extent = list_entry(link, struct extent, link);
+    if (link == &area->unused || offset < extent->start || bytes > extent->end - offset)
+        return NULL;
+    for (size_t i = 0; bytes == extent->end - extent->start && i < ZONES; i++)
+        if (area->near[i] == link) /* the extent ends */
+            area->near[i] = link->prev;
+    if (!extent_cut(area, extent, offset, offset + bytes))
+        return NULL;
+    advise_huge_pages(area, offset, bytes, MADV_HUGEPAGE);
+    return area->data + offset;
 }
 
 void area_trim(struct area *area)

@@ -3,7 +3,10 @@
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
+#include <unistd.h>
 
 #include <cmocka.h>
 
@@ -172,11 +175,42 @@ static void few_small_blocks_are_kept(void **state)
     assert_int_equal(pool.kept_small, 0);
 }
 
+static void ranges_of_a_file_can_be_claimed_once_in_any_order(void **state)
+{
+    (void)state;
+    enum {
+        PAGE = 4096,
+        PAGES = 20000
+    };
+    static bool is_taken[PAGES];
+    struct area *area = area_new();
+    struct error error;
+    const int fd = memfd_create("area", 0);
+    unsigned seed = 1;
+    assert_int_equal(ftruncate(fd, (off_t)PAGES * PAGE), 0);
+    assert_int_equal(area_open(area, fd, 0, &error), CODE_OK);
+    for (int i = 0; i < 4 * PAGES; i++) {
+        const size_t n = 1 + (size_t)rand_r(&seed) % 3, first = (size_t)rand_r(&seed) % (PAGES - 2);
+        const bool is_free = memchr(is_taken + first, true, n) == NULL;
+        void *range = area_claim(area, first * PAGE, n * PAGE);
+        assert_int_equal(area_offset(area, range), is_free ? first * PAGE : AREA_NONE);
+        if (is_free && i % 100 == 0) {
+            area_give(area, range, n * PAGE);
+            area_reuse(area, NULL);
+        } else if (is_free) {
+            memset(is_taken + first, true, n);
+        }
+    }
+    area_free(area);
+    close(fd);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(gaps_between_blocks_need_no_mappings),
         cmocka_unit_test(buffers_cost_what_pool_cost_says_and_come_back),
+        cmocka_unit_test(ranges_of_a_file_can_be_claimed_once_in_any_order),
         cmocka_unit_test(few_small_blocks_are_kept),
         cmocka_unit_test(at_most_a_quarter_is_wasted),
         cmocka_unit_test(the_budget_holds_for_used_and_kept_together),
