@@ -245,9 +245,7 @@ static enum code admit_part(struct core *core, const struct event *event, struct
 {
     const struct scope *scope = &event->peer->scope;
     struct error *error = &reply->error;
-    if (scope->n > 0 && core->config.memory_bytes > SMALL_TENSORS_MIN)
-        part->small_sums = (part->rules.retain_rounds + 1) * pool_heap_cost(part->grads_bytes) +
-                           (part->rests_bytes == 0 ? 0 : 2 * pool_heap_cost(part->rests_bytes));
+    part->small_sums = scope->n > 0 ? share_small_sums(core, part) : 0;
     const uint64_t lists = part->tape_bytes + rounds_overhead(part);
     if (scope->n > 0 && check_shared_sizes(part, error) != CODE_OK)
         return error->code;
@@ -297,7 +295,9 @@ static struct part *find_or_create(struct core *core, const struct event *event,
         part_unref(part);
         return NULL;
     }
-    record_add(core, part, &part->record, (struct record){.kind = RECORD_PART, .spec = spec});
+    record_add(
+        core, part, &part->record,
+        (struct record){.kind = RECORD_PART, .spec = spec, .scope_bytes = event->peer->scope.n});
     record_end_again(core, part);
     reply->created = true;
     return part;

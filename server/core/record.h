@@ -105,7 +105,10 @@ struct record {
     uint64_t part;  /* the id of the part; no other part gets it */
     uint64_t round; /* PART: the first round that is not retired */
     union {
-        const struct part_spec *spec; /* PART */
+        struct { /* PART */
+            const struct part_spec *spec;
+            uint64_t scope_bytes; /* scope.n of the client that has created the part */
+        };
         struct {
             struct key key;           /* worker, sequence, ignored and print */
             const struct term *terms; /* core/slots.h: offset, node and dtype */

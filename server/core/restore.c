@@ -42,15 +42,20 @@ static enum code restore_part(struct core *core, const struct record *record, ui
     if (*place_of_part(core, record->part) != NULL ||
         (job != NULL && job_find_part(job, record->spec->name) != NULL))
         return contradiction(error, "the job exists already");
+    if (record->scope_bytes > strlen(record->spec->job) + 1)
+        return contradiction(error, "the token of the job is for another job");
     enum code code = part_create(record->spec, UINT64_MAX, &part, error);
     if (code != CODE_OK)
         return code;
+    part->small_sums = record->scope_bytes > 0 ? share_small_sums(core, part) : 0;
     code = parts_add(core, record->spec->job, part, record->part, record->round, now_ms, error);
     if (code != CODE_OK) {
         part_unref(part);
         return code;
     }
     *place_of_part(core, record->part) = part;
+    if (record->scope_bytes > 0)
+        part->job->scope_bytes = record->scope_bytes;
     job_goes_on(part->job, part->helper);
     record_charge_part(core, &all_jobs, part, error);
     return CODE_OK;

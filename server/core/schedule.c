@@ -204,18 +204,6 @@ void schedule_run(struct core *core, struct update *update, uint64_t now_ms)
     list_move(pause_ms > 0 ? &core->rounds_aside : &core->due_rounds, &without_memory);
 }
 
-/* The log does not say which token has used a job, so its accumulators would count in no share. A
- * token takes over such jobs in its scope. Returns false for the others, until they get a push. */
-static bool find_owner(struct part *part, const struct scope *over)
-{
-    struct job *job = part->job;
-    if (over == NULL || job->scope_bytes > 0)
-        return true;
-    if (scope_has(over, job))
-        job->scope_bytes = over->n;
-    return job->scope_bytes > 0 || !part->restored || part->n_members > 0;
-}
-
 /* If staging is kept for a store, no push is folded early.
  *
  * Returns the round whose early fold frees the most staging, or NULL. Sets *progress if a round
@@ -226,7 +214,7 @@ static struct round *best_for_early(const struct core *core, const struct scope 
     struct round *best = NULL;
     list_each (part_link, &core->parts) {
         struct part *part = list_entry(part_link, struct part, link);
-        const bool helps = job_can_help(part->job, over) && find_owner(part, over);
+        const bool helps = job_can_help(part->job, over);
         struct round *round = round_open(part);
         for (; round != NULL && round->state != ROUND_CLOSED; round = round_before(round)) {
             if (round->pushes > 0 && heap_contains(&round->grace))

@@ -224,6 +224,13 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     return CODE_OK;
 }
 
+uint64_t share_small_sums(const struct core *core, const struct part *part)
+{
+    const uint64_t rests = part->rests_bytes == 0 ? 0 : 2 * pool_heap_cost(part->rests_bytes);
+    const uint64_t sums = (part->rules.retain_rounds + 1) * pool_heap_cost(part->grads_bytes);
+    return core->config.memory_bytes > SMALL_TENSORS_MIN ? sums + rests : 0;
+}
+
 enum code share_check_small(struct core *core, const struct scope *scope, const struct push *push,
                             struct error *error)
 {

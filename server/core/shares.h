@@ -46,6 +46,9 @@ MUST_USE enum code share_check(struct core *core, const struct scope *scope,
                                const struct part *part, enum resource resource, uint64_t need,
                                struct error *error);
 
+/* What a part of a token reserves in the lists for its small sums. */
+uint64_t share_small_sums(const struct core *core, const struct part *part);
+
 /* Is the push within the scope's limit for small pushes? Else returns CODE_RESOURCE_EXHAUSTED. */
 MUST_USE enum code share_check_small(struct core *core, const struct scope *scope,
                                      const struct push *push, struct error *error);

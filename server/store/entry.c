@@ -12,7 +12,8 @@
 
 /* -- The format: changes need a new FORMAT in store/state_log.c -- */
 
-struct entry_part { /* followed by the names of the job and the part, and by the nodes */
+struct entry_part { /* followed by the names of the job and the part, by the nodes, and by
+                       record.scope_bytes unless that is 0; older servers ignore it */
     struct entry head;
     uint64_t grace_ms;
     uint32_t world_size;
@@ -224,6 +225,8 @@ void entry_write(struct entry_room *room, const struct record *record, const str
     switch (record->kind) {
     case RECORD_PART:
         put_part(room, record->spec);
+        if (record->scope_bytes > 0)
+            put_bytes(room, &record->scope_bytes, sizeof record->scope_bytes);
         break;
     case RECORD_PUSH:
         put_push(room, record, area);
@@ -390,6 +393,8 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                          .retain_rounds = part->retain_rounds,
                                          .durability = DURABILITY_SERVER,
                                          .carry = part->carry != 0}};
+    const uint64_t *scope_bytes = get_bytes(rest, sizeof *scope_bytes);
+    record->scope_bytes = scope_bytes == NULL ? 0 : *scope_bytes;
     record->spec = spec;
     return NULL;
 }

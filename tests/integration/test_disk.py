@@ -99,6 +99,37 @@ class Mappings(Disk, ServerCase):
         self.assertLess(mappings(), before + 150)
 
 
+class Owners(unittest.TestCase):
+    def test_the_accumulators_of_restored_jobs_count_for_their_token(self):
+        def connect():
+            conn = SecureConnection(server, greets=False)
+            self.addCleanup(conn.close)
+            conn.call("hello", protocol=1, token=narrow(server.token(), "job=x*"))
+            return conn
+
+        def push(job, elements, count):
+            spec = wire.new("JobSpec", name=job, nodes=[wire.node(wire.F32, [elements])],
+                            world_size=1, retain_rounds=1)
+            self.assertEqual(conn.call("create_job", spec=spec).code, OK)
+            tensors = [tensor(0, data=b"\0\0\x80\x3f" * elements)] * count
+            return conn.call("push", *push_message(job, tensors)).code
+
+        folder = tempfile.TemporaryDirectory(prefix="gradfold-", dir="/var/tmp")
+        self.addCleanup(folder.cleanup)
+        server = SecureServer("--state-dir", os.path.join(folder.name, "s"), "--memory", "64MiB")
+        self.addCleanup(server.start().stop)
+        conn = connect()
+        self.assertEqual({push(f"x{i}", LARGE, 1) for i in range(18)}, {OK})
+        server.process.kill()
+        server.process.wait()
+        os.unlink(server.port_file)
+        server.start()
+        conn = connect()
+        self.assertEqual(push("x", LARGE // 4, 500), wire.RESOURCE_EXHAUSTED)  # folds all it can
+        used = server.metric("gradfoldd_accumulators_used_bytes")
+        self.assertTrue(0 < used <= (8 << 20) * 2 / 3, used)
+
+
 class FullDisk(Disk, ServerCase):
     """A limit of file sizes stands for a full disk."""
 

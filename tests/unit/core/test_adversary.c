@@ -452,7 +452,6 @@ static void check_shares(void)
     const struct core *core = w.rig.core;
     uint64_t room = core->overhead.bytes_max; /* what the other tokens leave of the lists */
     uint64_t lists = 0, parts = 0, rounds = 0, log = 0, disk = 0, tensors = 0;
-    bool is_exempt = false; /* a grace has ended in a restored job: see gradfoldd(8) */
     uint64_t accumulators = core->accumulators.bytes_used;
     list_each (link, &core->parts) {
         const struct part *part = list_entry(link, struct part, link);
@@ -462,8 +461,6 @@ static void check_shares(void)
         check_share("closing rounds in a part", part->n_closing, LIMIT_CLOSING_OF_PART);
         lists += part_overhead_bytes(part);
         parts++;
-        is_exempt |= part->job->scope_bytes == 0 && part->restored &&
-                     round_open(part)->number > part->restored_round;
         rounds += left_of(part->n_closing, 2);
         log += part->stored[RESOURCE_LOG];
         disk += part->stored[RESOURCE_DISK];
@@ -475,7 +472,7 @@ static void check_shares(void)
         else if (job->ended_ms == 0)
             tensors += job->result_bytes + job->staged_bytes;
     }
-    if (lists > w.lists && !is_exempt) /* else the share may have shrunk */
+    if (lists > w.lists) /* else the share may have shrunk */
         check_share("bytes of lists", lists, room * 2 / 3);
     w.lists = lists;
     check_share("parts", parts, LIMIT_ALL_PARTS * 2 / 3);

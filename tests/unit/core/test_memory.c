@@ -1104,21 +1104,6 @@ static void a_token_gets_two_thirds_of_the_accumulators(void **state)
     assert_in_range(stats(f).accumulators_used, 1, SHARE_OF(ACCUMULATORS));
 }
 
-static void the_accumulators_of_restored_jobs_count_for_their_token(void **state)
-{
-    struct fixture *f = *state;
-    use_token(f, "x");
-    for (char name[] = "xa"; name[1] < 'e'; name[1]++) {
-        assert_int_equal(create(f, name, 1), CODE_OK);
-        for (uint64_t i = 0; i < 4; i++)
-            assert_int_equal(push_and_wait(f, name, i, false), CODE_OK);
-        core_find_job(f->rig.core, name)->scope_bytes = 0; /* as after a restart */
-    }
-    assert_int_equal(create(f, "xz", 1), CODE_OK);
-    count_accepted(f, "xz");
-    assert_in_range(stats(f).accumulators_used, 1, SHARE_OF(ACCUMULATORS));
-}
-
 static void a_job_keeps_the_accumulators_that_it_has_needed(void **state)
 {
     struct fixture *f = *state;
@@ -1508,7 +1493,6 @@ int main(void)
         FOLD_TEST(unread_sums_leave_half_of_what_no_job_keeps),
         TEST(the_share_is_not_checked_for_a_push_that_cannot_overtake),
         FOLD_TEST(a_token_gets_two_thirds_of_the_accumulators),
-        FOLD_TEST(the_accumulators_of_restored_jobs_count_for_their_token),
         FOLD_TEST(a_job_keeps_the_accumulators_that_it_has_needed),
         FOLD_TEST(a_job_gets_the_accumulators_that_another_job_of_its_token_does_not_use),
         MANY_TEST(a_token_has_a_share_of_the_parts),
