@@ -1,3 +1,4 @@
+# Tests gaps.c.
 """What clients make the server keep is in its accounts, which the metrics show."""
 
 import contextlib
@@ -135,7 +136,7 @@ class Accounts(ServerCase):
         self.expect_accounted(attack)
 
     def test_gaps_between_waiting_pulls(self):
-        """Each pull lies behind a header that is freed. The next header is too long for that gap."""
+        """Each pull lies behind a header that is freed. The next header does not fit that gap."""
         job, size, gap = self.vector_job(1), 4 * MIB - 64 * KIB, 13_000
         loops = min(len(os.sched_getaffinity(0)), 4)  # the connections of a loop have one heap
         first, second, third, puller = [self.connect() for _ in range(4 * loops)][::loops]
