@@ -67,6 +67,10 @@ enum {
 #define SMALL_TENSORS_MIN (UINT64_C(32) << 20)
 #define SMALL_TENSORS_MAX (UINT64_C(128) << 20)
 
+/* A block of malloc() counts as a page, or as less in a memory of more than SPARSE_HEAP_MEMORY. */
+#define HEAP_PAGE_BYTES    UINT64_C(4096)
+#define SPARSE_HEAP_MEMORY (16 * SMALL_TENSORS_MAX)
+
 /* What tokens share for the records that a restart needs. */
 #define LIMIT_LOG_BYTES (UINT64_C(256) << 20)
 
@@ -164,6 +168,7 @@ enum {
     LIMIT_WAITING_PULLS = 1024,
     LIMIT_WAITING_PULL_NODES = 1 << 20, /* of all waiting pulls together */
     FREE_PULL_BYTES = 16 << 10,         /* waiting pulls that need more are in a budget */
+    PULLS_IN_SMALL_LISTS = 1 << 14,     /* with fewer pages for lists, a pull counts as less */
     FREE_PUSH_BYTES = 128 << 10,        /* longer lists of the tensors of a push are in a budget */
     LIMIT_BUFFERS = 256,
     LIMIT_VIEWS = 64,

@@ -440,10 +440,13 @@ static uint64_t limit_for(const struct peer *peer, uint64_t limit)
 static bool charge_pull(struct core *core, const struct peer *peer, struct pull *pull)
 {
     struct job *job = pull->part->job;
-    uint64_t bytes = pull_size(pull);
+    const uint64_t page = peer->scope.n > 0 || peer->reads_only ? share_block_cost(core, 0) : 0;
+    const uint64_t least = least_of(page, core->overhead.bytes_max / PULLS_IN_SMALL_LISTS);
+    const uint64_t bytes = pull_size(pull) < least ? least : pull_size(pull);
     const uint64_t kept = peer->scope.n > 0 ? KEPT_FOR_OTHERS(core->overhead.bytes_max) : 0;
     uint64_t left = left_of(budget_left(&core->overhead), kept);
-    if (pull_bytes(peer->n_pulls, peer->n_pull_nodes) + bytes <= FREE_PULL_BYTES)
+    if (pull_bytes(peer->n_pulls, peer->n_pull_nodes) + pull_size(pull) <= FREE_PULL_BYTES &&
+        peer->n_pulls * page < FREE_PULL_BYTES)
         return true;
     if (own_pull_bytes(core, peer, job) + bytes > limit_for(peer, left) ||
         !budget_charge(&core->overhead, bytes))

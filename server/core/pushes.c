@@ -20,9 +20,12 @@ uint64_t push_cost(const struct push *push)
            push->own_bytes;
 }
 
-uint64_t push_heap_cost(const struct push *push)
+uint64_t push_heap_cost(const struct core *core, const struct push *push)
 {
-    return pool_heap_cost(push->body_bytes) > 0 ? push_cost(push) : push->own_bytes;
+    const uint64_t body = pool_heap_cost(push->body_bytes) > 0 && push_cost(push) > push->own_bytes
+                              ? share_block_cost(core, pool_cost(push->body_bytes))
+                              : 0;
+    return body + share_block_cost(core, push->own_bytes);
 }
 
 struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_bytes)
@@ -49,8 +52,8 @@ static void charge_own(struct core *core, struct push *push)
     pool_charge(&core->staging, push->own_bytes);
     push->part->job->staged_bytes += push_cost(push);
     push->part->job->staged_terms += push->n_terms + TERMS_PER_PUSH;
-    push->part->small_pushes += push_heap_cost(push);
-    core->small_pushes += push_heap_cost(push);
+    push->part->small_pushes += push_heap_cost(core, push);
+    core->small_pushes += push_heap_cost(core, push);
     push->granted = true;
 }
 
@@ -101,8 +104,8 @@ void push_end(struct core *core, struct push *push)
         pool_discharge(&core->staging, push->own_bytes);
         push->part->job->staged_bytes -= push_cost(push);
         push->part->job->staged_terms -= push->n_terms + TERMS_PER_PUSH;
-        push->part->small_pushes -= push_heap_cost(push);
-        core->small_pushes -= push_heap_cost(push);
+        push->part->small_pushes -= push_heap_cost(core, push);
+        core->small_pushes -= push_heap_cost(core, push);
         staging_check_again(core, push->part->job);
     }
     for (int r = 0; r < STORED_COUNT; r++)

@@ -224,10 +224,20 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     return CODE_OK;
 }
 
+uint64_t share_block_cost(const struct core *core, uint64_t bytes)
+{
+    const uint64_t memory = core->config.memory_bytes;
+    if (memory <= SMALL_TENSORS_MIN)
+        return bytes;
+    const uint64_t page = least_of(HEAP_PAGE_BYTES, HEAP_PAGE_BYTES * SPARSE_HEAP_MEMORY / memory);
+    return bytes < page ? page : bytes;
+}
+
 uint64_t share_small_sums(const struct core *core, const struct part *part)
 {
     const uint64_t rests = part->rests_bytes == 0 ? 0 : 2 * pool_heap_cost(part->rests_bytes);
-    const uint64_t sums = (part->rules.retain_rounds + 1) * pool_heap_cost(part->grads_bytes);
+    const uint64_t sums =
+        (part->rules.retain_rounds + 1) * share_block_cost(core, pool_heap_cost(part->grads_bytes));
     return core->config.memory_bytes > SMALL_TENSORS_MIN ? sums + rests : 0;
 }
 
@@ -237,8 +247,8 @@ enum code share_check_small(struct core *core, const struct scope *scope, const 
     const struct list *const lists[] = {&core->parts, &core->deleted_parts, &core->lingering_parts};
     const uint64_t more = left_of(core->config.memory_bytes / 16, SMALL_TENSORS_MIN);
     const uint64_t max = least_of(SMALL_TENSORS_MIN + more, SMALL_TENSORS_MAX);
-    uint64_t own = push_heap_cost(push);
-    for (size_t i = 0; i < 3 && core->small_pushes + push_heap_cost(push) > max; i++)
+    uint64_t own = push_heap_cost(core, push);
+    for (size_t i = 0; i < 3 && core->small_pushes + push_heap_cost(core, push) > max; i++)
         list_each (link, lists[i]) {
             const struct part *part = list_entry(link, struct part, link);
             own += part->small_pushes > 0 && scope_has(scope, part->job) ? part->small_pushes : 0;

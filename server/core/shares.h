@@ -18,7 +18,9 @@
  *
  * Tensors of less than 64 KiB come from malloc(). When they are freed, the C library may keep their
  * memory, where no large tensor can use it. Or it gives all back at once, and every client waits.
- * So a token gets few of them: small sums count as lists, too, and small pushes have a limit. */
+ * So a token gets few of them: small sums count as lists, too, and small pushes have a limit.
+ * A client can place each small block in a page of its own, which the server then cannot give back.
+ * So a push, a waiting pull and a retained round of a token count as a page at least. */
 #pragma once
 
 #include "core/core.h"
@@ -46,7 +48,10 @@ MUST_USE enum code share_check(struct core *core, const struct scope *scope,
                                const struct part *part, enum resource resource, uint64_t need,
                                struct error *error);
 
-/* What a part of a token reserves in the lists for its small sums. */
+/* What a block of malloc() counts in the limits of a token. */
+uint64_t share_block_cost(const struct core *core, uint64_t bytes);
+
+/* What a part of a token reserves in the lists for its small sums and the pages of its rounds. */
 uint64_t share_small_sums(const struct core *core, const struct part *part);
 
 /* Is the push within the scope's limit for small pushes? Else returns CODE_RESOURCE_EXHAUSTED. */

@@ -79,6 +79,29 @@ class SmallTensors(KeptCase):
         self.assertIn("for nodes and", str(reply))
         self.ok(self.create(conn, "a", node(F32, [16 * KIB]), retain_rounds=128))
 
+    def test_a_small_push_counts_as_a_page(self):
+        """A client can place each one between blocks that it frees later."""
+        self.start("--memory", "512MiB")
+        self.stage(self.connect("job=a"), "a", 16, 9000)  # 32 MiB are 8192 pages
+        self.assertLess(self.server.metric("gradfoldd_staging_used_bytes"), MIB)
+
+    def test_a_waiting_pull_counts_as_a_page(self):
+        self.start("--memory", "1GiB")
+        self.ok(self.create(self.connect("job=a"), "a", node(F32, [1])))
+        for role in ("worker", "reader"):
+            conn = self.connect("job=a", f"role={role}")
+            before = self.server.metric("gradfoldd_jobs_used_bytes")
+            conn.send_raw(b"".join(long_pull("a", 100 + i, 1, 0, 3_600_000) for i in range(104)))
+            self.ok(conn.call("list_jobs"))
+            self.assertEqual(self.server.metric("gradfoldd_jobs_used_bytes") - before, 400 * KIB)
+
+    def test_a_retained_round_counts_as_a_page(self):
+        self.start("--memory", "128MiB")
+        conn = self.connect("job=a*")
+        replies = [self.create(conn, f"a{i}", node(F32, [1]), retain_rounds=128) for i in range(8)]
+        self.ok(replies[0])
+        self.assertEqual(replies[-1].code, RESOURCE_EXHAUSTED)
+
 
 class Accounts(ServerCase):
     OPTIONS = ("--memory", "256MiB")
