@@ -21,6 +21,7 @@ services:
     image: gradfoldd
     environment:
       GRADFOLDD_STATE_DIR: /dev/shm/gradfold
+      GRADFOLDD_MEMORY: 1GiB
     volumes:
       - secrets:/var/lib/gradfold
       # Memory of the host, so that jobs survive a new container.
@@ -33,8 +34,8 @@ services:
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    # The server uses nine tenths of this memory for jobs.
-    mem_limit: 1g
+    # GRADFOLDD_MEMORY, and room for the buffers of connections and for gaps in the heap.
+    mem_limit: 2g
     ulimits:
       nofile: 65536
 

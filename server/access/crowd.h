@@ -25,8 +25,8 @@ enum holding {
 };
 
 struct crowd_owner {
-    uint64_t key; /* hash of the owner's name */
-    unsigned n;
+    uint64_t key;       /* hash of the owner's name */
+    atomic_uint n;      /* any thread can read it */
     struct list places; /* struct crowd_place.link, from the oldest to the newest */
     unsigned copies;    /* pushes that the thread pool copies; only for the first loop */
 

@@ -149,6 +149,8 @@ struct connection {
     struct pace measured; /* when the socket was measured, and bytes moved in both directions */
     uint64_t core_bytes;  /* peer_unbudgeted_bytes() after the core's last decision */
     struct held_bytes holds[HOLDING_COUNT];
+    uint64_t fixed_buffer;   /* size of the receive buffer; 0: the kernel chooses it */
+    uint64_t checked_buffer; /* bytes that were received when that size was last checked */
 
     /* Writing. */
     struct sender sender;

@@ -2,11 +2,16 @@
  * libuv keeps polling until a byte comes. That saves two system calls. */
 #include "net/socket.h"
 
+#include <limits.h>
 #include <linux/sock_diag.h>
 #include <stdio.h>
 
 #include "base/list.h"
 #include "proto/ip_address.h"
+
+#ifndef SO_BUF_LOCK
+#define SO_BUF_LOCK 72
+#endif
 
 static void on_poll(uv_poll_t *poll, int status, int events);
 
@@ -57,7 +62,29 @@ struct socket_buffers socket_measure(const struct socket *s)
     uint32_t bytes[SK_MEMINFO_VARS] = {0};
     getsockopt(s->stream.fd, SOL_SOCKET, SO_MEMINFO, bytes, &(socklen_t){sizeof bytes});
     const uint64_t tcp = bytes[SK_MEMINFO_WMEM_QUEUED], local = bytes[SK_MEMINFO_WMEM_ALLOC];
-    return (struct socket_buffers){bytes[SK_MEMINFO_RMEM_ALLOC], tcp > local ? tcp : local};
+    return (struct socket_buffers){bytes[SK_MEMINFO_RMEM_ALLOC], tcp > local ? tcp : local,
+                                   bytes[SK_MEMINFO_RCVBUF]};
+}
+
+static bool set_option(const struct socket *s, int name, int value)
+{
+    return setsockopt(s->stream.fd, SOL_SOCKET, name, &value, sizeof value) == 0;
+}
+
+/* SO_RCVBUF is limited by net.core.rmem_max, often to 416 KiB, which is too little for long links.
+ * SO_RCVLOWAT enlarges a buffer beyond that, unless it is locked. Linux 5.14 can unlock it. */
+void socket_fix_receive_buffer(const struct socket *s, uint64_t bytes)
+{
+    enum {
+        RECEIVE_LOCK = 2 /* SOCK_RCVBUF_LOCK */
+    };
+    const int half = (int)((bytes < INT_MAX ? bytes : INT_MAX) / 2); /* the kernel doubles it */
+    set_option(s, SO_RCVBUF, half);
+    if (socket_measure(s).unread_max >= bytes / 2 || !set_option(s, SO_BUF_LOCK, 0))
+        return;
+    set_option(s, SO_RCVLOWAT, half);
+    set_option(s, SO_RCVLOWAT, 1);
+    set_option(s, SO_BUF_LOCK, RECEIVE_LOCK);
 }
 
 void socket_close(struct socket *s, uv_close_cb closed)

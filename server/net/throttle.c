@@ -6,7 +6,8 @@
  * 3. While stalled connections together hold more than their limit, those of the owner that holds
  *    most are reset. Their clients connect again and continue.
  * A closed socket cannot be measured. So a connection stays open while the kernel has much to send,
- * and is reset if it cannot stay open.
+ * and is reset if it cannot stay open. A client can fill large receive buffers faster than step 1
+ * measures them. So a buffer may grow only to its part of the limit, among those of its owner.
  *
  * A connection also keeps memory of the process: input that waits, TLS buffers, short lists and
  * unsent responses with their descriptors. A client can fill all its connections within a second.
@@ -33,6 +34,7 @@
  *   8  a step also does work for other jobs, or the system stops the thread: a step counts for no
  *      more time than the sizes of its request and of its part can explain */
 #include <inttypes.h>
+#include <sys/param.h>
 
 #include "core/limits.h"
 #include "net/connection.h"
@@ -46,6 +48,7 @@ enum {
     STEP_FACTOR = 4,              /* a long step and its rest take so many times as long */
     EARLY_MS = 2,                 /* requests may begin this long before a rest ends */
     BUFFER_FREE_BYTES = 16 << 10, /* a connection that holds less is never stalled */
+    RECEIVE_BYTES_MIN = 64 << 10, /* of a receive buffer; it is checked after so many bytes */
     DESCRIPTORS_MAX = 512,        /* so many unsent descriptors fill the account of step 4 */
     KEPT_FREE_BYTES = 8 << 10     /* less memory of the process is part of CONNECTION_OWN_BYTES */
 };
@@ -80,6 +83,18 @@ void throttle_forget(struct connection *c)
 bool throttle_kernel_sends(const struct connection *c)
 {
     return socket_measure(&c->socket).unsent_bytes > BUFFER_FREE_BYTES;
+}
+
+static void limit_receive_buffer(struct connection *c)
+{
+    c->checked_buffer = c->socket.stream.received;
+    if (!has_limits(c))
+        return;
+    const uint64_t n = c->place.owner->n, fixed = c->fixed_buffer;
+    const uint64_t part = MAX(c->net->config.held_bytes_max / MAX(n, 1), RECEIVE_BYTES_MIN);
+    if (fixed == 0 ? socket_measure(&c->socket).unread_max > part
+                   : part < fixed / 4 * 3 || part > 2 * fixed)
+        socket_fix_receive_buffer(&c->socket, c->fixed_buffer = part);
 }
 
 static void measure_buffers(struct connection *c, uint64_t now_ms)
@@ -120,6 +135,8 @@ void throttle_count_kept(struct connection *c)
                            c->sender.queue.unbudgeted_bytes + tls_buffer_bytes(&c->socket.stream);
     set_held(c, HOLDING_PROCESS, bytes + fds, bytes + fds > KEPT_FREE_BYTES && !c->must_close);
     limit_held(c, HOLDING_PROCESS);
+    if (c->socket.stream.received - c->checked_buffer >= RECEIVE_BYTES_MIN)
+        limit_receive_buffer(c);
 }
 
 /* -- Steps 5 and 6 -- */
@@ -185,6 +202,7 @@ void throttle_sweep(struct connection *c, uint64_t now_ms)
     limit_held(c, HOLDING_PROCESS);
     if (c->must_close || now_ms - c->measured.since_ms < SECOND_MS)
         return;
+    limit_receive_buffer(c);
     measure_buffers(c, now_ms);
     limit_held(c, HOLDING_KERNEL);
 }

@@ -4,6 +4,7 @@
 import contextlib
 import re
 import socket
+import subprocess
 import time
 import unittest
 
@@ -84,6 +85,27 @@ class Sockets(unittest.TestCase):
                    pause=0.1)
         for id in unread:
             self.assertEqual(good.wait(id).code, OK)
+
+    def test_the_receive_buffers_of_a_token_share_a_limit(self):
+        """The kernel enlarges the buffer of a fast connection, and a client can then fill it."""
+        def sizes():
+            text = subprocess.run(["ss", "-tmnH", f"sport = :{self.server.address[1]}"], check=True,
+                                  capture_output=True, text=True).stdout
+            found = re.findall(r":(\d+)\s+skmem:\(r\d+,rb(\d+)", text)
+            return {int(port): int(size) for port, size in found}
+
+        conns = [self.create("job", world_size=2) for _ in range(256)]
+        push = push_message("job", BODY)
+        for conn in conns:
+            self.assertEqual(conn.call("push", *push).code, OK)
+        self.assertEqual(len(sizes()), len(conns))
+        wait_until(lambda: max(sizes().values()) < 350 << 10, "small buffers", pause=0.1)
+        fixed = {port for port, size in sizes().items() if size == 64 * MIB // 256}
+        conns.sort(key=lambda conn: conn.sock.getsockname()[1] not in fixed)
+        for conn in conns[1:]:
+            conn.close()
+        wait_until(lambda: not fixed or max(sizes().values()) > 400 << 10, "a larger buffer")
+        self.assertEqual(conns[0].call("push", *push).code, OK)
 
     def begin_pushes(self, job, conns, small_tensors):
         """Each connection begins a push. Nearly all of them wait for staging."""
