@@ -54,8 +54,7 @@ static enum code restore_part(struct core *core, const struct record *record, ui
         return code;
     }
     *place_of_part(core, record->part) = part;
-    if (record->scope_bytes > 0)
-        part->job->scope_bytes = record->scope_bytes;
+    share_set_owner(core, part->job, record->scope_bytes);
     job_goes_on(part->job, part->helper);
     record_charge_part(core, &all_jobs, part, error);
     return CODE_OK;

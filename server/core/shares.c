@@ -86,7 +86,8 @@ bool share_more_accumulators(const struct core *core, const struct part *part)
     /* A job that was restored or idle can have more than its limit. */
     job->accumulators.bytes_max +=
         left_of(job->accumulators.bytes_used, job->accumulators.bytes_max);
-    const uint64_t step = job->accumulators.bytes_max / 4 + pool_cost(part->grads_bytes);
+    const uint64_t step = job->accumulators.bytes_max / 4 + pool_cost(part->grads_bytes) +
+                          2 * job->accumulators.block_min;
     const uint64_t more = least_of(step, scope.n == 0 ? left : left_of(SHARE_OF(left + own), own));
     job->accumulators.bytes_max += more;
     if (more == 0 && idle != NULL)
@@ -224,10 +225,25 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     return CODE_OK;
 }
 
+/* False: the memory is so small that the gaps of the heap do not matter. */
+static bool counts_pages(const struct core *core)
+{
+    return core->config.memory_bytes > SMALL_TENSORS_MIN;
+}
+
+void share_set_owner(const struct core *core, struct job *job, size_t scope_bytes)
+{
+    if (scope_bytes == 0)
+        return;
+    job->scope_bytes = scope_bytes;
+    if (job->accumulators.bytes_used == 0 && counts_pages(core)) /* else blocks have their cost */
+        job->accumulators.block_min = HEAP_PAGE_BYTES;
+}
+
 uint64_t share_block_cost(const struct core *core, uint64_t bytes)
 {
     const uint64_t memory = core->config.memory_bytes;
-    if (memory <= SMALL_TENSORS_MIN)
+    if (!counts_pages(core))
         return bytes;
     const uint64_t page = least_of(HEAP_PAGE_BYTES, HEAP_PAGE_BYTES * SPARSE_HEAP_MEMORY / memory);
     return bytes < page ? page : bytes;
@@ -238,7 +254,7 @@ uint64_t share_small_sums(const struct core *core, const struct part *part)
     const uint64_t rests = part->rests_bytes == 0 ? 0 : 2 * pool_heap_cost(part->rests_bytes);
     const uint64_t sums =
         (part->rules.retain_rounds + 1) * share_block_cost(core, pool_heap_cost(part->grads_bytes));
-    return core->config.memory_bytes > SMALL_TENSORS_MIN ? sums + rests : 0;
+    return counts_pages(core) ? sums + rests : 0;
 }
 
 enum code share_check_small(struct core *core, const struct scope *scope, const struct push *push,
@@ -275,8 +291,7 @@ enum code share_resume(struct core *core, const struct scope *scope, struct job 
     const struct part *part = list_entry(job->parts.next, struct part, of_job);
     const uint64_t ended_ms = job->ended_ms;
     job_goes_on(job, helper);
-    if (scope->n > 0)
-        job->scope_bytes = scope->n;
+    share_set_owner(core, job, scope->n);
     for (enum resource r = 0; r < RESOURCE_COUNT && job->ended_ms != ended_ms; r++)
         if (share_check(core, scope, part, r, 0, error) != CODE_OK) {
             job->ended_ms = ended_ms;

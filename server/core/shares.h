@@ -20,7 +20,8 @@
  * memory, where no large tensor can use it. Or it gives all back at once, and every client waits.
  * So a token gets few of them: small sums count as lists, too, and small pushes have a limit.
  * A client can place each small block in a page of its own, which the server then cannot give back.
- * So a push, a waiting pull and a retained round of a token count as a page at least. */
+ * So a push, a waiting pull, a retained round and each block of an accumulator count as a page at
+ * least, if they belong to a token. */
 #pragma once
 
 #include "core/core.h"
@@ -47,6 +48,9 @@ enum {
 MUST_USE enum code share_check(struct core *core, const struct scope *scope,
                                const struct part *part, enum resource resource, uint64_t need,
                                struct error *error);
+
+/* The job belongs to a scope with so many bytes, unless that is 0. */
+void share_set_owner(const struct core *core, struct job *job, size_t scope_bytes);
 
 /* What a block of malloc() counts in the limits of a token. */
 uint64_t share_block_cost(const struct core *core, uint64_t bytes);

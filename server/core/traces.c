@@ -5,9 +5,10 @@
 
 #include "core/state.h"
 
-enum {
-    SCALARS_BYTES = LIMIT_SCALARS * sizeof(struct kept_scalar)
-};
+static uint64_t scalars_bytes(const struct part *part)
+{
+    return part_traced_workers(part) * (LIMIT_SCALARS * sizeof(struct kept_scalar));
+}
 
 uint64_t traces_bytes(const struct part *part)
 {
@@ -16,10 +17,9 @@ uint64_t traces_bytes(const struct part *part)
 
 void traces_free(struct traces *traces, struct part *part)
 {
-    for (uint32_t i = 0; traces != NULL && i < traces->n_workers; i++) {
-        if (traces->workers[i].scalars != NULL)
-            part_discharge(part, SCALARS_BYTES);
-        free(traces->workers[i].scalars);
+    if (traces != NULL && traces->scalars != NULL) {
+        part_discharge(part, scalars_bytes(part));
+        free(traces->scalars);
     }
     free(traces);
 }
@@ -41,22 +41,23 @@ uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t w
 
 /* -- Scalars -- */
 
-static bool allocate_scalars(struct worker_trace *trace, struct part *part)
+/* A block for each worker could keep a page of the heap each: see shares.h. */
+static bool allocate_scalars(struct traces *traces, struct part *part)
 {
-    if (trace->scalars != NULL)
+    if (traces->scalars != NULL)
         return true;
-    if (!part_charge(part, SCALARS_BYTES))
+    if (!part_charge(part, scalars_bytes(part)))
         return false;
-    trace->scalars = malloc(SCALARS_BYTES);
-    if (trace->scalars == NULL)
-        part_discharge(part, SCALARS_BYTES);
-    return trace->scalars != NULL;
+    traces->scalars = malloc(scalars_bytes(part));
+    if (traces->scalars == NULL)
+        part_discharge(part, scalars_bytes(part));
+    return traces->scalars != NULL;
 }
 
 void scalars_limit(struct core *core, const struct scope *scope, struct push *push)
 {
     const struct part *part = push->part;
-    const uint64_t need = SCALARS_BYTES + (push->final ? round_new_bytes(part) : 0);
+    const uint64_t need = scalars_bytes(part) + (push->final ? round_new_bytes(part) : 0);
     if (push->n_scalars > 0 && part->used_bytes + need > part->reserved_bytes &&
         share_check(core, scope, part, RESOURCE_LISTS, need, NULL) != CODE_OK)
         push->n_scalars = 0;
@@ -130,9 +131,11 @@ void traces_push(struct traces *traces, struct push *push, uint64_t now_ms)
         struct worker_trace *trace = &traces->workers[push->place];
         if (push->final)
             trace->final_ms = now_ms;
-        if (push->n_scalars > 0 && allocate_scalars(trace, push->part))
+        if (push->n_scalars > 0 && allocate_scalars(traces, push->part)) {
+            trace->scalars = traces->scalars + (size_t)push->place * LIMIT_SCALARS;
             for (uint32_t i = 0; i < push->n_scalars; i++)
                 add_scalar(trace, &push->scalars[i]);
+        }
     }
     free(push->scalars);
     push->scalars = NULL;

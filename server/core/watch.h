@@ -40,6 +40,7 @@ struct kept_scalar {
 struct traces {
     uint64_t pushed_ms; /* when the last push counted */
     uint32_t n_workers;
+    struct kept_scalar *scalars; /* one block for those of all workers; NULL: none */
     struct worker_trace {
         uint32_t worker;
         uint32_t n_scalars;

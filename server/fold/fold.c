@@ -120,13 +120,18 @@ double group_widen(const struct group *group, unsigned k, unsigned from, double 
 
 /* -- The budget of all accumulators ------------------------------------------------------------ */
 
+static uint64_t block_cost(const struct budget *budget, uint64_t bytes)
+{
+    return bytes > 0 && bytes < budget->block_min ? budget->block_min : bytes;
+}
+
 void *budget_take(struct budget *budget, uint64_t bytes)
 {
-    if (!budget_charge(budget, bytes))
+    if (!budget_charge(budget, block_cost(budget, bytes)))
         return NULL;
     void *memory = calloc(1, bytes);
     if (memory == NULL)
-        budget_discharge(budget, bytes);
+        budget_discharge(budget, block_cost(budget, bytes));
     return memory;
 }
 
@@ -135,7 +140,7 @@ void budget_give(struct budget *budget, void *memory, uint64_t bytes)
     if (memory == NULL)
         return;
     free(memory);
-    budget_discharge(budget, bytes);
+    budget_discharge(budget, block_cost(budget, bytes));
 }
 
 /* -- Accumulators ------------------------------------------------------------------------------ */
@@ -194,9 +199,10 @@ static void free_discarded(void *thing)
 
 void accumulator_discard(struct accumulator *acc, struct trash *trash)
 {
-    uint64_t bytes = acc->bytes + acc->state_bytes;
+    uint64_t bytes =
+        block_cost(acc->budget, acc->bytes) + block_cost(acc->budget, acc->state_bytes);
     for (uint64_t b = 0; b < fold_blocks(acc->elements); b++)
-        bytes += acc->blocks[b].extra_bytes;
+        bytes += block_cost(acc->budget, acc->blocks[b].extra_bytes);
     if (trash == NULL || bytes <= trash->allowance) {
         if (trash != NULL)
             trash->allowance -= bytes;

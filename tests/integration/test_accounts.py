@@ -71,6 +71,16 @@ class SmallTensors(KeptCase):
             self.stage(self.connect(f"job={job}"), job, 32 * KIB, 900)
         self.assertGreater(self.server.metric("gradfoldd_staging_used_bytes"), 56 * MIB)
 
+    def test_a_small_accumulator_counts_as_two_pages(self):
+        self.start("--memory", "512MiB")
+        conn, nodes = self.connect("job=a"), 1000
+        self.ok(self.create(conn, "a", *[node(F32, [8])] * nodes))
+        message, body = push_message("a", [tensor(i, [1] * 8) for i in range(nodes)] * 16)
+        for message.sequence in range(36):  # more tensors than a job can stage
+            self.ok(conn.call("push", message, body))
+        used = self.server.metric("gradfoldd_accumulators_used_bytes")
+        self.assertGreaterEqual(used, nodes * 8 * KIB)
+
     def test_small_sums_count_as_lists(self):
         self.start("--memory", "128MiB")
         conn = self.connect("job=a")
