@@ -142,8 +142,8 @@ static enum code parse_rule(struct token *token, const struct token_rule *rule, 
         if (strncmp(text, kinds[i].name, (size_t)(value - text)) != 0 ||
             kinds[i].name[value - text] != '\0')
             continue;
-        if (!kinds[i].read(value, &rights))
-            return error_set(error, CODE_INVALID_ARGUMENT, "the token has '%.60s': expected %s",
+        if (!kinds[i].read(value, &rights)) /* the value could be the key, so show only a part */
+            return error_set(error, CODE_INVALID_ARGUMENT, "the token has '%.26s': expected %s",
                              text, kinds[i].expected);
         if (token->wider.n == 0 && is_wider(&rights, &token->rights))
             token->wider = *rule;
