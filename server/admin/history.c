@@ -16,6 +16,7 @@
 
 enum {
     HISTORY_BYTES = 16 << 20,
+    BLOCK_BYTES = 8 << 10,
     FILE_BYTES = 8 << 20,   /* of each of the two files */
     ANSWER_BYTES = 1 << 20, /* a longer answer keeps the core's mutex for too long */
     NODES_MAX = 512,        /* nodes of a round whose norm is written */
@@ -30,8 +31,15 @@ enum entry_kind {
     ENTRY_EVENT = 'E'
 };
 
+/* Entries of one share. Alone, each entry could keep a page of the heap: see core/shares.h. */
+struct entry_block {
+    size_t used, entries;
+    char room[];
+};
+
 struct history_entry {
     struct list link; /* share.entries */
+    struct entry_block *block;
     uint64_t id;
     enum entry_kind kind;
     size_t bytes;       /* bytes of the entry, with its name and its object */
@@ -82,6 +90,29 @@ static struct history_entry *entry_of(const struct list *link)
     return list_entry(link, struct history_entry, link);
 }
 
+static struct history_entry *allocate_entry(const struct share *share, size_t bytes)
+{
+    struct entry_block *block =
+        list_empty(&share->entries) ? NULL : entry_of(share->entries.prev)->block;
+    if (block == NULL || block->used + bytes > BLOCK_BYTES) {
+        block = malloc(sizeof *block + (bytes > BLOCK_BYTES ? bytes : BLOCK_BYTES));
+        if (block == NULL)
+            return NULL;
+        *block = (struct entry_block){0};
+    }
+    struct history_entry *entry = (void *)(block->room + block->used);
+    *entry = (struct history_entry){.block = block, .bytes = bytes};
+    block->used += (bytes + sizeof(uint64_t) - 1) / sizeof(uint64_t) * sizeof(uint64_t);
+    block->entries++;
+    return entry;
+}
+
+static void free_entry(const struct history_entry *entry)
+{
+    if (--entry->block->entries == 0)
+        free(entry->block);
+}
+
 /* Drops the oldest entry of the job that has the most bytes. So no job can push out the
  * history of the others. */
 static void drop_from_largest(struct history *h)
@@ -94,7 +125,7 @@ static void drop_from_largest(struct history *h)
     h->bytes -= oldest->bytes;
     largest->bytes -= oldest->bytes;
     list_remove(&oldest->link);
-    free(oldest);
+    free_entry(oldest);
 }
 
 static void add_entry(struct history *h, enum entry_kind kind, uint64_t id, const char *job,
@@ -104,10 +135,11 @@ static void add_entry(struct history *h, enum entry_kind kind, uint64_t id, cons
     const size_t job_bytes = strlen(job) + 1;
     const size_t object_bytes = strlen(object) + 1;
     const size_t bytes = sizeof(struct history_entry) + job_bytes + object_bytes;
-    struct history_entry *entry = id > h->last_id ? malloc(bytes) : NULL;
+    struct history_entry *entry = id > h->last_id ? allocate_entry(share, bytes) : NULL;
     if (entry == NULL)
         return;
-    *entry = (struct history_entry){.id = id, .kind = kind, .bytes = bytes};
+    entry->id = id;
+    entry->kind = kind;
     memcpy(entry->job, job, job_bytes);
     entry->object = memcpy(entry->job + job_bytes, object, object_bytes);
     list_append(&share->entries, &entry->link);
@@ -393,7 +425,7 @@ void history_free(struct history *h)
     }
     for (size_t i = 0; i < SHARES; i++)
         list_each (link, &h->shares[i].entries)
-            free(entry_of(link));
+            free_entry(entry_of(link));
     uv_cond_destroy(&h->end_writer);
     text_free(&h->unsaved);
     free(h);

@@ -104,7 +104,6 @@ static void results_free(struct core *core, struct results *r)
         pool_give(&core->results, r->data, r->bytes);
     }
     list_remove(&r->link);
-    free(r->nodes);
     free(r);
 }
 
@@ -122,18 +121,15 @@ static struct results *take_spare(struct core *core, struct part *part)
 /* Without memory for the sums. */
 static struct results *allocate_results(struct part *part, uint64_t bytes)
 {
-    struct results *r = calloc(1, sizeof *r);
+    struct results *r = calloc(1, sizeof *r + part->tape.size * sizeof *r->nodes);
     if (r == NULL)
         return NULL;
     list_init(&r->link);
     r->part = part;
     r->bytes = bytes;
     r->refs = 1;
-    r->nodes = calloc(part->tape.size, sizeof *r->nodes);
-    if (r->nodes != NULL)
-        return r;
-    free(r);
-    return NULL;
+    r->nodes = (void *)(r + 1);
+    return r;
 }
 
 /* Clients of the earlier server may read a restored segment for ever. */

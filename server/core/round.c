@@ -50,8 +50,6 @@ uint64_t rounds_overhead(const struct part *part)
 static void free_unclosed(struct round *round)
 {
     free(round->slots);
-    free(round->complete);
-    free(round->held);
     round->slots = NULL;
     round->complete = NULL;
     round->held = NULL;
@@ -62,28 +60,26 @@ static void free_memory(struct round *round)
 {
     if (round->state != ROUND_CLOSED)
         free_unclosed(round);
-    free(round->final);
-    free(round->pushed);
     traces_free(round->traces, round->part);
     free(round->in_place);
     part_discharge(round->part, kept_bytes(round->part));
     free(round);
 }
 
-/* The pages of large lists take no memory until they are used. */
+/* The lists share two blocks: see shares.h. Large ones take no memory until they are used. */
 static bool allocate_lists(struct round *round)
 {
     const struct part *part = round->part;
-    round->final = calloc(final_words(part), sizeof *round->final);
-    round->pushed = calloc(final_words(part), sizeof *round->pushed);
-    round->traces = calloc(1, traces_bytes(part));
-    round->slots = calloc(part->tape.size + 1, sizeof *round->slots);
-    round->complete = malloc((part->tape.size + 1) * sizeof *round->complete);
-    if (has_quorum_rule(part))
-        round->held = calloc(part->rules.world_size, sizeof *round->held);
-    return round->final != NULL && round->pushed != NULL && round->traces != NULL &&
-           round->slots != NULL && round->complete != NULL &&
-           (round->held != NULL || !has_quorum_rule(part));
+    round->final = (void *)(round + 1);
+    round->pushed = round->final + final_words(part);
+    round->traces = (void *)(round->pushed + final_words(part));
+    round->slots = calloc(1, unclosed_bytes(part));
+    if (round->slots == NULL)
+        return false;
+    struct list *held = (void *)(round->slots + part->tape.size + 1);
+    round->held = has_quorum_rule(part) ? held : NULL;
+    round->complete = (void *)(held + (has_quorum_rule(part) ? part->rules.world_size : 0));
+    return true;
 }
 
 struct round *round_new(struct core *core, struct part *part, uint64_t number, uint64_t now_ms)
@@ -91,7 +87,8 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
     uint64_t bytes = round_new_bytes(part);
     if (!part_charge(part, bytes))
         return NULL;
-    struct round *round = calloc(1, sizeof *round);
+    struct round *round =
+        calloc(1, sizeof *round + 2 * final_words(part) * sizeof(uint64_t) + traces_bytes(part));
     if (round == NULL) {
         part_discharge(part, bytes);
         return NULL;

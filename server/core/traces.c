@@ -21,7 +21,6 @@ void traces_free(struct traces *traces, struct part *part)
         part_discharge(part, scalars_bytes(part));
         free(traces->scalars);
     }
-    free(traces);
 }
 
 uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker)

@@ -115,6 +115,26 @@ static void no_training_pushes_out_the_others(void **state)
     assert_string_equal(details(w, "small"), "a b ");
 }
 
+static _Thread_local int n_blocks;
+
+void *__real_malloc(size_t bytes);
+void *__wrap_malloc(size_t bytes);
+void *__wrap_malloc(size_t bytes)
+{
+    n_blocks++;
+    return __real_malloc(bytes);
+}
+
+static void short_entries_share_the_blocks_of_the_heap(void **state)
+{
+    struct world *w = *state;
+    n_blocks = 0;
+    for (int i = 0; i < 40; i++)
+        add_event(w, "small", "a");
+    assert_in_range(n_blocks, 0, 2);
+    assert_int_equal(strlen(details(w, "small")), 2 * 40);
+}
+
 /* Appends a line as a full disk could have left it. ahead_s: how far its time lies in the future */
 static void damage(const struct world *w, int64_t ahead_s, const char *end)
 {
@@ -156,6 +176,8 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(no_training_pushes_out_the_others, set_up_world,
+                                        tear_down_world),
+        cmocka_unit_test_setup_teardown(short_entries_share_the_blocks_of_the_heap, set_up_world,
                                         tear_down_world),
         cmocka_unit_test_setup_teardown(damaged_lines_are_left_out, set_up_world, tear_down_world),
         cmocka_unit_test_setup_teardown(an_event_of_the_far_future_is_left_out, set_up_world,
