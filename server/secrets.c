@@ -57,13 +57,16 @@ static const char *name_folder(const struct server *s, struct error *error)
 static enum code make_identity(struct server *s, struct error *error)
 {
     bool made;
+    const bool exists = access(s->identity, F_OK) == 0; /* its owner would get the new key */
+    if (exists && hold_folder(s, error) != CODE_OK)
+        return error->code;
     enum code code = identity_open(s->identity, &made, error);
     if (code == CODE_OK && made)
         log_info(s->log, LOG_GROUP_SERVER,
                  "made an identity; workers on other machines need a "
                  "token: gradfold token new --job NAME",
                  LOG_TEXT("dir", s->identity));
-    return code == CODE_OK ? hold_folder(s, error) : code;
+    return code == CODE_OK && !exists ? hold_folder(s, error) : code;
 }
 
 /* -- Changed files -- */

@@ -568,6 +568,7 @@ class Certificates(unittest.TestCase):
             [*server.command, "--identity", server.folder.name, "--idle-exit", "100ms"],
             stderr=subprocess.PIPE, timeout=60, check=False)
         self.assertIn("other users can write to it", result.stderr.decode())
+        self.assertNotIn("identity.pem", os.listdir(server.folder.name))
 
 
 class Attacks(unittest.TestCase):
