@@ -57,7 +57,8 @@ static const char *name_folder(const struct server *s, struct error *error)
 static enum code make_identity(struct server *s, struct error *error)
 {
     bool made;
-    const bool exists = access(s->identity, F_OK) == 0; /* its owner would get the new key */
+    /* Check an existing folder first, so that no key is written into that of another user. */
+    const bool exists = access(s->identity, F_OK) == 0;
     if (exists && hold_folder(s, error) != CODE_OK)
         return error->code;
     enum code code = identity_open(s->identity, &made, error);

@@ -245,7 +245,7 @@ enum code token_parse_rules(const char *rules, struct token *token, struct error
     *token = (struct token){.has_pin = false};
     rights_all(&token->rights);
     const enum code code = parse_rules(rules, token, error);
-    set_scope(token); /* nobody can add a rule to a certificate */
+    set_scope(token); /* also for a reader: nobody can add a rule to a certificate */
     return code;
 }
 

@@ -15,9 +15,11 @@
 enum {
     AREA_PAGE = 4096,
     AREA_HUGE_PAGE = 2 << 20,
-    HUGE_RANGES = 16 * 8192, /* a 16th of a file is in use; each huge range needs two mappings */
+    /* A range with huge pages costs two mappings, so it must have this fraction of the file. At
+     * most a 16th of the file is in use, so there are at most 8192 such ranges. */
+    HUGE_RANGES = 16 * 8192,
     TRASH_PIECE = 16 << 20,
-    ZONES = 4096,
+    ZONES = 4096,  /* equal parts of a file: see area.near */
     SIZES = 64 * 4 /* four to each power of two, as in a pool */
 };
 

@@ -10,7 +10,7 @@
 struct budget {
     atomic_uint_fast64_t bytes_max;
     atomic_uint_fast64_t bytes_used;
-    uint64_t block_min;   /* what a small block of malloc() counts; for the users of the budget */
+    uint64_t block_min;   /* budget_take() charges at least this for one allocation */
     struct budget *whole; /* a larger budget that is charged, too; NULL: none */
 };
 

@@ -343,7 +343,7 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
     struct round *round = round_need(part, ask->round, "close", error);
     if (round != round_open(part))
         return round;
-    share_set_owner(core, part->job, event->peer->scope.n); /* a fold needs no push */
+    share_set_owner(core, part->job, event->peer->scope.n); /* the job may have had no push */
     if (record_check_room(core, part, error) != CODE_OK ||
         round_check_share(core, &event->peer->scope, round, 0, error) != CODE_OK ||
         round_check_next(core, &event->peer->scope, part, error) != CODE_OK ||

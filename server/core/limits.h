@@ -168,7 +168,7 @@ enum {
     LIMIT_WAITING_PULLS = 1024,
     LIMIT_WAITING_PULL_NODES = 1 << 20, /* of all waiting pulls together */
     FREE_PULL_BYTES = 16 << 10,         /* waiting pulls that need more are in a budget */
-    PULLS_IN_SMALL_LISTS = 1 << 14,     /* with fewer pages for lists, a pull counts as less */
+    PULLS_IN_SMALL_LISTS = 1 << 14,     /* a tiny pull counts as at most this fraction of lists */
     FREE_PUSH_BYTES = 128 << 10,        /* longer lists of the tensors of a push are in a budget */
     LIMIT_BUFFERS = 256,
     LIMIT_VIEWS = 64,

@@ -72,7 +72,7 @@ struct part {
     uint64_t result_bytes;    /* reserved for the sums of all rounds; 0: no push needs any yet */
     uint64_t charged_bytes;   /* bytes of result_bytes that sums use now */
     uint64_t small_sums;      /* what the part reserves in core.overhead for sums: see shares.h */
-    uint64_t small_pushes;    /* bytes that its pushes have from malloc(): see shares.h */
+    uint64_t small_pushes;    /* sum of push_heap_cost() of its staged pushes */
     uint64_t created_ms;      /* when this server created or restored the part */
     bool restored;            /* an earlier server created the part */
     uint64_t restored_round;  /* the round that was open when the part was restored */

@@ -56,7 +56,7 @@ struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_b
 /* What the push takes from the staging budget. */
 uint64_t push_cost(const struct push *push);
 
-/* What the blocks count that the push has from malloc(): see shares.h. */
+/* What the push counts in its token's limit for small pushes: see shares.h. */
 uint64_t push_heap_cost(const struct core *core, const struct push *push);
 
 /* Charges the budget and takes memory for the body. Returns false if memory is exhausted. */

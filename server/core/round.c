@@ -66,7 +66,8 @@ static void free_memory(struct round *round)
     free(round);
 }
 
-/* The lists share two blocks: see shares.h. Large ones take no memory until they are used. */
+/* Lists that a closed round keeps lie behind the round, and the others in a second block. Large
+ * ones take no memory until they are used. */
 static bool allocate_lists(struct round *round)
 {
     const struct part *part = round->part;

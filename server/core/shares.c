@@ -236,7 +236,8 @@ void share_set_owner(const struct core *core, struct job *job, size_t scope_byte
     if (scope_bytes == 0)
         return;
     job->scope_bytes = scope_bytes;
-    if (job->accumulators.bytes_used == 0 && counts_pages(core)) /* else blocks have their cost */
+    /* Accumulators must give back what they were charged, so the price changes only without any. */
+    if (job->accumulators.bytes_used == 0 && counts_pages(core))
         job->accumulators.block_min = HEAP_PAGE_BYTES;
 }
 

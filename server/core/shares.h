@@ -49,7 +49,7 @@ MUST_USE enum code share_check(struct core *core, const struct scope *scope,
                                const struct part *part, enum resource resource, uint64_t need,
                                struct error *error);
 
-/* The job belongs to a scope with so many bytes, unless that is 0. */
+/* Notes that a token with this scope.n uses the job. 0 changes nothing. */
 void share_set_owner(const struct core *core, struct job *job, size_t scope_bytes);
 
 /* What a block of malloc() counts in the limits of a token. */

@@ -17,7 +17,7 @@ uint64_t traces_bytes(const struct part *part)
 
 void traces_free(struct traces *traces, struct part *part)
 {
-    if (traces != NULL && traces->scalars != NULL) {
+    if (traces->scalars != NULL) {
         part_discharge(part, scalars_bytes(part));
         free(traces->scalars);
     }
@@ -40,7 +40,7 @@ uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t w
 
 /* -- Scalars -- */
 
-/* A block for each worker could keep a page of the heap each: see shares.h. */
+/* One block for all workers: separate ones could each keep a page of the heap. See shares.h. */
 static bool allocate_scalars(struct traces *traces, struct part *part)
 {
     if (traces->scalars != NULL)

@@ -25,7 +25,7 @@ void gaps_free(struct gaps *gaps)
         close(gaps->statm);
 }
 
-/* Without /proc, the process seems to grow all the time. */
+/* Without /proc, returns a size that makes each check release the gaps. */
 static uint64_t private_bytes(const struct gaps *gaps)
 {
     char text[128] = "";

@@ -10,7 +10,7 @@
 #include "core/requests.h"
 #include "core/slots.h"
 
-/* -- The format: changes need a new FORMAT in store/state_log.c -- */
+/* -- The format: changes that older servers cannot read need a new FORMAT in state_log.c -- */
 
 struct entry_part { /* followed by the names of the job and the part, by the nodes, and by
                        record.scope_bytes unless that is 0; older servers ignore it */
