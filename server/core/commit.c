@@ -135,7 +135,7 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     enum code code = check_complete_push(core, event->peer, &round, &repeated, &reply->error);
     intake_take(core, event->peer);
     if (code == CODE_OK && repeated == NULL) {
-        scalars_limit(core, &event->peer->scope, push);
+        scalars_limit(core, &event->peer->scope, round, push);
         commit_push(core, update, event->peer, round, push, event->now_ms);
         record_end_again(core, round->part);
         return;
@@ -154,7 +154,7 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
         push->without_body = true;
         must(keys_find(&round->keys, push->worker, push->sequence) == NULL);
         reply_to_push(peer, push);
-        scalars_limit(core, &peer->scope, push);
+        scalars_limit(core, &peer->scope, round, push);
         commit_push(core, update, peer, round, push, now_ms);
     }
     record_end_again(core, round->part);

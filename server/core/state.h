@@ -292,9 +292,10 @@ MUST_USE enum code scalars_check(const struct push_offer *offer, struct error *e
 /* Copies the scalars of an offer, after scalars_check(). Returns false without memory. */
 MUST_USE bool scalars_copy(struct push *push, const struct push_offer *offer);
 
-/* Drops the scalars of the push if the share of the scope has no room for them, beside the round
- * that a final push can open. */
-void scalars_limit(struct core *core, const struct scope *scope, struct push *push);
+/* Drops the scalars of the push if its round needs a block for them, and the share of the scope has
+ * no room for that block beside the round that a final push can open. */
+void scalars_limit(struct core *core, const struct scope *scope, const struct round *round,
+                   struct push *push);
 
 /* Forgets the norms of the workers, because all tensors will be folded and measured again. */
 void traces_reset_squares(struct traces *traces);

@@ -53,11 +53,13 @@ static bool allocate_scalars(struct traces *traces, struct part *part)
     return traces->scalars != NULL;
 }
 
-void scalars_limit(struct core *core, const struct scope *scope, struct push *push)
+void scalars_limit(struct core *core, const struct scope *scope, const struct round *round,
+                   struct push *push)
 {
     const struct part *part = push->part;
     const uint64_t need = scalars_bytes(part) + (push->final ? round_new_bytes(part) : 0);
-    if (push->n_scalars > 0 && part->used_bytes + need > part->reserved_bytes &&
+    if (push->n_scalars > 0 && round->traces->scalars == NULL &&
+        part->used_bytes + need > part->reserved_bytes &&
         share_check(core, scope, part, RESOURCE_LISTS, need, NULL) != CODE_OK)
         push->n_scalars = 0;
 }

@@ -1297,6 +1297,27 @@ static void keys_and_scalars_leave_the_reserve_to_the_round_that_their_push_open
     part_discharge(part, taken);
 }
 
+static void scalars_need_no_share_if_their_round_has_its_block(void **state)
+{
+    struct fixture *f = *state;
+    struct budget *lists = &f->rig.core->overhead;
+    use_token(f, "job");
+    assert_int_equal(create(f, "job", 1), CODE_OK);
+    struct part *part = job_main_part(core_find_job(f->rig.core, "job"));
+    struct push_offer offer = *offer_empty(0, 0, false);
+    offer.scalars = &(struct scalar){"loss", 1};
+    offer.n_scalars = 1;
+    rig_push(&f->rig, 0, &offer, NULL);
+    const uint64_t taken = part->reserved_bytes - part->used_bytes;
+    assert_true(part_charge(part, taken));
+    lists->bytes_max = lists->bytes_used / 4 * 5;
+    offer.worker = 1;
+    rig_push(&f->rig, 1, &offer, NULL);
+    part_discharge(part, taken);
+    assert_code(rig_last(&f->rig), CODE_OK);
+    assert_int_equal(round_open(part)->traces->workers[1].n_scalars, 1);
+}
+
 /* Pushes twice as many tensors as a job may have in the staging. Returns the last code. */
 static enum code push_many_tensors(struct fixture *f)
 {
@@ -1503,6 +1524,7 @@ int main(void)
         MANY_TEST(a_part_of_a_token_has_few_rounds_that_are_closing),
         MANY_TEST(a_round_beyond_the_reserve_of_its_part_counts_in_the_share),
         MANY_TEST(keys_and_scalars_leave_the_reserve_to_the_round_that_their_push_opens),
+        MANY_TEST(scalars_need_no_share_if_their_round_has_its_block),
         MANY_TEST(a_token_can_end_a_round_that_takes_no_more_pushes),
         MANY_TEST(very_many_tensors_are_folded_early),
         MANY_TEST(very_many_tensors_that_cannot_be_folded_are_refused),
