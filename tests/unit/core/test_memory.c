@@ -1458,6 +1458,47 @@ static void a_block_of_half_the_memory_is_not_overtaken_for_ever(void **state)
     rig_free(&rig);
 }
 
+/* Pushes until the small pushes of the token would count twice their limit, or until one is
+ * refused. Each push counts as a page. Returns how many were accepted. */
+static uint64_t push_many_small(struct fixture *f)
+{
+    struct core_config config = rig_config_of(8 * SMALL_TENSORS_MIN);
+    config.memory_bytes = config.staging_bytes;
+    rig_free(&f->rig);
+    assert_true(rig_init(&f->rig, &config));
+    use_token(f, "job");
+    assert_int_equal(create(f, "job", 1), CODE_OK);
+    uint64_t n = 0;
+    do
+        rig_forget(&f->rig);
+    while (push_w(f, 0, n, 1, false)->error.code == CODE_OK &&
+           ++n < 2 * SMALL_TENSORS_MIN / HEAP_PAGE_BYTES);
+    return n;
+}
+
+static void very_many_small_pushes_are_folded_early(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(push_many_small(f), 2 * SMALL_TENSORS_MIN / HEAP_PAGE_BYTES);
+    assert_true(stats(f).folds_early > 0);
+}
+
+static void very_many_small_pushes_that_cannot_be_folded_are_refused(void **state)
+{
+    struct fixture *f = *state;
+    struct push_offer other = *offer_w(0, 0, false);
+    f->spec.rules.quorum = 1;
+    assert_int_equal(push_many_small(f), SMALL_TENSORS_MIN / HEAP_PAGE_BYTES);
+    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
+    assert_non_null(strstr(rig_last(&f->rig)->error.message, "pushes of less than 64 KiB"));
+    other.job = "other";
+    use_token(f, "other");
+    assert_int_equal(create(f, "other", 1), CODE_OK);
+    rig_forget(&f->rig);
+    rig_push(&f->rig, 0, &other, (float[4]){0});
+    assert_code(rig_last(&f->rig), CODE_OK);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -1528,6 +1569,8 @@ int main(void)
         MANY_TEST(a_token_can_end_a_round_that_takes_no_more_pushes),
         MANY_TEST(very_many_tensors_are_folded_early),
         MANY_TEST(very_many_tensors_that_cannot_be_folded_are_refused),
+        MANY_TEST(very_many_small_pushes_are_folded_early),
+        MANY_TEST(very_many_small_pushes_that_cannot_be_folded_are_refused),
     };
     return cmocka_run_group_tests_name("core: memory", tests, NULL, NULL);
 }
