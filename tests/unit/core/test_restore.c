@@ -403,6 +403,23 @@ static void records_that_contradict_each_other_are_refused(void **state)
     expect_refusal(f, &push, "the end of its round");
 }
 
+/* The owner is a prefix of the job's name, with the NUL at most. A longer one would be read beyond
+ * the name. */
+static void an_owner_that_is_longer_than_the_name_of_its_job_is_refused(void **state)
+{
+    struct fixture *f = *state;
+    struct record job = {.kind = RECORD_PART, .part = 7, .spec = &f->spec};
+    struct error error;
+    f->rig.ignores_records = true;
+    job.scope_bytes = UINT64_MAX;
+    expect_refusal(f, &job, "for another job");
+    job.scope_bytes = sizeof "job" + 1;
+    expect_refusal(f, &job, "for another job");
+    job.scope_bytes = sizeof "job";
+    assert_int_equal(core_restore(f->rig.core, &job, 0, &error), CODE_OK);
+    assert_int_equal(core_find_job(f->rig.core, "job")->scope_bytes, sizeof "job");
+}
+
 static void a_job_that_has_ended_stays_so_until_a_push_comes(void **state)
 {
     struct fixture *f = *state;
@@ -609,6 +626,8 @@ int main(void)
         TEST(pushes_and_rests_that_the_job_cannot_have_are_refused),
         TEST(a_push_to_a_node_that_does_not_exist_is_refused),
         TEST(sums_of_another_job_are_refused),
+        cmocka_unit_test_setup_teardown(an_owner_that_is_longer_than_the_name_of_its_job_is_refused,
+                                        setup_with_store, teardown),
         cmocka_unit_test_setup_teardown(records_that_contradict_each_other_are_refused,
                                         setup_with_store, teardown),
     };
