@@ -40,7 +40,6 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .progress = s->store ? s->store->progress : NULL,
         .held = &s->held,
         .tickets = &s->tickets,
-        .gaps = &s->gaps,
         .submit = server_submit,
         .keep_body = s->store && s->store->progress ? writers_keep_body : NULL,
         .log = s->log,

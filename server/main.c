@@ -13,7 +13,6 @@
 #include <fenv.h>
 #include <glob.h>
 #include <limits.h>
-#include <malloc.h>
 #include <signal.h>
 #include <stddef.h>
 #include <stdio.h>
@@ -310,8 +309,6 @@ static int prepare_and_run(struct server_options *options)
         pool += turns_threads(i, options->threads);
     snprintf(threads, sizeof threads, "%llu", pool);
     setenv("UV_THREADPOOL_SIZE", threads, 1);
-    /* malloc() would keep freed memory for each thread of the pool, outside all budgets. */
-    mallopt(M_ARENA_MAX, (int)options->io_threads);
     raise_descriptor_limit(options, &log);
     if (options->state_is_default)
         default_state_choose(options, &log);

@@ -58,7 +58,6 @@ struct server {
     bool disk_is_full; /* the last write found no space, and the log says so */
     struct budget headers;
     struct list tickets; /* struct ticket.link */
-    struct gaps gaps;
     struct update update;
     struct list done_actions; /* struct action.link: their events are still to be sent */
     struct list paused_sums;  /* struct action.link: stored sums that wait for the next batch */

@@ -128,7 +128,6 @@ static void free_parts(struct server *s)
     if (drops)
         default_state_delete(s->options);
     secrets_free(s);
-    gaps_free(&s->gaps);
     for (unsigned i = 0; i < FOLD_QUEUES; i++)
         turns_free(&s->folds[i]);
     uv_cond_destroy(&s->writes);
@@ -152,7 +151,6 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
     list_init(&s->paused_sums);
     list_init(&s->held);
     list_init(&s->tickets);
-    gaps_init(&s->gaps);
     list_init(&s->trash.ranges);
     s->trash.allowance = UINT64_MAX; /* no step empties the trash while the state is restored */
     for (unsigned i = 0; i < FOLD_QUEUES; i++)

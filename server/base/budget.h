@@ -10,7 +10,7 @@
 struct budget {
     atomic_uint_fast64_t bytes_max;
     atomic_uint_fast64_t bytes_used;
-    uint64_t block_min;   /* budget_take() charges at least this for one allocation */
+    uint64_t block_unit;  /* budget_take() charges a multiple of this; 0: the exact size */
     struct budget *whole; /* a larger budget that is charged, too; NULL: none */
 };
 

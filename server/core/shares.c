@@ -87,7 +87,7 @@ bool share_more_accumulators(const struct core *core, const struct part *part)
     job->accumulators.bytes_max +=
         left_of(job->accumulators.bytes_used, job->accumulators.bytes_max);
     const uint64_t step = job->accumulators.bytes_max / 4 + pool_cost(part->grads_bytes) +
-                          2 * job->accumulators.block_min;
+                          2 * job->accumulators.block_unit;
     const uint64_t more = least_of(step, scope.n == 0 ? left : left_of(SHARE_OF(left + own), own));
     job->accumulators.bytes_max += more;
     if (more == 0 && idle != NULL)
@@ -238,7 +238,7 @@ void share_set_owner(const struct core *core, struct job *job, size_t scope_byte
     job->scope_bytes = scope_bytes;
     /* Accumulators must give back what they were charged, so the price changes only without any. */
     if (job->accumulators.bytes_used == 0 && counts_pages(core))
-        job->accumulators.block_min = HEAP_PAGE_BYTES;
+        job->accumulators.block_unit = HEAP_PAGE_BYTES;
 }
 
 uint64_t share_block_cost(const struct core *core, uint64_t bytes)

@@ -16,10 +16,9 @@
  * clients without a share, can take what a job keeps and does not use. A job whose workers have
  * crashed never ends, so a job keeps nothing after IDLE_JOB_MS without a push.
  *
- * Tensors of less than 64 KiB come from malloc(). When they are freed, the C library may keep their
- * memory, where no large tensor can use it. Or it gives all back at once, and every client waits.
- * So a token gets few of them: small sums count as lists, too, and small pushes have a limit.
- * A client can place each small block in a page of its own, which the server then cannot give back.
+ * Tensors of less than 64 KiB come from malloc(), and take long to free. So a token gets few of
+ * them: small sums count as lists, too, and small pushes have a limit.
+ * A client can leave each small block alone in its page, which the server then cannot give back.
  * So a push, a waiting pull, a retained round and each block of an accumulator count as a page at
  * least, if they belong to a token. */
 #pragma once

@@ -122,7 +122,8 @@ double group_widen(const struct group *group, unsigned k, unsigned from, double 
 
 static uint64_t block_cost(const struct budget *budget, uint64_t bytes)
 {
-    return bytes > 0 && bytes < budget->block_min ? budget->block_min : bytes;
+    const uint64_t unit = budget->block_unit;
+    return unit == 0 ? bytes : (bytes + unit - 1) / unit * unit;
 }
 
 void *budget_take(struct budget *budget, uint64_t bytes)

@@ -2,7 +2,6 @@ gradfold_layer(net
     SOURCES
         handshake.c
         connection.c
-        gaps.c
         heartbeat.c
         incoming.c
         listener.c

@@ -70,7 +70,6 @@ static void net_on_prepare(uv_prepare_t *prepare)
     struct list *link;
     while ((link = list_first(&net->dirty)))
         connection_turn(list_entry(link, struct connection, dirty), false);
-    gaps_release(net->config.gaps, uv_now(net->loop));
     if (list_empty(&net->again))
         uv_idle_stop(&net->idle);
     else

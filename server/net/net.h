@@ -16,7 +16,6 @@
 #include "base/counter.h"
 #include "core/core.h"
 #include "log/log.h"
-#include "net/gaps.h"
 #include "proto/ip_address.h"
 #include "wire/buffers.h"
 #include "wire/encode.h"
@@ -58,7 +57,6 @@ struct net_config {
     struct budget *headers;        /* for headers that arrive in pieces, and for long ones that are
                                   not sent yet; of all nets together */
     struct list *tickets;          /* struct ticket.link; of all nets together */
-    struct gaps *gaps;             /* of all nets together; NULL: none are released */
     struct budget *buffers;        /* memory for the shared buffers of all clients */
     struct handshakes *handshakes; /* what the server demands of new clients; shared by all nets */
     const struct record_progress *progress; /* NULL: no reply has to wait for records */

@@ -1,4 +1,4 @@
-# Tests gaps.c.
+# Tests malloc.c.
 """What clients make the server keep is in its accounts, which the metrics show."""
 
 import contextlib
@@ -43,7 +43,7 @@ class Readers(KeptCase):
 
 
 class SmallTensors(KeptCase):
-    """Their memory comes from malloc(), which keeps it while a later allocation is in use."""
+    """Their memory comes from malloc()."""
 
     def stage(self, conn, job, size, count):
         """Pushes to a new job, whose second worker never comes."""
@@ -171,7 +171,7 @@ class Accounts(ServerCase):
     def test_gaps_between_waiting_pulls(self):
         """Each pull lies behind a header that is freed. The next header does not fit that gap."""
         job, size, gap = self.vector_job(1), 4 * MIB - 64 * KIB, 13_000
-        loops = min(len(os.sched_getaffinity(0)), 4)  # the connections of a loop have one heap
+        loops = min(len(os.sched_getaffinity(0)), 4)  # the C library has a heap for each loop
         first, second, third, puller = [self.connect() for _ in range(4 * loops)][::loops]
 
         def begin(conn, length):
@@ -194,7 +194,7 @@ class Accounts(ServerCase):
                 end(third)
                 end(second)
 
-        begin(first, 4 * MIB - KIB)  # after this, malloc() takes such sizes from its heap
+        begin(first, 4 * MIB - KIB)  # after this, the C library takes such sizes from its heap
         end(first)
         self.expect_accounted(attack, 64)
         self.expect(self.conn.call("delete_job", job=job), OK)
