@@ -21,7 +21,6 @@ services:
     image: gradfoldd
     environment:
       GRADFOLDD_STATE_DIR: /dev/shm/gradfold
-      GRADFOLDD_MEMORY: 1GiB
     volumes:
       - secrets:/var/lib/gradfold
       # Memory of the host, so that jobs survive a new container.
@@ -34,8 +33,7 @@ services:
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    # GRADFOLDD_MEMORY, and room for the buffers of connections and for gaps in the heap.
-    mem_limit: 2g
+    mem_limit: 3g # jobs get 1.25 GiB: see --memory in `man gradfoldd`
     ulimits:
       nofile: 65536
 

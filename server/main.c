@@ -309,6 +309,11 @@ static int prepare_and_run(struct server_options *options)
         pool += turns_threads(i, options->threads);
     snprintf(threads, sizeof threads, "%llu", pool);
     setenv("UV_THREADPOOL_SIZE", threads, 1);
+    if (options->can_exhaust_machine)
+        log_warn(&log, LOG_GROUP_SERVER,
+                 "a client with a token could use more memory than the machine has; see --memory "
+                 "in 'man gradfoldd'",
+                 LOG_NONE);
     raise_descriptor_limit(options, &log);
     if (options->state_is_default)
         default_state_choose(options, &log);

@@ -19,14 +19,6 @@
 #include "tls/credentials.h"
 #include "tls/identity.h"
 
-static bool are_needed(const struct server_options *o)
-{
-    bool reachable = o->has_admin && !address_is_loopback(&o->admin.any);
-    for (unsigned i = 0; i < o->n_listen; i++)
-        reachable = reachable || !address_is_loopback(&o->listen[i].any);
-    return reachable || o->local_needs_token || o->tls_cert[0];
-}
-
 /* Whoever can change the folder chooses the tokens and the key. */
 static enum code hold_folder(struct server *s, struct error *error)
 {
@@ -133,7 +125,7 @@ enum code secrets_open(struct server *s, struct error *error)
 {
     const struct server_options *o = s->options;
     char own[IDENTITY_PATH_MAX + 16];
-    if (o->insecure || !are_needed(o))
+    if (!options_need_tokens(o))
         return CODE_OK;
     if (snprintf(s->identity, sizeof s->identity, "%s", o->identity) == 0 &&
         !identity_default(s->identity))

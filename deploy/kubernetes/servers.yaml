@@ -34,8 +34,6 @@ spec:
           env:
             - {name: GRADFOLDD_IDENTITY, value: /secrets}
             - {name: GRADFOLDD_LOCAL, value: token} # a service mesh connects through loopback
-            - {name: GRADFOLDD_MEMORY, value: 5GiB} # leave room: see `man gradfoldd`
-            - {name: GRADFOLDD_MAX_CONNECTIONS, value: "4096"}
             - {name: GRADFOLDD_STATE_DIR, value: /var/lib/gradfold/jobs}
             - {name: GRADFOLD_TOKEN_FILE, value: /secrets/root.token}
           envFrom: # for `kubectl exec gradfold-0 -- gradfold status`
@@ -55,7 +53,7 @@ spec:
             failureThreshold: 6
           resources:
             requests: {memory: 8Gi}
-            limits: {memory: 8Gi}
+            limits: {memory: 8Gi} # jobs get 5 GiB: see --memory in `man gradfoldd`
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false

@@ -15,10 +15,15 @@
 #define DEFAULT_MIN_RATE        (UINT64_C(16) << 10)
 #define DEFAULT_JOB_BYTES       (UINT64_C(256) << 20)
 #define DEFAULT_SHARE_BYTES_MIN (UINT64_C(64) << 10) /* smaller results are sent, not shared */
+/* Beyond --memory, a token can use a quarter of the machine and TOKEN_ROOM_BYTES: for buffers of
+ * connections, the log of the state, unpacked headers and partly used pages of the heap. */
+#define TOKEN_ROOM_BYTES        (UINT64_C(1) << 30)
+#define TOKEN_MACHINE_BYTES_MIN (UINT64_C(1536) << 20) /* no --memory is safe with less */
 enum {
     DEFAULT_CONNECTIONS_MIN = 2000,
     DEFAULT_CONNECTIONS_MAX = 10000,
-    CONNECTION_OWN_BYTES = 32 << 10, /* the most that a connection with TLS holds in no account */
+    CONNECTION_OWN_BYTES = 32 << 10,  /* the most that a connection with TLS holds in no account */
+    CONNECTION_ALL_BYTES = 256 << 10, /* with its smallest socket buffers, and its pages */
     MAX_CONNECTIONS_MAX = 1000000,
     THREADS_MAX = 1024,
     IO_THREADS_MAX = 64,

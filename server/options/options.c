@@ -5,9 +5,11 @@
 #include <sched.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <unistd.h>
 
 #include "core/limits.h"
+#include "proto/transport.h"
 
 static const char *const level_words[] = {"error", "warn", "info", "debug", NULL};
 static const char *const format_words[] = {"text", "json", NULL};
@@ -95,7 +97,8 @@ const struct command_option options_table[] = {
      .min = MEMORY_BYTES_MIN,
      .max = MEMORY_BYTES_MAX,
      .help = "memory for pushes, sums and everything else about jobs; workers wait\n"
-             "while it is full [default: nine tenths of the memory]",
+             "while it is full [default: nine tenths of the memory; less if\n"
+             "clients need tokens]",
      .variable = "GRADFOLDD_MEMORY"},
     {.name = "state-dir",
      .value = "PATH",
@@ -117,7 +120,7 @@ const struct command_option options_table[] = {
      .kind = OPTION_COUNT,
      .min = 1,
      .max = MAX_CONNECTIONS_MAX,
-     .help = "open connections of workers [default: 2000 to 10000, by memory]",
+     .help = "open connections of workers [default: up to 10000, by memory]",
      .variable = "GRADFOLDD_MAX_CONNECTIONS"},
     {.name = "idle-timeout",
      .value = "TIME",
@@ -264,21 +267,8 @@ void machine_detect(struct machine *machine)
     machine->cpus = cpus > 0 ? (unsigned)cpus : 1;
 }
 
-/* given: 0 for as many as fit half of the memory that --memory leaves by default */
-static uint64_t connection_count(uint64_t given, uint64_t machine_bytes)
+static void divide_memory(struct server_options *o, uint64_t bytes)
 {
-    const uint64_t fit = machine_bytes / 20 / CONNECTION_OWN_BYTES;
-    if (given != 0)
-        return given;
-    return fit < DEFAULT_CONNECTIONS_MIN   ? DEFAULT_CONNECTIONS_MIN
-           : fit > DEFAULT_CONNECTIONS_MAX ? DEFAULT_CONNECTIONS_MAX
-                                           : fit;
-}
-
-/* given: 0 for most of the machine's memory */
-static void divide_memory(struct server_options *o, uint64_t given, uint64_t machine_bytes)
-{
-    const uint64_t bytes = given != 0 ? given : machine_bytes / 10 * 9;
     const uint64_t sixteenth = (bytes < MEMORY_BYTES_MIN ? MEMORY_BYTES_MIN : bytes) / 16;
     const uint64_t enough = UINT64_C(128) << 20; /* lists and headers do not grow with the models */
     const uint64_t lists = sixteenth < enough       ? sixteenth
@@ -290,6 +280,35 @@ static void divide_memory(struct server_options *o, uint64_t given, uint64_t mac
     o->job_bytes = lists;
     o->connection_bytes = lists;
     o->held_bytes = lists < HELD_BYTES_MIN ? HELD_BYTES_MIN : lists; /* not part of --memory */
+}
+
+bool options_need_tokens(const struct server_options *o)
+{
+    bool reachable = o->has_admin && !address_is_loopback(&o->admin.any);
+    for (unsigned i = 0; i < o->n_listen; i++)
+        reachable = reachable || !address_is_loopback(&o->listen[i].any);
+    return !o->insecure && (reachable || o->local_needs_token || o->tls_cert[0]);
+}
+
+/* Without tokens, every client can end all jobs anyway. With them, the defaults leave room for the
+ * most that one client can use beyond --memory. */
+static void read_sizes(const struct command_line *line, uint64_t machine, struct server_options *o)
+{
+    const bool has_tokens = options_need_tokens(o);
+    const uint64_t quarter = machine / 4;
+    const uint64_t safe = 3 * quarter - MIN(2 * quarter, TOKEN_ROOM_BYTES);
+    const uint64_t usual = MAX(machine / 20 / CONNECTION_OWN_BYTES, DEFAULT_CONNECTIONS_MIN);
+    const uint64_t few = MAX(machine, TOKEN_ROOM_BYTES) / 16 / CONNECTION_ALL_BYTES;
+    const uint64_t bytes = command_line_number(line, "memory");
+    const uint64_t connections = command_line_number(line, "max-connections");
+    divide_memory(o, bytes != 0 ? bytes : has_tokens ? safe : machine / 10 * 9);
+    o->max_connections =
+        connections != 0 ? connections : MIN(has_tokens ? few : usual, DEFAULT_CONNECTIONS_MAX);
+    const bool is_small = (connections != 0 ? connections : usual) < 4 * LIMIT_ANSWERED;
+    o->answered_places = LIMIT_ANSWERED / (is_small ? 2u : 1u);
+    const uint64_t more = (MAX(o->max_connections, few) - few) * CONNECTION_ALL_BYTES;
+    o->can_exhaust_machine = has_tokens && (machine < TOKEN_MACHINE_BYTES_MIN ||
+                                            (bytes != 0 ? bytes : safe) + more > safe);
 }
 
 /* The number that was given, else one for each CPU. */
@@ -423,12 +442,8 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         const uint64_t kernels = command_line_number(&line, "kernels");
         o.insecure = command_line_on(&line, "insecure");
         o.local_needs_token = command_line_number(&line, "local") == 1;
-        divide_memory(&o, command_line_number(&line, "memory"), machine->memory_bytes);
         o.min_rate = command_line_number(&line, "min-rate");
         o.max_body_bytes = command_line_number(&line, "max-body-bytes");
-        o.max_connections =
-            connection_count(command_line_number(&line, "max-connections"), machine->memory_bytes);
-        o.answered_places = LIMIT_ANSWERED / (o.max_connections < 4 * LIMIT_ANSWERED ? 2u : 1u);
         o.idle_ms = command_line_number(&line, "idle-timeout");
         o.idle_exit_ms = command_line_number(&line, "idle-exit");
         o.threads = thread_count(&line, "threads", machine->cpus, THREADS_MAX);
@@ -437,6 +452,7 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         o.log_level = (enum log_level)command_line_number(&line, "log-level");
         o.log_format = (enum log_format)command_line_number(&line, "log-format");
         outcome = read_texts(&line, &o);
+        read_sizes(&line, machine->memory_bytes, &o);
         if (outcome == COMMAND_LINE_READ)
             *options = o;
     }

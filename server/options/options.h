@@ -33,6 +33,7 @@ struct server_options {
     char tls_cert[OPTIONS_PATH_MAX];       /* "": the certificate of the identity */
     char tls_key[OPTIONS_PATH_MAX];        /* "": in the file of tls_cert */
     char tls_client_ca[OPTIONS_PATH_MAX];  /* "": none */
+    bool can_exhaust_machine;              /* with a token, a client can use too much memory */
     /* Parts of --memory. */
     uint64_t tensor_bytes; /* limit for staging and results together; 0: none */
     uint64_t staging_bytes;
@@ -80,5 +81,8 @@ enum options_outcome {
 enum options_outcome options_read(int argc, char *const *argv, const struct machine *machine,
                                   struct server_options *options,
                                   char error[static COMMAND_LINE_ERROR_MAX]);
+
+/* Must some clients use TLS and a token? */
+bool options_need_tokens(const struct server_options *options);
 
 void options_print_help(FILE *out);
