@@ -25,8 +25,7 @@ target_link_libraries(gradfoldd PRIVATE gradfold_server m)
 # Sanitizers have a malloc() of their own. The compiler must not replace a function of malloc.c by
 # a call of the same function.
 if(NOT GRADFOLD_SANITIZE)
-    add_library(own_malloc OBJECT malloc.c)
-    target_compile_options(own_malloc PRIVATE -fno-builtin -fno-lto -ftls-model=initial-exec)
-    target_link_libraries(own_malloc PUBLIC base Threads::Threads)
-    target_link_libraries(gradfoldd PRIVATE own_malloc)
+    target_sources(gradfoldd PRIVATE malloc.c)
+    set_source_files_properties(malloc.c PROPERTIES
+        COMPILE_OPTIONS "-fno-builtin;-fno-lto;-ftls-model=initial-exec")
 endif()

@@ -311,8 +311,8 @@ static int prepare_and_run(struct server_options *options)
     setenv("UV_THREADPOOL_SIZE", threads, 1);
     if (options->can_exhaust_machine)
         log_warn(&log, LOG_GROUP_SERVER,
-                 "a client with a token could use more memory than the machine has; see --memory "
-                 "in 'man gradfoldd'",
+                 "a client with a token could use more memory than the machine has; lower "
+                 "--memory or --max-connections",
                  LOG_NONE);
     raise_descriptor_limit(options, &log);
     if (options->state_is_default)

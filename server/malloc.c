@@ -1,17 +1,20 @@
-/* malloc() for gradfoldd and its libraries. Its memory follows the blocks that are in use.
+/* malloc() for gradfoldd and its libraries. No order of requests makes it keep much unused memory.
  *
  * The C library puts blocks of all sizes side by side. A client can place each small block between
  * large ones that it frees later. Then each keeps a page or two that no account counts.
  *
- * 1. A block of more than half a page is a span of whole pages. Spans have four sizes to each power
- *    of two, and are never split or merged.
+ * 1. A block of more than half a page is a span of whole pages. Spans have up to four sizes to each
+ *    power of two, and are never split or merged.
  * 2. Smaller blocks have a power of two as their size. A page has blocks of one size, and is freed
  *    with the last of them. So such a block keeps one page at most, and all blocks of a size keep
  *    no more pages than they have ever filled at one time.
  * 3. A freed span is warm: it keeps its memory for the next block. Above WARM_BYTES, a thread gives
  *    that memory to the system, and the span is cold. Whoever takes new memory meanwhile gives as
  *    much back. So warm spans add at most WARM_BYTES to the peak of the heap.
- * 4. A block of more than SPAN_BYTES_MAX has a mapping of its own.
+ * 4. A cold span keeps its addresses, and about 1 % of its size for tables.
+ * 5. A block of more than SPAN_BYTES_MAX has a mapping of its own.
+ *
+ * The server never forks, and its threads last. So nothing here handles a fork or a thread's end.
  *
  * What can go wrong:
  *   1  the system gives no addresses: the result is NULL
@@ -66,7 +69,7 @@ struct chunk {
 static struct {
     pthread_mutex_t mutex;
     pthread_cond_t too_warm;
-    char *next, *end;  /* the rest of the newest chunk; NULL: the lists have no heads yet */
+    char *next, *end;  /* the rest of the newest chunk */
     size_t warm_bytes; /* of all warm spans */
     unsigned cooled;   /* the class of the span that became cold last */
     struct list warm[CLASSES], cold[CLASSES], with_room[CLASSES];
@@ -109,7 +112,8 @@ static struct chunk *chunk_of(const void *address)
 
 static struct span *span_of(const void *block)
 {
-    return &chunk_of(block)->spans[(uintptr_t)block % CHUNK_BYTES / PAGE_BYTES_MIN];
+    const uintptr_t page = (uintptr_t)block & ~(page_bytes() - 1);
+    return &chunk_of(block)->spans[page % CHUNK_BYTES / PAGE_BYTES_MIN];
 }
 
 static char *pages_of(const struct span *span)
@@ -130,6 +134,17 @@ static struct chunk *chunk_new(size_t bytes)
     return (void *)chunk;
 }
 
+/* Libraries call malloc() before any constructor of the program. */
+static void lock_heap(void)
+{
+    pthread_mutex_lock(&heap.mutex);
+    for (unsigned i = 0; heap.warm[CLASSES - 1].next == NULL; i++) {
+        list_init(&heap.warm[i]);
+        list_init(&heap.cold[i]);
+        list_init(&heap.with_room[i]);
+    }
+}
+
 /* -- Spans and pages. The caller holds the mutex. -- */
 
 static bool add_chunk(void)
@@ -138,11 +153,6 @@ static bool add_chunk(void)
     if (chunk == NULL)
         return false;
     madvise(chunk, CHUNK_BYTES, MADV_NOHUGEPAGE); /* huge pages would fill cold spans */
-    for (unsigned i = 0; heap.end == NULL && i < CLASSES; i++) {
-        list_init(&heap.warm[i]);
-        list_init(&heap.cold[i]);
-        list_init(&heap.with_room[i]);
-    }
     heap.next = chunk->pages;
     heap.end = (char *)chunk + CHUNK_BYTES;
     return true;
@@ -177,16 +187,18 @@ static struct span *take_span(size_t bytes, bool *is_zero)
     } else {
         heap.warm_bytes -= bytes;
     }
-    struct span *span = list_entry(list->prev, struct span, link);
+    struct span *span;
     if (!list_empty(list)) {
+        span = list_entry(list->prev, struct span, link);
         list_remove(&span->link);
-    } else {
-        if ((size_t)(heap.end - heap.next) < bytes && !add_chunk())
-            return NULL;
+    } else if ((uintptr_t)heap.end - (uintptr_t)heap.next >= bytes || add_chunk()) {
         span = span_of(heap.next);
         heap.next += bytes;
+    } else {
+        return NULL;
     }
-    *span = (struct span){.link = {&span->link, &span->link}, .block_bytes = bytes};
+    *span = (struct span){.block_bytes = bytes};
+    list_init(&span->link);
     return span;
 }
 
@@ -267,24 +279,31 @@ __attribute__((constructor)) static void start_cooling(void)
 
 /* -- The functions of the C library -- */
 
+static struct cache *cache_of(size_t bytes)
+{
+    return bytes <= CACHED_BYTES_MAX ? &caches[exponent_of(bytes)] : NULL;
+}
+
 static void *allocate(size_t wanted, bool *is_zero)
 {
-    const size_t bytes = rounded_bytes(MIN(wanted, PTRDIFF_MAX / 2));
-    struct cache *cache = bytes <= CACHED_BYTES_MAX ? &caches[exponent_of(bytes)] : NULL;
+    const size_t bytes = rounded_bytes(MIN(wanted, PTRDIFF_MAX / 2)); /* no system has that much */
+    struct cache *cache = cache_of(bytes);
     void *block = NULL;
     *is_zero = bytes > SPAN_BYTES_MAX;
     if (cache != NULL && cache->n > 0) {
         block = cache->first;
         *cache = (struct cache){cache->first->next, cache->n - 1};
-    } else if (bytes <= SPAN_BYTES_MAX) {
-        pthread_mutex_lock(&heap.mutex);
-        block = heap.end != NULL || add_chunk() ? take_block(bytes, is_zero) : NULL;
-        pthread_mutex_unlock(&heap.mutex);
-    } else if (bytes >= wanted) {
-        struct chunk *chunk = chunk_new(sizeof *chunk + bytes);
-        if (chunk != NULL)
-            span_of(block = chunk->pages)->block_bytes = bytes;
+        return block;
     }
+    lock_heap();
+    if (bytes <= SPAN_BYTES_MAX)
+        block = take_block(bytes, is_zero);
+    else
+        cool_spans(bytes);
+    pthread_mutex_unlock(&heap.mutex);
+    struct chunk *chunk = bytes > SPAN_BYTES_MAX ? chunk_new(sizeof *chunk + bytes) : NULL;
+    if (chunk != NULL)
+        span_of(block = chunk->pages)->block_bytes = bytes;
     if (block == NULL)
         errno = ENOMEM;
     return block;
@@ -313,7 +332,8 @@ EXPORTED void free(void *block)
     if (block == NULL)
         return;
     const size_t bytes = span_of(block)->block_bytes;
-    struct cache *cache = bytes <= CACHED_BYTES_MAX ? &caches[exponent_of(bytes)] : NULL;
+    must(bytes != 0);
+    struct cache *cache = cache_of(bytes);
     if (cache != NULL && cache->n < CACHED_BLOCKS) {
         must(cache->first != block);
         put_block(&cache->first, block);
@@ -333,6 +353,14 @@ EXPORTED void *realloc(void *old, size_t bytes)
     if (bytes > 0 && bytes <= had && rounded_bytes(bytes) == had)
         return old;
     void *block = bytes == 0 && old != NULL ? NULL : malloc(bytes);
+    const size_t has = malloc_usable_size(block), head = sizeof(struct chunk);
+    if (MIN(had, has) > SPAN_BYTES_MAX) { /* a copy would take milliseconds */
+        if (mremap(chunk_of(old), head + had, head + has, MREMAP_MAYMOVE | MREMAP_FIXED,
+                   chunk_of(block)) == MAP_FAILED)
+            return NULL; /* `block` may be unmapped already, so it cannot be freed */
+        span_of(block)->block_bytes = has;
+        return block;
+    }
     if (block != NULL && old != NULL)
         memcpy(block, old, MIN(had, bytes));
     if (block != NULL || bytes == 0)
@@ -349,6 +377,16 @@ EXPORTED void *aligned_alloc(size_t alignment, size_t bytes)
 EXPORTED void *memalign(size_t alignment, size_t bytes)
 {
     return aligned_alloc(alignment, bytes);
+}
+
+EXPORTED void *valloc(size_t bytes)
+{
+    return aligned_alloc(page_bytes(), bytes);
+}
+
+EXPORTED void *pvalloc(size_t bytes)
+{
+    return valloc(bytes);
 }
 
 EXPORTED int posix_memalign(void **block, size_t alignment, size_t bytes)

@@ -259,7 +259,7 @@ static void extent_punch(const struct area *area, const struct extent *extent)
 {
     /* A failure only wastes memory. */
     if (area->fd < 0)
-        madvise(area->data + extent->start, extent->end - extent->start, MADV_DONTNEED);
+        trash_release_pages(area->data + extent->start, extent->end - extent->start);
     else
         (void)fallocate(area->fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)extent->start,
                         (off_t)(extent->end - extent->start));
@@ -326,9 +326,8 @@ void trash_call(struct trash *trash, void end(void *thing), void *thing, uint64_
 
 void trash_release_pages(void *block, uint64_t bytes)
 {
-    const uintptr_t end = ((uintptr_t)block + bytes) / AREA_PAGE * AREA_PAGE;
-    for (uintptr_t at = ((uintptr_t)block + AREA_PAGE - 1) / AREA_PAGE * AREA_PAGE; at < end;
-         at += TRASH_PIECE)
+    const uintptr_t page = (uintptr_t)getpagesize(), end = ((uintptr_t)block + bytes) / page * page;
+    for (uintptr_t at = ((uintptr_t)block + page - 1) / page * page; at < end; at += TRASH_PIECE)
         madvise((void *)at, end - at < TRASH_PIECE ? end - at : TRASH_PIECE, MADV_DONTNEED);
 }
 

@@ -44,8 +44,8 @@ void trash_unmap(struct trash *trash, void *data, uint64_t bytes);
 /* Calls end(thing), now or later and on any thread, to free about so many bytes. */
 void trash_call(struct trash *trash, void end(void *thing), void *thing, uint64_t bytes);
 
-/* Gives the whole pages in a block of malloc() back to the system, piece by piece. free() would
- * give back many blocks at once, and all threads would wait for that. */
+/* Gives the whole pages in a block back to the system, piece by piece. Other threads would wait
+ * while the system takes a large block at once. */
 void trash_release_pages(void *block, uint64_t bytes);
 
 /* trash_begin_piece() chooses a part of the first range, which must exist, or several short ranges.

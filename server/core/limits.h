@@ -22,7 +22,7 @@
 enum {
     DEFAULT_CONNECTIONS_MIN = 2000,
     DEFAULT_CONNECTIONS_MAX = 10000,
-    CONNECTION_OWN_BYTES = 32 << 10,  /* the most that a connection with TLS holds in no account */
+    CONNECTION_OWN_BYTES = 32 << 10,  /* what an idle connection with TLS needs */
     CONNECTION_ALL_BYTES = 256 << 10, /* with its smallest socket buffers, and its pages */
     MAX_CONNECTIONS_MAX = 1000000,
     THREADS_MAX = 1024,

@@ -247,7 +247,8 @@ uint64_t share_block_cost(const struct core *core, uint64_t bytes)
     if (!counts_pages(core))
         return bytes;
     const uint64_t page = least_of(HEAP_PAGE_BYTES, HEAP_PAGE_BYTES * SPARSE_HEAP_MEMORY / memory);
-    return bytes < page ? page : bytes;
+    const uint64_t pages = (bytes + HEAP_PAGE_BYTES - 1) / HEAP_PAGE_BYTES;
+    return bytes > HEAP_PAGE_BYTES / 2 ? pages * HEAP_PAGE_BYTES : bytes < page ? page : bytes;
 }
 
 uint64_t share_small_sums(const struct core *core, const struct part *part)

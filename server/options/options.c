@@ -97,8 +97,8 @@ const struct command_option options_table[] = {
      .min = MEMORY_BYTES_MIN,
      .max = MEMORY_BYTES_MAX,
      .help = "memory for pushes, sums and everything else about jobs; workers wait\n"
-             "while it is full [default: nine tenths of the memory; less if\n"
-             "clients need tokens]",
+             "while it is full; with tokens, the default is smaller\n"
+             "[default: nine tenths of the memory]",
      .variable = "GRADFOLDD_MEMORY"},
     {.name = "state-dir",
      .value = "PATH",
@@ -120,7 +120,7 @@ const struct command_option options_table[] = {
      .kind = OPTION_COUNT,
      .min = 1,
      .max = MAX_CONNECTIONS_MAX,
-     .help = "open connections of workers [default: up to 10000, by memory]",
+     .help = "open connections of workers [default: 256 to 10000, by memory]",
      .variable = "GRADFOLDD_MAX_CONNECTIONS"},
     {.name = "idle-timeout",
      .value = "TIME",
@@ -295,20 +295,21 @@ bool options_need_tokens(const struct server_options *o)
 static void read_sizes(const struct command_line *line, uint64_t machine, struct server_options *o)
 {
     const bool has_tokens = options_need_tokens(o);
-    const uint64_t quarter = machine / 4;
-    const uint64_t safe = 3 * quarter - MIN(2 * quarter, TOKEN_ROOM_BYTES);
-    const uint64_t usual = MAX(machine / 20 / CONNECTION_OWN_BYTES, DEFAULT_CONNECTIONS_MIN);
-    const uint64_t few = MAX(machine, TOKEN_ROOM_BYTES) / 16 / CONNECTION_ALL_BYTES;
-    const uint64_t bytes = command_line_number(line, "memory");
-    const uint64_t connections = command_line_number(line, "max-connections");
-    divide_memory(o, bytes != 0 ? bytes : has_tokens ? safe : machine / 10 * 9);
+    const uint64_t safe_bytes = machine / 4 * 3 - MIN(machine / 4 * 2, TOKEN_ROOM_BYTES);
+    const uint64_t safe_count = MAX(machine, TOKEN_ROOM_BYTES) / 16 / CONNECTION_ALL_BYTES;
+    uint64_t bytes = command_line_number(line, "memory");
+    if (bytes == 0)
+        bytes = has_tokens ? safe_bytes : machine / 10 * 9;
+    divide_memory(o, bytes);
+    const uint64_t given = command_line_number(line, "max-connections");
+    const uint64_t fit = MAX(machine / 20 / CONNECTION_OWN_BYTES, DEFAULT_CONNECTIONS_MIN);
     o->max_connections =
-        connections != 0 ? connections : MIN(has_tokens ? few : usual, DEFAULT_CONNECTIONS_MAX);
-    const bool is_small = (connections != 0 ? connections : usual) < 4 * LIMIT_ANSWERED;
-    o->answered_places = LIMIT_ANSWERED / (is_small ? 2u : 1u);
-    const uint64_t more = (MAX(o->max_connections, few) - few) * CONNECTION_ALL_BYTES;
+        given != 0 ? given : MIN(has_tokens ? safe_count : fit, DEFAULT_CONNECTIONS_MAX);
+    o->answered_places =
+        LIMIT_ANSWERED / ((given != 0 ? given : fit) < 4 * LIMIT_ANSWERED ? 2u : 1u);
     o->can_exhaust_machine = has_tokens && (machine < TOKEN_MACHINE_BYTES_MIN ||
-                                            (bytes != 0 ? bytes : safe) + more > safe);
+                                            bytes + o->max_connections * CONNECTION_ALL_BYTES >
+                                                safe_bytes + safe_count * CONNECTION_ALL_BYTES);
 }
 
 /* The number that was given, else one for each CPU. */

@@ -1,4 +1,4 @@
-/* This program uses the malloc() of gradfoldd. */
+/* malloc() and the others are those of gradfoldd here. */
 #include <errno.h>
 #include <malloc.h>
 #include <pthread.h>
@@ -28,6 +28,17 @@ enum {
     THREADS = 4
 };
 
+#if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
+#define NEEDS_PLAIN_MEMORY() skip() /* sanitizers take memory of their own */
+#else
+#define NEEDS_PLAIN_MEMORY()
+#endif
+
+int getpagesize(void)
+{
+    return MAX(PAGE_KIB * KIB, (int)sysconf(_SC_PAGESIZE));
+}
+
 /* field 0: addresses, 1: memory */
 static size_t process_mib(int field)
 {
@@ -35,7 +46,7 @@ static size_t process_mib(int field)
     FILE *file = fopen("/proc/self/statm", "re");
     assert_int_equal(fscanf(file, "%zu %zu", &pages[0], &pages[1]), 2);
     fclose(file);
-    return pages[field] * (size_t)getpagesize() / MIB;
+    return pages[field] * (size_t)sysconf(_SC_PAGESIZE) / MIB;
 }
 
 static void until_memory_is_at_most(size_t mib)
@@ -132,13 +143,29 @@ static void blocks_keep_their_bytes_while_threads_pass_them_on(void **state)
     for (unsigned i = 0; i < SLOTS; i++)
         free(slots[i].block);
     free(slots);
+    NEEDS_PLAIN_MEMORY();
     until_memory_is_at_most(before + WARM_MIB + 8);
+}
+
+static void large_blocks_keep_their_bytes_when_their_size_changes(void **state)
+{
+    (void)state;
+    const size_t sizes[] = {7 * MIB, 9 * MIB, 40 * MIB, 70 * MIB, 11 * MIB, MIB};
+    unsigned char *block = NULL;
+    for (unsigned char i = 0; i < sizeof sizes / sizeof *sizes; i++) {
+        assert_non_null(block = realloc(block, sizes[i]));
+        assert_in_range(malloc_usable_size(block), sizes[i], sizes[i] / 4 * 5);
+        assert_true(i == 0 || all_are(block, MIN(sizes[i], sizes[i - 1]), i));
+        memset(block, i + 1, malloc_usable_size(block));
+    }
+    free(block);
 }
 
 /* With the C library, each small block keeps a page: 117 MiB. */
 static void small_blocks_between_large_ones_share_their_pages(void **state)
 {
     (void)state;
+    NEEDS_PLAIN_MEMORY();
     enum {
         N = 30000
     };
@@ -158,9 +185,10 @@ static void small_blocks_between_large_ones_share_their_pages(void **state)
 static void blocks_of_a_new_size_get_the_memory_of_freed_ones_at_once(void **state)
 {
     (void)state;
+    NEEDS_PLAIN_MEMORY();
     static void *blocks[32 * MIB / 256];
     const size_t before = process_mib(1);
-    for (size_t bytes = 256; bytes <= 8 * MIB; bytes *= 2) {
+    for (size_t bytes = 256; bytes <= 32 * MIB; bytes *= 2) {
         for (size_t i = 0; i < 32 * MIB / bytes; i++)
             blocks[i] = filled(bytes);
         assert_in_range(process_mib(1), 0, before + 32 + WARM_MIB + 8);
@@ -172,6 +200,7 @@ static void blocks_of_a_new_size_get_the_memory_of_freed_ones_at_once(void **sta
 static void freed_places_of_a_page_are_used_again(void **state)
 {
     (void)state;
+    NEEDS_PLAIN_MEMORY();
     static void *blocks[64 * KIB];
     for (size_t i = 0; i < 64 * KIB; i++)
         blocks[i] = filled(KIB);
@@ -189,6 +218,7 @@ static void freed_places_of_a_page_are_used_again(void **state)
 static void calloc_gives_zeros_in_locked_memory(void **state)
 {
     (void)state;
+    NEEDS_PLAIN_MEMORY();
     static unsigned char *blocks[KIB];
     for (size_t i = 0; i < KIB; i++)
         blocks[i] = filled(64 * KIB);
@@ -207,6 +237,7 @@ static void calloc_gives_zeros_in_locked_memory(void **state)
 static void without_memory_the_result_is_null_and_old_blocks_stay(void **state)
 {
     (void)state;
+    NEEDS_PLAIN_MEMORY();
     static void *blocks[KIB];
     volatile size_t huge = SIZE_MAX; /* the compiler would warn */
     unsigned char *volatile old = filled(100);
@@ -237,6 +268,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(blocks_of_a_new_size_get_the_memory_of_freed_ones_at_once),
         cmocka_unit_test(blocks_keep_their_bytes_while_threads_pass_them_on),
+        cmocka_unit_test(large_blocks_keep_their_bytes_when_their_size_changes),
         cmocka_unit_test(small_blocks_between_large_ones_share_their_pages),
         cmocka_unit_test(freed_places_of_a_page_are_used_again),
         cmocka_unit_test(calloc_gives_zeros_in_locked_memory),
