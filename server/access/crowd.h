@@ -24,6 +24,12 @@ enum holding {
     HOLDING_COUNT
 };
 
+enum direction {
+    RECEIVING,
+    SENDING,
+    DIRECTIONS
+};
+
 struct crowd_owner {
     uint64_t key;       /* hash of the owner's name */
     atomic_uint n;      /* any thread can read it */
@@ -36,6 +42,7 @@ struct crowd_owner {
     atomic_uint wide_requests;          /* requests about many nodes that loops work on now */
     atomic_uint_fast64_t steps_from_ns; /* when the rest after long steps of the core ends */
     atomic_uint_fast64_t held_bytes[HOLDING_COUNT];
+    atomic_uint_fast64_t buffer_bytes[DIRECTIONS]; /* socket buffers: see net/throttle.c */
 };
 
 /* Empty when zeroed. */

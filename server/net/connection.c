@@ -347,6 +347,7 @@ static void flush(struct connection *c)
 {
     if (c->state == CONNECTION_ARRIVING || !has_unsent(c))
         return;
+    throttle_limit_send_buffer(c);
     const int failure = sender_flush(&c->sender, &c->socket.stream, uv_now(c->net->loop),
                                      &c->net->config.counters->bytes_sent);
     if (failure == -ETOOMANYREFS) /* clients keep too many descriptors in their sockets */

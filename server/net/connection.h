@@ -102,6 +102,13 @@ struct held_bytes {
     uint64_t limited; /* bytes that count for the limit of the connection's owner */
 };
 
+/* One of the two buffers of a socket. */
+struct buffer_limit {
+    uint64_t counted;  /* bytes in crowd_owner.buffer_bytes */
+    uint64_t fixed;    /* size of the buffer; 0: the kernel chooses it */
+    uint64_t check_at; /* the buffer is measured again when so many bytes have passed it */
+};
+
 struct connection {
     struct peer peer; /* needs the core's mutex, except for the body of a granted push */
     struct net *net;
@@ -149,8 +156,8 @@ struct connection {
     struct pace measured; /* when the socket was measured, and bytes moved in both directions */
     uint64_t core_bytes;  /* peer_unbudgeted_bytes() after the core's last decision */
     struct held_bytes holds[HOLDING_COUNT];
-    uint64_t fixed_buffer;   /* size of the receive buffer; 0: the kernel chooses it */
-    uint64_t checked_buffer; /* bytes that were received when that size was last checked */
+    struct buffer_limit buffers[DIRECTIONS];
+    uint64_t flushes; /* number of attempts to write */
 
     /* Writing. */
     struct sender sender;
@@ -332,6 +339,9 @@ void throttle_sweep(struct connection *connection, uint64_t now_ms);
 /* Counts the memory that the connection keeps after a turn. Notes that the connection must close if
  * its owner holds too much. */
 void throttle_count_kept(struct connection *connection);
+
+/* Call it before each write. The socket then takes no more than the owner has room for. */
+void throttle_limit_send_buffer(struct connection *connection);
 
 /* Has the kernel more unsent bytes than a closed socket may keep? */
 bool throttle_kernel_sends(const struct connection *connection);

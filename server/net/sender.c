@@ -166,7 +166,7 @@ void send_queue_move(struct send_queue *to, struct send_queue *from)
 struct load {
     struct iovec runs[WRITE_RUNS];
     size_t n;
-    uint64_t bytes;
+    uint64_t bytes, bytes_max;
     int fd;
 };
 
@@ -195,7 +195,7 @@ static void find_passed(struct sender *s, const struct stream *stream)
 
 static bool load_has_room(const struct load *load)
 {
-    return load->n < WRITE_RUNS && load->bytes < WRITE_BYTES;
+    return load->n < WRITE_RUNS && load->bytes < load->bytes_max;
 }
 
 static void load_add(struct load *load, const uint8_t *bytes, uint64_t n)
@@ -211,7 +211,7 @@ static void load_parcel(struct load *load, struct parcel *p)
     p->ahead = p->body;
     while (p->ahead.left > 0 && load_has_room(load)) {
         uint64_t n;
-        const unsigned char *run = pieces_next(&p->ahead, WRITE_BYTES - load->bytes, &n);
+        const unsigned char *run = pieces_next(&p->ahead, load->bytes_max - load->bytes, &n);
         load_add(load, run, n);
     }
 }
@@ -289,6 +289,7 @@ int sender_flush(struct sender *s, struct stream *stream, uint64_t now_ms,
                  struct counter *bytes_sent)
 {
     struct load load;
+    load.bytes_max = s->write_bytes > 0 ? s->write_bytes : WRITE_BYTES;
     if (s->moved_ms == 0)
         s->moved_ms = now_ms;
     find_passed(s, stream);
@@ -296,7 +297,7 @@ int sender_flush(struct sender *s, struct stream *stream, uint64_t now_ms,
          !s->blocked &&
          ((!sender_idle(s) && !sender_held(s) && !sender_passes(s)) || stream->unsent > 0);
          bytes += load.bytes + load.n * RUN_COST) {
-        if (bytes >= WRITE_BYTES) {
+        if (bytes >= load.bytes_max) {
             s->blocked = true;
             break;
         }

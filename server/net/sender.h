@@ -37,6 +37,7 @@ struct sender {
     const _Atomic uint64_t *safe; /* the last batch that is safe; NULL: no frame has to wait */
     bool begun;                   /* sender_begin() has sent the first byte of the next frame */
     uint64_t sent;                /* bytes sent since the connection began */
+    uint64_t write_bytes;         /* a flush ends after so many bytes; 0: the default */
     uint64_t moved_ms; /* when bytes were sent last, or the first frame was queued; 0: no frames */
 };
 

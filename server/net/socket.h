@@ -42,5 +42,8 @@ struct socket_buffers socket_measure(const struct socket *socket);
 /* Gives the receive buffer about this size. The kernel no longer adapts it to the link. */
 void socket_fix_receive_buffer(const struct socket *socket, uint64_t bytes);
 
+/* Gives the send buffer at most this size. Unless is_fixed, the kernel can enlarge it again. */
+void socket_set_send_buffer(const struct socket *socket, uint64_t bytes, bool is_fixed);
+
 /* Closes the stream at once. The loop calls `closed` later. */
 void socket_close(struct socket *socket, uv_close_cb closed);

@@ -6,8 +6,13 @@
  * 3. While stalled connections together hold more than their limit, those of the owner that holds
  *    most are reset. Their clients connect again and continue.
  * A closed socket cannot be measured. So a connection stays open while the kernel has much to send,
- * and is reset if it cannot stay open. A client can fill large receive buffers faster than step 1
- * measures them. So a buffer may grow only to its part of the limit, among those of its owner.
+ * and is reset if it cannot stay open.
+ *
+ * A client can fill large buffers faster than step 1 measures them. So each direction also has an
+ * account for each owner: the sizes of its receive buffers, and the contents of its send buffers.
+ * A buffer may grow to its equal part of the limit. A buffer in use may grow further, until the
+ * account has half the limit. A full buffer cannot shrink when more connections come. So from 1.5
+ * times the limit, the other buffers get only BUFFER_BYTES_MIN, which is in no account.
  *
  * A connection also keeps memory of the process: input that waits, TLS buffers, short lists and
  * unsent responses with their descriptors. A client can fill all its connections within a second.
@@ -31,6 +36,7 @@
  *
  * What can go wrong:
  *   1  the kernel gives no numbers: the connection counts as empty
+ *   1  the kernel enlarges a receive buffer between two checks: the next sweep finds it
  *   8  a step also does work for other jobs, or the system stops the thread: a step counts for no
  *      more time than the sizes of its request and of its part can explain */
 #include <inttypes.h>
@@ -48,7 +54,9 @@ enum {
     STEP_FACTOR = 4,              /* a long step and its rest take so many times as long */
     EARLY_MS = 2,                 /* requests may begin this long before a rest ends */
     BUFFER_FREE_BYTES = 16 << 10, /* a connection that holds less is never stalled */
-    RECEIVE_BYTES_MIN = 64 << 10, /* of a receive buffer; it is checked after so many bytes */
+    BUFFER_BYTES_MIN = 64 << 10,  /* a buffer is checked after so many bytes */
+    WRITE_COST = 1 << 10,         /* the kernel's memory for a packet, beyond its bytes */
+    SETTABLE_BYTES = 416 << 10,   /* most machines allow no larger fixed send buffer */
     DESCRIPTORS_MAX = 512,        /* so many unsent descriptors fill the account of step 4 */
     KEPT_FREE_BYTES = 8 << 10     /* less memory of the process is part of CONNECTION_OWN_BYTES */
 };
@@ -74,10 +82,25 @@ static void set_held(struct connection *c, enum holding kind, uint64_t bytes, bo
     c->holds[kind] = is;
 }
 
+static struct socket_buffers count_buffers(struct connection *c, struct socket_buffers b)
+{
+    const uint64_t bytes[] = {
+        [RECEIVING] = MAX(b.unread_max, b.unread_bytes), [SENDING] = b.unsent_bytes};
+    for (enum direction way = 0; way < DIRECTIONS; way++) {
+        const uint64_t counted = bytes[way] - MIN(bytes[way], BUFFER_BYTES_MIN);
+        if (counted != c->buffers[way].counted)
+            c->place.owner->buffer_bytes[way] += counted - c->buffers[way].counted;
+        c->buffers[way].counted = counted;
+    }
+    return b;
+}
+
 void throttle_forget(struct connection *c)
 {
     set_held(c, HOLDING_KERNEL, 0, false);
     set_held(c, HOLDING_PROCESS, 0, false);
+    if (c->state == CONNECTION_CLOSED)
+        count_buffers(c, (struct socket_buffers){0});
 }
 
 bool throttle_kernel_sends(const struct connection *c)
@@ -85,16 +108,54 @@ bool throttle_kernel_sends(const struct connection *c)
     return socket_measure(&c->socket).unsent_bytes > BUFFER_FREE_BYTES;
 }
 
-static void limit_receive_buffer(struct connection *c)
+static uint64_t buffer_room(const struct connection *c, enum direction way, bool is_in_use)
 {
-    c->checked_buffer = c->socket.stream.received;
-    if (!has_limits(c))
+    const int64_t limit = (int64_t)c->net->config.held_bytes_max, n = c->place.owner->n;
+    const int64_t others = (int64_t)(c->place.owner->buffer_bytes[way] - c->buffers[way].counted);
+    const int64_t spare = limit / 2 - others, part = MIN(limit / MAX(n, 1), limit + spare);
+    return (uint64_t)MAX(MAX(part, is_in_use ? spare : 0), BUFFER_BYTES_MIN);
+}
+
+/* Until a client is admitted, its owner can change. */
+static bool has_buffer_limits(const struct connection *c)
+{
+    return has_limits(c) && !c->must_authenticate;
+}
+
+static void limit_receive_buffer(struct connection *c, bool is_in_use)
+{
+    struct buffer_limit *b = &c->buffers[RECEIVING];
+    b->check_at = c->socket.stream.received + BUFFER_BYTES_MIN;
+    const uint64_t size = count_buffers(c, socket_measure(&c->socket)).unread_max;
+    const uint64_t room = buffer_room(c, RECEIVING, is_in_use);
+    if (b->fixed == 0 ? size <= room : room >= b->fixed / 4 * 3 && room <= 2 * b->fixed)
         return;
-    const uint64_t n = c->place.owner->n, fixed = c->fixed_buffer;
-    const uint64_t part = MAX(c->net->config.held_bytes_max / MAX(n, 1), RECEIVE_BYTES_MIN);
-    if (fixed == 0 ? socket_measure(&c->socket).unread_max > part
-                   : part < fixed / 4 * 3 || part > 2 * fixed)
-        socket_fix_receive_buffer(&c->socket, c->fixed_buffer = part);
+    socket_fix_receive_buffer(&c->socket, b->fixed = room);
+    count_buffers(c, socket_measure(&c->socket));
+}
+
+static void count_sent(struct connection *c, bool is_due)
+{
+    const uint64_t written = c->sender.sent + c->flushes * WRITE_COST - c->socket.stream.unsent;
+    if (!is_due && written < c->buffers[SENDING].check_at)
+        return;
+    c->buffers[SENDING].check_at = written + BUFFER_BYTES_MIN;
+    count_buffers(c, socket_measure(&c->socket));
+}
+
+void throttle_limit_send_buffer(struct connection *c)
+{
+    struct buffer_limit *b = &c->buffers[SENDING];
+    if (!has_buffer_limits(c) || c->sender.blocked)
+        return;
+    const uint64_t room = buffer_room(c, SENDING, true);
+    count_sent(c, b->counted >= room);
+    c->flushes++;
+    const uint64_t fixed = room <= SETTABLE_BYTES || b->counted >= room ? room : 0;
+    if (fixed != b->fixed)
+        socket_set_send_buffer(&c->socket, fixed > 0 ? fixed : SETTABLE_BYTES, fixed > 0);
+    b->fixed = fixed;
+    c->sender.write_bytes = MIN(fixed, SETTABLE_BYTES) / 2; /* else TLS must keep the rest */
 }
 
 static void measure_buffers(struct connection *c, uint64_t now_ms)
@@ -135,8 +196,11 @@ void throttle_count_kept(struct connection *c)
                            c->sender.queue.unbudgeted_bytes + tls_buffer_bytes(&c->socket.stream);
     set_held(c, HOLDING_PROCESS, bytes + fds, bytes + fds > KEPT_FREE_BYTES && !c->must_close);
     limit_held(c, HOLDING_PROCESS);
-    if (c->socket.stream.received - c->checked_buffer >= RECEIVE_BYTES_MIN)
-        limit_receive_buffer(c);
+    if (!has_buffer_limits(c))
+        return;
+    count_sent(c, false);
+    if (c->socket.stream.received >= c->buffers[RECEIVING].check_at)
+        limit_receive_buffer(c, true);
 }
 
 /* -- Steps 5 and 6 -- */
@@ -200,9 +264,12 @@ void throttle_sweep(struct connection *c, uint64_t now_ms)
     if (c->is_throttled && c->body_left > 0 && throttle_may_drop(c))
         connection_set_dirty(c);
     limit_held(c, HOLDING_PROCESS);
+    if (c->buffers[SENDING].counted > 0)
+        count_sent(c, true);
     if (c->must_close || now_ms - c->measured.since_ms < SECOND_MS)
         return;
-    limit_receive_buffer(c);
+    if (has_buffer_limits(c))
+        limit_receive_buffer(c, now_ms - c->read_ms < SECOND_MS);
     measure_buffers(c, now_ms);
     limit_held(c, HOLDING_KERNEL);
 }

@@ -2,8 +2,10 @@
 """What clients cost outside of all budgets: buffers, refused bodies, and turns of a loop."""
 
 import contextlib
+import ctypes
 import re
 import socket
+import struct
 import subprocess
 import time
 import unittest
@@ -17,6 +19,7 @@ from test_tokens import narrow
 from wire import DEADLINE, F32, OK, PERMISSION_DENIED, RESOURCE_EXHAUSTED, new, node
 
 MIB = 1 << 20
+SO_ATTACH_FILTER = 26
 BODY = [tensor(0, data=bytes(4 * MIB))]
 
 
@@ -86,13 +89,43 @@ class Sockets(unittest.TestCase):
         for id in unread:
             self.assertEqual(good.wait(id).code, OK)
 
+    def buffers(self, field):
+        """Returns a number of `ss --memory` for each socket of the server, by the client's port."""
+        text = subprocess.run(["ss", "-tmnH", f"sport = :{self.server.address[1]}"], check=True,
+                              capture_output=True, text=True).stdout
+        found = re.findall(rf":(\d+)\s+skmem:\S*\b{field}(\d+)", text)
+        return {int(port): int(size) for port, size in found}
+
+    def test_the_send_buffers_of_a_token_share_a_limit(self):
+        """A client that drops all packets acknowledges nothing, so the kernel keeps the sums."""
+        self.make_sums("job")
+        conns = [self.connect("job", "role=reader") for _ in range(500)]
+        drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
+        for conn in conns:
+            conn.sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER,
+                                 struct.pack("HP", 1, ctypes.addressof(drop_all)))
+            conn.send("pull", job="job", round=0)
+
+        def was_reset():
+            self.assertLess(sum(self.buffers("w").values()), 96 * MIB + len(conns) * (96 << 10))
+            return self.metric("connections_timed_out_total") > 0
+
+        wait_until(was_reset, "the reset of stalled connections", pause=0.05)
+
+    def test_idle_connections_leave_room_for_a_receive_buffer_in_use(self):
+        conns = [self.create("job", world_size=2) for _ in range(256)]
+        port = conns[0].sock.getsockname()[1]
+
+        def is_large():
+            conns[0].call("push", *push_message("job", BODY))
+            return self.buffers("rb")[port] > 400 << 10
+
+        wait_until(is_large, "more than an equal part")
+
     def test_the_receive_buffers_of_a_token_share_a_limit(self):
         """The kernel enlarges the buffer of a fast connection, and a client can then fill it."""
         def sizes():
-            text = subprocess.run(["ss", "-tmnH", f"sport = :{self.server.address[1]}"], check=True,
-                                  capture_output=True, text=True).stdout
-            found = re.findall(r":(\d+)\s+skmem:\(r\d+,rb(\d+)", text)
-            return {int(port): int(size) for port, size in found}
+            return self.buffers("rb")
 
         conns = [self.create("job", world_size=2) for _ in range(256)]
         push = push_message("job", BODY)
