@@ -31,6 +31,7 @@ struct core *core_new(const struct core_config *config)
     budget_init(&core->overhead, config->job_bytes == 0 ? DEFAULT_JOB_BYTES : config->job_bytes);
     list_init(&core->records);
     list_init(&core->jobs);
+    list_init(&core->restored_jobs);
     list_init(&core->parts);
     for (size_t i = 0; i < JOB_BUCKETS; i++)
         list_init(&core->job_buckets[i]);

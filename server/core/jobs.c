@@ -154,6 +154,7 @@ static struct job *job_new(const char *name)
     snprintf(job->name, sizeof job->name, "%s", name);
     list_init(&job->parts);
     list_init(&job->aside);
+    list_init(&job->recent);
     return job;
 }
 

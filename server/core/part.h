@@ -24,6 +24,7 @@ struct job {
     struct list bucket; /* core.job_buckets, by name */
     struct list parts;  /* struct part.of_job, oldest first; empty: the job was deleted */
     struct list aside;  /* struct part.aside */
+    struct list recent; /* core.restored_jobs */
     unsigned n_parts;
     uint64_t ended_ms;            /* when the job ended; 0: the job goes on */
     uint64_t offered_ms;          /* time of the last push or new part: see IDLE_JOB_MS */
@@ -35,6 +36,7 @@ struct job {
     uint64_t result_bytes;        /* memory for the sums of its parts, deleted ones included */
     uint64_t result_peak;         /* maximum of result_bytes: see shares.h */
     uint64_t memory_peak;         /* maximum of result_bytes + staged_bytes: see shares.h */
+    struct job_keeps restored;    /* what the job kept in an earlier server */
     struct budget accumulators;   /* what the job keeps of core.accumulators, if it has a share */
     size_t scope_bytes;           /* scope.n of the last client with a share; 0: there was none */
     unsigned refs;                /* number of its parts, deleted ones included */

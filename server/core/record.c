@@ -44,6 +44,16 @@ void record_end_again(struct core *core, const struct part *part)
         record_end(core, part->job);
 }
 
+void record_closing(struct core *core, struct round *round)
+{
+    const struct job *job = round->part->job;
+    if (!is_recorded(core, round->part) || core->frees < 0) /* core_restore() needs no records */
+        return;
+    const struct job_keeps keeps = {job->scope_bytes, share_of_token(core, job), job->result_peak};
+    record_add(core, round->part, &round->closing,
+               (struct record){.kind = RECORD_CLOSING, .round = round->number, .keeps = keeps});
+}
+
 enum code record_refuse(struct error *error)
 {
     return error_set(error, CODE_UNAVAILABLE,

@@ -88,6 +88,13 @@ struct node_fold {
     uint32_t folded; /* number of the node's contributions that its accumulator contains */
 };
 
+/* What a job keeps of the memory for tensors (shares.h). This is part of the state format. */
+struct job_keeps {
+    uint64_t scope_bytes; /* job.scope_bytes */
+    uint64_t token_bytes; /* share_of_token() */
+    uint64_t result_peak; /* job.result_peak */
+};
+
 enum record_kind {
     RECORD_PART,    /* a part was created */
     RECORD_GONE,    /* the part was deleted; never restored */
@@ -131,5 +138,6 @@ struct record {
             const struct node_fold *nodes;
             size_t n_nodes;
         } folds;
+        struct job_keeps keeps; /* CLOSING; all 0 if an older server has written the record */
     };
 };

@@ -175,6 +175,9 @@ static enum code restore(struct core *core, const struct record *record, uint64_
         return batch_restore(core, round, record)
                    ? CODE_OK
                    : contradiction(error, "the job cannot have had this early fold");
+    part->job->restored = record->keeps;
+    list_remove(&part->job->recent);
+    list_append(core->restored_jobs.next, &part->job->recent);
     /* The last final push may have closed the round already. */
     if (round->state == ROUND_OPEN && !round_start_closing(core, round, now_ms))
         return no_memory(error);
@@ -224,10 +227,38 @@ static enum code fit_keys(struct round *round, struct error *error)
     return code;
 }
 
+/* Lets the tokens keep the memory for tensors that they kept when their last rounds ended. Jobs of
+ * one token pass memory to each other without a record. So a record has the total of the token, and
+ * one of its jobs gets what they do not use.
+ *
+ * A token may have given up its memory since, and --memory may be smaller. So newer records come
+ * first, a token keeps three quarters at most, and a sixteenth stays free, as beside two tokens. */
+static void keep_again(struct core *core)
+{
+    const uint64_t memory = core->config.memory_bytes, max = TENSOR_SHARE_OF(memory);
+    const uint64_t unused = core_memory_left(core);
+    uint64_t left = left_of(unused, memory / 16);
+    list_each (link, &core->restored_jobs) {
+        struct job *job = list_entry(link, struct job, recent);
+        list_remove(link);
+        share_set_owner(core, job, least_of(job->restored.scope_bytes, strlen(job->name) + 1));
+        const uint64_t kept = least_of(job->restored.token_bytes, max);
+        const uint64_t uses = job->result_bytes + job->staged_bytes;
+        const uint64_t has = job->scope_bytes > 0 ? share_of_token(core, job) : uses;
+        if (job->ended_ms != 0 || has > max || unused == 0)
+            continue;
+        const uint64_t more = least_of(left_of(kept, has), left);
+        job->memory_peak = least_of(uses + more, kept);
+        job->result_peak = job->restored.result_peak;
+        left -= more;
+    }
+}
+
 enum code core_end_restore(struct core *core, uint64_t newest_part, struct error *error)
 {
     if (core->parts_made < newest_part)
         core->parts_made = newest_part;
+    keep_again(core);
     list_each (part_link, &core->parts) {
         struct part *part = list_entry(part_link, struct part, link);
         part->restored = true;

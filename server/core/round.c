@@ -351,8 +351,7 @@ bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms
     core->closing++;
     round->part->n_closing++;
     core->kept_record_bytes += record_room_of_end(round->part);
-    record_add(core, round->part, &round->closing,
-               (struct record){.kind = RECORD_CLOSING, .round = round->number});
+    record_closing(core, round);
     round_due(core, round);
     return true;
 }

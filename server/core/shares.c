@@ -35,6 +35,19 @@ uint64_t shares_spared(const struct core *core, const struct scope *except)
     return bytes;
 }
 
+uint64_t share_of_token(const struct core *core, const struct job *job)
+{
+    const struct scope scope = job_scope(job);
+    uint64_t bytes = 0;
+    if (scope.n == 0)
+        return job->memory_peak;
+    list_each (link, &core->jobs) {
+        const struct job *own = list_entry(link, struct job, link);
+        bytes += scope_has(&scope, own) ? job_uses(own, RESOURCE_STAGING) + job_spares(own) : 0;
+    }
+    return bytes;
+}
+
 void share_give_up(struct job *job)
 {
     job->result_peak = job->memory_peak = 0;

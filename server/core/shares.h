@@ -15,6 +15,7 @@
  * count it as used. So a training can repeat its rounds. Only other jobs of the same token, and
  * clients without a share, can take what a job keeps and does not use. A job whose workers have
  * crashed never ends, so a job keeps nothing after IDLE_JOB_MS without a push.
+ * The memory for tensors is also kept after a restart: see keep_again() in restore.c.
  *
  * Tensors of less than 64 KiB come from malloc(), and take long to free. So a token gets few of
  * them: small sums count as lists, too, and small pushes have a limit.
@@ -66,6 +67,10 @@ bool shares_are_short(const struct core *core);
 
 /* The sum of job_spares() of the jobs outside a scope. except NULL: of all jobs. */
 uint64_t shares_spared(const struct core *core, const struct scope *except);
+
+/* The memory for tensors that all jobs of the job's token use or keep. A job without an owner
+ * counts alone, with what it keeps. */
+uint64_t share_of_token(const struct core *core, const struct job *job);
 
 /* The job no longer keeps what it has needed. */
 void share_give_up(struct job *job);

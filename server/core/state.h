@@ -70,6 +70,7 @@ struct core {
     struct list job_buckets[JOB_BUCKETS]; /* struct job.bucket, by name */
     struct list parts;                    /* struct part.link, oldest first */
     struct part *restored_parts;          /* root of part.by_id; valid until the first step */
+    struct list restored_jobs;            /* job.recent, newest RECORD_CLOSING first */
 
     struct list staging_queue;      /* struct part.turn: parts with pushes that wait for staging */
     struct list parts_aside;        /* struct part.turn: parts that wait for the next pass */
@@ -229,6 +230,9 @@ void reply_not_counted(struct core *core, struct update *update, struct reply *r
                        uint32_t worker, uint64_t round, const struct key *repeated);
 
 /* -- record.c -- */
+
+/* Records that the round starts to close, and what its job keeps. */
+void record_closing(struct core *core, struct round *round);
 
 /* Adds RECORD_ENDED if the job has ended; at most once in a step. */
 void record_end(struct core *core, struct job *job);

@@ -243,6 +243,8 @@ void entry_write(struct entry_room *room, const struct record *record, const str
     case RECORD_CLOSING:
     case RECORD_ENDED:
         put_room(room, sizeof(struct entry));
+        if (record->kind == RECORD_CLOSING) /* older servers ignore these bytes */
+            put_bytes(room, &record->keeps, sizeof record->keeps);
         break;
     }
     entry_finish(room, start, (uint32_t)record->kind, record->part, record->round, seed);
@@ -509,8 +511,11 @@ const char *entry_read(const struct entry *entry, struct area *area, struct aren
         record->folds.nodes = (const void *)(entry + 1);
         record->folds.n_nodes = (entry->bytes - sizeof *entry) / sizeof(struct node_fold);
         return NULL;
-    case RECORD_GONE:
     case RECORD_CLOSING:
+        if (entry->bytes >= sizeof *entry + sizeof record->keeps)
+            memcpy(&record->keeps, entry + 1, sizeof record->keeps);
+        return NULL;
+    case RECORD_GONE:
     case RECORD_ENDED:
         return NULL;
     default:

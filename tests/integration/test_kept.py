@@ -3,6 +3,7 @@ not close. A training that they have no right to stop must go on."""
 
 import contextlib
 import os
+import tempfile
 import threading
 import unittest
 
@@ -226,6 +227,33 @@ class OtherJobs(KeptCase):
         for round in range(8):
             wait_until(lambda: self.push(root, "large", 2 * MIB, round=round).code == OK, "room")
             self.until_closed(root, "large", round)
+
+
+class Restarts(KeptCase):
+    def count_accepted(self, conn, job, round):
+        """Pushes up to 28 MiB, and returns how many the server has accepted."""
+        for n in range(28):
+            message = push_message(job, [tensor(0, data=bytes(MIB))], round=round)
+            if conn.call("push", *message).code != OK:
+                return n
+        return 28
+
+    def test_another_token_cannot_take_the_memory_for_the_rounds_of_a_training(self):
+        folder = tempfile.TemporaryDirectory(dir="/dev/shm")
+        self.addCleanup(folder.cleanup)
+        self.start("--memory", "64MiB", "--state-dir", folder.name)
+        good = self.connect("job=good")
+        self.ok(self.create(good, "good", node(F32, [MIB // 4]), retain_rounds=1))
+        self.assertEqual(self.count_accepted(good, "good", 0), 28)
+        self.play(good, "good", MIB, 0)
+        self.server.process.kill()
+        self.server.process.wait()
+        os.unlink(self.server.port_file)
+        self.server.start()
+        other = self.connect("job=x")
+        self.ok(self.create(other, "x", node(F32, [MIB // 4]), retain_rounds=1))
+        self.assertLess(self.count_accepted(other, "x", 0), 15)
+        self.assertEqual(self.count_accepted(self.connect("job=good"), "good", 1), 28)
 
 
 class ClosingRounds(KeptCase):

@@ -696,6 +696,133 @@ static void a_job_without_a_share_keeps_the_staging_that_its_rounds_need(void **
     }
 }
 
+static int setup_store_in_memory(void **state)
+{
+    if (setup_memory(state) != 0)
+        return -1;
+    struct fixture *f = *state;
+    struct core_config config = rig_config_of(4 * MEMORY);
+    config.memory_bytes = config.log_bytes = 4 * MEMORY;
+    config.records = true;
+    rig_free(&f->rig);
+    const bool ok = rig_init(&f->rig, &config);
+    rig_advance(&f->rig, 1);
+    return ok ? 0 : -1;
+}
+
+static void restart_with(struct fixture *f, uint64_t memory_bytes)
+{
+    struct core_config config = f->rig.core->config;
+    config.memory_bytes = config.staging_bytes = config.result_bytes = memory_bytes;
+    rig_restart(&f->rig, &config);
+}
+
+/* Pushes to a job of the token that is in use, without the end of the round. */
+static void stage(struct fixture *f, const char *job, uint64_t pushes)
+{
+    for (uint64_t i = 1; i <= pushes; i++)
+        assert_int_equal(push_and_wait(f, job, i, false), CODE_OK);
+}
+
+static void end_round(struct fixture *f, const char *job)
+{
+    assert_int_equal(push_and_wait(f, job, 0, true), CODE_OK);
+}
+
+static void make_round(struct fixture *f, const char *token, const char *job, uint64_t pushes)
+{
+    use_token(f, token);
+    assert_int_equal(create(f, job, 1), CODE_OK);
+    stage(f, job, pushes - 1);
+    end_round(f, job);
+}
+
+static void fill_share_of_x(struct fixture *f)
+{
+    use_token(f, "x");
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+    assert_in_range(count_accepted(f, "x"), 1, 99);
+}
+
+static void a_job_keeps_its_staging_after_a_restart(void **state)
+{
+    struct fixture *f = *state;
+    make_round(f, "good", "good", 30);
+    const struct job before = *core_find_job(f->rig.core, "good");
+    for (int restarts = 0; restarts < 2; restarts++) {
+        restart_with(f, 4 * MEMORY);
+        fill_share_of_x(f);
+    }
+    assert_int_equal(core_find_job(f->rig.core, "good")->memory_peak, before.memory_peak);
+    assert_int_equal(core_find_job(f->rig.core, "good")->result_peak, before.result_peak);
+    make_round(f, "good", "good", 30);
+}
+
+static void a_job_without_a_share_keeps_its_staging_after_a_restart(void **state)
+{
+    struct fixture *f = *state;
+    make_round(f, "", "good", 30);
+    restart_with(f, 4 * MEMORY);
+    fill_share_of_x(f);
+    make_round(f, "", "good", 30);
+}
+
+static void all_jobs_of_a_token_keep_their_staging_after_a_restart(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "g");
+    assert_int_equal(create(f, "ga", 1), CODE_OK);
+    assert_int_equal(create(f, "gb", 1), CODE_OK);
+    for (int round = 0; round < 2; round++) {
+        use_token(f, "g");
+        stage(f, "ga", 14);
+        stage(f, "gb", 14);
+        end_round(f, "ga");
+        end_round(f, "gb");
+        restart_with(f, 4 * MEMORY);
+        fill_share_of_x(f);
+    }
+}
+
+/* The jobs were created without a token, so only the ends of their rounds tell the owner. */
+static void memory_that_jobs_have_passed_on_is_kept_once_after_a_restart(void **state)
+{
+    struct fixture *f = *state;
+    static const char *const names[] = {"xa", "xb", "xc", "xd"};
+    for (size_t i = 0; i < 4; i++) {
+        use_token(f, "");
+        assert_int_equal(create(f, names[i], 1), CODE_OK);
+        make_round(f, "x", names[i], 15);
+    }
+    const uint64_t before = shares_spared(f->rig.core, NULL);
+    restart_with(f, 4 * MEMORY);
+    assert_in_range(shares_spared(f->rig.core, NULL), 1, before);
+}
+
+static void memory_that_a_token_has_given_up_stays_with_others_after_a_restart(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "good");
+    assert_int_equal(create(f, "good", 1), CODE_OK);
+    make_round(f, "x", "x", 36);
+    rig_advance(&f->rig, 2 * IDLE_JOB_MS);
+    make_round(f, "good", "good", 30);
+    restart_with(f, 4 * MEMORY);
+    fill_share_of_x(f);
+    assert_true(memory_unused(f->rig.core) >= shares_spared(f->rig.core, NULL) + 4 * MEMORY / 16);
+    make_round(f, "good", "good", 30);
+}
+
+static void a_token_keeps_at_most_three_quarters_of_a_smaller_memory(void **state)
+{
+    struct fixture *f = *state;
+    make_round(f, "x", "x", 36);
+    restart_with(f, 2 * MEMORY);
+    assert_int_equal(core_find_job(f->rig.core, "x")->memory_peak, TENSOR_SHARE_OF(2 * MEMORY));
+    fill_share_of_x(f);
+    make_round(f, "good", "good", 2);
+}
+
 /* A training stores its state in a new part from time to time. */
 static void a_job_keeps_the_room_for_sums_that_it_has_needed(void **state)
 {
@@ -1377,6 +1504,7 @@ static void a_token_can_end_a_round_that_takes_no_more_pushes(void **state)
 
 #define TEST(f)      cmocka_unit_test_setup_teardown(f, setup_memory, teardown)
 #define DISK_TEST(f) cmocka_unit_test_setup_teardown(f, setup_disk, teardown)
+#define KEEP_TEST(f) cmocka_unit_test_setup_teardown(f, setup_store_in_memory, teardown)
 #define FOLD_TEST(f) cmocka_unit_test_setup_teardown(f, setup_accumulators, teardown)
 #define MANY_TEST(f) cmocka_unit_test_setup_teardown(f, setup_much_memory, teardown)
 
@@ -1534,6 +1662,12 @@ int main(void)
         TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
         TEST(a_job_keeps_the_staging_that_it_has_needed),
         TEST(a_job_without_a_share_keeps_the_staging_that_its_rounds_need),
+        KEEP_TEST(a_job_keeps_its_staging_after_a_restart),
+        KEEP_TEST(a_job_without_a_share_keeps_its_staging_after_a_restart),
+        KEEP_TEST(all_jobs_of_a_token_keep_their_staging_after_a_restart),
+        KEEP_TEST(memory_that_jobs_have_passed_on_is_kept_once_after_a_restart),
+        KEEP_TEST(memory_that_a_token_has_given_up_stays_with_others_after_a_restart),
+        KEEP_TEST(a_token_keeps_at_most_three_quarters_of_a_smaller_memory),
         TEST(a_job_keeps_the_room_for_sums_that_it_has_needed),
         TEST(a_job_that_has_ended_keeps_no_staging),
         TEST(a_job_without_pushes_keeps_its_staging_only_for_a_while),
