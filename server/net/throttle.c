@@ -108,12 +108,13 @@ bool throttle_kernel_sends(const struct connection *c)
     return socket_measure(&c->socket).unsent_bytes > BUFFER_FREE_BYTES;
 }
 
-static uint64_t buffer_room(const struct connection *c, enum direction way, bool is_in_use)
+/* wanted: the most that the buffer takes of the room that the others leave. */
+static uint64_t buffer_room(const struct connection *c, enum direction way, int64_t wanted)
 {
     const int64_t limit = (int64_t)c->net->config.held_bytes_max, n = c->place.owner->n;
     const int64_t others = (int64_t)(c->place.owner->buffer_bytes[way] - c->buffers[way].counted);
     const int64_t spare = limit / 2 - others, part = MIN(limit / MAX(n, 1), limit + spare);
-    return (uint64_t)MAX(MAX(part, is_in_use ? spare : 0), BUFFER_BYTES_MIN);
+    return (uint64_t)MAX(MAX(part, MIN(spare, wanted)), BUFFER_BYTES_MIN);
 }
 
 /* Until a client is admitted, its owner can change. */
@@ -122,12 +123,15 @@ static bool has_buffer_limits(const struct connection *c)
     return has_limits(c) && !c->must_authenticate;
 }
 
+/* A pause alone shrinks no buffer. The client may still send as much as TCP has offered, and the
+ * kernel would drop these packets. */
 static void limit_receive_buffer(struct connection *c, bool is_in_use)
 {
     struct buffer_limit *b = &c->buffers[RECEIVING];
     b->check_at = c->socket.stream.received + BUFFER_BYTES_MIN;
     const uint64_t size = count_buffers(c, socket_measure(&c->socket)).unread_max;
-    const uint64_t room = buffer_room(c, RECEIVING, is_in_use);
+    const int64_t wanted = is_in_use ? INT64_MAX : (int64_t)MAX(b->fixed, size);
+    const uint64_t room = buffer_room(c, RECEIVING, wanted);
     if (b->fixed == 0 ? size <= room : room >= b->fixed / 4 * 3 && room <= 2 * b->fixed)
         return;
     socket_fix_receive_buffer(&c->socket, b->fixed = room);
@@ -148,7 +152,7 @@ void throttle_limit_send_buffer(struct connection *c)
     struct buffer_limit *b = &c->buffers[SENDING];
     if (!has_buffer_limits(c) || c->sender.blocked)
         return;
-    const uint64_t room = buffer_room(c, SENDING, true);
+    const uint64_t room = buffer_room(c, SENDING, INT64_MAX);
     count_sent(c, b->counted >= room);
     c->flushes++;
     const uint64_t fixed = room <= SETTABLE_BYTES || b->counted >= room ? room : 0;
@@ -269,7 +273,7 @@ void throttle_sweep(struct connection *c, uint64_t now_ms)
     if (c->must_close || now_ms - c->measured.since_ms < SECOND_MS)
         return;
     if (has_buffer_limits(c))
-        limit_receive_buffer(c, now_ms - c->read_ms < SECOND_MS);
+        limit_receive_buffer(c, false);
     measure_buffers(c, now_ms);
     limit_held(c, HOLDING_KERNEL);
 }

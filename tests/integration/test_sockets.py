@@ -121,6 +121,8 @@ class Sockets(unittest.TestCase):
             return self.buffers("rb")[port] > 400 << 10
 
         wait_until(is_large, "more than an equal part")
+        time.sleep(2.5)  # two measurements without traffic
+        self.assertGreater(self.buffers("rb")[port], 400 << 10, "TCP has offered this room")
 
     def test_the_receive_buffers_of_a_token_share_a_limit(self):
         """The kernel enlarges the buffer of a fast connection, and a client can then fill it."""
