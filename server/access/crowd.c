@@ -6,7 +6,9 @@
 
 enum {
     ENTRIES_TRIED = 16,
-    SITE_BYTES = 6
+    SITE_BYTES = 6,
+    FEW_READERS = 8,
+    READER_WEIGHT = 16 /* of each connection beyond FEW_READERS */
 };
 
 struct crowd_owner *crowd_owner(struct crowd *crowd, const void *name, size_t bytes)
@@ -43,6 +45,13 @@ static uint64_t oldest_number(const struct crowd_owner *owner)
     return list_entry(owner->places.next, struct crowd_place, link)->number;
 }
 
+unsigned crowd_weight(const struct crowd_owner *owner)
+{
+    const unsigned n = owner->n;
+    return owner->only_reads && n > FEW_READERS ? FEW_READERS + READER_WEIGHT * (n - FEW_READERS)
+                                                : n;
+}
+
 struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared)
 {
     struct crowd_owner *most = NULL;
@@ -50,8 +59,9 @@ struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared)
         struct crowd_owner *owner = &crowd->owners[i];
         if (owner->n == 0 || crowd->entered - oldest_number(owner) <= spared)
             continue;
-        if (most == NULL || owner->n > most->n ||
-            (owner->n == most->n && oldest_number(owner) < oldest_number(most)))
+        if (most == NULL || crowd_weight(owner) > crowd_weight(most) ||
+            (crowd_weight(owner) == crowd_weight(most) &&
+             oldest_number(owner) < oldest_number(most)))
             most = owner;
     }
     return most;

@@ -33,6 +33,7 @@ enum direction {
 struct crowd_owner {
     uint64_t key;       /* hash of the owner's name */
     atomic_uint n;      /* any thread can read it */
+    bool only_reads;    /* see crowd_weight() */
     struct list places; /* struct crowd_place.link, from the oldest to the newest */
     unsigned copies;    /* pushes that the thread pool copies; only for the first loop */
 
@@ -70,8 +71,12 @@ struct crowd_owner *crowd_owner(struct crowd *crowd, const void *name, size_t by
  * addresses with the same first 6 bytes count as one owner. */
 struct crowd_owner *crowd_address(struct crowd *crowd, const struct sockaddr *address);
 
-/* Returns the owner with the most connections. Of several, the one whose oldest connection came
- * first. Skips owners whose connections are all among the last `spared` that came: so several
+/* The connections of the owner, as they count against those of others. Whoever has a token can make
+ * a reader's token, which is another owner. So readers get only a few from workers. */
+unsigned crowd_weight(const struct crowd_owner *owner);
+
+/* Returns the owner with the highest crowd_weight(). Of several, the one whose oldest connection
+ * came first. Skips owners whose connections are all among the last `spared` that came: so several
  * workers of one machine have time for their handshakes. The crowd must have more connections than
  * `spared`. */
 struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared);

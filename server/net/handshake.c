@@ -166,7 +166,9 @@ static struct crowd_owner *owner_of(const struct net *net, const struct visitor 
     const bool by_job = visitor->ids.n <= 1 || (works && visitor->scope_bytes > 0);
     const uint64_t name[] = {
         by_job ? XXH3_64bits(rights->job, visitor->scope_bytes) : visitor->ids.at[1], works};
-    return crowd_owner(&net->config.handshakes->known, name, sizeof name);
+    struct crowd_owner *owner = crowd_owner(&net->config.handshakes->known, name, sizeof name);
+    owner->only_reads = !works;
+    return owner;
 }
 
 /* Finds a place for this client. If there is none, whoever has most loses one. Returns false if
@@ -180,7 +182,7 @@ static bool take_place(const struct net *net, const struct visitor *visitor, str
     struct crowd_owner *own = owner_of(net, visitor);
     const bool is_full = known->n >= net->config.max_connections;
     const struct crowd_owner *most = is_full ? crowd_most(known, 0) : NULL;
-    const bool has_room = !most || own->n < most->n;
+    const bool has_room = !most || crowd_weight(own) < crowd_weight(most);
     if (most && has_room)
         remove_oldest(most, name);
     if (c && has_room) {

@@ -262,6 +262,19 @@ class Places(unittest.TestCase):
             self.assertEqual([conn.call("list_jobs").code for conn in readers], [OK] * 20)
             self.assertEqual(connect("job=good", "role=worker").call("list_jobs").code, OK)
 
+    def test_a_token_and_its_reader_leave_nearly_half_of_the_places_to_a_training(self):
+        with SecureServer("--max-connections", "100") as server:
+            def connect(*rules):
+                conn = SecureConnection(server, greets=False)
+                self.addCleanup(conn.close)
+                conn.call("hello", protocol=1, token=narrow(server.token(), *rules))
+                return conn
+
+            workers = [connect("job=good") for _ in range(43)]
+            for rules in [("job=evil",)] * 60 + [("job=evil", "role=reader")] * 60:
+                connect(*rules)
+            self.assertEqual([conn.call("list_jobs").code for conn in workers], [OK] * 43)
+
     def test_workers_count_by_their_job_if_their_tokens_come_from_one_for_all_jobs(self):
         """Readers do not: the reader of all jobs could be any number of owners."""
         for role, code in (("worker", OK), ("reader", RESOURCE_EXHAUSTED)):
