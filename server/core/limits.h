@@ -64,6 +64,7 @@ enum {
     LIMIT_STAGED_TERMS = 1 << 19,   /* tensors of a job in the staging; more are folded early */
     TERMS_PER_PUSH = 12,
     CHECKED_PARTS_PER_MS = 1024, /* a check of so many parts delays the next check by 1 ms */
+    SUMMED_JOBS_PER_MS = 256,    /* see record_closing() */
     CHECKS_PER_WAITER = 4,       /* a waiting part or round counts as so many checked parts */
     OVER_SHARE_MS = 20           /* the longest delay of that check: see staging.c */
 };

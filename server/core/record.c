@@ -49,7 +49,12 @@ void record_closing(struct core *core, struct round *round)
     const struct job *job = round->part->job;
     if (!is_recorded(core, round->part) || core->frees < 0) /* core_restore() needs no records */
         return;
-    const struct job_keeps keeps = {job->scope_bytes, share_of_token(core, job), job->result_peak};
+    /* Many rounds can end together. With many jobs, their sum is used for some milliseconds. */
+    struct token_sum *sum = &core->token_sum;
+    const uint64_t owner = owner_of_job(core, job);
+    if (sum->owner != owner || sum->at_ms + core->stats.jobs / SUMMED_JOBS_PER_MS <= core->now_ms)
+        *sum = (struct token_sum){owner, core->now_ms, share_of_token(core, job)};
+    const struct job_keeps keeps = {job->scope_bytes, sum->bytes, job->result_peak};
     record_add(core, round->part, &round->closing,
                (struct record){.kind = RECORD_CLOSING, .round = round->number, .keeps = keeps});
 }

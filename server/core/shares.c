@@ -41,6 +41,8 @@ uint64_t share_of_token(const struct core *core, const struct job *job)
     uint64_t bytes = 0;
     if (scope.n == 0)
         return job->memory_peak;
+    if (job->name[scope.n - 1] == '\0') /* the token is for one job */
+        return job_uses(job, RESOURCE_STAGING) + job_spares(job);
     list_each (link, &core->jobs) {
         const struct job *own = list_entry(link, struct job, link);
         bytes += scope_has(&scope, own) ? job_uses(own, RESOURCE_STAGING) + job_spares(own) : 0;

@@ -28,6 +28,13 @@ enum {
     CLAIM_MS = 1000        /* a page_claim ends if its owner does not ask again for this time */
 };
 
+/* The last result of share_of_token(). */
+struct token_sum {
+    uint64_t owner; /* owner_of_job() */
+    uint64_t at_ms;
+    uint64_t bytes;
+};
+
 /* Who gets the next pages that the trash frees: see memory_claim_pages(). */
 struct page_claim {
     uint64_t owner;    /* see owner_of_job() */
@@ -112,6 +119,7 @@ struct core {
     struct list unfreed_pushes; /* struct push.link */
     struct list unfreed_parts;  /* struct part.of_job, referenced: deleted, but with rounds */
 
+    struct token_sum token_sum;
     uint64_t now_ms;             /* event.now_ms of this step */
     uint64_t accumulators_freed; /* counts freed accumulators: see round.stuck_at */
     bool store_is_full;          /* event.store_is_full of this step */

@@ -3,6 +3,7 @@ foreach(noun any_round hostile jobs keys memory pull push quorum restore round s
     gradfold_test(test_core_${noun} SOURCES test_${noun}.c fixture.c LINKS core_rig)
 endforeach()
 target_link_options(test_core_hostile PRIVATE -Wl,--wrap=strcmp)
+target_link_options(test_core_memory PRIVATE -Wl,--wrap=share_of_token)
 target_link_options(test_core_quorum PRIVATE -Wl,--wrap=calloc)
 target_link_options(test_core_restore PRIVATE
     -Wl,--wrap=malloc,--wrap=calloc,--wrap=realloc,--wrap=core_restore)

@@ -813,6 +813,37 @@ static void memory_that_a_token_has_given_up_stays_with_others_after_a_restart(v
     make_round(f, "good", "good", 30);
 }
 
+static unsigned token_sums;
+
+uint64_t __real_share_of_token(const struct core *core, const struct job *job);
+uint64_t __wrap_share_of_token(const struct core *core, const struct job *job);
+
+uint64_t __wrap_share_of_token(const struct core *core, const struct job *job)
+{
+    token_sums++;
+    return __real_share_of_token(core, job);
+}
+
+static void rounds_that_end_together_do_not_each_look_at_all_jobs(void **state)
+{
+    struct fixture *f = *state;
+    struct core_config config = rig_config_of(1024 * MEMORY);
+    char name[16];
+    config.records = true;
+    config.log_bytes = 1024 * MEMORY;
+    rig_free(&f->rig);
+    assert_true(rig_init(&f->rig, &config));
+    for (int i = 0; i < 600; i++) {
+        token_sums = i == 500 ? 0 : token_sums;
+        snprintf(name, sizeof name, "x%d", i);
+        make_round(f, "x", name, 1);
+    }
+    assert_int_equal(token_sums, 0);
+    rig_advance(&f->rig, 2);
+    end_round(f, name);
+    assert_int_equal(token_sums, 1);
+}
+
 static void a_token_keeps_at_most_three_quarters_of_a_smaller_memory(void **state)
 {
     struct fixture *f = *state;
@@ -1667,6 +1698,7 @@ int main(void)
         KEEP_TEST(all_jobs_of_a_token_keep_their_staging_after_a_restart),
         KEEP_TEST(memory_that_jobs_have_passed_on_is_kept_once_after_a_restart),
         KEEP_TEST(memory_that_a_token_has_given_up_stays_with_others_after_a_restart),
+        KEEP_TEST(rounds_that_end_together_do_not_each_look_at_all_jobs),
         KEEP_TEST(a_token_keeps_at_most_three_quarters_of_a_smaller_memory),
         TEST(a_job_keeps_the_room_for_sums_that_it_has_needed),
         TEST(a_job_that_has_ended_keeps_no_staging),
