@@ -10,7 +10,8 @@
  *    no more pages than they have ever filled at one time.
  * 3. A freed span is warm: it keeps its memory for the next block. Above WARM_BYTES, a thread gives
  *    that memory to the system, and the span is cold. Whoever takes new memory meanwhile gives as
- *    much back. So warm spans add at most WARM_BYTES to the peak of the heap.
+ *    much back, so that warm spans do not add to the peak of the heap. If that would take long, it
+ *    gives a part back and wakes the thread.
  * 4. A cold span keeps its addresses, and about 1 % of its size for tables.
  * 5. A block of more than SPAN_BYTES_MAX has a mapping of its own.
  *
@@ -43,7 +44,9 @@ enum {
     SPAN_BYTES_MAX = 8 << 20,
     CHUNK_BYTES = 32 << 20,
     WARM_BYTES = 16 << 20,
-    WARM_NS = 200 * 1000 * 1000, /* time for which more spans stay warm, for the next round */
+    SECOND_NS = 1000000000,
+    WARM_NS = SECOND_NS / 10, /* more spans stay warm for up to this time, for the next round */
+    COOLED_SPANS = 64,        /* by one call of malloc() */
     CLASSES = 4 * 24,
     CACHED_BYTES_MAX = 2048, /* each thread keeps some free blocks up to this size */
     CACHED_BLOCKS = 16       /* of each size */
@@ -68,12 +71,14 @@ struct chunk {
 
 static struct {
     pthread_mutex_t mutex;
-    pthread_cond_t too_warm;
-    char *next, *end;  /* the rest of the newest chunk */
-    size_t warm_bytes; /* of all warm spans */
-    unsigned cooled;   /* the class of the span that became cold last */
+    pthread_cond_t too_warm, is_needed; /* step 3 is due soon, or at once */
+    char *next, *end;                   /* the rest of the newest chunk */
+    size_t warm_bytes;                  /* of all warm spans */
+    unsigned cooled;                    /* the class of the span that became cold last */
     struct list warm[CLASSES], cold[CLASSES], with_room[CLASSES];
-} heap = {.mutex = PTHREAD_MUTEX_INITIALIZER, .too_warm = PTHREAD_COND_INITIALIZER};
+} heap = {.mutex = PTHREAD_MUTEX_INITIALIZER,
+          .too_warm = PTHREAD_COND_INITIALIZER,
+          .is_needed = PTHREAD_COND_INITIALIZER};
 
 static _Thread_local struct cache {
     struct free_block *first;
@@ -159,9 +164,13 @@ static bool add_chunk(void)
 }
 
 /* Step 3, for about so many bytes. The classes take turns. Unlocks the mutex meanwhile. */
-static void cool_spans(size_t bytes)
+static void cool_spans(size_t bytes, size_t spans_max)
 {
-    for (size_t done = 0; done < bytes && heap.warm_bytes > WARM_BYTES;) {
+    for (size_t done = 0; done < bytes && heap.warm_bytes > WARM_BYTES; spans_max--) {
+        if (spans_max == 0) {
+            pthread_cond_signal(&heap.is_needed);
+            return;
+        }
         do
             heap.cooled = (heap.cooled + 1) % CLASSES;
         while (list_empty(&heap.warm[heap.cooled]));
@@ -182,7 +191,7 @@ static struct span *take_span(size_t bytes, bool *is_zero)
     struct list *list = &heap.warm[class_of(bytes)];
     *is_zero = list_empty(list);
     if (*is_zero) {
-        cool_spans(bytes);
+        cool_spans(bytes, COOLED_SPANS);
         list = &heap.cold[class_of(bytes)];
     } else {
         heap.warm_bytes -= bytes;
@@ -257,12 +266,15 @@ static void give_block(struct span *span, void *block)
 
 static void *run_cooling(void *unused)
 {
+    pthread_mutex_lock(&heap.mutex);
     for (;;) {
-        pthread_mutex_lock(&heap.mutex);
-        cool_spans(SIZE_MAX);
+        cool_spans(SIZE_MAX, SIZE_MAX);
         pthread_cond_wait(&heap.too_warm, &heap.mutex);
-        pthread_mutex_unlock(&heap.mutex);
-        nanosleep(&(struct timespec){.tv_nsec = WARM_NS}, NULL);
+        struct timespec until;
+        clock_gettime(CLOCK_MONOTONIC, &until);
+        until.tv_sec += (until.tv_nsec + WARM_NS) / SECOND_NS;
+        until.tv_nsec = (until.tv_nsec + WARM_NS) % SECOND_NS;
+        pthread_cond_clockwait(&heap.is_needed, &heap.mutex, CLOCK_MONOTONIC, &until);
     }
     return unused;
 }
@@ -299,7 +311,7 @@ static void *allocate(size_t wanted, bool *is_zero)
     if (bytes <= SPAN_BYTES_MAX)
         block = take_block(bytes, is_zero);
     else
-        cool_spans(bytes);
+        cool_spans(bytes, COOLED_SPANS);
     pthread_mutex_unlock(&heap.mutex);
     struct chunk *chunk = bytes > SPAN_BYTES_MAX ? chunk_new(sizeof *chunk + bytes) : NULL;
     if (chunk != NULL)

@@ -1,6 +1,6 @@
 # The functions get other names, so that sanitizers can check them. Some systems have larger pages.
 set(names malloc calloc realloc free malloc_usable_size aligned_alloc memalign posix_memalign valloc
-    pvalloc getpagesize)
+    pvalloc getpagesize madvise)
 list(TRANSFORM names REPLACE ".+" "\\0=own_\\0")
 foreach(kib 4 64)
     gradfold_test(test_server_malloc_${kib}k LINKS base Threads::Threads

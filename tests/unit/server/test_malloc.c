@@ -13,6 +13,7 @@
 #include <sys/mman.h>
 #include <sys/param.h>
 #include <sys/resource.h>
+#include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -37,6 +38,14 @@ enum {
 int getpagesize(void)
 {
     return MAX(PAGE_KIB * KIB, (int)sysconf(_SC_PAGESIZE));
+}
+
+static _Thread_local unsigned advised;
+
+int madvise(void *address, size_t bytes, int advice)
+{
+    advised++;
+    return (int)syscall(SYS_madvise, address, bytes, advice);
 }
 
 /* field 0: addresses, 1: memory */
@@ -197,6 +206,23 @@ static void blocks_of_a_new_size_get_the_memory_of_freed_ones_at_once(void **sta
     }
 }
 
+/* The caller may hold a mutex, and each span is a system call. The thread does the rest. */
+static void one_call_gives_few_spans_back(void **state)
+{
+    (void)state;
+    NEEDS_PLAIN_MEMORY();
+    static void *blocks[KIB];
+    const size_t before = process_mib(1);
+    for (size_t i = 0; i < KIB; i++)
+        blocks[i] = filled(64 * KIB);
+    for (size_t i = 0; i < KIB; i++)
+        free(blocks[i]);
+    advised = 0;
+    free(malloc(64 * MIB));
+    assert_in_range(advised, 0, 64);
+    until_memory_is_at_most(before + WARM_MIB + 8);
+}
+
 static void freed_places_of_a_page_are_used_again(void **state)
 {
     (void)state;
@@ -270,6 +296,7 @@ int main(void)
         cmocka_unit_test(blocks_keep_their_bytes_while_threads_pass_them_on),
         cmocka_unit_test(large_blocks_keep_their_bytes_when_their_size_changes),
         cmocka_unit_test(small_blocks_between_large_ones_share_their_pages),
+        cmocka_unit_test(one_call_gives_few_spans_back),
         cmocka_unit_test(freed_places_of_a_page_are_used_again),
         cmocka_unit_test(calloc_gives_zeros_in_locked_memory),
         cmocka_unit_test(without_memory_the_result_is_null_and_old_blocks_stay),
