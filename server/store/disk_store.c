@@ -21,7 +21,8 @@
  * 6. If the log has grown, its copy is renewed without what is over. Each step copies a piece that
  *    is longer than its own records. The result is written to a new file that replaces the old one.
  *    That can take seconds. So batches still go to the old file, each followed by a longer piece of
- *    the new one, until the rest of the new file is short.
+ *    the new one, until the rest of the new file is short. Both copies grow meanwhile. So each batch
+ *    advances the renewal by four turns, and a token waits until it has paid for a longer record.
  *
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
@@ -38,6 +39,7 @@
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <xxhash.h>
 
 #include "base/heap.h"
@@ -46,7 +48,7 @@
 
 enum {
     PART_LISTS = 4096,
-    RENEWING_TURNS = 8,  /* turns are so many times shorter while a new log is being written */
+    RENEWING_TURNS = 8,  /* turns are so many times shorter while the log is renewed */
     GAP_CLASSES = 4 * 64 /* four for each power of two */
 };
 
@@ -128,9 +130,11 @@ struct disk_store {
     uint64_t step_bytes; /* size of the records of the last step */
 
     /* Step 6. */
-    struct state_log draft;   /* becomes `renewed` when it has caught up; head NULL: none */
-    struct state_log renewed; /* replaces `copy`, and gets the same records; head NULL: none */
-    uint64_t early;           /* bytes of its entries that the new file has */
+    struct state_log draft;        /* becomes `renewed` when it has caught up; head NULL: none */
+    struct state_log renewed;      /* replaces `copy`, and gets the same records; head NULL: none */
+    uint64_t early;                /* bytes of its entries that the new file has */
+    uint64_t debts[RECORD_OWNERS]; /* bytes that each token has added beyond its turns */
+    bool has_debtor;               /* a token has no room in the next batch, because of its debt */
 };
 
 static struct disk_store *on_disk(struct store *store)
@@ -525,6 +529,7 @@ void disk_store_charge(struct store *store, unsigned owner)
     struct disk_store *w = on_disk(store);
     const uint32_t room = w->progress.room[owner];
     w->given[owner] += w->step_bytes;
+    w->debts[owner] += w->step_bytes > room ? w->step_bytes - room : 0;
     if (w->step_bytes > 0)
         w->progress.room[owner] = w->step_bytes < room ? room - (uint32_t)w->step_bytes : 0;
 }
@@ -596,7 +601,7 @@ static void use_renewed(struct disk_store *w)
     w->taken = STATE_LOG_HEAD_BYTES;
     w->renews = true;
     const uint64_t end = w->copy.kept;
-    const uint64_t grown = w->sizes.renew + 2 * end; /* the copy takes memory */
+    const uint64_t grown = w->sizes.renew + end + end / 2; /* the copy takes memory */
     const uint64_t half_full = end + (w->copy.bytes - end) / 2;
     w->renew_at = grown < half_full ? grown : half_full;
 }
@@ -625,7 +630,7 @@ static uint64_t continue_renewal(struct disk_store *w)
 static bool has_batch(const struct disk_store *w)
 {
     bool look_again = w->almost_full && w->asked; /* there may be space now */
-    bool renewing = w->renews || w->renewed.head != NULL;
+    bool renewing = w->renews || w->renewed.head != NULL || w->has_debtor;
     bool resumes = w->has_paused && !is_pause(w); /* only a batch gives room again */
     return !w->writing && (renewing || look_again || resumes || w->copy.head->end != w->taken);
 }
@@ -634,6 +639,23 @@ bool disk_store_has_task(struct store *store)
 {
     const struct disk_store *w = on_disk(store);
     return has_batch(w) || w->queue.root != NULL || w->has_paused;
+}
+
+static void give_turns(struct disk_store *w, bool is_renewing)
+{
+    const uint32_t turn = w->sizes.turn / (is_renewing ? RENEWING_TURNS : 1);
+    w->has_paused = w->has_debtor = false;
+    for (unsigned i = 0; i < RECORD_OWNERS; i++) {
+        const uint32_t paid = is_renewing ? (uint32_t)MIN(w->debts[i], turn) : 0;
+        w->debts[i] = is_renewing ? w->debts[i] - paid : 0;
+        w->has_debtor |= paid > 0 && paid == turn;
+        atomic_store_explicit(&w->progress.room[i], turn - paid, memory_order_relaxed);
+    }
+    for (unsigned i = 0, n = is_pause(w) ? RECORD_OWNERS : 0; i < n; i++)
+        if (must_pause(w, i)) {
+            w->progress.room[i] = 0;
+            w->has_paused = true;
+        }
 }
 
 static bool take_batch(struct disk_store *w, struct disk_task *task)
@@ -646,16 +668,10 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
     if (!w->renews && w->renewed.head == NULL && w->draft.head == NULL && file_end > w->renew_at &&
         (disk_create_log(w->disk) != 0 || state_log_create_copy(&w->draft, &error) != CODE_OK))
         w->renew_at += w->sizes.renew; /* no descriptor, memory or space; the old log goes on */
+    if (w->has_debtor || w->copy.head->end - w->taken > w->sizes.copied / 2)
+        continue_draft(w, w->sizes.piece); /* the steps of a shorter batch have copied enough */
     const uint64_t early = w->renewed.head == NULL ? 0 : continue_renewal(w);
-    const uint32_t turn = w->sizes.turn / (early > 0 ? RENEWING_TURNS : 1);
-    w->has_paused = false;
-    for (unsigned i = 0; i < RECORD_OWNERS; i++)
-        atomic_store_explicit(&w->progress.room[i], turn, memory_order_relaxed);
-    for (unsigned i = 0, n = is_pause(w) ? RECORD_OWNERS : 0; i < n; i++)
-        if (must_pause(w, i)) {
-            w->progress.room[i] = 0;
-            w->has_paused = true;
-        }
+    give_turns(w, early > 0 || w->draft.head != NULL);
     *task = (struct disk_task){.store = w,
                                .data = (const char *)w->copy.head + w->taken,
                                .bytes = w->copy.head->end - w->taken,

@@ -65,7 +65,7 @@ uint64_t store_capacity(const char *path)
                : system.f_blocks * (uint64_t)system.f_bsize;
 }
 
-/* The log grows to four times its records before it is copied, and a disk store has it in memory,
+/* With its copy, the log grows to four or five times its records, and a disk store has it in memory,
  * too. The file of bodies can be twice as long as the bodies. */
 void store_divide(const char *path, struct core_config *config)
 {

@@ -403,6 +403,49 @@ static void no_step_copies_the_whole_log(void **state)
     expect_after_restart(&l, *state, jobs);
 }
 
+/* The log and its next copy are in memory, and both get each record. */
+static void a_token_adds_little_while_the_log_is_renewed(void **state)
+{
+    static const uint64_t shape[64];
+    struct node_spec nodes[16];
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    struct life l;
+    struct disk_task task = {.renews = false};
+    uint64_t added = 0;
+    sizes.piece = DISK_BLOCK;
+    sizes.turn = 2 * DISK_BLOCK;
+    sizes.renew = 1010 * DISK_BLOCK;
+    sizes.copied = 512;
+    assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
+    create(&l, false);
+    for (uint64_t i = 0; i < 1000; i++)
+        push(&l, 2 * i + 1);
+    for (size_t i = 0; i < 16; i++)
+        nodes[i] = (struct node_spec){.name = "", .dtype = DTYPE_F32, .shape = shape, .ndim = 64};
+    const struct part_spec spec = {
+        .job = "x", .name = "", .nodes = nodes, .n_nodes = 16, .rules = rig_rules(1)};
+    while (!task.renews) {
+        rig_forget(&l.rig);
+        if (record_may_add(l.rig.store->progress, 0)) {
+            rig_create(&l.rig, 0, &spec);
+            assert_int_equal(last_code(&l), CODE_OK);
+            disk_store_charge(l.rig.store, 0);
+            rig_delete(&l.rig, 0, "x");
+        }
+        assert_true(disk_store_take_task(l.rig.store, &task));
+        disk_task_run(&task);
+        assert_int_equal(disk_store_end_task(l.rig.store, &task), DISK_MOVED);
+        added += task.renews ? 0 : task.bytes;
+    }
+    disk_task_clean_up(&task);
+    assert_in_range(added, 0, 400 << 10); /* the pushes have 500 KiB */
+    assert_true(record_may_add(l.rig.store->progress, 0));
+    stop(&l);
+    assert_int_equal(begin(&l, *state), CODE_OK);
+    assert_int_equal(l.summary.pushes, 1000);
+    stop(&l);
+}
+
 static void a_renewal_gives_its_space_back_if_the_disk_is_full(void **state)
 {
     const struct folder *f = *state;
@@ -797,6 +840,7 @@ int main(void)
         WRITTEN_TEST(each_start_gives_tokens_other_owners),
         WRITTEN_TEST(no_batch_waits_until_the_old_log_is_freed),
         WRITTEN_TEST(no_step_copies_the_whole_log),
+        WRITTEN_TEST(a_token_adds_little_while_the_log_is_renewed),
         WRITTEN_TEST(a_renewal_gives_its_space_back_if_the_disk_is_full),
         WRITTEN_TEST(the_bodies_of_tokens_take_turns),
         WRITTEN_TEST(sums_pause_for_a_token_that_waits_for_batches),
