@@ -65,8 +65,8 @@ uint64_t store_capacity(const char *path)
                : system.f_blocks * (uint64_t)system.f_bsize;
 }
 
-/* With its copy, the log grows to four or five times its records, and a disk store has it in memory,
- * too. The file of bodies can be twice as long as the bodies. */
+/* With its copy, the log grows to five times its records, and a disk store has it in memory, too.
+ * The file of bodies can be twice as long as the bodies. */
 void store_divide(const char *path, struct core_config *config)
 {
     struct statfs system;
