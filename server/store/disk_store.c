@@ -48,7 +48,7 @@
 
 enum {
     PART_LISTS = 4096,
-    RENEWING_TURNS = 8,  /* turns are so many times shorter while the log is renewed */
+    RENEWING_TURNS = 2,  /* turns are so many times shorter while the log is renewed */
     GAP_CLASSES = 4 * 64 /* four for each power of two */
 };
 
@@ -59,6 +59,7 @@ const struct disk_store_sizes disk_store_sizes_default = {
     .ahead = 1 << 20,
     .renew = 64 << 20,
     .copied = 16 << 10,
+    .renewed = 4 << 20,
     .turn = 2 << 20};
 
 /* A range of the file `tensors`: a body, or the sums or rests of a round. */
@@ -620,7 +621,7 @@ static bool renew_copy(struct disk_store *w, struct state_log *old, struct error
 static uint64_t continue_renewal(struct disk_store *w)
 {
     const uint64_t twice = 2 * (w->copy.head->end - w->taken);
-    const uint64_t piece = twice > w->sizes.piece ? twice : w->sizes.piece;
+    const uint64_t piece = MAX(twice, w->sizes.renewed);
     if (w->renewed.head->end - STATE_LOG_HEAD_BYTES - w->early > piece)
         return piece;
     use_renewed(w);
@@ -669,7 +670,7 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
         (disk_create_log(w->disk) != 0 || state_log_create_copy(&w->draft, &error) != CODE_OK))
         w->renew_at += w->sizes.renew; /* no descriptor, memory or space; the old log goes on */
     if (w->has_debtor || w->copy.head->end - w->taken > w->sizes.copied / 2)
-        continue_draft(w, w->sizes.piece); /* the steps of a shorter batch have copied enough */
+        continue_draft(w, w->sizes.renewed); /* the steps of a shorter batch have copied enough */
     const uint64_t early = w->renewed.head == NULL ? 0 : continue_renewal(w);
     give_turns(w, early > 0 || w->draft.head != NULL);
     *task = (struct disk_task){.store = w,

@@ -521,6 +521,7 @@ static void play(uint64_t seed, uint64_t losses)
                                         .ahead = below(2) * 8192,
                                         .renew = DISK_BLOCK * (4 + below(60)),
                                         .copied = 16 << below(10)};
+    p.sizes.renewed = p.sizes.piece;
     sim_disk_reset(seed);
     for (unsigned i = 0; i < JOBS; i++) {
         memset(&p.jobs[i], 0, sizeof p.jobs[i]);

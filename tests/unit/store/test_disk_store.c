@@ -321,7 +321,7 @@ static unsigned begin_with_renewal(struct life *l, const struct folder *f)
 {
     struct disk_store_sizes sizes = disk_store_sizes_default;
     unsigned jobs = 1;
-    sizes.piece = DISK_BLOCK;
+    sizes.renewed = DISK_BLOCK;
     sizes.renew = 110 * DISK_BLOCK; /* each batch takes a block */
     assert_int_equal(begin_with_sizes(l, f, &sizes), CODE_OK);
     create(l, false);
@@ -388,7 +388,7 @@ static void no_step_copies_the_whole_log(void **state)
     struct disk_store_sizes sizes = disk_store_sizes_default;
     struct life l;
     unsigned jobs = 1;
-    sizes.piece = DISK_BLOCK;
+    sizes.renewed = DISK_BLOCK;
     sizes.renew = 110 * DISK_BLOCK;
     sizes.copied = 512;
     assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
@@ -412,8 +412,8 @@ static void a_token_adds_little_while_the_log_is_renewed(void **state)
     struct life l;
     struct disk_task task = {.renews = false};
     uint64_t added = 0;
-    sizes.piece = DISK_BLOCK;
-    sizes.turn = 2 * DISK_BLOCK;
+    sizes.renewed = DISK_BLOCK;
+    sizes.turn = DISK_BLOCK / 2;
     sizes.renew = 1010 * DISK_BLOCK;
     sizes.copied = 512;
     assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
