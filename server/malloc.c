@@ -49,7 +49,7 @@ enum {
     COOLED_SPANS = 64,        /* by one call of malloc() */
     CLASSES = 4 * 24,
     CACHED_BYTES_MAX = 2048, /* each thread keeps some free blocks up to this size */
-    CACHED_BLOCKS = 16       /* of each size */
+    CACHED_BLOCKS = 16       /* of each size; a thread takes and gives half of them at a time */
 };
 
 struct free_block {
@@ -245,8 +245,9 @@ static void *take_block(size_t bytes, bool *is_zero)
     return block;
 }
 
-static void give_block(struct span *span, void *block)
+static void give_block(void *block)
 {
+    struct span *span = span_of(block);
     must(span->n_used > 0);
     if (--span->n_used > 0) {
         if (span->unused == NULL)
@@ -296,22 +297,36 @@ static struct cache *cache_of(size_t bytes)
     return bytes <= CACHED_BYTES_MAX ? &caches[exponent_of(bytes)] : NULL;
 }
 
+static void cache_put(struct cache *cache, void *block)
+{
+    must(cache->first != block);
+    put_block(&cache->first, block);
+    cache->n++;
+}
+
+static void *cache_take(struct cache *cache)
+{
+    struct free_block *block = cache->first;
+    *cache = (struct cache){block->next, cache->n - 1};
+    return block;
+}
+
 static void *allocate(size_t wanted, bool *is_zero)
 {
     const size_t bytes = rounded_bytes(MIN(wanted, PTRDIFF_MAX / 2)); /* no system has that much */
     struct cache *cache = cache_of(bytes);
     void *block = NULL;
     *is_zero = bytes > SPAN_BYTES_MAX;
-    if (cache != NULL && cache->n > 0) {
-        block = cache->first;
-        *cache = (struct cache){cache->first->next, cache->n - 1};
-        return block;
-    }
+    if (cache != NULL && cache->n > 0)
+        return cache_take(cache);
     lock_heap();
     if (bytes <= SPAN_BYTES_MAX)
         block = take_block(bytes, is_zero);
     else
         cool_spans(bytes, COOLED_SPANS);
+    while (cache != NULL && cache->n < CACHED_BLOCKS / 2 &&
+           !list_empty(&heap.with_room[class_of(bytes)]))
+        cache_put(cache, take_block(bytes, &(bool){false}));
     pthread_mutex_unlock(&heap.mutex);
     struct chunk *chunk = bytes > SPAN_BYTES_MAX ? chunk_new(sizeof *chunk + bytes) : NULL;
     if (chunk != NULL)
@@ -347,12 +362,12 @@ EXPORTED void free(void *block)
     must(bytes != 0);
     struct cache *cache = cache_of(bytes);
     if (cache != NULL && cache->n < CACHED_BLOCKS) {
-        must(cache->first != block);
-        put_block(&cache->first, block);
-        cache->n++;
+        cache_put(cache, block);
     } else if (bytes <= SPAN_BYTES_MAX) {
         pthread_mutex_lock(&heap.mutex);
-        give_block(span_of(block), block);
+        give_block(block);
+        while (cache != NULL && cache->n > CACHED_BLOCKS / 2)
+            give_block(cache_take(cache));
         pthread_mutex_unlock(&heap.mutex);
     } else {
         munmap(chunk_of(block), sizeof(struct chunk) + bytes);
