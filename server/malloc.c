@@ -3,11 +3,11 @@
  * The C library puts blocks of all sizes side by side. A client can place each small block between
  * large ones that it frees later. Then each keeps a page or two that no account counts.
  *
- * 1. A block of more than half a page is a span of whole pages. Spans have up to four sizes to each
- *    power of two, and are never split or merged.
- * 2. Smaller blocks have a power of two as their size. A page has blocks of one size, and is freed
- *    with the last of them. So such a block keeps one page at most, and all blocks of a size keep
- *    no more pages than they have ever filled at one time.
+ * 1. Blocks have up to four sizes to each power of two. A block of more than half a page is a span
+ *    of whole pages. Spans are never split or merged.
+ * 2. A page has smaller blocks of one size, and is freed with the last of them. So such a block
+ *    keeps one page at most, and all blocks of a size keep no more pages than they have ever filled
+ *    at one time.
  * 3. A freed span is warm: it keeps its memory for the next block. Above WARM_BYTES, a thread gives
  *    that memory to the system, and the span is cold. Whoever takes new memory meanwhile gives as
  *    much back, so that warm spans do not add to the peak of the heap. If that would take long, it
@@ -40,6 +40,7 @@
 
 enum {
     BLOCK_BYTES_MIN = 32,
+    COARSE_BYTES_MAX = 256, /* most blocks that no account counts are no larger */
     PAGE_BYTES_MIN = 4096,
     SPAN_BYTES_MAX = 8 << 20,
     CHUNK_BYTES = 32 << 20,
@@ -83,7 +84,7 @@ static struct {
 static _Thread_local struct cache {
     struct free_block *first;
     unsigned n;
-} caches[CLASSES / 4];
+} caches[CLASSES / 2];
 
 /* The exponent of the least power of two that holds the bytes, which are at least 2. */
 static unsigned exponent_of(size_t bytes)
@@ -105,9 +106,11 @@ static size_t page_bytes(void)
 static size_t rounded_bytes(size_t bytes)
 {
     const size_t power = (size_t)1 << exponent_of(MAX(bytes, BLOCK_BYTES_MIN));
-    return power <= PAGE_BYTES_MIN || power <= page_bytes()
-               ? power
-               : roundup(bytes, MAX(power / 8, page_bytes()));
+    if (power <= COARSE_BYTES_MAX)
+        return power;
+    const size_t step =
+        MAX(power / 8, power < PAGE_BYTES_MIN || power < page_bytes() ? 1 : page_bytes());
+    return (bytes + step - 1) & ~(step - 1);
 }
 
 static struct chunk *chunk_of(const void *address)
@@ -231,7 +234,7 @@ static void *take_block(size_t bytes, bool *is_zero)
             return pages_of(span);
         }
         span->block_bytes = bytes;
-        for (size_t at = page; at > 0; at -= bytes)
+        for (size_t at = page - page % bytes; at > 0; at -= bytes)
             put_block(&span->unused, pages_of(span) + at - bytes);
         list_append(with_room, &span->link);
     }
@@ -294,7 +297,7 @@ __attribute__((constructor)) static void start_cooling(void)
 
 static struct cache *cache_of(size_t bytes)
 {
-    return bytes <= CACHED_BYTES_MAX ? &caches[exponent_of(bytes)] : NULL;
+    return bytes <= CACHED_BYTES_MAX ? &caches[class_of(bytes)] : NULL;
 }
 
 static void cache_put(struct cache *cache, void *block)
@@ -395,10 +398,12 @@ EXPORTED void *realloc(void *old, size_t bytes)
     return block;
 }
 
-/* Each block is aligned to its size or to a page. More than a page is refused. */
+/* The blocks of a page follow each other, so a size decides their alignment. More than a page is
+ * refused. */
 EXPORTED void *aligned_alloc(size_t alignment, size_t bytes)
 {
-    return malloc(alignment > page_bytes() ? SIZE_MAX : MAX(alignment, bytes));
+    const bool is_possible = alignment <= page_bytes() && bytes <= PTRDIFF_MAX;
+    return malloc(is_possible ? roundup(MAX(bytes, 1), MAX(alignment, 1)) : SIZE_MAX);
 }
 
 EXPORTED void *memalign(size_t alignment, size_t bytes)

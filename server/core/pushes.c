@@ -52,8 +52,9 @@ static void charge_own(struct core *core, struct push *push)
     pool_charge(&core->staging, push->own_bytes);
     push->part->job->staged_bytes += push_cost(push);
     push->part->job->staged_terms += push->n_terms + TERMS_PER_PUSH;
-    push->part->small_pushes += push_heap_cost(core, push);
-    core->small_pushes += push_heap_cost(core, push);
+    const uint64_t heap_cost = push_heap_cost(core, push);
+    push->part->small_pushes += heap_cost;
+    core->small_pushes += heap_cost;
     push->granted = true;
 }
 
@@ -104,8 +105,9 @@ void push_end(struct core *core, struct push *push)
         pool_discharge(&core->staging, push->own_bytes);
         push->part->job->staged_bytes -= push_cost(push);
         push->part->job->staged_terms -= push->n_terms + TERMS_PER_PUSH;
-        push->part->small_pushes -= push_heap_cost(core, push);
-        core->small_pushes -= push_heap_cost(core, push);
+        const uint64_t heap_cost = push_heap_cost(core, push);
+        push->part->small_pushes -= heap_cost;
+        core->small_pushes -= heap_cost;
         staging_check_again(core, push->part->job);
     }
     for (int r = 0; r < STORED_COUNT; r++)
