@@ -53,6 +53,8 @@ enum {
     CACHED_BLOCKS = 16       /* of each size; a thread takes and gives half of them at a time */
 };
 
+_Static_assert(CACHED_BYTES_MAX < 1 << CLASSES / 8, "the caches have half of the classes");
+
 struct free_block {
     struct free_block *next;
 };

@@ -22,7 +22,7 @@
  *    is longer than its own records. The result is written to a new file that replaces the old one.
  *    That can take seconds. So batches still go to the old file, each followed by a longer piece of
  *    the new one, until the rest of the new file is short. Both copies grow meanwhile. So turns
- *    are a quarter of a piece then, and a longer record takes the next turns of its token.
+ *    are then a quarter of that piece, and a longer record takes the next turns of its token.
  *
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
