@@ -312,7 +312,7 @@ static int prepare_and_run(struct server_options *options)
     if (options->can_exhaust_machine)
         log_warn(&log, LOG_GROUP_SERVER,
                  "a client with a token could use more memory than the machine has; lower "
-                 "--memory or --max-connections",
+                 "--memory or --max-connections, and give the server at least 1.5 GiB",
                  LOG_NONE);
     raise_descriptor_limit(options, &log);
     if (options->state_is_default)

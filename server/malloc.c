@@ -1,4 +1,4 @@
-/* malloc() for gradfoldd and its libraries. No order of requests makes it keep much unused memory.
+/* malloc() for gradfoldd and its libraries. It bounds the memory between used blocks.
  *
  * The C library puts blocks of all sizes side by side. A client can place each small block between
  * large ones that it frees later. Then each keeps a page or two that no account counts.
@@ -40,17 +40,17 @@
 
 enum {
     BLOCK_BYTES_MIN = 32,
-    COARSE_BYTES_MAX = 256, /* most blocks that no account counts are no larger */
+    COARSE_BYTES_MAX = 256, /* blocks up to this size are powers of two, so more share a page */
     PAGE_BYTES_MIN = 4096,
     SPAN_BYTES_MAX = 8 << 20,
     CHUNK_BYTES = 32 << 20,
     WARM_BYTES = 16 << 20,
     SECOND_NS = 1000000000,
-    WARM_NS = SECOND_NS / 10, /* more spans stay warm for up to this time, for the next round */
-    COOLED_SPANS = 64,        /* by one call of malloc() */
+    WARM_NS = SECOND_NS / 10, /* the thread of step 3 waits this long, so spans can be reused */
+    COOLED_SPANS = 64,        /* the most spans that one call of malloc() makes cold */
     CLASSES = 4 * 24,
     CACHED_BYTES_MAX = 2048, /* each thread keeps some free blocks up to this size */
-    CACHED_BLOCKS = 16       /* of each size; a thread takes and gives half of them at a time */
+    CACHED_BLOCKS = 16       /* free blocks of one size in the cache of a thread */
 };
 
 _Static_assert(CACHED_BYTES_MAX < 1 << CLASSES / 8, "the caches have half of the classes");
@@ -63,7 +63,7 @@ struct span {
     struct list link;          /* heap.warm, heap.cold or heap.with_room */
     struct free_block *unused; /* the free blocks of a page with small blocks */
     size_t block_bytes;
-    size_t n_used; /* blocks */
+    size_t n_used; /* number of blocks in use */
 };
 
 /* A mapping that is aligned to CHUNK_BYTES, so that the address of a block leads to its span. */
@@ -110,8 +110,7 @@ static size_t rounded_bytes(size_t bytes)
     const size_t power = (size_t)1 << exponent_of(MAX(bytes, BLOCK_BYTES_MIN));
     if (power <= COARSE_BYTES_MAX)
         return power;
-    const size_t step =
-        MAX(power / 8, power < PAGE_BYTES_MIN || power < page_bytes() ? 1 : page_bytes());
+    const size_t step = MAX(power / 8, power < page_bytes() ? 1 : page_bytes());
     return (bytes + step - 1) & ~(step - 1);
 }
 
@@ -144,7 +143,7 @@ static struct chunk *chunk_new(size_t bytes)
     return (void *)chunk;
 }
 
-/* Libraries call malloc() before any constructor of the program. */
+/* The first call makes the lists, because libraries call malloc() before any constructor. */
 static void lock_heap(void)
 {
     pthread_mutex_lock(&heap.mutex);

@@ -8,7 +8,7 @@ enum {
     ENTRIES_TRIED = 16,
     SITE_BYTES = 6,
     FEW_READERS = 8,
-    READER_WEIGHT = 16 /* of each connection beyond FEW_READERS */
+    READER_WEIGHT = 16 /* a reader's connection beyond FEW_READERS counts as so many */
 };
 
 struct crowd_owner *crowd_owner(struct crowd *crowd, const void *name, size_t bytes)

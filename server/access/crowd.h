@@ -72,7 +72,7 @@ struct crowd_owner *crowd_owner(struct crowd *crowd, const void *name, size_t by
 struct crowd_owner *crowd_address(struct crowd *crowd, const struct sockaddr *address);
 
 /* The connections of the owner, as they count against those of others. Whoever has a token can make
- * a reader's token, which is another owner. So readers get only a few from workers. */
+ * a reader's token, which is another owner. So many connections of readers count as more. */
 unsigned crowd_weight(const struct crowd_owner *owner);
 
 /* Returns the owner with the highest crowd_weight(). Of several, the one whose oldest connection

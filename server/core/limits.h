@@ -18,12 +18,12 @@
 /* Beyond --memory, a token can use a quarter of the machine and TOKEN_ROOM_BYTES: for buffers of
  * connections, the log of the state, unpacked headers and partly used pages of the heap. */
 #define TOKEN_ROOM_BYTES        (UINT64_C(1) << 30)
-#define TOKEN_MACHINE_BYTES_MIN (UINT64_C(1536) << 20) /* no --memory is safe with less */
+#define TOKEN_MACHINE_BYTES_MIN (UINT64_C(1536) << 20) /* smaller machines get a warning */
 enum {
     DEFAULT_CONNECTIONS_MIN = 2000,
     DEFAULT_CONNECTIONS_MAX = 10000,
     CONNECTION_OWN_BYTES = 32 << 10,  /* what an idle connection with TLS needs */
-    CONNECTION_ALL_BYTES = 256 << 10, /* with its smallest socket buffers, and its pages */
+    CONNECTION_ALL_BYTES = 256 << 10, /* what a client can make a connection need */
     MAX_CONNECTIONS_MAX = 1000000,
     THREADS_MAX = 1024,
     IO_THREADS_MAX = 64,

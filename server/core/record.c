@@ -49,7 +49,7 @@ void record_closing(struct core *core, struct round *round)
     const struct job *job = round->part->job;
     if (!is_recorded(core, round->part) || core->frees < 0) /* core_restore() needs no records */
         return;
-    /* Many rounds can end together. With many jobs, their sum is used for some milliseconds. */
+    /* share_of_token() can visit all jobs, so rounds that end together reuse its result. */
     struct token_sum *sum = &core->token_sum;
     const uint64_t owner = owner_of_job(core, job);
     if (sum->owner != owner || sum->at_ms + core->stats.jobs / SUMMED_JOBS_PER_MS <= core->now_ms)

@@ -232,7 +232,7 @@ static enum code fit_keys(struct round *round, struct error *error)
  * one of its jobs gets what they do not use.
  *
  * A token may have given up its memory since, and --memory may be smaller. So newer records come
- * first, a token keeps three quarters at most, and a sixteenth stays free, as beside two tokens. */
+ * first, a token keeps three quarters at most, and a sixteenth of the memory stays free. */
 static void keep_again(struct core *core)
 {
     const uint64_t memory = core->config.memory_bytes, max = TENSOR_SHARE_OF(memory);

@@ -33,7 +33,7 @@ struct server_options {
     char tls_cert[OPTIONS_PATH_MAX];       /* "": the certificate of the identity */
     char tls_key[OPTIONS_PATH_MAX];        /* "": in the file of tls_cert */
     char tls_client_ca[OPTIONS_PATH_MAX];  /* "": none */
-    bool can_exhaust_machine;              /* with a token, a client can use too much memory */
+    bool can_exhaust_machine;              /* a token could get the server killed for memory */
     /* Parts of --memory. */
     uint64_t tensor_bytes; /* limit for staging and results together; 0: none */
     uint64_t staging_bytes;

@@ -669,8 +669,9 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
     if (!w->renews && w->renewed.head == NULL && w->draft.head == NULL && file_end > w->renew_at &&
         (disk_create_log(w->disk) != 0 || state_log_create_copy(&w->draft, &error) != CODE_OK))
         w->renew_at += w->sizes.renew; /* no descriptor, memory or space; the old log goes on */
+    /* If a batch is short and no token waits, its steps have advanced the draft enough. */
     if (w->has_debtor || w->copy.head->end - w->taken > w->sizes.copied / 2)
-        continue_draft(w, w->sizes.renewed); /* the steps of a shorter batch have copied enough */
+        continue_draft(w, w->sizes.renewed);
     const uint64_t early = w->renewed.head == NULL ? 0 : continue_renewal(w);
     give_turns(w, early > 0 || w->draft.head != NULL);
     *task = (struct disk_task){.store = w,

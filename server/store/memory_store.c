@@ -108,7 +108,8 @@ static enum code begin_copy_of_log(struct memory_store *s, struct error *error)
 static void set_copied(struct memory_store *s, uint64_t bytes)
 {
     s->copied = bytes;
-    const uint64_t grown = MIN(4 * bytes, bytes + bytes / 2 + 4 * RENEW_BYTES); /* takes memory */
+    /* A long log grows less before its next copy, because it is in memory. */
+    const uint64_t grown = MIN(4 * bytes, bytes + bytes / 2 + 4 * RENEW_BYTES);
     s->renew_at = MIN(RENEW_BYTES + grown, MAX(s->logs_bytes / 3, 2 * bytes));
 }
 
