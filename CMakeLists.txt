@@ -52,6 +52,10 @@ elseif(CMAKE_BUILD_TYPE STREQUAL "Release")
     if(CMAKE_C_COMPILER_ID STREQUAL "GNU")
         add_compile_options(-flto=auto -ffat-lto-objects)
         add_link_options(-flto=auto)
+        # GCC fills structures with `rep stos`, which takes longer to start than memset() to end.
+        if(CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
+            add_compile_options(-mstringop-strategy=libcall)
+        endif()
     endif()
 endif()
 

@@ -50,6 +50,7 @@ enum {
     COOLED_SPANS = 64,        /* the most spans that one call of malloc() makes cold */
     CLASSES = 4 * 24,
     CACHED_BYTES_MAX = 2048, /* each thread keeps some free blocks up to this size */
+    PREFETCHED_BYTES = 512,  /* of a block that enters a cache: the processor cannot guess it */
     CACHED_BLOCKS = 16       /* free blocks of one size in the cache of a thread */
 };
 
@@ -329,8 +330,11 @@ static void *allocate(size_t wanted, bool *is_zero)
     else
         cool_spans(bytes, COOLED_SPANS);
     while (cache != NULL && cache->n < CACHED_BLOCKS / 2 &&
-           !list_empty(&heap.with_room[class_of(bytes)]))
+           !list_empty(&heap.with_room[class_of(bytes)])) {
         cache_put(cache, take_block(bytes, &(bool){false}));
+        for (size_t at = 0; at < MIN(bytes, PREFETCHED_BYTES); at += 64)
+            __builtin_prefetch((char *)cache->first + at, 1);
+    }
     pthread_mutex_unlock(&heap.mutex);
     struct chunk *chunk = bytes > SPAN_BYTES_MAX ? chunk_new(sizeof *chunk + bytes) : NULL;
     if (chunk != NULL)
