@@ -549,14 +549,18 @@ void disk_store_set_time(struct store *store, uint64_t now_ms)
         w->waiter_batch = 0;
 }
 
+static bool has_waiter(const struct disk_store *w)
+{
+    return w->waiter_batch > 0 || w->now_ms < w->waiter_until_ms;
+}
+
 void disk_store_note_request(struct store *store, const struct scope *scope)
 {
     struct disk_store *w = on_disk(store);
     if (w->step_bytes == 0)
         return;
     const unsigned owner = record_owner(&w->progress, scope);
-    const bool has_waiter = w->waiter_batch > 0 || w->now_ms < w->waiter_until_ms;
-    if (has_waiter && w->given[owner] > w->given[w->waiter])
+    if (has_waiter(w) && w->given[owner] > w->given[w->waiter])
         return;
     w->waiter = owner;
     w->waiter_batch = w->batches + 1;
@@ -617,11 +621,13 @@ static bool renew_copy(struct disk_store *w, struct state_log *old, struct error
 }
 
 /* Returns how much of the new file is written after the next batch. That is twice the batch at
- * least, so that the file catches up with the records before it has doubled. */
+ * least, so that the file catches up with the records before it has doubled. While clients wait for
+ * batches, a short one gets a short piece: so the token that pauses takes its part with it. */
 static uint64_t continue_renewal(struct disk_store *w)
 {
-    const uint64_t twice = 2 * (w->copy.head->end - w->taken);
-    const uint64_t piece = MAX(twice, w->sizes.renewed);
+    const uint64_t batch = w->copy.head->end - w->taken, most = w->sizes.renewed;
+    const uint64_t wanted = has_waiter(w) ? MIN(4 * batch + w->sizes.copied, most) : most;
+    const uint64_t piece = MAX(2 * batch, wanted);
     if (w->renewed.head->end - STATE_LOG_HEAD_BYTES - w->early > piece)
         return piece;
     use_renewed(w);
@@ -642,15 +648,18 @@ bool disk_store_has_task(struct store *store)
     return has_batch(w) || w->queue.root != NULL || w->has_paused;
 }
 
-static void give_turns(struct disk_store *w, bool is_renewing)
+/* advance: bytes by which this batch advances a renewal. Debts are paid in proportion to it. */
+static void give_turns(struct disk_store *w, uint64_t advance)
 {
-    const uint32_t turn = w->sizes.turn / (is_renewing ? RENEWING_TURNS : 1);
+    const uint32_t turn = w->sizes.turn / (advance > 0 ? RENEWING_TURNS : 1);
+    const uint64_t due = turn * MIN(advance, w->sizes.renewed) / w->sizes.renewed;
     w->has_paused = w->has_debtor = false;
     for (unsigned i = 0; i < RECORD_OWNERS; i++) {
-        const uint32_t paid = is_renewing ? (uint32_t)MIN(w->debts[i], turn) : 0;
-        w->debts[i] = is_renewing ? w->debts[i] - paid : 0;
-        w->has_debtor |= paid > 0 && paid == turn;
-        atomic_store_explicit(&w->progress.room[i], turn - paid, memory_order_relaxed);
+        const uint64_t owed = advance > 0 ? w->debts[i] : 0;
+        const uint32_t room = owed > due ? 0 : turn - (uint32_t)owed;
+        w->debts[i] = owed - MIN(owed, due);
+        w->has_debtor |= room == 0;
+        atomic_store_explicit(&w->progress.room[i], room, memory_order_relaxed);
     }
     for (unsigned i = 0, n = is_pause(w) ? RECORD_OWNERS : 0; i < n; i++)
         if (must_pause(w, i)) {
@@ -673,7 +682,7 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
     if (w->has_debtor || w->copy.head->end - w->taken > w->sizes.copied / 2)
         continue_draft(w, w->sizes.renewed);
     const uint64_t early = w->renewed.head == NULL ? 0 : continue_renewal(w);
-    give_turns(w, early > 0 || w->draft.head != NULL);
+    give_turns(w, w->draft.head != NULL ? w->sizes.renewed : early);
     *task = (struct disk_task){.store = w,
                                .data = (const char *)w->copy.head + w->taken,
                                .bytes = w->copy.head->end - w->taken,

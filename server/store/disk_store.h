@@ -22,7 +22,7 @@ struct disk_store_sizes {
     uint64_t ahead;    /* bytes of zeros that are kept behind the end of the log */
     uint64_t renew;    /* a log with fewer bytes is not renewed */
     uint64_t copied;   /* a step copies so many bytes of the log, and twice its own records */
-    uint64_t renewed;  /* bytes by which each batch advances a renewal of the log */
+    uint64_t renewed;  /* bytes by which a long batch advances a renewal of the log */
     uint32_t turn;     /* a token that has added so many bytes to a batch waits for the next one */
 };
 

@@ -146,13 +146,22 @@ static enum code renew_log(struct memory_store *s, uint64_t room, struct error *
     return code;
 }
 
+static bool must_hurry(const struct memory_store *s)
+{
+    uint64_t free_bytes, size;
+    if (s->log.head->end + s->spare.head->end <= s->logs_bytes / 4 * 3)
+        return false;
+    store_space(&s->store, &free_bytes, &size);
+    return free_bytes < s->logs_bytes / 4;
+}
+
 /* Step 4. The room of the copy is allocated in pieces, too. */
 static enum code renew_log_in_pieces(struct memory_store *s, uint64_t piece, struct error *error)
 {
     const uint64_t room = log_room(&s->log);
     if (!s->copies && begin_copy_of_log(s, error) != CODE_OK)
         return error->code;
-    const bool hurries = s->log.head->end + s->spare.head->end > s->logs_bytes / 4 * 3;
+    const bool hurries = must_hurry(s);
     struct trash *trash = hurries ? NULL : s->store.trash;
     if (state_log_copy_piece(&s->log, &s->spare, hurries ? UINT64_MAX : piece, trash, error) !=
             CODE_OK ||

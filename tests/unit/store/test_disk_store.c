@@ -403,6 +403,41 @@ static void no_step_copies_the_whole_log(void **state)
     expect_after_restart(&l, *state, jobs);
 }
 
+/* Else each of many small pushes in a row waits for megabytes of the new log. */
+static void a_short_batch_gets_a_short_piece_of_the_new_log(void **state)
+{
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    struct life l;
+    struct disk_task task = {.renews = false};
+    unsigned pieces = 0;
+    sizes.renew = 1010 * DISK_BLOCK;
+    sizes.copied = DISK_BLOCK;
+    assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
+    create(&l, false);
+    for (uint64_t i = 0; i < 1000; i++)
+        push(&l, 2 * i + 1);
+    unsigned jobs = 1;
+    for (char name[16]; !task.renews; jobs++) {
+        snprintf(name, sizeof name, "j%u", jobs);
+        const struct part_spec spec = {.job = name, .name = "", .rules = rig_rules(1)};
+        rig_forget(&l.rig);
+        rig_create(&l.rig, 0, &spec);
+        disk_store_note_request(l.rig.store, &(struct scope){"j", 1});
+        assert_true(disk_store_take_task(l.rig.store, &task));
+        disk_task_run(&task);
+        assert_int_equal(disk_store_end_task(l.rig.store, &task), DISK_MOVED);
+        assert_in_range(task.early, 0, 2 * DISK_BLOCK);
+        pieces += task.early > 0;
+    }
+    disk_task_clean_up(&task);
+    assert_true(pieces > 50); /* the pushes have 500 KiB */
+    stop(&l);
+    assert_int_equal(begin(&l, *state), CODE_OK);
+    assert_int_equal(l.summary.jobs, jobs);
+    assert_int_equal(l.summary.pushes, 1000);
+    stop(&l);
+}
+
 /* The log and its next copy are in memory, and both get each record. */
 static void a_token_adds_little_while_the_log_is_renewed(void **state)
 {
@@ -841,6 +876,7 @@ int main(void)
         WRITTEN_TEST(no_batch_waits_until_the_old_log_is_freed),
         WRITTEN_TEST(no_step_copies_the_whole_log),
         WRITTEN_TEST(a_token_adds_little_while_the_log_is_renewed),
+        WRITTEN_TEST(a_short_batch_gets_a_short_piece_of_the_new_log),
         WRITTEN_TEST(a_renewal_gives_its_space_back_if_the_disk_is_full),
         WRITTEN_TEST(the_bodies_of_tokens_take_turns),
         WRITTEN_TEST(sums_pause_for_a_token_that_waits_for_batches),
