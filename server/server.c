@@ -108,7 +108,7 @@ static bool has_jobs(const struct server *s)
 {
     for (const struct job *job = NULL; (job = core_next_job(s->core, job)) != NULL;)
         for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;)
-            if (job->ended_ms == 0 && part->rules.durability == DURABILITY_SERVER)
+            if (job->finished_ms == 0 && part->rules.durability == DURABILITY_SERVER)
                 return true;
     return false;
 }

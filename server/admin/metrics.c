@@ -206,7 +206,7 @@ static void read_figures(const struct job *job, uint64_t now_ms, struct job_figu
     figures->values[0] = open->part->rules.world_size;
     figures->values[1] = open->number;
     figures->values[2] = open->n_final;
-    figures->values[3] = job->ended_ms != 0 ? 0 : age_at(now_ms, open->opened_ms) / 1000;
+    figures->values[3] = job->finished_ms != 0 ? 0 : age_at(now_ms, open->opened_ms) / 1000;
     figures->values[4] = activity.is_silent ? age_at(now_ms, activity.since_ms) / 1000 : 0;
     for (size_t i = 0; i < COUNT(faults); i++)
         figures->refused[i] = job->refused[faults[i]];

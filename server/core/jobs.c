@@ -24,6 +24,24 @@ struct job *core_find_job(const struct core *core, const char *name)
     return NULL;
 }
 
+void job_use(struct core *core, struct peer *peer, struct job *job)
+{
+    if (peer->job_id == (job == NULL ? 0 : job->id) || peer->reads_only)
+        return;
+    if (peer->job_id != 0)
+        list_each (link, peer->job_bucket) {
+            struct job *old = list_entry(link, struct job, bucket);
+            if (old->id == peer->job_id && --old->n_users == 0)
+                share_end(old);
+        }
+    peer->job_id = 0;
+    if (job == NULL)
+        return;
+    peer->job_id = job->id;
+    peer->job_bucket = job_bucket(core, job->name);
+    job->n_users++;
+}
+
 struct part *job_main_part(const struct job *job)
 {
     struct part *main = NULL;
@@ -101,6 +119,8 @@ static enum code check_results(struct core *core, const struct scope *scope,
     if (need <= left)
         return more == 0 ? CODE_OK
                          : share_check(core, scope, part, RESOURCE_SUMS, more, &reply->error);
+    if (share_end_finished(core, scope, part->job))
+        return check_results(core, scope, part, need, expends, reply);
     reply->largest = largest_job(core);
     return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
                      "the sums of the job's rounds need %" PRIu64 " bytes more, and %" PRIu64
@@ -163,6 +183,7 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
     if (list_empty(&job->parts)) {
         list_append(&core->jobs, &job->link);
         list_append(job_bucket(core, job->name), &job->bucket);
+        job->id = part->id;
         job->accumulators.whole = &core->accumulators;
         core->stats.jobs++;
     }
@@ -296,6 +317,7 @@ static struct part *find_or_create(struct core *core, const struct event *event,
         part_unref(part);
         return NULL;
     }
+    share_set_owner(core, part->job, event->peer->scope.n);
     record_add(
         core, part, &part->record,
         (struct record){.kind = RECORD_PART, .spec = spec, .scope_bytes = event->peer->scope.n});
@@ -309,6 +331,8 @@ void jobs_create(struct core *core, const struct event *event, struct reply *rep
     reply->part = find_or_create(core, event, reply);
     if (reply->part == NULL)
         error_prefix(&reply->error, "cannot create job '%.80s': ", event->spec->job);
+    else
+        job_use(core, event->peer, reply->part->job);
 }
 
 void parts_remove(struct core *core, struct part *part)

@@ -100,7 +100,12 @@ uint64_t memory_overdue(const struct core *core)
 
 uint64_t core_memory_left(const struct core *core)
 {
-    return memory_unused(core) + memory_reclaimable(core, NULL);
+    uint64_t bytes = memory_unused(core);
+    list_each (link, &core->parts) {
+        const struct part *part = list_entry(link, struct part, link);
+        bytes += part->job->finished_ms != 0 ? part->result_bytes : 0;
+    }
+    return bytes;
 }
 
 bool memory_expend(struct core *core, const struct scope *scope, uint64_t bytes)

@@ -26,7 +26,10 @@ struct job {
     struct list aside;  /* struct part.aside */
     struct list recent; /* core.restored_jobs */
     unsigned n_parts;
-    uint64_t ended_ms;            /* when the job ended; 0: the job goes on */
+    unsigned n_users;             /* number of peers that use the job: see job_use() */
+    uint64_t id;                  /* that of its first part */
+    uint64_t finished_ms;         /* when a client said that the job has ended; 0: it goes on */
+    uint64_t ended_ms;            /* finished_ms, once the job has left its share; else 0 */
     uint64_t offered_ms;          /* time of the last push or new part: see IDLE_JOB_MS */
     uint64_t over_share_in;       /* core.staging_pass in which its token exceeded the share */
     uint64_t blocked_in;          /* core.staging_pass in which it waited for a full staging */
@@ -38,7 +41,7 @@ struct job {
     uint64_t memory_peak;         /* maximum of result_bytes + staged_bytes: see shares.h */
     struct job_keeps restored;    /* what the job kept in an earlier server */
     struct budget accumulators;   /* what the job keeps of core.accumulators, if it has a share */
-    size_t scope_bytes;           /* scope.n of the last client with a share; 0: there was none */
+    size_t scope_bytes;           /* the least scope.n of its clients with a share; 0: none */
     unsigned refs;                /* number of its parts, deleted ones included */
     uint64_t unreserved_bytes;    /* what its parts use of core.overhead beyond their reserve */
     uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
@@ -53,7 +56,7 @@ struct job {
 static inline void job_goes_on(struct job *job, bool helper)
 {
     if (!helper)
-        job->ended_ms = 0;
+        job->ended_ms = job->finished_ms = 0;
 }
 
 /* Nodes and rules, with rounds of their own. Most jobs have one part. */

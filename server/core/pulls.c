@@ -409,7 +409,8 @@ static void wait_for_round(struct core *core, const struct event *event, struct 
 }
 
 /* What the pulls of all jobs of the client's token use. A client that may push to all jobs has no
- * share, so only the job of the pull counts. */
+ * share, so only the job of the pull counts. A pull from the job of a narrower token is charged to
+ * that job, so all such jobs count then. */
 static uint64_t own_pull_bytes(const struct core *core, const struct peer *peer,
                                const struct job *asked)
 {
@@ -417,13 +418,15 @@ static uint64_t own_pull_bytes(const struct core *core, const struct peer *peer,
     uint64_t bytes = 0;
     if (scope->n == 0 && !peer->reads_only)
         return asked->pull_bytes;
+    bool (*const counts)(const struct scope *, const struct job *) =
+        scope_has(scope, asked) ? scope_has : scope_names;
     list_each (link, &core->jobs) {
         const struct job *job = list_entry(link, struct job, link);
-        bytes += scope_has(scope, job) ? job->pull_bytes : 0;
+        bytes += counts(scope, job) ? job->pull_bytes : 0;
     }
     list_each (link, &core->lingering_parts) { /* replies outlast a deleted job */
         const struct job *job = list_entry(link, struct part, link)->job;
-        if (job->n_parts == 0 && scope_has(scope, job))
+        if (job->n_parts == 0 && counts(scope, job))
             bytes += job->pull_bytes;
     }
     return bytes;
@@ -493,6 +496,7 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
         reply_send(core, update, &update->action, reply);
         return;
     }
+    job_use(core, event->peer, part->job);
     struct pull *pull = pull_create(part, event->ask);
     if (pull == NULL) {
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");

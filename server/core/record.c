@@ -30,7 +30,7 @@ uint64_t record_room_kept(const struct part *part)
 
 void record_end(struct core *core, struct job *job)
 {
-    const struct part *part = job->ended_ms == 0 ? NULL : job_next_part(job, NULL);
+    const struct part *part = job->finished_ms == 0 ? NULL : job_next_part(job, NULL);
     while (part != NULL && !is_recorded(core, part))
         part = job_next_part(job, part);
     if (part != NULL)

@@ -129,10 +129,11 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     struct part *named = parts_need(core, event->job, event->part, reply);
     if (named == NULL)
         return;
-    const bool is_repeated = event->when_needed && named->job->ended_ms != 0;
+    const bool is_repeated = event->when_needed && named->job->finished_ms != 0;
     if (event->when_needed) {
-        named->job->ended_ms = event->now_ms;
-        share_give_up(named->job);
+        named->job->finished_ms = event->now_ms;
+        if (named->job->n_users == 0)
+            share_end(named->job);
     } else if (event->part == NULL) {
         list_each (link, &named->job->parts)
             drop_records(core, list_entry(link, struct part, of_job));
@@ -150,6 +151,7 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
 {
     interrupted_keep(core, peer, now_ms);
+    job_use(core, peer, NULL);
     list_each (link, &peer->pulls)
         pull_end(core, list_entry(link, struct pull, peer_link), false);
 }

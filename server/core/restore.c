@@ -146,7 +146,7 @@ static enum code restore(struct core *core, const struct record *record, uint64_
     if (part == NULL)
         return contradiction(error, "there is no such job");
     if (record->kind == RECORD_ENDED) {
-        part->job->ended_ms = now_ms;
+        part->job->ended_ms = part->job->finished_ms = now_ms;
         return CODE_OK;
     }
     struct round *round = round_find(part, record->round);

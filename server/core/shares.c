@@ -56,6 +56,26 @@ void share_give_up(struct job *job)
     job->accumulators.bytes_max = 0;
 }
 
+void share_end(struct job *job)
+{
+    job->ended_ms = job->finished_ms;
+    if (job->ended_ms != 0)
+        share_give_up(job);
+}
+
+bool share_end_finished(struct core *core, const struct scope *scope, const struct job *except)
+{
+    bool has_ended = false;
+    list_each (link, &core->jobs) {
+        struct job *job = list_entry(link, struct job, link);
+        if (job->finished_ms == 0 || job->ended_ms != 0 || job == except || !scope_has(scope, job))
+            continue;
+        share_end(job);
+        has_ended = true;
+    }
+    return has_ended;
+}
+
 void shares_expire(struct core *core, uint64_t now_ms)
 {
     if (now_ms < core->shares_expire_ms)
@@ -231,13 +251,16 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
             expend_ended_job(core, scope, part->job);
         own += own_ended;
     }
-    if (own + need > share && !is_kept(part->job, resource, need))
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "the jobs of this token need %" PRIu64 " %s, and their share is %" PRIu64
-                         ": others leave %" PRIu64 ". Delete a job, retain fewer rounds, or "
-                         "use a token for all jobs",
-                         own + need, all[resource].unit, share, left);
-    return CODE_OK;
+    if (own + need <= share || is_kept(part->job, resource, need))
+        return CODE_OK;
+    /* A push can wait for staging, and a caller without an error can do without. */
+    if (resource != RESOURCE_STAGING && error != NULL && share_end_finished(core, scope, part->job))
+        return share_check(core, scope, part, resource, need, error);
+    return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                     "the jobs of this token need %" PRIu64 " %s, and their share is %" PRIu64
+                     ": others leave %" PRIu64 ". Delete a job, retain fewer rounds, or "
+                     "use a token for all jobs",
+                     own + need, all[resource].unit, share, left);
 }
 
 /* False: the memory is so small that the gaps of the heap do not matter. */
@@ -250,7 +273,8 @@ void share_set_owner(const struct core *core, struct job *job, size_t scope_byte
 {
     if (scope_bytes == 0)
         return;
-    job->scope_bytes = scope_bytes;
+    if (job->scope_bytes == 0 || scope_bytes < job->scope_bytes)
+        job->scope_bytes = scope_bytes;
     /* Accumulators must give back what they were charged, so the price changes only without any. */
     if (job->accumulators.bytes_used == 0 && counts_pages(core))
         job->accumulators.block_unit = HEAP_PAGE_BYTES;
@@ -311,7 +335,7 @@ enum code share_resume(struct core *core, const struct scope *scope, struct job 
     share_set_owner(core, job, scope->n);
     for (enum resource r = 0; r < RESOURCE_COUNT && job->ended_ms != ended_ms; r++)
         if (share_check(core, scope, part, r, 0, error) != CODE_OK) {
-            job->ended_ms = ended_ms;
+            job->ended_ms = job->finished_ms = ended_ms;
             job->memory_peak = 0;
             return error->code;
         }

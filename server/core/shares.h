@@ -4,6 +4,10 @@
  * So they are also deleted if they do not fit the share beside a new push, which waits for that. A
  * client that may use all jobs has no such limit, because it can end them anyway.
  *
+ * The first worker that is done says that the job has finished. Others may still need its sums, and
+ * a program may go on with another epoch. So the job ends only when no peer uses it any more, or if
+ * a client that may delete it would be refused otherwise. Until then, it is in its share.
+ *
  * Sums and pushes have one memory. Pushes get two thirds of what the token's sums leave, and both
  * together at most three quarters. Expendable parts count like all others. So whatever one token
  * does, a quarter of this memory and a third of each other budget remain for the others. Only
@@ -49,7 +53,8 @@ MUST_USE enum code share_check(struct core *core, const struct scope *scope,
                                const struct part *part, enum resource resource, uint64_t need,
                                struct error *error);
 
-/* Notes that a token with this scope.n uses the job. 0 changes nothing. */
+/* Notes that a token with this scope.n changes the job. The widest one is the owner, so the job
+ * counts for each of them. 0 changes nothing. */
 void share_set_owner(const struct core *core, struct job *job, size_t scope_bytes);
 
 /* What a block of malloc() counts in the limits of a token. */
@@ -74,6 +79,12 @@ uint64_t share_of_token(const struct core *core, const struct job *job);
 
 /* The job no longer keeps what it has needed. */
 void share_give_up(struct job *job);
+
+/* If the job has finished, it ends. */
+void share_end(struct job *job);
+
+/* Ends the finished jobs of the scope, although peers use them. False: there are none. */
+bool share_end_finished(struct core *core, const struct scope *scope, const struct job *except);
 
 /* Calls share_give_up() for the jobs that have had no push for IDLE_JOB_MS. */
 void shares_expire(struct core *core, uint64_t now_ms);

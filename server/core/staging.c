@@ -274,7 +274,8 @@ static void put_off(struct core *core, struct update *update, struct part *part,
                           list_empty(later) && list_empty(&core->parts_aside);
     if (is_stuck || (is_first_of_scope && !scope_is_busy(core, scope))) {
         const struct error why = peer->intake.reply.error;
-        const bool helped = interrupted_end_first(core, scope) || wait_in_place(core, part);
+        const bool helped = interrupted_end_first(core, scope) || wait_in_place(core, part) ||
+                            share_end_finished(core, scope, part->job);
         part->job->over_share_in = core->staging_pass; /* else each drop means a slow check */
         if (helped || is_stuck || part->expendable)
             begin_pass(core);
@@ -328,12 +329,17 @@ void staging_grant(struct core *core, struct update *update)
             break;
         } else if (schedule_early(core, update, NULL)) {
             const struct scope own = {part->job->name, strlen(part->job->name) + 1};
-            if (!scope_is_busy(core, &own)) /* other jobs can always be busy */
+            if (!scope_is_busy(core, &own)) { /* other jobs can always be busy */
+                if (share_end_finished(core, &first_waiting(part)->scope, part->job))
+                    continue;
                 memory_expend(core, &own, 1);
+            }
             core->checked_parts += core->n_parts;
             part->job->blocked_in = core->staging_pass;
             grant_modest(core, update);
             break;
+        } else if (share_end_finished(core, &first_waiting(part)->scope, part->job)) {
+            continue;
         } else if (memory_expend(core, &first_waiting(part)->scope, 1)) {
             break;
         } else if (!list_empty(&core->parts_aside)) { /* they may be able to free staging */

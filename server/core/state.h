@@ -166,12 +166,19 @@ static inline bool has_waiting_parts(const struct core *core)
     return !list_empty(&core->staging_queue) || !list_empty(&core->parts_aside);
 }
 
-static inline bool scope_has(const struct scope *scope, const struct job *job)
+static inline bool scope_names(const struct scope *scope, const struct job *job)
 {
     return scope->n == 0 || strncmp(job->name, scope->job, scope->n) == 0;
 }
 
-/* The scope of the last client with a share that has used the job. */
+/* Does the job count for the scope? A token for x1 has a share of its own, and cannot use up that
+ * of a token for x*. */
+static inline bool scope_has(const struct scope *scope, const struct job *job)
+{
+    return scope->n == 0 || (job->scope_bytes <= scope->n && scope_names(scope, job));
+}
+
+/* The widest scope with a share that has changed the job. */
 static inline struct scope job_scope(const struct job *job)
 {
     return (struct scope){job->name, job->scope_bytes};
@@ -416,6 +423,10 @@ void staging_take_back(struct core *core);
 void staging_grant(struct core *core, struct update *update);
 
 /* -- jobs.c -- */
+
+/* A peer uses the job of its last push, pull or new part, unless it can only read. job NULL: the
+ * peer is gone. A finished job ends with its last user: see shares.h. */
+void job_use(struct core *core, struct peer *peer, struct job *job);
 
 /* name: NULL for the main part of the job. Returns NULL if there is no such part. */
 struct part *parts_find(const struct core *core, const char *job, const char *name);

@@ -207,6 +207,19 @@ class OtherJobs(KeptCase):
     def test_replies_do_not_keep_the_memory_of_a_job_that_has_ended(self):
         self.take_memory_back(expendable=False)
 
+    def test_a_job_that_has_ended_stays_until_its_workers_have_left(self):
+        self.start("--memory", "64MiB")
+        first, last, evil = map(self.connect, ("job=good", "job=good", "job=x"))
+        self.ok(self.create(first, "good", node(F32, [MIB]), retain_rounds=5))
+        self.play(last, "good", 4 * MIB, 0)
+        self.ok(first.call("delete_job", job="good", when_needed=True))
+        first.close()
+        large = (evil, "x", node(F32, [MIB]))
+        self.assertEqual(self.create(*large, retain_rounds=5).code, wire.RESOURCE_EXHAUSTED)
+        self.until_closed(last, "good", 0)
+        last.close()
+        wait_until(lambda: self.create(*large, retain_rounds=5).code == OK, "room")
+
     def test_replies_do_not_keep_the_memory_of_an_expendable_part(self):
         self.take_memory_back(expendable=True)
 
@@ -217,9 +230,11 @@ class OtherJobs(KeptCase):
         self.ok(self.create(evil, "x", node(F32, [MIB]), retain_rounds=5, expendable=expendable))
         for round in range(5):
             self.play(evil, "x", 4 * MIB, round)
-            self.read_for_ever(self.connect("job=x*"), "x", round)
         if not expendable:
             self.ok(evil.call("delete_job", job="x", when_needed=True))
+            self.ok(self.create(evil, "x2"))  # so the job has no user, and ends
+        for round in range(5):
+            self.read_for_ever(self.connect("job=x*"), "x", round)
         self.ok(self.create(good, "good", node(F32, [MIB // 2]), retain_rounds=11))
         self.ok(self.create(root, "large", node(F32, [MIB // 2]), retain_rounds=3))
         for round in range(13):

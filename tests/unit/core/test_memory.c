@@ -924,6 +924,8 @@ static void an_ended_job_gets_nothing_that_another_job_keeps(void **state)
     f->spec.helper = true;
     assert_int_equal(create(f, "xb", 1), CODE_OK);
     rig_end(&f->rig, 0, "xb");
+    rig_lose(&f->rig, 0);
+    use_token(f, "x");
     assert_int_equal(push_and_wait(f, "xb", 0, false), CODE_OK);
     assert_int_equal(core_find_job(f->rig.core, "xb")->memory_peak, 0);
 }
@@ -1658,6 +1660,180 @@ static void very_many_small_pushes_that_cannot_be_folded_are_refused(void **stat
     assert_code(rig_last(&f->rig), CODE_OK);
 }
 
+/* -- Finished jobs that are still in use -- */
+
+/* The job "a" takes more than half of the memory, and peer 0 says that it has ended. */
+static void finish_large_job(struct fixture *f)
+{
+    assert_int_equal(create(f, "a", 5), CODE_OK);
+    assert_int_equal(push(f, "a", 0, true), CODE_OK);
+    rig_end(&f->rig, 0, "a");
+}
+
+/* Can a token for "x" get a job that needs the memory of "a"? */
+static bool token_gets_room(struct fixture *f)
+{
+    f->spec.job = "x";
+    f->rig.peers[2].scope = (struct scope){"x", 2};
+    rig_create(&f->rig, 2, &f->spec);
+    return rig_last(&f->rig)->error.code == CODE_OK;
+}
+
+static void a_finished_job_ends_with_its_last_user(void **state)
+{
+    struct fixture *f = *state;
+    finish_large_job(f);
+    assert_false(token_gets_room(f));
+    assert_true(exists(f, "a")); /* peer 1 pulls */
+    rig_lose(&f->rig, 0);
+    assert_false(token_gets_room(f));
+    rig_lose(&f->rig, 1);
+    assert_true(token_gets_room(f));
+}
+
+static void a_worker_uses_a_job_that_it_has_only_pushed_to(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(create(f, "a", 5), CODE_OK);
+    rig_lose(&f->rig, 0);
+    assert_int_equal(push(f, "a", 0, true), CODE_OK);
+    rig_end(&f->rig, 3, "a");
+    assert_false(token_gets_room(f));
+}
+
+static void a_reader_and_a_user_of_another_job_keep_no_finished_job(void **state)
+{
+    struct fixture *f = *state;
+    finish_large_job(f);
+    f->rig.peers[1].reads_only = true;
+    assert_true(exists(f, "a"));
+    assert_int_equal(create(f, "b", 1), CODE_OK);
+    f->spec.rules.retain_rounds = 5;
+    assert_true(token_gets_room(f));
+}
+
+static void a_new_job_of_the_same_name_has_no_earlier_users(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(create(f, "a", 1), CODE_OK);
+    assert_true(exists(f, "a"));
+    rig_delete(&f->rig, 0, "a");
+    finish_large_job(f);
+    rig_lose(&f->rig, 1);
+    assert_false(token_gets_room(f));
+    rig_lose(&f->rig, 0);
+    assert_true(token_gets_room(f));
+}
+
+static void a_token_gets_the_share_of_its_own_finished_job(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    assert_int_equal(create(f, "x1", 3), CODE_OK);
+    assert_int_equal(push(f, "x1", 0, true), CODE_OK);
+    assert_true(exists(f, "x1"));
+    assert_int_equal(create(f, "x2", 3), CODE_RESOURCE_EXHAUSTED);
+    rig_end(&f->rig, 0, "x1");
+    assert_int_equal(create(f, "x2", 3), CODE_OK);
+}
+
+static void assert_pushes_get_memory_of_finished_job(struct fixture *f)
+{
+    assert_int_equal(create(f, "x1", 3), CODE_OK);
+    assert_int_equal(push(f, "x1", 0, true), CODE_OK);
+    assert_true(exists(f, "x1"));
+    rig_end(&f->rig, 0, "x1");
+    f->spec.rules.world_size = 2;
+    f->spec.rules.quorum = 1;
+    assert_int_equal(create(f, "x2", 1), CODE_OK);
+    assert_true(count_accepted(f, "x2") >= 6);
+    assert_false(exists(f, "x1"));
+}
+
+static void a_push_gets_the_memory_of_a_finished_job(void **state)
+{
+    assert_pushes_get_memory_of_finished_job(*state);
+}
+
+static void a_push_gets_the_share_of_its_tokens_finished_job(void **state)
+{
+    use_token(*state, "x");
+    assert_pushes_get_memory_of_finished_job(*state);
+}
+
+/* -- A token for x1 beside one for x* -- */
+
+static void fill_share_with_parts(struct fixture *f, const char *job)
+{
+    char name[16];
+    f->spec.name = name;
+    f->spec.rules.world_size = 128;
+    f->rig.core->overhead.bytes_max = MEMORY;
+    int n = 0;
+    do {
+        snprintf(name, sizeof name, "p%d", n++);
+        rig_forget(&f->rig);
+    } while (create(f, job, 1) == CODE_OK);
+    assert_non_null(strstr(rig_last(&f->rig)->error.message, "their share is"));
+    f->spec.name = "";
+}
+
+static void a_narrow_token_cannot_use_up_the_share_of_a_wider_one(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x1");
+    fill_share_with_parts(f, "x1");
+    use_token(f, "x");
+    assert_int_equal(create(f, "x2", 1), CODE_OK);
+}
+
+/* Else the wider token would get a new share each time. */
+static void a_job_stays_in_the_share_of_the_widest_token_that_has_changed_it(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    fill_share_with_parts(f, "x1");
+    use_token(f, "x1");
+    assert_int_equal(create(f, "x1", 1), CODE_RESOURCE_EXHAUSTED);
+    use_token(f, "x");
+    assert_int_equal(create(f, "x2", 1), CODE_RESOURCE_EXHAUSTED);
+}
+
+static void one_part_makes_a_token_the_owner_of_the_job(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x1");
+    assert_int_equal(create(f, "x1", 3), CODE_OK);
+    assert_int_equal(core_find_job(f->rig.core, "x1")->scope_bytes, 2);
+}
+
+/* Returns how many pulls can wait on new connections with a token for this prefix. */
+static uint64_t fill_pulls(struct fixture *f, const char *prefix, const char *job, int first_peer)
+{
+    const struct pull_offer ask = {.job = job, .has_round = true, .wait_ms = 1000};
+    const uint64_t before = stats(f).pulls_waiting;
+    use_token(f, prefix);
+    for (int i = 0; i < 3 * LIMIT_WAITING_PULLS; i++) {
+        rig_forget(&f->rig);
+        rig_pull(&f->rig, first_peer + i % 3, &ask);
+    }
+    return stats(f).pulls_waiting - before;
+}
+
+static void pulls_of_a_narrow_token_count_only_for_pulls_from_such_jobs(void **state)
+{
+    struct fixture *f = *state;
+    static const char *const jobs[] = {"x1", "x2", "x"};
+    for (size_t i = 0; i < 3; i++) {
+        use_token(f, jobs[i]);
+        assert_int_equal(create(f, jobs[i], 1), CODE_OK);
+    }
+    f->rig.core->overhead.bytes_max = MEMORY;
+    const uint64_t narrow = fill_pulls(f, "x1", "x1", 1);
+    assert_true(fill_pulls(f, "x", "x2", 4) < narrow / 4);
+    assert_true(fill_pulls(f, "x", "x", 7) > narrow / 3);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -1665,6 +1841,17 @@ int main(void)
         TEST(unused_staging_goes_back_to_the_system_without_a_request),
         TEST(a_refusal_says_what_is_needed_and_what_is_left),
         TEST(a_job_that_has_ended_gives_its_memory_to_the_next_one),
+        TEST(a_finished_job_ends_with_its_last_user),
+        TEST(a_worker_uses_a_job_that_it_has_only_pushed_to),
+        TEST(a_reader_and_a_user_of_another_job_keep_no_finished_job),
+        TEST(a_new_job_of_the_same_name_has_no_earlier_users),
+        TEST(a_token_gets_the_share_of_its_own_finished_job),
+        TEST(a_push_gets_the_memory_of_a_finished_job),
+        TEST(a_push_gets_the_share_of_its_tokens_finished_job),
+        TEST(a_narrow_token_cannot_use_up_the_share_of_a_wider_one),
+        TEST(a_job_stays_in_the_share_of_the_widest_token_that_has_changed_it),
+        TEST(one_part_makes_a_token_the_owner_of_the_job),
+        TEST(pulls_of_a_narrow_token_count_only_for_pulls_from_such_jobs),
         TEST(an_expendable_part_gives_its_memory_only_to_other_kinds),
         TEST(an_expendable_part_is_deleted_before_a_push_is_refused),
         TEST(a_push_makes_an_ended_job_go_on),

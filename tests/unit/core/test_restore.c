@@ -438,7 +438,7 @@ static void a_job_that_has_ended_stays_so_until_a_push_comes(void **state)
 static void restart_with_ended_job(struct fixture *f)
 {
     assert_int_equal(rig_last(&f->rig)->error.code, CODE_OK);
-    assert_int_not_equal(core_find_job(f->rig.core, "job")->ended_ms, 0);
+    assert_int_not_equal(core_find_job(f->rig.core, "job")->finished_ms, 0);
     restart(f);
     assert_int_not_equal(core_find_job(f->rig.core, "job")->ended_ms, 0);
 }
