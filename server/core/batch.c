@@ -14,6 +14,7 @@ enum {
     TENSOR_VALUES = 16,          /* an empty tensor takes as long as so many values */
     LISTED_TERMS = 1 << 15,      /* most terms that a step lists for nodes with several tasks */
     DROPPED_ITEMS = 16,          /* items whose terms are dropped side by side */
+    RESTORED_TERMS = 64,         /* terms that a restart adds to an accumulator at once */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
 
@@ -563,16 +564,20 @@ bool batch_restore(struct core *core, struct round *round, const struct record *
         const uint64_t elements = round->part->tape.nodes[fold.node].elements;
         const struct fold_rule rule = part_rule(round->part, fold.node);
         struct slot *slot = &round->slots[fold.node];
-        for (const struct term *t; (t = slot->first) != NULL && slot->folded < fold.folded;) {
-            const struct tensor tensor = {t->push->body + t->offset, t->dtype,
-                                          t->push->print.weight};
-            const struct terms terms = {.tensors = &tensor, .count = 1, .first = slot->folded};
+        while (slot->first != NULL && slot->folded < fold.folded) {
+            struct tensor tensors[RESTORED_TERMS];
+            struct terms terms = {.tensors = tensors, .first = slot->folded};
+            const uint64_t most = least_of(fold.folded - slot->folded, RESTORED_TERMS);
+            for (const struct term *t = slot->first; t != NULL && terms.count < most; t = t->next)
+                tensors[terms.count++] =
+                    (struct tensor){t->push->body + t->offset, t->dtype, t->push->print.weight};
             if (slot->sum == NULL && elements > 0)
                 slot->sum = accumulator_new(&rule, elements, budget);
             if (elements > 0 && (slot->sum == NULL ||
                                  !accumulator_add(slot->sum, &terms, 0, fold_blocks(elements))))
                 break;
-            drop_term(core, round, slot);
+            for (size_t k = 0; k < terms.count; k++)
+                drop_term(core, round, slot);
         }
     }
     budget->bytes_max = 0; /* share_more_accumulators() raises the limit */
