@@ -658,7 +658,7 @@ static void give_turns(struct disk_store *w, uint64_t advance)
         const uint64_t owed = advance > 0 ? w->debts[i] : 0;
         const uint32_t room = owed > due ? 0 : turn - (uint32_t)owed;
         w->debts[i] = owed - MIN(owed, due);
-        w->has_debtor |= room == 0;
+        w->has_debtor |= owed > 0 && room == 0;
         atomic_store_explicit(&w->progress.room[i], room, memory_order_relaxed);
     }
     for (unsigned i = 0, n = is_pause(w) ? RECORD_OWNERS : 0; i < n; i++)
