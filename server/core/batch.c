@@ -15,6 +15,7 @@ enum {
     LISTED_TERMS = 1 << 15,      /* most terms that a step lists for nodes with several tasks */
     DROPPED_ITEMS = 16,          /* items whose terms are dropped side by side */
     RESTORED_TERMS = 64,         /* terms that a restart adds to an accumulator at once */
+    LARGE_SUM_BYTES = 1 << 20,   /* see batch_restore() */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
 
@@ -553,34 +554,52 @@ void batch_finish(struct core *core, struct batch *batch)
     batch_drop(core, batch);
 }
 
+static void restore_slot(struct core *core, struct round *round, uint32_t id)
+{
+    const uint64_t elements = round->part->tape.nodes[id].elements;
+    struct slot *slot = &round->slots[id];
+    while (slot->first != NULL && slot->folded < slot->folded_before) {
+        const struct fold_rule rule = part_rule(round->part, id);
+        struct tensor tensors[RESTORED_TERMS];
+        struct terms terms = {.tensors = tensors, .first = slot->folded};
+        const uint64_t most = least_of(slot->folded_before - slot->folded, RESTORED_TERMS);
+        for (const struct term *t = slot->first; t != NULL && terms.count < most; t = t->next)
+            tensors[terms.count++] =
+                (struct tensor){t->push->body + t->offset, t->dtype, t->push->print.weight};
+        if (slot->sum == NULL && elements > 0)
+            slot->sum = accumulator_new(&rule, elements, &round->part->job->accumulators);
+        if (elements > 0 &&
+            (slot->sum == NULL || !accumulator_add(slot->sum, &terms, 0, fold_blocks(elements))))
+            return;
+        for (size_t k = 0; k < terms.count; k++)
+            drop_term(core, round, slot);
+    }
+}
+
+/* A fold into wide sums takes about as long for one term as for thirty, and a client can cause one
+ * for each push. So the folds into large sums wait until the new pushes have half their size. */
 bool batch_restore(struct core *core, struct round *round, const struct record *record)
 {
     struct budget *budget = &round->part->job->accumulators;
-    budget->bytes_max = core->accumulators.bytes_max = UINT64_MAX; /* the earlier core had them */
-    for (size_t i = 0; i < record->folds.n_nodes && round->state != ROUND_CLOSED; i++) {
-        const struct node_fold fold = record->folds.nodes[i];
-        if (fold.node >= round->part->tape.size || keeps_staging(core))
+    const struct node_fold *folds = record->folds.nodes;
+    const uint64_t before = budget->bytes_used;
+    const bool is_large = round->restored.sum_bytes > LARGE_SUM_BYTES;
+    if (round->state == ROUND_CLOSED)
+        return true;
+    for (size_t i = 0; i < record->folds.n_nodes; i++) {
+        if (folds[i].node >= round->part->tape.size || keeps_staging(core))
             return false;
-        const uint64_t elements = round->part->tape.nodes[fold.node].elements;
-        const struct fold_rule rule = part_rule(round->part, fold.node);
-        struct slot *slot = &round->slots[fold.node];
-        while (slot->first != NULL && slot->folded < fold.folded) {
-            struct tensor tensors[RESTORED_TERMS];
-            struct terms terms = {.tensors = tensors, .first = slot->folded};
-            const uint64_t most = least_of(fold.folded - slot->folded, RESTORED_TERMS);
-            for (const struct term *t = slot->first; t != NULL && terms.count < most; t = t->next)
-                tensors[terms.count++] =
-                    (struct tensor){t->push->body + t->offset, t->dtype, t->push->print.weight};
-            if (slot->sum == NULL && elements > 0)
-                slot->sum = accumulator_new(&rule, elements, budget);
-            if (elements > 0 && (slot->sum == NULL ||
-                                 !accumulator_add(slot->sum, &terms, 0, fold_blocks(elements))))
-                break;
-            for (size_t k = 0; k < terms.count; k++)
-                drop_term(core, round, slot);
-        }
+        round->slots[folds[i].node].folded_before = folds[i].folded;
     }
+    if (is_large &&
+        round->staged_bytes < round->restored.staged_bytes + round->restored.sum_bytes / 2)
+        return true;
+    budget->bytes_max = core->accumulators.bytes_max = UINT64_MAX; /* the earlier core had them */
+    for (uint32_t i = 0; i < (is_large ? round->part->tape.size : record->folds.n_nodes); i++)
+        restore_slot(core, round, is_large ? i : folds[i].node);
     budget->bytes_max = 0; /* share_more_accumulators() raises the limit */
     core->accumulators.bytes_max = core->config.accumulator_bytes;
+    round->restored.sum_bytes += left_of(budget->bytes_used, before);
+    round->restored.staged_bytes = round->staged_bytes;
     return true;
 }

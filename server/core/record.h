@@ -22,8 +22,8 @@
  * A store can instead copy each body before its push counts (core_config.store_copies). It keeps
  * the bodies until their round is retired, and needs sums only of rounds that were folded in place
  * or that carry on what rounding took away: ACTION_STORE. core_restore() then folds the other
- * closed rounds again, with the same result. It also repeats each early fold, so that it needs no
- * more staging and accumulators than the earlier core. */
+ * closed rounds again, with the same result. It also repeats the early folds, so that it needs no
+ * more accumulators than the earlier core, and little more staging: see batch_restore(). */
 #pragma once
 
 #include <stdbool.h>

@@ -49,7 +49,11 @@ struct round {
                                until the first one. NULL: quorum == world_size, or closed */
     uint64_t n_held;       /* number of pushes in `held` */
     uint64_t staged_bytes; /* staging that the pushes in `staged` use */
-    uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
+    struct {
+        uint64_t sum_bytes;    /* the accumulators that a restart has made */
+        uint64_t staged_bytes; /* after the last early fold */
+    } restored;                /* see batch_restore() */
+    uint32_t *complete;        /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
 
     struct list due;           /* core.due_rounds, .rounds_aside or .rounds_in_line */
