@@ -60,6 +60,7 @@ static bool make_core(struct server *s)
     struct core_config core = {
         .memory_bytes = o->tensor_bytes,
         .job_bytes = o->job_bytes,
+        .token_percent = o->token_percent,
         .hash_seed = hash_seed,
         .staging_bytes = o->staging_bytes,
         .result_bytes = o->result_bytes,

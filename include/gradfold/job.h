@@ -178,8 +178,8 @@ GF_API gf_code gf_job_delete(gf_client *client, const char *name, const gf_part 
                              uint32_t timeout_ms, gf_error *error);
 
 /* Says that a job has ended. Its sums can still be pulled until other jobs need the memory, for at
- * most seven days. Other tokens get that memory only when the job's workers have disconnected or
- * use another job. A push to the job makes it go on. GF_NOT_FOUND: there is no such job. */
+ * most seven days. While a worker is connected and uses no other job, only jobs of the same token
+ * end that time. A push to the job makes it go on. GF_NOT_FOUND: there is no such job. */
 GF_API gf_code gf_job_end(gf_client *client, const char *name, uint32_t timeout_ms,
                           gf_error *error);
 

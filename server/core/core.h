@@ -31,6 +31,7 @@ struct core_config {
     uint64_t result_bytes;      /* budget for the sums of rounds */
     uint64_t accumulator_bytes; /* budget for sums of rounds that are still open */
     uint64_t job_bytes;         /* budget for nodes, rounds and keys; 0: DEFAULT_JOB_BYTES */
+    uint64_t token_percent;     /* a token gets at most so much of each budget; 0: no such limit */
     uint64_t hash_seed;         /* random: clients must not know it */
     unsigned fold_tasks;        /* one fold is cut into at most so many tasks (1 …) */
     uint64_t share_bytes_min;   /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */

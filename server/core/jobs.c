@@ -113,14 +113,14 @@ static enum code check_results(struct core *core, const struct scope *scope,
                                const struct part *part, uint64_t need, bool expends,
                                struct reply *reply)
 {
-    const uint64_t unused = memory_for_sums(core, NULL);
+    uint64_t unused = memory_for_sums(core, NULL);
+    if (need > unused && share_end_finished(core, scope, part->job))
+        unused = memory_for_sums(core, NULL);
     const uint64_t left = expends && !part->expendable ? memory_for_sums(core, scope) : unused;
     const uint64_t more = left_of(need, left - unused); /* what no expendable part gives */
     if (need <= left)
         return more == 0 ? CODE_OK
                          : share_check(core, scope, part, RESOURCE_SUMS, more, &reply->error);
-    if (share_end_finished(core, scope, part->job))
-        return check_results(core, scope, part, need, expends, reply);
     reply->largest = largest_job(core);
     return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
                      "the sums of the job's rounds need %" PRIu64 " bytes more, and %" PRIu64
@@ -269,6 +269,9 @@ static enum code admit_part(struct core *core, const struct event *event, struct
     struct error *error = &reply->error;
     part->small_sums = scope->n > 0 ? share_small_sums(core, part) : 0;
     const uint64_t lists = part->tape_bytes + rounds_overhead(part);
+    /* No token alone can reserve so much. */
+    if (scope->n == 0 && core->reserved_list_bytes + lists > core->overhead.bytes_max / 3 * 2)
+        share_end_finished(core, scope, part->job);
     if (scope->n > 0 && check_shared_sizes(part, error) != CODE_OK)
         return error->code;
     if (check_results(core, scope, part, needed_results(part, 0), true, reply) != CODE_OK ||

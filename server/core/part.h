@@ -41,7 +41,8 @@ struct job {
     uint64_t memory_peak;         /* maximum of result_bytes + staged_bytes: see shares.h */
     struct job_keeps restored;    /* what the job kept in an earlier server */
     struct budget accumulators;   /* what the job keeps of core.accumulators, if it has a share */
-    size_t scope_bytes;           /* the least scope.n of its clients with a share; 0: none */
+    size_t scope_bytes;           /* scope.n of the last client with a share; 0: there was none */
+    size_t widest_scope_bytes;    /* the least of these values so far */
     unsigned refs;                /* number of its parts, deleted ones included */
     uint64_t unreserved_bytes;    /* what its parts use of core.overhead beyond their reserve */
     uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
@@ -75,6 +76,8 @@ struct part {
     uint64_t grads_bytes;     /* size of the sums of one round */
     uint64_t rests_bytes;     /* size of the rounding rests of one round; 0: no carry */
     uint64_t result_bytes;    /* reserved for the sums of all rounds; 0: no push needs any yet */
+    unsigned n_answers;       /* answered pulls that keep sums */
+    unsigned n_readers;       /* those of them with pull.is_readers */
     uint64_t charged_bytes;   /* bytes of result_bytes that sums use now */
     uint64_t small_sums;      /* what the part reserves in core.overhead for sums: see shares.h */
     uint64_t small_pushes;    /* sum of push_heap_cost() of its staged pushes */

@@ -116,6 +116,8 @@ void pull_end(struct core *core, struct pull *pull, bool view_lost)
     if (pull->view && pull->results != NULL)
         results_take_back(core, pull->results, view_lost);
     pull->part->job->pull_bytes -= pull->charged;
+    pull->part->n_answers -= pull->results != NULL;
+    pull->part->n_readers -= pull->is_readers;
     results_unref(core, pull->results);
     part_unref(pull->part);
     budget_discharge(&core->overhead, pull->charged);
@@ -149,6 +151,9 @@ static void take_sums(struct core *core, struct pull *pull, const struct round *
     pull->results = round->results;
     results_ref(pull->results);
     pull->view = pull->view && results_lend(core, pull->results);
+    pull->is_readers = pull->results != NULL && pull->reply.peer->reads_only && !pull->view;
+    pull->part->n_answers += pull->results != NULL;
+    pull->part->n_readers += pull->is_readers;
     pull->number = round->number;
     pull->state = round->state == ROUND_CLOSED ? ROUND_CLOSED : ROUND_OPEN;
 }

@@ -18,6 +18,7 @@ struct pull {
     enum round_state state;    /* CLOSED; OPEN: the nodes were complete before the round closed */
     bool all;                  /* the pull asks for all nodes, ascending */
     bool view;                 /* the client can map a segment; once answered: it has a view */
+    bool is_readers; /* the answer is a reader's, and no view: the server can cut it off */
     size_t n_nodes;
     size_t ready;     /* number of leading nodes that have a final sum */
     uint64_t skip;    /* bytes at the beginning of the sums that are not sent */

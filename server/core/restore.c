@@ -3,9 +3,9 @@
  * A restored push goes the way of a new one from its commit on. So the last final push closes its
  * round, and a quorum starts its grace.
  *
- * If the store has copies of the bodies, each push is folded no later than in the earlier core, and
- * only the same nodes get accumulators. So the records never need more memory than they needed
- * then. With other stores, folds wait for the first step. */
+ * If the store has copies of the bodies, the early folds are repeated, and only the same nodes get
+ * accumulators. So the records need the memory that they needed then, and staging for the folds
+ * that batch_restore() puts off. With other stores, folds wait for the first step. */
 #include <inttypes.h>
 
 #include "core/batch.h"
@@ -242,7 +242,9 @@ static void keep_again(struct core *core)
         struct job *job = list_entry(link, struct job, recent);
         list_remove(link);
         share_set_owner(core, job, least_of(job->restored.scope_bytes, strlen(job->name) + 1));
-        const uint64_t kept = least_of(job->restored.token_bytes, max);
+        const uint64_t kept =
+            least_of(job->restored.token_bytes,
+                     job->scope_bytes > 0 ? least_of(max, share_cap(core, memory)) : max);
         const uint64_t uses = job->result_bytes + job->staged_bytes;
         const uint64_t has = job->scope_bytes > 0 ? share_of_token(core, job) : uses;
         if (job->ended_ms != 0 || has > max || unused == 0)

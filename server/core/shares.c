@@ -25,6 +25,12 @@ static uint64_t job_uses(const struct job *job, enum resource resource)
     return uses;
 }
 
+uint64_t share_cap(const struct core *core, uint64_t max)
+{
+    const uint64_t percent = core->config.token_percent;
+    return percent == 0 ? UINT64_MAX : max / 100 * percent + max % 100 * percent / 100;
+}
+
 uint64_t shares_spared(const struct core *core, const struct scope *except)
 {
     uint64_t bytes = 0;
@@ -68,7 +74,8 @@ bool share_end_finished(struct core *core, const struct scope *scope, const stru
     bool has_ended = false;
     list_each (link, &core->jobs) {
         struct job *job = list_entry(link, struct job, link);
-        if (job->finished_ms == 0 || job->ended_ms != 0 || job == except || !scope_has(scope, job))
+        const bool is_own = scope->n == 0 ? job->scope_bytes == 0 : scope_has(scope, job);
+        if (job->finished_ms == 0 || job->ended_ms != 0 || job == except || !is_own)
             continue;
         share_end(job);
         has_ended = true;
@@ -123,7 +130,9 @@ bool share_more_accumulators(const struct core *core, const struct part *part)
         left_of(job->accumulators.bytes_used, job->accumulators.bytes_max);
     const uint64_t step = job->accumulators.bytes_max / 4 + pool_cost(part->grads_bytes) +
                           2 * job->accumulators.block_unit;
-    const uint64_t more = least_of(step, scope.n == 0 ? left : left_of(SHARE_OF(left + own), own));
+    const uint64_t share =
+        least_of(SHARE_OF(left + own), share_cap(core, core->accumulators.bytes_max));
+    const uint64_t more = least_of(step, scope.n == 0 ? left : left_of(share, own));
     job->accumulators.bytes_max += more;
     if (more == 0 && idle != NULL)
         idle->accumulators.bytes_max = 0;
@@ -198,20 +207,25 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
         [RESOURCE_ROUNDS] = {"rounds that are closing", LIMIT_CLOSING_ROUNDS, core->closing},
     };
     const uint64_t max = all[resource].max;
+    const uint64_t cap = share_cap(core, max);
     uint64_t used = all[resource].used;
-    if (!is_memory && used + need <= SHARE_OF(max) && list_empty(&core->lingering_parts))
+    if (!is_memory && used + need <= least_of(SHARE_OF(max), cap) &&
+        list_empty(&core->lingering_parts))
         return CODE_OK;
     if (is_memory) /* pushes can also use the eighth that sums cannot */
         used += left_of(shares_spared(core, scope), memory - max);
     uint64_t own = 0;
     uint64_t own_sums = 0, own_ended = 0;
-    uint64_t given = 0; /* is deleted if the room is needed */
+    uint64_t given = 0;   /* is deleted if the room is needed */
+    uint64_t overdue = 0; /* new sums wait for these bytes, with the check of RESOURCE_STAGING */
     list_each (link, &core->lingering_parts) {
         const struct part *old = list_entry(link, struct part, link);
         core->checked_jobs++;
         const bool is_in_job = old->job->n_parts > 0 && old->job->ended_ms == 0;
         const uint64_t sums = is_memory && !is_in_job ? old->charged_bytes : 0;
         used += scope_has(scope, old->job) || !part_is_overdue(old) ? sums : 0;
+        if (resource == RESOURCE_SUMS && scope_has(scope, old->job) && part_is_overdue(old))
+            overdue += old->charged_bytes;
         /* Deleted parts make this check slow, so they count until their replies are sent. */
         const bool is_listed = resource == RESOURCE_PARTS && list_empty(&old->of_job);
         used += is_listed;
@@ -238,6 +252,7 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     uint64_t share = SHARE_OF(left);
     if (resource == RESOURCE_STAGING)
         share = least_of(own_sums + SHARE_OF(left_of(left, own_sums)), TENSOR_SHARE_OF(left));
+    share = least_of(share, cap);
     /* memory.c and staging.c tell when tensors need the room of ended jobs. */
     if (!is_memory && given > 0 && used + need > max / 4 * 3 && own + need <= share)
         core->push_needs_memory = true;
@@ -251,16 +266,17 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
             expend_ended_job(core, scope, part->job);
         own += own_ended;
     }
-    if (own + need <= share || is_kept(part->job, resource, need))
+    if (own + need <= share + overdue || is_kept(part->job, resource, need))
         return CODE_OK;
     /* A push can wait for staging, and a caller without an error can do without. */
     if (resource != RESOURCE_STAGING && error != NULL && share_end_finished(core, scope, part->job))
         return share_check(core, scope, part, resource, need, error);
     return error_set(error, CODE_RESOURCE_EXHAUSTED,
                      "the jobs of this token need %" PRIu64 " %s, and their share is %" PRIu64
-                     ": others leave %" PRIu64 ". Delete a job, retain fewer rounds, or "
+                     ": others leave %" PRIu64 ". Delete a job, retain fewer rounds, %sor "
                      "use a token for all jobs",
-                     own + need, all[resource].unit, share, left);
+                     own + need, all[resource].unit, share, left,
+                     share == cap ? "raise --token-share, " : "");
 }
 
 /* False: the memory is so small that the gaps of the heap do not matter. */
@@ -273,8 +289,9 @@ void share_set_owner(const struct core *core, struct job *job, size_t scope_byte
 {
     if (scope_bytes == 0)
         return;
-    if (job->scope_bytes == 0 || scope_bytes < job->scope_bytes)
-        job->scope_bytes = scope_bytes;
+    if (job->scope_bytes == 0 || scope_bytes < job->widest_scope_bytes)
+        job->widest_scope_bytes = scope_bytes;
+    job->scope_bytes = scope_bytes;
     /* Accumulators must give back what they were charged, so the price changes only without any. */
     if (job->accumulators.bytes_used == 0 && counts_pages(core))
         job->accumulators.block_unit = HEAP_PAGE_BYTES;

@@ -6,7 +6,7 @@
  *
  * The first worker that is done says that the job has finished. Others may still need its sums, and
  * a program may go on with another epoch. So the job ends only when no peer uses it any more, or if
- * a client that may delete it would be refused otherwise. Until then, it is in its share.
+ * another job of its token lacks room. Until then, it is in its share.
  *
  * Sums and pushes have one memory. Pushes get two thirds of what the token's sums leave, and both
  * together at most three quarters. Expendable parts count like all others. So whatever one token
@@ -53,8 +53,10 @@ MUST_USE enum code share_check(struct core *core, const struct scope *scope,
                                const struct part *part, enum resource resource, uint64_t need,
                                struct error *error);
 
-/* Notes that a token with this scope.n changes the job. The widest one is the owner, so the job
- * counts for each of them. 0 changes nothing. */
+/* The most that a token gets of a budget of `max`, however much is free. */
+uint64_t share_cap(const struct core *core, uint64_t max);
+
+/* Notes that a token with this scope.n uses the job. 0 changes nothing. */
 void share_set_owner(const struct core *core, struct job *job, size_t scope_bytes);
 
 /* What a block of malloc() counts in the limits of a token. */
@@ -83,7 +85,8 @@ void share_give_up(struct job *job);
 /* If the job has finished, it ends. */
 void share_end(struct job *job);
 
-/* Ends the finished jobs of the scope, although peers use them. False: there are none. */
+/* Ends the finished jobs of the scope, although peers use them. For clients without a share, these
+ * are the jobs without an owner. False: there are none. */
 bool share_end_finished(struct core *core, const struct scope *scope, const struct job *except);
 
 /* Calls share_give_up() for the jobs that have had no push for IDLE_JOB_MS. */

@@ -171,14 +171,14 @@ static inline bool scope_names(const struct scope *scope, const struct job *job)
     return scope->n == 0 || strncmp(job->name, scope->job, scope->n) == 0;
 }
 
-/* Does the job count for the scope? A token for x1 has a share of its own, and cannot use up that
- * of a token for x*. */
+/* Does the job count for the scope? A token for x1 has a share of its own. So its job counts for a
+ * token for x* only if that one has changed it, too. */
 static inline bool scope_has(const struct scope *scope, const struct job *job)
 {
-    return scope->n == 0 || (job->scope_bytes <= scope->n && scope_names(scope, job));
+    return scope->n == 0 || (job->widest_scope_bytes <= scope->n && scope_names(scope, job));
 }
 
-/* The widest scope with a share that has changed the job. */
+/* The scope of the last client with a share that has used the job. */
 static inline struct scope job_scope(const struct job *job)
 {
     return (struct scope){job->name, job->scope_bytes};
@@ -201,6 +201,8 @@ static inline bool job_can_help(const struct job *job, const struct scope *over)
 /* True if the sums of a deleted part are free soon: pull_is_overdue() ends their replies. */
 static inline bool part_is_overdue(const struct part *old)
 {
+    if (old->n_readers > 0 && old->n_readers == old->n_answers)
+        return true;
     return old->job->scope_bytes > 0 && (old->job->ended_ms != 0 || old->expendable);
 }
 

@@ -107,6 +107,14 @@ const struct command_option options_table[] = {
              "continues with them; off: jobs end with the server\n"
              "[default: below --identity]",
      .variable = "GRADFOLDD_STATE_DIR"},
+    {.name = "token-share",
+     .value = "PERCENT",
+     .kind = OPTION_COUNT,
+     .min = 1,
+     .max = 100,
+     .help = "the most memory and disk that one token for some jobs gets",
+     .default_number = 100,
+     .variable = "GRADFOLDD_TOKEN_SHARE"},
     {.name = "max-body-bytes",
      .value = "BYTES",
      .kind = OPTION_BYTES,
@@ -444,6 +452,7 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         o.insecure = command_line_on(&line, "insecure");
         o.local_needs_token = command_line_number(&line, "local") == 1;
         o.min_rate = command_line_number(&line, "min-rate");
+        o.token_percent = command_line_number(&line, "token-share");
         o.max_body_bytes = command_line_number(&line, "max-body-bytes");
         o.idle_ms = command_line_number(&line, "idle-timeout");
         o.idle_exit_ms = command_line_number(&line, "idle-exit");

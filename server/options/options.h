@@ -43,6 +43,7 @@ struct server_options {
     uint64_t job_bytes;        /* for everything about jobs but tensors */
     uint64_t connection_bytes; /* for headers that arrive in pieces */
     uint64_t held_bytes;       /* for stalled sockets, and again for buffers of connections */
+    uint64_t token_percent;    /* --token-share */
     uint64_t min_rate;         /* least bytes a second of a frame; 0: no limit */
     uint64_t max_body_bytes;
     uint64_t max_connections;

@@ -220,6 +220,15 @@ class OtherJobs(KeptCase):
         last.close()
         wait_until(lambda: self.create(*large, retain_rounds=5).code == OK, "room")
 
+    def test_with_a_token_share_each_token_gets_its_part(self):
+        self.start("--memory", "64MiB", "--token-share", "25")
+        for job in "xy":  # each token may have 10.5 MiB of sums
+            conn = self.connect(f"job={job}")
+            refused = self.create(conn, job, node(F32, [3 * MIB // 4]), retain_rounds=3)
+            self.assertIn("--token-share", refused.message)
+            self.ok(self.create(conn, job, node(F32, [3 * MIB // 4]), retain_rounds=1))
+            self.play(conn, job, 3 * MIB, 0)
+
     def test_replies_do_not_keep_the_memory_of_an_expendable_part(self):
         self.take_memory_back(expendable=True)
 

@@ -716,6 +716,11 @@ static void restart(void)
     const struct core_config config = w.rig.core->config;
     struct error error;
     leave();
+    for (int p = HOSTILE; p < HOSTILE + 2; p++) {
+        const struct scope scope = w.peers[p].scope;
+        reconnect(&w.peers[p]);
+        w.peers[p].scope = scope;
+    }
     CHECK(rig_revive(&w.rig, &config, &error) == CODE_OK, "%s", error.message);
     w.rig.ignores_records = w.keeps_records = true;
     pass_time(0);

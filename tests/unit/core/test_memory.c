@@ -1761,7 +1761,133 @@ static void a_push_gets_the_share_of_its_tokens_finished_job(void **state)
     assert_pushes_get_memory_of_finished_job(*state);
 }
 
+static void a_client_without_a_share_does_not_end_the_finished_job_of_a_token(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+    assert_true(exists(f, "x"));
+    rig_end(&f->rig, 0, "x");
+    use_token(f, "");
+    assert_int_equal(create(f, "large", 100), CODE_RESOURCE_EXHAUSTED);
+    assert_int_equal(core_find_job(f->rig.core, "x")->ended_ms, 0);
+}
+
+static void finished_jobs_without_a_token_give_their_lists_back(void **state)
+{
+    struct fixture *f = *state;
+    f->spec.rules.world_size = 512;
+    f->spec.rules.retain_rounds = 1;
+    rig_create(&f->rig, 0, &f->spec);
+    f->rig.core->overhead.bytes_max = 10 * f->rig.core->reserved_list_bytes;
+    for (char name[] = "a"; name[0] < 'a' + RIG_PEERS; name[0]++) {
+        f->spec.job = name;
+        rig_create(&f->rig, name[0] - 'a', &f->spec);
+        assert_code(rig_last(&f->rig), CODE_OK);
+        rig_end(&f->rig, 0, name);
+    }
+}
+
+static void a_finished_job_gives_its_memory_before_an_expendable_part_does(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(create(f, "a", 1), CODE_OK);
+    assert_int_equal(push(f, "a", 0, true), CODE_OK);
+    assert_true(exists(f, "a"));
+    rig_end(&f->rig, 0, "a");
+    f->spec.expendable = true;
+    assert_int_equal(create(f, "state", 2), CODE_OK);
+    assert_int_equal(push(f, "state", 0, true), CODE_OK);
+    f->spec.expendable = false;
+    assert_int_equal(create(f, "b", 2), CODE_OK);
+    assert_int_equal(push(f, "b", 0, true), CODE_OK);
+    assert_non_null(core_find_job(f->rig.core, "state"));
+}
+
+/* A training deletes the state that it has sent to a new worker, and pushes at once. */
+static void push_after_a_reply_keeps_a_deleted_part(struct fixture *f, bool reads_only)
+{
+    static const uint64_t large[] = {7 * ELEMENTS};
+    static const float values[7 * ELEMENTS];
+    const struct contribution c = {.node = W, .dtype = DTYPE_F32, .shape = large, .ndim = 1};
+    struct push_offer offer = offer_of("x", 0, true);
+    use_token(f, "x");
+    assert_int_equal(create(f, "x", 2), CODE_OK);
+    f->spec.name = offer.part = "sent";
+    f->spec.helper = true;
+    f->nodes[W].shape = large;
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+    offer.contributions = &c;
+    offer.body_bytes = sizeof values;
+    f->rig.core->config.memory_bytes *= 2; /* room for the body */
+    rig_push(&f->rig, 0, &offer, values);
+    assert_code(rig_last(&f->rig), CODE_OK);
+    f->rig.core->config.memory_bytes /= 2;
+    f->rig.hold_bodies = true;
+    f->rig.peers[1].reads_only = reads_only;
+    rig_pull(&f->rig, 1, &(struct pull_offer){.job = "x", .part = "sent", .has_round = true});
+    rig_step(
+        &f->rig,
+        (struct event){.kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "x", .part = "sent"});
+    share_give_up(core_find_job(f->rig.core, "x"));
+    rig_forget(&f->rig);
+    offer = offer_of("x", 0, true);
+    rig_offer(&f->rig, 0, &offer);
+}
+
+static void a_push_waits_until_a_reader_of_a_deleted_part_is_cut_off(void **state)
+{
+    struct fixture *f = *state;
+    push_after_a_reply_keeps_a_deleted_part(f, true);
+    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_WAITING);
+    assert_true(pull_is_overdue(f->rig.viewed[0]));
+    rig_end_view(&f->rig, 0, EVENT_SENT);
+    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_GRANTED);
+}
+
+/* Nobody cuts that reply off. */
+static void a_push_does_not_wait_for_a_worker_that_reads_a_deleted_part(void **state)
+{
+    struct fixture *f = *state;
+    push_after_a_reply_keeps_a_deleted_part(f, false);
+    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
+}
+
+/* -- A limit for each token -- */
+
+static void with_a_limit_the_last_token_gets_as_much_as_the_first(void **state)
+{
+    struct fixture *f = *state;
+    f->rig.core->config.token_percent = 35;
+    create_with_quorum(f, "x");
+    const int first = count_accepted(f, "x");
+    assert_in_range(first, 2, 3); /* with the sums, a third of the memory */
+    assert_non_null(strstr(rig_last(&f->rig)->error.message, "--token-share"));
+    create_with_quorum(f, "y");
+    assert_int_equal(count_accepted(f, "y"), first);
+}
+
+static void the_limit_of_a_token_holds_for_the_disk(void **state)
+{
+    struct fixture *f = *state;
+    f->rig.core->config.token_percent = 25;
+    use_token(f, "x");
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+    assert_int_equal(count_accepted(f, "x"), 4); /* of 16 */
+}
+
 /* -- A token for x1 beside one for x* -- */
+
+/* Else the jobs that one token has made for others would share their accumulators and turns. */
+static void a_narrow_token_becomes_the_owner_of_a_job_that_a_wider_one_has_made(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    assert_int_equal(create(f, "x1", 1), CODE_OK);
+    use_token(f, "x1");
+    assert_int_equal(push(f, "x1", 0, true), CODE_OK);
+    assert_int_equal(job_scope(core_find_job(f->rig.core, "x1")).n, 2);
+}
 
 static void fill_share_with_parts(struct fixture *f, const char *job)
 {
@@ -1848,6 +1974,13 @@ int main(void)
         TEST(a_token_gets_the_share_of_its_own_finished_job),
         TEST(a_push_gets_the_memory_of_a_finished_job),
         TEST(a_push_gets_the_share_of_its_tokens_finished_job),
+        TEST(a_client_without_a_share_does_not_end_the_finished_job_of_a_token),
+        TEST(finished_jobs_without_a_token_give_their_lists_back),
+        TEST(a_finished_job_gives_its_memory_before_an_expendable_part_does),
+        TEST(a_narrow_token_becomes_the_owner_of_a_job_that_a_wider_one_has_made),
+        TEST(a_push_waits_until_a_reader_of_a_deleted_part_is_cut_off),
+        TEST(a_push_does_not_wait_for_a_worker_that_reads_a_deleted_part),
+        TEST(with_a_limit_the_last_token_gets_as_much_as_the_first),
         TEST(a_narrow_token_cannot_use_up_the_share_of_a_wider_one),
         TEST(a_job_stays_in_the_share_of_the_widest_token_that_has_changed_it),
         TEST(one_part_makes_a_token_the_owner_of_the_job),
@@ -1862,6 +1995,7 @@ int main(void)
         TEST(a_push_is_refused_if_the_late_worker_of_another_job_never_comes),
         TEST(a_push_beyond_its_share_waits_for_the_late_worker_of_another_job),
         DISK_TEST(a_token_gets_two_thirds_of_the_disk_that_others_leave),
+        DISK_TEST(the_limit_of_a_token_holds_for_the_disk),
         DISK_TEST(a_job_keeps_the_room_on_the_disk_that_it_has_needed),
         DISK_TEST(empty_jobs_that_have_ended_do_not_let_a_token_fill_the_disk),
         DISK_TEST(ended_jobs_give_their_room_on_the_disk),
