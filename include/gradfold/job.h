@@ -178,8 +178,9 @@ GF_API gf_code gf_job_delete(gf_client *client, const char *name, const gf_part 
                              uint32_t timeout_ms, gf_error *error);
 
 /* Says that a job has ended. Its sums can still be pulled until other jobs need the memory, for at
- * most seven days. While a worker is connected and uses no other job, only jobs of the same token
- * end that time. A push to the job makes it go on. GF_NOT_FOUND: there is no such job. */
+ * most seven days. While one of its workers is connected and uses no other job, the job stays,
+ * unless another job of its token needs the memory. A push to the job makes it go on.
+ * GF_NOT_FOUND: there is no such job. */
 GF_API gf_code gf_job_end(gf_client *client, const char *name, uint32_t timeout_ms,
                           gf_error *error);
 

@@ -15,7 +15,7 @@ enum {
     LISTED_TERMS = 1 << 15,      /* most terms that a step lists for nodes with several tasks */
     DROPPED_ITEMS = 16,          /* items whose terms are dropped side by side */
     RESTORED_TERMS = 64,         /* terms that a restart adds to an accumulator at once */
-    LARGE_SUM_BYTES = 1 << 20,   /* see batch_restore() */
+    LARGE_SUM_BYTES = 1 << 20,   /* a restart joins the early folds of a round with larger sums */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
 

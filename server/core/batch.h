@@ -80,6 +80,6 @@ void batch_drop(struct core *core, struct batch *batch);
 /* All tasks have ended. Frees folded pushes, marks nodes as complete, and frees the batch. */
 void batch_finish(struct core *core, struct batch *batch);
 
-/* Repeats RECORD_FOLDS in this thread, or leaves that to a later one. Without memory, the
- * contributions stay staged. Returns false if the record does not fit the part. */
+/* Repeats RECORD_FOLDS in this thread, or puts it off until a later record of the round. Without
+ * memory, the contributions stay staged. Returns false if the record does not fit the part. */
 MUST_USE bool batch_restore(struct core *core, struct round *round, const struct record *record);

@@ -173,7 +173,7 @@ struct peer {
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
     uint64_t tape_bytes;       /* part.tape_bytes of the part that the client has named last */
     uint64_t job_id;           /* the job that the client uses; 0: none */
-    struct list *job_bucket;   /* has that job, unless it was deleted */
+    struct list *job_bucket;   /* the one of core.job_buckets in which that job was */
     char host[LIMIT_HOST + 1]; /* the name that the client gives for its host */
 };
 

@@ -269,7 +269,7 @@ static enum code admit_part(struct core *core, const struct event *event, struct
     struct error *error = &reply->error;
     part->small_sums = scope->n > 0 ? share_small_sums(core, part) : 0;
     const uint64_t lists = part->tape_bytes + rounds_overhead(part);
-    /* A token can reserve so much only together with its ended jobs. */
+    /* Without a share, share_check() ends no finished jobs when the lists are short. */
     if (scope->n == 0 && core->reserved_list_bytes + lists > core->overhead.bytes_max / 3 * 2)
         share_end_finished(core, scope, part->job);
     if (scope->n > 0 && check_shared_sizes(part, error) != CODE_OK)

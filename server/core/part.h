@@ -27,7 +27,7 @@ struct job {
     struct list recent; /* core.restored_jobs */
     unsigned n_parts;
     unsigned n_users;             /* number of peers that use the job: see job_use() */
-    uint64_t id;                  /* that of its first part */
+    uint64_t id;                  /* the id of the job's first part; no other job gets it */
     uint64_t finished_ms;         /* when a client said that the job has ended; 0: it goes on */
     uint64_t ended_ms;            /* finished_ms, once the job has left its share; else 0 */
     uint64_t offered_ms;          /* time of the last push or new part: see IDLE_JOB_MS */
@@ -42,7 +42,7 @@ struct job {
     struct job_keeps restored;    /* what the job kept in an earlier server */
     struct budget accumulators;   /* what the job keeps of core.accumulators, if it has a share */
     size_t scope_bytes;           /* scope.n of the last client with a share; 0: there was none */
-    size_t widest_scope_bytes;    /* the least of these values so far */
+    size_t widest_scope_bytes;    /* the least scope_bytes that the job has had, apart from 0 */
     unsigned refs;                /* number of its parts, deleted ones included */
     uint64_t unreserved_bytes;    /* what its parts use of core.overhead beyond their reserve */
     uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
@@ -77,7 +77,7 @@ struct part {
     uint64_t rests_bytes;     /* size of the rounding rests of one round; 0: no carry */
     uint64_t result_bytes;    /* reserved for the sums of all rounds; 0: no push needs any yet */
     unsigned n_answers;       /* answered pulls that keep sums */
-    unsigned n_readers;       /* those of them with pull.is_readers */
+    unsigned n_readers;       /* answered pulls with pull.is_readers */
     uint64_t charged_bytes;   /* bytes of result_bytes that sums use now */
     uint64_t small_sums;      /* what the part reserves in core.overhead for sums: see shares.h */
     uint64_t small_pushes;    /* sum of push_heap_cost() of its staged pushes */

@@ -414,8 +414,8 @@ static void wait_for_round(struct core *core, const struct event *event, struct 
 }
 
 /* What the pulls of all jobs of the client's token use. A client that may push to all jobs has no
- * share, so only the job of the pull counts. A pull from the job of a narrower token is charged to
- * that job, so all such jobs count then. */
+ * share, so only the job of the pull counts. If the pull is for the job of a narrower token, the
+ * jobs of all narrower tokens count, too. Else each of them would give the client a new limit. */
 static uint64_t own_pull_bytes(const struct core *core, const struct peer *peer,
                                const struct job *asked)
 {

@@ -217,7 +217,7 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     uint64_t own = 0;
     uint64_t own_sums = 0, own_ended = 0;
     uint64_t given = 0;   /* is deleted if the room is needed */
-    uint64_t overdue = 0; /* new sums wait for these bytes, with the check of RESOURCE_STAGING */
+    uint64_t overdue = 0; /* sums of deleted parts that are free soon; the push waits for them */
     list_each (link, &core->lingering_parts) {
         const struct part *old = list_entry(link, struct part, link);
         core->checked_jobs++;
@@ -268,7 +268,8 @@ enum code share_check(struct core *core, const struct scope *scope, const struct
     }
     if (own + need <= share + overdue || is_kept(part->job, resource, need))
         return CODE_OK;
-    /* A push can wait for staging, and a caller without an error can do without. */
+    /* Finished jobs end only to avoid a refusal. A push that lacks staging waits instead, and a
+     * caller that passes no error asks for something optional. */
     if (resource != RESOURCE_STAGING && error != NULL && share_end_finished(core, scope, part->job))
         return share_check(core, scope, part, resource, need, error);
     return error_set(error, CODE_RESOURCE_EXHAUSTED,

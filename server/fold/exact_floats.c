@@ -200,7 +200,9 @@ static bool add_floats(struct accumulator *acc, uint64_t block, const struct ter
         else if (!block_promote(acc, block))
             return false;
     }
-    for (unsigned i = 0; i < g.count && b->tier == 2; i++)
+    if (b->held >= end)
+        return true;
+    for (unsigned i = 0; i < g.count; i++)
         add_tier2(acc, block, g.spans[i], terms, end);
     b->held = end;
     return true;

@@ -22,7 +22,7 @@
  *    is longer than its own records. The result is written to a new file that replaces the old one.
  *    That can take seconds. So batches still go to the old file, each followed by a longer piece of
  *    the new one, until the rest of the new file is short. Both copies grow meanwhile. So turns
- *    are then a quarter of that piece, and a longer record takes the next turns of its token.
+ *    are then a quarter of a full piece, and a longer record takes the next turns of its token.
  *
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
@@ -622,7 +622,7 @@ static bool renew_copy(struct disk_store *w, struct state_log *old, struct error
 
 /* Returns how much of the new file is written after the next batch. That is twice the batch at
  * least, so that the file catches up with the records before it has doubled. While clients wait for
- * batches, a short one gets a short piece: so the token that pauses takes its part with it. */
+ * batches, a short batch gets a short piece. So the renewal is slow while a busy token pauses. */
 static uint64_t continue_renewal(struct disk_store *w)
 {
     const uint64_t batch = w->copy.head->end - w->taken, most = w->sizes.renewed;

@@ -65,7 +65,7 @@ uint64_t store_capacity(const char *path)
                : system.f_blocks * (uint64_t)system.f_bsize;
 }
 
-/* With its copy, the log grows to five times its records, and a disk store has it in memory, too.
+/* With its copy, the log grows to seven times its records, and a disk store has it in memory.
  * The file of bodies can be twice as long as the bodies. */
 void store_divide(const char *path, struct core_config *config)
 {

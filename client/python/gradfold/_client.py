@@ -281,8 +281,9 @@ class Client:
 
     def end_job(self, name: str, timeout: Optional[float] = None) -> None:
         """Says that a job has ended. Its sums can still be pulled until other jobs need the memory,
-        for at most seven days. While a worker is connected and uses no other job, only jobs of the
-        same token end that time. A push to the job makes it go on."""
+        for at most seven days. While one of its workers is connected and uses no other job, the job
+        stays, unless another job of its token needs the memory.
+        A push to the job makes it go on."""
         self._call(lib.gf_job_end, name.encode(), timeout=timeout)
 
     def jobs(self, timeout: Optional[float] = None, misplaced: bool = False) -> List[str]:

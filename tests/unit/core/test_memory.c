@@ -1791,10 +1791,8 @@ static void finished_jobs_without_a_token_give_their_lists_back(void **state)
 static void a_finished_job_gives_its_memory_before_an_expendable_part_does(void **state)
 {
     struct fixture *f = *state;
-    assert_int_equal(create(f, "a", 1), CODE_OK);
-    assert_int_equal(push(f, "a", 0, true), CODE_OK);
+    finish_large_job(f);
     assert_true(exists(f, "a"));
-    rig_end(&f->rig, 0, "a");
     f->spec.expendable = true;
     assert_int_equal(create(f, "state", 2), CODE_OK);
     assert_int_equal(push(f, "state", 0, true), CODE_OK);
@@ -1802,6 +1800,7 @@ static void a_finished_job_gives_its_memory_before_an_expendable_part_does(void 
     assert_int_equal(create(f, "b", 2), CODE_OK);
     assert_int_equal(push(f, "b", 0, true), CODE_OK);
     assert_non_null(core_find_job(f->rig.core, "state"));
+    assert_null(core_find_job(f->rig.core, "a"));
 }
 
 /* A training deletes the state that it has sent to a new worker, and pushes at once. */
