@@ -13,7 +13,7 @@
  *    that is longer than its own records, until the copy has caught up. The old log stays as the
  *    file `log.new`, and the next copy is written to its memory: fresh memory costs more time than
  *    the records. In a small file system, the log is copied earlier, and the old one is deleted.
- *    If the file system is nearly full, one step makes the whole copy.
+ *    If the logs need more than their part of it, one step can make the whole copy.
  *
  * What can go wrong:
  *   any  the process is killed   what was written stays; a step is written completely or not at all
@@ -36,6 +36,7 @@
 #define SPARE_BYTES (UINT64_C(256) << 20) /* more memory is not kept for the next copy */
 #define GROUP_BYTES (UINT64_C(1) << 20)   /* more memory for records that did not fit */
 #define PIECE_BYTES (UINT64_C(16) << 10)  /* a step copies this, and twice its records */
+#define SHORT_BYTES (UINT64_C(8) << 20)   /* such a log is copied in a few milliseconds */
 #define TENSORS_MAX (UINT64_C(1) << 44)   /* address space for the file */
 
 static const char log_name[] = "log";
@@ -146,13 +147,15 @@ static enum code renew_log(struct memory_store *s, uint64_t room, struct error *
     return code;
 }
 
+/* Both logs must stay within s->logs_bytes. But all clients wait for a copy in one step. So a long
+ * log may take more, while tensors leave the space unused. */
 static bool must_hurry(const struct memory_store *s)
 {
     uint64_t free_bytes, size;
     if (s->log.head->end + s->spare.head->end <= s->logs_bytes / 4 * 3)
         return false;
     store_space(&s->store, &free_bytes, &size);
-    return free_bytes < s->logs_bytes / 4;
+    return s->log.head->end <= SHORT_BYTES || free_bytes < s->logs_bytes / 4;
 }
 
 /* Step 4. The room of the copy is allocated in pieces, too. */
