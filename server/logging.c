@@ -140,6 +140,15 @@ void logging_fold(const struct server *s, const struct fold_task *task)
               LOG_TEXT("job", round->part->job->name), LOG_UINT("round", round->number));
 }
 
+void logging_damage(const struct server *s, const struct round *round)
+{
+    if (!round->part->deleted) /* else other bodies may have taken the space */
+        log_error(s->log, LOG_GROUP_SERVER,
+                  "cannot read a push in the file 'tensors': its job is deleted. Check the disk",
+                  LOG_TEXT("dir", s->options->state_dir), LOG_TEXT("job", round->part->job->name),
+                  LOG_UINT("round", round->number));
+}
+
 void logging_reply(struct server *s, const struct reply *reply)
 {
     if (reply->error.code != CODE_OK)

@@ -127,6 +127,7 @@ void logging_round(const struct server *server, const struct round *round);
 /* Call it only if the log wants LOG_LEVEL_DEBUG. */
 void logging_push_event(const struct server *server, const struct event *event);
 void logging_intake(const struct server *server, struct peer *peer, const char *message);
+void logging_damage(const struct server *s, const struct round *round);
 void logging_fold(const struct server *server, const struct fold_task *task);
 
 /* -- step.c: steps of the core -- */

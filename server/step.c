@@ -226,6 +226,8 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     const unsigned owner = owner_of_event(s, event);
     event->store_is_full = room > 0 && !s->store->calls->has_room(s->store, room);
     s->trash.allowance = TRASH_ALLOWANCE;
+    if (event->kind == EVENT_FOLDED && event->task->batch->is_damaged)
+        logging_damage(s, event->task->batch->round);
     core_step(s->core, event, &s->update);
     if (log_wants(s->log, LOG_LEVEL_DEBUG))
         logging_push_event(s, event);

@@ -2,6 +2,7 @@
 
 #include <stdlib.h>
 
+#include "base/mapping.h"
 #include "core/in_place.h"
 #include "core/pushes.h"
 #include "core/state.h"
@@ -15,7 +16,7 @@ enum {
     LISTED_TERMS = 1 << 15,      /* most terms that a step lists for nodes with several tasks */
     DROPPED_ITEMS = 16,          /* items whose terms are dropped side by side */
     RESTORED_TERMS = 64,         /* terms that a restart adds to an accumulator at once */
-    LARGE_SUM_BYTES = 1 << 20,   /* a restart joins the early folds of a round with larger sums */
+    LOADED_BYTES = 16 << 20,     /* a task keeps about so much of a file in the process */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
 
@@ -112,6 +113,35 @@ static void measure(const struct batch *batch, struct fold_item *item, uint64_t 
                                      item->elements, block, blocks));
 }
 
+static void count_loaded(struct batch *batch, uint64_t bytes)
+{
+    batch->loaded_bytes += bytes;
+    if (batch->loaded_bytes < LOADED_BYTES)
+        return;
+    mapping_unload(batch->file->mapping, batch->file->fd);
+    batch->loaded_bytes = 0;
+}
+
+/* Checks the next piece of the first body that is not checked yet. */
+static void check_piece(struct batch *batch)
+{
+    const struct push *push = batch->round->unchecked;
+    const uint64_t at = batch->checked_bytes, piece = batch->file->piece;
+    const uint64_t n = least_of(push->body_bytes - at, piece);
+    batch->is_damaged = !mapping_load(push->body + at, n);
+    if (!batch->is_damaged)
+        batch->hash += stored_piece_hash(push->body + at, n, at / piece);
+    count_loaded(batch, n);
+    batch->checked_bytes += n;
+    batch->is_damaged |= batch->checked_bytes == push->body_bytes && batch->hash != push->hash;
+    if (batch->is_damaged) {
+        atomic_store(&batch->failed, true);
+    } else if (batch->checked_bytes == push->body_bytes) {
+        batch->round->unchecked = push->unchecked;
+        batch->checked_bytes = batch->hash = 0;
+    }
+}
+
 /* The work of one block: each tensor is read, and the sum is written. */
 static uint64_t block_work(const struct fold_item *item)
 {
@@ -126,12 +156,14 @@ static uint64_t fold_item_blocks(struct batch *batch, struct fold_item *item, ui
     const uint64_t slice = SLICE_WORK / block_work(item) + 1;
     bool is_folded = true;
     uint64_t done = 0;
-    if (blocks == 0 || (in_place && atomic_load(&batch->failed)))
+    if (blocks == 0 || ((in_place || batch->file != NULL) && atomic_load(&batch->failed)))
         return blocks;
     do {
         const uint64_t n = blocks - done < slice ? blocks - done : slice;
         is_folded &= fold_blocks_of(item, block + done, n);
         done += n;
+        if (batch->file != NULL)
+            count_loaded(batch, item->terms.count * n * FOLD_BLOCK * sizeof(float));
     } while (done < blocks && !must_pause(ctx));
     if (is_folded)
         measure(batch, item, block, done);
@@ -155,6 +187,11 @@ bool fold_task_continue(struct fold_task *task, bool must_pause(void *ctx), void
             if (must_pause(ctx))
                 return false;
         }
+    while (batch->file != NULL && batch->round->unchecked != NULL && !atomic_load(&batch->failed)) {
+        check_piece(batch);
+        if (must_pause(ctx))
+            return false;
+    }
     for (uint64_t block = task->block, left = task->blocks; left > 0;) {
         uint64_t n = least_of(fold_blocks(item->elements) - block, least_of(left, CACHED_BLOCKS));
         list_staged(batch, item);
@@ -172,6 +209,8 @@ bool fold_task_continue(struct fold_task *task, bool must_pause(void *ctx), void
             return false;
         }
     }
+    if (batch->file != NULL)
+        count_loaded(batch, LOADED_BYTES);
     return true;
 }
 
@@ -451,7 +490,10 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
         batch->fresh[0] = round->results;
     if (purpose != BATCH_EARLY && results_lack_pages(round->rests))
         batch->fresh[1] = round->rests;
-    cut_into_tasks(batch, batch->fresh[0] || batch->fresh[1] ? 1 : core->config.fold_tasks);
+    batch->file = round->reads_file ? core->bodies : NULL;
+    batch->has_slow_blocks = round->reads_file;
+    const bool is_serial = batch->fresh[0] || batch->fresh[1] || round->reads_file;
+    cut_into_tasks(batch, is_serial ? 1 : core->config.fold_tasks);
     fold_batch(core, update, batch);
     *started = batch;
     return true;
@@ -554,52 +596,36 @@ void batch_finish(struct core *core, struct batch *batch)
     batch_drop(core, batch);
 }
 
-static void restore_slot(struct core *core, struct round *round, uint32_t id)
-{
-    const uint64_t elements = round->part->tape.nodes[id].elements;
-    struct slot *slot = &round->slots[id];
-    while (slot->first != NULL && slot->folded < slot->folded_before) {
-        const struct fold_rule rule = part_rule(round->part, id);
-        struct tensor tensors[RESTORED_TERMS];
-        struct terms terms = {.tensors = tensors, .first = slot->folded};
-        const uint64_t most = least_of(slot->folded_before - slot->folded, RESTORED_TERMS);
-        for (const struct term *t = slot->first; t != NULL && terms.count < most; t = t->next)
-            tensors[terms.count++] =
-                (struct tensor){t->push->body + t->offset, t->dtype, t->push->print.weight};
-        if (slot->sum == NULL && elements > 0)
-            slot->sum = accumulator_new(&rule, elements, &round->part->job->accumulators);
-        if (elements > 0 &&
-            (slot->sum == NULL || !accumulator_add(slot->sum, &terms, 0, fold_blocks(elements))))
-            return;
-        for (size_t k = 0; k < terms.count; k++)
-            drop_term(core, round, slot);
-    }
-}
-
-/* A fold into wide sums takes about as long for one term as for thirty, and a client can cause one
- * for each push. So the folds into large sums wait until the new pushes have half their size. */
 bool batch_restore(struct core *core, struct round *round, const struct record *record)
 {
     struct budget *budget = &round->part->job->accumulators;
-    const struct node_fold *folds = record->folds.nodes;
-    const uint64_t before = budget->bytes_used;
-    const bool is_large = round->restored.sum_bytes > LARGE_SUM_BYTES;
-    if (round->state == ROUND_CLOSED)
-        return true;
-    for (size_t i = 0; i < record->folds.n_nodes; i++) {
-        if (folds[i].node >= round->part->tape.size || keeps_staging(core))
-            return false;
-        round->slots[folds[i].node].folded_before = folds[i].folded;
-    }
-    if (is_large &&
-        round->staged_bytes < round->restored.staged_bytes + round->restored.sum_bytes / 2)
+    if (core->bodies != NULL)
         return true;
     budget->bytes_max = core->accumulators.bytes_max = UINT64_MAX; /* the earlier core had them */
-    for (uint32_t i = 0; i < (is_large ? round->part->tape.size : record->folds.n_nodes); i++)
-        restore_slot(core, round, is_large ? i : folds[i].node);
+    for (size_t i = 0; i < record->folds.n_nodes && round->state != ROUND_CLOSED; i++) {
+        const struct node_fold fold = record->folds.nodes[i];
+        if (fold.node >= round->part->tape.size || keeps_staging(core))
+            return false;
+        const uint64_t elements = round->part->tape.nodes[fold.node].elements;
+        const struct fold_rule rule = part_rule(round->part, fold.node);
+        struct slot *slot = &round->slots[fold.node];
+        while (slot->first != NULL && slot->folded < fold.folded) {
+            struct tensor tensors[RESTORED_TERMS];
+            struct terms terms = {.tensors = tensors, .first = slot->folded};
+            const uint64_t most = least_of(fold.folded - slot->folded, RESTORED_TERMS);
+            for (const struct term *t = slot->first; t != NULL && terms.count < most; t = t->next)
+                tensors[terms.count++] =
+                    (struct tensor){t->push->body + t->offset, t->dtype, t->push->print.weight};
+            if (slot->sum == NULL && elements > 0)
+                slot->sum = accumulator_new(&rule, elements, budget);
+            if (elements > 0 && (slot->sum == NULL ||
+                                 !accumulator_add(slot->sum, &terms, 0, fold_blocks(elements))))
+                break;
+            for (size_t k = 0; k < terms.count; k++)
+                drop_term(core, round, slot);
+        }
+    }
     budget->bytes_max = 0; /* share_more_accumulators() raises the limit */
     core->accumulators.bytes_max = core->config.accumulator_bytes;
-    round->restored.sum_bytes += left_of(budget->bytes_used, before);
-    round->restored.staged_bytes = round->staged_bytes;
     return true;
 }

@@ -55,9 +55,15 @@ struct batch {
     uint64_t measured_max;   /* nodes with more tensors add nothing to the norms of workers */
     _Atomic uint64_t bytes;  /* bytes of all tensors that are listed */
     struct results *before;  /* the rests of the round before; NULL: none */
-    atomic_bool failed;      /* the sums found no room, or an in-place fold gave a bad sum */
+    atomic_bool failed;      /* the sums do not count: no room, a bad tensor, or cancelled */
     uint64_t new_elements;   /* cost of the accumulators that it has made: see FOLD_NEW_ELEMENTS */
-    bool has_slow_blocks;    /* one block of a node has so many values that it can take seconds */
+    bool has_slow_blocks;    /* one block can take seconds: many values, or waits for a disk */
+    /* The file with bodies of the round, or NULL. With a file, the batch has one task. */
+    const struct body_file *file;
+    uint64_t checked_bytes; /* bytes of the body of round.unchecked that are in `hash` */
+    uint64_t hash;
+    uint64_t loaded_bytes; /* about what the task has read since mapping_unload() */
+    bool is_damaged;       /* a body in the file cannot be read, or its hash is wrong */
     /* Sums and rests that lack pages, or NULL. The batch then has one task, which gets them. */
     struct results *fresh[2];
     unsigned n_tasks;
@@ -80,6 +86,6 @@ void batch_drop(struct core *core, struct batch *batch);
 /* All tasks have ended. Frees folded pushes, marks nodes as complete, and frees the batch. */
 void batch_finish(struct core *core, struct batch *batch);
 
-/* Repeats RECORD_FOLDS in this thread, or puts it off until a later record of the round. Without
- * memory, the contributions stay staged. Returns false if the record does not fit the part. */
+/* Repeats RECORD_FOLDS in this thread. Without memory, the contributions stay staged. Returns false
+ * if the record does not fit the part. */
 MUST_USE bool batch_restore(struct core *core, struct round *round, const struct record *record);

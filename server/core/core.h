@@ -259,6 +259,10 @@ void core_step(struct core *core, const struct event *event, struct update *upda
 MUST_USE enum code core_restore(struct core *core, const struct record *record, uint64_t now_ms,
                                 struct error *error);
 
+/* Leaves the folds of all further records to the steps, so that no job waits for those of another.
+ * The core finds the bodies of such records in the file, which it borrows until core_free(). */
+void core_defer_folds(struct core *core, const struct body_file *file);
+
 /* Call this function after the last core_restore(). New parts get higher ids than `newest_part`, so
  * the store can still have records of deleted parts. The errors are those of core_restore(). */
 MUST_USE enum code core_end_restore(struct core *core, uint64_t newest_part, struct error *error);

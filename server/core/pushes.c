@@ -62,7 +62,7 @@ void push_restore_staging(struct core *core, struct push *push, unsigned char *b
 {
     if (has_buffer(push)) {
         push->body = body;
-        pool_charge(&core->staging, pool_cost(push->body_bytes));
+        pool_charge(&core->staging, push_cost(push) - push->own_bytes);
     } else if (push->body_bytes > 0) {
         memcpy(push->body, body, push->body_bytes);
     }
@@ -100,7 +100,7 @@ void push_end(struct core *core, struct push *push)
         return;
     }
     if (push->granted) {
-        if (has_buffer(push))
+        if (has_buffer(push) && !push->without_body)
             pool_give(&core->staging, push->body, push->body_bytes);
         pool_discharge(&core->staging, push->own_bytes);
         push->part->job->staged_bytes -= push_cost(push);

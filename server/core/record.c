@@ -85,6 +85,11 @@ uint64_t record_room_of_push(const struct push *push)
     return RECORD_OWN_BYTES + push->n_terms * sizeof(struct term) + tensor_room(push->body_bytes);
 }
 
+uint64_t stored_piece_hash(const void *data, uint64_t bytes, uint64_t number)
+{
+    return XXH3_64bits_withSeed(data, bytes, number);
+}
+
 /* -- Shares -- */
 
 unsigned record_owner(const struct record_progress *progress, const struct scope *scope)

@@ -22,8 +22,8 @@
  * A store can instead copy each body before its push counts (core_config.store_copies). It keeps
  * the bodies until their round is retired, and needs sums only of rounds that were folded in place
  * or that carry on what rounding took away: ACTION_STORE. core_restore() then folds the other
- * closed rounds again, with the same result. It also repeats the early folds, so that it needs no
- * more accumulators than the earlier core, and little more staging: see batch_restore(). */
+ * closed rounds again, with the same result. It also repeats each early fold, so that it needs no
+ * more staging and accumulators than the earlier core. But see core_defer_folds(). */
 #pragma once
 
 #include <stdbool.h>
@@ -33,6 +33,7 @@
 #include "base/list.h"
 #include "core/keys.h"
 
+struct mapping;
 struct part_spec;
 struct scope;
 struct segment;
@@ -66,6 +67,16 @@ static inline bool record_may_add(const struct record_progress *progress, unsign
 struct stored_body {
     uint64_t offset;
     uint64_t hash; /* the sum of the hashes of its pieces */
+};
+
+/* number: the pieces of a body count from 0. */
+uint64_t stored_piece_hash(const void *data, uint64_t bytes, uint64_t number);
+
+/* The file in which a store has its copies of bodies. */
+struct body_file {
+    struct mapping *mapping; /* of mapping_of_disk() */
+    int fd;
+    uint64_t piece; /* bytes of a piece; the last one of a body can be shorter */
 };
 
 /* The copies of ACTION_STORE. NULL: the record contains the bytes. */

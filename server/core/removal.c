@@ -36,6 +36,7 @@ static bool free_rounds(struct core *core, struct part *part)
         if (core->frees >= STEP_FREES)
             return false;
         is_done &= list_empty(&round->pulls);
+        round_cancel_fold(round);
         if (round->batch != NULL || round->storing || !list_empty(&round->pulls))
             continue;
         core->frees += FREES_PER_ROUND + (int64_t)(round_list_bytes(round) / BYTES_PER_FREE);
@@ -162,6 +163,8 @@ void remove_all_requests(struct core *core, struct update *update)
     list_each (link, &core->parts) {
         struct part *part = list_entry(link, struct part, link);
         refuse_waiting(core, update, part, CODE_UNAVAILABLE, "the server is stopping");
+        list_each (of_part, &part->rounds)
+            round_cancel_fold(list_entry(of_part, struct round, link));
         results_free_spare(core, part);
     }
 }

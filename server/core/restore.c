@@ -3,11 +3,19 @@
  * A restored push goes the way of a new one from its commit on. So the last final push closes its
  * round, and a quorum starts its grace.
  *
- * If the store has copies of the bodies, the early folds are repeated, and only the same nodes get
- * accumulators. So the records need the memory that they needed then, and staging for the folds
- * that batch_restore() puts off. With other stores, folds wait for the first step. */
+ * If the store has copies of the bodies, each early fold is repeated, and only the same nodes get
+ * accumulators. So the records need the memory that they needed then. With other stores, folds wait
+ * for the first step.
+ *
+ * A token can leave hours of such folds on a disk. So after core_defer_folds():
+ * 1. Large bodies stay in the file of the store. They need no staging, and so no early fold.
+ * 2. A round that was closed stays closing, and its pulls wait. The steps close it without a
+ *    record. Only if stored sums of a later round follow, it is closed at once.
+ * 3. The first fold of a round checks the hashes of its bodies. If one is wrong, the job is
+ *    deleted. */
 #include <inttypes.h>
 
+#include "base/mapping.h"
 #include "core/batch.h"
 #include "core/state.h"
 
@@ -60,6 +68,17 @@ static enum code restore_part(struct core *core, const struct record *record, ui
     return CODE_OK;
 }
 
+/* Returns the body of the push. */
+static unsigned char *in_file(const struct core *core, struct round *round, struct push *push,
+                              const struct stored_body *stored)
+{
+    push->without_body = round->reads_file = true;
+    push->hash = stored->hash;
+    push->unchecked = round->unchecked;
+    round->unchecked = push;
+    return (unsigned char *)(uintptr_t)core->bodies->mapping->data + stored->offset;
+}
+
 static enum code restore_push(struct core *core, const struct record *record, struct round *round,
                               uint64_t now_ms, struct error *error)
 {
@@ -77,6 +96,11 @@ static enum code restore_push(struct core *core, const struct record *record, st
     for (uint32_t i = 0; i < n_terms; i++)
         if (record->push.terms[i].node >= round->part->tape.size)
             return contradiction(error, "a push has a contribution to a node that does not exist");
+    const struct stored_body *stored = core->bodies == NULL ? NULL : record->push.stored;
+    if (stored != NULL &&
+        (n_terms == 0 || key->print.body_bytes <= PUSH_INLINE_BYTES ||
+         !mapping_holds(core->bodies->mapping, stored->offset, key->print.body_bytes)))
+        return contradiction(error, "the file 'tensors' cannot have this body");
     if (!round_reserve_keys(round, 1))
         return no_memory(error);
     struct push *push = push_new(&like, n_terms, n_terms == 0 ? 0 : key->print.body_bytes);
@@ -88,12 +112,30 @@ static enum code restore_push(struct core *core, const struct record *record, st
         push->terms[i].next = NULL;
     }
     record_charge_push(core, &all_jobs, push, error);
-    push_restore_staging(core, push, record->push.body);
+    push_restore_staging(core, push,
+                         stored == NULL ? record->push.body : in_file(core, round, push, stored));
     if (n_terms > 0)
         parts_restore_results(core, round);
     round_count_push(round, push);
     round_take_push(core, round, push, now_ms);
     schedule_restored(core, round, false, now_ms);
+    return CODE_OK;
+}
+
+/* Rounds close in their order. */
+static enum code refold_before(struct core *core, const struct round *round, uint64_t now_ms,
+                               struct error *error)
+{
+    list_each (link, &round->part->rounds) {
+        struct round *old = list_entry(link, struct round, link);
+        if (old->number >= round->number || !old->refolds || old->state == ROUND_CLOSED)
+            continue;
+        schedule_restored(core, old, true, now_ms);
+        if (round->part->expended)
+            return contradiction(error, "a body in the file 'tensors' is damaged");
+        if (old->state != ROUND_CLOSED)
+            return no_memory(error);
+    }
     return CODE_OK;
 }
 
@@ -106,9 +148,13 @@ static enum code restore_sums(struct core *core, const struct record *record, st
     if (round->state != ROUND_CLOSING || (round->results != NULL && !record->sums.fold_again))
         return contradiction(error, "the sums of a round come twice, or before its end");
     if (record->sums.fold_again) {
-        schedule_restored(core, round, true, now_ms);
+        if (core->bodies != NULL)
+            round_set_refolds(core, round, now_ms);
+        schedule_restored(core, round, core->bodies == NULL, now_ms);
         return CODE_OK;
     }
+    if (refold_before(core, round, now_ms, error) != CODE_OK)
+        return error->code;
     if (record->sums.nodes != NULL) {
         if (record->sums.n_nodes != round->part->tape.size ||
             record->sums.bytes != round->part->grads_bytes)
@@ -203,6 +249,11 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
         error_prefix(error, "cannot restore job %" PRIu64 ", round %" PRIu64 ": ", record->part,
                      record->round);
     return code;
+}
+
+void core_defer_folds(struct core *core, const struct body_file *file)
+{
+    core->bodies = file;
 }
 
 /* Moves the keys to a table without spare room, and checks that they differ. A table that has grown

@@ -3,17 +3,13 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
+#include "core/batch.h"
 #include "core/in_place.h"
 #include "core/state.h"
 
 static size_t final_words(const struct part *part)
 {
     return (part->rules.world_size + UINT64_C(63)) / 64;
-}
-
-static bool has_quorum_rule(const struct part *part)
-{
-    return part->rules.quorum < part->rules.world_size;
 }
 
 /* -- Memory -- */
@@ -25,16 +21,9 @@ static uint64_t kept_bytes(const struct part *part)
            part->tape.size * sizeof(struct node_sum) + traces_bytes(part);
 }
 
-/* What a round needs until it is closed. */
-static uint64_t unclosed_bytes(const struct part *part)
-{
-    return (part->tape.size + 1) * (sizeof(struct slot) + sizeof(uint32_t)) +
-           (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0);
-}
-
 uint64_t round_new_bytes(const struct part *part)
 {
-    return kept_bytes(part) + unclosed_bytes(part);
+    return kept_bytes(part) + round_unclosed_bytes(part);
 }
 
 uint64_t rounds_overhead(const struct part *part)
@@ -44,7 +33,7 @@ uint64_t rounds_overhead(const struct part *part)
     };
     return (part->rules.retain_rounds + UNCLOSED) *
                (kept_bytes(part) + ((uint64_t)part->rules.world_size + KEYS_MIN) * KEY_BYTES) +
-           UNCLOSED * unclosed_bytes(part) + part->small_sums;
+           UNCLOSED * round_unclosed_bytes(part) + part->small_sums;
 }
 
 static void free_unclosed(struct round *round)
@@ -53,7 +42,7 @@ static void free_unclosed(struct round *round)
     round->slots = NULL;
     round->complete = NULL;
     round->held = NULL;
-    part_discharge(round->part, unclosed_bytes(round->part));
+    part_discharge(round->part, round_unclosed_bytes(round->part));
 }
 
 static void free_memory(struct round *round)
@@ -74,7 +63,7 @@ static bool allocate_lists(struct round *round)
     round->final = (void *)(round + 1);
     round->pushed = round->final + final_words(part);
     round->traces = (void *)(round->pushed + final_words(part));
-    round->slots = calloc(1, unclosed_bytes(part));
+    round->slots = calloc(1, round_unclosed_bytes(part));
     if (round->slots == NULL)
         return false;
     struct list *held = (void *)(round->slots + part->tape.size + 1);
@@ -173,6 +162,8 @@ bool round_reserve_keys(struct round *round, uint32_t n)
 /* The round is closed, or is freed. */
 static void end_closing(struct core *core, const struct round *round)
 {
+    if (round->refolds)
+        return;
     core->closing--;
     round->part->n_closing--;
     core->kept_record_bytes -= record_room_of_end(round->part);
@@ -215,7 +206,7 @@ static void free_sums(struct core *core, struct round *round)
 uint64_t round_list_bytes(const struct round *round)
 {
     return kept_bytes(round->part) + round->keys.n_buckets * (uint64_t)KEY_BYTES +
-           (round->state == ROUND_CLOSED ? 0 : unclosed_bytes(round->part));
+           (round->state == ROUND_CLOSED ? 0 : round_unclosed_bytes(round->part));
 }
 
 void round_free(struct core *core, struct round *round)
@@ -277,7 +268,7 @@ struct round *round_newest_closed(const struct part *part)
 {
     for (const struct list *link = part->rounds.prev; link != &part->rounds; link = link->prev) {
         struct round *round = list_entry(link, struct round, link);
-        if (round->state == ROUND_CLOSED)
+        if (round->state == ROUND_CLOSED || round->refolds)
             return round;
     }
     return NULL;
@@ -354,6 +345,19 @@ bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms
     record_closing(core, round);
     round_due(core, round);
     return true;
+}
+
+void round_set_refolds(struct core *core, struct round *round, uint64_t now_ms)
+{
+    end_closing(core, round);
+    round->refolds = true;
+    round->closed_ms = now_ms;
+}
+
+void round_cancel_fold(struct round *round)
+{
+    if (round->batch != NULL && round->reads_file)
+        atomic_store(&round->batch->failed, true);
 }
 
 void round_set_closed(struct core *core, struct round *round, uint64_t now_ms)

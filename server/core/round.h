@@ -49,12 +49,13 @@ struct round {
                                until the first one. NULL: quorum == world_size, or closed */
     uint64_t n_held;       /* number of pushes in `held` */
     uint64_t staged_bytes; /* staging that the pushes in `staged` use */
-    struct {
-        uint64_t sum_bytes;    /* the accumulators that a restart has made */
-        uint64_t staged_bytes; /* after the last early fold */
-    } restored;                /* see batch_restore() */
-    uint32_t *complete;        /* nodes that have all expected contributions, to be folded now */
+    uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
+
+    /* After core_defer_folds(). */
+    bool refolds;           /* an earlier core has closed the round, and has recorded that */
+    bool reads_file;        /* bodies of the round lie in core.bodies */
+    struct push *unchecked; /* first push in the file whose hash no fold has checked; NULL: none */
 
     struct list due;           /* core.due_rounds, .rounds_aside or .rounds_in_line */
     struct batch *batch;       /* the fold that runs */
@@ -75,6 +76,18 @@ struct round {
     struct list awaiting[PULL_LISTS]; /* struct pull.awaits: `pulls`, by what they wait for */
     struct list woken;                /* core.woken_rounds */
 };
+
+static inline bool has_quorum_rule(const struct part *part)
+{
+    return part->rules.quorum < part->rules.world_size;
+}
+
+/* What a round needs of core.overhead only until it is closed. */
+static inline uint64_t round_unclosed_bytes(const struct part *part)
+{
+    return (part->tape.size + 1) * (sizeof(struct slot) + sizeof(uint32_t)) +
+           (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0);
+}
 
 /* What the rounds that exist at a time need, apart from tensors, if each worker pushes once in
  * each of them. */
@@ -105,7 +118,7 @@ struct round *round_open(const struct part *part);
 /* NULL: the round is the part's oldest. */
 struct round *round_before(const struct round *round);
 
-/* NULL: no round is closed. */
+/* NULL: no round is closed. A round that refolds counts as closed. */
 struct round *round_newest_closed(const struct part *part);
 
 /* The round may have something to fold, or may be ready to close. schedule_run() will see. */
@@ -114,6 +127,12 @@ void round_due(struct core *core, struct round *round);
 /* OPEN -> CLOSING, and opens the next round. Without memory for that it returns false; the round
  * stays open and tries again soon. */
 bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms);
+
+/* The closing round was closed in an earlier core. It no longer counts in any limit of rounds. */
+void round_set_refolds(struct core *core, struct round *round, uint64_t now_ms);
+
+/* Ends the fold of the round early if it reads the file, which can take hours. */
+void round_cancel_fold(struct round *round);
 
 /* What a new round of the part needs of core.overhead. */
 uint64_t round_new_bytes(const struct part *part);

@@ -86,11 +86,10 @@ static void replace_rests(struct core *core, struct round *round)
     before->rests = NULL;
 }
 
-static void close_round(struct core *core, struct update *update, struct round *round,
-                        bool in_place, uint64_t now_ms)
+static void announce_closed(struct core *core, struct update *update, struct round *round,
+                            bool in_place)
 {
     const struct results *sums = round->results;
-    round_set_closed(core, round, now_ms);
     record_add(
         core, round->part, &round->sums,
         (struct record){.kind = RECORD_SUMS,
@@ -109,6 +108,14 @@ static void close_round(struct core *core, struct update *update, struct round *
     round->action.kind = ACTION_ROUND_CLOSED;
     round->action.round = round;
     list_append(&update->actions, &round->action.link);
+}
+
+static void close_round(struct core *core, struct update *update, struct round *round,
+                        bool in_place, uint64_t now_ms)
+{
+    round_set_closed(core, round, now_ms);
+    if (!round->refolds)
+        announce_closed(core, update, round, in_place);
     pull_answer_all(core, update, round);
     retire_old_rounds(core, round->part, first_retained(round));
     struct round *next = list_entry(round->link.next, struct round, link);
@@ -165,6 +172,8 @@ static bool serve_round(struct core *core, struct update *update, struct round *
     if (core->stopping && core->config.store_copies && round->part->rules.carry &&
         round->part->n_closing > STOP_ROUNDS)
         return true;
+    if (core->stopping && (round->refolds || round->reads_file))
+        return true;
     if (now_ms < round->fold_at_ms)
         return false;
     if (may_close(round)) {
@@ -214,7 +223,7 @@ static struct round *best_for_early(const struct core *core, const struct scope 
     struct round *best = NULL;
     list_each (part_link, &core->parts) {
         struct part *part = list_entry(part_link, struct part, link);
-        const bool helps = job_can_help(part->job, over);
+        const bool helps = job_can_help(part->job, over) && !part->expended;
         struct round *round = round_open(part);
         for (; round != NULL && round->state != ROUND_CLOSED; round = round_before(round)) {
             if (round->pushes > 0 && heap_contains(&round->grace))
@@ -296,9 +305,13 @@ static void end_fold(struct core *core, struct update *update, struct batch *bat
 void schedule_folded(struct core *core, const struct event *event, struct update *update)
 {
     struct batch *batch = event->task->batch;
+    const struct part *part = batch->round->part;
     core->stats.folds_running--;
     if (--batch->running > 0)
         return;
+    if (batch->is_damaged && !part->deleted)
+        list_each (link, &part->job->parts)
+            core->has_expended = list_entry(link, struct part, of_job)->expended = true;
     if (!closes_round(batch) ||
         !store_sums(core, update, batch->round, batch->purpose == BATCH_IN_PLACE))
         end_fold(core, update, batch, event->now_ms);
@@ -353,7 +366,7 @@ void schedule_restored(struct core *core, struct round *round, bool closes, uint
         run_folds(core, update, now_ms);
     if (round->state == ROUND_CLOSED)
         round = list_entry(round->link.next, struct round, link);
-    if (core->config.store_copies && may_read_out_complete(round) &&
+    if (core->config.store_copies && core->bodies == NULL && may_read_out_complete(round) &&
         batch_start(core, update, round, BATCH_COMPLETE, &started))
         run_folds(core, update, now_ms);
     while (!keeps_staging(core) && core->staging.used > core->staging.max &&

@@ -313,7 +313,9 @@ uint64_t share_small_sums(const struct core *core, const struct part *part)
     const uint64_t rests = part->rests_bytes == 0 ? 0 : 2 * pool_heap_cost(part->rests_bytes);
     const uint64_t sums =
         (part->rules.retain_rounds + 1) * share_block_cost(core, pool_heap_cost(part->grads_bytes));
-    return counts_pages(core) ? sums + rests : 0;
+    const bool refolds = core->config.store_copies && is_recorded(core, part) && !part->rules.carry;
+    return (counts_pages(core) ? sums + rests : 0) +
+           (refolds ? part->rules.retain_rounds * round_unclosed_bytes(part) : 0);
 }
 
 enum code share_check_small(struct core *core, const struct scope *scope, const struct push *push,

@@ -62,7 +62,8 @@ void share_set_owner(const struct core *core, struct job *job, size_t scope_byte
 /* What a block of malloc() counts in the limits of a token. */
 uint64_t share_block_cost(const struct core *core, uint64_t bytes);
 
-/* What a part of a token reserves in the lists for its small sums and the pages of its rounds. */
+/* What a part of a token reserves in the lists for its small sums, for the pages of its rounds, and
+ * for folding these rounds again after a restart. */
 uint64_t share_small_sums(const struct core *core, const struct part *part);
 
 /* Is the push within the scope's limit for small pushes? Else returns CODE_RESOURCE_EXHAUSTED. */

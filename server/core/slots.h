@@ -32,7 +32,6 @@ struct slot {
     uint64_t weight;          /* sum of the weights of the eligible contributions */
     uint64_t folded;          /* eligible contributions that have left the list */
     uint32_t accepted;        /* contributions of accepted pushes, eligible or held */
-    uint32_t folded_before;   /* `folded` in the earlier core: see batch_restore() */
     uint64_t accepted_weight; /* weight of the accepted contributions; at most UINT32_MAX */
     uint32_t offered;         /* contributions of pushes that are being checked; else 0 */
     bool complete;            /* the result can be read */

@@ -78,6 +78,7 @@ struct core {
     struct list parts;                    /* struct part.link, oldest first */
     struct part *restored_parts;          /* root of part.by_id; valid until the first step */
     struct list restored_jobs;            /* job.recent, newest RECORD_CLOSING first */
+    const struct body_file *bodies;       /* of core_defer_folds(); NULL: it was not called */
 
     struct list staging_queue;      /* struct part.turn: parts with pushes that wait for staging */
     struct list parts_aside;        /* struct part.turn: parts that wait for the next pass */

@@ -109,6 +109,14 @@ int disk_read(struct disk *d, enum disk_file file, uint64_t at, void *to, uint64
     return transfer(d->files[file], false, at, to, bytes);
 }
 
+/* Direct writes can leave old pages in the cache, if an earlier server read ahead meanwhile. */
+int disk_tensors_to_map(struct disk *d)
+{
+    if (!d->lazy)
+        posix_fadvise(d->files[DISK_TENSORS], 0, 0, POSIX_FADV_DONTNEED);
+    return d->files[DISK_TENSORS];
+}
+
 int disk_write(struct disk *d, enum disk_file file, uint64_t at, const void *from, uint64_t bytes)
 {
     return transfer(d->files[file], true, at, (char *)from, bytes);

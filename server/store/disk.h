@@ -1,7 +1,7 @@
 /* The files of a state directory on a disk. Several threads can use different files, and different
  * parts of a file, at the same time.
  *
- * All functions that return an int return 0 or an errno. */
+ * Unless they say otherwise, functions that return an int return 0 or an errno. */
 #pragma once
 
 #include <stdbool.h>
@@ -34,6 +34,9 @@ uint64_t disk_free_bytes(const struct disk *disk);
 /* Reads exactly so many bytes. */
 MUST_USE int disk_read(struct disk *disk, enum disk_file file, uint64_t at, void *to,
                        uint64_t bytes);
+
+/* Returns a descriptor of the file `tensors` for mmap(). The disk closes it. */
+int disk_tensors_to_map(struct disk *disk);
 
 /* Writes all bytes. They are safe after the next disk_sync() that begins later. */
 MUST_USE int disk_write(struct disk *disk, enum disk_file file, uint64_t at, const void *from,

@@ -17,7 +17,8 @@
  *    retires the round is safe. A restart folds closed rounds again, so no sums are written. The
  *    exception is a round that was folded in place: of its pushes there are no bodies, so its sums
  *    take their place before the pushes count. Sums that carry on what rounding took away are
- *    written, too. Their rests are kept until the next round is closed.
+ *    written, too. Their rests are kept until the next round is closed. A restart reads only
+ *    the first bodies. The others stay in the file until the core folds them: core_defer_folds().
  * 6. If the log has grown, its copy is renewed without what is over. Each step copies a piece that
  *    is longer than its own records. The result is written to a new file that replaces the old one.
  *    That can take seconds. So batches still go to the old file, each followed by a longer piece of
@@ -43,6 +44,7 @@
 #include <xxhash.h>
 
 #include "base/heap.h"
+#include "base/mapping.h"
 #include "base/pool.h"
 #include "core/round.h"
 
@@ -60,6 +62,7 @@ const struct disk_store_sizes disk_store_sizes_default = {
     .renew = 64 << 20,
     .copied = 16 << 10,
     .renewed = 4 << 20,
+    .folded = 16 << 20,
     .turn = 2 << 20};
 
 /* A range of the file `tensors`: a body, or the sums or rests of a round. */
@@ -99,6 +102,8 @@ struct disk_store {
     struct record_progress progress;
     struct pool restoring; /* gives the memory of bodies while they are restored */
     struct heap unsorted;  /* restored bodies by offset, until sort_bodies() */
+    uint64_t push_bytes;   /* size of the restored pushes so far, with their records */
+    struct body_file file; /* file.mapping NULL: the restart has read all bodies */
     bool restored;         /* the log and the core have the same state */
     bool full;             /* the last batch did not fit the disk */
     bool almost_full;      /* the last batch fitted, but the disk has no room for more */
@@ -329,11 +334,6 @@ void disk_store_forget_body(struct store *store, struct peer *peer)
     must(body->running == 0);
     peer->intake.stored = NULL;
     release_body(w, body, must_punch(w));
-}
-
-static uint64_t piece_hash(const void *data, uint64_t bytes, uint64_t number)
-{
-    return XXH3_64bits_withSeed(data, bytes, number);
 }
 
 /* -- Sums that cannot be folded again -- */
@@ -785,7 +785,7 @@ void disk_task_run(struct disk_task *task)
         return;
     }
     /* The memory behind a body reaches to the end of its last block. */
-    task->hash = piece_hash(task->data, task->bytes, task->number);
+    task->hash = stored_piece_hash(task->data, task->bytes, task->number);
     task->error = disk_write(w->disk, DISK_TENSORS, task->at, task->data,
                              (task->bytes + block - 1) / block * block);
 }
@@ -864,8 +864,8 @@ static const char *read_body(struct disk_store *w, const struct disk_body *body,
         return strerror(error);
     for (uint64_t at = 0; at < body->length; at += w->sizes.piece) {
         uint64_t left = body->length - at;
-        hash += piece_hash(data + at, left < w->sizes.piece ? left : w->sizes.piece,
-                           at / w->sizes.piece);
+        hash += stored_piece_hash(data + at, left < w->sizes.piece ? left : w->sizes.piece,
+                                  at / w->sizes.piece);
     }
     return hash == body->stored.hash ? NULL : "its hash is wrong";
 }
@@ -888,22 +888,32 @@ static enum code sort_bodies(struct disk_store *w, struct error *error)
     return CODE_OK;
 }
 
-/* Reads a body or sums to memory that the core can take over. */
-static enum code load(struct disk_store *w, const struct record *record,
-                      const struct stored_body *stored, uint64_t length, unsigned char **to,
-                      struct error *error)
+/* NULL: no memory. */
+static struct disk_body *restore_body(struct disk_store *w, const struct record *record,
+                                      const struct stored_body *stored, uint64_t length,
+                                      struct error *error)
 {
     struct disk_body *body = body_new(w, length);
-    unsigned char *data = pool_take(&w->restoring, length);
-    if (body == NULL || data == NULL) {
-        free(body);
-        pool_give(&w->restoring, data, length);
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    if (body == NULL) {
+        error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+        return NULL;
     }
     body->stored = *stored;
     list_append(&w->bodies, &body->place);
     heap_insert(&w->unsorted, &body->unsorted, stored->offset);
     name_body(w, record, body);
+    return body;
+}
+
+/* Reads a body or sums to memory that the core can take over. */
+static enum code load(struct disk_store *w, const struct record *record,
+                      const struct stored_body *stored, uint64_t length, unsigned char **to,
+                      struct error *error)
+{
+    const struct disk_body *body = restore_body(w, record, stored, length, error);
+    unsigned char *data = body == NULL ? NULL : pool_take(&w->restoring, length);
+    if (data == NULL)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     const char *why = read_body(w, body, data);
     if (why == NULL) {
         pool_discharge(&w->restoring, pool_cost(length));
@@ -916,16 +926,33 @@ static enum code load(struct disk_store *w, const struct record *record,
                      stored->offset, why);
 }
 
+/* If the file cannot be mapped, the restart goes on reading. */
+static void count_restored_push(struct disk_store *w, struct core *core, uint64_t bytes)
+{
+    const bool was_small = w->push_bytes <= w->sizes.folded;
+    w->push_bytes += bytes;
+    if (!was_small || w->push_bytes <= w->sizes.folded)
+        return;
+    w->file = (struct body_file){.fd = disk_tensors_to_map(w->disk), .piece = w->sizes.piece};
+    w->file.mapping = mapping_of_disk(w->file.fd, MAX(disk_bytes(w->disk, DISK_TENSORS), 1));
+    if (w->file.mapping != NULL)
+        core_defer_folds(core, &w->file);
+}
+
 static enum code restore_from_disk(struct feeding *feeding, const struct entry *entry,
                                    struct record *record, struct error *error)
 {
     struct disk_store *w = feeding->store;
-    (void)entry;
+    const struct stored_body *stored = record->kind == RECORD_PUSH ? record->push.stored : NULL;
+    const uint64_t length = stored == NULL ? 0 : record->push.key.print.body_bytes;
     if (record->kind == RECORD_SUMS)
         record->sums.fold_again = record->sums.nodes == NULL;
-    if (record->kind == RECORD_PUSH && record->push.stored != NULL)
-        load(w, record, record->push.stored, record->push.key.print.body_bytes, &record->push.body,
-             error);
+    if (record->kind == RECORD_PUSH)
+        count_restored_push(w, feeding->core, entry->bytes + length);
+    if (stored != NULL && w->file.mapping != NULL)
+        restore_body(w, record, stored, length, error);
+    else if (stored != NULL)
+        load(w, record, stored, length, &record->push.body, error);
     if ((record->kind == RECORD_SUMS || record->kind == RECORD_RESTS) &&
         record->sums.stored != NULL)
         load(w, record, record->sums.stored, record->sums.bytes, &record->sums.data, error);
@@ -1004,6 +1031,7 @@ static void disk_free(struct store *store)
     state_log_close(&w->copy);
     state_log_close(&w->draft);
     state_log_close(&w->renewed);
+    mapping_unref(w->file.mapping);
     disk_close(w->disk);
     free(w);
 }

@@ -23,6 +23,7 @@ struct disk_store_sizes {
     uint64_t renew;    /* a log with fewer bytes is not renewed */
     uint64_t copied;   /* a step copies so many bytes of the log, and twice its own records */
     uint64_t renewed;  /* bytes by which a long batch advances a renewal of the log */
+    uint64_t folded;   /* a restart folds so many bytes of pushes before the server answers */
     uint32_t turn;     /* a token that has added so many bytes to a batch waits for the next one */
 };
 

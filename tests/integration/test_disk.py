@@ -57,7 +57,8 @@ class Restart(Disk, ServerCase):
         job = self.vector_job(LARGE)
         for _ in range(512):  # 128 MiB
             self.accept(job, [tensor(0, data=bytes(4 * LARGE))])
-        self.expect_small_restart()
+        self.accept(job, [], final=True)
+        self.expect_small_restart(job, 0)
 
     def test_a_restart_does_not_keep_the_pushes_of_closed_rounds_in_memory(self):
         if has_sanitizer(binary()):
@@ -67,10 +68,48 @@ class Restart(Disk, ServerCase):
             for i in range(8):
                 self.accept(job, [tensor(0, data=bytes(8 * LARGE))] * 2, round=round, final=i == 7)
         self.expect(self.conn.call("pull", job=job, round=23, wait_ms=10_000), OK)
-        self.expect_small_restart()
+        self.expect_small_restart(job, 23)
 
-    def expect_small_restart(self):
+    def fill(self, job, rounds):
+        """Each round gets 24 MiB, so a restart leaves most pushes in the file."""
+        for round in range(rounds):
+            for i in range(96):
+                values = struct.pack("<f", round + i) * LARGE
+                self.accept(job, [tensor(0, data=values)], round=round, sequence=i, final=i == 95)
+        self.pull_closed(job, rounds - 1)
+
+    def test_pushes_that_stay_in_the_file_give_the_same_sums(self):
+        job = self.vector_job(LARGE, retain_rounds=3)
+        self.fill(job, 3)
+        self.accept(job, [tensor(0, [1] * LARGE)], round=3)
+        for _ in range(2):
+            self.restart()
+            for round in range(3):
+                self.assertEqual(set(self.pull_closed(job, round)[1][0]), {96 * round + 4560})
+        self.accept(job, [tensor(0, [2] * LARGE)], round=3, final=True)
+        self.assertEqual(set(self.pull_closed(job, 3)[1][0]), {3})
+        self.expect(self.conn.call("delete_job", job=job), OK)
+
+    def test_a_damaged_push_in_the_file_costs_only_its_job(self):
+        kept, damaged = self.vector_job(LARGE), self.vector_job(LARGE)
+        self.fill(kept, 1)
+        mark = struct.pack("<f", 12345.5) * LARGE
+        self.accept(damaged, [tensor(0, data=mark)])
+        with open(os.path.join(self.folder.name, "state", "tensors"), "r+b") as file:
+            file.seek(file.read().index(mark))
+            file.write(bytes(4))
+            file.flush()
+            os.fsync(file.fileno())
         self.restart()
+        self.accept(damaged, [], final=True)
+        self.pull(damaged, code=wire.NOT_FOUND, wait_ms=10_000)
+        self.assertRegex(self.server.log(), f"Z error .*its job is deleted.*{damaged}")
+        self.assertEqual(set(self.pull_closed(kept)[1][0]), {4560})
+        self.expect(self.conn.call("delete_job", job=kept), OK)
+
+    def expect_small_restart(self, job, round):
+        self.restart()
+        self.pull_closed(job, round)
         with open(f"/proc/{self.server.process.pid}/status", encoding="ascii") as file:
             self.assertLess(int(re.search(r"VmHWM:\s*(\d+)", file.read())[1]), 96 << 10)
         for job in self.conn.call("list_jobs").result.jobs:

@@ -456,6 +456,7 @@ static bool start_server(void)
     config.staging_bytes = 40000 + below(2) * 1000000;
     config.share_bytes_min = 1;
     config.uses_segments = below(4) == 0;
+    p.sizes.folded = below(3) == 0 ? UINT64_MAX : below(2) * below(20000);
     rig_init_stored(&p.rig, config, disk_store_new(&p.sizes));
     p.rig.now_ms = time_ms;
     p.rig.watch = take_reply;

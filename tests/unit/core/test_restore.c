@@ -2,9 +2,7 @@
 /* A core that is killed, and a new one that continues from its records. */
 #include <stdlib.h>
 
-#include "base/pool.h"
 #include "core/part.h"
-#include "core/state.h"
 #include "fixture.h"
 
 /* The linker redirects these calls of the core and of the record store to this file. */
@@ -599,55 +597,6 @@ static void sums_of_another_job_are_refused(void **state)
 
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup_recorded, teardown)
 
-/* -- A client can cause an early fold for each push -- */
-
-enum {
-    LARGE_ELEMENTS = 256 << 10, /* the sums have 2 MiB, and a push of bf16 has 0.5 MiB */
-    BF16_ONE = 0x3f80
-};
-
-static void restore_push_and_fold(struct core *core, uint32_t node, uint32_t folded)
-{
-    struct term term = {.node = node, .dtype = DTYPE_BF16};
-    uint16_t *body = pool_take(&core->staging, 2 * LARGE_ELEMENTS);
-    pool_discharge(&core->staging, pool_cost(2 * LARGE_ELEMENTS)); /* the core charges it */
-    for (size_t i = 0; i < LARGE_ELEMENTS; i++)
-        body[i] = BF16_ONE;
-    const struct key key = {.sequence = 2 * folded + node,
-                            .print = {.body_bytes = 2 * LARGE_ELEMENTS, .weight = 1}};
-    const struct record push = {
-        .kind = RECORD_PUSH, .part = 1, .push = {key, &term, 1, (unsigned char *)body}};
-    const struct record fold = {
-        .kind = RECORD_FOLDS, .part = 1, .folds = {&(struct node_fold){node, folded}, 1}};
-    assert_int_equal(core_restore(core, &push, 1, &(struct error){0}), CODE_OK);
-    assert_int_equal(core_restore(core, &fold, 1, &(struct error){0}), CODE_OK);
-}
-
-static void a_restart_joins_early_folds_that_are_small_beside_their_sums(void **state)
-{
-    static const uint64_t shape = LARGE_ELEMENTS;
-    const struct node_spec node = {
-        .name = "", .dtype = DTYPE_F32, .shape = &shape, .ndim = 1, .requires_grad = true};
-    const struct node_spec nodes[] = {node, node};
-    const struct part_spec spec = {
-        .job = "job", .name = "", .nodes = nodes, .n_nodes = 2, .rules = rig_rules(1)};
-    const struct record part = {.kind = RECORD_PART, .part = 1, .spec = &spec};
-    struct core_config disk = rig_config_of(1 << 26);
-    disk.records = disk.store_copies = true;
-    struct core *core = core_new(&disk);
-    (void)state;
-    assert_int_equal(core_restore(core, &part, 1, &(struct error){0}), CODE_OK);
-    const struct slot *slots = round_open(parts_find(core, "job", ""))->slots;
-    restore_push_and_fold(core, 0, 1);
-    assert_int_equal(slots[0].folded, 1);
-    restore_push_and_fold(core, 0, 2);
-    assert_int_equal(slots[0].folded, 1);
-    restore_push_and_fold(core, 1, 1); /* with this push, the round has half the size of its sums */
-    assert_int_equal(slots[0].folded, 2);
-    assert_int_equal(slots[1].folded, 1);
-    core_free(core);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -671,7 +620,6 @@ int main(void)
         TEST(the_end_of_a_job_outlasts_a_part_in_memory),
         TEST(a_part_in_memory_of_an_ended_job_has_no_records),
         TEST(the_end_of_a_job_outlasts_a_deleted_part),
-        TEST(a_restart_joins_early_folds_that_are_small_beside_their_sums),
         TEST(the_end_of_a_job_outlasts_a_push_that_was_arriving),
         TEST(keys_need_no_more_memory_after_a_restart),
         TEST(a_restored_accumulator_counts_for_its_job_and_can_grow),

@@ -6,12 +6,14 @@
 #include <stdio.h>
 #include <string.h>
 #include <sys/inotify.h>
+#include <sys/mman.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <time.h>
 #include <unistd.h>
 
+#include "core/batch.h"
 #include "core/part.h"
 #include "core_rig.h"
 #include "folder.h"
@@ -63,7 +65,7 @@ static void run_tasks(struct life *l)
 }
 
 /* carries: the store needs the sums of all rounds. */
-static void create(struct life *l, bool carries)
+static void create_retaining(struct life *l, bool carries, uint32_t retain_rounds)
 {
     static const uint64_t shapes[] = {LARGE, SMALL};
     struct node_spec nodes[2];
@@ -77,9 +79,14 @@ static void create(struct life *l, bool carries)
     struct part_spec spec = {
         .job = "job", .name = "", .nodes = nodes, .n_nodes = 2, .rules = rig_rules(1)};
     spec.rules.carry = carries;
-    spec.rules.retain_rounds = 1;
+    spec.rules.retain_rounds = retain_rounds;
     rig_create(&l->rig, 0, &spec);
     assert_int_equal(last_code(l), CODE_OK);
+}
+
+static void create(struct life *l, bool carries)
+{
+    create_retaining(l, carries, 1);
 }
 
 /* Even sequence numbers go to the large node. Each push gets a batch of its own. */
@@ -152,12 +159,13 @@ static void accepted_pushes_are_there_after_a_restart(void **state)
     stop(&l);
 }
 
-/* The store keeps the bodies of closed rounds, but they mean nothing to a user. */
 /* The second restart reads the log that the first one has renewed. */
 static void a_restart_repeats_the_early_folds(void **state)
 {
     struct life l;
     struct core_stats was, is;
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    sizes.folded = UINT64_MAX;
     begin_with_pushes(&l, *state);
     for (uint64_t sequence = 2; sequence < 100; sequence++)
         push(&l, sequence);
@@ -165,7 +173,7 @@ static void a_restart_repeats_the_early_folds(void **state)
     assert_true(was.folds_early > 0);
     for (int restart = 0; restart < 2; restart++) {
         stop(&l);
-        assert_int_equal(begin(&l, *state), CODE_OK);
+        assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
         core_stats(l.rig.core, &is);
         assert_int_equal(is.staging_used, was.staging_used);
         assert_int_equal(is.accumulators_used, was.accumulators_used);
@@ -188,6 +196,7 @@ static void the_end_of_a_job_outlasts_its_round(void **state)
     stop(&l);
 }
 
+/* The store keeps the bodies of closed rounds, but they mean nothing to a user. */
 static void only_pushes_of_open_rounds_count_as_restored(void **state)
 {
     struct life l;
@@ -695,6 +704,126 @@ static void a_damaged_body_is_refused(void **state)
     stop(&l);
 }
 
+/* -- Folds that a restart leaves to the steps -- */
+
+/* Returns the task of the first fold, which has not run. */
+static struct fold_task *restart_without_folds(struct life *l, const struct folder *f)
+{
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    struct core_stats stats;
+    sizes.folded = 0;
+    assert_int_equal(begin_with_sizes(l, f, &sizes), CODE_OK);
+    core_stats(l->rig.core, &stats);
+    assert_int_equal(stats.folds, 0);
+    assert_true(stats.staging_used < LARGE);
+    l->rig.hold_folds = true;
+    rig_advance(&l->rig, 1);
+    assert_false(list_empty(&l->rig.folds));
+    return list_entry(l->rig.folds.next, struct action, link)->task;
+}
+
+static void close_one_round(struct life *l, const struct folder *f)
+{
+    begin_with_pushes(l, f);
+    assert_int_equal(push_to(l, 0, 2, true), VERDICT_ACCEPTED);
+    stop(l);
+}
+
+static void a_round_that_was_closed_is_folded_after_the_start(void **state)
+{
+    struct life l;
+    close_one_round(&l, *state);
+    restart_without_folds(&l, *state);
+    assert_int_equal(push_to(&l, 0, 2, true), VERDICT_DUPLICATE);
+    assert_int_equal(push_to(&l, 1, 1, false), VERDICT_ACCEPTED);
+    rig_forget(&l.rig);
+    rig_pull(&l.rig, 1, &(struct pull_offer){.job = "job", .has_round = true, .wait_ms = 1000});
+    assert_int_equal(l.rig.n_replies, 0);
+    rig_run_folds(&l.rig);
+    assert_int_equal(last_code(&l), CODE_OK);
+    assert_int_equal(rig_last(&l.rig)->contributions[0], 2);
+    assert_int_equal(l.rig.rounds_closed, 0); /* the history has the round already */
+    assert_false(disk_store_has_task(l.rig.store));
+    stop(&l);
+}
+
+static void a_pull_without_a_number_waits_for_the_round_that_was_the_newest(void **state)
+{
+    struct life l;
+    assert_int_equal(begin(&l, *state), CODE_OK);
+    create_retaining(&l, false, 3);
+    for (uint64_t round = 0; round < 3; round++)
+        assert_int_equal(push_to(&l, round, 0, true), VERDICT_ACCEPTED);
+    stop(&l);
+    restart_without_folds(&l, *state);
+    rig_run_fold(&l.rig);
+    rig_pull(&l.rig, 1, &(struct pull_offer){.job = "job", .wait_ms = 1000});
+    rig_run_folds(&l.rig);
+    assert_int_equal(last_code(&l), CODE_OK);
+    assert_int_equal(rig_last(&l.rig)->round, 2);
+    stop(&l);
+}
+
+static void a_damaged_body_that_the_restart_has_not_read_deletes_its_job(void **state)
+{
+    struct life l;
+    close_one_round(&l, *state);
+    change_byte(*state, "tensors", 5000);
+    restart_without_folds(&l, *state);
+    rig_pull(&l.rig, 1, &(struct pull_offer){.job = "job", .has_round = true, .wait_ms = 1000});
+    rig_run_folds(&l.rig);
+    rig_advance(&l.rig, 1);
+    assert_int_equal(last_code(&l), CODE_NOT_FOUND);
+    assert_null(core_find_job(l.rig.core, "job"));
+    stop(&l);
+}
+
+/* To read a mapping behind the end of its file would end the process, as an I/O error does. */
+static void a_body_that_cannot_be_read_deletes_its_job(void **state)
+{
+    const struct folder *f = *state;
+    struct life l;
+    if (madvise(NULL, 0, MADV_POPULATE_READ) != 0)
+        skip();
+    close_one_round(&l, f);
+    restart_without_folds(&l, f);
+    close(openat(f->fd, "tensors", O_WRONLY | O_TRUNC));
+    rig_run_folds(&l.rig);
+    rig_advance(&l.rig, 1);
+    assert_null(core_find_job(l.rig.core, "job"));
+    stop(&l);
+}
+
+static void a_body_behind_the_end_of_the_file_is_refused(void **state)
+{
+    const struct folder *f = *state;
+    struct disk_store_sizes sizes = disk_store_sizes_default;
+    struct life l;
+    sizes.folded = 0;
+    close_one_round(&l, f);
+    close(openat(f->fd, "tensors", O_WRONLY | O_TRUNC));
+    assert_int_equal(begin_with_sizes(&l, f, &sizes), CODE_INTERNAL);
+    rig_free(&l.rig);
+}
+
+static void a_stop_or_a_deletion_ends_a_fold_that_reads_the_file(void **state)
+{
+    struct life l;
+    close_one_round(&l, *state);
+    for (int deletes = 0; deletes < 2; deletes++) {
+        struct fold_task *task = restart_without_folds(&l, *state);
+        if (deletes)
+            rig_delete(&l.rig, 0, "job");
+        else
+            rig_step(&l.rig, (struct event){.kind = EVENT_STOP});
+        assert_true(task->batch->failed);
+        rig_run_folds(&l.rig);
+        rig_advance(&l.rig, 1000);
+        assert_true(core_idle(l.rig.core));
+        rig_free(&l.rig);
+    }
+}
+
 /* The blocks of the log: its head, an empty batch, the job, and the two pushes. */
 static void only_the_last_batch_may_be_incomplete(void **state)
 {
@@ -883,6 +1012,12 @@ int main(void)
         WRITTEN_TEST(records_pause_for_a_token_that_waits_for_batches),
         WRITTEN_TEST(a_stop_leaves_many_closing_rounds_to_the_next_start),
         WRITTEN_TEST(a_damaged_body_is_refused),
+        WRITTEN_TEST(a_round_that_was_closed_is_folded_after_the_start),
+        WRITTEN_TEST(a_damaged_body_that_the_restart_has_not_read_deletes_its_job),
+        WRITTEN_TEST(a_body_that_cannot_be_read_deletes_its_job),
+        WRITTEN_TEST(a_body_behind_the_end_of_the_file_is_refused),
+        WRITTEN_TEST(a_stop_or_a_deletion_ends_a_fold_that_reads_the_file),
+        WRITTEN_TEST(a_pull_without_a_number_waits_for_the_round_that_was_the_newest),
         WRITTEN_TEST(only_the_last_batch_may_be_incomplete),
         WRITTEN_TEST(gaps_take_no_space_if_the_disk_is_half_full),
         WRITTEN_TEST(holes_are_punched_by_tasks),
