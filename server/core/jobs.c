@@ -261,6 +261,19 @@ static enum code check_shared_sizes(const struct part *part, struct error *error
     return CODE_OK;
 }
 
+/* Parts of tokens do not count, or a token could make a finished job of others end. */
+static bool has_long_lists_without_owner(const struct core *core, uint64_t bytes)
+{
+    const uint64_t max = core->overhead.bytes_max / 3 * 2;
+    if (core->reserved_list_bytes + bytes <= max)
+        return false;
+    list_each (link, &core->parts) {
+        const struct part *part = list_entry(link, struct part, link);
+        bytes += part->job->scope_bytes == 0 ? part->tape_bytes + part->reserved_bytes : 0;
+    }
+    return bytes > max;
+}
+
 /* Adds the part that the event asks for, if there is room for it. */
 static enum code admit_part(struct core *core, const struct event *event, struct part *part,
                             struct reply *reply)
@@ -270,7 +283,7 @@ static enum code admit_part(struct core *core, const struct event *event, struct
     part->small_sums = scope->n > 0 ? share_small_sums(core, part) : 0;
     const uint64_t lists = part->tape_bytes + rounds_overhead(part);
     /* Without a share, share_check() ends no finished jobs when the lists are short. */
-    if (scope->n == 0 && core->reserved_list_bytes + lists > core->overhead.bytes_max / 3 * 2)
+    if (scope->n == 0 && has_long_lists_without_owner(core, lists))
         share_end_finished(core, scope, part->job);
     if (scope->n > 0 && check_shared_sizes(part, error) != CODE_OK)
         return error->code;

@@ -452,7 +452,8 @@ static bool charge_pull(struct core *core, const struct peer *peer, struct pull 
     const uint64_t least = least_of(page, core->overhead.bytes_max / PULLS_IN_SMALL_LISTS);
     const uint64_t bytes = pull_size(pull) < least ? least : pull_size(pull);
     const uint64_t kept = peer->scope.n > 0 ? KEPT_FOR_OTHERS(core->overhead.bytes_max) : 0;
-    uint64_t left = left_of(budget_left(&core->overhead), kept);
+    const uint64_t cap = peer->scope.n > 0 ? share_cap(core, core->overhead.bytes_max) : UINT64_MAX;
+    const uint64_t left = least_of(left_of(budget_left(&core->overhead), kept), cap);
     if (pull_bytes(peer->n_pulls, peer->n_pull_nodes) + pull_size(pull) <= FREE_PULL_BYTES &&
         peer->n_pulls * page < FREE_PULL_BYTES)
         return true;

@@ -243,7 +243,8 @@ static bool wait_in_place(struct core *core, struct part *part)
     return joined;
 }
 
-/* True if a body of the scope is arriving, or if its folds or rounds will end without help. */
+/* True if a body of the scope is arriving, or if its folds, its rounds or the replies to its
+ * readers will end without help. */
 static bool scope_is_busy(const struct core *core, const struct scope *scope)
 {
     list_each (link, &core->parts) {
@@ -251,6 +252,11 @@ static bool scope_is_busy(const struct core *core, const struct scope *scope)
         const struct round *open = round_open(part);
         if (scope_has(scope, part->job) && (part->job->bodies_receiving + part->n_closing > 0 ||
                                             open->batch != NULL || heap_contains(&open->grace)))
+            return true;
+    }
+    list_each (link, &core->lingering_parts) {
+        const struct part *old = list_entry(link, struct part, link);
+        if (old->charged_bytes > 0 && has_only_readers(old) && scope_has(scope, old->job))
             return true;
     }
     return has_unfreed(core);

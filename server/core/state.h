@@ -199,10 +199,16 @@ static inline bool job_can_help(const struct job *job, const struct scope *over)
            (job->ended_ms == 0 && job->result_bytes + job->staged_bytes > job->memory_peak);
 }
 
+/* True if replies keep sums of the part, and all of them go to readers. */
+static inline bool has_only_readers(const struct part *part)
+{
+    return part->n_readers > 0 && part->n_readers == part->n_answers;
+}
+
 /* True if the sums of a deleted part are free soon: pull_is_overdue() ends their replies. */
 static inline bool part_is_overdue(const struct part *old)
 {
-    if (old->n_readers > 0 && old->n_readers == old->n_answers)
+    if (has_only_readers(old))
         return true;
     return old->job->scope_bytes > 0 && (old->job->ended_ms != 0 || old->expendable);
 }

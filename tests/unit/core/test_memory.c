@@ -1788,6 +1788,22 @@ static void finished_jobs_without_a_token_give_their_lists_back(void **state)
     }
 }
 
+static void the_lists_of_a_token_do_not_end_a_finished_job_without_a_token(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(create(f, "a", 1), CODE_OK);
+    assert_true(exists(f, "a"));
+    rig_end(&f->rig, 0, "a");
+    use_token(f, "x");
+    f->spec.rules.world_size = 4096;
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+    f->rig.core->overhead.bytes_max = f->rig.core->reserved_list_bytes / 2 * 3;
+    use_token(f, "");
+    f->spec.rules.world_size = 1;
+    assert_int_equal(create(f, "b", 1), CODE_OK);
+    assert_int_equal(core_find_job(f->rig.core, "a")->ended_ms, 0);
+}
+
 static void a_finished_job_gives_its_memory_before_an_expendable_part_does(void **state)
 {
     struct fixture *f = *state;
@@ -1806,14 +1822,23 @@ static void a_finished_job_gives_its_memory_before_an_expendable_part_does(void 
 /* A training deletes the state that it has sent to a new worker, and pushes at once. */
 static void push_after_a_reply_keeps_a_deleted_part(struct fixture *f, bool reads_only)
 {
-    static const uint64_t large[] = {7 * ELEMENTS};
+    static const uint64_t large[] = {7 * ELEMENTS}, tiny[] = {1};
     static const float values[7 * ELEMENTS];
     const struct contribution c = {.node = W, .dtype = DTYPE_F32, .shape = large, .ndim = 1};
+    const struct contribution state = {.node = W, .dtype = DTYPE_F32, .shape = tiny, .ndim = 1};
     struct push_offer offer = offer_of("x", 0, true);
     use_token(f, "x");
     assert_int_equal(create(f, "x", 2), CODE_OK);
+    f->spec.helper = f->spec.expendable = true;
+    f->spec.name = "state";
+    f->nodes[W].shape = tiny;
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+    offer.part = "state";
+    offer.contributions = &state;
+    offer.body_bytes = sizeof(float);
+    rig_push(&f->rig, 0, &offer, values);
     f->spec.name = offer.part = "sent";
-    f->spec.helper = true;
+    f->spec.expendable = false;
     f->nodes[W].shape = large;
     assert_int_equal(create(f, "x", 1), CODE_OK);
     offer.contributions = &c;
@@ -1842,6 +1867,7 @@ static void a_push_waits_until_a_reader_of_a_deleted_part_is_cut_off(void **stat
     assert_true(pull_is_overdue(f->rig.viewed[0]));
     rig_end_view(&f->rig, 0, EVENT_SENT);
     assert_int_equal(f->rig.peers[0].intake.state, INTAKE_GRANTED);
+    assert_non_null(parts_find(f->rig.core, "x", "state"));
 }
 
 /* Nobody cuts that reply off. */
@@ -1849,6 +1875,7 @@ static void a_push_does_not_wait_for_a_worker_that_reads_a_deleted_part(void **s
 {
     struct fixture *f = *state;
     push_after_a_reply_keeps_a_deleted_part(f, false);
+    rig_advance(&f->rig, 1);
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
 }
 
@@ -1864,6 +1891,19 @@ static void with_a_limit_the_last_token_gets_as_much_as_the_first(void **state)
     assert_non_null(strstr(rig_last(&f->rig)->error.message, "--token-share"));
     create_with_quorum(f, "y");
     assert_int_equal(count_accepted(f, "y"), first);
+}
+
+static void the_limit_of_a_token_holds_for_waiting_pulls(void **state)
+{
+    struct fixture *f = *state;
+    use_token(f, "x");
+    assert_int_equal(create(f, "x", 1), CODE_OK);
+    f->rig.core->config.token_percent = 1;
+    f->rig.core->overhead.bytes_max = MEMORY;
+    for (rig_forget(&f->rig); f->rig.n_replies == 0;)
+        rig_pull(&f->rig, 0, &(struct pull_offer){.job = "x", .wait_ms = 1000});
+    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
+    assert_in_range(core_find_job(f->rig.core, "x")->pull_bytes, 1, MEMORY / 100);
 }
 
 static void the_limit_of_a_token_holds_for_the_disk(void **state)
@@ -1975,11 +2015,13 @@ int main(void)
         TEST(a_push_gets_the_share_of_its_tokens_finished_job),
         TEST(a_client_without_a_share_does_not_end_the_finished_job_of_a_token),
         TEST(finished_jobs_without_a_token_give_their_lists_back),
+        TEST(the_lists_of_a_token_do_not_end_a_finished_job_without_a_token),
         TEST(a_finished_job_gives_its_memory_before_an_expendable_part_does),
         TEST(a_narrow_token_becomes_the_owner_of_a_job_that_a_wider_one_has_made),
         TEST(a_push_waits_until_a_reader_of_a_deleted_part_is_cut_off),
         TEST(a_push_does_not_wait_for_a_worker_that_reads_a_deleted_part),
         TEST(with_a_limit_the_last_token_gets_as_much_as_the_first),
+        TEST(the_limit_of_a_token_holds_for_waiting_pulls),
         TEST(a_narrow_token_cannot_use_up_the_share_of_a_wider_one),
         TEST(a_job_stays_in_the_share_of_the_widest_token_that_has_changed_it),
         TEST(one_part_makes_a_token_the_owner_of_the_job),
