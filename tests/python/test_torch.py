@@ -16,6 +16,7 @@ from conftest import die_with_the_tests  # noqa: E402
 from loops import run_workers  # noqa: E402
 from server import SCALE, Server, wait_until  # noqa: E402
 from test_memory import mapping_of  # noqa: E402
+from test_tls import SecureServer  # noqa: E402
 
 import gradfold  # noqa: E402
 import gradfold.torch as gt  # noqa: E402
@@ -538,6 +539,47 @@ def test_a_state_that_needs_much_of_the_memory_is_not_stored(name, caplog):
                 opt.step()
                 opt.zero_grad()
     assert caplog.text.count("does not store the state") == 1
+
+
+def take_all_memory(client, job):
+    nodes = [gradfold.Node("", (1 << 18,)), gradfold.Node("", ())]
+    with pytest.raises(gradfold.ResourceExhausted):
+        for number in range(1000):
+            part = client.create_job(gradfold.Part(job, str(number)), nodes, 2, retain_rounds=1)
+            client.push(part, 0, 0, 0, {1: np.zeros((), np.float32)})
+
+
+def test_a_worker_is_started_again_after_another_token_has_taken_all_it_can(name, caplog):
+    """The sums take 20 of 120 MiB, and the state that is sent to the new worker takes 40 MiB."""
+    has_taken = threading.Event()
+
+    def train(rank, steps):
+        with seeding:
+            model = torch.nn.Linear(1600, 1600, bias=False)
+        inner = torch.optim.Adam(model.parameters(), amsgrad=True)
+        opt = gt.DistributedOptimizer(inner, model, address, job=name, rank=rank, world_size=2,
+                                      token=tokens[name], timeout=20 * SCALE, shared_memory=False)
+        while opt.round < steps:
+            assert opt.round < 3 or has_taken.wait(20 * SCALE)
+            opt.zero_grad()
+            model(torch.full((1, 1600), 1.0 + rank)).sum().backward()
+            opt.step()
+        opt.close(complete=False)
+        return model.weight
+
+    def work(rank):
+        if rank == 1:
+            train(1, 3)
+            take_all_memory(other, "other")
+            has_taken.set()
+        return train(rank, 5)
+
+    with SecureServer("--memory", "160MiB", preexec=die_with_the_tests) as server:
+        address = "{}:{}".format(*server.address)
+        tokens = {job: gradfold.narrow(server.token(), job=job) for job in (name, "other")}
+        with gradfold.connect(address, token=tokens["other"]) as other:
+            assert torch.equal(*run_workers(2, work))
+    assert "does not store the state" in caplog.text and "may lack" not in caplog.text
 
 
 @pytest.mark.skipif(torch.__version__ < "2.1", reason="this PyTorch has no hooks for all steps")

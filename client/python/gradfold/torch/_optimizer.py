@@ -17,7 +17,7 @@ from ._joined import OneOrMore
 from ._launcher import place_of, run_name
 from ._local import choose_server
 from ._model import Model, Slot, claim, put_mean
-from ._run import Run, open_runs
+from ._run import PROCEDURE, Run, open_runs
 from ._seeds import Seeds
 from ._servers import Servers
 from ._shards import whole
@@ -150,7 +150,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._exchange = Exchange(self._client, rank, world_size, self._training, bucket_bytes)
         self._servers.check_size(max(bucket.nbytes for bucket in self._exchange.buckets))
         self._ready: List[Set[int]] = [set() for _ in self._exchange.buckets]
-        alike = (self._exchange.nodes, bucket_bytes,
+        alike = (PROCEDURE, self._exchange.nodes, bucket_bytes,
                  [(name, p.shape) for name, p in self._model.frozen.items()])
         self._run = Run(self._servers, rank, world_size, zlib.crc32(repr(alike).encode()),
                         self._training, self._exchange)

@@ -226,6 +226,6 @@ class Rendezvous:
         for other in np.flatnonzero((count == 1) & (trains == trains.any())):
             if not me.trains and table[other, _MODEL] != self._model:
                 return (f"workers {min(rank, other)} and {max(rank, other)} have different models, "
-                        "or different options of DistributedOptimizer. All or none must use "
-                        "torch.compile()")
+                        "options of DistributedOptimizer, or releases of gradfold. All or none "
+                        "must use torch.compile()")
         return ""

@@ -1,8 +1,9 @@
 """A run: the workers that train together, from a rendezvous until a worker is missing.
 
 1. Every run has its own part of the job. So gradients of an earlier run cannot count.
-2. The worker with the newest state sends it to new workers. When all have loaded the state, it is
-   deleted, so that the server does not need memory for the state and for gradients at once.
+2. When all workers have left the earlier run, it is deleted. The worker with the newest state sends
+   it to new workers. When all have loaded the state, it is deleted, too. So the server does not
+   need memory for the state and for gradients at once.
 3. A worker that has waited for a second joins the rendezvous. When the missing worker is back, all
    workers agree on a new run, and send the gradients of the interrupted step again.
 4. One worker may have received the last means of a run, and others not. This worker is one step
@@ -24,22 +25,24 @@ import math
 import time
 from typing import Any, Callable, Dict, List, Mapping, Optional, Sequence, Set, Tuple
 
+import numpy as np
 import torch
 
 from .. import errors
-from .._job import Job, Node
+from .._job import Node, Part
 from .._log import warn
 from ._exchange import Exchange, Results
 from ._launcher import restart_advice
-from ._parts import Parts
+from ._parts import Parts, Series
 from ._patience import POLL, Patience, completes
 from ._rendezvous import Agreement, Member, Rendezvous
 from ._servers import Servers
 from ._state import Pieces, checked, pieces, size_of, unpack
 from ._stop import stop_signal
-from ._store import Store
+from ._store import CHUNK, Store
 from ._training import STATE, Training
 
+PROCEDURE = 2  # changes with the steps by which workers begin a run: all must take the same ones
 _PATIENCE = 1.0  # seconds until a worker that waits joins the rendezvous
 _ANSWER_SECONDS = 2.0  # the timeout of the question who is missing
 _PROGRESS_SECONDS = 2.0  # the time between two questions about the progress of other workers
@@ -68,7 +71,7 @@ class Run:
         self._sent = Store(self._client, self._parts.sent, servers.timeout, exchange.beat, "memory")
         self._states = servers.store(self._parts.states)
         self._states.expendable = True
-        self._loading = False  # this worker waits until all have loaded the state
+        self._barrier: Optional[Part] = None  # the barrier at which this worker waits
         self._next_state = 0.0  # the time at which the next state is stored; infinite: never
         self._together: List[Run] = []  # runs of one loop: the first one stores the states of all
         self._trains = False  # this process has had the common state
@@ -123,6 +126,7 @@ class Run:
         if self._exchange.first_round and self._rank == 0:  # earlier runs are over
             self._parts.runs.clear(self._client, but=self._number)
             self._parts.sent.clear(self._client, but=self._number)
+            self._parts.left.clear(self._client)
             self._parts.loaded.clear(self._client)
         self._exchange.next_round()
         self._exchanges += 1
@@ -225,7 +229,25 @@ class Run:
              f"'{self._job}', which has {size // 10**6} MB. If all workers are killed, a new "
              "training must begin with a checkpoint")
         self._store_at(math.inf)
+        if self._world_size > 1:
+            self._reserve(size)
         return False
+
+    def _reserve(self, size: int) -> None:
+        """Takes for a moment what a state of so many bytes needs beyond the sums of the run. A job
+        keeps the memory that it has needed once, so no token for another job can take it."""
+        sums = 2 * sum(slot.nbytes for slot in self._training.model.slots)
+        more = size * 5 // 4 + 2 * CHUNK - sums  # the server rounds sizes up, by a quarter at most
+        nodes = [Node("", (max(more, 0) // 8,), "i64"), Node("", (), "i64")]
+        with contextlib.suppress(errors.Error):  # the exchange deals with a server that is away
+            try:
+                room = self._client.create_job(self._parts.room, nodes, 1, retain_rounds=1,
+                                               helper=True, durability="memory", expendable=True)
+                self._client.push(room, 0, 0, 0, {1: np.zeros((), np.int64)}, final=False)
+            except errors.ResourceExhausted as error:
+                warn(f"the server may lack the memory to start a worker of job '{self._job}' "
+                     f"again: {error}")
+            self._client.delete_job(self._parts.room)
 
     def _store(self) -> None:
         """Stores the states before a step, if this costs little time."""
@@ -300,31 +322,40 @@ class Run:
             if behind and self._exchanges < agreement.step - 1:
                 raise RuntimeError(f"{self._name} was replaced while it did not answer")
             self._number, self._place = agreement.run, agreement.place
-            self._exchange.begin(self._parts.runs[self._number])
-            loaded = self._client.create_job(self._parts.loaded[self._number], [Node("", ())],
-                                             self._world_size, helper=True, durability="memory")
-            agreement = self._share_state(agreement, behind)
-            if agreement is None:
+            self._exchange.cancel()
+            earlier = set(self._parts.runs.numbers(self._client)) - {self._number}
+            new = self._pass_barrier(self._parts.left, self._parts.runs, earlier)
+            if new is None:
+                self._exchange.begin(self._parts.runs[self._number])
+                new = self._share_state(agreement, behind)
+            if new is None:
                 caught_up |= behind
-                agreement = self._await_loaded(loaded)
+                new = self._pass_barrier(self._parts.loaded, self._parts.sent, {self._number})
+            agreement = new
         self._rendezvous.watch()
         return caught_up
 
-    def _await_loaded(self, loaded: Job) -> Optional[Agreement]:
-        """Deletes the sent state when all workers have it. Returns a new agreement if there is one
-        meanwhile. The first exchange deals with a server that has lost the run."""
-        barrier = self._client.push_pull_async(loaded, 0, self._rank, 0, {}, timeout=math.inf)
-        self._loading = True
+    def _pass_barrier(self, barriers: Series, unused: Series,
+                      numbers: Set[int]) -> Optional[Agreement]:
+        """Waits until all workers are at this run's barrier, and then deletes these numbers of
+        `unused`. Returns a new agreement if there is one meanwhile. The first exchange deals with a
+        server that has lost the run."""
+        part = barriers[self._number]
+        created = self._client.create_job(part, [Node("", ())], self._world_size, helper=True,
+                                          durability="memory")
+        barrier = self._client.push_pull_async(created, 0, self._rank, 0, {}, timeout=math.inf)
+        self._barrier = part
         try:
             agreement = self._wait(lambda seconds: completes(barrier, seconds),
                                    self._exchange.progress)
             if agreement is None:
                 with contextlib.suppress(errors.Error):
                     barrier.wait()
-                    self._parts.sent.delete(self._client, self._number)
+                    for number in numbers:
+                        unused.delete(self._client, number)
             return agreement
         finally:
-            self._loading = False
+            self._barrier = None
             barrier.cancel()
 
     def _share_state(self, agreement: Agreement, behind: bool) -> Optional[Agreement]:
@@ -417,8 +448,8 @@ class Run:
 
     def _missing(self) -> Optional[List[int]]:
         if self._number and self._trains:
-            final = self._exchange.final_workers() if not self._loading else self._client.describe(
-                self._parts.loaded[self._number], _ANSWER_SECONDS).rounds[0].final_workers
+            final = self._exchange.final_workers() if not self._barrier else self._client.describe(
+                self._barrier, _ANSWER_SECONDS).rounds[0].final_workers
             return [] if final is None else sorted(set(range(self._world_size)) - set(final))
         self._client.parts(self._job, _ANSWER_SECONDS)  # fails if the server is down
         return self._rendezvous.missing
