@@ -11,7 +11,8 @@
  *   3  a task can pause only between blocks, and a block can have a thousand contributions: the
  *      next turn is longer by the time that this turn was too long
  *   3  a block has so many contributions that it takes seconds: its owner gets a queue with other
- *      threads, and the kernel makes them take turns. Only if none is free, owners share one */
+ *      threads, and the kernel makes them take turns. Only if none is free, owners share one
+ *   3  after a restart, a task waits for a disk: such tasks have a queue with other threads, too */
 #include "turns.h"
 
 #include "core/batch.h"
@@ -119,16 +120,17 @@ uint64_t turns_threads(unsigned index, uint64_t threads)
 struct turns *turns_choose(struct turns queues[FOLD_QUEUES], const struct fold_task *task)
 {
     const uint64_t owner = task->batch->owner;
+    struct turns *const slow = queues + FILE_QUEUE + 1;
     struct turns *idle = NULL;
     if (!task->batch->has_slow_blocks)
-        return queues;
-    for (struct turns *t = queues + 1; t < queues + FOLD_QUEUES; t++) {
+        return task->batch->file == NULL ? queues : queues + FILE_QUEUE;
+    for (struct turns *t = slow; t < queues + FOLD_QUEUES; t++) {
         if (t->owner == owner)
             return t;
         idle = t->calls + t->in_pool == 0 ? t : idle;
     }
     if (idle == NULL)
-        return queues + 1 + (owner >> 2) % (FOLD_QUEUES - 1);
+        return slow + (owner >> 2) % SLOW_QUEUES;
     idle->owner = owner;
     return idle;
 }

@@ -9,7 +9,9 @@
 struct fold_task;
 
 enum {
-    FOLD_QUEUES = 5 /* the first is for all owners, and the others are for slow blocks */
+    FILE_QUEUE = 1,  /* for folds that wait for a disk; queue 0 is for ordinary folds */
+    SLOW_QUEUES = 4, /* for slow blocks; they follow FILE_QUEUE */
+    FOLD_QUEUES = FILE_QUEUE + 1 + SLOW_QUEUES
 };
 
 /* A queue: the tasks of folds that wait for one of its threads. */

@@ -16,7 +16,7 @@ enum {
     LISTED_TERMS = 1 << 15,      /* most terms that a step lists for nodes with several tasks */
     DROPPED_ITEMS = 16,          /* items whose terms are dropped side by side */
     RESTORED_TERMS = 64,         /* terms that a restart adds to an accumulator at once */
-    LOADED_BYTES = 16 << 20,     /* a task keeps about so much of a file in the process */
+    LOADED_BYTES = 16 << 20,     /* a task unloads the file after it has read so much */
     MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
 };
 
@@ -491,7 +491,6 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
     if (purpose != BATCH_EARLY && results_lack_pages(round->rests))
         batch->fresh[1] = round->rests;
     batch->file = round->reads_file ? core->bodies : NULL;
-    batch->has_slow_blocks = round->reads_file;
     const bool is_serial = batch->fresh[0] || batch->fresh[1] || round->reads_file;
     cut_into_tasks(batch, is_serial ? 1 : core->config.fold_tasks);
     fold_batch(core, update, batch);

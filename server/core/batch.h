@@ -57,7 +57,7 @@ struct batch {
     struct results *before;  /* the rests of the round before; NULL: none */
     atomic_bool failed;      /* the sums do not count: no room, a bad tensor, or cancelled */
     uint64_t new_elements;   /* cost of the accumulators that it has made: see FOLD_NEW_ELEMENTS */
-    bool has_slow_blocks;    /* one block can take seconds: many values, or waits for a disk */
+    bool has_slow_blocks;    /* one block of a node has so many values that it can take seconds */
     /* The file with bodies of the round, or NULL. With a file, the batch has one task. */
     const struct body_file *file;
     uint64_t checked_bytes; /* bytes of the body of round.unchecked that are in `hash` */

@@ -8,9 +8,10 @@
  * for the first step.
  *
  * A token can leave hours of such folds on a disk. So after core_defer_folds():
- * 1. Large bodies stay in the file of the store. They need no staging, and so no early fold.
+ * 1. Large bodies stay in the file of the store, and need no staging. So early folds are not
+ *    repeated, unless the small bodies exceed the whole staging.
  * 2. A round that was closed stays closing, and its pulls wait. The steps close it without a
- *    record. Only if stored sums of a later round follow, it is closed at once.
+ *    record.
  * 3. The first fold of a round checks the hashes of its bodies. If one is wrong, the job is
  *    deleted. */
 #include <inttypes.h>
@@ -122,39 +123,22 @@ static enum code restore_push(struct core *core, const struct record *record, st
     return CODE_OK;
 }
 
-/* Rounds close in their order. */
-static enum code refold_before(struct core *core, const struct round *round, uint64_t now_ms,
-                               struct error *error)
-{
-    list_each (link, &round->part->rounds) {
-        struct round *old = list_entry(link, struct round, link);
-        if (old->number >= round->number || !old->refolds || old->state == ROUND_CLOSED)
-            continue;
-        schedule_restored(core, old, true, now_ms);
-        if (round->part->expended)
-            return contradiction(error, "a body in the file 'tensors' is damaged");
-        if (old->state != ROUND_CLOSED)
-            return no_memory(error);
-    }
-    return CODE_OK;
-}
-
 static enum code restore_sums(struct core *core, const struct record *record, struct round *round,
                               uint64_t now_ms, struct error *error)
 {
+    /* With `carry`, the store has the sums of each round that needs a fold. */
+    const bool defers = core->bodies != NULL && !round->part->rules.carry;
     /* A round that found no memory when it was folded again has closed a second time. */
-    if (record->sums.fold_again && round->state == ROUND_CLOSED)
+    if (record->sums.fold_again && (round->state == ROUND_CLOSED || round->refolds))
         return CODE_OK;
     if (round->state != ROUND_CLOSING || (round->results != NULL && !record->sums.fold_again))
         return contradiction(error, "the sums of a round come twice, or before its end");
     if (record->sums.fold_again) {
-        if (core->bodies != NULL)
+        if (defers)
             round_set_refolds(core, round, now_ms);
-        schedule_restored(core, round, core->bodies == NULL, now_ms);
+        schedule_restored(core, round, !defers, now_ms);
         return CODE_OK;
     }
-    if (refold_before(core, round, now_ms, error) != CODE_OK)
-        return error->code;
     if (record->sums.nodes != NULL) {
         if (record->sums.n_nodes != round->part->tape.size ||
             record->sums.bytes != round->part->grads_bytes)
@@ -163,6 +147,11 @@ static enum code restore_sums(struct core *core, const struct record *record, st
         round->results = results_restore(core, round->part, record);
         if (round->results == NULL)
             return no_memory(error);
+    }
+    if (defers) { /* rounds close in their order */
+        round_set_refolds(core, round, now_ms);
+        round->has_sums = true;
+        return CODE_OK;
     }
     round_set_closed(core, round, now_ms);
     if (round->part->rests_bytes == 0) /* else the next round needs the rests first */

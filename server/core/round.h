@@ -54,6 +54,7 @@ struct round {
 
     /* After core_defer_folds(). */
     bool refolds;           /* an earlier core has closed the round, and has recorded that */
+    bool has_sums;          /* the round refolds, but needs no fold: the store had its sums */
     bool reads_file;        /* bodies of the round lie in core.bodies */
     struct push *unchecked; /* first push in the file whose hash no fold has checked; NULL: none */
 

@@ -176,7 +176,9 @@ static bool serve_round(struct core *core, struct update *update, struct round *
         return true;
     if (now_ms < round->fold_at_ms)
         return false;
-    if (may_close(round)) {
+    if (may_close(round) && round->has_sums) {
+        close_round(core, update, round, false, now_ms);
+    } else if (may_close(round)) {
         if (!batch_start(core, update, round, BATCH_CLOSE, &started))
             return false;
         if (started == NULL && !store_sums(core, update, round, false))

@@ -464,6 +464,10 @@ static bool start_server(void)
     struct error error;
     must(p.rig.store->calls->open(p.rig.store, 0, &error) == CODE_OK);
     if (store_restore(p.rig.store, p.rig.core, time_ms, &summary, &error) == CODE_OK) {
+        struct core_stats stats;
+        core_stats(p.rig.core, &stats);
+        if (p.sizes.folded == 0 && stats.folds > stats.folds_early)
+            fail("a start has folded a round that it had to leave to the steps", NULL);
         rig_step_once(&p.rig, (struct event){.kind = EVENT_TICK});
         return true;
     }

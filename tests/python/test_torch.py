@@ -6,6 +6,7 @@ import json
 import random
 import threading
 import time
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -23,6 +24,7 @@ import gradfold.torch as gt  # noqa: E402
 from gradfold.torch._group import Group  # noqa: E402
 from gradfold.torch._model import Model  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
+from gradfold.torch._run import Run  # noqa: E402
 from gradfold.torch._training import Training  # noqa: E402
 
 torch.set_num_threads(1)
@@ -539,6 +541,67 @@ def test_a_state_that_needs_much_of_the_memory_is_not_stored(name, caplog):
                 opt.step()
                 opt.zero_grad()
     assert caplog.text.count("does not store the state") == 1
+
+
+class Pausing:
+    """Workers in threads. One can pause once, at the beginning of a method of its Run."""
+
+    def __init__(self, monkeypatch, address, name):
+        self._address, self._name, self._own = address, name, threading.local()
+        for method in ("_begin", "_share_state"):
+            def paused(run, *arguments, method=method, real=getattr(Run, method)):
+                self._own.pauses.pop(method, lambda: None)()
+                return real(run, *arguments)
+
+            monkeypatch.setattr(Run, method, paused)
+
+    def train(self, rank, steps, timeout=20, on_timeout=None, **pauses):
+        self._own.pauses, model = pauses, linear()
+        opt = wrap(self._address, self._name, model, rank, 2, timeout=timeout * SCALE)
+        while opt.round < steps:
+            try:
+                opt.zero_grad()
+                model(torch.full((1, 3), 1.0 + rank)).sum().backward()
+                opt.step()
+            except gradfold.DeadlineExceeded:
+                if on_timeout is None:
+                    raise
+                on_timeout()
+        opt.close(complete=False)
+        return model[0].weight
+
+
+def test_a_replaced_worker_that_wakes_up_does_not_delete_the_next_run(address, name, monkeypatch):
+    workers = Pausing(monkeypatch, address, name)
+    sleeps, is_replaced, has_woken = (threading.Event() for _ in range(3))
+
+    def work(number):
+        if number == 0:
+            return workers.train(0, 3)
+        if number == 1:
+            sleeps.wait(20 * SCALE)
+            return workers.train(1, 3, _share_state=lambda: (is_replaced.set(),
+                                                             has_woken.wait(20 * SCALE)))
+        with pytest.raises(InterruptedError):
+            workers.train(1, 3, _begin=lambda: (sleeps.set(), is_replaced.wait(20 * SCALE)),
+                          _share_state=Mock(side_effect=InterruptedError))
+        has_woken.set()
+
+    assert torch.equal(*run_workers(3, work)[:2])
+
+
+def test_a_program_can_go_on_after_a_timeout_before_a_new_run(address, name, monkeypatch):
+    workers = Pausing(monkeypatch, address, name)
+    has_agreed, has_timed_out = threading.Event(), threading.Event()
+
+    def work(rank):
+        if rank == 0:
+            return workers.train(0, 4, 4, lambda: has_agreed.is_set() and has_timed_out.set())
+        workers.train(1, 2)
+        return workers.train(1, 4, _begin=lambda: (has_agreed.set(),
+                                                   has_timed_out.wait(20 * SCALE)))
+
+    assert torch.equal(*run_workers(2, work))
 
 
 def take_all_memory(client, job):

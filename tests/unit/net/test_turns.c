@@ -186,7 +186,7 @@ static void slow_blocks_of_different_owners_get_different_threads(void **state)
         assert_ptr_not_equal(good, evil);
         good->calls = 0;
     }
-    for (uint64_t owner = 3; owner < FOLD_QUEUES + 1; owner++) { /* all at once */
+    for (uint64_t owner = 3; owner < SLOW_QUEUES + 2; owner++) { /* all at once */
         struct turns *queue = choose(queues, owner, true);
         assert_int_equal(queue->calls + queue->in_pool, 1);
         queue->in_pool = queue->calls--;
@@ -194,9 +194,23 @@ static void slow_blocks_of_different_owners_get_different_threads(void **state)
     assert_true(choose(queues, 100, true)->owner < 100); /* none is free, so it shares one */
 }
 
+static void folds_that_read_a_file_share_no_thread_with_others(void **state)
+{
+    struct turns queues[FOLD_QUEUES] = {0};
+    struct batch batch = {.owner = 2, .file = &(struct body_file){0}};
+    const struct fold_task task = {.batch = &batch};
+    const struct turns *reading = turns_choose(queues, &task);
+    (void)state;
+    for (uint64_t owner = 3; owner < 100; owner++)
+        assert_ptr_not_equal(choose(queues, owner, owner % 2), reading);
+    batch.has_slow_blocks = true;
+    assert_ptr_not_equal(turns_choose(queues, &task), reading);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(folds_that_read_a_file_share_no_thread_with_others),
         cmocka_unit_test_setup_teardown(a_job_that_is_alone_folds_in_order_and_reads_no_clock,
                                         setup, teardown),
         cmocka_unit_test_setup_teardown(

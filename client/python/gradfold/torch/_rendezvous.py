@@ -68,6 +68,7 @@ class Rendezvous:
         self._watch: Optional[Operation[PullResult]] = None
         self._next = self._other_size_since = 0.0
         self._place = self._mistake = ""
+        self.runs: List[int] = []  # the runs that existed before this worker joined the last round
         self.missing: Optional[List[int]] = None  # the ranks that the last round lacked
 
     def poll(self, me: Member) -> Optional[Agreement]:
@@ -182,8 +183,9 @@ class Rendezvous:
     def _other_run_is_busy(self, mine: int) -> bool:
         """Returns True if another run of this job may be in progress. Its last step shows how long
         a step takes. A run that makes two steps meanwhile has all workers: that raises an error."""
-        busy = False
+        busy, self.runs = False, []
         for run, job in self._runs.describe(self._client, CALL_SECONDS):
+            self.runs.append(run)
             if run == mine:
                 continue
             latest = job.rounds[-1]

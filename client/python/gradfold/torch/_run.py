@@ -321,10 +321,14 @@ class Run:
             behind = self._trains and self._exchanges < agreement.step
             if behind and self._exchanges < agreement.step - 1:
                 raise RuntimeError(f"{self._name} was replaced while it did not answer")
-            self._number, self._place = agreement.run, agreement.place
             self._exchange.cancel()
-            earlier = set(self._parts.runs.numbers(self._client)) - {self._number}
-            new = self._pass_barrier(self._parts.left, self._parts.runs, earlier)
+            self._number, self._place = agreement.run, agreement.place
+            try:
+                new = self._pass_barrier(self._parts.left, self._parts.runs,
+                                         set(self._rendezvous.runs) - {self._number})
+            except BaseException:  # the program may go on, but the exchange has the earlier part
+                self.leave()
+                raise
             if new is None:
                 self._exchange.begin(self._parts.runs[self._number])
                 new = self._share_state(agreement, behind)
