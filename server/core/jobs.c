@@ -214,7 +214,7 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
     part->id = id;
     if (id > core->parts_made)
         core->parts_made = id;
-    part->created_ms = job->offered_ms = now_ms;
+    part->created_ms = job->used_ms = now_ms;
     list_append(&core->parts, &part->link);
     add_to_job(core, job, part);
     return CODE_OK;

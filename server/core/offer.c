@@ -293,7 +293,7 @@ static enum code make_probe(struct core *core, const struct event *event, struct
         share_resume(core, &event->peer->scope, part->job, part->helper, error) != CODE_OK)
         return error->code;
     job_use(core, event->peer, part->job);
-    part->job->offered_ms = event->now_ms;
+    part->job->used_ms = event->now_ms;
     traces_heard(part, event->peer, offer->worker, event->now_ms);
     *probe =
         (struct push){.part = part,

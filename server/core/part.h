@@ -30,7 +30,7 @@ struct job {
     uint64_t id;                  /* the id of the job's first part; no other job gets it */
     uint64_t finished_ms;         /* when a client said that the job has ended; 0: it goes on */
     uint64_t ended_ms;            /* finished_ms, once the job has left its share; else 0 */
-    uint64_t offered_ms;          /* time of the last push or new part: see IDLE_JOB_MS */
+    uint64_t used_ms;             /* about when a peer last used the job: see IDLE_JOB_MS */
     uint64_t over_share_in;       /* core.staging_pass in which its token exceeded the share */
     uint64_t blocked_in;          /* core.staging_pass in which it waited for a full staging */
     uint64_t staged_bytes;        /* staging that all pushes of the job use */

@@ -90,7 +90,9 @@ void shares_expire(struct core *core, uint64_t now_ms)
     core->shares_expire_ms = now_ms + IDLE_JOB_MS / 100;
     list_each (link, &core->jobs) {
         struct job *job = list_entry(link, struct job, link);
-        if (job->offered_ms + IDLE_JOB_MS <= now_ms)
+        if (job->n_users > 0)
+            job->used_ms = now_ms;
+        else if (job->used_ms + IDLE_JOB_MS <= now_ms)
             share_give_up(job);
     }
 }

@@ -18,7 +18,7 @@
  * that it has needed once. The job can use that memory again without a check, and other tokens
  * count it as used. So a training can repeat its rounds. Only other jobs of the same token, and
  * clients without a share, can take what a job keeps and does not use. A job whose workers have
- * crashed never ends, so a job keeps nothing after IDLE_JOB_MS without a push.
+ * crashed never ends, so a job keeps nothing after IDLE_JOB_MS without a peer.
  * The memory for tensors is also kept after a restart: see keep_again() in restore.c.
  *
  * Tensors of less than 64 KiB come from malloc(), and take long to free. So a token gets few of
@@ -90,7 +90,7 @@ void share_end(struct job *job);
  * are the jobs without an owner. False: there are none. */
 bool share_end_finished(struct core *core, const struct scope *scope, const struct job *except);
 
-/* Calls share_give_up() for the jobs that have had no push for IDLE_JOB_MS. */
+/* Calls share_give_up() for the jobs that no peer has used for IDLE_JOB_MS. */
 void shares_expire(struct core *core, uint64_t now_ms);
 
 /* An early fold of the part lacks accumulators. False: its job gets no more. */

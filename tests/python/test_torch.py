@@ -1,6 +1,7 @@
 # Tests _optimizer.py, _exchange.py, _wrapped.py, _model.py.
 """Tests of gradfold.torch.DistributedOptimizer. The workers are threads of one process."""
 
+import contextlib
 import copy
 import json
 import random
@@ -643,6 +644,60 @@ def test_a_worker_is_started_again_after_another_token_has_taken_all_it_can(name
         with gradfold.connect(address, token=tokens["other"]) as other:
             assert torch.equal(*run_workers(2, work))
     assert "does not store the state" in caplog.text and "may lack" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["elastic", "diloco"])
+def test_states_are_stored_after_another_token_has_taken_all_it_can(name, caplog, kind):
+    model = torch.nn.Linear(1000, 1000, bias=False)
+    inner = torch.optim.Adam(model.parameters())
+
+    def backward():
+        model(torch.randn(2, 1000)).square().sum().backward()
+
+    with SecureServer("--memory", "160MiB", preexec=die_with_the_tests) as server:
+        address = "{}:{}".format(*server.address)
+        options = {"job": name, "state_every": 3, "shared_memory": False,
+                   "token": gradfold.narrow(server.token(), job=name)}
+        opt = (gt.ElasticOptimizer(inner, model, address, micro_batches=1, **options)
+               if kind == "elastic" else
+               gt.DiLoCo(inner, model, address, sync_every=1, min_workers=1, wire="f32",
+                         overlap=False, **options))
+        with opt, gradfold.connect(address, token=server.token()) as root, \
+                gradfold.connect(address, token=gradfold.narrow(server.token(), job="x")) as other:
+            for step in range(9):
+                if step == 2:
+                    take_all_memory(other, "x")
+                inner.zero_grad()
+                for _ in opt.mine() if kind == "elastic" else [0]:
+                    backward()
+                (opt if kind == "elastic" else inner).step()
+            wait_until(lambda: "cannot store" in caplog.text or any(
+                number >= 6 and part.open_round
+                for number, part in Parts(name).states.describe(root)), "a second state")
+    assert "cannot store" not in caplog.text
+
+
+@pytest.mark.parametrize("refused", [0, 1])
+def test_diloco_waits_for_room_only_if_a_round_has_had_it(address, name, monkeypatch, refused):
+    pushes, real = [], gradfold.Client.push
+
+    def push(client, part, round, *arguments, **keywords):
+        if round is None:
+            pushes.append(part)
+            if len(pushes) == refused + 1:
+                raise gradfold.ResourceExhausted("no room")
+        return real(client, part, round, *arguments, **keywords)
+
+    monkeypatch.setattr(gradfold.Client, "push", push)
+    model = linear()
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    with contextlib.nullcontext() if refused else pytest.raises(gradfold.ResourceExhausted), \
+            gt.DiLoCo(inner, model, address, job=name, rounds=2, sync_every=1, min_workers=1,
+                      overlap=False) as outer:
+        while not outer.done:
+            model(torch.ones(1, 3)).sum().backward()
+            inner.step()
+    assert len(pushes) == (3 if refused else 1)
 
 
 @pytest.mark.skipif(torch.__version__ < "2.1", reason="this PyTorch has no hooks for all steps")

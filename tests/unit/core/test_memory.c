@@ -805,6 +805,7 @@ static void memory_that_a_token_has_given_up_stays_with_others_after_a_restart(v
     use_token(f, "good");
     assert_int_equal(create(f, "good", 1), CODE_OK);
     make_round(f, "x", "x", 36);
+    rig_lose(&f->rig, 0);
     rig_advance(&f->rig, 2 * IDLE_JOB_MS);
     make_round(f, "good", "good", 30);
     restart_with(f, 4 * MEMORY);
@@ -884,8 +885,20 @@ static void a_job_that_has_ended_keeps_no_staging(void **state)
     play_round(f, "next", 7);
 }
 
+/* A round of DiLoCo can take an hour. */
+static void a_job_keeps_its_staging_while_a_worker_is_connected(void **state)
+{
+    struct fixture *f = *state;
+    create_with_quorum(f, "good");
+    play_round(f, "good", 7);
+    for (int i = 0; i < 4; i++)
+        rig_advance(&f->rig, IDLE_JOB_MS);
+    create_with_quorum(f, "next");
+    assert_true(count_accepted(f, "next") < 6);
+}
+
 /* A job whose workers have crashed never ends. */
-static void a_job_without_pushes_keeps_its_staging_only_for_a_while(void **state)
+static void a_job_without_workers_keeps_its_staging_only_for_a_while(void **state)
 {
     struct fixture *f = *state;
     create_with_quorum(f, "good");
@@ -2064,7 +2077,8 @@ int main(void)
         KEEP_TEST(a_token_keeps_at_most_three_quarters_of_a_smaller_memory),
         TEST(a_job_keeps_the_room_for_sums_that_it_has_needed),
         TEST(a_job_that_has_ended_keeps_no_staging),
-        TEST(a_job_without_pushes_keeps_its_staging_only_for_a_while),
+        TEST(a_job_without_workers_keeps_its_staging_only_for_a_while),
+        TEST(a_job_keeps_its_staging_while_a_worker_is_connected),
         TEST(the_jobs_of_a_token_keep_only_one_share_together),
         TEST(an_ended_job_gets_nothing_that_another_job_keeps),
         TEST(unread_sums_take_no_staging_that_a_job_has_needed),

@@ -38,7 +38,7 @@ from ._parts import Parts
 from ._patience import completes
 from ._seeds import seed_everything
 from ._servers import Servers, draw, warn_of_earlier_run
-from ._state import pieces, unpack
+from ._state import pieces, size_of, unpack
 from ._training import STATE, ROUND, Training
 from ._wrapped import WrappedOptimizer, whole_weight
 
@@ -167,6 +167,8 @@ class ElasticOptimizer(WrappedOptimizer):
             self._states.finish()
             self._states.store(self._job_round, pieces(self._training.state(first=self._first)),
                                min(self._patience, self._servers.timeout))
+        elif self._job_round == 1:  # the optimizers have made their states
+            self._states.reserve(size_of(pieces(self._training.state(first=self._first))))
 
     @property
     def _job_round(self) -> int:

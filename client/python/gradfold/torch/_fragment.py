@@ -56,6 +56,7 @@ _WORKERS = 1024  # a worker chooses one of so many numbers
 WIRE = {"f32": "f32", "bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # dtypes of nodes
 _SAMPLE = 4096  # elements of a change that are compared with those of other workers
 _EQUAL_ROUNDS = 3  # so many rounds with equal changes are no coincidence
+_REFUSED_SECONDS = 1.0  # the pause after a push for which the server had no memory
 _JOIN_SECONDS = 1.0  # how long a new worker waits for the surroundings of a round that has begun
 # The forms of Fragment.state() and Fragment._pieces(), for unpack()
 _COMMON = dict(enumerate([[(NONE, int, float, torch.Tensor)], int, int, torch.Tensor,
@@ -305,6 +306,8 @@ class Fragment:
             if self.common.round <= (self._first + made if self.origin == mine[1] else 0):
                 break
             self._replace(made, *mine)
+        if made == 0:  # a weight has at least 2 bytes now, and later 8 and a velocity of 4
+            self._states.reserve(data.size + 10 * len(self._began))
         self._follow(self._first + made)
         self.common = self._newest
         self._joined = self.common.round
@@ -387,6 +390,7 @@ class Fragment:
         sequence = draw.getrandbits(64)
         # The web page needs the weight as a scalar for its means.
         scalars = {**self._scalars.take(), "weight": float(steps)} if self._scalars else {}
+        patience = Patience(self._servers.timeout)
         while True:
             try:
                 counted = self._client.push(self._part, None, self._number, sequence, encoded,
@@ -397,6 +401,11 @@ class Fragment:
                 return self._first + counted
             except errors.InvalidArgument:  # another worker has the same number
                 self._number = draw.randrange(_WORKERS)
+            except errors.ResourceExhausted as error:  # the next round can have room
+                if self._newest.round == self._first or patience.is_over:
+                    raise
+                patience.report(f"this worker waits for room in job '{self._job}': {error}")
+                time.sleep(_REFUSED_SECONDS)
             except errors.NonFinite as error:
                 raise errors.NonFinite(f"this worker has diverged: {error}") from error
 

@@ -55,7 +55,6 @@ class Parts:
         self.sent = Series(job, "sent", fragment)  # for each run: the state for new workers
         self.left = Series(job, "left", fragment)  # for each run: a barrier before it begins
         self.loaded = Series(job, "loaded", fragment)  # for each run: a barrier after the loading
-        self.room = Part(job, "room")  # takes the memory for a state, for a moment
         self.rendezvous = Part(job, "meeting")  # running trainings use this name, so it stays
         self.gradients = Part(job)  # the gradients of ElasticOptimizer
         self.claims = Part(job, "claims")  # which process computes which micro-batch

@@ -25,7 +25,6 @@ import math
 import time
 from typing import Any, Callable, Dict, List, Mapping, Optional, Sequence, Set, Tuple
 
-import numpy as np
 import torch
 
 from .. import errors
@@ -234,20 +233,14 @@ class Run:
         return False
 
     def _reserve(self, size: int) -> None:
-        """Takes for a moment what a state of so many bytes needs beyond the sums of the run. A job
-        keeps the memory that it has needed once, so no token for another job can take it."""
+        """Takes for a moment what a state of so many bytes needs beyond the sums of the run."""
         sums = 2 * sum(slot.nbytes for slot in self._training.model.slots)
         more = size * 5 // 4 + 2 * CHUNK - sums  # the server rounds sizes up, by a quarter at most
-        nodes = [Node("", (max(more, 0) // 8,), "i64"), Node("", (), "i64")]
-        with contextlib.suppress(errors.Error):  # the exchange deals with a server that is away
-            try:
-                room = self._client.create_job(self._parts.room, nodes, 1, retain_rounds=1,
-                                               helper=True, durability="memory", expendable=True)
-                self._client.push(room, 0, 0, 0, {1: np.zeros((), np.int64)}, final=False)
-            except errors.ResourceExhausted as error:
-                warn(f"the server may lack the memory to start a worker of job '{self._job}' "
-                     f"again: {error}")
-            self._client.delete_job(self._parts.room)
+        refusal = self._states.reserve(max(more, 0), count=1)
+        self._states.release()
+        if refusal:
+            warn(f"the server may lack the memory to start a worker of job '{self._job}' again: "
+                 f"{refusal}")
 
     def _store(self) -> None:
         """Stores the states before a step, if this costs little time."""

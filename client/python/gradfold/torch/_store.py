@@ -10,6 +10,8 @@
    reads them, and copies each chunk. So no later step can change a version.
 5. The server moves each chunk from its staging to the sums at once, so it never has a version
    twice. The writer waits for that: it pulls a node without elements that it pushes with the chunk.
+6. A job keeps the memory that it has needed once. So versions that stay incomplete take the memory
+   for later ones in advance, before a token for another job can take it.
 """
 
 import collections
@@ -41,6 +43,7 @@ _PAUSE_SECONDS = 5.0  # the longest wait for the server, instead of a copy of a 
 _LAST_CHUNKS = 2  # so many chunks are copied without a wait
 _LINK_COST = 0.1  # the part of the time in which optional states may use the link
 _SILENT_SECONDS = 5.0  # a first writer without progress for so long counts as dead
+_RESERVED = (-1000, -1001)  # versions of reserve(), which are older than all others
 _SLOWEST = 125_000  # bytes a second: the first writer also gets the time for a chunk at this rate
 
 
@@ -190,6 +193,24 @@ class Store:
         with contextlib.suppress(errors.NotFound):
             return self._client.describe(self._versions[version]).rounds[-1].bytes
         return 0
+
+    def reserve(self, size: int, count: int = 2) -> str:
+        """Takes the memory for versions of so many bytes, until release() or the next version. Two
+        exist while a new one is written. Returns why the server has refused, or ""."""
+        nodes = [Node("", (size // _WORD,), "i64"), Node("", (), "i64")]
+        try:
+            for version in _RESERVED[:count]:
+                part = self._client.create_job(self._versions[version], nodes, 1, retain_rounds=1,
+                                               helper=True, durability="memory", expendable=True)
+                self._client.push(part, 0, 0, 0, {1: np.zeros((), np.int64)}, final=False)
+        except errors.Error as error:  # the training notices a server that is away
+            return str(error) if isinstance(error, errors.ResourceExhausted) else ""
+        return ""
+
+    def release(self) -> None:
+        with contextlib.suppress(errors.Error):
+            for version in _RESERVED:
+                self._versions.delete(self._client, version)
 
     # -- The newest version -----------------------------------------------------------------------
 
