@@ -661,7 +661,7 @@ def test_states_are_stored_after_another_token_has_taken_all_it_can(name, caplog
         opt = (gt.ElasticOptimizer(inner, model, address, micro_batches=1, **options)
                if kind == "elastic" else
                gt.DiLoCo(inner, model, address, sync_every=1, min_workers=1, wire="f32",
-                         overlap=False, **options))
+                         overlap=False, grace=0.1, **options))
         with opt, gradfold.connect(address, token=server.token()) as root, \
                 gradfold.connect(address, token=gradfold.narrow(server.token(), job="x")) as other:
             for step in range(9):
@@ -693,7 +693,7 @@ def test_diloco_waits_for_room_only_if_a_round_has_had_it(address, name, monkeyp
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     with contextlib.nullcontext() if refused else pytest.raises(gradfold.ResourceExhausted), \
             gt.DiLoCo(inner, model, address, job=name, rounds=2, sync_every=1, min_workers=1,
-                      overlap=False) as outer:
+                      overlap=False, grace=0.1) as outer:
         while not outer.done:
             model(torch.ones(1, 3)).sum().backward()
             inner.step()
