@@ -325,10 +325,10 @@ void core_step(struct core *core, const struct event *event, struct update *upda
         remove_unfreed(core);
     if (!list_empty(&core->parts_aside))
         staging_take_back(core);
+    shares_expire(core, event->now_ms); /* a peer that is lost now has used its job until now */
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)
         remove_peer(core, event->peer, event->now_ms);
-    shares_expire(core, event->now_ms);
     reclaim_memory(core, event, update);
     pull_expire(core, update, event->now_ms);
     expire_graces(core, event->now_ms);

@@ -49,7 +49,7 @@ enum {
 #define SHARE_OF(bytes)        ((bytes) / 3 * 2)
 #define TENSOR_SHARE_OF(bytes) ((bytes) / 4 * 3) /* for sums and pushes together */
 
-/* A job that has had no push for this time no longer keeps what it has needed: see shares.h. */
+/* A job that no peer has used for this time no longer keeps what it has needed: see shares.h. */
 #define IDLE_JOB_MS (UINT64_C(15) * 60 * 1000)
 
 /* Limits for clients with a share, so that no step takes long. A push

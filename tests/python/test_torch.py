@@ -646,17 +646,18 @@ def test_a_worker_is_started_again_after_another_token_has_taken_all_it_can(name
     assert "does not store the state" in caplog.text and "may lack" not in caplog.text
 
 
-@pytest.mark.parametrize("kind", ["elastic", "diloco"])
-def test_states_are_stored_after_another_token_has_taken_all_it_can(name, caplog, kind):
+@pytest.mark.parametrize("kind, memory", [("elastic", "160MiB"), ("diloco", "176MiB")])
+def test_states_are_stored_after_another_token_has_taken_all_it_can(name, caplog, kind, memory):
+    """The sums and two states just fit the share of the training."""
     model = torch.nn.Linear(1000, 1000, bias=False)
     inner = torch.optim.Adam(model.parameters())
 
     def backward():
         model(torch.randn(2, 1000)).square().sum().backward()
 
-    with SecureServer("--memory", "160MiB", preexec=die_with_the_tests) as server:
+    with SecureServer("--memory", memory, preexec=die_with_the_tests) as server:
         address = "{}:{}".format(*server.address)
-        options = {"job": name, "state_every": 3, "shared_memory": False,
+        options = {"job": name, "state_every": 4, "shared_memory": False,
                    "token": gradfold.narrow(server.token(), job=name)}
         opt = (gt.ElasticOptimizer(inner, model, address, micro_batches=1, **options)
                if kind == "elastic" else
@@ -664,15 +665,16 @@ def test_states_are_stored_after_another_token_has_taken_all_it_can(name, caplog
                          overlap=False, grace=0.1, **options))
         with opt, gradfold.connect(address, token=server.token()) as root, \
                 gradfold.connect(address, token=gradfold.narrow(server.token(), job="x")) as other:
-            for step in range(9):
-                if step == 2:
+            for step in range(11):
+                if step == 3:
+                    assert min(Parts(name).states.numbers(root)) == 0  # nothing is reserved
                     take_all_memory(other, "x")
                 inner.zero_grad()
                 for _ in opt.mine() if kind == "elastic" else [0]:
                     backward()
                 (opt if kind == "elastic" else inner).step()
             wait_until(lambda: "cannot store" in caplog.text or any(
-                number >= 6 and part.open_round
+                number >= 8 and part.open_round
                 for number, part in Parts(name).states.describe(root)), "a second state")
     assert "cannot store" not in caplog.text
 

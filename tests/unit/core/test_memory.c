@@ -891,8 +891,9 @@ static void a_job_keeps_its_staging_while_a_worker_is_connected(void **state)
     struct fixture *f = *state;
     create_with_quorum(f, "good");
     play_round(f, "good", 7);
-    for (int i = 0; i < 4; i++)
-        rig_advance(&f->rig, IDLE_JOB_MS);
+    rig_advance(&f->rig, 2 * IDLE_JOB_MS);
+    f->rig.now_ms += 2 * IDLE_JOB_MS; /* a quiet server makes no step */
+    rig_lose(&f->rig, 0);
     create_with_quorum(f, "next");
     assert_true(count_accepted(f, "next") < 6);
 }

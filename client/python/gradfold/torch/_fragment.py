@@ -199,6 +199,7 @@ class Fragment:
         self._replaced: List[int] = []  # runs that began without a checkpoint, or with an older one
         self._states = servers.store(self._parts.states)
         self._surroundings = servers.store(self._parts.surroundings)
+        self._state_bytes = 0  # the most that a later state takes
         self._is_new = True  # this worker may have the surroundings of an earlier step
         self._stores = False  # it is the turn of this worker to store the state
         self._news: Any = None  # surroundings of another worker that this one has yet to load
@@ -306,8 +307,7 @@ class Fragment:
             if self.common.round <= (self._first + made if self.origin == mine[1] else 0):
                 break
             self._replace(made, *mine)
-        if made == 0:  # a weight has at least 2 bytes now, and later 8 and a velocity of 4
-            self._states.reserve(data.size + 10 * len(self._began))
+        self._state_bytes = data.size + 10 * len(self._began)  # weights in f64, and a velocity
         self._follow(self._first + made)
         self.common = self._newest
         self._joined = self.common.round
@@ -527,7 +527,11 @@ class Fragment:
         try:
             try:
                 expected = self._newest.round
+                if expected == self._first + 1:  # the states of all fragments have had their memory
+                    self._states.release()
                 counted = self._push(change, steps)
+                if counted == self._first:
+                    self._states.reserve(self._state_bytes)
                 self._follow(counted + 1)
                 self._take_turns()
                 self._late_seconds = self._lateness(counted) if expected < counted else 0.0

@@ -195,21 +195,28 @@ class Store:
         return 0
 
     def reserve(self, size: int, count: int = 2) -> str:
-        """Takes the memory for versions of so many bytes, until release() or the next version. Two
-        exist while a new one is written. Returns why the server has refused, or ""."""
-        nodes = [Node("", (size // _WORD,), "i64"), Node("", (), "i64")]
-        try:
-            for version in _RESERVED[:count]:
-                part = self._client.create_job(self._versions[version], nodes, 1, retain_rounds=1,
-                                               helper=True, durability="memory", expendable=True)
-                self._client.push(part, 0, 0, 0, {1: np.zeros((), np.int64)}, final=False)
-        except errors.Error as error:  # the training notices a server that is away
-            return str(error) if isinstance(error, errors.ResourceExhausted) else ""
-        return ""
+        """Takes the memory for versions of so many bytes, until release(). Two exist while a new
+        one is written. Returns why the server has given less, or ""."""
+        refusal, versions = "", list(_RESERVED[:count])
+        for eighths in range(8, 3, -1):  # the job may need less, because its first version goes
+            nodes = [Node("", (size * eighths // 8 // _WORD,), "i64"), Node("", (), "i64")]
+            try:
+                while versions:
+                    part = self._client.create_job(
+                        self._versions[versions[0]], nodes, 1, retain_rounds=1, helper=True,
+                        durability="memory", expendable=True)
+                    self._client.push(part, 0, 0, 0, {1: np.zeros((), np.int64)}, final=False)
+                    del versions[0]
+            except errors.ResourceExhausted as error:
+                refusal = refusal or str(error)
+                self.release(versions)
+            except errors.Error:  # another process reserves, or the server is away
+                break
+        return refusal
 
-    def release(self) -> None:
+    def release(self, versions: Iterable[int] = _RESERVED) -> None:
         with contextlib.suppress(errors.Error):
-            for version in _RESERVED:
+            for version in versions:
                 self._versions.delete(self._client, version)
 
     # -- The newest version -----------------------------------------------------------------------
