@@ -5,6 +5,7 @@ import contextlib
 import copy
 import json
 import random
+import re
 import threading
 import time
 from unittest.mock import Mock
@@ -22,6 +23,7 @@ from test_tls import SecureServer  # noqa: E402
 
 import gradfold  # noqa: E402
 import gradfold.torch as gt  # noqa: E402
+from gradfold.torch._exchange import Exchange  # noqa: E402
 from gradfold.torch._group import Group  # noqa: E402
 from gradfold.torch._model import Model  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
@@ -644,6 +646,35 @@ def test_a_worker_is_started_again_after_another_token_has_taken_all_it_can(name
         with gradfold.connect(address, token=tokens["other"]) as other:
             assert torch.equal(*run_workers(2, work))
     assert "does not store the state" in caplog.text and "may lack" not in caplog.text
+
+
+def test_a_training_keeps_the_memory_that_it_needs_if_a_worker_is_late(name, monkeypatch):
+    """Each bucket waits for all workers here, so that the pushes take only 3 of 21 MiB."""
+    def send(exchange, *arguments, real=Exchange.send):
+        real(exchange, *arguments)
+        assert exchange.wait(20 * SCALE)
+
+    def work(rank):
+        model = torch.nn.Sequential(*(torch.nn.Linear(512, 512, bias=False) for _ in range(7)))
+        opt = wrap(address, name, model, rank, 3, shared_memory=False, token=token)
+        model(torch.full((1, 512), 1.0 + rank)).sum().backward()
+        opt.step()
+        return opt
+
+    def left_to_another_token():
+        with gradfold.connect(address, token=gradfold.narrow(server.token(), job="x")) as other, \
+                pytest.raises(gradfold.ResourceExhausted) as refusal:
+            other.create_job("x", [gradfold.Node("", (8 << 20,))], 1, retain_rounds=1)
+        return int(re.search(r"others leave (\d+)", str(refusal.value))[1])
+
+    monkeypatch.setattr(Exchange, "send", send)
+    with SecureServer("--memory", "128MiB", preexec=die_with_the_tests) as server:
+        address, token = "{}:{}".format(*server.address), gradfold.narrow(server.token(), job=name)
+        before, workers = left_to_another_token(), run_workers(3, work)
+        # The sums take 16 MiB. Pushes have 12 MiB that no sums can use.
+        assert before - left_to_another_token() >= (16 + 21 - 12) << 20
+        for opt in workers:
+            opt.close()
 
 
 @pytest.mark.parametrize("kind, memory", [("elastic", "160MiB"), ("diloco", "176MiB")])

@@ -127,9 +127,19 @@ class Run:
             self._parts.sent.clear(self._client, but=self._number)
             self._parts.left.clear(self._client)
             self._parts.loaded.clear(self._client)
+            self._reserve_pushes()
         self._exchange.next_round()
         self._exchanges += 1
         self._training.passes += 1
+
+    def _reserve_pushes(self) -> None:
+        """Takes for a moment the memory that the gradients of all workers need if one is late."""
+        size = self._world_size * sum(slot.nbytes for slot in self._training.model.slots)
+        with contextlib.suppress(errors.Error):
+            if self._world_size > 1 and size > CHUNK:
+                left = self._client.ping(_ANSWER_SECONDS).memory_left
+                self._states.reserve(min(size, left // 2), count=1)
+                self._states.release()
 
     @property
     def active(self) -> bool:
@@ -229,10 +239,10 @@ class Run:
              "training must begin with a checkpoint")
         self._store_at(math.inf)
         if self._world_size > 1:
-            self._reserve(size)
+            self._reserve_state(size)
         return False
 
-    def _reserve(self, size: int) -> None:
+    def _reserve_state(self, size: int) -> None:
         """Takes for a moment what a state of so many bytes needs beyond the sums of the run."""
         sums = 2 * sum(slot.nbytes for slot in self._training.model.slots)
         more = size * 5 // 4 + 2 * CHUNK - sums  # the server rounds sizes up, by a quarter at most
