@@ -61,9 +61,9 @@ struct batch {
     /* The file with bodies of the round, or NULL. With a file, the batch has one task. */
     const struct body_file *file;
     uint64_t checked_bytes; /* bytes of the body of round.unchecked that are in `hash` */
-    uint64_t hash;
-    uint64_t loaded_bytes; /* about what the task has read since mapping_unload() */
-    bool is_damaged;       /* a body in the file cannot be read, or its hash is wrong */
+    uint64_t hash;          /* sum of the hashes of the checked pieces of that body */
+    uint64_t loaded_bytes;  /* about what the task has read since mapping_unload() */
+    bool is_damaged;        /* a body in the file cannot be read, or its hash is wrong */
     /* Sums and rests that lack pages, or NULL. The batch then has one task, which gets them. */
     struct results *fresh[2];
     unsigned n_tasks;

@@ -261,7 +261,8 @@ static enum code check_shared_sizes(const struct part *part, struct error *error
     return CODE_OK;
 }
 
-/* Parts of tokens do not count, or a token could make a finished job of others end. */
+/* True if the parts without an owner, and `bytes` more, reserve over two thirds of the lists. Parts
+ * of tokens do not count, or a token could make a finished job of others end. */
 static bool has_long_lists_without_owner(const struct core *core, uint64_t bytes)
 {
     const uint64_t max = core->overhead.bytes_max / 3 * 2;

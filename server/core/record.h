@@ -69,7 +69,7 @@ struct stored_body {
     uint64_t hash; /* the sum of the hashes of its pieces */
 };
 
-/* number: the pieces of a body count from 0. */
+/* One summand of stored_body.hash. number: index of the piece in its body, from 0. */
 uint64_t stored_piece_hash(const void *data, uint64_t bytes, uint64_t number);
 
 /* The file in which a store has its copies of bodies. */

@@ -69,7 +69,7 @@ static enum code restore_part(struct core *core, const struct record *record, ui
     return CODE_OK;
 }
 
-/* Returns the body of the push. */
+/* Notes that the body stays in core.bodies and is not checked yet. Returns its address. */
 static unsigned char *in_file(const struct core *core, struct round *round, struct push *push,
                               const struct stored_body *stored)
 {
@@ -148,7 +148,7 @@ static enum code restore_sums(struct core *core, const struct record *record, st
         if (round->results == NULL)
             return no_memory(error);
     }
-    if (defers) { /* rounds close in their order */
+    if (defers) { /* an earlier round may still need its fold, and must close first */
         round_set_refolds(core, round, now_ms);
         round->has_sums = true;
         return CODE_OK;

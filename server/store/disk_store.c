@@ -888,7 +888,7 @@ static enum code sort_bodies(struct disk_store *w, struct error *error)
     return CODE_OK;
 }
 
-/* NULL: no memory. */
+/* Notes that a restored record uses this range of the file. NULL: no memory. */
 static struct disk_body *restore_body(struct disk_store *w, const struct record *record,
                                       const struct stored_body *stored, uint64_t length,
                                       struct error *error)
@@ -926,7 +926,7 @@ static enum code load(struct disk_store *w, const struct record *record,
                      stored->offset, why);
 }
 
-/* If the file cannot be mapped, the restart goes on reading. */
+/* Calls core_defer_folds() when the pushes exceed sizes.folded, if the file can be mapped. */
 static void count_restored_push(struct disk_store *w, struct core *core, uint64_t bytes)
 {
     const bool was_small = w->push_bytes <= w->sizes.folded;

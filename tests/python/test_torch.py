@@ -615,8 +615,10 @@ def take_all_memory(client, job):
             client.push(part, 0, 0, 0, {1: np.zeros((), np.float32)})
 
 
-def test_a_worker_is_started_again_after_another_token_has_taken_all_it_can(name, caplog):
+def test_a_worker_is_started_again_after_another_token_has_taken_all_it_can(name, caplog,
+                                                                            monkeypatch):
     """The sums take 20 of 120 MiB, and the state that is sent to the new worker takes 40 MiB."""
+    monkeypatch.setattr(Run, "_reserve_pushes", Mock())  # would take enough for this state, too
     has_taken = threading.Event()
 
     def train(rank, steps):

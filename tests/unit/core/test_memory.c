@@ -1889,7 +1889,6 @@ static void a_push_does_not_wait_for_a_worker_that_reads_a_deleted_part(void **s
 {
     struct fixture *f = *state;
     push_after_a_reply_keeps_a_deleted_part(f, false);
-    rig_advance(&f->rig, 1);
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
 }
 

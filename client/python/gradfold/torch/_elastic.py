@@ -169,7 +169,7 @@ class ElasticOptimizer(WrappedOptimizer):
                                min(self._patience, self._servers.timeout))
         elif self._job_round == 1:  # the optimizers have made their states
             self._states.reserve(size_of(pieces(self._training.state(first=self._first))))
-        elif self._job_round == 2:  # the job has had that memory together with the pushes of a step
+        elif self._job_round == 2:  # the job now keeps memory for two states and a step's pushes
             self._states.release()
 
     @property

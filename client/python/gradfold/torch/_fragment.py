@@ -199,7 +199,7 @@ class Fragment:
         self._replaced: List[int] = []  # runs that began without a checkpoint, or with an older one
         self._states = servers.store(self._parts.states)
         self._surroundings = servers.store(self._parts.surroundings)
-        self._state_bytes = 0  # the most that a later state takes
+        self._state_bytes = 0  # upper bound for the size of a stored state
         self._is_new = True  # this worker may have the surroundings of an earlier step
         self._stores = False  # it is the turn of this worker to store the state
         self._news: Any = None  # surroundings of another worker that this one has yet to load
@@ -527,7 +527,7 @@ class Fragment:
         try:
             try:
                 expected = self._newest.round
-                if expected == self._first + 1:  # the states of all fragments have had their memory
+                if expected == self._first + 1:  # by now, all fragments have called reserve()
                     self._states.release()
                 counted = self._push(change, steps)
                 if counted == self._first:

@@ -41,7 +41,7 @@ from ._stop import stop_signal
 from ._store import CHUNK, Store
 from ._training import STATE, Training
 
-PROCEDURE = 2  # changes with the steps by which workers begin a run: all must take the same ones
+PROCEDURE = 2  # version of the steps in _begin(); workers with different versions are refused
 _PATIENCE = 1.0  # seconds until a worker that waits joins the rendezvous
 _ANSWER_SECONDS = 2.0  # the timeout of the question who is missing
 _PROGRESS_SECONDS = 2.0  # the time between two questions about the progress of other workers
@@ -329,7 +329,7 @@ class Run:
             try:
                 new = self._pass_barrier(self._parts.left, self._parts.runs,
                                          set(self._rendezvous.runs) - {self._number})
-            except BaseException:  # the program may go on, but the exchange has the earlier part
+            except BaseException:  # a repeated step must not push to the earlier run
                 self.leave()
                 raise
             if new is None:

@@ -195,10 +195,10 @@ class Store:
         return 0
 
     def reserve(self, size: int, count: int = 2) -> str:
-        """Takes the memory for versions of so many bytes, until release(). Two exist while a new
-        one is written. Returns why the server has given less, or ""."""
+        """Takes the memory for versions of so many bytes, until release(). Two versions exist while
+        a new one is written. Returns the server's first refusal, or "" if there was none."""
         refusal, versions = "", list(_RESERVED[:count])
-        for eighths in range(8, 3, -1):  # the job may need less, because its first version goes
+        for eighths in range(8, 3, -1):  # after a refusal, ask for less, down to half the size
             nodes = [Node("", (size * eighths // 8 // _WORD,), "i64"), Node("", (), "i64")]
             try:
                 while versions:
@@ -215,6 +215,7 @@ class Store:
         return refusal
 
     def release(self, versions: Iterable[int] = _RESERVED) -> None:
+        """Deletes the versions that reserve() has made. The job keeps their memory."""
         with contextlib.suppress(errors.Error):
             for version in versions:
                 self._versions.delete(self._client, version)
