@@ -12,7 +12,6 @@ add_library(gradfold_server STATIC
     secrets.c
     server.c
     step.c
-    turns.c
     writers.c
 )
 target_include_directories(gradfold_server PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
@@ -21,11 +20,3 @@ target_link_libraries(gradfold_server PUBLIC net admin store access tls core fol
 
 add_executable(gradfoldd main.c)
 target_link_libraries(gradfoldd PRIVATE gradfold_server m)
-
-# Sanitizers have a malloc() of their own. The compiler must not replace a function of malloc.c by
-# a call of the same function.
-if(NOT GRADFOLD_SANITIZE)
-    target_sources(gradfoldd PRIVATE malloc.c)
-    set_source_files_properties(malloc.c PROPERTIES
-        COMPILE_OPTIONS "-fno-builtin;-fno-lto;-ftls-model=initial-exec")
-endif()

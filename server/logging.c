@@ -105,6 +105,8 @@ static void logging_change(struct server *s, const struct reply *reply, const ch
 void logging_push_event(const struct server *s, const struct event *event)
 {
     const struct push_offer *o = event->offer;
+    if (!log_wants(s->log, LOG_LEVEL_DEBUG))
+        return;
     if (event->kind == EVENT_PUSH)
         log_debug(s->log, LOG_GROUP_CORE, "push offered",
                   LOG_TEXT("peer", net_peer_name(event->peer)), LOG_UINT("id", event->request_id),
@@ -138,15 +140,6 @@ void logging_fold(const struct server *s, const struct fold_task *task)
     const struct round *round = task->batch->round;
     log_debug(s->log, LOG_GROUP_CORE, "task of a fold started",
               LOG_TEXT("job", round->part->job->name), LOG_UINT("round", round->number));
-}
-
-void logging_damage(const struct server *s, const struct round *round)
-{
-    if (!round->part->deleted) /* else other bodies may have taken the space */
-        log_error(s->log, LOG_GROUP_SERVER,
-                  "cannot read a push in the file 'tensors': its job is deleted. Check the disk",
-                  LOG_TEXT("dir", s->options->state_dir), LOG_TEXT("job", round->part->job->name),
-                  LOG_UINT("round", round->number));
 }
 
 void logging_reply(struct server *s, const struct reply *reply)

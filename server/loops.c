@@ -33,7 +33,6 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .max_connections = (unsigned)s->options->max_connections,
         .idle_ms = s->options->idle_ms,
         .min_rate = s->options->min_rate,
-        .held_bytes_max = s->options->held_bytes,
         .headers = &s->headers,
         .buffers = &s->buffers,
         .handshakes = &s->handshakes,
@@ -75,10 +74,10 @@ static void loop_thread(void *arg)
     struct io_loop *l = arg;
     struct server *s = l->server;
     uv_run(l->uv, UV_RUN_DEFAULT);
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     s->threads--;
     uv_async_send(&s->wakeup); /* under the mutex: the handle is closed once threads is 0 */
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
 }
 
 enum code loops_start(struct server *s, struct error *error)
@@ -115,9 +114,9 @@ void loops_close(struct server *s)
 
 bool loops_closed(struct server *s)
 {
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     bool closed = s->threads == 0 && s->storing == 0;
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
     return closed && !s->loops[0].net && s->loops[0].folds == 0;
 }
 

@@ -2,27 +2,22 @@
  *
  *   1. Read the options. A wrong option ends the process with status 2.
  *   2. Check what the whole process needs: exact floating point, CPU instructions, descriptors.
- *   3. Run the server until SIGTERM or SIGINT. SIGHUP reads certificates again, and continues a
- *      rotated log in a new file. Remove the port file.
+ *   3. Run the server until SIGTERM or SIGINT. SIGHUP reads certificates again. Remove the port
+ *      file.
  *
  * What can go wrong:
  *   3  the state is damaged: step 3 begins again without it
  *   3  an I/O loop is stuck: systemd gets no more signs of life, and restarts the process */
 #include <errno.h>
-#include <fcntl.h>
 #include <fenv.h>
-#include <glob.h>
-#include <limits.h>
 #include <signal.h>
 #include <stddef.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/file.h>
 #include <sys/resource.h>
 #include <sys/signalfd.h>
 #include <sys/socket.h>
-#include <sys/stat.h>
 #include <sys/un.h>
 #include <unistd.h>
 #if defined(__x86_64__)
@@ -32,7 +27,6 @@
 #include "fold/fold.h"
 #include "server.h"
 #include "store/store.h"
-#include "turns.h"
 
 enum {
     EXIT_USAGE = 2,
@@ -45,8 +39,6 @@ struct process {
     uv_timer_t watchdog;
     int signals_fd;
     struct server *server;
-    struct log *log;
-    char log_path[PATH_MAX]; /* name of standard error at the start; empty if that is no file */
 };
 
 /* Exact sums need subnormal numbers and rounding to nearest. Threads inherit the mode. */
@@ -65,22 +57,15 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
     struct rlimit limit;
     uint64_t wanted = options->max_connections + SPARE_DESCRIPTORS;
     wanted += wanted / (DESCRIPTORS_PER_SEGMENT - 1);
-    /* Clients can fill all places at once. */
-    const uint64_t ample = wanted + 4 * SPARE_DESCRIPTORS + options->answered_places;
-    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= ample)
+    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= wanted)
         return;
-    limit.rlim_cur = limit.rlim_max < ample ? limit.rlim_max : ample;
+    limit.rlim_cur = limit.rlim_max < wanted ? limit.rlim_max : wanted;
     setrlimit(RLIMIT_NOFILE, &limit);
-    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= ample)
+    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= wanted)
         return;
-    /* Handshakes keep their least places, unless that would take half of all descriptors. */
-    const uint64_t usable = limit.rlim_cur - limit.rlim_cur / DESCRIPTORS_PER_SEGMENT;
-    const uint64_t with_places = 2 * SPARE_DESCRIPTORS + LIMIT_ANSWERED / 2;
-    options->answered_places = usable > 2 * with_places ? LIMIT_ANSWERED / 2 : 0;
-    const uint64_t spare = options->answered_places > 0 ? with_places : SPARE_DESCRIPTORS;
-    const uint64_t possible = usable > 2 * spare ? usable - spare : SPARE_DESCRIPTORS;
-    if (possible >= options->max_connections)
-        return;
+    limit.rlim_cur -= limit.rlim_cur / DESCRIPTORS_PER_SEGMENT;
+    uint64_t possible = limit.rlim_cur > 2 * SPARE_DESCRIPTORS ? limit.rlim_cur - SPARE_DESCRIPTORS
+                                                               : SPARE_DESCRIPTORS;
     log_warn(log, LOG_GROUP_SERVER,
              "the limit of file descriptors allows fewer connections than --max-connections",
              LOG_UINT("max_connections", options->max_connections), LOG_UINT("possible", possible));
@@ -100,37 +85,14 @@ static void fit_state_directory(struct server_options *options, struct log *log)
              LOG_UINT("tensor_bytes", room));
 }
 
-/* Deletes what killed servers of this user have left: folders with a socket and without a lock. */
-static void delete_old_sockets(void)
-{
-    glob_t found;
-    struct stat folder;
-    if (glob("/tmp/gradfoldd.??????", GLOB_NOSORT, NULL, &found) != 0)
-        return;
-    for (size_t i = 0; i < found.gl_pathc; i++) {
-        const int fd = open(found.gl_pathv[i], O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
-        if (fd < 0)
-            continue;
-        if (fstat(fd, &folder) == 0 && folder.st_uid == geteuid() &&
-            flock(fd, LOCK_EX | LOCK_NB) == 0 && unlinkat(fd, "socket", 0) == 0)
-            rmdir(found.gl_pathv[i]);
-        close(fd);
-    }
-    globfree(&found);
-}
-
-/* Without --unix, the socket lies in a new folder that only this user can enter. The folder is
- * locked until the process ends. Without a folder, there is no socket, and workers on this host
- * send their tensors. */
+/* Without --unix, the socket lies in a new folder that only this user can enter. Without a folder,
+ * there is no socket, and workers on this host send their tensors. */
 static void choose_socket(struct server_options *options, char *folder)
 {
-    if (!options->unix_is_default || mkdtemp(folder) == NULL) {
+    if (options->unix_is_default && mkdtemp(folder) != NULL)
+        snprintf(options->unix_path, sizeof options->unix_path, "%s/socket", folder);
+    else
         folder[0] = '\0';
-        return;
-    }
-    flock(open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC), LOCK_EX);
-    delete_old_sockets();
-    snprintf(options->unix_path, sizeof options->unix_path, "%s/socket", folder);
 }
 
 /* Returns a descriptor from which the signals for the server can be read, or -1. They interrupt no
@@ -168,41 +130,6 @@ static void notify_systemd(const char *state)
     close(fd);
 }
 
-static void process_find_log(struct process *p)
-{
-    struct stat file;
-    if (fstat(STDERR_FILENO, &file) == 0 && S_ISREG(file.st_mode) && file.st_nlink > 0)
-        (void)!readlink("/proc/self/fd/2", p->log_path, sizeof p->log_path - 1);
-}
-
-static bool is_same_file(const struct stat *a, const struct stat *b)
-{
-    return a->st_dev == b->st_dev && a->st_ino == b->st_ino;
-}
-
-/* Opens the name of the log again if its file was renamed or deleted. */
-static void process_reopen_log(struct process *p)
-{
-    struct stat old, other;
-    if (p->log_path[0] == '\0' || fstat(STDERR_FILENO, &old) != 0 ||
-        (stat(p->log_path, &other) == 0 && is_same_file(&old, &other)))
-        return;
-    /* Others may have put a link or a pipe there. */
-    const int fd =
-        open(p->log_path, O_WRONLY | O_APPEND | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC,
-             old.st_mode & 0666);
-    if (fd < 0) {
-        log_warn(p->log, LOG_GROUP_SERVER, "cannot open a new log file",
-                 LOG_TEXT("file", p->log_path), LOG_TEXT("reason", strerror(errno)));
-        return;
-    }
-    /* After `>FILE 2>&1`, standard output would keep the disk space of the old file. */
-    if (fstat(STDOUT_FILENO, &other) == 0 && is_same_file(&old, &other))
-        dup2(fd, STDOUT_FILENO);
-    dup2(fd, STDERR_FILENO);
-    close(fd);
-}
-
 static void process_stop(struct process *p)
 {
     notify_systemd("STOPPING=1");
@@ -216,14 +143,11 @@ static void process_on_signals(uv_poll_t *handle, int status, int events)
     struct signalfd_siginfo info;
     (void)status;
     (void)events;
-    while (read(p->signals_fd, &info, sizeof info) == sizeof info) {
-        if (info.ssi_signo == SIGHUP) {
-            process_reopen_log(p);
+    while (read(p->signals_fd, &info, sizeof info) == sizeof info)
+        if (info.ssi_signo == SIGHUP)
             server_refresh(p->server);
-        } else {
+        else
             process_stop(p);
-        }
-    }
 }
 
 static void process_on_watchdog(uv_timer_t *timer)
@@ -252,7 +176,7 @@ static void process_report(struct process *p)
 
 static enum code process_run(struct server_options *options, const char *kernels, struct log *log)
 {
-    struct process p = {.signals_fd = process_open_signals(), .log = log};
+    struct process p = {.signals_fd = process_open_signals()};
     struct error error;
     int failure = p.signals_fd < 0 ? -errno : uv_loop_init(&p.loop);
     if (failure == 0)
@@ -261,7 +185,6 @@ static enum code process_run(struct server_options *options, const char *kernels
         log_error(log, LOG_GROUP_SERVER, "cannot start", LOG_TEXT("reason", uv_strerror(failure)));
         return CODE_UNAVAILABLE;
     }
-    process_find_log(&p);
     uv_timer_init(&p.loop, &p.watchdog);
     p.server = server_new(&p.loop, options, kernels, log, process_on_stopped, &p);
     if (!p.server) {
@@ -289,7 +212,7 @@ static int prepare_and_run(struct server_options *options)
 {
     struct log log;
     char threads[24];
-    char folder[] = "/tmp/gradfoldd.XXXXXX";
+    char folder[] = "/tmp/gradfoldd-XXXXXX";
     log_init(&log, STDERR_FILENO, options->log_level, options->log_format);
     if (!float_mode_is_exact()) {
         log_error(&log, LOG_GROUP_SERVER,
@@ -303,17 +226,9 @@ static int prepare_and_run(struct server_options *options)
                   LOG_TEXT("kernels", options->kernels));
         return EXIT_FAILURE;
     }
-    /* libuv reads the variable when it starts its pool. Folds and trash leave a thread free. */
-    unsigned long long pool = 2;
-    for (unsigned i = 0; i < FOLD_QUEUES; i++)
-        pool += turns_threads(i, options->threads);
-    snprintf(threads, sizeof threads, "%llu", pool);
+    /* libuv reads the variable when it starts the thread pool. */
+    snprintf(threads, sizeof threads, "%llu", (unsigned long long)options->threads);
     setenv("UV_THREADPOOL_SIZE", threads, 1);
-    if (options->can_exhaust_machine)
-        log_warn(&log, LOG_GROUP_SERVER,
-                 "a client with a token could use more memory than the machine has; lower "
-                 "--memory or --max-connections, and give the server at least 1.5 GiB",
-                 LOG_NONE);
     raise_descriptor_limit(options, &log);
     if (options->state_is_default)
         default_state_choose(options, &log);

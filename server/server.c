@@ -15,7 +15,6 @@
  *   4  a fold takes long: step 5 waits for it */
 #include "server.h"
 
-#include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/random.h>
@@ -52,7 +51,6 @@ static bool make_core(struct server *s)
         getrandom(&hash_seed, sizeof hash_seed, 0) != sizeof hash_seed)
         return false;
     s->handshakes.known.seed = s->handshakes.unknown.seed = hash_seed;
-    s->handshakes.answered.seed = s->handshakes.returned.seed = hash_seed;
     s->buffers.bytes_max = o->shared_bytes;
     s->headers.bytes_max = o->connection_bytes;
     struct rlimit descriptors = {0};
@@ -60,7 +58,6 @@ static bool make_core(struct server *s)
     struct core_config core = {
         .memory_bytes = o->tensor_bytes,
         .job_bytes = o->job_bytes,
-        .token_percent = o->token_percent,
         .hash_seed = hash_seed,
         .staging_bytes = o->staging_bytes,
         .result_bytes = o->result_bytes,
@@ -68,27 +65,20 @@ static bool make_core(struct server *s)
         .fold_tasks = (unsigned)o->threads,
         .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,
         .uses_segments = o->unix_path[0] != '\0',
-        .trash = &s->trash,
     };
     if (o->state_dir[0] != '\0') {
         s->store = store_new(o->state_dir);
         if (!s->store)
             return false;
         s->store->lazy = o->state_is_default;
-        s->store->trash = &s->trash;
         core.records = true;
         core.area = s->store->area;
         core.store_copies = core.area == NULL;
         core.segments = s->store->segments;
         store_divide(o->state_dir, &core);
     }
-    if (core.area == NULL) /* gaps take no memory: see memory_open() */
-        core.dense = s->dense =
-            area_new_anonymous(16 * core.memory_bytes, core.memory_bytes / LIMIT_MAPPED_BLOCKS);
-    if (s->store)
-        s->store->dense = s->dense;
     s->core = core_new(&core);
-    s->history = o->has_admin ? history_new(hash_seed) : NULL;
+    s->history = o->has_admin ? history_new() : NULL;
     return s->core && (s->history || !o->has_admin);
 }
 
@@ -109,7 +99,7 @@ static bool has_jobs(const struct server *s)
 {
     for (const struct job *job = NULL; (job = core_next_job(s->core, job)) != NULL;)
         for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;)
-            if (job->finished_ms == 0 && part->rules.durability == DURABILITY_SERVER)
+            if (job->ended_ms == 0 && part->rules.durability == DURABILITY_SERVER)
                 return true;
     return false;
 }
@@ -119,19 +109,14 @@ static void free_parts(struct server *s)
     writers_stop(s);
     loops_free(s);
     bool drops = s->state_is_restored && s->options->state_is_default && !has_jobs(s);
-    for (; !list_empty(&s->trash.ranges); trash_end_piece(&s->trash))
-        trash_free_piece(s->trash.ranges.next);
-    s->trash.allowance = UINT64_MAX;
     core_free(s->core);
-    area_free(s->dense);
     history_free(s->history);
     store_free(s->store, drops);
     if (drops)
         default_state_delete(s->options);
     secrets_free(s);
-    for (unsigned i = 0; i < FOLD_QUEUES; i++)
-        turns_free(&s->folds[i]);
     uv_cond_destroy(&s->writes);
+    uv_mutex_destroy(&s->mutex);
     free(s);
 }
 
@@ -149,15 +134,9 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
     s->ctx = ctx;
     s->wake_at_ms = NO_WAKE;
     list_init(&s->done_actions);
-    list_init(&s->paused_sums);
     list_init(&s->held);
     list_init(&s->tickets);
-    list_init(&s->trash.ranges);
-    s->trash.allowance = UINT64_MAX; /* no step empties the trash while the state is restored */
-    for (unsigned i = 0; i < FOLD_QUEUES; i++)
-        turns_init(&s->folds[i]);
-    s->mutex = FAIR_MUTEX_INIT;
-    must(uv_cond_init(&s->writes) == 0); /* cannot fail on Linux */
+    must(uv_cond_init(&s->writes) == 0 && uv_mutex_init(&s->mutex) == 0); /* cannot fail on Linux */
     if (!make_core(s) || !loops_new(s, loop)) {
         free_parts(s);
         return NULL;
@@ -191,8 +170,6 @@ void server_numbers(void *server, struct admin_numbers *numbers)
         numbers->frames_malformed += counter_get(&c->frames_malformed);
         numbers->bytes_received += counter_get(&c->bytes_received);
         numbers->bytes_sent += counter_get(&c->bytes_sent);
-        numbers->socket_bytes += counter_get(&c->held_bytes[HOLDING_KERNEL]);
-        numbers->connection_bytes += counter_get(&c->held_bytes[HOLDING_PROCESS]);
         numbers->unauthenticated += counter_get(&c->unauthenticated);
         numbers->permission_denied += counter_get(&c->permission_denied);
     }
@@ -246,7 +223,6 @@ static enum code start_admin(struct server *s, struct error *error)
         .credentials = s->handshakes.credentials,
         .gate = s->handshakes.gate,
         .local_needs_token = s->handshakes.local_needs_token,
-        .key = s->options->admin_key[0] ? s->options->admin_key : NULL,
         .version = GRADFOLD_VERSION,
         .kernels = s->kernels,
     };
@@ -293,14 +269,10 @@ static enum code write_port_file(const struct server *s, const char *path, struc
     return error->code;
 }
 
-/* The server can go on, but must not promise more than it can keep. A directory that was moved,
- * such as to the trash, is lost for the next server, too. */
+/* The server can go on, but must not promise more than it can keep. */
 static void check_store(struct server *s)
 {
-    if (!s->store || s->handshakes.forgets)
-        return;
-    const bool is_moved = access(s->options->state_dir, F_OK) != 0 && errno == ENOENT;
-    if (!is_moved && !store_is_deleted(s->store))
+    if (!s->store || s->handshakes.forgets || !store_is_deleted(s->store))
         return;
     s->handshakes.forgets = true;
     log_error(s->log, LOG_GROUP_SERVER,
@@ -327,14 +299,13 @@ static void server_on_second(uv_timer_t *timer)
     if (s->options->idle_exit_ms > 0)
         check_idle(s);
     server_refresh(s);
-    secrets_check_folder(s);
     check_store(s);
     log_count(s->log);
     if (!s->history)
         return;
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     history_note_missing(s->history, s->core, server_now_ms());
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
 }
 
 enum code server_start(struct server *s, struct error *error)
@@ -354,8 +325,6 @@ enum code server_start(struct server *s, struct error *error)
         code = start_listeners(s, error);
     if (code == CODE_OK)
         code = start_admin(s, error);
-    if (code == CODE_OK)
-        secrets_reserve_ports(s);
     if (code == CODE_OK && port_file[0])
         code = write_port_file(s, port_file, error);
     if (code != CODE_OK)
@@ -428,9 +397,9 @@ static void server_on_stop_time(uv_timer_t *timer)
 
 static bool core_is_idle(struct server *s)
 {
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     bool idle = s->state_is_broken || core_idle(s->core);
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
     return idle;
 }
 
@@ -447,9 +416,9 @@ void server_stop(struct server *s)
 {
     if (s->stopping)
         return;
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     s->stopping = true;
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
     log_info(s->log, LOG_GROUP_SERVER, "stopping", LOG_NONE);
     if (s->admin)
         admin_set_state(s->admin, ADMIN_STOPPING);

@@ -7,21 +7,17 @@
  * 3. Some actions are done at once: a fold if the thread pool cannot take it, and the reply to a
  *    connection that is closed. They lead to an event, which must wait until all actions of the
  *    step are carried out. The action itself is queued, so that no memory is needed. The writers of
- *    a store queue the sums that they have copied in the same way. These sums wait while their
- *    token has no room in the next batch of records. */
+ *    a store queue the sums that they have copied in the same way. */
 #include <stdlib.h>
 
-#include "core/batch.h"
 #include "core/pulls.h"
-#include "core/round.h"
 #include "root.h"
 #include "store/disk_store.h"
 
 struct fold_work {
     uv_work_t work;
     struct io_loop *loop;
-    struct turns *queue;
-    struct fold_task *task; /* the task that the work has completed, of any job */
+    struct fold_task *task;
 };
 
 uint64_t server_now_ms(void)
@@ -53,7 +49,7 @@ static struct event event_after(const struct action *action)
 static void fold_on_pool(uv_work_t *work)
 {
     struct fold_work *fold = work->data;
-    fold->task = turns_run(fold->queue);
+    fold_task_run(fold->task);
 }
 
 static void fold_on_done(uv_work_t *work, int status)
@@ -62,97 +58,30 @@ static void fold_on_done(uv_work_t *work, int status)
     struct io_loop *l = fold->loop;
     struct event event = {.kind = EVENT_FOLDED, .task = fold->task};
     (void)status; /* folds are never cancelled */
-    fold->queue->in_pool--;
     free(fold);
     l->folds--;
     server_submit(l, &event);
 }
 
-/* Returns false if the thread pool takes no work. */
-static bool start_fold(struct io_loop *l, struct turns *q)
+/* Returns false if the thread pool cannot take the task. */
+static bool start_fold(struct io_loop *l, struct fold_task *task)
 {
     struct fold_work *fold = malloc(sizeof *fold);
     if (!fold)
         return false;
-    *fold = (struct fold_work){.loop = l, .queue = q};
+    *fold = (struct fold_work){.loop = l, .task = task};
     fold->work.data = fold;
     if (uv_queue_work(l->uv, &fold->work, fold_on_pool, fold_on_done) != 0) {
         free(fold);
         return false;
     }
     l->folds++;
-    q->in_pool++;
     return true;
-}
-
-/* The pool has a thread more than it gets folds. So copies and long headers wait for no fold. */
-static void start_folds(struct io_loop *l)
-{
-    struct server *s = l->server;
-    for (unsigned i = 0; s->fold_calls > 0 && i < FOLD_QUEUES; i++) {
-        struct turns *q = &s->folds[i];
-        for (; q->calls > 0 && q->in_pool < turns_threads(i, s->options->threads); q->calls--) {
-            s->fold_calls--;
-            if (!start_fold(l, q))
-                action_done(s, &turns_run(q)->action);
-        }
-    }
-}
-
-static void queue_fold(struct server *s, struct fold_task *task)
-{
-    struct turns *q = turns_choose(s->folds, task);
-    turns_add(q, task);
-    q->calls++;
-    s->fold_calls++;
-}
-
-/* -- The trash. One thread of the pool frees all of it, so that a busy loop cannot delay that -- */
-
-static void trash_on_pool(uv_work_t *work)
-{
-    struct server *s = list_entry(work, struct server, freeing);
-    fair_lock(&s->mutex);
-    while (!list_empty(&s->trash.ranges)) {
-        const struct list *piece = trash_begin_piece(&s->trash);
-        fair_unlock(&s->mutex);
-        trash_free_piece(piece);
-        fair_lock(&s->mutex);
-        trash_end_piece(&s->trash);
-        s->wake_at_ms = 0;
-        uv_async_send(&s->wakeup);
-    }
-    fair_unlock(&s->mutex);
-}
-
-static void trash_on_done(uv_work_t *work, int status)
-{
-    struct io_loop *l = work->data;
-    (void)status; /* it is never cancelled */
-    fair_lock(&l->server->mutex);
-    work->data = NULL;
-    fair_unlock(&l->server->mutex);
-    l->folds--;
-    server_submit(l, &(struct event){.kind = EVENT_TICK});
-}
-
-static void empty_trash(struct io_loop *l)
-{
-    struct server *s = l->server;
-    if (s->dense != NULL)
-        area_reuse(s->dense, &s->trash);
-    if (s->freeing.data != NULL || list_empty(&s->trash.ranges))
-        return;
-    s->freeing.data = l;
-    if (uv_queue_work(l->uv, &s->freeing, trash_on_pool, trash_on_done) == 0)
-        l->folds++;
-    else
-        s->freeing.data = NULL; /* the next step tries again */
 }
 
 /* -- Actions -- */
 
-static void carry_out_action(struct io_loop *l, const struct event *event, struct action *action)
+static void carry_out_action(struct io_loop *l, struct action *action)
 {
     struct server *s = l->server;
     switch (action->kind) {
@@ -163,16 +92,17 @@ static void carry_out_action(struct io_loop *l, const struct event *event, struc
         break;
     case ACTION_GRANT:
         logging_intake(s, action->peer, "staging granted");
-        if (action->peer != event->peer) /* server_submit() notifies that one */
-            net_notify(l->net, action->peer);
+        net_notify(l->net, action->peer);
         break;
     case ACTION_ABANDON:
         net_abandon(l->net, action->peer);
         break;
     case ACTION_FOLD:
         logging_fold(s, action->task);
-        list_remove(&action->link);
-        queue_fold(s, action->task);
+        if (!start_fold(l, action->task)) {
+            fold_task_run(action->task);
+            action_done(s, action);
+        }
         break;
     case ACTION_STORE:
         s->storing++;
@@ -200,22 +130,6 @@ static void write_records(struct server *s)
     must(written);
 }
 
-static unsigned owner_of_sums(const struct server *s, const struct sums_copy *copy)
-{
-    const struct job *job = copy->round->part->job;
-    return record_owner(s->store->progress, &(struct scope){job->name, job->scope_bytes});
-}
-
-/* Whose room in a batch do the records of the event use? RECORD_OWNERS: nobody's. */
-static unsigned owner_of_event(const struct server *s, const struct event *event)
-{
-    if (event->kind == EVENT_STORED)
-        return owner_of_sums(s, event->copy);
-    const bool has_share =
-        s->store && s->store->progress && event->peer && event->peer->scope.n > 0;
-    return has_share ? record_owner(s->store->progress, &event->peer->scope) : RECORD_OWNERS;
-}
-
 /* Returns the time when the core needs a tick. */
 static uint64_t step_core(struct io_loop *l, struct event *event)
 {
@@ -223,53 +137,38 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     struct stored_sums sums =
         event->kind == EVENT_STORED ? event->copy->stored : (struct stored_sums){0};
     const uint64_t room = s->store ? core_room_needed(s->core, event) : 0;
-    const unsigned owner = owner_of_event(s, event);
     event->store_is_full = room > 0 && !s->store->calls->has_room(s->store, room);
-    s->trash.allowance = TRASH_ALLOWANCE;
-    if (event->kind == EVENT_FOLDED && event->task->batch->is_damaged)
-        logging_damage(s, event->task->batch->round);
     core_step(s->core, event, &s->update);
-    if (log_wants(s->log, LOG_LEVEL_DEBUG))
-        logging_push_event(s, event);
+    logging_push_event(s, event);
     if (s->store)
         write_records(s);
-    if (owner < RECORD_OWNERS)
-        disk_store_charge(s->store, owner);
-    if (event->peer && s->store && s->store->progress)
-        disk_store_note_request(s->store, &event->peer->scope);
     if (event->kind == EVENT_STORED) {
         s->storing--;
         disk_store_forget_sums(s->store, sums);
     }
     list_each (link, &s->update.actions)
-        carry_out_action(l, event, list_entry(link, struct action, link));
+        carry_out_action(l, list_entry(link, struct action, link));
     const bool ends_body = event->kind == EVENT_BODY_COMPLETE ||
                            event->kind == EVENT_BODY_DROPPED || event->kind == EVENT_PEER_LOST;
     if (ends_body && s->store && s->store->progress)
         disk_store_forget_body(s->store, event->peer);
     if (event->kind == EVENT_PEER_LOST)
         net_forget(event->peer);
-    start_folds(l);
-    empty_trash(l);
     return s->update.wake_at_ms;
 }
 
-static uint64_t step_until_done(struct io_loop *l, const struct event *first, uint64_t now_ms)
+static uint64_t step_until_done(struct io_loop *l, const struct event *first)
 {
     struct server *s = l->server;
     struct list *link;
     struct event event = *first;
-    event.now_ms = now_ms;
+    uint64_t now_ms = event.now_ms = server_now_ms();
     uint64_t wake_at_ms = step_core(l, &event);
     while ((link = list_first(&s->done_actions))) {
         list_remove(link);
         event = event_after(list_entry(link, struct action, link));
         event.now_ms = now_ms;
-        if (event.kind == EVENT_STORED &&
-            !record_may_add(s->store->progress, owner_of_sums(s, event.copy)))
-            list_append(&s->paused_sums, link);
-        else
-            wake_at_ms = step_core(l, &event);
+        wake_at_ms = step_core(l, &event);
     }
     return wake_at_ms;
 }
@@ -279,9 +178,9 @@ static uint64_t step_until_done(struct io_loop *l, const struct event *first, ui
 static void server_on_tick(uv_timer_t *timer)
 {
     struct server *s = timer->data;
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     s->wake_at_ms = NO_WAKE;
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
     server_submit(s->loops, &(struct event){.kind = EVENT_TICK});
 }
 
@@ -296,9 +195,9 @@ static void set_tick(struct server *s)
 void server_on_wakeup(uv_async_t *wakeup)
 {
     struct server *s = wakeup->data;
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     set_tick(s);
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
 }
 
 static void need_tick(struct io_loop *l, uint64_t at_ms)
@@ -319,17 +218,14 @@ void server_submit(void *loop, const struct event *event)
 {
     struct io_loop *l = loop;
     struct server *s = l->server;
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     if (l->net)
         net_collect(l->net);
-    const uint64_t began_ns = uv_hrtime();
-    need_tick(l, step_until_done(l, event, began_ns / 1000000));
+    need_tick(l, step_until_done(l, event));
     writers_wake(s);
-    if (event->peer) {
-        net_charge(event->peer, began_ns);
+    if (event->peer)
         net_notify(l->net, event->peer);
-    }
     if (s->stopping && l != s->loops)
         uv_async_send(&s->wakeup);
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
 }

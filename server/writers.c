@@ -17,9 +17,8 @@
 
 enum {
     EXIT_DISK = 3,
-    FULL_DISK_MS = 100,  /* until the next attempt */
-    PAUSED_NS = 2000000, /* until a writer tries again to take a task that pauses */
-    SLOW_MS = 1000       /* a write that takes longer gets a line in the log */
+    FULL_DISK_MS = 100, /* until the next attempt */
+    SLOW_MS = 1000      /* a write that takes longer gets a line in the log */
 };
 
 void writers_wake(struct server *s)
@@ -44,33 +43,30 @@ static void wait_for_space(struct server *s)
                  "the disk is full, so replies have to wait; free some space",
                  LOG_TEXT("dir", s->options->state_dir));
     s->disk_is_full = true;
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
     uv_sleep(FULL_DISK_MS);
-    fair_lock(&s->mutex);
-}
-
-/* The next step of the core comes at once, in the first loop. */
-static void step_soon(struct server *s)
-{
-    s->wake_at_ms = 0;
-    uv_async_send(&s->wakeup);
+    uv_mutex_lock(&s->mutex);
 }
 
 static void run_task(struct server *s, struct disk_task *task)
 {
-    if (task->body == NULL && !list_empty(&s->paused_sums)) { /* the next batch has room */
-        list_move(&s->done_actions, &s->paused_sums);
-        step_soon(s);
-    }
     writers_wake(s); /* there may be another task */
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
     uint64_t start_ms = server_now_ms();
     disk_task_run(task);
     uint64_t ms = server_now_ms() - start_ms;
     if (ms >= SLOW_MS)
         log_warn(s->log, LOG_GROUP_SERVER, "the disk is slow",
                  LOG_TEXT("dir", s->options->state_dir), LOG_UINT("ms", ms));
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
+}
+
+/* The next step of the core comes at once, in the first loop. */
+static void sums_are_ready(struct server *s, struct sums_copy *copy)
+{
+    list_append(&s->done_actions, &copy->action.link);
+    s->wake_at_ms = 0;
+    uv_async_send(&s->wakeup);
 }
 
 static void end_task(struct server *s, struct disk_task *task)
@@ -86,8 +82,7 @@ static void end_task(struct server *s, struct disk_task *task)
         net_notify(NULL, task->ready);
         break;
     case DISK_SUMS_READY:
-        list_append(&s->done_actions, &task->copy->action.link);
-        step_soon(s);
+        sums_are_ready(s, task->copy);
         break;
     case DISK_FULL:
         wait_for_space(s);
@@ -96,35 +91,26 @@ static void end_task(struct server *s, struct disk_task *task)
         disk_is_broken(s, task->error);
         break;
     }
-    if (!task->renews)
-        return;
-    writers_wake(s); /* another writer takes the next batch */
-    fair_unlock(&s->mutex);
-    disk_task_clean_up(task);
-    fair_lock(&s->mutex);
 }
 
 static void writer_thread(void *arg)
 {
     struct server *s = arg;
     struct disk_task task;
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     while (true) {
         if (s->writers_end && s->disk_is_full)
             break; /* nobody was told of what is not written */
-        disk_store_set_time(s->store, server_now_ms());
         if (disk_store_take_task(s->store, &task)) {
             run_task(s, &task);
             end_task(s, &task);
-        } else if (disk_store_has_task(s->store)) {
-            (void)uv_cond_timedwait(&s->writes, &s->mutex.plain, PAUSED_NS);
         } else if (s->writers_end) {
             break;
         } else {
-            uv_cond_wait(&s->writes, &s->mutex.plain);
+            uv_cond_wait(&s->writes, &s->mutex);
         }
     }
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
 }
 
 enum code writers_start(struct server *s, struct error *error)
@@ -141,10 +127,10 @@ enum code writers_start(struct server *s, struct error *error)
 
 void writers_stop(struct server *s)
 {
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     s->writers_end = true;
     uv_cond_broadcast(&s->writes);
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
     while (s->n_writers > 0)
         uv_thread_join(&s->writers[--s->n_writers]);
 }
@@ -152,9 +138,9 @@ void writers_stop(struct server *s)
 bool writers_keep_body(void *loop, struct peer *peer, bool drop)
 {
     struct server *s = ((struct io_loop *)loop)->server;
-    fair_lock(&s->mutex);
+    uv_mutex_lock(&s->mutex);
     bool written = disk_store_keep_body(s->store, peer, drop);
     writers_wake(s);
-    fair_unlock(&s->mutex);
+    uv_mutex_unlock(&s->mutex);
     return written;
 }

@@ -1,3 +1,3 @@
-gradfold_layer(access SOURCES crowd.c fair_mutex.c gate.c rights.c token.c
+gradfold_layer(access SOURCES crowd.c gate.c rights.c token.c
     LINKS tls base Threads::Threads PkgConfig::XXHASH
 )

@@ -5,10 +5,7 @@
 #include <xxhash.h>
 
 enum {
-    ENTRIES_TRIED = 16,
-    SITE_BYTES = 6,
-    FEW_READERS = 8,
-    READER_WEIGHT = 16 /* a reader's connection beyond FEW_READERS counts as so many */
+    ENTRIES_TRIED = 16
 };
 
 struct crowd_owner *crowd_owner(struct crowd *crowd, const void *name, size_t bytes)
@@ -33,7 +30,7 @@ struct crowd_owner *crowd_address(struct crowd *crowd, const struct sockaddr *ad
     uint64_t key = 0;
     const char *bytes = (const char *)address;
     if (address->sa_family == AF_INET6)
-        memcpy(&key, bytes + offsetof(struct sockaddr_in6, sin6_addr), SITE_BYTES);
+        memcpy(&key, bytes + offsetof(struct sockaddr_in6, sin6_addr), sizeof key);
     else
         memcpy(&key, bytes + offsetof(struct sockaddr_in, sin_addr), sizeof(struct in_addr));
     return crowd_owner(crowd, &key, sizeof key);
@@ -45,13 +42,6 @@ static uint64_t oldest_number(const struct crowd_owner *owner)
     return list_entry(owner->places.next, struct crowd_place, link)->number;
 }
 
-unsigned crowd_weight(const struct crowd_owner *owner)
-{
-    const unsigned n = owner->n;
-    return owner->only_reads && n > FEW_READERS ? FEW_READERS + READER_WEIGHT * (n - FEW_READERS)
-                                                : n;
-}
-
 struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared)
 {
     struct crowd_owner *most = NULL;
@@ -59,28 +49,11 @@ struct crowd_owner *crowd_most(struct crowd *crowd, unsigned spared)
         struct crowd_owner *owner = &crowd->owners[i];
         if (owner->n == 0 || crowd->entered - oldest_number(owner) <= spared)
             continue;
-        if (most == NULL || crowd_weight(owner) > crowd_weight(most) ||
-            (crowd_weight(owner) == crowd_weight(most) &&
-             oldest_number(owner) < oldest_number(most)))
+        if (most == NULL || owner->n > most->n ||
+            (owner->n == most->n && oldest_number(owner) < oldest_number(most)))
             most = owner;
     }
     return most;
-}
-
-void crowd_add_held(struct crowd *crowd, struct crowd_owner *owner, enum holding kind,
-                    uint64_t bytes)
-{
-    atomic_fetch_add(&owner->held_bytes[kind], bytes);
-    atomic_fetch_add(&crowd->held_bytes[kind], bytes);
-}
-
-bool crowd_holds_most(const struct crowd *crowd, const struct crowd_owner *owner, enum holding kind)
-{
-    const uint64_t bytes = owner->held_bytes[kind];
-    for (size_t i = 0; i < CROWD_OWNERS; i++)
-        if (&crowd->owners[i] != owner && crowd->owners[i].held_bytes[kind] > bytes)
-            return false;
-    return true;
 }
 
 void crowd_enter(struct crowd *crowd, struct crowd_owner *owner, struct crowd_place *place)

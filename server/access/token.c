@@ -105,12 +105,6 @@ static bool is_wider(const struct rights *asked, const struct rights *rights)
            both.job_goes_on != asked->job_goes_on || strcmp(both.job, asked->job) != 0;
 }
 
-static void set_scope(struct token *token)
-{
-    if (token->scope_bytes == 0)
-        token->scope_bytes = token->rights.job_bytes + !token->rights.job_goes_on;
-}
-
 static enum code parse_rule(struct token *token, const struct token_rule *rule, struct error *error)
 {
     char text[RIGHTS_JOB_MAX + 16];
@@ -120,8 +114,7 @@ static enum code parse_rule(struct token *token, const struct token_rule *rule, 
     memcpy(text, rule->text, rule->n);
     text[rule->n] = '\0';
     const char *value = strchr(text, '=');
-    /* The part may be the key or have control characters, which no message may show. */
-    if (value == NULL || value == text || text + strspn(text, characters) != value)
+    if (value == NULL || value == text) /* it may be the key, which no message may show */
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the token has a part that is no rule: expected one such as role=worker");
     if (strspn(value + 1, characters) != strlen(value + 1))
@@ -142,14 +135,14 @@ static enum code parse_rule(struct token *token, const struct token_rule *rule, 
         if (strncmp(text, kinds[i].name, (size_t)(value - text)) != 0 ||
             kinds[i].name[value - text] != '\0')
             continue;
-        if (!kinds[i].read(value, &rights)) /* the value could be the key, so show only a part */
-            return error_set(error, CODE_INVALID_ARGUMENT, "the token has '%.26s': expected %s",
+        if (!kinds[i].read(value, &rights))
+            return error_set(error, CODE_INVALID_ARGUMENT, "the token has '%.60s': expected %s",
                              text, kinds[i].expected);
         if (token->wider.n == 0 && is_wider(&rights, &token->rights))
             token->wider = *rule;
         rights_narrow(&token->rights, &rights);
-        if (token->rights.role >= ROLE_WORKER)
-            set_scope(token);
+        if (token->scope_bytes == 0)
+            token->scope_bytes = token->rights.job_bytes + !token->rights.job_goes_on;
         return CODE_OK;
     }
     if (token->unknown.n == 0)
@@ -244,9 +237,7 @@ enum code token_parse_rules(const char *rules, struct token *token, struct error
 {
     *token = (struct token){.has_pin = false};
     rights_all(&token->rights);
-    const enum code code = parse_rules(rules, token, error);
-    set_scope(token); /* also for a reader: nobody can add a rule to a certificate */
-    return code;
+    return parse_rules(rules, token, error);
 }
 
 /* -- Keys -- */

@@ -39,8 +39,7 @@ struct token {
     struct token_rule wider; /* a rule that asks for more than the rules before it; n is 0: none */
     struct rights rights;
     /* The first rule about jobs has so many bytes of rights.job, with the NUL if it is for one job.
-     * Later rules do not change that, so narrower tokens have one share. 0: all jobs. A rule after
-     * role=reader does not count: a reader of all jobs could get a share for each job. */
+     * Later rules do not change that, so narrower tokens have one share. 0: all jobs. */
     size_t scope_bytes;
     char note[TOKEN_NOTE_MAX]; /* who the token is for; "": unknown */
     unsigned char key[TOKEN_KEY_BYTES];

@@ -17,8 +17,8 @@ static uint64_t usual_ms(const struct part *part, const struct round *closed)
 
 struct activity activity_of(const struct part *part, uint64_t now_ms)
 {
-    if (part->deleted || part->job->finished_ms != 0)
-        return (struct activity){"finished", part->deleted ? now_ms : part->job->finished_ms, false,
+    if (part->deleted || part->job->ended_ms != 0)
+        return (struct activity){"finished", part->deleted ? now_ms : part->job->ended_ms, false,
                                  false};
     const struct round *open = round_open(part);
     const struct round *closed = round_newest_closed(part);

@@ -14,7 +14,6 @@
 
 #include <uv.h>
 
-#include "access/fair_mutex.h"
 #include "base/error.h"
 #include "base/must.h"
 #include "core/core.h"
@@ -36,7 +35,7 @@ struct admin_numbers {
     uint64_t connections_accepted, connections_refused, connections_timed_out;
     uint64_t accept_pauses;
     uint64_t requests_received, frames_malformed;
-    uint64_t bytes_received, bytes_sent, socket_bytes, connection_bytes;
+    uint64_t bytes_received, bytes_sent;
     uint64_t unauthenticated, permission_denied; /* requests that were refused */
     uint64_t insecure;                           /* 1: everybody may do everything */
     uint64_t certificate_end_s; /* end of the certificate, in seconds since 1970; 0: none */
@@ -53,7 +52,7 @@ struct history;
 /* All pointers are borrowed until the admin server is closed. */
 struct admin_config {
     const struct core *core;
-    struct fair_mutex *mutex; /* protects the core */
+    uv_mutex_t *mutex; /* protects the core */
     const struct history *history;
     void (*fill)(void *context, struct admin_numbers *numbers); /* sets all numbers */
     void *context;
@@ -62,7 +61,6 @@ struct admin_config {
     struct credentials *credentials;
     struct gate *gate;      /* for tokens; NULL without credentials */
     bool local_needs_token; /* clients on this machine need a token, too */
-    const char *key;        /* the secret start of all paths, without slashes; NULL: none */
     const char *version;
     const char *kernels;
     struct admin_limits limits;

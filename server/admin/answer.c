@@ -1,29 +1,13 @@
-/* Answers that are written in pieces, and the turns in which all answers are written. */
+/* Answers that are written in pieces. */
 #include <string.h>
 
 #include "admin/http.h"
-
-enum http_turn answer_take_turn(struct admin *admin, struct http_connection *c)
-{
-    if (list_empty(&c->link))
-        return HTTP_NEVER;
-    if (admin->resumed == c || (list_empty(&admin->suspended) && uv_hrtime() < admin->run_end_ns)) {
-        admin->resumed = admin->resumed == c ? NULL : admin->resumed;
-        return HTTP_NOW;
-    }
-    list_append(&admin->suspended, &c->suspended);
-    MHD_suspend_connection(c->connection);
-    return HTTP_LATER;
-}
 
 static ssize_t answer_read(void *context, uint64_t position, char *out, size_t room)
 {
     struct long_answer *a = context;
     (void)position;
     while (a->sent == a->text.length && !a->complete && !a->text.failed) {
-        const enum http_turn turn = answer_take_turn(a->admin, a->connection);
-        if (turn != HTTP_NOW)
-            return turn == HTTP_LATER ? 0 : MHD_CONTENT_READER_END_WITH_ERROR;
         a->text.length = a->sent = 0;
         a->write(a);
     }
@@ -47,7 +31,6 @@ static void answer_free(void *context)
 
 struct MHD_Response *answer_response(struct long_answer *answer)
 {
-    answer->connection = answer->admin->asking;
     struct MHD_Response *response = MHD_create_response_from_callback(
         MHD_SIZE_UNKNOWN, PIECE_BYTES, answer_read, answer, answer_free);
     if (response == NULL)

@@ -16,7 +16,6 @@
 
 enum {
     HISTORY_BYTES = 16 << 20,
-    BLOCK_BYTES = 8 << 10,
     FILE_BYTES = 8 << 20,   /* of each of the two files */
     ANSWER_BYTES = 1 << 20, /* a longer answer keeps the core's mutex for too long */
     NODES_MAX = 512,        /* nodes of a round whose norm is written */
@@ -31,15 +30,8 @@ enum entry_kind {
     ENTRY_EVENT = 'E'
 };
 
-/* Entries of one share. Alone, each entry could keep a page of the heap: see core/shares.h. */
-struct entry_block {
-    size_t used, entries;
-    char room[];
-};
-
 struct history_entry {
     struct list link; /* share.entries */
-    struct entry_block *block;
     uint64_t id;
     enum entry_kind kind;
     size_t bytes;       /* bytes of the entry, with its name and its object */
@@ -60,11 +52,10 @@ struct history {
     struct share shares[SHARES];
     uint64_t bytes; /* bytes of the entries in all shares */
     uint64_t last_id;
-    uint64_t hash_seed;
 
     /* The thread that writes the file `history`. A full file becomes `history.old`. */
-    struct fair_mutex *mutex; /* the core's; NULL: there is no thread, and nothing is saved */
-    struct text unsaved;      /* lines for the file */
+    uv_mutex_t *mutex;   /* the core's; NULL: there is no thread, and nothing is saved */
+    struct text unsaved; /* lines for the file */
     char path[PATH_MAX], old_path[PATH_MAX];
     uv_thread_t writer;
     uv_cond_t end_writer;
@@ -80,37 +71,14 @@ static double clock_s(void)
 
 /* -- Entries -- */
 
-static size_t share_index(const struct history *h, const char *job)
+static size_t share_index(const char *job)
 {
-    return XXH3_64bits_withSeed(job, strlen(job), h->hash_seed) % SHARES;
+    return XXH3_64bits(job, strlen(job)) % SHARES;
 }
 
 static struct history_entry *entry_of(const struct list *link)
 {
     return list_entry(link, struct history_entry, link);
-}
-
-static struct history_entry *allocate_entry(const struct share *share, size_t bytes)
-{
-    struct entry_block *block =
-        list_empty(&share->entries) ? NULL : entry_of(share->entries.prev)->block;
-    if (block == NULL || block->used + bytes > BLOCK_BYTES) {
-        block = malloc(sizeof *block + (bytes > BLOCK_BYTES ? bytes : BLOCK_BYTES));
-        if (block == NULL)
-            return NULL;
-        *block = (struct entry_block){0};
-    }
-    struct history_entry *entry = (void *)(block->room + block->used);
-    *entry = (struct history_entry){.block = block, .bytes = bytes};
-    block->used += (bytes + sizeof(uint64_t) - 1) / sizeof(uint64_t) * sizeof(uint64_t);
-    block->entries++;
-    return entry;
-}
-
-static void free_entry(const struct history_entry *entry)
-{
-    if (--entry->block->entries == 0)
-        free(entry->block);
 }
 
 /* Drops the oldest entry of the job that has the most bytes. So no job can push out the
@@ -125,21 +93,20 @@ static void drop_from_largest(struct history *h)
     h->bytes -= oldest->bytes;
     largest->bytes -= oldest->bytes;
     list_remove(&oldest->link);
-    free_entry(oldest);
+    free(oldest);
 }
 
 static void add_entry(struct history *h, enum entry_kind kind, uint64_t id, const char *job,
                       const char *object)
 {
-    struct share *share = &h->shares[share_index(h, job)];
+    struct share *share = &h->shares[share_index(job)];
     const size_t job_bytes = strlen(job) + 1;
     const size_t object_bytes = strlen(object) + 1;
     const size_t bytes = sizeof(struct history_entry) + job_bytes + object_bytes;
-    struct history_entry *entry = id > h->last_id ? allocate_entry(share, bytes) : NULL;
+    struct history_entry *entry = id > h->last_id ? malloc(bytes) : NULL;
     if (entry == NULL)
         return;
-    entry->id = id;
-    entry->kind = kind;
+    *entry = (struct history_entry){.id = id, .kind = kind, .bytes = bytes};
     memcpy(entry->job, job, job_bytes);
     entry->object = memcpy(entry->job + job_bytes, object, object_bytes);
     list_append(&share->entries, &entry->link);
@@ -152,7 +119,7 @@ static void add_entry(struct history *h, enum entry_kind kind, uint64_t id, cons
 
 static bool may_add(struct history *h, const struct part *part)
 {
-    struct share *share = &h->shares[share_index(h, part->job->name)];
+    struct share *share = &h->shares[share_index(part->job->name)];
     const double now = clock_s();
     const double earned = (now - share->credited_s) * ENTRIES_A_SECOND; /* at first, since 1970 */
     share->credit = fmin(share->credit + fmax(earned, 0), BURST);
@@ -271,12 +238,12 @@ void history_note_missing(struct history *h, const struct core *core, uint64_t n
 {
     for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
         const struct round *open = round_open(job_main_part(job));
-        struct share *share = &h->shares[share_index(h, job->name)];
+        struct share *share = &h->shares[share_index(job->name)];
         if (!activity_of(open->part, now_ms).is_waiting || share->waited == open->number + 1)
             continue;
         share->waited = open->number + 1;
         struct text workers = {0};
-        workers_write(&workers, open, MISSING_SHOWN, round_missing_bits);
+        workers_write(&workers, open, MISSING_SHOWN, round_worker_missing);
         text_add_bytes(&workers, "", 1);
         if (!workers.failed && workers.length > 1)
             history_add_event(h, open->part, "workers missing", workers.bytes);
@@ -304,7 +271,7 @@ static bool write_entries(const char *job, enum entry_kind kind, const struct li
 
 bool history_write(const struct history *h, const char *job, uint64_t after, struct text *out)
 {
-    const struct list *head = &h->shares[share_index(h, job)].entries;
+    const struct list *head = &h->shares[share_index(job)].entries;
     const struct list *from = head;
     while (from->prev != head && entry_of(from->prev)->id > after)
         from = from->prev;
@@ -372,21 +339,20 @@ static void run_writer(void *history)
 {
     struct history *h = history;
     for (bool last = false; !last;) {
-        fair_lock(h->mutex);
+        uv_mutex_lock(h->mutex);
         if (!h->ending)
-            uv_cond_timedwait(&h->end_writer, &h->mutex->plain, UINT64_C(1000000000));
+            uv_cond_timedwait(&h->end_writer, h->mutex, UINT64_C(1000000000));
         struct text lines = h->unsaved;
         h->unsaved = (struct text){0};
         last = h->ending;
-        fair_unlock(h->mutex);
+        uv_mutex_unlock(h->mutex);
         if (!lines.failed && lines.length > 0)
             write_lines(h, &lines);
         text_free(&lines);
     }
 }
 
-void history_open(struct history *h, const char *folder, const struct core *core,
-                  struct fair_mutex *mutex)
+void history_open(struct history *h, const char *folder, const struct core *core, uv_mutex_t *mutex)
 {
     snprintf(h->path, sizeof h->path, "%s/history", folder);
     snprintf(h->old_path, sizeof h->old_path, "%s/history.old", folder);
@@ -400,12 +366,11 @@ void history_open(struct history *h, const char *folder, const struct core *core
         h->mutex = NULL;
 }
 
-struct history *history_new(uint64_t hash_seed)
+struct history *history_new(void)
 {
     struct history *h = calloc(1, sizeof *h);
     if (h == NULL)
         return NULL;
-    h->hash_seed = hash_seed;
     for (size_t i = 0; i < SHARES; i++)
         list_init(&h->shares[i].entries);
     must(uv_cond_init(&h->end_writer) == 0); /* cannot fail on Linux */
@@ -417,15 +382,15 @@ void history_free(struct history *h)
     if (h == NULL)
         return;
     if (h->mutex != NULL) {
-        fair_lock(h->mutex);
+        uv_mutex_lock(h->mutex);
         h->ending = true;
         uv_cond_signal(&h->end_writer);
-        fair_unlock(h->mutex);
+        uv_mutex_unlock(h->mutex);
         uv_thread_join(&h->writer);
     }
     for (size_t i = 0; i < SHARES; i++)
         list_each (link, &h->shares[i].entries)
-            free_entry(entry_of(link));
+            free(entry_of(link));
     uv_cond_destroy(&h->end_writer);
     text_free(&h->unsaved);
     free(h);

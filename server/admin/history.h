@@ -12,15 +12,14 @@
 
 #include <uv.h>
 
-#include "access/fair_mutex.h"
 #include "admin/text.h"
 #include "base/must.h"
 #include "core/watch.h"
 
 struct history;
 
-/* hash_seed: clients must not know it. Returns NULL without memory. */
-struct history *history_new(uint64_t hash_seed);
+/* Returns NULL without memory. */
+struct history *history_new(void);
 
 /* Writes the last entries to the file. NULL is allowed. */
 void history_free(struct history *history);
@@ -28,7 +27,7 @@ void history_free(struct history *history);
 /* Reads the files of an earlier server, and adds new entries to them. The first ones tell that the
  * jobs of the core were restored. Call it before other threads use the core. mutex: of the core */
 void history_open(struct history *history, const char *folder, const struct core *core,
-                  struct fair_mutex *mutex);
+                  uv_mutex_t *mutex);
 
 /* Adds a closed round, if it belongs to the main part of its job. Helpers have no history. */
 void history_add_round(struct history *history, const struct round *round);

@@ -4,31 +4,28 @@
  * 2. When the descriptor is readable or the time has come, MHD_run() does all work that does not
  *    block. A long answer continues in the next turn of the loop, after other clients. An idle
  *    handle does that: libuv would run a timer of 0 ms again at once.
- * 3. A worker moves about 1 MiB in a turn of the loop, however long the turn is. So on a server
- *    with tokens or a key, libmicrohttpd rests for twice as long as a long run took. New clients
- *    wait meanwhile.
- * 4. After LONG_RUN_MS, a run writes no more answers or pieces. Their connections are suspended,
- *    and the next runs resume one after the other. Health checks do not wait for that.
  *
  * What can go wrong:
  *   A client sends nothing     libmicrohttpd closes the connection after limits.idle_s.
  *   A client sends very slowly Each request has a deadline, limits.request_ms after the connection
  *                              or the previous answer.
- *   A client sends no HTTP     libmicrohttpd answers 4xx and closes the connection.
- *   A client sends and closes  libmicrohttpd can miss the end: see http_report_ends(). */
+ *   A client sends no HTTP     libmicrohttpd answers 4xx and closes the connection. */
 #include "admin/http.h"
 
-#include <openssl/crypto.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
-#include <time.h>
 
 enum {
-    LONG_RUN_MS = 2,
     CONNECTION_BYTES = 16384 /* memory of one connection for its request and answer */
+};
+
+struct http_connection {
+    struct list link;
+    uint64_t deadline_ms; /* of the loop's clock */
+    int fd;
 };
 
 /* All connections get the same time, so the list stays sorted when c moves to its end. */
@@ -37,26 +34,6 @@ static void http_renew_deadline(struct admin *admin, struct http_connection *c)
     list_remove(&c->link);
     c->deadline_ms = uv_now(admin->wakeup.loop) + admin->config.limits.request_ms;
     list_append(&admin->connections, &c->link);
-}
-
-static struct http_connection *http_connection_of(struct MHD_Connection *connection)
-{
-    return MHD_get_connection_info(connection, MHD_CONNECTION_INFO_SOCKET_CONTEXT)->socket_context;
-}
-
-static void http_resume(struct http_connection *c)
-{
-    if (!list_empty(&c->suspended))
-        MHD_resume_connection(c->connection);
-    list_remove(&c->suspended);
-}
-
-/* libmicrohttpd closes the connection in its next run. */
-static void http_shut_down(struct http_connection *c)
-{
-    shutdown(c->fd, SHUT_RDWR);
-    list_remove(&c->link);
-    http_resume(c);
 }
 
 /* -- Callbacks of libmicrohttpd -- */
@@ -70,11 +47,9 @@ static void http_on_connection(void *context, struct MHD_Connection *connection,
         admin->n_connections++;
         *socket_context = c = calloc(1, sizeof *c);
         if (c == NULL)
-            return; /* http_on_request() closes the connection */
-        c->connection = connection;
+            return; /* this connection has only the idle timeout of libmicrohttpd */
         c->fd = MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
         list_init(&c->link);
-        list_init(&c->suspended);
         http_renew_deadline(admin, c);
         return;
     }
@@ -86,15 +61,6 @@ static void http_on_connection(void *context, struct MHD_Connection *connection,
     }
 }
 
-/* Returns the path behind "/KEY", or "" if it does not begin so. key NULL: the whole path. */
-static const char *http_skip_key(const char *url, const char *key)
-{
-    if (key == NULL)
-        return url;
-    const size_t n = strlen(key);
-    return strlen(url) > n && CRYPTO_memcmp(url + 1, key, n) == 0 ? url + 1 + n : "";
-}
-
 /* libmicrohttpd calls this function after the headers of a request, for each part of its body, and
  * at its end. An answer before the end closes the connection: only refusals are sent so early. */
 static enum MHD_Result http_on_request(void *context, struct MHD_Connection *connection,
@@ -104,10 +70,6 @@ static enum MHD_Result http_on_request(void *context, struct MHD_Connection *con
     struct admin *admin = context;
     (void)version;
     (void)upload;
-    admin->asking = http_connection_of(connection);
-    if (admin->asking == NULL)
-        return MHD_NO;
-    url = http_skip_key(url, admin->config.key);
     if (*request != NULL)
         return *upload_size > 0 ? MHD_NO : route_request(admin, connection, method, url);
     *request = admin; /* not NULL, so that http_on_answered() counts the request */
@@ -127,7 +89,10 @@ static void http_on_answered(void *context, struct MHD_Connection *connection, v
         return;
     *request = NULL;
     admin->answering--;
-    http_renew_deadline(admin, http_connection_of(connection));
+    const union MHD_ConnectionInfo *info =
+        MHD_get_connection_info(connection, MHD_CONNECTION_INFO_SOCKET_CONTEXT);
+    if (info != NULL && info->socket_context != NULL)
+        http_renew_deadline(admin, info->socket_context);
 }
 
 /* Disables the decoding of %XX in libmicrohttpd. route.c decodes names, because it must refuse %00
@@ -160,70 +125,27 @@ static uint64_t http_expire(struct admin *admin)
 {
     const uint64_t now_ms = uv_now(admin->wakeup.loop);
     list_each (link, &admin->connections) {
-        struct http_connection *c = list_entry(link, struct http_connection, link);
+        const struct http_connection *c = list_entry(link, struct http_connection, link);
         if (c->deadline_ms > now_ms)
             return c->deadline_ms - now_ms;
-        http_shut_down(c);
+        shutdown(c->fd, SHUT_RDWR);
+        list_remove(link);
     }
     return UINT64_MAX;
 }
 
-/* libmicrohttpd 0.9.75 waits for a new event after a short read. If the end of the stream came with
- * these bytes, there is none, and the connection would stay. shutdown() causes an event. */
-static void http_report_ends(struct admin *admin)
-{
-    list_each (link, &admin->connections) {
-        struct http_connection *c = list_entry(link, struct http_connection, link);
-        if (c->has_ended || recv(c->fd, &(char){0}, 1, MSG_PEEK | MSG_DONTWAIT) != 0)
-            continue;
-        c->has_ended = true;
-        shutdown(c->fd, SHUT_RD);
-    }
-}
-
-/* Step 4. */
-static void http_run_in_turns(struct admin *admin)
-{
-    admin->run_end_ns = uv_hrtime() + (uint64_t)LONG_RUN_MS * 1000000;
-    do {
-        struct list *first = list_first(&admin->suspended);
-        if (first != NULL)
-            http_resume(admin->resumed = list_entry(first, struct http_connection, suspended));
-        MHD_run(admin->daemon);
-        admin->resumed = NULL;
-    } while (!list_empty(&admin->suspended) && uv_hrtime() < admin->run_end_ns);
-}
-
 static void http_on_wakeup(uv_timer_t *timer);
 static void http_on_turn(uv_idle_t *idle);
-static void http_on_events(uv_poll_t *poll, int status, int events);
 
-void http_run(struct admin *admin)
+static void http_run(struct admin *admin)
 {
     MHD_UNSIGNED_LONG_LONG wait_ms = 0;
-    struct timespec from, to;
-    uv_idle_stop(&admin->again);
-    if (uv_now(admin->wakeup.loop) < admin->rest_end_ms)
-        return;
-    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &from);
-    http_run_in_turns(admin);
-    http_report_ends(admin);
-    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &to);
-    const int64_t run_ms = (to.tv_sec - from.tv_sec) * 1000 + (to.tv_nsec - from.tv_nsec) / 1000000;
-    const bool is_long = run_ms >= LONG_RUN_MS || !list_empty(&admin->suspended);
-    const bool rests = is_long && (admin->config.gate || admin->config.key);
+    MHD_run(admin->daemon);
     const uint64_t deadline_ms = http_expire(admin);
     if (MHD_get_timeout(admin->daemon, &wait_ms) != MHD_YES || deadline_ms < wait_ms)
         wait_ms = deadline_ms;
-    if (!list_empty(&admin->suspended))
-        wait_ms = 0;
-    if (rests) {
-        uv_update_time(admin->wakeup.loop);
-        wait_ms = 2 * (uint64_t)(run_ms > LONG_RUN_MS ? run_ms : LONG_RUN_MS);
-        admin->rest_end_ms = uv_now(admin->wakeup.loop) + wait_ms;
-    }
-    uv_poll_start(&admin->events, rests ? 0 : UV_READABLE, http_on_events);
     uv_timer_stop(&admin->wakeup);
+    uv_idle_stop(&admin->again);
     if (wait_ms == 0)
         uv_idle_start(&admin->again, http_on_turn);
     else if (wait_ms != UINT64_MAX)
@@ -251,15 +173,14 @@ int http_start(struct admin *admin, uv_loop_t *loop)
 {
     const struct admin_limits *limits = &admin->config.limits;
     list_init(&admin->connections);
-    list_init(&admin->suspended);
     admin->daemon = MHD_start_daemon(
-        MHD_USE_EPOLL | MHD_USE_NO_LISTEN_SOCKET | MHD_USE_ERROR_LOG | MHD_ALLOW_SUSPEND_RESUME, 0,
-        NULL, NULL, http_on_request, admin, MHD_OPTION_EXTERNAL_LOGGER, http_on_message, admin,
-        MHD_OPTION_CONNECTION_LIMIT, 4 * limits->connections, /* closed ones count until a run */
-        MHD_OPTION_CONNECTION_TIMEOUT, limits->idle_s, MHD_OPTION_CONNECTION_MEMORY_LIMIT,
-        (size_t)CONNECTION_BYTES, MHD_OPTION_NOTIFY_CONNECTION, http_on_connection, admin,
-        MHD_OPTION_NOTIFY_COMPLETED, http_on_answered, admin, MHD_OPTION_UNESCAPE_CALLBACK,
-        http_keep_escapes, NULL, MHD_OPTION_END);
+        MHD_USE_EPOLL | MHD_USE_NO_LISTEN_SOCKET | MHD_USE_ERROR_LOG, 0, NULL, NULL,
+        http_on_request, admin, MHD_OPTION_EXTERNAL_LOGGER, http_on_message, admin,
+        MHD_OPTION_CONNECTION_LIMIT, limits->connections + 1, MHD_OPTION_CONNECTION_TIMEOUT,
+        limits->idle_s, MHD_OPTION_CONNECTION_MEMORY_LIMIT, (size_t)CONNECTION_BYTES,
+        MHD_OPTION_NOTIFY_CONNECTION, http_on_connection, admin, MHD_OPTION_NOTIFY_COMPLETED,
+        http_on_answered, admin, MHD_OPTION_UNESCAPE_CALLBACK, http_keep_escapes, NULL,
+        MHD_OPTION_END);
     if (admin->daemon == NULL)
         return UV_ENOMEM;
     const union MHD_DaemonInfo *info = MHD_get_daemon_info(admin->daemon, MHD_DAEMON_INFO_EPOLL_FD);
@@ -279,14 +200,17 @@ int http_start(struct admin *admin, uv_loop_t *loop)
 void http_drop_oldest(struct admin *admin)
 {
     struct list *first = list_first(&admin->connections);
-    if (first != NULL)
-        http_shut_down(list_entry(first, struct http_connection, link));
+    if (first == NULL)
+        return;
+    shutdown(list_entry(first, struct http_connection, link)->fd, SHUT_RDWR);
+    list_remove(first);
+    http_run(admin);
 }
 
 void http_add(struct admin *admin, int fd, const struct ip_address *peer)
 {
     MHD_add_connection(admin->daemon, fd, &peer->any, peer->length); /* closes fd on failure */
-    uv_idle_start(&admin->again, http_on_turn); /* a run can be long: newcomers share one */
+    http_run(admin);
 }
 
 void http_on_closed(uv_handle_t *handle)
@@ -304,7 +228,5 @@ void http_close(struct admin *admin)
     uv_close((uv_handle_t *)&admin->events, http_on_closed);
     uv_close((uv_handle_t *)&admin->again, http_on_closed);
     uv_close((uv_handle_t *)&admin->wakeup, http_on_closed);
-    list_each (link, &admin->suspended) /* libmicrohttpd cannot stop with suspended connections */
-        http_resume(list_entry(link, struct http_connection, suspended));
     MHD_stop_daemon(admin->daemon);
 }

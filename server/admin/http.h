@@ -11,22 +11,12 @@
 #include "admin/text.h"
 #include "core/round.h"
 
-struct http_connection {
-    struct list link;      /* admin.connections; in no list after the server has shut it down */
-    struct list suspended; /* admin.suspended */
-    struct MHD_Connection *connection;
-    uint64_t deadline_ms; /* of the loop's clock */
-    int fd;
-    bool has_ended; /* the client sends no more, and libmicrohttpd has got an event for that */
-};
-
 struct admin {
     struct admin_config config;
     enum admin_state state;
-    double started_s;               /* seconds since 1970 */
-    struct visitor visitor;         /* the client whose request is handled now */
-    struct http_connection *asking; /* the connection of that client */
-    unsigned open;                  /* libuv handles and tunnels; the last one frees the admin */
+    double started_s;       /* seconds since 1970 */
+    struct visitor visitor; /* the client whose request is handled now */
+    unsigned open;          /* libuv handles and tunnels; the last one frees the admin */
     void (*closed)(void *context);
     void *closed_context;
 
@@ -39,33 +29,24 @@ struct admin {
     uv_poll_t events;        /* the epoll descriptor of libmicrohttpd */
     uv_idle_t again;         /* active while libmicrohttpd has more to do at once */
     uv_timer_t wakeup;       /* the next deadline, of libmicrohttpd or of a connection */
-    uint64_t rest_end_ms;    /* libmicrohttpd does not run before this time of the loop's clock */
     struct list connections; /* struct http_connection.link, by deadline */
-    uint64_t run_end_ns;     /* the current run of libmicrohttpd begins no work after this time */
-    struct list suspended;   /* struct http_connection.suspended: they wait for a turn, in order */
-    struct http_connection *resumed; /* has waited longest, and gets the next turn */
     unsigned n_connections;
     unsigned answering; /* requests in progress */
     uint64_t requests;  /* all requests since the start */
 
-    uint64_t descriptors; /* open descriptors of the process, for /metrics */
-    uint64_t counted_ms;  /* when the descriptors were counted */
-
     struct list tunnels; /* struct tunnel.link */
     struct crowd crowd;  /* the tunnels, by the address of their client */
-    uint64_t period;     /* number of the last period in which a tunnel was ready */
-    uint64_t tunnels_ns; /* time that all tunnels have had in that period */
 };
 
 /* Handlers hold the lock while they read the core. */
 static inline void admin_lock(const struct admin *admin)
 {
-    fair_lock(admin->config.mutex);
+    uv_mutex_lock(admin->config.mutex);
 }
 
 static inline void admin_unlock(const struct admin *admin)
 {
-    fair_unlock(admin->config.mutex);
+    uv_mutex_unlock(admin->config.mutex);
 }
 
 /* The time from since_ms to now_ms, or 0 if since_ms is later. */
@@ -85,9 +66,8 @@ void tunnels_close(struct admin *admin);
 /* Returns 0 or an error of libuv. After an error there is nothing to close. */
 MUST_USE int http_start(struct admin *admin, uv_loop_t *loop);
 
-/* Serves a connection from the next http_run() on, and closes its descriptor at the end. */
+/* Serves a connection, and closes its descriptor at the end. */
 void http_add(struct admin *admin, int fd, const struct ip_address *peer);
-void http_run(struct admin *admin);
 
 /* Closes the connection that has waited longest for a complete request. */
 void http_drop_oldest(struct admin *admin);
@@ -111,14 +91,14 @@ bool route_allows(const char *method);
 /* -- metrics.c and job_json.c: each response is NULL if memory is exhausted -- */
 
 /* All metrics in the text format 0.0.4 of Prometheus. */
-struct MHD_Response *metrics_response(struct admin *admin);
+struct MHD_Response *metrics_response(const struct admin *admin);
 
 /* Lists all jobs as JSON. parts: all parts of each job, not only the main one. */
-struct MHD_Response *jobs_response(struct admin *admin, bool parts);
+struct MHD_Response *jobs_response(const struct admin *admin, bool parts);
 
 /* Describes a part of a job as JSON, with its first nodes_max nodes. part: NULL for the main one.
  * found: false if there is no such job or part; the response is NULL then. */
-struct MHD_Response *job_response(struct admin *admin, const char *name, const char *part,
+struct MHD_Response *job_response(const struct admin *admin, const char *name, const char *part,
                                   uint64_t nodes_max, bool *found);
 
 /* Writes one node as JSON. id: the index of the node in its job. */
@@ -129,20 +109,11 @@ enum {
     PIECE_BYTES = 16384 /* about the length of a piece of an answer */
 };
 
-/* Writes the numbers of at most `most` workers whose bit is set, separated by commas. */
+/* Writes the numbers of at most `most` workers for which `is` returns true, separated by commas. */
 void workers_write(struct text *out, const struct round *round, uint32_t most,
-                   uint64_t bits_of(const struct round *, size_t word));
+                   bool is(const struct round *, uint32_t));
 
 /* -- answer.c -- */
-
-enum http_turn {
-    HTTP_NOW,
-    HTTP_LATER, /* the connection is suspended; libmicrohttpd will repeat its call */
-    HTTP_NEVER  /* the server has shut the connection down */
-};
-
-/* Call it before work that checks a token or reads the core. */
-enum http_turn answer_take_turn(struct admin *admin, struct http_connection *c);
 
 /* The answer to an HTTP request, written in pieces, whenever the client has taken the previous one.
  * The I/O loop serves other clients between two pieces. */
@@ -150,13 +121,11 @@ struct long_answer {
     struct text text; /* a piece; the first one is written before answer_response() */
     size_t sent;      /* bytes of the piece that the client has taken */
     bool complete;    /* no piece follows */
-    struct admin *admin;
-    struct http_connection *connection;
     void (*write)(struct long_answer *answer); /* writes the next piece into the empty text */
     void (*free)(struct long_answer *answer);  /* frees all but the text */
 };
 
-/* Takes the answer for admin.asking, and calls free() at its end. */
+/* Takes the answer, and calls free() at its end. */
 struct MHD_Response *answer_response(struct long_answer *answer);
 
 /* -- activity.c -- */

@@ -49,14 +49,11 @@ static void write_part(struct text *out, const struct part *part, const struct a
 }
 
 void workers_write(struct text *out, const struct round *round, uint32_t most,
-                   uint64_t bits_of(const struct round *, size_t word))
+                   bool is(const struct round *, uint32_t))
 {
     uint32_t n = 0;
     for (uint32_t worker = 0; worker < round->part->rules.world_size && n < most; worker++) {
-        const uint64_t bits = bits_of(round, worker / 64) >> (worker % 64);
-        if (bits == 0)
-            worker |= 63; /* a list can have a thousand parts with few of 65,536 workers */
-        if ((bits & 1) == 0)
+        if (!is(round, worker))
             continue;
         if (n++ > 0)
             text_add(out, ",");
@@ -65,11 +62,11 @@ void workers_write(struct text *out, const struct round *round, uint32_t most,
 }
 
 static void write_workers(struct text *out, const char *key, const struct round *round,
-                          uint32_t most, uint64_t bits_of(const struct round *, size_t word))
+                          uint32_t most, bool is(const struct round *, uint32_t))
 {
     text_key(out, key);
     text_add(out, "[");
-    workers_write(out, round, most, bits_of);
+    workers_write(out, round, most, is);
     text_add(out, "]");
 }
 
@@ -84,7 +81,7 @@ static void write_summary(struct text *out, const struct part *part, uint64_t no
     text_number(out, "open_round_age_ms", age_at(now_ms, open->opened_ms));
     text_number(out, "final_workers", open->n_final);
     if (activity.is_waiting)
-        write_workers(out, "missing_workers", open, MISSING_SHOWN, round_missing_bits);
+        write_workers(out, "missing_workers", open, MISSING_SHOWN, round_worker_missing);
     text_add(out, "}");
 }
 
@@ -109,9 +106,9 @@ static void write_round(struct text *out, const struct round *round, uint64_t no
     text_number(out, "staged_bytes", round->staged_bytes);
     text_number(out, "result_bytes", sums_bytes(round));
     text_number(out, "final", round->n_final);
-    write_workers(out, "final_workers", round, UINT32_MAX, round_final_bits);
-    write_workers(out, "missing_workers", round, UINT32_MAX, round_missing_bits);
-    write_workers(out, "unfinished_workers", round, UINT32_MAX, round_unfinished_bits);
+    write_workers(out, "final_workers", round, UINT32_MAX, round_worker_final);
+    write_workers(out, "missing_workers", round, UINT32_MAX, round_worker_missing);
+    write_workers(out, "unfinished_workers", round, UINT32_MAX, round_worker_unfinished);
     text_add(out, "}");
 }
 
@@ -158,7 +155,7 @@ static void write_missing(struct text *out, const struct part *part, uint64_t no
     const char *separator = "";
     text_add(out, ",\"missing\":[");
     for (const struct member *m = part->members; m < part->members + part->n_members; m++) {
-        if (!(round_missing_bits(round_open(part), m->worker / 64) >> (m->worker % 64) & 1))
+        if (!round_worker_missing(round_open(part), m->worker))
             continue;
         text_format(out, "%s{\"worker\":%u", separator, m->worker);
         text_string(out, "host", m->host);
@@ -173,6 +170,7 @@ static void write_missing(struct text *out, const struct part *part, uint64_t no
 
 struct job_stream {
     struct long_answer answer;
+    const struct admin *admin;
     uint64_t now_ms;                    /* when the request came */
     void (*next)(struct job_stream *s); /* writes the next piece */
 
@@ -225,7 +223,7 @@ static void stream_list(struct job_stream *s)
 {
     while (s->next_name < s->names.length && s->answer.text.length < PIECE_BYTES) {
         const char *name = s->names.bytes + s->next_name;
-        const struct job *job = core_find_job(s->answer.admin->config.core, name);
+        const struct job *job = core_find_job(s->admin->config.core, name);
         const struct part *main = job == NULL ? NULL : job_main_part(job);
         s->next_name += strlen(name) + 1;
         for (const struct part *part = NULL;
@@ -257,35 +255,35 @@ static void stream_job(struct job_stream *s)
 static void stream_write(struct long_answer *answer)
 {
     struct job_stream *s = list_entry(answer, struct job_stream, answer);
-    admin_lock(s->answer.admin);
+    admin_lock(s->admin);
     s->next(s);
-    admin_unlock(s->answer.admin);
+    admin_unlock(s->admin);
 }
 
 static void stream_free(struct long_answer *answer)
 {
     struct job_stream *s = list_entry(answer, struct job_stream, answer);
     text_free(&s->names);
-    admin_lock(s->answer.admin);
+    admin_lock(s->admin);
     if (s->part != NULL)
         part_unref(s->part);
-    admin_unlock(s->answer.admin);
+    admin_unlock(s->admin);
     free(s);
 }
 
-static struct job_stream *stream_new(struct admin *admin)
+static struct job_stream *stream_new(const struct admin *admin)
 {
     struct admin_numbers numbers;
     struct job_stream *s = malloc(sizeof *s);
     admin->config.fill(admin->config.context, &numbers);
     if (s != NULL)
-        *s = (struct job_stream){
-            .answer = {.admin = admin, .write = stream_write, .free = stream_free},
-            .now_ms = numbers.now_ms};
+        *s = (struct job_stream){.answer = {.write = stream_write, .free = stream_free},
+                                 .admin = admin,
+                                 .now_ms = numbers.now_ms};
     return s;
 }
 
-struct MHD_Response *jobs_response(struct admin *admin, bool parts)
+struct MHD_Response *jobs_response(const struct admin *admin, bool parts)
 {
     struct job_stream *s = stream_new(admin);
     if (s == NULL)
@@ -303,7 +301,7 @@ struct MHD_Response *jobs_response(struct admin *admin, bool parts)
     return answer_response(&s->answer);
 }
 
-struct MHD_Response *job_response(struct admin *admin, const char *name, const char *part,
+struct MHD_Response *job_response(const struct admin *admin, const char *name, const char *part,
                                   uint64_t nodes_max, bool *found)
 {
     struct job_stream *s = stream_new(admin);

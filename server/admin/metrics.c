@@ -89,13 +89,8 @@ static const struct metric network_metrics[] = {
             "Connections of workers that the server accepted."),
     COUNTER(admin_numbers, connections_refused, "connections_refused",
             "Connections that the server refused or closed because of --max-connections."),
-    COUNTER(
-        admin_numbers, connections_timed_out, "connections_timed_out",
-        "Connections closed because no data moved for --idle-timeout, or to free their buffers."),
-    GAUGE(admin_numbers, connection_bytes, "connection_buffer_bytes",
-          "Memory in the server for the buffers of connections, outside of all budgets."),
-    GAUGE(admin_numbers, socket_bytes, "socket_buffer_bytes",
-          "Memory in the kernel for the socket buffers of workers, measured once a second."),
+    COUNTER(admin_numbers, connections_timed_out, "connections_timed_out",
+            "Connections closed because no data moved for --idle-timeout."),
     COUNTER(admin_numbers, accept_pauses, "accept_pauses",
             "Times that the server stopped accepting connections, for lack of file descriptors."),
     COUNTER(admin_numbers, requests_received, "requests_received",
@@ -206,7 +201,7 @@ static void read_figures(const struct job *job, uint64_t now_ms, struct job_figu
     figures->values[0] = open->part->rules.world_size;
     figures->values[1] = open->number;
     figures->values[2] = open->n_final;
-    figures->values[3] = job->finished_ms != 0 ? 0 : age_at(now_ms, open->opened_ms) / 1000;
+    figures->values[3] = age_at(now_ms, open->opened_ms) / 1000;
     figures->values[4] = activity.is_silent ? age_at(now_ms, activity.since_ms) / 1000 : 0;
     for (size_t i = 0; i < COUNT(faults); i++)
         figures->refused[i] = job->refused[faults[i]];
@@ -242,7 +237,7 @@ static void job_metrics_write(struct long_answer *answer)
         {"gradfoldd_job_final_workers", "gauge",
          "Workers that have sent their final push of the job's open round."},
         {"gradfoldd_job_open_round_age_seconds", "gauge",
-         "Time since the job's open round was opened; 0 if the job has ended."},
+         "Time since the job's open round was opened."},
         {"gradfoldd_job_silent_seconds", "gauge",
          "Time since the job's last push, if it is much longer than a round takes and the job has "
          "not ended; else 0."},
@@ -292,12 +287,10 @@ static void write_memory(struct text *out)
                  "Address space that the process uses.", size * page);
 }
 
-/* Counting 10,000 descriptors takes 10 ms. So above 256, they are counted once a second. */
-static uint64_t count_descriptors(struct admin *admin, uint64_t now_ms)
+static void write_descriptors(struct text *out)
 {
+    struct rlimit limit = {0};
     uint64_t n = 0;
-    if (admin->descriptors > 256 && now_ms < admin->counted_ms + 1000)
-        return admin->descriptors;
     DIR *folder = opendir("/proc/self/fd");
     if (folder != NULL) {
         while (readdir(folder) != NULL)
@@ -305,13 +298,6 @@ static uint64_t count_descriptors(struct admin *admin, uint64_t now_ms)
         closedir(folder);
         n -= 3; /* ".", ".." and the descriptor of the folder */
     }
-    admin->counted_ms = now_ms;
-    return admin->descriptors = n;
-}
-
-static void write_descriptors(struct text *out, uint64_t n)
-{
-    struct rlimit limit = {0};
     getrlimit(RLIMIT_NOFILE, &limit);
     write_metric(out, "process_open_fds", "gauge", "Open file descriptors of the process.", n);
     write_metric(out, "process_max_fds", "gauge", "Limit of the open file descriptors.",
@@ -332,7 +318,7 @@ static void write_times(struct text *out, const struct admin *admin)
     text_format(out, "process_start_time_seconds %.3f\n", admin->started_s);
 }
 
-struct MHD_Response *metrics_response(struct admin *admin)
+struct MHD_Response *metrics_response(const struct admin *admin)
 {
     struct core_stats stats;
     struct admin_numbers numbers;
@@ -343,8 +329,7 @@ struct MHD_Response *metrics_response(struct admin *admin)
     struct job_metrics *m = malloc(sizeof *m + stats.jobs * sizeof m->jobs[0]);
     if (m == NULL)
         return NULL;
-    *m = (struct job_metrics){
-        .answer = {.admin = admin, .write = job_metrics_write, .free = job_metrics_free}};
+    *m = (struct job_metrics){.answer = {.write = job_metrics_write, .free = job_metrics_free}};
     struct text *out = &m->answer.text;
     write_server(out, admin);
     write_metrics(out, core_metrics, COUNT(core_metrics), &stats);
@@ -353,7 +338,7 @@ struct MHD_Response *metrics_response(struct admin *admin)
     if (numbers.has_state)
         write_metrics(out, state_metrics, COUNT(state_metrics), &numbers);
     write_memory(out);
-    write_descriptors(out, count_descriptors(admin, numbers.now_ms));
+    write_descriptors(out);
     write_times(out, admin);
     m->n = read_jobs(admin, numbers.now_ms, m->jobs, stats.jobs);
     return answer_response(&m->answer);

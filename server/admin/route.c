@@ -266,8 +266,6 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
     const struct route *route = find_route(url);
     const struct http_request r = {admin, connection, url, route ? url + strlen(route->path) : ""};
     struct error error;
-    if (url[0] == '\0')
-        return send_http_error(&r, MHD_HTTP_NOT_FOUND, "use the whole address, with its key");
     if (route == NULL)
         return send_http_error(&r, MHD_HTTP_NOT_FOUND,
                                "no such page; the pages are /, /healthz, /readyz, /metrics, "
@@ -276,9 +274,6 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
         return send_http_error(&r, MHD_HTTP_METHOD_NOT_ALLOWED, "use GET or HEAD");
     if (route->is_public)
         return route->get(&r);
-    const enum http_turn turn = answer_take_turn(admin, admin->asking);
-    if (turn != HTTP_NOW)
-        return turn == HTTP_LATER ? MHD_YES : MHD_NO;
     const struct access asked = {route->verb, "", 0};
     unsigned status = find_visitor(&r, &error);
     if (status == 0 &&

@@ -8,10 +8,8 @@
 #include "base/must.h"
 
 struct budget {
-    atomic_uint_fast64_t bytes_max;
+    uint64_t bytes_max;
     atomic_uint_fast64_t bytes_used;
-    uint64_t block_unit;  /* budget_take() charges a multiple of this; 0: the exact size */
-    struct budget *whole; /* a larger budget that is charged, too; NULL: none */
 };
 
 void budget_init(struct budget *budget, uint64_t bytes_max);

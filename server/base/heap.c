@@ -9,32 +9,65 @@ static void heap_link(struct heap_node **slot, struct heap_node *node)
         node->from = slot;
 }
 
-/* Joins two heaps along a random path, and puts the result into the slot. */
-static void merge(struct heap *heap, struct heap_node **slot, struct heap_node *a,
-                  struct heap_node *b)
+/* Joins two heaps: the root with the greater key becomes a child of the other. */
+static struct heap_node *merge(struct heap_node *a, struct heap_node *b)
 {
-    while (a != NULL && b != NULL) {
-        struct heap_node *first = b->key < a->key ? b : a;
-        b = first == a ? b : a;
-        heap_link(slot, first);
-        heap->random = heap->random * UINT64_C(6364136223846793005) + 1; /* Knuth's multiplier */
-        slot = &first->children[heap->random >> 63];
-        a = *slot;
+    if (a == NULL)
+        return b;
+    if (b == NULL)
+        return a;
+    if (b->key < a->key) {
+        struct heap_node *t = a;
+        a = b;
+        b = t;
     }
-    heap_link(slot, a != NULL ? a : b);
+    heap_link(&b->next, a->child);
+    heap_link(&a->child, b);
+    return a;
+}
+
+/* Joins siblings in pairs from left to right, then the pairs from right to left. */
+static struct heap_node *merge_siblings(struct heap_node *first)
+{
+    struct heap_node *pairs = NULL;
+    while (first != NULL) {
+        struct heap_node *a = first;
+        struct heap_node *b = a->next;
+        first = b != NULL ? b->next : NULL;
+        a->next = NULL;
+        if (b != NULL)
+            b->next = NULL;
+        struct heap_node *merged = merge(a, b);
+        merged->next = pairs;
+        pairs = merged;
+    }
+    struct heap_node *root = NULL;
+    while (pairs != NULL) {
+        struct heap_node *rest = pairs->next;
+        pairs->next = NULL;
+        root = merge(root, pairs);
+        pairs = rest;
+    }
+    return root;
 }
 
 void heap_insert(struct heap *heap, struct heap_node *node, uint64_t key)
 {
     *node = (struct heap_node){.key = key};
-    merge(heap, &heap->root, heap->root, node);
+    heap_link(&heap->root, merge(heap->root, node));
 }
 
 void heap_remove(struct heap *heap, struct heap_node *node)
 {
     if (!heap_contains(node))
         return;
-    merge(heap, node->from, node->children[0], node->children[1]);
+    struct heap_node *children = merge_siblings(node->child);
+    if (heap->root == node) {
+        heap_link(&heap->root, children);
+    } else {
+        heap_link(node->from, node->next);
+        heap_link(&heap->root, merge(heap->root, children));
+    }
     *node = (struct heap_node){0};
 }
 

@@ -1,7 +1,6 @@
 /* A heap of deadlines. The nodes are members of the caller's structs, so the heap allocates
- * nothing. Finding the earliest deadline takes constant time. Each single change takes logarithmic
- * time, whatever the earlier changes were. Source: Gambin, Malinowski, "Randomized meldable
- * priority queues" (1998). */
+ * nothing. Finding the earliest deadline takes constant time. Source: Fredman, Sedgewick,
+ * Sleator, Tarjan, "The pairing heap" (1986). */
 #pragma once
 
 #include <stdbool.h>
@@ -9,13 +8,13 @@
 
 struct heap_node {
     uint64_t key; /* the deadline */
-    struct heap_node *children[2];
+    struct heap_node *child;
+    struct heap_node *next;  /* sibling */
     struct heap_node **from; /* the pointer to this node; NULL: the node is in no heap */
 };
 
 struct heap {
     struct heap_node *root;
-    uint64_t random; /* chooses the paths; the owner can set it to a secret */
 };
 
 /* node must be zeroed before its first use, and must be in no heap. */

@@ -86,25 +86,6 @@ void mapping_forget_writes(struct mapping *mapping)
     madvise((void *)(uintptr_t)mapping->data, mapping->bytes, MADV_DONTNEED);
 }
 
-struct mapping *mapping_of_disk(int fd, uint64_t bytes)
-{
-    return mapping_of(fd, bytes, PROT_READ, MAP_SHARED);
-}
-
-bool mapping_load(const unsigned char *data, uint64_t bytes)
-{
-    const uint64_t before = (uintptr_t)data % (uint64_t)getpagesize();
-    return madvise((void *)(uintptr_t)(data - before), before + bytes, MADV_POPULATE_READ) == 0 ||
-           errno != EFAULT;
-}
-
-/* MADV_DONTNEED would leave the page tables, which take 2 MiB for each GiB. */
-void mapping_unload(const struct mapping *mapping, int fd)
-{
-    (void)!mmap((void *)(uintptr_t)mapping->data, mapping->bytes, PROT_READ, MAP_SHARED | MAP_FIXED,
-                fd, 0);
-}
-
 void mapping_ref(struct mapping *mapping)
 {
     atomic_fetch_add_explicit(&mapping->refs, 1, memory_order_relaxed);

@@ -36,17 +36,6 @@ MUST_USE enum code mapping_of_file(int fd, uint64_t bytes, struct mapping **mapp
 /* Shows the memfd again where this process has written to a mapping of mapping_of_file(). */
 void mapping_forget_writes(struct mapping *mapping);
 
-/* Maps a file on a disk for reading, with one reference. NULL: that is not possible. */
-struct mapping *mapping_of_disk(int fd, uint64_t bytes);
-
-/* Reads a range of mapping_of_disk() from the disk. False: an I/O error, which would end the
- * process if it used the range. Before Linux 5.14, this function cannot tell. */
-MUST_USE bool mapping_load(const unsigned char *data, uint64_t bytes);
-
-/* Takes the pages and page tables of mapping_of_disk() out of the memory of the process. Other
- * threads may read meanwhile. */
-void mapping_unload(const struct mapping *mapping, int fd);
-
 void mapping_ref(struct mapping *mapping);
 
 /* Unmaps the memory with the last reference. mapping may be NULL. */

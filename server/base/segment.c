@@ -9,6 +9,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "base/area.h"
+
 #define SEGMENT_NAME "sums-%" PRIu64
 
 enum {
@@ -77,7 +79,7 @@ struct segment *segment_new(const struct segment_folder *folder, uint64_t id, ui
                        ? memfd_create("gradfold-results", MFD_CLOEXEC | MFD_ALLOW_SEALING)
                        : segment_file(folder, id, O_RDWR | O_CREAT | O_EXCL);
     const bool is_ready = fd >= 0 && ftruncate(fd, (off_t)bytes) == 0 &&
-                          (folder == NULL || area_reserve(fd, 0, bytes));
+                          (folder == NULL || area_allocate(fd, 0, bytes));
     struct segment *s = map_segment(folder, fd, is_ready, id, bytes);
     if (s == NULL && folder != NULL && fd >= 0)
         segment_unlink(folder, id);
@@ -101,10 +103,10 @@ void segment_free(struct segment_folder *folder, struct segment *segment)
         list_append(&folder->freed, &segment->link);
         return;
     }
+    if (segment->data != NULL)
+        munmap(segment->data, segment->bytes);
     if (segment->fd >= 0)
         close(segment->fd);
-    if (segment->data != NULL) /* the mapping keeps the pages of the file until then */
-        trash_unmap(segment->trash, segment->data, segment->bytes);
     free(segment);
 }
 

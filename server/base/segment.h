@@ -3,10 +3,9 @@
  * so that no client gets a descriptor of the sums of others. */
 #pragma once
 
-#include <stdbool.h>
 #include <stdint.h>
 
-#include "base/area.h"
+#include "base/list.h"
 
 struct segment {
     struct list link; /* for the owner's list */
@@ -14,9 +13,6 @@ struct segment {
     int fd;         /* the descriptor that clients get */
     uint64_t bytes; /* length of the file, in whole pages */
     unsigned char *data;
-    bool is_exposed;     /* a client that has left can read the segment, so it is not reused */
-    uint64_t populated;  /* for the owner: bytes that have had area_populate() */
-    struct trash *trash; /* gets the mapping when it is freed; the owner sets it; NULL: none */
 };
 
 /* A folder in memory whose segments survive the process, as the ranges of an area do. */
@@ -26,7 +22,7 @@ struct segment_folder {
 };
 
 /* Returns a zeroed segment, or NULL when memory or descriptors are lacking. folder: NULL for a
- * segment that ends with the process. A segment in a folder needs area_populate(). */
+ * segment that ends with the process. */
 struct segment *segment_new(const struct segment_folder *folder, uint64_t id, uint64_t bytes);
 
 /* Opens a segment of an earlier process. NULL: there is no file with so many bytes, or no

@@ -3,7 +3,6 @@
 #include <string.h>
 #include <xxhash.h>
 
-#include "base/area.h"
 #include "core/pushes.h"
 #include "fold/fold.h"
 
@@ -27,19 +26,6 @@ unsigned char *body_room(const struct intake *intake, uint64_t *room)
         *room = *room < REPEATED_BYTES - at ? *room : REPEATED_BYTES - at;
     }
     return *room == 0 ? NULL : push->body + at;
-}
-
-bool body_prepare(const struct intake *intake)
-{
-    const struct push *push = intake->push;
-    const uint64_t left = push->body_bytes - intake->check.received;
-    const uint64_t end = intake->check.received + (left < BODY_PIECE ? left : BODY_PIECE);
-    if (push->populated == NULL || *push->populated >= end)
-        return true;
-    if (!area_populate(push->body + *push->populated, end - *push->populated))
-        return false;
-    *push->populated = end;
-    return true;
 }
 
 /* Checks the whole elements of one term that have arrived since the last check. If its dtype has
@@ -103,7 +89,7 @@ bool body_copy(struct intake *intake)
     const struct push *push = intake->push;
     uint64_t room;
     unsigned char *to = body_room(intake, &room);
-    if (to == NULL || !body_prepare(intake))
+    if (to == NULL)
         return false;
     const struct pinned_source *from = &push->sources[check->source];
     uint64_t n = from->bytes - check->copied;

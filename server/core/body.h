@@ -42,17 +42,8 @@ const unsigned char *body_staging(const struct intake *intake, uint64_t *bytes);
  * has little staging, which is used again and again. */
 unsigned char *body_room(const struct intake *intake, uint64_t *room);
 
-enum {
-    BODY_PIECE = 1 << 20 /* fits a CPU's cache, where the body is checked */
-};
-
-/* Call it before you write up to BODY_PIECE bytes to body_room(). Returns false if the state
- * directory is full. */
-bool body_prepare(const struct intake *intake);
-
 /* n more bytes are in the staging. */
 void body_received(struct intake *intake, uint64_t n);
 
-/* Copies the next piece of a push with sources. Returns false if the body is complete, or if
- * body_prepare() fails. */
+/* Copies the next piece of a push with sources. Returns false if the body is complete. */
 bool body_copy(struct intake *intake);

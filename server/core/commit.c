@@ -39,57 +39,52 @@ static enum code check_body(const struct intake *intake, struct error *error)
     return CODE_OK;
 }
 
-static enum code check_complete_push(struct core *core, const struct peer *peer,
+static enum code check_complete_push(const struct core *core, const struct intake *intake,
                                      struct round **round, const struct key **repeated,
                                      struct error *error)
 {
-    const struct push *push = peer->intake.push;
+    const struct push *push = intake->push;
     enum code code = push_check_round(push->part, push, round, repeated, error);
     if (code != CODE_OK || *repeated != NULL)
         return code;
     code = push_check_expected(push, *round, error);
     slots_forget_offered((*round)->slots, push->terms, push->n_terms);
     if (code == CODE_OK)
-        code = check_body(&peer->intake, error);
+        code = check_body(intake, error);
     if (code == CODE_OK && (*round)->keys.count >= LIMIT_KEYS_PER_ROUND)
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "round %" PRIu64 " has %" PRIu32 " pushes, which is the limit",
                          (*round)->number, LIMIT_KEYS_PER_ROUND);
-    if (code == CODE_OK) /* not with the offer: many pushes would pass that check together */
-        code = round_check_share(core, &peer->scope, *round, 1, error);
     if (code == CODE_OK && !round_reserve_keys(*round, 1))
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "there is no memory for the keys of more pushes (--memory)");
-    if (code == CODE_OK && push->final) /* after the keys, which can use the same reserve */
-        code = round_check_next(core, &peer->scope, push->part, error);
     if (code == CODE_OK)
         code = record_check_room(core, push->part, error);
     return code;
 }
 
-/* The push counts from here on. Its key is new, and the caller has reserved room for it. The caller
- * has also called reply_to_push(). */
+/* The push counts from here on. The caller has reserved room for its key. */
 static void commit_push(struct core *core, struct update *update, struct peer *peer,
                         struct round *round, struct push *push, uint64_t now_ms)
 {
     sources_free(push->sources, push->n_sources); /* the worker may change that memory now */
     push->sources = NULL;
+    must(keys_find(&round->keys, push->worker, push->sequence) == NULL);
     const struct key *key = round_count_push(round, push);
     bool staged = push->n_terms > 0 && !push->without_body;
-    if (is_recorded(core, round->part)) /* else it would be a waste to fill the record */
-        record_add(core, round->part, &peer->intake.record,
-                   (struct record){.kind = RECORD_PUSH,
-                                   .round = round->number,
-                                   .push = {.key = *key,
-                                            .terms = push->terms,
-                                            .n_terms = staged ? push->n_terms : 0,
-                                            .body = staged ? push->body : NULL,
-                                            .stored = peer->intake.stored}});
+    record_add(core, round->part, &peer->intake.record,
+               (struct record){.kind = RECORD_PUSH,
+                               .round = round->number,
+                               .push = {.key = *key,
+                                        .terms = push->terms,
+                                        .n_terms = staged ? push->n_terms : 0,
+                                        .body = staged ? push->body : NULL,
+                                        .stored = peer->intake.stored}});
     core->stats.pushes_accepted++;
     core->stats.accepted_bytes += push->body_bytes;
     core->stats.contributions_accepted += push->n_terms;
     core->stats.contributions_ignored += push->ignored;
-    struct reply *reply = &peer->intake.reply;
+    struct reply *reply = reply_to_push(peer, push);
     reply->verdict = VERDICT_ACCEPTED;
     reply->round = push->round_number;
     reply->ignored = push->ignored;
@@ -132,12 +127,10 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     struct reply *reply = reply_to_push(event->peer, push);
     struct round *round = NULL;
     const struct key *repeated = NULL;
-    enum code code = check_complete_push(core, event->peer, &round, &repeated, &reply->error);
+    enum code code = check_complete_push(core, intake, &round, &repeated, &reply->error);
     intake_take(core, event->peer);
     if (code == CODE_OK && repeated == NULL) {
-        scalars_limit(core, &event->peer->scope, round, push);
         commit_push(core, update, event->peer, round, push, event->now_ms);
-        record_end_again(core, round->part);
         return;
     }
     reply_not_counted(core, update, reply, push->worker, push->round_number, repeated);
@@ -152,10 +145,6 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
         struct push *push = intake_take(core, peer);
         push->in_place = NULL;
         push->without_body = true;
-        must(keys_find(&round->keys, push->worker, push->sequence) == NULL);
-        reply_to_push(peer, push);
-        scalars_limit(core, &peer->scope, round, push);
         commit_push(core, update, peer, round, push, now_ms);
     }
-    record_end_again(core, round->part);
 }

@@ -23,44 +23,26 @@ struct core *core_new(const struct core_config *config)
         core->config.continue_bytes_min = DEFAULT_CONTINUE_BYTES_MIN;
     if (config->late_worker_ms == 0)
         core->config.late_worker_ms = LATE_WORKER_MS;
-    core->staging = core->results =
-        (struct pool){.area = config->area, .dense = config->dense, .trash = config->trash};
-    core->staging.max = config->staging_bytes;
-    core->results.max = config->result_bytes;
+    core->staging = (struct pool){.max = config->staging_bytes, .area = config->area};
+    core->results = (struct pool){.max = config->result_bytes, .area = config->area};
     budget_init(&core->accumulators, config->accumulator_bytes);
     budget_init(&core->overhead, config->job_bytes == 0 ? DEFAULT_JOB_BYTES : config->job_bytes);
     list_init(&core->records);
     list_init(&core->jobs);
-    list_init(&core->restored_jobs);
     list_init(&core->parts);
     for (size_t i = 0; i < JOB_BUCKETS; i++)
         list_init(&core->job_buckets[i]);
     for (size_t i = 0; i < SEGMENT_BUCKETS; i++)
         list_init(&core->segments[i]);
     list_init(&core->staging_queue);
-    list_init(&core->parts_aside);
     list_init(&core->interrupted);
     list_init(&core->due_rounds);
-    list_init(&core->rounds_aside);
-    list_init(&core->rounds_in_line);
-    list_init(&core->woken_rounds);
     list_init(&core->ready_pulls);
-    list_init(&core->dropped_pulls);
     list_init(&core->refused_pulls);
     list_init(&core->retired_rounds);
     list_init(&core->deleted_parts);
     list_init(&core->lingering_parts);
-    list_init(&core->unfreed_pushes);
-    list_init(&core->unfreed_parts);
-    core->frees = INT64_MIN; /* core_restore() frees everything at once */
-    core->pull_deadlines.random = config->hash_seed;
     return core;
-}
-
-static bool has_leftovers(const struct core *core)
-{
-    return !list_empty(&core->refused_pulls) || !list_empty(&core->retired_rounds) ||
-           !list_empty(&core->deleted_parts);
 }
 
 /* Frees what the actions of the last step could name. */
@@ -89,14 +71,8 @@ void core_free(struct core *core)
     free_leftovers(core);
     list_each (link, &core->parts)
         remove_part(core, list_entry(link, struct part, link));
-    while (has_unfreed(core)) {
-        core->frees = 0;
-        remove_unfreed(core);
-        must(core->frees > 0); /* else a pull still waits */
-    }
     free_leftovers(core);
     list_remove(&core->lingering_parts); /* watchers may keep them longer */
-    list_remove(&core->parts_aside);
     pool_clear(&core->staging);
     pool_clear(&core->results);
     free(core);
@@ -155,7 +131,6 @@ static void handle_event(struct core *core, const struct event *event, struct up
         break;
     case EVENT_TICK:
         pull_answer_more(core, update);
-        schedule_next_in_line(core);
         break;
     case EVENT_STOP:
         remove_all_requests(core, update);
@@ -170,39 +145,13 @@ static void handle_event(struct core *core, const struct event *event, struct up
     }
 }
 
-/* A step ends the graces of an owner until their rounds cost STEP_NODES. The owner's further graces
- * end in the following milliseconds. Owners with the same hash count as one. */
-static void end_graces(struct core *core, uint64_t now_ms)
-{
-    struct heap_node *first;
-    uint32_t nodes_of_owner[GRACE_OWNERS] = {0};
-    while ((first = heap_first(&core->graces)) != NULL && first->key <= now_ms) {
-        struct round *round = list_entry(first, struct round, grace);
-        uint32_t *nodes = &nodes_of_owner[owner_of_job(core, round->part->job) % GRACE_OWNERS];
-        const struct scope scope = job_scope(round->part->job);
-        heap_remove(&core->graces, first);
-        if (*nodes >= STEP_NODES)
-            heap_insert(&core->graces, first, now_ms + *nodes / STEP_NODES);
-        else if (round_check_next(core, &scope, round->part, NULL) != CODE_OK)
-            heap_insert(&core->graces, first, now_ms + LONGER_GRACE_MS);
-        else
-            round_start_closing(core, round, now_ms);
-        *nodes += (uint32_t)round_cost(round->part);
-    }
-}
-
 static void expire_graces(struct core *core, uint64_t now_ms)
 {
-    const struct heap_node *first = heap_first(&core->graces);
-    if (first != NULL && first->key <= now_ms)
-        end_graces(core, now_ms);
-}
-
-/* For lack of memory, no further job is deleted until the last deletion has freed its memory. */
-static bool needs_ended_job(const struct core *core)
-{
-    return core->stats.jobs > LIMIT_JOBS ||
-           ((core->push_needs_memory || memory_is_short(core)) && !has_unfreed(core));
+    struct heap_node *first;
+    while ((first = heap_first(&core->graces)) != NULL && first->key <= now_ms) {
+        heap_remove(&core->graces, first);
+        round_start_closing(core, list_entry(first, struct round, grace), now_ms);
+    }
 }
 
 static uint64_t next_wake(const struct core *core, uint64_t now_ms)
@@ -210,66 +159,46 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces,
                                         &core->in_place_waits};
     uint64_t wake = interrupted_wake_ms(core);
-    if (core->staging_wake_ms < wake && has_waiting_parts(core))
+    if (core->staging_wake_ms < wake && !list_empty(&core->staging_queue))
         wake = core->staging_wake_ms;
-    if (!list_empty(&core->rounds_aside))
-        wake = least_of(wake, core->rounds_back_ms);
-    if (core->age_at_ms < wake && core->staging.kept + core->results.kept > 0)
-        wake = core->age_at_ms > now_ms ? core->age_at_ms : now_ms + 1;
-    if (core->has_expended || (needs_ended_job(core) && memory_ended_job(core, UINT64_MAX) != NULL))
+    if ((core->push_needs_memory || memory_is_short(core)) &&
+        (memory_ended_job(core, UINT64_MAX) != NULL || memory_expendable_part(core) != NULL))
         return now_ms;
     for (size_t i = 0; i < sizeof heaps / sizeof *heaps; i++) {
         const struct heap_node *first = heap_first(heaps[i]);
         if (first != NULL && first->key < wake)
             wake = first->key;
     }
-    const struct heap_node *timeout = heap_first(&core->pull_deadlines);
-    const bool has_more = !list_empty(&core->ready_pulls) || !list_empty(&core->woken_rounds) ||
-                          !list_empty(&core->dropped_pulls) || !list_empty(&core->rounds_in_line) ||
-                          has_unfreed(core) || pools_have_paused(core);
-    if ((has_more && wake > now_ms) || (timeout != NULL && timeout->key <= now_ms))
+    if (!list_empty(&core->ready_pulls) && wake > now_ms)
         return now_ms + 1; /* meanwhile, other clients are served */
     bool unfinished = !list_empty(&core->due_rounds) || !list_empty(&core->retired_rounds) ||
                       !list_empty(&core->deleted_parts);
     return unfinished && wake > now_ms + RETRY_MS ? now_ms + RETRY_MS : wake;
 }
 
-/* Deletes expended parts, and jobs that ended long ago. While others need the room of ended jobs,
- * each step deletes one of them. No action of the step names one of their rounds yet. */
+/* Deletes jobs that have ended, if others need their memory or if they ended long ago. Expendable
+ * parts follow if that is not enough. No action of the step names one of their rounds yet. */
 static void reclaim_memory(struct core *core, const struct event *event, struct update *update)
 {
-    if (core->has_expended)
-        remove_expended_parts(core, update);
-    if (needs_ended_job(core)) { /* one job may free too little, so the need can remain */
-        const bool removed = remove_ended_job(core, update, UINT64_MAX);
-        core->push_needs_memory &= removed && shares_are_short(core);
-    }
+    bool needed = core->push_needs_memory;
+    core->push_needs_memory = false;
+    for (; needed || memory_is_short(core); needed = false)
+        if (!remove_ended_job(core, update, UINT64_MAX) && !remove_expendable_part(core, update))
+            break;
     if (event->kind != EVENT_CREATE_JOB || event->now_ms < ENDED_JOB_MS)
         return;
-    for (int i = 0; i < STEP_OLD_JOBS; i++)
-        if (!remove_ended_job(core, update, event->now_ms - ENDED_JOB_MS))
-            return;
+    while (remove_ended_job(core, update, event->now_ms - ENDED_JOB_MS))
+        ;
 }
 
 /* The pools keep free blocks for later. Frees them if the memory for tensors is short. */
 static void trim_pools(struct core *core)
 {
-    const uint64_t kept = core->staging.kept + core->results.kept;
-    if (kept == 0 || kept <= memory_unused(core))
+    uint64_t left = memory_unused(core);
+    if (core->staging.kept + core->results.kept <= left)
         return;
-    pool_trim(&core->staging, memory_unused(core) / 2);
-    pool_trim(&core->results, memory_unused(core) / 2);
-}
-
-static void age_pools(struct core *core, uint64_t now_ms)
-{
-    if (now_ms < core->age_at_ms)
-        return;
-    core->has_aged_staging = core->has_aged_staging || pool_age(&core->staging);
-    if (!core->has_aged_staging || !pool_age(&core->results))
-        return;
-    core->age_at_ms = now_ms + POOL_AGE_MS;
-    core->has_aged_staging = false;
+    pool_trim(&core->staging, left / 2);
+    pool_trim(&core->results, left / 2);
 }
 
 uint64_t core_room_kept(const struct core *core)
@@ -286,23 +215,17 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     uint64_t bytes = RECORD_OWN_BYTES;
     if (event->kind == EVENT_BODY_COMPLETE && !event->peer->intake.push->repeats) {
         part = event->peer->intake.push->part;
-        bytes += record_room_of_push(event->peer->intake.push);     /* RECORD_ENDED can follow */
+        bytes = record_room_of_push(event->peer->intake.push);
     } else if (batch != NULL && batch->purpose == BATCH_IN_PLACE) { /* pushes without a body */
         part = batch->round->part;
         bytes *= batch->round->in_place->n_waiting;
-    } else if (batch != NULL && batch->purpose == BATCH_EARLY) {
-        part = batch->round->part;
-        bytes += batch->n_items * sizeof(struct node_fold);
     } else if (event->kind == EVENT_CREATE_JOB && (part = event->draft->part) != NULL) {
-        if (event->peer->scope.n > 0 &&
-            record_share_of_part(part) > SHARE_OF(core->config.log_bytes))
-            return 0; /* the part will be refused, and the store would keep its room */
         bytes = record_room_of_part(part);
     } else if (event->kind == EVENT_CLOSE_ROUND &&
                (part = parts_find(core, event->close->job, event->close->part)) != NULL) {
         bytes = record_room_of_end(part);
     } else if (event->kind == EVENT_DELETE_JOB && event->when_needed) {
-        return core->kept_record_bytes + bytes; /* any part of the job can get the record */
+        part = parts_find(core, event->job, event->part);
     }
     return part != NULL && is_recorded(core, part) ? core->kept_record_bytes + bytes : 0;
 }
@@ -314,18 +237,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     list_init(&update->records);
     list_init(&update->actions);
     core->store_is_full = event->store_is_full;
-    core->now_ms = event->now_ms;
-    core->answered_numbers = core->closed_nodes = 0;
-    core->checked_pulls = core->checked_jobs = 0;
-    core->frees = 0;
-    core->staging.freed = core->results.freed = core->staging.n_freed = core->results.n_freed = 0;
-    if (has_leftovers(core))
-        free_leftovers(core);
-    if (has_unfreed(core))
-        remove_unfreed(core);
-    if (!list_empty(&core->parts_aside))
-        staging_take_back(core);
-    shares_expire(core, event->now_ms); /* a peer that is lost now has used its job until now */
+    free_leftovers(core);
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)
         remove_peer(core, event->peer, event->now_ms);
@@ -338,15 +250,13 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     interrupted_expire(core, event->now_ms);
     handle_event(core, event, update);
     schedule_run(core, update, event->now_ms);
-    staging_grant(core, update);
+    staging_grant(core, update, event->now_ms);
     trim_pools(core);
-    age_pools(core, event->now_ms);
     list_move(&update->records, &core->records);
     update->wake_at_ms = next_wake(core, event->now_ms);
 }
 
 bool core_idle(const struct core *core)
 {
-    return core->stats.folds_running == 0 && core->closing == 0 && list_empty(&core->ready_pulls) &&
-           list_empty(&core->dropped_pulls) && list_empty(&core->woken_rounds);
+    return core->stats.folds_running == 0 && core->closing == 0 && list_empty(&core->ready_pulls);
 }

@@ -22,7 +22,6 @@
 #include "core/watch.h"
 
 struct area;
-struct trash;
 struct segment_folder;
 
 struct core_config {
@@ -31,7 +30,6 @@ struct core_config {
     uint64_t result_bytes;      /* budget for the sums of rounds */
     uint64_t accumulator_bytes; /* budget for sums of rounds that are still open */
     uint64_t job_bytes;         /* budget for nodes, rounds and keys; 0: DEFAULT_JOB_BYTES */
-    uint64_t token_percent;     /* a token gets at most so much of each budget; 0: no such limit */
     uint64_t hash_seed;         /* random: clients must not know it */
     unsigned fold_tasks;        /* one fold is cut into at most so many tasks (1 …) */
     uint64_t share_bytes_min;   /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
@@ -47,10 +45,8 @@ struct core_config {
     uint64_t log_bytes;              /* room in a store for records, which tokens share */
     uint64_t disk_bytes;             /* room in a store for large tensors, which tokens share */
     struct area *area;               /* memory of large bodies and sums; NULL: anonymous memory */
-    struct area *dense;              /* see pool.dense */
     bool uses_segments;              /* large sums lie in segments, which clients can map */
     struct segment_folder *segments; /* where segments survive the process; NULL: they do not */
-    struct trash *trash;             /* gets large memory that is freed; NULL: none */
 };
 
 enum event_kind {
@@ -156,6 +152,14 @@ struct intake {
     struct stored_body *stored; /* for the store; the core only passes it on. NULL: none */
 };
 
+/* What some jobs may reserve together: those whose names begin with the same n bytes as `job`. The
+ * bytes can include the final NUL. */
+struct quota {
+    uint64_t bytes; /* 0: there is no limit */
+    const char *job;
+    size_t n;
+};
+
 /* The jobs that have one share: those whose names begin with the same n bytes as `job`. The bytes
  * can include the final NUL. n is 0: all jobs, without a limit. */
 struct scope {
@@ -167,20 +171,15 @@ struct scope {
 struct peer {
     struct intake intake;
     struct scope scope; /* the jobs that the client's token is for */
-    bool reads_only;    /* the token is a reader's: its pulls must not stop workers */
+    struct quota quota; /* of the client's token */
+    bool reads_only;    /* the client's token does not allow pushes */
     struct list pulls;  /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
-    uint64_t tape_bytes;       /* part.tape_bytes of the part that the client has named last */
-    uint64_t job_id;           /* the job that the client uses; 0: none */
-    struct list *job_bucket;   /* the one of core.job_buckets in which that job was */
     char host[LIMIT_HOST + 1]; /* the name that the client gives for its host */
 };
 
 void peer_init(struct peer *peer);
-
-/* About how much memory the peer's push and waiting pulls need outside of all budgets. */
-uint64_t peer_unbudgeted_bytes(const struct peer *peer);
 
 /* -- Events -- */
 
@@ -253,15 +252,11 @@ void core_step(struct core *core, const struct event *event, struct update *upda
  * send EVENT_TICK, which continues the folds. Quorums get their whole grace again.
  *
  * The core takes over the memory of sums, and of bodies that are larger than PUSH_INLINE_BYTES. It
- * must be like memory from pool_take(). But bodies in the file of core_defer_folds() stay there.
- * The budgets may be exceeded. After an error the core can only be freed. CODE_RESOURCE_EXHAUSTED:
- * memory is exhausted. Other codes: the records are not those of a core. */
+ * must be like memory from pool_take(). The budgets may be exceeded. After an error the core can
+ * only be freed. CODE_RESOURCE_EXHAUSTED: memory is exhausted. Other codes: the records are not
+ * those of a core. */
 MUST_USE enum code core_restore(struct core *core, const struct record *record, uint64_t now_ms,
                                 struct error *error);
-
-/* Leaves the folds of all further records to the steps, so that no job waits for those of another.
- * The core finds the bodies of such records in the file, which it borrows until core_free(). */
-void core_defer_folds(struct core *core, const struct body_file *file);
 
 /* Call this function after the last core_restore(). New parts get higher ids than `newest_part`, so
  * the store can still have records of deleted parts. The errors are those of core_restore(). */
@@ -274,12 +269,12 @@ void fold_task_run(struct fold_task *task);
 bool core_idle(const struct core *core);
 
 /* True if clients that read slowly have much of the memory for sums. Connections whose replies make
- * no progress should be closed soon, if pull_has_old_sums(). */
+ * no progress should be closed soon. */
 bool core_readers_hurry(const struct core *core);
 
 /* What is left of core_config.memory_bytes. What jobs have reserved for sums counts as used, until
  * they end. */
 uint64_t core_memory_left(const struct core *core);
 
-/* NULL: no later pull is answered with the segment of that number. */
-struct segment *core_find_segment(const struct core *core, uint64_t id);
+/* False: no later pull is answered with the segment of that number. */
+bool core_segment_exists(const struct core *core, uint64_t id);

@@ -16,7 +16,6 @@
  *   2'  a push would be refused or is a duplicate, or memory is exhausted
  *   3'  the store has no space
  *   4'  a sum is out of range or not finite, or a push was accepted or lost since step 2
- *   5'  the share of the token has no room for the next round
  * A push for which the staging has no room goes back from 1' to step 1, for some minutes.
  *
  * Workers can write to their memory during the fold. That spoils the written elements only, as in a
@@ -147,9 +146,7 @@ void in_place_start(struct core *core, struct update *update, struct round *roun
 {
     struct in_place *p = round->in_place;
     struct batch *started = NULL;
-    const struct scope scope = job_scope(round->part->job);
     bool accepted = round->keys.count + p->n_waiting <= LIMIT_KEYS_PER_ROUND &&
-                    round_check_share(core, &scope, round, p->n_waiting, NULL) == CODE_OK &&
                     round_reserve_keys(round, p->n_waiting);
     list_each (wait, &p->pushes)
         accepted = accepted && would_be_accepted(round, waiting_push(wait));
@@ -181,7 +178,6 @@ bool in_place_end(struct core *core, struct batch *batch, uint64_t now_ms)
 {
     struct round *round = batch->round;
     struct in_place *p = round->in_place;
-    const struct scope scope = job_scope(round->part->job);
     bool good = in_place_is_good(batch);
     p->state = IN_PLACE_OVER;
     list_each (link, &p->lost) {
@@ -189,7 +185,6 @@ bool in_place_end(struct core *core, struct batch *batch, uint64_t now_ms)
         push_end(core, list_entry(link, struct push, link));
     }
     if (good && record_check_room(core, round->part, NULL) == CODE_OK &&
-        round_check_next(core, &scope, round->part, NULL) == CODE_OK &&
         round_new(core, round->part, round->number + 1, now_ms) != NULL)
         return true;
     list_each (wait, &p->pushes)

@@ -9,7 +9,6 @@ void intake_grant(struct core *core, struct update *update, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
     core->stats.bodies_receiving++;
-    intake->push->part->job->bodies_receiving++;
     intake->state = INTAKE_GRANTED;
     intake->action.kind = ACTION_GRANT;
     intake->action.peer = peer;
@@ -25,15 +24,12 @@ struct push *intake_take(struct core *core, struct peer *peer)
         in_place_leave(core, push);
     } else {
         core->stats.bodies_receiving--;
-        push->part->job->bodies_receiving--;
-        staging_check_again(core, push->part->job); /* an early fold may be possible now */
     }
     list_remove(&intake->link);
     list_remove(&intake->wait);
     part_discharge(push->part, push->list_bytes);
     push->list_bytes = 0;
-    if (intake->check.hash != NULL)
-        XXH3_freeState(intake->check.hash);
+    XXH3_freeState(intake->check.hash);
     intake->check.hash = NULL;
     intake->push = NULL;
     intake->state = INTAKE_NONE;

@@ -17,14 +17,12 @@ static struct interrupted *interrupted_in(struct list *link)
     return list_entry(link, struct interrupted, link);
 }
 
-/* Returns the push, which the caller must end. */
-static struct push *interrupted_end(struct interrupted *i)
+static void interrupted_end(struct core *core, struct interrupted *i)
 {
-    struct push *push = i->push;
     XXH3_freeState(i->check.hash);
+    push_end(core, i->push);
     list_remove(&i->link);
     free(i);
-    return push;
 }
 
 static bool can_continue(const struct core *core, const struct intake *intake)
@@ -99,22 +97,19 @@ void interrupted_continue(struct core *core, struct update *update, const struct
 
 /* -- The end -- */
 
-bool interrupted_end_first(struct core *core, const struct scope *over)
+bool interrupted_end_first(struct core *core)
 {
-    list_each (link, &core->interrupted) {
-        if (!job_can_help(interrupted_in(link)->push->part->job, over))
-            continue;
-        push_end(core, interrupted_end(interrupted_in(link)));
-        return true;
-    }
-    return false;
+    struct list *first = list_first(&core->interrupted);
+    if (first != NULL)
+        interrupted_end(core, interrupted_in(first));
+    return first != NULL;
 }
 
-void interrupted_end_deleted(struct core *core)
+void interrupted_end_all(struct core *core, const struct part *part)
 {
     list_each (link, &core->interrupted)
-        if (interrupted_in(link)->push->part->deleted)
-            push_end_soon(core, interrupted_end(interrupted_in(link)));
+        if (interrupted_in(link)->push->part == part)
+            interrupted_end(core, interrupted_in(link));
 }
 
 uint64_t interrupted_wake_ms(const struct core *core)
@@ -126,5 +121,5 @@ uint64_t interrupted_wake_ms(const struct core *core)
 void interrupted_expire(struct core *core, uint64_t now_ms)
 {
     while (interrupted_wake_ms(core) <= now_ms)
-        push_end_soon(core, interrupted_end(interrupted_in(core->interrupted.next)));
+        interrupted_end_first(core);
 }

@@ -23,12 +23,11 @@ void interrupted_keep(struct core *core, struct peer *peer, uint64_t now_ms);
 void interrupted_continue(struct core *core, struct update *update, const struct event *event,
                           const struct push *probe, uint64_t *received);
 
-/* Frees the push that was interrupted first, among the jobs for which job_can_help() is true.
- * Returns false if there is none. */
-bool interrupted_end_first(struct core *core, const struct scope *over);
+/* Frees the push that was interrupted first. Returns false if there is none. */
+bool interrupted_end_first(struct core *core);
 
-/* Frees the interrupted pushes of deleted parts. */
-void interrupted_end_deleted(struct core *core);
+/* Frees the interrupted pushes of a part. */
+void interrupted_end_all(struct core *core, const struct part *part);
 
 /* Frees the pushes that were interrupted more than INTERRUPTED_MS ago. */
 void interrupted_expire(struct core *core, uint64_t now_ms);

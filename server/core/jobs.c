@@ -9,7 +9,7 @@
 
 static struct list *job_bucket(const struct core *core, const char *name)
 {
-    uint64_t h = XXH3_64bits_withSeed(name, strlen(name), core->config.hash_seed);
+    uint64_t h = XXH3_64bits(name, strlen(name));
     return (struct list *)(uintptr_t)&core->job_buckets[h % JOB_BUCKETS];
 }
 
@@ -22,24 +22,6 @@ struct job *core_find_job(const struct core *core, const char *name)
             return job;
     }
     return NULL;
-}
-
-void job_use(struct core *core, struct peer *peer, struct job *job)
-{
-    if (peer->job_id == (job == NULL ? 0 : job->id) || peer->reads_only)
-        return;
-    if (peer->job_id != 0)
-        list_each (link, peer->job_bucket) {
-            struct job *old = list_entry(link, struct job, bucket);
-            if (old->id == peer->job_id && --old->n_users == 0)
-                share_end(old);
-        }
-    peer->job_id = 0;
-    if (job == NULL)
-        return;
-    peer->job_id = job->id;
-    peer->job_bucket = job_bucket(core, job->name);
-    job->n_users++;
 }
 
 struct part *job_main_part(const struct job *job)
@@ -74,7 +56,6 @@ struct part *parts_need(const struct core *core, const char *job, const char *na
                         struct reply *reply)
 {
     reply->part = parts_find(core, job, name);
-    reply->peer->tape_bytes = reply->part == NULL ? 0 : reply->part->tape_bytes;
     if (reply->part != NULL)
         reply->unrecorded = reply->part->rules.durability == DURABILITY_MEMORY;
     else if (core_find_job(core, job) == NULL)
@@ -85,12 +66,11 @@ struct part *parts_need(const struct core *core, const char *job, const char *na
 }
 
 /* Memory for the sums of all rounds that the part may have at the same time. Most helpers have only
- * one round, so they reserve more with each push. A part with `carry` reserves all at once, because
- * its rounds have sums even without a contribution. */
+ * one round. */
 static uint64_t needed_results(const struct part *part, uint64_t round)
 {
     uint64_t results = part->rules.retain_rounds + 1; /* and the next round that closes */
-    if (part->helper && !part->rules.carry && round + 1 < results)
+    if (part->helper && round + 1 < results)
         results = round + 1;
     const uint64_t rests = part->rests_bytes == 0 ? 0 : 2 * pool_cost(part->rests_bytes);
     return results * pool_cost(part->grads_bytes) + rests;
@@ -108,19 +88,12 @@ static const struct job *largest_job(const struct core *core)
     return largest == NULL ? NULL : largest->job;
 }
 
-/* expends: the expendable parts of the scope may be deleted for these sums */
 static enum code check_results(struct core *core, const struct scope *scope,
-                               const struct part *part, uint64_t need, bool expends,
-                               struct reply *reply)
+                               const struct part *part, uint64_t need, struct reply *reply)
 {
-    uint64_t unused = memory_for_sums(core, NULL);
-    if (need > unused && share_end_finished(core, scope, part->job))
-        unused = memory_for_sums(core, NULL);
-    const uint64_t left = expends && !part->expendable ? memory_for_sums(core, scope) : unused;
-    const uint64_t more = left_of(need, left - unused); /* what no expendable part gives */
+    const uint64_t left = memory_for_sums(core, part);
     if (need <= left)
-        return more == 0 ? CODE_OK
-                         : share_check(core, scope, part, RESOURCE_SUMS, more, &reply->error);
+        return share_check(core, scope, part, RESOURCE_SUMS, need, &reply->error);
     reply->largest = largest_job(core);
     return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
                      "the sums of the job's rounds need %" PRIu64 " bytes more, and %" PRIu64
@@ -128,32 +101,30 @@ static enum code check_results(struct core *core, const struct scope *scope,
                      need, left);
 }
 
-static uint64_t more_results(const struct part *part, uint64_t round)
+static uint64_t more_results(const struct round *round)
 {
-    return left_of(needed_results(part, round), part->result_bytes);
+    const struct part *part = round->part;
+    uint64_t need = needed_results(part, round->number);
+    return need > part->result_bytes ? need - part->result_bytes : 0;
 }
 
 static void reserve_results(struct core *core, struct part *part, uint64_t more)
 {
     core->reserved_result_bytes += more;
     part->result_bytes += more;
-    part->job->result_bytes += more;
+    if (more > 0)
+        part->has_fitted = false;
 }
 
 enum code parts_reserve_results(struct core *core, const struct scope *scope, struct push *push,
                                 struct reply *reply)
 {
     struct part *part = push->part;
-    const uint64_t latest = push->any_round ? LIMIT_RETAIN_ROUNDS : round_open(part)->number;
-    const uint64_t more = more_results(part, latest);
-    if (more > 0 && check_results(core, scope, part, more, true, reply) != CODE_OK)
+    const uint64_t more = more_results(round_open(part));
+    if (more > 0 && check_results(core, scope, part, more, reply) != CODE_OK)
         return reply->error.code;
-    if (more > 0 && scope->n == 0) /* for clients with a share, staging.c does this */
-        memory_expend(core, scope, left_of(more, memory_for_sums(core, NULL)));
-    push->lacks_results =
-        more > 0 && scope->n > 0 &&
-        (check_results(core, scope, part, more, false, reply) != CODE_OK ||
-         share_check(core, scope, part, RESOURCE_STAGING, more, &reply->error) != CODE_OK);
+    push->lacks_results = more > 0 && share_check(core, scope, part, RESOURCE_STAGING, more,
+                                                  &reply->error) != CODE_OK;
     if (!push->lacks_results)
         reserve_results(core, part, more);
     return reply->error.code;
@@ -161,7 +132,7 @@ enum code parts_reserve_results(struct core *core, const struct scope *scope, st
 
 void parts_restore_results(struct core *core, const struct round *round)
 {
-    reserve_results(core, round->part, more_results(round->part, round->number));
+    reserve_results(core, round->part, more_results(round));
     if (core->results.max < core->reserved_result_bytes)
         core->results.max = core->reserved_result_bytes;
 }
@@ -173,8 +144,6 @@ static struct job *job_new(const char *name)
         return NULL;
     snprintf(job->name, sizeof job->name, "%s", name);
     list_init(&job->parts);
-    list_init(&job->aside);
-    list_init(&job->recent);
     return job;
 }
 
@@ -183,23 +152,19 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
     if (list_empty(&job->parts)) {
         list_append(&core->jobs, &job->link);
         list_append(job_bucket(core, job->name), &job->bucket);
-        job->id = part->id;
-        job->accumulators.whole = &core->accumulators;
         core->stats.jobs++;
     }
     list_append(&job->parts, &part->of_job);
     part->job = job;
     job->refs++;
     job->n_parts++;
-    core->n_parts++;
 }
 
 enum code parts_add(struct core *core, const char *name, struct part *part, uint64_t id,
                     uint64_t round, uint64_t now_ms, struct error *error)
 {
     struct job *job = core_find_job(core, name);
-    enum code code = part_reserve(part, rounds_overhead(part), &core->overhead,
-                                  core->reserved_list_bytes, error);
+    enum code code = part_reserve(part, rounds_overhead(part), &core->overhead, error);
     if (code != CODE_OK)
         return code;
     struct job *made = job == NULL ? job_new(name) : NULL;
@@ -209,12 +174,11 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
         free(made);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
-    core->reserved_list_bytes += part->tape_bytes + part->reserved_bytes;
     core->kept_record_bytes += record_room_kept(part);
     part->id = id;
     if (id > core->parts_made)
         core->parts_made = id;
-    part->created_ms = job->used_ms = now_ms;
+    part->created_ms = now_ms;
     list_append(&core->parts, &part->link);
     add_to_job(core, job, part);
     return CODE_OK;
@@ -222,14 +186,9 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
 
 void core_draft(const struct core *core, const struct part_spec *spec, struct draft *draft)
 {
-    size_t dimensions = 0;
-    for (size_t i = 0; i < spec->n_nodes; i++)
-        dimensions += spec->nodes[i].ndim;
     draft->part = NULL;
-    draft->error.code = check_dimensions(dimensions, &draft->error); /* not for restored parts */
-    if (draft->error.code == CODE_OK)
-        draft->error.code =
-            part_create(spec, core->config.result_bytes / 2, &draft->part, &draft->error);
+    draft->error.code =
+        part_create(spec, core->config.result_bytes / 2, &draft->part, &draft->error);
 }
 
 void draft_free(struct draft *draft)
@@ -245,54 +204,16 @@ static void forget_stored(struct core *core, const struct part *part)
         core->stored_peak[r] -= part->stored_peak[r];
 }
 
-/* Tokens with a share get smaller parts: a step about LIMIT_NODES takes more than 10 ms. */
-static enum code check_shared_sizes(const struct part *part, struct error *error)
-{
-    const uint32_t retain_max = LIMIT_SHARED_WORKERS / part->rules.world_size;
-    if (part->tape.size > LIMIT_SHARED_NODES)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "%zu nodes; a token for some jobs may have %d. Use a token for all jobs",
-                         part->tape.size, LIMIT_SHARED_NODES);
-    if (part->rules.retain_rounds > retain_max)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "retain_rounds %" PRIu32 "; at most %" PRIu32
-                         " with so many workers. Retain fewer rounds, or use a token for all jobs",
-                         part->rules.retain_rounds, retain_max);
-    return CODE_OK;
-}
-
-/* True if the parts without an owner, and `bytes` more, reserve over two thirds of the lists. Parts
- * of tokens do not count, or a token could make a finished job of others end. */
-static bool has_long_lists_without_owner(const struct core *core, uint64_t bytes)
-{
-    const uint64_t max = core->overhead.bytes_max / 3 * 2;
-    if (core->reserved_list_bytes + bytes <= max)
-        return false;
-    list_each (link, &core->parts) {
-        const struct part *part = list_entry(link, struct part, link);
-        bytes += part->job->scope_bytes == 0 ? part->tape_bytes + part->reserved_bytes : 0;
-    }
-    return bytes > max;
-}
-
 /* Adds the part that the event asks for, if there is room for it. */
 static enum code admit_part(struct core *core, const struct event *event, struct part *part,
-                            struct reply *reply)
+                            bool is_first, struct reply *reply)
 {
     const struct scope *scope = &event->peer->scope;
-    struct error *error = &reply->error;
-    part->small_sums = scope->n > 0 ? share_small_sums(core, part) : 0;
     const uint64_t lists = part->tape_bytes + rounds_overhead(part);
-    /* Without a share, share_check() ends no finished jobs when the lists are short. */
-    if (scope->n == 0 && has_long_lists_without_owner(core, lists))
-        share_end_finished(core, scope, part->job);
-    if (scope->n > 0 && check_shared_sizes(part, error) != CODE_OK)
-        return error->code;
-    if (check_results(core, scope, part, needed_results(part, 0), true, reply) != CODE_OK ||
-        (part->job == NULL && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
-        share_check(core, scope, part, RESOURCE_PARTS, 1, error) != CODE_OK ||
+    struct error *error = &reply->error;
+    if (check_results(core, scope, part, needed_results(part, 0), reply) != CODE_OK ||
+        (is_first && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
         share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK ||
-        share_check(core, scope, part, RESOURCE_RESERVE, lists, error) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||
         record_charge_part(core, scope, part, error) != CODE_OK ||
         parts_add(core, event->spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
@@ -328,17 +249,11 @@ static struct part *find_or_create(struct core *core, const struct event *event,
         return NULL;
     struct part *part = draft->part;
     draft->part = NULL;
-    part->job = job; /* for the checks of the shares */
-    if (admit_part(core, event, part, reply) != CODE_OK) {
-        part->job = NULL;
+    if (admit_part(core, event, part, job == NULL, reply) != CODE_OK) {
         part_unref(part);
         return NULL;
     }
-    share_set_owner(core, part->job, event->peer->scope.n);
-    record_add(
-        core, part, &part->record,
-        (struct record){.kind = RECORD_PART, .spec = spec, .scope_bytes = event->peer->scope.n});
-    record_end_again(core, part);
+    record_add(core, part, &part->record, (struct record){.kind = RECORD_PART, .spec = spec});
     reply->created = true;
     return part;
 }
@@ -348,8 +263,6 @@ void jobs_create(struct core *core, const struct event *event, struct reply *rep
     reply->part = find_or_create(core, event, reply);
     if (reply->part == NULL)
         error_prefix(&reply->error, "cannot create job '%.80s': ", event->spec->job);
-    else
-        job_use(core, event->peer, reply->part->job);
 }
 
 void parts_remove(struct core *core, struct part *part)
@@ -358,16 +271,13 @@ void parts_remove(struct core *core, struct part *part)
     list_remove(&part->link);
     list_remove(&part->of_job);
     core->reserved_result_bytes -= part->result_bytes;
-    core->reserved_list_bytes -= part->tape_bytes + part->reserved_bytes;
-    core->deleted_bytes += part->charged_bytes;
-    job->result_bytes -= part->result_bytes - part->charged_bytes;
-    core->n_parts--;
     core->kept_record_bytes -= record_room_kept(part);
     forget_stored(core, part);
     if (--job->n_parts > 0)
         return;
     list_remove(&job->link);
     list_remove(&job->bucket);
+    core->guaranteed_bytes -= job->guaranteed_bytes;
     core->stats.jobs--;
 }
 
@@ -385,11 +295,7 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
     struct round *round = round_need(part, ask->round, "close", error);
     if (round != round_open(part))
         return round;
-    share_set_owner(core, part->job, event->peer->scope.n); /* the job may have had no push */
-    if (record_check_room(core, part, error) != CODE_OK ||
-        round_check_share(core, &event->peer->scope, round, 0, error) != CODE_OK ||
-        round_check_next(core, &event->peer->scope, part, error) != CODE_OK ||
-        record_charge_end(core, &event->peer->scope, round, error) != CODE_OK) {
+    if (record_check_room(core, part, error) != CODE_OK) {
         error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
         return NULL;
     }

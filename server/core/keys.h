@@ -30,8 +30,7 @@ struct key {
 };
 
 enum {
-    KEYS_MIN = 16,                                   /* the least room that a round reserves */
-    KEY_BYTES = sizeof(struct key) + sizeof(int32_t) /* with its bucket */
+    KEYS_MIN = 16 /* the least room that a round reserves */
 };
 
 struct keys {

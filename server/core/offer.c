@@ -13,57 +13,52 @@
 #define XXH_STATIC_LINKING_ONLY /* for a state on the stack */
 #include <xxhash.h>
 
-#include "base/checked.h"
 #include "core/in_place.h"
 #include "core/interrupted.h"
-#include "core/pulls.h"
 #include "core/state.h"
 
 enum {
-    FLAT_WORDS = 1024 /* words that one call hashes */
+    HEAD_WORDS = 3,
+    FLAT_WORDS = 64 /* contributions of that size are hashed in one call */
 };
 
-struct flat_words {
-    XXH3_state_t state;
-    bool has_state; /* earlier words are in the state */
-    size_t n;
-    uint64_t words[FLAT_WORDS];
-};
-
-static void hash_words(struct flat_words *flat)
+static void write_head(uint64_t head[static HEAD_WORDS], const struct contribution *c)
 {
-    if (!flat->has_state)
-        XXH3_128bits_reset(&flat->state);
-    XXH3_128bits_update(&flat->state, flat->words, flat->n * sizeof *flat->words);
-    flat->has_state = true;
-    flat->n = 0;
+    head[0] = c->node;
+    head[1] = (uint64_t)(int64_t)c->dtype;
+    head[2] = c->ndim;
 }
 
-static void add_word(struct flat_words *flat, uint64_t word)
+static XXH128_hash_t hash_many(const struct push_offer *offer)
 {
-    if (flat->n == FLAT_WORDS)
-        hash_words(flat);
-    flat->words[flat->n++] = word;
+    XXH3_state_t state;
+    XXH3_128bits_reset(&state);
+    for (size_t i = 0; i < offer->n_contributions; i++) {
+        const struct contribution *c = &offer->contributions[i];
+        uint64_t head[HEAD_WORDS];
+        write_head(head, c);
+        XXH3_128bits_update(&state, head, sizeof head);
+        if (c->ndim > 0)
+            XXH3_128bits_update(&state, c->shape, c->ndim * sizeof *c->shape);
+    }
+    return XXH3_128bits_digest(&state);
 }
 
 /* The hash does not depend on the number of calls that it takes. */
 static XXH128_hash_t hash_contributions(const struct push_offer *offer)
 {
-    struct flat_words flat;
-    flat.has_state = false;
-    flat.n = 0;
+    uint64_t flat[FLAT_WORDS];
+    size_t n = 0;
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
-        add_word(&flat, c->node);
-        add_word(&flat, (uint64_t)(int64_t)c->dtype);
-        add_word(&flat, c->ndim);
+        if (c->ndim > FLAT_WORDS || n + HEAD_WORDS + c->ndim > FLAT_WORDS)
+            return hash_many(offer);
+        write_head(flat + n, c);
+        n += HEAD_WORDS;
         for (size_t d = 0; d < c->ndim; d++)
-            add_word(&flat, c->shape[d]);
+            flat[n++] = c->shape[d];
     }
-    if (!flat.has_state)
-        return XXH3_128bits(flat.words, flat.n * sizeof *flat.words);
-    hash_words(&flat);
-    return XXH3_128bits_digest(&flat.state);
+    return XXH3_128bits(flat, n * sizeof *flat);
 }
 
 static struct key_print make_print(const struct push_offer *offer)
@@ -76,14 +71,6 @@ static struct key_print make_print(const struct push_offer *offer)
                               .has_checksum = offer->has_checksum,
                               .final = offer->final,
                               .weight = offer->weight};
-}
-
-/* contribution_bytes() of a valid contribution. Only an ignored one has a shape of its own. */
-static uint64_t valid_bytes(const struct tape *tape, const struct contribution *c)
-{
-    const struct node *node = &tape->nodes[c->node];
-    return node->requires_grad ? dtype_array_bytes((enum dtype)c->dtype, node->elements)
-                               : contribution_bytes(c);
 }
 
 /* Reports the first error of the list: either the contribution is not valid by itself, or its node
@@ -99,21 +86,16 @@ static enum code check_contributions(struct push *probe, struct round *round,
     size_t valid = grad_decide_list(tape, list, n, &ignored, error);
     enum code code = CODE_OK;
     size_t checked = 0;
-    uint64_t bytes = 0;
-    for (; checked < valid && code == CODE_OK; checked++) {
-        const struct contribution *c = &list[checked];
-        if (!checked_add(bytes, valid_bytes(tape, c), &bytes))
-            bytes = UINT64_MAX;
-        if (round != NULL && tape->nodes[c->node].requires_grad)
-            code = push_check_node(round, (uint32_t)c->node, offer->weight, error);
-    }
-    for (size_t i = 0; round != NULL && i < checked; i++)
+    for (; round != NULL && checked < valid && code == CODE_OK; checked++)
+        if (tape->nodes[list[checked].node].requires_grad)
+            code = push_check_node(round, (uint32_t)list[checked].node, offer->weight, error);
+    for (size_t i = 0; i < checked; i++)
         round->slots[list[i].node].offered = 0;
     if (code != CODE_OK || valid < n)
         return error->code;
     probe->ignored = (uint32_t)ignored;
     probe->n_terms = (uint32_t)(n - ignored);
-    probe->body_bytes = bytes;
+    probe->body_bytes = offer->sources != NULL ? probe->print.body_bytes : sources_bytes(offer);
     if (probe->body_bytes == UINT64_MAX)
         return error_set(error, CODE_MALFORMED, "the tensors' sizes overflow");
     if (offer->sources != NULL)
@@ -132,7 +114,6 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
     struct term *term = push->terms;
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
-        offset += i > 0 ? valid_bytes(&push->part->tape, c - 1) : 0;
         if (push->part->tape.nodes[c->node].requires_grad)
             *term++ = (struct term){.push = push,
                                     .offset = offset,
@@ -140,6 +121,7 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
                                     .dtype = (enum dtype)c->dtype};
         else if (push->sources != NULL)
             push->sources[i].ignored = true;
+        offset += contribution_bytes(c);
     }
 }
 
@@ -177,48 +159,25 @@ static bool begin_body_check(struct intake *intake, const struct push_offer *off
     return true;
 }
 
-static uint64_t push_list_bytes(const struct push *push)
-{
-    return push->own_bytes + (push->sources == NULL ? 0 : push->n_sources * sizeof *push->sources);
-}
-
 /* A push that waits, or that is repeated, has no staging. But its lists can need megabytes. */
-static uint64_t long_list_bytes(const struct push *push)
-{
-    return push_list_bytes(push) <= FREE_PUSH_BYTES ? 0 : push_list_bytes(push);
-}
-
-uint64_t peer_unbudgeted_bytes(const struct peer *peer)
-{
-    const struct push *push = peer->intake.push;
-    const uint64_t pulls = pull_bytes(peer->n_pulls, peer->n_pull_nodes);
-    const bool is_charged = push == NULL || push->list_bytes > 0 || push->granted;
-    const uint64_t lists = is_charged ? 0 : push_list_bytes(push);
-    return lists + (pulls < FREE_PULL_BYTES ? pulls : FREE_PULL_BYTES);
-}
-
 static bool charge_lists(struct push *push)
 {
-    const uint64_t bytes = long_list_bytes(push);
-    if (bytes == 0)
+    const size_t n_sources = push->sources == NULL ? 0 : push->n_sources;
+    const uint64_t bytes = push->own_bytes + n_sources * sizeof *push->sources;
+    if (bytes <= FREE_PUSH_BYTES)
         return true;
     push->list_bytes = part_charge(push->part, bytes) ? bytes : 0;
     return push->list_bytes > 0;
 }
 
-/* Long lists need more than the part has reserved. */
+/* The keys of many pushes need more than the part has reserved. */
 static enum code check_shares(struct core *core, const struct scope *scope, struct push *push,
                               struct error *error)
 {
     const struct part *part = push->part;
-    const uint64_t lists = long_list_bytes(push);
-    if (lists > 0 && part->used_bytes + lists > part->reserved_bytes &&
-        share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK)
+    if (part->used_bytes > part->reserved_bytes && !push->repeats &&
+        share_check(core, scope, part, RESOURCE_LISTS, 0, error) != CODE_OK)
         return error->code;
-    if (scope->n > 0 && !push->final && !push->repeats &&
-        round_open(part)->keys.count >= LIMIT_SHARED_KEYS)
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "the round has %d pushes, and takes only final ones", LIMIT_SHARED_KEYS);
     return record_charge_push(core, scope, push, error);
 }
 
@@ -281,19 +240,12 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                          part->rules.world_size - 1);
     if (offer->any_round && offer->has_round)
         return error_set(error, CODE_INVALID_ARGUMENT, "the push has both a round and any_round");
-    const bool is_limited = event->peer->scope.n > 0 && part->tape.size <= LIMIT_SHARED_NODES;
-    const int most = is_limited ? LIMIT_SHARED_NODES : LIMIT_NODES;
-    if (offer->n_contributions > (size_t)most)
+    if (offer->n_contributions > LIMIT_NODES)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "the push has %zu tensors; the limit is %d", offer->n_contributions, most);
-    size_t dimensions = 0;
-    for (size_t i = 0; i < offer->n_contributions; i++)
-        dimensions += offer->contributions[i].ndim;
-    if (check_dimensions(dimensions, error) != CODE_OK ||
-        share_resume(core, &event->peer->scope, part->job, part->helper, error) != CODE_OK)
+                         "the push has %zu tensors; the limit is %d", offer->n_contributions,
+                         LIMIT_NODES);
+    if (share_resume(core, &event->peer->scope, part->job, part->helper, error) != CODE_OK)
         return error->code;
-    job_use(core, event->peer, part->job);
-    part->job->used_ms = event->now_ms;
     traces_heard(part, event->peer, offer->worker, event->now_ms);
     *probe =
         (struct push){.part = part,

@@ -90,7 +90,6 @@ enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, st
     list_init(&p->intakes);
     list_init(&p->waiting);
     list_init(&p->turn);
-    list_init(&p->aside);
     list_init(&p->spare);
     p->name = strdup(spec->name);
     p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
@@ -179,12 +178,13 @@ uint64_t part_overhead_bytes(const struct part *part)
     return part->tape_bytes + (exceeds ? part->used_bytes : part->reserved_bytes);
 }
 
-enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget, uint64_t reserved,
+enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget,
                        struct error *error)
 {
     uint64_t need = part->tape_bytes + bytes;
-    uint64_t left = left_of(budget->bytes_max - KEPT_FOR_OTHERS(budget->bytes_max), reserved);
-    left = least_of(left, budget_left(budget));
+    uint64_t left = budget_left(budget);
+    uint64_t kept = KEPT_FOR_OTHERS(budget->bytes_max);
+    left = left > kept ? left - kept : 0;
     if (need > left || !budget_charge(budget, need))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "its nodes and rounds need %" PRIu64
@@ -232,7 +232,6 @@ void part_unref(struct part *part)
     if (part->budget != NULL)
         budget_discharge(part->budget, part_overhead_bytes(part));
     list_remove(&part->turn);
-    list_remove(&part->aside);
     list_remove(&part->link);
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);

@@ -23,32 +23,14 @@ struct job {
     struct list link;   /* core.jobs, oldest first */
     struct list bucket; /* core.job_buckets, by name */
     struct list parts;  /* struct part.of_job, oldest first; empty: the job was deleted */
-    struct list aside;  /* struct part.aside */
-    struct list recent; /* core.restored_jobs */
     unsigned n_parts;
-    unsigned n_users;             /* number of peers that use the job: see job_use() */
-    uint64_t id;                  /* the id of the job's first part; no other job gets it */
-    uint64_t finished_ms;         /* when a client said that the job has ended; 0: it goes on */
-    uint64_t ended_ms;            /* finished_ms, once the job has left its share; else 0 */
-    uint64_t used_ms;             /* about when a peer last used the job: see IDLE_JOB_MS */
-    uint64_t over_share_in;       /* core.staging_pass in which its token exceeded the share */
-    uint64_t blocked_in;          /* core.staging_pass in which it waited for a full staging */
+    uint64_t ended_ms;            /* when the job ended; 0: the job goes on */
     uint64_t staged_bytes;        /* staging that all pushes of the job use */
-    uint64_t staged_terms;        /* tensors in the staging: see LIMIT_STAGED_TERMS */
-    unsigned bodies_receiving;    /* number of its bodies that are arriving */
-    uint64_t result_bytes;        /* memory for the sums of its parts, deleted ones included */
-    uint64_t result_peak;         /* maximum of result_bytes: see shares.h */
-    uint64_t memory_peak;         /* maximum of result_bytes + staged_bytes: see shares.h */
-    struct job_keeps restored;    /* what the job kept in an earlier server */
-    struct budget accumulators;   /* what the job keeps of core.accumulators, if it has a share */
-    size_t scope_bytes;           /* scope.n of the last client with a share; 0: there was none */
-    size_t widest_scope_bytes;    /* the least scope_bytes that the job has had, apart from 0 */
     unsigned refs;                /* number of its parts, deleted ones included */
+    uint64_t guaranteed_bytes;    /* staging that other jobs cannot take away: see staging.c */
     uint64_t unreserved_bytes;    /* what its parts use of core.overhead beyond their reserve */
     uint64_t waiting_numbers;     /* nodes and dimensions in all waiting pulls of the job */
-    uint64_t pull_bytes;          /* what the pulls of the job use of core.overhead */
     uint64_t refused[CODE_COUNT]; /* number of refused requests, by code */
-    struct record record;         /* RECORD_ENDED */
     char name[LIMIT_NAME + 1];
 };
 
@@ -57,45 +39,37 @@ struct job {
 static inline void job_goes_on(struct job *job, bool helper)
 {
     if (!helper)
-        job->ended_ms = job->finished_ms = 0;
+        job->ended_ms = 0;
 }
 
 /* Nodes and rules, with rounds of their own. Most jobs have one part. */
 struct part {
     struct list link;   /* core.parts, .deleted_parts or .lingering_parts */
-    struct list of_job; /* job.parts; after the deletion, core.unfreed_parts */
+    struct list of_job; /* job.parts */
     struct job *job;
     uint64_t id; /* names the part in records; no other part gets it */
     char *name;
     uint32_t number; /* decides which of several servers has the part */
     bool helper;     /* the part has no sums that people care about */
-    bool expendable; /* the part is deleted if its memory is needed: see memory_expend() */
-    bool expended;   /* the next step deletes the part */
+    bool expendable; /* the part is deleted if others need its memory */
     struct part_rules rules;
     struct tape tape;         /* owned, with its names and shapes */
     uint64_t grads_bytes;     /* size of the sums of one round */
     uint64_t rests_bytes;     /* size of the rounding rests of one round; 0: no carry */
     uint64_t result_bytes;    /* reserved for the sums of all rounds; 0: no push needs any yet */
-    unsigned n_answers;       /* answered pulls that keep sums */
-    unsigned n_readers;       /* answered pulls with pull.is_readers */
     uint64_t charged_bytes;   /* bytes of result_bytes that sums use now */
-    uint64_t small_sums;      /* what the part reserves in core.overhead for sums: see shares.h */
-    uint64_t small_pushes;    /* sum of push_heap_cost() of its staged pushes */
+    bool has_fitted;          /* a push got staging since result_bytes grew: the sums have room */
     uint64_t created_ms;      /* when this server created or restored the part */
     bool restored;            /* an earlier server created the part */
     uint64_t restored_round;  /* the round that was open when the part was restored */
     uint64_t restored_pushes; /* accepted pushes that restored_round had then */
-    struct part *by_id[2];    /* branches of the tree core.restored_parts */
 
-    unsigned n_closing;   /* number of rounds that are closing */
     struct list rounds;   /* struct round, ascending; the last one is open */
     struct list waiting;  /* struct intake.wait: pushes that wait for staging */
-    struct list turn;     /* core.staging_queue or .parts_aside */
-    struct list aside;    /* job.aside, while the part is in core.parts_aside */
-    uint64_t immodest_in; /* core.staging_pass in which grant_modest() left the part waiting */
+    struct list turn;     /* core.staging_queue */
     struct list intakes;  /* struct intake.link: pushes that wait, or whose body is arriving */
     struct list spare;    /* struct results, for later rounds */
-    struct record record; /* RECORD_PART or RECORD_GONE */
+    struct record record; /* RECORD_PART, RECORD_ENDED or RECORD_GONE */
 
     uint64_t stored[STORED_COUNT];      /* bytes that a store keeps, by enum resource */
     uint64_t stored_peak[STORED_COUNT]; /* maximum of `stored`; counts in the share */
@@ -133,10 +107,10 @@ MUST_USE enum code part_create(const struct part_spec *spec, uint64_t model_byte
 MUST_USE enum code part_compare(const struct part *part, const struct part_spec *spec,
                                 struct error *error);
 
-/* Reserves memory for the part's nodes, and `bytes` for its rounds. reserved: what other parts
- * have reserved. CODE_RESOURCE_EXHAUSTED: the budget has too little left. */
+/* Reserves memory for the part's nodes, and `bytes` for its rounds. CODE_RESOURCE_EXHAUSTED: the
+ * budget has too little left. */
 MUST_USE enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget,
-                                uint64_t reserved, struct error *error);
+                                struct error *error);
 
 /* What the part takes from the budget. */
 uint64_t part_overhead_bytes(const struct part *part);
@@ -145,9 +119,6 @@ uint64_t part_overhead_bytes(const struct part *part);
  * that, its job gets at most as much as it leaves to others. False: that is too little. */
 MUST_USE bool part_charge(struct part *part, uint64_t bytes);
 void part_discharge(struct part *part, uint64_t bytes);
-
-/* n: the dimensions of all shapes in a request. Their number bounds the time of a step. */
-MUST_USE enum code check_dimensions(uint64_t n, struct error *error);
 
 /* Bytes that a round needs for what rounding takes away from the sums of a node. 0: the node does
  * not carry it on. */

@@ -73,15 +73,6 @@ static enum code check_rules(const struct part_rules *r, struct error *error)
     return CODE_OK;
 }
 
-enum code check_dimensions(uint64_t n, struct error *error)
-{
-    if (n <= LIMIT_ALL_DIMENSIONS)
-        return CODE_OK;
-    return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                     "the shapes have %" PRIu64 " dimensions together; the limit is %d", n,
-                     LIMIT_ALL_DIMENSIONS);
-}
-
 uint64_t part_carry_bytes(const struct part_spec *spec, size_t node)
 {
     const struct node_spec *n = &spec->nodes[node];

@@ -20,14 +20,6 @@ uint64_t push_cost(const struct push *push)
            push->own_bytes;
 }
 
-uint64_t push_heap_cost(const struct core *core, const struct push *push)
-{
-    const uint64_t body = pool_heap_cost(push->body_bytes) > 0 && push_cost(push) > push->own_bytes
-                              ? share_block_cost(core, pool_cost(push->body_bytes))
-                              : 0;
-    return body + share_block_cost(core, push->own_bytes);
-}
-
 struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_bytes)
 {
     uint64_t terms_end = sizeof(struct push) + n_terms * sizeof(struct term);
@@ -51,10 +43,6 @@ static void charge_own(struct core *core, struct push *push)
 {
     pool_charge(&core->staging, push->own_bytes);
     push->part->job->staged_bytes += push_cost(push);
-    push->part->job->staged_terms += push->n_terms + TERMS_PER_PUSH;
-    const uint64_t heap_cost = push_heap_cost(core, push);
-    push->part->small_pushes += heap_cost;
-    core->small_pushes += heap_cost;
     push->granted = true;
 }
 
@@ -62,7 +50,7 @@ void push_restore_staging(struct core *core, struct push *push, unsigned char *b
 {
     if (has_buffer(push)) {
         push->body = body;
-        pool_charge(&core->staging, push_cost(push) - push->own_bytes);
+        pool_charge(&core->staging, pool_cost(push->body_bytes));
     } else if (push->body_bytes > 0) {
         memcpy(push->body, body, push->body_bytes);
     }
@@ -77,20 +65,9 @@ bool push_take_staging(struct core *core, struct push *push)
         push->body = pool_take(&core->staging, push->body_bytes);
         if (push->body == NULL)
             return false;
-        push->populated = pool_populated(&core->staging, push->body, push->body_bytes);
     }
     charge_own(core, push);
     return true;
-}
-
-void push_end_soon(struct core *core, struct push *push)
-{
-    if (core->frees++ < STEP_FREES) {
-        push_end(core, push);
-        return;
-    }
-    list_remove(&push->link);
-    list_append(&core->unfreed_pushes, &push->link);
 }
 
 void push_end(struct core *core, struct push *push)
@@ -100,15 +77,10 @@ void push_end(struct core *core, struct push *push)
         return;
     }
     if (push->granted) {
-        if (has_buffer(push) && !push->without_body)
+        if (has_buffer(push))
             pool_give(&core->staging, push->body, push->body_bytes);
         pool_discharge(&core->staging, push->own_bytes);
         push->part->job->staged_bytes -= push_cost(push);
-        push->part->job->staged_terms -= push->n_terms + TERMS_PER_PUSH;
-        const uint64_t heap_cost = push_heap_cost(core, push);
-        push->part->small_pushes -= heap_cost;
-        core->small_pushes -= heap_cost;
-        staging_check_again(core, push->part->job);
     }
     for (int r = 0; r < STORED_COUNT; r++)
         push->part->stored[r] -= push->stored[r];

@@ -32,20 +32,11 @@ struct push {
     size_t n_sources;
     unsigned char *body; /* the staging of the tensors */
     uint64_t body_bytes;
-    union {
-        struct {                 /* while the push arrives */
-            uint64_t *populated; /* pool_populated() of the body, once it is granted */
-            uint64_t list_bytes; /* charged to the part for long lists */
-        };
-        struct {                    /* if the body lies in core.bodies */
-            struct push *unchecked; /* the next push of round.unchecked */
-            uint64_t hash;          /* stored_body.hash */
-        };
-    };
     uint64_t own_bytes;            /* size of this structure, the terms and a small body */
+    uint64_t list_bytes;           /* charged to the part for long lists, while the push arrives */
     uint64_t stored[STORED_COUNT]; /* bytes in part.stored, until the round takes them over */
     bool granted;                  /* the push is charged to the staging budget */
-    bool without_body;             /* no staging: the tensors lie in shared memory or in a file */
+    bool without_body;             /* the push was folded in place and has no staging */
     struct kept_scalar *scalars;   /* scalars of the offer, until the push counts; NULL: none */
     uint32_t n_scalars;
     uint32_t place; /* index of the worker in the round's traces, once the push counts */
@@ -64,21 +55,14 @@ struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_b
 /* What the push takes from the staging budget. */
 uint64_t push_cost(const struct push *push);
 
-/* What the push counts in its token's limit for small pushes: see shares.h. */
-uint64_t push_heap_cost(const struct core *core, const struct push *push);
-
 /* Charges the budget and takes memory for the body. Returns false if memory is exhausted. */
 bool push_take_staging(struct core *core, struct push *push);
 
-/* Charges the budget, which may be exceeded. Takes over a large body, unless it lies in a file,
- * and copies a small one. */
+/* Charges the budget, which may be exceeded. Takes over a large body, and copies a small one. */
 void push_restore_staging(struct core *core, struct push *push, unsigned char *body);
 
 /* Frees the push and its staging; an in-place fold that reads its tensors delays that. */
 void push_end(struct core *core, struct push *push);
-
-/* Calls push_end() now, or in a later step if this step has reached STEP_FREES. */
-void push_end_soon(struct core *core, struct push *push);
 
 /* -- sources.c -- */
 

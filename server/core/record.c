@@ -3,7 +3,6 @@
  * A push is refused if its record does not fit. But a round with accepted pushes must end. So room
  * is kept for the end of each open round, of each round that closes, and of each part. */
 #include <string.h>
-#include <xxhash.h>
 
 #include "core/state.h"
 
@@ -26,37 +25,6 @@ uint64_t record_room_kept(const struct part *part)
 {
     uint64_t end = record_room_of_end(part);
     return end == 0 ? 0 : RECORD_OWN_BYTES + end;
-}
-
-void record_end(struct core *core, struct job *job)
-{
-    const struct part *part = job->finished_ms == 0 ? NULL : job_next_part(job, NULL);
-    while (part != NULL && !is_recorded(core, part))
-        part = job_next_part(job, part);
-    if (part != NULL)
-        record_add(core, part, &job->record,
-                   (struct record){.kind = RECORD_ENDED, .round = round_open(part)->number});
-}
-
-void record_end_again(struct core *core, const struct part *part)
-{
-    if (is_recorded(core, part))
-        record_end(core, part->job);
-}
-
-void record_closing(struct core *core, struct round *round)
-{
-    const struct job *job = round->part->job;
-    if (!is_recorded(core, round->part) || core->frees < 0) /* core_restore() needs no records */
-        return;
-    /* share_of_token() can visit all jobs, so rounds that end together reuse its result. */
-    struct token_sum *sum = &core->token_sum;
-    const uint64_t owner = owner_of_job(core, job);
-    if (sum->owner != owner || sum->at_ms + core->stats.jobs / SUMMED_JOBS_PER_MS <= core->now_ms)
-        *sum = (struct token_sum){owner, core->now_ms, share_of_token(core, job)};
-    const struct job_keeps keeps = {job->scope_bytes, sum->bytes, job->result_peak};
-    record_add(core, round->part, &round->closing,
-               (struct record){.kind = RECORD_CLOSING, .round = round->number, .keeps = keeps});
 }
 
 enum code record_refuse(struct error *error)
@@ -85,17 +53,7 @@ uint64_t record_room_of_push(const struct push *push)
     return RECORD_OWN_BYTES + push->n_terms * sizeof(struct term) + tensor_room(push->body_bytes);
 }
 
-uint64_t stored_piece_hash(const void *data, uint64_t bytes, uint64_t number)
-{
-    return XXH3_64bits_withSeed(data, bytes, number);
-}
-
 /* -- Shares -- */
-
-unsigned record_owner(const struct record_progress *progress, const struct scope *scope)
-{
-    return (unsigned)(XXH3_64bits_withSeed(scope->job, scope->n, progress->seed) % RECORD_OWNERS);
-}
 
 static enum code charge_stored(struct core *core, const struct scope *scope, struct part *part,
                                const uint64_t bytes[static STORED_COUNT], struct error *error)
@@ -114,36 +72,16 @@ static enum code charge_stored(struct core *core, const struct scope *scope, str
     return CODE_OK;
 }
 
-uint64_t record_share_of_part(const struct part *part)
-{
-    return 2 * part->tape_bytes + (part->rules.retain_rounds + 2) * record_room_kept(part);
-}
-
+/* The nodes, the last push of each worker, and the sums of all rounds. */
 enum code record_charge_part(struct core *core, const struct scope *scope, struct part *part,
                              struct error *error)
 {
     const uint64_t rounds = part->rules.retain_rounds + 2;
     const bool copies = core->config.store_copies && part->rules.carry;
-    const uint64_t bytes[] = {[RESOURCE_LOG] = record_share_of_part(part),
-                              [RESOURCE_DISK] =
-                                  copies ? rounds * part->grads_bytes + 2 * part->rests_bytes : 0};
+    const uint64_t bytes[] = {
+        [RESOURCE_LOG] = 2 * part->tape_bytes + rounds * record_room_kept(part),
+        [RESOURCE_DISK] = copies ? rounds * part->grads_bytes + 2 * part->rests_bytes : 0};
     return is_recorded(core, part) ? charge_stored(core, scope, part, bytes, error) : CODE_OK;
-}
-
-/* A part is charged for one round that closes. But a client can end many rounds before the first of
- * them is closed, and the store keeps room for each. */
-enum code record_charge_end(struct core *core, const struct scope *scope, struct round *open,
-                            struct error *error)
-{
-    struct part *part = open->part;
-    const uint64_t end = is_recorded(core, part) ? record_room_of_end(part) : 0;
-    const uint64_t bytes[STORED_COUNT] = {[RESOURCE_LOG] = end};
-    if (part->n_closing < 2)
-        return CODE_OK;
-    if (charge_stored(core, scope, part, bytes, error) != CODE_OK)
-        return CODE_RESOURCE_EXHAUSTED;
-    open->stored[RESOURCE_LOG] += end;
-    return CODE_OK;
 }
 
 enum code record_charge_push(struct core *core, const struct scope *scope, struct push *push,
@@ -151,10 +89,7 @@ enum code record_charge_push(struct core *core, const struct scope *scope, struc
 {
     if (!is_recorded(core, push->part) || push->repeats)
         return CODE_OK;
-    /* A push with any_round can end a round that is not open yet. */
-    const bool ends_more = push->final && (push->any_round || push->part->n_closing >= 2);
-    const uint64_t end = ends_more ? record_room_of_end(push->part) : 0;
-    const uint64_t bytes[] = {[RESOURCE_LOG] = record_room_of_push(push) + end,
+    const uint64_t bytes[] = {[RESOURCE_LOG] = record_room_of_push(push),
                               [RESOURCE_DISK] = core->config.store_copies ? push->body_bytes : 0};
     const enum code code = charge_stored(core, scope, push->part, bytes, error);
     if (code == CODE_OK)

@@ -15,15 +15,14 @@
  * core_restore() takes the records back in their order, with these changes:
  *   - records of deleted parts and of retired rounds are left out. A round is retired when
  *     retain_rounds newer ones are closed. But the last final push of each worker is kept, in
- *     whichever round it was, and so is the last RECORD_ENDED;
+ *     whichever round it was;
  *   - only the newest closed round of a part has its rests;
- *   - a push of a retired round, or of a round whose sums are stored, has no terms and no body.
+ *   - a push of a closed or retired round has no terms and no body.
  *
  * A store can instead copy each body before its push counts (core_config.store_copies). It keeps
  * the bodies until their round is retired, and needs sums only of rounds that were folded in place
  * or that carry on what rounding took away: ACTION_STORE. core_restore() then folds the other
- * closed rounds again, with the same result. It also repeats each early fold, so that it needs no
- * more staging and accumulators than the earlier core. But see core_defer_folds(). */
+ * closed rounds again, with the same result. */
 #pragma once
 
 #include <stdbool.h>
@@ -33,50 +32,26 @@
 #include "base/list.h"
 #include "core/keys.h"
 
-struct mapping;
 struct part_spec;
-struct scope;
 struct segment;
 struct term;
 
 enum {
     PUSH_INLINE_BYTES = 1024,       /* larger bodies have memory of their own */
     RECORD_OWN_BYTES = 128,         /* a record needs no more, without its lists and tensors */
-    RECORD_OWNERS = 1024,           /* see record_owner() */
     RECORD_TENSOR_BYTES = 64 * 1024 /* a store may copy smaller tensors, and needs room for them */
 };
 
 /* How far a store has come that writes records behind the steps, in batches. */
 struct record_progress {
-    uint64_t seed;         /* random: no name can be chosen to share the owner of another token */
     uint64_t needed;       /* number of the batch that new replies must wait for */
     _Atomic uint64_t safe; /* the last batch that is safe; any thread can read it */
-    _Atomic uint32_t room[RECORD_OWNERS]; /* bytes that each owner may add to the next batch */
 };
-
-/* Returns a hash of the scope, below RECORD_OWNERS. A store tells tokens apart by this hash. */
-unsigned record_owner(const struct record_progress *progress, const struct scope *scope);
-
-/* False: requests and sums of the owner must wait until the store has taken the next batch. */
-static inline bool record_may_add(const struct record_progress *progress, unsigned owner)
-{
-    return progress->room[owner] > 0;
-}
 
 /* A store's own copy of a body, or of the sums of a round. */
 struct stored_body {
     uint64_t offset;
     uint64_t hash; /* the sum of the hashes of its pieces */
-};
-
-/* One summand of stored_body.hash. number: index of the piece in its body, from 0. */
-uint64_t stored_piece_hash(const void *data, uint64_t bytes, uint64_t number);
-
-/* The file in which a store has its copies of bodies. */
-struct body_file {
-    struct mapping *mapping; /* of mapping_of_disk() */
-    int fd;
-    uint64_t piece; /* bytes of a piece; the last one of a body can be shorter */
 };
 
 /* The copies of ACTION_STORE. NULL: the record contains the bytes. */
@@ -93,17 +68,13 @@ struct node_sum {
     double squares;         /* estimate of the squared norm of the sum; is not recorded */
 };
 
-/* How far an early fold has come with one node. The structure is part of the state format. */
-struct node_fold {
-    uint32_t node;
-    uint32_t folded; /* number of the node's contributions that its accumulator contains */
-};
-
-/* What a job keeps of the memory for tensors (shares.h). This is part of the state format. */
-struct job_keeps {
-    uint64_t scope_bytes; /* job.scope_bytes */
-    uint64_t token_bytes; /* share_of_token() */
-    uint64_t result_peak; /* job.result_peak */
+/* The bytes that a part has reserved: see core/memory.h. */
+struct room {
+    uint64_t sums;         /* for the sums of its rounds */
+    uint64_t staging;      /* for the bodies of its pushes */
+    uint64_t accumulators; /* for early folds; 0: the staging holds all pushes of a round */
+    uint64_t keys;         /* for the keys of the pushes of one round */
+    uint64_t further;      /* for other parts of the job */
 };
 
 enum record_kind {
@@ -114,7 +85,7 @@ enum record_kind {
     RECORD_SUMS,    /* the round is closed */
     RECORD_ENDED,   /* the job of the part has ended, unless a push or a new part follows */
     RECORD_RESTS,   /* what rounding took away from the sums; follows RECORD_SUMS */
-    RECORD_FOLDS,   /* an early fold has ended; only with core_config.store_copies */
+    RECORD_ROOM,    /* the reservation of the part has changed; only the newest one is needed */
 };
 
 struct record {
@@ -123,10 +94,8 @@ struct record {
     uint64_t part;  /* the id of the part; no other part gets it */
     uint64_t round; /* PART: the first round that is not retired */
     union {
-        struct { /* PART */
-            const struct part_spec *spec;
-            uint64_t scope_bytes; /* scope.n of the client that has created the part */
-        };
+        const struct part_spec *spec; /* PART */
+        struct room room;             /* ROOM */
         struct {
             struct key key;           /* worker, sequence, ignored and print */
             const struct term *terms; /* core/slots.h: offset, node and dtype */
@@ -145,10 +114,5 @@ struct record {
             const struct stored_body *stored; /* sums_copy.stored; NULL: none */
             bool fold_again; /* for core_restore(): the pushes of the round have bodies */
         } sums;              /* RESTS: only data, bytes and stored */
-        struct {
-            const struct node_fold *nodes;
-            size_t n_nodes;
-        } folds;
-        struct job_keeps keeps; /* CLOSING; all 0 if an older server has written the record */
     };
 };

@@ -9,7 +9,6 @@ enum {
     /* Data of different segments starts at different offsets, to use all sets of the cache. */
     OFFSETS = 8,
     OFFSET_STEP = 512, /* what O_DIRECT needs */
-    POPULATE_BYTES = 1 << 20
 };
 
 static struct list *segment_bucket(const struct core *core, uint64_t id)
@@ -17,13 +16,13 @@ static struct list *segment_bucket(const struct core *core, uint64_t id)
     return (struct list *)(uintptr_t)&core->segments[id % SEGMENT_BUCKETS];
 }
 
-struct segment *core_find_segment(const struct core *core, uint64_t id)
+bool core_segment_exists(const struct core *core, uint64_t id)
 {
     struct list *bucket = segment_bucket(core, id);
     list_each (link, bucket)
         if (list_entry(link, struct segment, link)->id == id)
-            return list_entry(link, struct segment, link);
-    return NULL;
+            return true;
+    return false;
 }
 
 static bool is_shared(const struct core *core, const struct part *part)
@@ -32,29 +31,25 @@ static bool is_shared(const struct core *core, const struct part *part)
            part->grads_bytes >= core->config.share_bytes_min;
 }
 
-static void set_charged(struct core *core, struct results *r, bool charged)
+static void set_charged(struct results *r, bool charged)
 {
     uint64_t cost = pool_cost(r->bytes);
     r->charged = charged;
     r->part->charged_bytes += charged ? cost : -cost;
-    if (!r->part->deleted)
-        return;
-    core->deleted_bytes += charged ? cost : -cost;
-    r->part->job->result_bytes += charged ? cost : -cost; /* else the job could use it twice */
 }
 
 /* A part uses no more than it has reserved. So it never takes what others have reserved. But a
  * deleted part can still use the pool. */
-static bool fits_part(const struct core *core, const struct part *part, uint64_t bytes)
+static bool fits_part(const struct core *core, const struct results *r)
 {
-    return part->charged_bytes + pool_cost(bytes) <= part->result_bytes &&
-           pool_fits(&core->results, bytes);
+    return r->part->charged_bytes + pool_cost(r->bytes) <= r->part->result_bytes &&
+           pool_fits(&core->results, r->bytes);
 }
 
 static void charge_results(struct core *core, struct results *r)
 {
     pool_charge(&core->results, pool_cost(r->bytes));
-    set_charged(core, r, true);
+    set_charged(r, true);
 }
 
 static void discharge_results(struct core *core, struct results *r)
@@ -62,15 +57,7 @@ static void discharge_results(struct core *core, struct results *r)
     if (!r->charged)
         return;
     pool_discharge(&core->results, pool_cost(r->bytes));
-    set_charged(core, r, false);
-}
-
-/* Unread results count with their list of nodes, which can be much larger than the sums. */
-static void end_unread(struct core *core, struct results *r)
-{
-    core->unread_bytes -= r->unread_bytes;
-    core->retired_bytes -= left_of(r->unread_bytes, pool_cost(r->bytes));
-    r->unread_bytes = 0;
+    set_charged(r, false);
 }
 
 static void take_segment(struct core *core, struct results *r)
@@ -83,7 +70,6 @@ static void take_segment(struct core *core, struct results *r)
     core->segments_made = id;
     list_append(segment_bucket(core, id), &r->segment->link);
     r->data = r->segment->data + id % OFFSETS * OFFSET_STEP;
-    r->populated = core->config.segments == NULL ? NULL : &r->segment->populated;
     charge_results(core, r);
 }
 
@@ -91,19 +77,21 @@ static void results_free(struct core *core, struct results *r)
 {
     if (r->data != NULL && !r->charged)
         core->retired_bytes -= pool_cost(r->bytes);
+    if (r->unread)
+        core->unread_bytes -= pool_cost(r->bytes);
     if (r->segment != NULL) {
         core->n_segments--;
-        r->segment->trash = core->config.trash;
         segment_free(core->config.segments, r->segment);
         discharge_results(core, r);
     } else if (r->data != NULL) {
         if (r->charged)
-            set_charged(core, r, false);
+            set_charged(r, false);
         else
             pool_charge(&core->results, pool_cost(r->bytes)); /* pool_give() ends that */
         pool_give(&core->results, r->data, r->bytes);
     }
     list_remove(&r->link);
+    free(r->nodes);
     free(r);
 }
 
@@ -115,21 +103,25 @@ static struct results *take_spare(struct core *core, struct part *part)
     struct results *r = list_entry(link, struct results, link);
     list_remove(link);
     core->stats.results_spare -= pool_cost(r->bytes);
+    memset(r->nodes, 0, part->tape.size * sizeof *r->nodes);
     return r;
 }
 
 /* Without memory for the sums. */
 static struct results *allocate_results(struct part *part, uint64_t bytes)
 {
-    struct results *r = calloc(1, sizeof *r + part->tape.size * sizeof *r->nodes);
+    struct results *r = calloc(1, sizeof *r);
     if (r == NULL)
         return NULL;
     list_init(&r->link);
     r->part = part;
     r->bytes = bytes;
     r->refs = 1;
-    r->nodes = (void *)(r + 1);
-    return r;
+    r->nodes = calloc(part->tape.size, sizeof *r->nodes);
+    if (r->nodes != NULL)
+        return r;
+    free(r);
+    return NULL;
 }
 
 /* Clients of the earlier server may read a restored segment for ever. */
@@ -158,15 +150,12 @@ struct results *results_restore(struct core *core, struct part *part, const stru
 /* Returns the results with memory of the pool, or frees them. */
 static struct results *take_from_pool(struct core *core, struct results *r)
 {
-    if (!pool_lacks_block(&core->results, r->bytes) ||
-        memory_claim_pages(core, r->part->job, r->bytes))
-        r->data = pool_take(&core->results, r->bytes);
+    r->data = fits_part(core, r) ? pool_take(&core->results, r->bytes) : NULL;
     if (r->data == NULL) {
         results_free(core, r);
         return NULL;
     }
-    r->populated = pool_populated(&core->results, r->data, r->bytes);
-    set_charged(core, r, true);
+    set_charged(r, true);
     return r;
 }
 
@@ -174,16 +163,13 @@ struct results *results_new(struct core *core, struct part *part)
 {
     struct results *r = take_spare(core, part);
     if (r == NULL) {
-        if (fits_part(core, part, part->grads_bytes))
-            r = allocate_results(part, part->grads_bytes);
+        r = allocate_results(part, part->grads_bytes);
         if (r == NULL)
             return NULL;
-        if (is_shared(core, part) && memory_claim_pages(core, part->job, r->bytes))
+        if (is_shared(core, part) && fits_part(core, r))
             take_segment(core, r);
         if (r->data == NULL) /* small, or the system cannot make a segment */
             return take_from_pool(core, r);
-    } else {
-        memset(r->nodes, 0, part->tape.size * sizeof *r->nodes);
     }
     r->refs = 1;
     return r;
@@ -191,25 +177,12 @@ struct results *results_new(struct core *core, struct part *part)
 
 struct results *results_new_rests(struct core *core, struct part *part)
 {
-    if (!fits_part(core, part, part->rests_bytes))
-        results_free_spare(core, part);
-    if (!fits_part(core, part, part->rests_bytes))
-        return NULL;
     struct results *r = allocate_results(part, part->rests_bytes);
-    return r == NULL ? NULL : take_from_pool(core, r);
-}
-
-bool results_lack_pages(const struct results *r)
-{
-    return r != NULL && r->populated != NULL && *r->populated < r->bytes;
-}
-
-bool results_populate(struct results *r)
-{
-    const uint64_t n = least_of(r->bytes - *r->populated, POPULATE_BYTES);
-    const bool has_pages = area_populate(r->data + *r->populated, n);
-    *r->populated += has_pages ? n : 0;
-    return has_pages;
+    if (r == NULL)
+        return NULL;
+    if (!fits_part(core, r))
+        results_free_spare(core, part);
+    return take_from_pool(core, r);
 }
 
 void results_ref(struct results *results)
@@ -223,7 +196,7 @@ static bool keep_spare(struct core *core, struct results *r)
 {
     if (r->segment == NULL || r->view_lost || r->part->deleted || core->stopping)
         return false;
-    if (r->segment->is_exposed || (!r->charged && !fits_part(core, r->part, r->bytes)))
+    if (!r->charged && !fits_part(core, r))
         return false;
     if (!r->charged) {
         core->retired_bytes -= pool_cost(r->bytes);
@@ -236,48 +209,53 @@ void results_unref(struct core *core, struct results *results)
 {
     if (results == NULL || --results->refs > 0)
         return;
-    end_unread(core, results);
     if (!keep_spare(core, results)) {
         results_free(core, results);
         return;
     }
+    if (results->unread)
+        core->unread_bytes -= pool_cost(results->bytes);
+    results->unread = false;
     core->stats.results_spare += pool_cost(results->bytes);
     list_append(&results->part->spare, &results->link);
 }
 
 static uint64_t lendable_max(const struct core *core)
 {
-    return least_of(core->config.result_bytes, core->config.memory_bytes / 4);
+    uint64_t quarter = core->config.memory_bytes / 4;
+    return core->config.result_bytes < quarter ? core->config.result_bytes : quarter;
 }
 
 /* How many bytes may still be read by clients after their rounds are retired. */
 static uint64_t lendable_bytes(const struct core *core)
 {
     uint64_t lent = core->stats.lent_bytes + core->unread_bytes + core->lost_bytes;
-    return least_of(left_of(lendable_max(core), lent), memory_for_readers(core));
+    uint64_t left = lent < lendable_max(core) ? lendable_max(core) - lent : 0;
+    uint64_t memory = memory_for_readers(core);
+    return left < memory ? left : memory;
 }
 
 void results_retire(struct core *core, struct results *results)
 {
     if (results == NULL || !results->charged)
         return;
+    uint64_t cost = pool_cost(results->bytes);
     const bool unread = results->views == 0 && results->refs > 1; /* a reply reads from them */
-    const uint64_t list_bytes = unread ? results->part->tape.size * sizeof *results->nodes : 0;
-    const uint64_t cost = pool_cost(results->bytes) + list_bytes;
-    const bool has_share = results->part->job->scope_bytes > 0;
-    const uint64_t twice = core->unread_bytes + 2 * cost; /* half is for others */
-    if (unread && (cost > lendable_bytes(core) || twice > memory_for_readers(core) ||
-                   (has_share && twice + shares_spared(core, NULL) > memory_unused(core))))
+    if (unread &&
+        (cost > lendable_bytes(core) ||
+         core->unread_bytes + 2 * cost > memory_for_readers(core))) /* half is for others */
         return;
-    results->unread_bytes = unread ? cost : 0;
-    core->unread_bytes += results->unread_bytes;
+    if (unread) {
+        core->unread_bytes += cost;
+        results->unread = true;
+    }
     core->retired_bytes += cost;
     discharge_results(core, results);
 }
 
 bool core_readers_hurry(const struct core *core)
 {
-    return core->unread_bytes > lendable_max(core) / 2 || has_due_rounds(core);
+    return core->unread_bytes > lendable_max(core) / 2 || !list_empty(&core->due_rounds);
 }
 
 bool results_lend(struct core *core, struct results *results)
@@ -286,9 +264,7 @@ bool results_lend(struct core *core, struct results *results)
         return false;
     if (results->views == 0) {
         uint64_t cost = pool_cost(results->bytes);
-        const bool has_share = results->part->job->scope_bytes > 0;
-        if (cost > lendable_bytes(core) ||
-            (has_share && core->stats.lent_bytes + cost > lendable_max(core) / 2))
+        if (cost > lendable_bytes(core))
             return false;
         core->stats.lent_bytes += cost;
     }

@@ -7,7 +7,7 @@
  *
  * A view lends a segment to a client for as long as the client wants. When the round is retired,
  * lent segments leave the budget, so that no other round waits for them. All lent segments together
- * may take a quarter of the memory, or an eighth for jobs with a share. Other pulls get a body. */
+ * may take a quarter of the memory; beyond that, pulls are answered with a body. */
 #pragma once
 
 #include "base/segment.h"
@@ -19,12 +19,11 @@ struct results {
     struct segment *segment; /* where `data` lies; NULL: in a block of the pool */
     unsigned char *data;
     uint64_t bytes;
-    uint64_t *populated; /* bytes that have had area_populate(); NULL: they need none */
     struct node_sum *nodes;
-    uint64_t unread_bytes; /* size of `data` and `nodes` if only replies need them; else 0 */
     unsigned refs;
     unsigned views;
     bool charged;   /* counted in core.results; false: in core.retired_bytes */
+    bool unread;    /* the round is retired, and a reply still reads the sums */
     bool view_lost; /* a view was lost: its client may read the segment for ever */
 };
 
@@ -37,12 +36,6 @@ struct results *results_new_rests(struct core *core, struct part *part);
 
 /* The restored sums or rests of a round. Takes over the tensors of the record. NULL: no memory. */
 struct results *results_restore(struct core *core, struct part *part, const struct record *record);
-
-/* Does the memory lack pages? NULL is allowed. */
-bool results_lack_pages(const struct results *results);
-
-/* Allocates the next piece of these pages, outside a step. False: the state directory is full. */
-bool results_populate(struct results *results);
 
 /* NULL is allowed in both. */
 void results_ref(struct results *results);

@@ -3,7 +3,6 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
-#include "core/batch.h"
 #include "core/in_place.h"
 #include "core/state.h"
 
@@ -12,7 +11,16 @@ static size_t final_words(const struct part *part)
     return (part->rules.world_size + UINT64_C(63)) / 64;
 }
 
+static bool has_quorum_rule(const struct part *part)
+{
+    return part->rules.quorum < part->rules.world_size;
+}
+
 /* -- Memory -- */
+
+enum {
+    KEY_BYTES = sizeof(struct key) + sizeof(int32_t)
+};
 
 /* What a round needs until it is retired, apart from its keys. */
 static uint64_t kept_bytes(const struct part *part)
@@ -21,9 +29,11 @@ static uint64_t kept_bytes(const struct part *part)
            part->tape.size * sizeof(struct node_sum) + traces_bytes(part);
 }
 
-uint64_t round_new_bytes(const struct part *part)
+/* What a round needs until it is closed. */
+static uint64_t unclosed_bytes(const struct part *part)
 {
-    return kept_bytes(part) + round_unclosed_bytes(part);
+    return (part->tape.size + 1) * (sizeof(struct slot) + sizeof(uint32_t)) +
+           (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0);
 }
 
 uint64_t rounds_overhead(const struct part *part)
@@ -33,52 +43,54 @@ uint64_t rounds_overhead(const struct part *part)
     };
     return (part->rules.retain_rounds + UNCLOSED) *
                (kept_bytes(part) + ((uint64_t)part->rules.world_size + KEYS_MIN) * KEY_BYTES) +
-           UNCLOSED * round_unclosed_bytes(part) + part->small_sums;
+           UNCLOSED * unclosed_bytes(part);
 }
 
 static void free_unclosed(struct round *round)
 {
     free(round->slots);
+    free(round->complete);
+    free(round->held);
     round->slots = NULL;
     round->complete = NULL;
     round->held = NULL;
-    part_discharge(round->part, round_unclosed_bytes(round->part));
+    part_discharge(round->part, unclosed_bytes(round->part));
 }
 
 static void free_memory(struct round *round)
 {
     if (round->state != ROUND_CLOSED)
         free_unclosed(round);
+    free(round->final);
+    free(round->pushed);
     traces_free(round->traces, round->part);
     free(round->in_place);
     part_discharge(round->part, kept_bytes(round->part));
     free(round);
 }
 
-/* Lists that a closed round keeps lie behind the round, and the others in a second block. Large
- * ones take no memory until they are used. */
+/* The pages of large lists take no memory until they are used. */
 static bool allocate_lists(struct round *round)
 {
     const struct part *part = round->part;
-    round->final = (void *)(round + 1);
-    round->pushed = round->final + final_words(part);
-    round->traces = (void *)(round->pushed + final_words(part));
-    round->slots = calloc(1, round_unclosed_bytes(part));
-    if (round->slots == NULL)
-        return false;
-    struct list *held = (void *)(round->slots + part->tape.size + 1);
-    round->held = has_quorum_rule(part) ? held : NULL;
-    round->complete = (void *)(held + (has_quorum_rule(part) ? part->rules.world_size : 0));
-    return true;
+    round->final = calloc(final_words(part), sizeof *round->final);
+    round->pushed = calloc(final_words(part), sizeof *round->pushed);
+    round->traces = calloc(1, traces_bytes(part));
+    round->slots = calloc(part->tape.size + 1, sizeof *round->slots);
+    round->complete = malloc((part->tape.size + 1) * sizeof *round->complete);
+    if (has_quorum_rule(part))
+        round->held = calloc(part->rules.world_size, sizeof *round->held);
+    return round->final != NULL && round->pushed != NULL && round->traces != NULL &&
+           round->slots != NULL && round->complete != NULL &&
+           (round->held != NULL || !has_quorum_rule(part));
 }
 
 struct round *round_new(struct core *core, struct part *part, uint64_t number, uint64_t now_ms)
 {
-    uint64_t bytes = round_new_bytes(part);
+    uint64_t bytes = kept_bytes(part) + unclosed_bytes(part);
     if (!part_charge(part, bytes))
         return NULL;
-    struct round *round =
-        calloc(1, sizeof *round + 2 * final_words(part) * sizeof(uint64_t) + traces_bytes(part));
+    struct round *round = calloc(1, sizeof *round);
     if (round == NULL) {
         part_discharge(part, bytes);
         return NULL;
@@ -96,47 +108,8 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
     list_init(&round->staged);
     list_init(&round->due);
     list_init(&round->pulls);
-    for (size_t i = 0; i < PULL_LISTS; i++)
-        list_init(&round->awaiting[i]);
-    list_init(&round->woken);
     list_append(&part->rounds, &round->link);
     return round;
-}
-
-enum code round_check_next(struct core *core, const struct scope *scope, const struct part *part,
-                           struct error *error)
-{
-    const uint64_t need = round_new_bytes(part);
-    if (scope->n == 0)
-        return CODE_OK;
-    if (part->n_closing >= LIMIT_CLOSING_OF_PART)
-        return error_set(error, CODE_UNAVAILABLE, "%d rounds are closing already; try again",
-                         LIMIT_CLOSING_OF_PART);
-    if (part->n_closing >= 2 &&
-        share_check(core, scope, part, RESOURCE_ROUNDS, 1, error) != CODE_OK)
-        return CODE_RESOURCE_EXHAUSTED;
-    return part->used_bytes + need <= part->reserved_bytes
-               ? CODE_OK
-               : share_check(core, scope, part, RESOURCE_LISTS, need, error);
-}
-
-enum code round_check_share(struct core *core, const struct scope *scope, struct round *open,
-                            uint32_t n, struct error *error)
-{
-    const struct part *part = open->part;
-    struct keys *keys = &open->keys;
-    if (scope->n == 0)
-        return CODE_OK;
-    const uint64_t room = left_of(part->reserved_bytes, part->used_bytes);
-    const uint64_t added = keys->count + n > keys->n_buckets ? keys->n_buckets + n + KEYS_MIN : 0;
-    const uint64_t hinted = keys->n_buckets == 0 ? keys->hint + keys->hint / 8 : 0;
-    const uint64_t most = (added + hinted) * KEY_BYTES;
-    if (most == 0 || most < room ||
-        share_check(core, scope, part, RESOURCE_LISTS, most, NULL) == CODE_OK)
-        return CODE_OK;
-    keys->hint = 0; /* the table begins small */
-    const uint64_t least = added * KEY_BYTES;
-    return least < room ? CODE_OK : share_check(core, scope, part, RESOURCE_LISTS, least, error);
 }
 
 bool round_reserve_keys(struct round *round, uint32_t n)
@@ -162,51 +135,42 @@ bool round_reserve_keys(struct round *round, uint32_t n)
 /* The round is closed, or is freed. */
 static void end_closing(struct core *core, const struct round *round)
 {
-    if (round->refolds)
-        return;
     core->closing--;
-    round->part->n_closing--;
     core->kept_record_bytes -= record_room_of_end(round->part);
 }
 
-static void free_pushes(struct core *core, struct list *pushes)
+static uint64_t free_pushes(struct core *core, struct list *pushes)
 {
-    while (!list_empty(pushes) && core->frees < STEP_FREES)
-        push_end_soon(core, list_entry(pushes->next, struct push, link));
-    list_move(&core->unfreed_pushes, pushes);
+    uint64_t n = 0;
+    list_each (link, pushes) {
+        push_end(core, list_entry(link, struct push, link));
+        n++;
+    }
+    return n;
 }
 
 static void free_all_pushes(struct core *core, struct round *round)
 {
     free_pushes(core, &round->staged);
     round->staged_bytes = 0;
-    for (uint32_t w = 0; round->n_held > 0 && w < round->part->rules.world_size; w++)
-        if ((round->pushed[w / 64] >> (w % 64) & 1) && round->held[w].next != NULL)
-            free_pushes(core, &round->held[w]);
-    core->stats.pushes_discarded += round->n_held;
-    round->n_held = 0;
+    for (uint32_t w = 0; round->held != NULL && w < round->part->rules.world_size; w++)
+        if (round->held[w].next != NULL)
+            core->stats.pushes_discarded += free_pushes(core, &round->held[w]);
 }
 
 void round_free_sum(struct core *core, struct slot *slot)
 {
     if (slot->sum == NULL)
         return;
-    accumulator_discard(slot->sum, core->config.trash);
+    accumulator_free(slot->sum);
     slot->sum = NULL;
     core->accumulators_freed++;
 }
 
-/* A round without pushes has no sums, and its slots may have no memory pages yet. */
 static void free_sums(struct core *core, struct round *round)
 {
-    for (size_t i = 0; round->slots != NULL && round->pushes > 0 && i < round->part->tape.size; i++)
+    for (size_t i = 0; round->slots != NULL && i < round->part->tape.size; i++)
         round_free_sum(core, &round->slots[i]);
-}
-
-uint64_t round_list_bytes(const struct round *round)
-{
-    return kept_bytes(round->part) + round->keys.n_buckets * (uint64_t)KEY_BYTES +
-           (round->state == ROUND_CLOSED ? 0 : round_unclosed_bytes(round->part));
 }
 
 void round_free(struct core *core, struct round *round)
@@ -226,7 +190,6 @@ void round_free(struct core *core, struct round *round)
     results_unref(core, round->rests);
     heap_remove(&core->graces, &round->grace);
     list_remove(&round->due);
-    list_remove(&round->woken);
     list_remove(&round->link);
     free_memory(round);
 }
@@ -268,7 +231,7 @@ struct round *round_newest_closed(const struct part *part)
 {
     for (const struct list *link = part->rounds.prev; link != &part->rounds; link = link->prev) {
         struct round *round = list_entry(link, struct round, link);
-        if (round->state == ROUND_CLOSED || round->refolds)
+        if (round->state == ROUND_CLOSED)
             return round;
     }
     return NULL;
@@ -285,22 +248,19 @@ bool round_worker_final(const struct round *round, uint32_t worker)
     return round->final[worker / 64] >> (worker % 64) & 1;
 }
 
-uint64_t round_final_bits(const struct round *round, size_t word)
+bool round_worker_unfinished(const struct round *round, uint32_t worker)
 {
-    return round->final[word];
+    return (round->pushed[worker / 64] & ~round->final[worker / 64]) >> (worker % 64) & 1;
 }
 
-uint64_t round_unfinished_bits(const struct round *round, size_t word)
-{
-    return round->pushed[word] & ~round->final[word];
-}
-
-uint64_t round_missing_bits(const struct round *round, size_t word)
+bool round_worker_missing(const struct round *round, uint32_t worker)
 {
     const struct round *before = round_before(round);
+    if (round_worker_final(round, worker))
+        return false;
     if (!has_quorum_rule(round->part) || round->number == 0)
-        return ~round->final[word];
-    return before != NULL ? before->final[word] & ~round->final[word] : 0;
+        return true;
+    return before != NULL && round_worker_final(before, worker);
 }
 
 /* True if all workers that were final in the round before are final in this one. */
@@ -340,24 +300,11 @@ bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms
     round->state = ROUND_CLOSING;
     round->closing_ms = now_ms;
     core->closing++;
-    round->part->n_closing++;
     core->kept_record_bytes += record_room_of_end(round->part);
-    record_closing(core, round);
+    record_add(core, round->part, &round->closing,
+               (struct record){.kind = RECORD_CLOSING, .round = round->number});
     round_due(core, round);
     return true;
-}
-
-void round_set_refolds(struct core *core, struct round *round, uint64_t now_ms)
-{
-    end_closing(core, round);
-    round->refolds = true;
-    round->closed_ms = now_ms;
-}
-
-void round_cancel_fold(struct round *round)
-{
-    if (round->batch != NULL && round->reads_file)
-        atomic_store(&round->batch->failed, true);
 }
 
 void round_set_closed(struct core *core, struct round *round, uint64_t now_ms)
@@ -400,7 +347,6 @@ static void make_worker_eligible(struct core *core, struct round *round, uint32_
         return;
     list_each (link, &round->held[worker]) {
         list_remove(link);
-        round->n_held--;
         make_eligible(core, round, list_entry(link, struct push, link));
     }
 }
@@ -411,7 +357,6 @@ static void hold_push(struct round *round, struct push *push)
     if (held->next == NULL)
         list_init(held);
     list_append(held, &push->link);
-    round->n_held++;
 }
 
 const struct key *round_count_push(struct round *round, const struct push *push)

@@ -15,15 +15,6 @@
 #include "core/results.h"
 #include "core/slots.h"
 
-/* The lists in round.awaiting. */
-enum {
-    NODE_LISTS = 16,           /* pulls of workers, by the node that they wait for, modulo this */
-    READER_PULLS = NODE_LISTS, /* pulls of readers that were checked after the last fold */
-    WOKEN_WORKERS,             /* pulls of workers that a fold may have made ready */
-    WOKEN_READERS,             /* pulls of readers that a fold may have made ready */
-    PULL_LISTS
-};
-
 struct round {
     struct list link; /* part.rounds */
     struct part *part;
@@ -47,18 +38,11 @@ struct round {
     struct list staged;    /* struct push.link: accepted pushes that have staging */
     struct list *held;     /* for each worker, pushes that count if it becomes final; zeroed
                                until the first one. NULL: quorum == world_size, or closed */
-    uint64_t n_held;       /* number of pushes in `held` */
     uint64_t staged_bytes; /* staging that the pushes in `staged` use */
     uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
 
-    /* After core_defer_folds(). */
-    bool refolds;           /* an earlier core has closed the round, and has recorded that */
-    bool has_sums;          /* the round refolds, but needs no fold: the store had its sums */
-    bool reads_file;        /* bodies of the round lie in core.bodies */
-    struct push *unchecked; /* first push in the file whose hash no fold has checked; NULL: none */
-
-    struct list due;           /* core.due_rounds, .rounds_aside or .rounds_in_line */
+    struct list due;           /* core.due_rounds */
     struct batch *batch;       /* the fold that runs */
     struct in_place *in_place; /* NULL: no push could be folded in place */
     uint64_t stuck_at;         /* an early fold freed nothing at this 1 + core.accumulators_freed */
@@ -66,29 +50,13 @@ struct round {
     struct results *rests; /* what rounding took away, until the next round closes; NULL: none */
     struct sums_copy copy; /* the sums that the store copies */
     bool storing;          /* the store copies the sums, until EVENT_STORED */
-    bool lacks_results;    /* the last fold could not begin: there was no memory for the sums */
     uint64_t fold_at_ms;   /* no fold begins earlier: the store was full */
     struct list pulls;     /* struct pull.link: waiting pulls */
     struct action action;  /* ACTION_ROUND_CLOSED */
     struct record closing; /* RECORD_CLOSING */
     struct record sums;    /* RECORD_SUMS */
     struct record carried; /* RECORD_RESTS */
-
-    struct list awaiting[PULL_LISTS]; /* struct pull.awaits: `pulls`, by what they wait for */
-    struct list woken;                /* core.woken_rounds */
 };
-
-static inline bool has_quorum_rule(const struct part *part)
-{
-    return part->rules.quorum < part->rules.world_size;
-}
-
-/* What a round needs of core.overhead only until it is closed. */
-static inline uint64_t round_unclosed_bytes(const struct part *part)
-{
-    return (part->tape.size + 1) * (sizeof(struct slot) + sizeof(uint32_t)) +
-           (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0);
-}
 
 /* What the rounds that exist at a time need, apart from tensors, if each worker pushes once in
  * each of them. */
@@ -100,9 +68,6 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
 /* Frees the round and its pushes. No pull may wait, no fold may run, and no store may copy the
  * sums. */
 void round_free(struct core *core, struct round *round);
-
-/* About how much memory round_free() frees, apart from tensors and pushes. */
-uint64_t round_list_bytes(const struct round *round);
 
 /* Frees the sum that an early fold made. */
 void round_free_sum(struct core *core, struct slot *slot);
@@ -119,7 +84,7 @@ struct round *round_open(const struct part *part);
 /* NULL: the round is the part's oldest. */
 struct round *round_before(const struct round *round);
 
-/* NULL: no round is closed. A round that refolds counts as closed. */
+/* NULL: no round is closed. */
 struct round *round_newest_closed(const struct part *part);
 
 /* The round may have something to fold, or may be ready to close. schedule_run() will see. */
@@ -128,24 +93,6 @@ void round_due(struct core *core, struct round *round);
 /* OPEN -> CLOSING, and opens the next round. Without memory for that it returns false; the round
  * stays open and tries again soon. */
 bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms);
-
-/* The closing round was closed in an earlier core. It no longer counts in any limit of rounds. */
-void round_set_refolds(struct core *core, struct round *round, uint64_t now_ms);
-
-/* Ends the fold of the round early if it reads the file, which can take hours. */
-void round_cancel_fold(struct round *round);
-
-/* What a new round of the part needs of core.overhead. */
-uint64_t round_new_bytes(const struct part *part);
-
-/* Before a request that can end the open round: may the scope have one more round? */
-MUST_USE enum code round_check_next(struct core *core, const struct scope *scope,
-                                    const struct part *part, struct error *error);
-
-/* Before n more keys, or the end of the round: checks the share of the scope, if the part needs
- * more than it has reserved. */
-MUST_USE enum code round_check_share(struct core *core, const struct scope *scope,
-                                     struct round *open, uint32_t n, struct error *error);
 
 /* Makes room for the keys of n more pushes. */
 MUST_USE bool round_reserve_keys(struct round *round, uint32_t n);

@@ -9,16 +9,14 @@
 #include "core/state.h"
 
 enum {
-    FULL_STORE_MS = 200, /* until the sums of a round are stored again */
-    STOP_ROUNDS = 2,     /* a stop leaves more closing rounds with carry to the next start */
-    EARLY_TRIES = 8      /* early folds that a step tries to start; each try looks at all parts */
+    FULL_STORE_MS = 200 /* until the sums of a round are stored again */
 };
 
-/* True if all older rounds are closed, and all their pulls have taken their sums. */
+/* True if all older rounds are closed. */
 static bool is_next_to_close(const struct round *round)
 {
     const struct round *before = round_before(round);
-    return before == NULL || (before->state == ROUND_CLOSED && list_empty(&before->woken));
+    return before == NULL || before->state == ROUND_CLOSED;
 }
 
 static bool may_close(const struct round *round)
@@ -86,10 +84,11 @@ static void replace_rests(struct core *core, struct round *round)
     before->rests = NULL;
 }
 
-static void announce_closed(struct core *core, struct update *update, struct round *round,
-                            bool in_place)
+static void close_round(struct core *core, struct update *update, struct round *round,
+                        bool in_place, uint64_t now_ms)
 {
     const struct results *sums = round->results;
+    round_set_closed(core, round, now_ms);
     record_add(
         core, round->part, &round->sums,
         (struct record){.kind = RECORD_SUMS,
@@ -108,31 +107,10 @@ static void announce_closed(struct core *core, struct update *update, struct rou
     round->action.kind = ACTION_ROUND_CLOSED;
     round->action.round = round;
     list_append(&update->actions, &round->action.link);
-}
-
-static void close_round(struct core *core, struct update *update, struct round *round,
-                        bool in_place, uint64_t now_ms)
-{
-    round_set_closed(core, round, now_ms);
-    if (!round->refolds)
-        announce_closed(core, update, round, in_place);
-    pull_answer_all(core, update, round);
+    pull_answer_ready(core, update, round);
     retire_old_rounds(core, round->part, first_retained(round));
-    struct round *next = list_entry(round->link.next, struct round, link);
-    if (core->closed_nodes >= STEP_NODES && next->state == ROUND_CLOSING && list_empty(&next->due))
-        list_append(&core->rounds_in_line, &next->due);
-    else
-        round_due(core, next);
-    core->closed_nodes += round_cost(round->part);
-}
-
-void schedule_next_in_line(struct core *core)
-{
-    struct list *link = list_first(&core->rounds_in_line);
-    if (link == NULL)
-        return;
-    list_remove(link);
-    round_due(core, list_entry(link, struct round, due));
+    for (struct list *l = round->link.next; l != &round->part->rounds; l = l->next)
+        round_due(core, list_entry(l, struct round, link));
 }
 
 /* Returns false if the store needs no copy of the sums. in_place: of the fold that has ended. */
@@ -169,16 +147,9 @@ static bool serve_round(struct core *core, struct update *update, struct round *
         in_place_release(core, round);
     if (round->batch != NULL || round->storing)
         return true;
-    if (core->stopping && core->config.store_copies && round->part->rules.carry &&
-        round->part->n_closing > STOP_ROUNDS)
-        return true;
-    if (core->stopping && (round->refolds || round->reads_file))
-        return true;
     if (now_ms < round->fold_at_ms)
         return false;
-    if (may_close(round) && round->has_sums) {
-        close_round(core, update, round, false, now_ms);
-    } else if (may_close(round)) {
+    if (may_close(round)) {
         if (!batch_start(core, update, round, BATCH_CLOSE, &started))
             return false;
         if (started == NULL && !store_sums(core, update, round, false))
@@ -191,46 +162,33 @@ static bool serve_round(struct core *core, struct update *update, struct round *
     return true;
 }
 
-/* Each step tries again the rounds that lack memory. If they are many, they pause between tries. */
 void schedule_run(struct core *core, struct update *update, uint64_t now_ms)
 {
     struct list without_memory;
     struct list *link;
-    uint64_t checks = 0;
     list_init(&without_memory);
-    if (!list_empty(&core->rounds_aside) && now_ms >= core->rounds_back_ms) {
-        list_move(&core->rounds_aside, &core->due_rounds); /* the oldest come first */
-        list_move(&core->due_rounds, &core->rounds_aside);
-    }
     while ((link = list_first(&core->due_rounds)) != NULL) {
         list_remove(link);
-        if (serve_round(core, update, list_entry(link, struct round, due), now_ms))
-            continue;
-        list_append(&without_memory, link);
-        checks += CHECKS_PER_WAITER;
+        if (!serve_round(core, update, list_entry(link, struct round, due), now_ms))
+            list_append(&without_memory, link);
     }
-    const uint64_t pause_ms = least_of(checks / CHECKED_PARTS_PER_MS, RETRY_MS);
-    if (pause_ms > 0 && list_empty(&core->rounds_aside))
-        core->rounds_back_ms = now_ms + pause_ms;
-    list_move(pause_ms > 0 ? &core->rounds_aside : &core->due_rounds, &without_memory);
+    list_move(&core->due_rounds, &without_memory);
 }
 
 /* If staging is kept for a store, no push is folded early.
  *
  * Returns the round whose early fold frees the most staging, or NULL. Sets *progress if a round
  * with pushes will close without help. */
-static struct round *best_for_early(const struct core *core, const struct scope *over,
-                                    bool *progress)
+static struct round *best_for_early(const struct core *core, bool *progress)
 {
     struct round *best = NULL;
     list_each (part_link, &core->parts) {
         struct part *part = list_entry(part_link, struct part, link);
-        const bool helps = job_can_help(part->job, over) && !part->expended;
-        struct round *round = round_open(part);
-        for (; round != NULL && round->state != ROUND_CLOSED; round = round_before(round)) {
+        list_each (link, &part->rounds) {
+            struct round *round = list_entry(link, struct round, link);
             if (round->pushes > 0 && heap_contains(&round->grace))
                 *progress = true;
-            if (helps && round->batch == NULL && round->stuck_at != core->accumulators_freed + 1 &&
+            if (round->batch == NULL && round->stuck_at != core->accumulators_freed + 1 &&
                 round->staged_bytes > (best == NULL ? 0 : best->staged_bytes))
                 best = round;
         }
@@ -238,23 +196,16 @@ static struct round *best_for_early(const struct core *core, const struct scope 
     return best;
 }
 
-bool schedule_early(struct core *core, struct update *update, const struct scope *over)
+bool schedule_early(struct core *core, struct update *update)
 {
     bool progress = core->stats.folds_running > 0 || core->stats.bodies_receiving > 0 ||
-                    has_due_rounds(core) || heap_first(&core->in_place_waits) != NULL ||
-                    memory_overdue(core) > 0 || !list_empty(&core->rounds_in_line) ||
-                    has_unfreed(core) || !list_empty(&core->woken_rounds);
+                    !list_empty(&core->due_rounds) || heap_first(&core->in_place_waits) != NULL;
     struct round *round;
-    for (int i = 0; (round = best_for_early(core, over, &progress)) && !keeps_staging(core); i++) {
+    while ((round = best_for_early(core, &progress)) != NULL && !keeps_staging(core)) {
         struct batch *started = NULL;
-        if (i == EARLY_TRIES) {
-            round_due(core, round); /* so that another step follows soon */
-            return true;
-        }
         if (batch_start(core, update, round, BATCH_EARLY, &started) && started != NULL)
             return true;
-        if (!share_more_accumulators(core, round->part))
-            round->stuck_at = core->accumulators_freed + 1;
+        round->stuck_at = core->accumulators_freed + 1;
     }
     return progress;
 }
@@ -292,8 +243,6 @@ static void end_fold(struct core *core, struct update *update, struct batch *bat
     if (counts) {
         batch_finish(core, batch);
     } else {
-        if (!in_place)
-            round->fold_at_ms = now_ms + FULL_STORE_MS;
         traces_reset_squares(round->traces);
         batch_drop(core, batch);
     }
@@ -307,13 +256,9 @@ static void end_fold(struct core *core, struct update *update, struct batch *bat
 void schedule_folded(struct core *core, const struct event *event, struct update *update)
 {
     struct batch *batch = event->task->batch;
-    const struct part *part = batch->round->part;
     core->stats.folds_running--;
     if (--batch->running > 0)
         return;
-    if (batch->is_damaged && !part->deleted)
-        list_each (link, &part->job->parts)
-            core->has_expended = list_entry(link, struct part, of_job)->expended = true;
     if (!closes_round(batch) ||
         !store_sums(core, update, batch->round, batch->purpose == BATCH_IN_PLACE))
         end_fold(core, update, batch, event->now_ms);
@@ -326,7 +271,7 @@ void schedule_stored(struct core *core, const struct event *event, struct update
     const bool failed = round->copy.failed;
     core->stats.folds_running--;
     round->storing = false;
-    if (failed && round->batch == NULL)
+    if (failed && (round->batch == NULL || round->batch->purpose != BATCH_IN_PLACE))
         round->fold_at_ms = event->now_ms + FULL_STORE_MS;
     if (round->batch != NULL) {
         if (failed)
@@ -340,10 +285,9 @@ void schedule_stored(struct core *core, const struct event *event, struct update
     part_unref(part);
 }
 
-/* Runs the folds of the update, and those that follow from them. False: there are none. */
-static bool run_folds(struct core *core, struct update *update, uint64_t now_ms)
+/* Runs the folds of the update, and those that follow from them. */
+static void run_folds(struct core *core, struct update *update, uint64_t now_ms)
 {
-    const bool any = !list_empty(&update->actions);
     struct list *link;
     while ((link = list_first(&update->actions)) != NULL) {
         struct action *action = list_entry(link, struct action, link);
@@ -351,27 +295,28 @@ static bool run_folds(struct core *core, struct update *update, uint64_t now_ms)
         if (action->kind != ACTION_FOLD)
             continue;
         fold_task_run(action->task);
-        list_init(&core->records); /* each fold uses core.folds again */
         schedule_folded(
             core, &(struct event){.kind = EVENT_FOLDED, .now_ms = now_ms, .task = action->task},
             update);
     }
-    return any;
 }
 
-void schedule_restored(struct core *core, struct round *round, bool closes, uint64_t now_ms)
+void schedule_restored_push(struct core *core, uint64_t now_ms)
 {
-    struct update *update = &(struct update){.wake_at_ms = NO_WAKE};
-    struct batch *started;
+    struct update *update = &core->restoring;
     list_init(&update->actions);
-    if (closes && serve_round(core, update, round, now_ms))
+    while (!keeps_staging(core) && core->staging.used > core->staging.max) {
+        schedule_early(core, update);
+        if (list_empty(&update->actions))
+            return;
         run_folds(core, update, now_ms);
-    if (round->state == ROUND_CLOSED)
-        round = list_entry(round->link.next, struct round, link);
-    if (core->config.store_copies && core->bodies == NULL && may_read_out_complete(round) &&
-        batch_start(core, update, round, BATCH_COMPLETE, &started))
-        run_folds(core, update, now_ms);
-    while (!keeps_staging(core) && core->staging.used > core->staging.max &&
-           schedule_early(core, update, NULL) && run_folds(core, update, now_ms))
-        ;
+    }
+}
+
+void schedule_restored_sums(struct core *core, struct round *round, uint64_t now_ms)
+{
+    struct update *update = &core->restoring;
+    list_init(&update->actions);
+    (void)serve_round(core, update, round, now_ms);
+    run_folds(core, update, now_ms);
 }

@@ -65,9 +65,7 @@ struct pinned_source *sources_pin(const struct push_offer *offer)
 
 void sources_free(struct pinned_source *sources, size_t n)
 {
-    if (sources == NULL)
-        return;
-    for (size_t i = 0; i < n; i++)
+    for (size_t i = 0; i < n && sources != NULL; i++)
         mapping_unref(sources[i].mapping);
     free(sources);
 }

@@ -5,10 +5,9 @@
 
 #include "core/state.h"
 
-static uint64_t scalars_bytes(const struct part *part)
-{
-    return part_traced_workers(part) * (LIMIT_SCALARS * sizeof(struct kept_scalar));
-}
+enum {
+    SCALARS_BYTES = LIMIT_SCALARS * sizeof(struct kept_scalar)
+};
 
 uint64_t traces_bytes(const struct part *part)
 {
@@ -17,10 +16,12 @@ uint64_t traces_bytes(const struct part *part)
 
 void traces_free(struct traces *traces, struct part *part)
 {
-    if (traces->scalars != NULL) {
-        part_discharge(part, scalars_bytes(part));
-        free(traces->scalars);
+    for (uint32_t i = 0; traces != NULL && i < traces->n_workers; i++) {
+        if (traces->workers[i].scalars != NULL)
+            part_discharge(part, SCALARS_BYTES);
+        free(traces->workers[i].scalars);
     }
+    free(traces);
 }
 
 uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker)
@@ -40,28 +41,16 @@ uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t w
 
 /* -- Scalars -- */
 
-/* One block for all workers: separate ones could each keep a page of the heap. See shares.h. */
-static bool allocate_scalars(struct traces *traces, struct part *part)
+static bool allocate_scalars(struct worker_trace *trace, struct part *part)
 {
-    if (traces->scalars != NULL)
+    if (trace->scalars != NULL)
         return true;
-    if (!part_charge(part, scalars_bytes(part)))
+    if (!part_charge(part, SCALARS_BYTES))
         return false;
-    traces->scalars = malloc(scalars_bytes(part));
-    if (traces->scalars == NULL)
-        part_discharge(part, scalars_bytes(part));
-    return traces->scalars != NULL;
-}
-
-void scalars_limit(struct core *core, const struct scope *scope, const struct round *round,
-                   struct push *push)
-{
-    const struct part *part = push->part;
-    const uint64_t need = scalars_bytes(part) + (push->final ? round_new_bytes(part) : 0);
-    if (push->n_scalars > 0 && round->traces->scalars == NULL &&
-        part->used_bytes + need > part->reserved_bytes &&
-        share_check(core, scope, part, RESOURCE_LISTS, need, NULL) != CODE_OK)
-        push->n_scalars = 0;
+    trace->scalars = malloc(SCALARS_BYTES);
+    if (trace->scalars == NULL)
+        part_discharge(part, SCALARS_BYTES);
+    return trace->scalars != NULL;
 }
 
 /* A later scalar with the same name replaces the earlier one. */
@@ -132,11 +121,9 @@ void traces_push(struct traces *traces, struct push *push, uint64_t now_ms)
         struct worker_trace *trace = &traces->workers[push->place];
         if (push->final)
             trace->final_ms = now_ms;
-        if (push->n_scalars > 0 && allocate_scalars(traces, push->part)) {
-            trace->scalars = traces->scalars + (size_t)push->place * LIMIT_SCALARS;
+        if (push->n_scalars > 0 && allocate_scalars(trace, push->part))
             for (uint32_t i = 0; i < push->n_scalars; i++)
                 add_scalar(trace, &push->scalars[i]);
-        }
     }
     free(push->scalars);
     push->scalars = NULL;

@@ -40,7 +40,6 @@ struct kept_scalar {
 struct traces {
     uint64_t pushed_ms; /* when the last push counted */
     uint32_t n_workers;
-    struct kept_scalar *scalars; /* one block for those of all workers; NULL: none */
     struct worker_trace {
         uint32_t worker;
         uint32_t n_scalars;
@@ -72,13 +71,12 @@ const struct part *job_next_part(const struct job *job, const struct part *part)
 
 bool round_worker_final(const struct round *round, uint32_t worker);
 
-/* One bit for each of 64 workers, from worker 64 × word on. Bits beyond the world size have no
- * meaning. An unfinished worker has pushed, but not its final push. A worker is missing if the
- * round needs its final push. With a quorum, later rounds need only the workers that were final in
- * the round before. */
-uint64_t round_final_bits(const struct round *round, size_t word);
-uint64_t round_unfinished_bits(const struct round *round, size_t word);
-uint64_t round_missing_bits(const struct round *round, size_t word);
+/* The worker has pushed, but not its final push. */
+bool round_worker_unfinished(const struct round *round, uint32_t worker);
+
+/* The round needs the worker's final push. With a quorum, later rounds need only the workers that
+ * were final in the round before. */
+bool round_worker_missing(const struct round *round, uint32_t worker);
 
 /* A referenced part stays readable after its deletion. Both need the core's mutex. */
 void part_ref(struct part *part);

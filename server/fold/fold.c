@@ -4,7 +4,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/area.h"
 #include "base/checked.h"
 #include "fold/kernels.h"
 #include "fold/policy.h"
@@ -120,19 +119,13 @@ double group_widen(const struct group *group, unsigned k, unsigned from, double 
 
 /* -- The budget of all accumulators ------------------------------------------------------------ */
 
-static uint64_t block_cost(const struct budget *budget, uint64_t bytes)
-{
-    const uint64_t unit = budget->block_unit;
-    return unit == 0 ? bytes : (bytes + unit - 1) / unit * unit;
-}
-
 void *budget_take(struct budget *budget, uint64_t bytes)
 {
-    if (!budget_charge(budget, block_cost(budget, bytes)))
+    if (!budget_charge(budget, bytes))
         return NULL;
     void *memory = calloc(1, bytes);
     if (memory == NULL)
-        budget_discharge(budget, block_cost(budget, bytes));
+        budget_discharge(budget, bytes);
     return memory;
 }
 
@@ -141,7 +134,7 @@ void budget_give(struct budget *budget, void *memory, uint64_t bytes)
     if (memory == NULL)
         return;
     free(memory);
-    budget_discharge(budget, block_cost(budget, bytes));
+    budget_discharge(budget, bytes);
 }
 
 /* -- Accumulators ------------------------------------------------------------------------------ */
@@ -184,34 +177,6 @@ void accumulator_free(struct accumulator *acc)
         budget_give(acc->budget, acc->blocks[b].extra, acc->blocks[b].extra_bytes);
     budget_give(acc->budget, acc->state, acc->state_bytes);
     budget_give(acc->budget, acc, acc->bytes);
-}
-
-static void free_discarded(void *thing)
-{
-    struct accumulator *acc = thing;
-    for (uint64_t b = 0; b < fold_blocks(acc->elements); b++) {
-        trash_release_pages(acc->blocks[b].extra, acc->blocks[b].extra_bytes);
-        free(acc->blocks[b].extra);
-    }
-    trash_release_pages(acc->state, acc->state_bytes);
-    free(acc->state);
-    free(acc);
-}
-
-void accumulator_discard(struct accumulator *acc, struct trash *trash)
-{
-    uint64_t bytes =
-        block_cost(acc->budget, acc->bytes) + block_cost(acc->budget, acc->state_bytes);
-    for (uint64_t b = 0; b < fold_blocks(acc->elements); b++)
-        bytes += block_cost(acc->budget, acc->blocks[b].extra_bytes);
-    if (trash == NULL || bytes <= trash->allowance) {
-        if (trash != NULL)
-            trash->allowance -= bytes;
-        accumulator_free(acc);
-        return;
-    }
-    budget_discharge(acc->budget, bytes);
-    trash_call(trash, free_discarded, acc, bytes);
 }
 
 bool accumulator_add(struct accumulator *acc, const struct terms *terms, uint64_t block,

@@ -79,11 +79,6 @@ struct accumulator *accumulator_new(const struct fold_rule *rule, uint64_t eleme
 /* acc may be NULL. */
 void accumulator_free(struct accumulator *acc);
 
-/* Like accumulator_free(). The budget has the bytes back at once, and the trash frees them if they
- * exceed its allowance. trash may be NULL. */
-struct trash;
-void accumulator_discard(struct accumulator *acc, struct trash *trash);
-
 /* Adds the terms to the blocks [block, block + n_blocks). A block counts the contributions that it
  * contains and adds only the others, so a call may be repeated. Returns false when a block needed
  * memory that was lacking. That block is unchanged, and the terms must be offered again. */

@@ -9,11 +9,9 @@ gradfold_layer(net
         authorize.c
         pieces.c
         replies.c
-        rests.c
         sender.c
         sharing.c
         socket.c
-        throttle.c
         ticket.c
         unix_file.c
         views.c

@@ -12,8 +12,7 @@
  *      complete and written, the core gets an event.
  *    - INTAKE_REFUSED: the push was refused while its body was being received. Staging is
  *      returned.
- *    - INTAKE_NONE, drop_body: the push was refused at once. The body is read and dropped,
- *      perhaps after a pause (throttle.c).
+ *    - INTAKE_NONE, drop_body: the push was refused at once. The body is read and dropped.
  * 5. flush: the responses of the core (replies.c) are sent.
  *
  * How a connection ends:
@@ -36,19 +35,17 @@
 #include <poll.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #include "core/limits.h"
-#include "core/pulls.h"
-#include "core/pushes.h"
 #include "net/handshake.h"
 #include "net/sharing.h"
 
 enum {
+    BODY_BYTES = 1 << 20,   /* a read into staging; fits a CPU's cache, where the body is checked */
     TURN_BYTES = 1 << 20,   /* read from a connection in one turn */
     REQUEST_COST = 1 << 10, /* added to the bytes of a turn for each request */
     TURN_MS = 2,            /* a turn begins no further request after this time */
-    POOL_COPIES = 2,        /* pushes of a token that the thread pool copies at a time */
-    FDS_PAUSE_SWEEPS = 240, /* a minute in which clients get no new buffers and views */
     GOODBYE_MS = 1000,
     HURRY_MS = 2000, /* replaces idle_ms for unread replies, while they keep too much memory */
     HEADER_FREE_BYTES = 16 << 10, /* smaller headers are in no budget */
@@ -99,35 +96,32 @@ static void release_header(struct connection *c)
     frame_reader_trim(&c->reader);
 }
 
-static void continue_later(struct connection *c)
+static uint64_t coarse_now_ms(void)
 {
-    if (list_empty(&c->again))
-        list_append(&c->net->again, &c->again);
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
+    return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
 }
 
 /* A short request about a job with many nodes can take milliseconds. So a turn also ends by the
- * clock. */
+ * clock. All connections of the same token then rest until the loop has served the others. */
 static bool turn_has_time(struct connection *c)
 {
     const uint64_t now_ms = coarse_now_ms();
-    if (c->turn_end_ms == 0)
+    if (c->turn_end_ms == 0 && !connection_rests(c))
         c->turn_end_ms = now_ms + TURN_MS;
     if (now_ms < c->turn_end_ms)
         return true;
-    continue_later(c);
+    if (list_empty(&c->again))
+        list_append(&c->net->again, &c->again);
     return false;
-}
-
-static bool takes_requests(struct connection *c)
-{
-    return !sender_full(&c->sender) && throttle_may_step(c);
 }
 
 static bool read_header(struct connection *c)
 {
     struct error error;
     size_t used = 0;
-    if (c->input.n == 0 || !takes_requests(c) || !turn_has_time(c))
+    if (c->input.n == 0 || sender_full(&c->sender) || !turn_has_time(c))
         return false;
     enum frame_event event = frame_reader_feed(&c->reader, c->input.at, c->input.n, &used, &error);
     c->input.at += used;
@@ -145,11 +139,7 @@ static bool read_header(struct connection *c)
     counter_add(&c->net->config.counters->requests_received, 1);
     c->turn_bytes += REQUEST_COST;
     c->body_left = c->reader.prefix.body_bytes;
-    atomic_store_explicit(&c->is_throttled, false, memory_order_relaxed);
-    const bool was_stranger = c->must_authenticate;
     c->reads_header = !incoming_handle(c);
-    if (was_stranger) /* end this turn of the strangers, so the token pays for its requests */
-        c->turn_end_ms = 1;
     if (!c->reads_header && c->header_bytes > 0)
         release_header(c);
     return !c->reads_header;
@@ -178,44 +168,18 @@ static void body_arrived(struct connection *c, uint64_t n)
     connection_keep_pieces(c, before);
 }
 
-/* The copies of a token would keep the work of others out of the thread pool. So repeated pushes,
- * and pushes beyond POOL_COPIES, take turns in the loop. */
-static bool copy_in_turns(struct connection *c)
-{
-    const uint64_t before = c->peer.intake.check.received;
-    if (!turn_has_time(c))
-        return false;
-    (void)body_copy(&c->peer.intake);
-    connection_keep_pieces(c, before);
-    return true;
-}
-
-/* Another program can fill the file system of the state after the grant. The client repeats the
- * push on a new connection. */
-static bool prepare_staging(struct connection *c)
-{
-    if (!body_prepare(&c->peer.intake))
-        c->must_close = true;
-    return !c->must_close;
-}
-
 static bool fill_staging(struct connection *c)
 {
     uint64_t room;
     unsigned char *to = body_room(&c->peer.intake, &room);
     const unsigned char *from = c->input.at;
     if (!to) {
-        if (!connection_keep_body(c, false) || !throttle_may_step(c))
+        if (!connection_keep_body(c, false))
             return false;
-        connection_submit(c, &(struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
+        connection_submit(c, (struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
         return true;
     }
-    if (!prepare_staging(c))
-        return false;
     if (c->body_left == 0) { /* the tensors lie in buffers */
-        if (connection_has_token(c) &&
-            (c->peer.intake.push->repeats || c->place.owner->copies >= POOL_COPIES))
-            return copy_in_turns(c);
         sharing_copy(c->sharing);
         return !is_copying(c);
     }
@@ -241,12 +205,10 @@ static bool take_step(struct connection *c)
         return false;
     }
     if (c->reads_header) {
-        (void)turn_has_time(c); /* starts the clock */
-        if (!incoming_continue(c))
-            return false;
-        c->reads_header = false;
-        release_header(c);
-        return turn_has_time(c); /* the offer and the commit of a wide push each take long */
+        c->reads_header = !incoming_continue(c);
+        if (!c->reads_header)
+            release_header(c);
+        return !c->reads_header;
     }
     if (c->intake == INTAKE_NONE)
         return c->body_left > 0 ? drop_body(c) : read_header(c);
@@ -256,7 +218,7 @@ static bool take_step(struct connection *c)
         return fill_staging(c);
     if (!connection_keep_body(c, true))
         return false;
-    connection_submit(c, &(struct event){.kind = EVENT_BODY_DROPPED, .peer = &c->peer});
+    connection_submit(c, (struct event){.kind = EVENT_BODY_DROPPED, .peer = &c->peer});
     return true;
 }
 
@@ -269,11 +231,11 @@ static bool wants_bytes(struct connection *c)
     if (c->state != CONNECTION_OPEN)
         return c->state == CONNECTION_GOODBYE;
     if (c->intake == INTAKE_NONE)
-        return !c->reads_header && (c->body_left > 0 ? throttle_may_drop(c) : takes_requests(c));
+        return !c->reads_header && (c->body_left > 0 || !sender_full(&c->sender));
     return c->intake == INTAKE_GRANTED && c->body_left > 0;
 }
 
-/* Returns false after a short read: the socket has no more bytes for now, or they are costly. */
+/* Returns false when the socket has no more bytes for now. */
 static bool read_some(struct connection *c)
 {
     struct stream *stream = &c->socket.stream;
@@ -281,10 +243,8 @@ static bool read_some(struct connection *c)
     bool in_staging = c->state == CONNECTION_OPEN && c->intake == INTAKE_GRANTED;
     if (in_staging) {
         uint64_t room;
-        if (!prepare_staging(c))
-            return false;
         to.iov_base = body_room(&c->peer.intake, &room);
-        to.iov_len = room < BODY_PIECE ? (size_t)room : BODY_PIECE;
+        to.iov_len = room < BODY_BYTES ? (size_t)room : BODY_BYTES;
     }
     ssize_t n = stream->transport->read(stream, &to, 1);
     if (n <= 0) {
@@ -324,7 +284,6 @@ static void hold_input(struct connection *c)
         }
         memcpy(c->input.held, c->input.at, c->input.n);
         c->input.at = c->input.held;
-        c->input.held_bytes = c->input.n;
     }
 }
 
@@ -334,7 +293,7 @@ static void return_pulls(struct connection *c)
 {
     struct pull *pull;
     while ((pull = sender_take_done(&c->sender)))
-        connection_submit(c, &(struct event){.kind = EVENT_SENT, .pull = pull});
+        connection_submit(c, (struct event){.kind = EVENT_SENT, .pull = pull});
 }
 
 /* Are there bytes that the socket has not taken? */
@@ -345,14 +304,10 @@ static bool has_unsent(const struct connection *c)
 
 static void flush(struct connection *c)
 {
-    if (c->state == CONNECTION_ARRIVING || !has_unsent(c))
+    if (c->state == CONNECTION_ARRIVING)
         return;
-    throttle_limit_send_buffer(c);
-    const int failure = sender_flush(&c->sender, &c->socket.stream, uv_now(c->net->loop),
-                                     &c->net->config.counters->bytes_sent);
-    if (failure == -ETOOMANYREFS) /* clients keep too many descriptors in their sockets */
-        c->net->fds_pause = FDS_PAUSE_SWEEPS;
-    if (failure != 0)
+    if (sender_flush(&c->sender, &c->socket.stream, uv_now(c->net->loop),
+                     &c->net->config.counters->bytes_sent) != 0)
         c->must_close = true;
     return_pulls(c);
 }
@@ -362,9 +317,9 @@ static void flush(struct connection *c)
 /* Does a pull wait, or has another loop queued a response that is not sent yet? */
 static bool will_answer(struct connection *c)
 {
-    fair_lock(c->net->config.mutex);
+    uv_mutex_lock(c->net->config.mutex);
     bool will = !list_empty(&c->mailed) || c->peer.n_pulls > 0;
-    fair_unlock(c->net->config.mutex);
+    uv_mutex_unlock(c->net->config.mutex);
     return will;
 }
 
@@ -382,7 +337,7 @@ static bool is_over(struct connection *c)
 {
     if (c->must_close)
         return true;
-    if (!c->eof || has_unsent(c) || throttle_kernel_sends(c))
+    if (!c->eof || has_unsent(c))
         return false;
     return c->state == CONNECTION_GOODBYE ? c->goodbye_by_ms > 0 : !will_answer(c);
 }
@@ -400,7 +355,7 @@ static bool leave_core(struct connection *c)
         return true;
     if (!connection_keep_body(c, true))
         return false;
-    connection_submit(c, &(struct event){.kind = EVENT_PEER_LOST, .peer = &c->peer});
+    connection_submit(c, (struct event){.kind = EVENT_PEER_LOST, .peer = &c->peer});
     c->known = false;
     if (c->sharing)
         sharing_lose_views(c->sharing);
@@ -410,10 +365,10 @@ static bool leave_core(struct connection *c)
 static void connection_free(struct connection *c)
 {
     must(list_empty(&c->mailed) && list_empty(&c->held));
-    fair_lock(c->net->config.mutex);
+    uv_mutex_lock(c->net->config.mutex);
     list_remove(&c->ticket.link);
     crowd_leave(&c->place);
-    fair_unlock(c->net->config.mutex);
+    uv_mutex_unlock(c->net->config.mutex);
     if (c->rejected)
         c->net->rejects--;
     else
@@ -437,23 +392,17 @@ static void connection_close(struct connection *c)
     c->state = CONNECTION_CLOSED;
     list_remove(&c->dirty);
     list_remove(&c->again);
-    heap_remove(&c->net->passing, &c->passing);
+    list_remove(&c->passing);
     sender_drop(&c->sender);
     return_pulls(c);
-    throttle_forget(c);
-    fair_lock(c->net->config.mutex);
-    crowd_leave(&c->place); /* other loops can use the descriptor until then */
-    fair_unlock(c->net->config.mutex);
-    if (c->net->close_by_ms == 0 && throttle_kernel_sends(c))
-        tcp_reset_at_close(c->socket.stream.fd);
     socket_close(&c->socket, connection_on_closed);
 }
 
 static bool waits_for_records(struct connection *c)
 {
-    fair_lock(c->net->config.mutex);
+    uv_mutex_lock(c->net->config.mutex);
     bool waits = !list_empty(&c->held);
-    fair_unlock(c->net->config.mutex);
+    uv_mutex_unlock(c->net->config.mutex);
     return waits || sender_held(&c->sender);
 }
 
@@ -481,8 +430,8 @@ static void handle_input(struct connection *c)
             ;
         list_remove(&c->dirty); /* the next lines act on the notes up to here */
         flush(c);
-    } while (c->input.n > 0 && c->intake == INTAKE_NONE && !c->reads_header && takes_requests(c) &&
-             turn_has_time(c));
+    } while (c->input.n > 0 && c->intake == INTAKE_NONE && !c->reads_header &&
+             !sender_full(&c->sender) && turn_has_time(c));
 }
 
 static bool is_in_frame(const struct connection *c)
@@ -495,8 +444,8 @@ static void wait(struct connection *c, bool reads)
 {
     const struct stream *stream = &c->socket.stream;
     const bool has_bytes = c->state != CONNECTION_ARRIVING && stream->transport->pending(stream);
-    if (reads && has_bytes)
-        continue_later(c);
+    if (reads && has_bytes && list_empty(&c->again))
+        list_append(&c->net->again, &c->again);
     if (reads && !c->sharing && is_in_frame(c))
         tcp_acknowledge(c->socket.stream.fd);
     if (reads && !(c->socket.wanted & UV_READABLE))
@@ -504,8 +453,10 @@ static void wait(struct connection *c, bool reads)
     bool sends = c->state != CONNECTION_ARRIVING && !sender_idle(&c->sender);
     const bool passes = sends && sender_passes(&c->sender);
     bool writes = c->socket.stream.unsent > 0 || (sends && !passes && !sender_held(&c->sender));
-    if (passes)
-        connection_try_soon(c);
+    if (passes && list_empty(&c->passing))
+        list_append(&c->net->passing, &c->passing);
+    if (passes && !uv_is_active((uv_handle_t *)&c->net->soon))
+        uv_timer_start(&c->net->soon, net_on_soon, 1, 0);
     if (socket_want(&c->socket, reads, !c->must_close && writes) != 0) {
         c->must_close = true;
         connection_set_dirty(c);
@@ -517,20 +468,23 @@ static void receive(struct connection *c, bool readable)
 {
     struct stream *stream = &c->socket.stream;
     c->turn_bytes = 0;
+    c->turn_end_ms = 0;
     readable |= c->abandoned;
     handle_input(c);
-    readable = readable || stream->transport->pending(stream);
-    while (wants_bytes(c) && readable && c->turn_bytes < TURN_BYTES) {
+    while (wants_bytes(c) && (readable || stream->transport->pending(stream)) &&
+           c->turn_bytes < TURN_BYTES) {
         readable = read_some(c);
         handle_input(c);
     }
     hold_input(c);
+    if (!c->visitor.trusted && c->turn_end_ms > 0 && coarse_now_ms() >= c->turn_end_ms)
+        c->net->resting = c->place.owner;
     if (c->abandoned && !readable) /* everything that had arrived is read */
         c->must_close = true;
 }
 
 /* Each part of a turn acts on what the parts before it have noted. */
-static void act_on_notes(struct connection *c, bool readable)
+void connection_turn(struct connection *c, bool readable)
 {
     const bool arrives = c->state == CONNECTION_ARRIVING && !c->must_close;
     if (arrives && !handshake_continue(c)) {
@@ -541,34 +495,10 @@ static void act_on_notes(struct connection *c, bool readable)
     receive(c, readable || arrives); /* a request can follow the handshake at once */
     if (c->state == CONNECTION_GOODBYE)
         say_goodbye(c);
-    throttle_count_kept(c);
     if (is_over(c) && leave_core(c))
         connection_close(c);
     else
         wait(c, wants_bytes(c));
-}
-
-void connection_turn(struct connection *c, bool readable)
-{
-    struct rest *rest = connection_rest(c);
-    if (c->is_answered)
-        handshake_wake(c);
-    if (connection_rests(c)) {
-        list_remove(&c->dirty);
-        continue_later(c);
-        must(socket_want(&c->socket, false, false) == 0); /* only starting to poll can fail */
-        return;
-    }
-    const uint64_t began_ms = rest ? coarse_now_ms() : 0;
-    const uint64_t sent = c->sender.sent;
-    c->turn_end_ms = rest ? began_ms + TURN_MS : 0;
-    act_on_notes(c, readable);
-    c->net->rests.has_served = true;
-    const uint64_t took_ms = rest ? coarse_now_ms() - began_ms : 0;
-    if (took_ms > 0)
-        rests_begin(&c->net->rests, rest, took_ms);
-    else if (c->sender.sent > sent && sender_idle(&c->sender) && (!rest || rest->debt_ms == 0))
-        c->net->rests.has_answered = true;
 }
 
 static void connection_on_ready(struct socket *socket, bool readable, bool writable)
@@ -620,14 +550,6 @@ static bool keeps_headers_from_others(const struct connection *c)
            budget_left(budget) < budget->bytes_max / 2;
 }
 
-static bool sends_pull(const struct connection *c, bool is(const struct pull *pull))
-{
-    fair_lock(c->net->config.mutex);
-    const bool found = sender_has_pull(&c->sender, is);
-    fair_unlock(c->net->config.mutex);
-    return found;
-}
-
 /* Notes that the connection must close if a request or a response stands still or is too slow. */
 static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
 {
@@ -635,9 +557,7 @@ static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
     const bool waits =
         c->state == CONNECTION_OPEN && is_in_frame(c) && (c->socket.wanted & UV_READABLE);
     const bool sends = !sender_idle(&c->sender) && !sender_held(&c->sender);
-    const bool in_hurry =
-        (hurry && c->sender.queue.pulls > 0 && sends_pull(c, pull_has_old_sums)) ||
-        keeps_headers_from_others(c);
+    const bool in_hurry = (hurry && c->sender.queue.pulls > 0) || keeps_headers_from_others(c);
     const uint64_t idle_ms = config->idle_ms;
     const uint64_t send_ms = in_hurry && HURRY_MS < idle_ms ? HURRY_MS : idle_ms;
     const uint64_t rate = config->min_rate;
@@ -659,29 +579,12 @@ static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
     c->must_close = true;
 }
 
-/* A client can ask for a reply of any length, and an unsent reply keeps its sums in memory. So even
- * a fast reply ends if others need that memory, or if the client's token is no longer valid. */
-static void check_bodies(struct connection *c)
-{
-    struct error error;
-    if (c->sender.queue.pulls == 0 || c->visitor.trusted)
-        return;
-    if (sends_pull(c, pull_is_overdue))
-        error_set(&error, CODE_RESOURCE_EXHAUSTED, "others need the memory of old sums (--memory)");
-    else if (authorize_connection(c, &error) == CODE_OK)
-        return;
-    net_warn(c->net, "connection closed during a pull", c->name, &error);
-    c->must_close = true;
-}
-
 /* The checks only note what they find. The next turn acts on it. */
 void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
 {
     if (c->state == CONNECTION_CLOSED)
         return;
     check_progress(c, now_ms, hurry);
-    check_bodies(c);
-    throttle_sweep(c, now_ms);
     heartbeat_sweep(c, now_ms);
     handshake_sweep(c, now_ms);
     authorize_sweep(c);
@@ -689,7 +592,7 @@ void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
         c->must_close = true;
     if (c->eof && c->state == CONNECTION_OPEN && will_answer(c))
         find_closed_peer(c);
-    if (c->must_close || c->eof) /* no event tells that the kernel has sent everything */
+    if (c->must_close)
         connection_set_dirty(c);
 }
 
@@ -698,9 +601,9 @@ void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
 struct connection *connection_new(struct net *net, struct stream stream, bool rejected)
 {
     struct connection *c = calloc(1, sizeof *c);
-    bool shares = stream.transport != &transport_tcp;
+    bool shares = stream.transport == &transport_unix_server;
     if (c && shares)
-        c->sharing = sharing_new(c, stream.fd);
+        c->sharing = sharing_new(c);
     if (!c || (shares && !c->sharing)) {
         stream.transport->close(&stream);
         free(c);
@@ -715,6 +618,7 @@ struct connection *connection_new(struct net *net, struct stream stream, bool re
     list_init(&c->link);
     list_init(&c->dirty);
     list_init(&c->again);
+    list_init(&c->passing);
     list_init(&c->mailed);
     list_init(&c->held);
     list_init(&c->long_header);
@@ -741,7 +645,7 @@ bool connection_open(struct connection *c)
     if (c->socket.stream.transport == &transport_tcp)
         tcp_set_options(c->socket.stream.fd);
     c->socket.poll.data = c;
-    c->opened_ms = c->measured.since_ms = uv_now(net->loop);
+    c->opened_ms = uv_now(net->loop);
     list_append(&net->connections, &c->link);
     connection_set_dirty(c);
     return true;

@@ -1,8 +1,8 @@
 /* What the files of this folder share: a loop's net, and a connection.
  *
  * The files call each other in one direction:
- * net.c → listener.c → connection.c → incoming.c → handshake.c, heartbeat.c, sharing.c,
- * throttle.c → replies.c → rests.c, sender.c, views.c, socket.c.
+ * net.c → listener.c → connection.c → incoming.c → handshake.c, heartbeat.c, sharing.c →
+ * replies.c → sender.c, views.c, socket.c.
  * The lower files note in the connection what happened, and call connection_set_dirty().
  * connection_turn() acts on the notes. */
 #pragma once
@@ -10,18 +10,15 @@
 #include "access/crowd.h"
 #include "access/gate.h"
 #include "base/arena.h"
-#include "base/heap.h"
 #include "core/core.h"
-#include "net/handshake.h"
 #include "net/incoming.h"
 #include "net/net.h"
-#include "net/rests.h"
 #include "net/sender.h"
 #include "net/socket.h"
 #include "proto/frame.h"
 
 enum {
-    READ_BYTES = 64 << 10 /* the most that one read of headers, or of a dropped body, returns */
+    READ_BYTES = 64 << 10, /* the most that one read of headers, or of a dropped body, returns */
 };
 
 /* The reply to a DescribeJob. A job can have many nodes, so the reply is packed after the step,
@@ -44,20 +41,17 @@ struct net {
     unsigned next_net;       /* the net that gets the next connection, if several have the fewest */
     unsigned rejects;        /* number of open connections that are refused for the limit */
     size_t n_buffers;        /* shared buffers of all clients; one loop serves all of them */
-    atomic_uint fds_pause;   /* sweeps until clients get descriptors again: see flush() */
     uv_async_t wakeup;       /* another loop has mail or connections for this one */
     uv_prepare_t prepare;
     uv_idle_t idle; /* active while `again` has connections: then polling does not wait */
     uv_timer_t sweep;
-    struct heap passing;   /* struct connection.passing, by turn: see connection_try_soon() */
-    uint64_t passing_turn; /* the turn of the connection that has left `passing` last */
-    uint64_t last_turns[STRANGERS + 1]; /* the latest turn of each owner in `passing` */
-    uv_timer_t soon;                    /* active while `passing` has connections */
+    struct list passing;     /* struct connection.passing: see sender_passes() */
+    uv_timer_t soon;         /* active while `passing` has connections */
     unsigned handles;        /* how many of wakeup, prepare, idle, sweep and soon are open */
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;
     struct description description;
-    struct rests rests;
+    const struct crowd_owner *resting; /* had a long turn and must wait; NULL: nobody */
     uint64_t close_by_ms; /* when the last connections are closed; 0: net is not closing */
 
     /* Used with the core's mutex held, by all loops. */
@@ -96,33 +90,19 @@ struct pace {
     uint64_t bytes;    /* bytes that had moved at since_ms */
 };
 
-/* What a connection holds of one kind of memory. */
-struct held_bytes {
-    uint64_t all;
-    uint64_t limited; /* bytes that count for the limit of the connection's owner */
-};
-
-/* One of the two buffers of a socket. */
-struct buffer_limit {
-    uint64_t counted;  /* bytes in crowd_owner.buffer_bytes */
-    uint64_t fixed;    /* size of the buffer; 0: the kernel chooses it */
-    uint64_t check_at; /* the buffer is measured again when so many bytes have passed it */
-};
-
 struct connection {
     struct peer peer; /* needs the core's mutex, except for the body of a granted push */
     struct net *net;
-    struct list link;         /* net.connections, or net.accepted */
-    struct list dirty;        /* net.dirty */
-    struct list again;        /* net.again */
-    struct heap_node passing; /* net.passing */
+    struct list link;    /* net.connections, or net.accepted */
+    struct list dirty;   /* net.dirty */
+    struct list again;   /* net.again */
+    struct list passing; /* net.passing */
     struct socket socket;
     char name[NET_NAME_MAX]; /* the client's address, for the log */
 
     enum connection_state state;
     struct visitor visitor;   /* the client and its rights */
     bool must_authenticate;   /* the client must show who it is (handshake.h) */
-    bool is_answered;         /* the client has entered handshakes.answered, and is silent since */
     struct crowd_place place; /* among all connections; under the core's mutex */
     uint64_t opened_ms;
     bool rejected; /* there are too many connections: the core gets no event from this one */
@@ -138,26 +118,16 @@ struct connection {
         const unsigned char *at; /* bytes that were read but not handled; in net.shared or held */
         size_t n;
         unsigned char *held;
-        size_t held_bytes;
     } input;
     uint64_t body_left;       /* bytes of the current frame's body that are not read yet */
     enum intake_state intake; /* the core's last decision about the current push */
     uint64_t read_ms;         /* when bytes were read last, or reading was resumed */
     size_t turn_bytes;        /* bytes read in this turn, and REQUEST_COST for each request */
-    uint64_t turn_end_ms;     /* when this turn ends; 0: its clock has not started yet */
+    uint64_t turn_end_ms;     /* when this turn ends; 0: the turn has had no request yet */
     size_t header_bytes;      /* what a header in pieces uses of net_config.headers */
     bool reads_header;        /* the thread pool reads a long header, or will */
     struct list long_header;  /* net.long_headers.waiting */
     struct pace receiving;
-    _Atomic bool is_throttled; /* the refused body is read slowly; noted by any loop */
-    unsigned refused_pushes;   /* since the last successful request; needs the mutex */
-
-    /* Memory outside of all budgets; see throttle.c. */
-    struct pace measured; /* when the socket was measured, and bytes moved in both directions */
-    uint64_t core_bytes;  /* peer_unbudgeted_bytes() after the core's last decision */
-    struct held_bytes holds[HOLDING_COUNT];
-    struct buffer_limit buffers[DIRECTIONS];
-    uint64_t flushes; /* number of attempts to write */
 
     /* Writing. */
     struct sender sender;
@@ -181,54 +151,15 @@ static inline void connection_set_dirty(struct connection *c)
         list_append(&c->net->dirty, &c->dirty);
 }
 
-static inline bool connection_has_token(const struct connection *c)
-{
-    return !c->visitor.trusted && !c->must_authenticate;
-}
-
-/* The number of the owner of a known client, below CROWD_OWNERS. */
-static inline size_t connection_owner(const struct connection *c)
-{
-    return (size_t)(c->place.owner - c->net->config.handshakes->known.owners);
-}
-
-/* The entry of net.rests for the owner of a connection. NULL: the client needs no token. */
-static inline struct rest *connection_rest(const struct connection *c)
-{
-    if (!connection_has_token(c))
-        return c->must_authenticate ? &c->net->rests.owners[STRANGERS] : NULL;
-    return &c->net->rests.owners[connection_owner(c)];
-}
-
-/* A connection does not rest while others wait for its descriptor or its place for long headers. */
 static inline bool connection_rests(const struct connection *c)
 {
-    const struct rest *rest = connection_rest(c);
-    return rest && rest->is_on && !c->must_close && c->net->long_headers.connection != c;
-}
-
-enum {
-    HEADER_BYTE_NS = 32,   /* the most that a step needs for each byte of a header */
-    TAPE_BYTE_NS = 4,      /* the most that a step needs for each of part.tape_bytes */
-    WIDE_STEP_NS = 4000000 /* steps that can take so long do not queue up for the core's mutex */
-};
-
-/* The longest step that the sizes of the request and of its part can explain. */
-static inline uint64_t connection_step_ns(const struct connection *c)
-{
-    return (uint64_t)c->reader.prefix.header_bytes * HEADER_BYTE_NS +
-           c->peer.tape_bytes * TAPE_BYTE_NS;
+    return c->net->resting && c->net->resting == c->place.owner;
 }
 
 /* Gives an event to the core. */
-static inline void connection_submit(struct connection *c, const struct event *event)
+static inline void connection_submit(struct connection *c, struct event event)
 {
-    struct crowd_owner *wide = connection_step_ns(c) >= WIDE_STEP_NS ? c->place.owner : NULL;
-    if (wide)
-        wide->wide_requests++;
-    c->net->config.submit(c->net->config.ctx, event);
-    if (wide)
-        wide->wide_requests--;
+    c->net->config.submit(c->net->config.ctx, &event);
 }
 
 enum {
@@ -251,21 +182,8 @@ static inline void connection_keep_pieces(struct connection *c, uint64_t before)
 
 /* -- net.c -- */
 
-/* Gives a turn to the connections that have called connection_try_soon(). */
+/* Gives a turn to the connections that wait until a descriptor has arrived. */
 void net_on_soon(uv_timer_t *timer);
-
-/* The connection waits for something that no event tells: it gets a turn in about a millisecond.
- * Owners take turns, so the many connections of one owner do not delay those of another. */
-static inline void connection_try_soon(struct connection *c)
-{
-    uint64_t *last = &c->net->last_turns[connection_has_token(c) ? connection_owner(c) : STRANGERS];
-    if (!heap_contains(&c->passing)) {
-        *last = (*last > c->net->passing_turn ? *last : c->net->passing_turn) + 1;
-        heap_insert(&c->net->passing, &c->passing, *last);
-    }
-    if (!uv_is_active((uv_handle_t *)&c->net->soon))
-        uv_timer_start(&c->net->soon, net_on_soon, 1, 0);
-}
 
 /* -- listener.c -- */
 
@@ -311,9 +229,6 @@ MUST_USE enum code authorize_sharing(struct connection *connection, struct error
 /* Removes the jobs that the client may not read. */
 void authorize_list(const struct connection *connection, Gradfold__V1__ListJobsResult *result);
 
-/* CODE_UNAUTHENTICATED: the token has expired or was revoked. */
-MUST_USE enum code authorize_connection(struct connection *connection, struct error *error);
-
 /* Ends the connection if its token has expired or was revoked. */
 void authorize_sweep(struct connection *connection);
 
@@ -324,30 +239,6 @@ uint32_t heartbeat_ms(const struct connection *connection);
 
 /* Sends a Heartbeat if it is time. */
 void heartbeat_sweep(struct connection *connection, uint64_t now_ms);
-
-/* -- throttle.c -- */
-
-/* May the rest of a refused body be read now? If not, the connection gets a turn when it may. */
-bool throttle_may_drop(struct connection *connection);
-
-/* May the next request go to the core now? If not, the connection gets another turn soon. */
-bool throttle_may_step(struct connection *connection);
-
-/* Measures the socket's buffers, and notes that the connection must close if they hold too much. */
-void throttle_sweep(struct connection *connection, uint64_t now_ms);
-
-/* Counts the memory that the connection keeps after a turn. Notes that the connection must close if
- * its owner holds too much. */
-void throttle_count_kept(struct connection *connection);
-
-/* Call it before each write. The socket then takes no more than the owner has room for. */
-void throttle_limit_send_buffer(struct connection *connection);
-
-/* Has the kernel more unsent bytes than a closed socket may keep? */
-bool throttle_kernel_sends(const struct connection *connection);
-
-/* Takes the connection out of the accounts. */
-void throttle_forget(struct connection *connection);
 
 /* -- ticket.c -- */
 

@@ -23,9 +23,9 @@ static bool client_waits(struct connection *c)
     if (c->reads_header || c->intake != INTAKE_NONE || c->body_left > 0 || c->input.n > 0 ||
         frame_reader_in_frame(&c->reader))
         return true;
-    fair_lock(c->net->config.mutex);
+    uv_mutex_lock(c->net->config.mutex);
     bool waits = c->peer.n_pulls > 0 || !list_empty(&c->held);
-    fair_unlock(c->net->config.mutex);
+    uv_mutex_unlock(c->net->config.mutex);
     return waits || sender_held(&c->sender);
 }
 

@@ -6,7 +6,7 @@
  *    answered here. All others become events of the core.
  *
  * A header of 4 MiB needs 0.2 s, so the thread pool reads long headers. The connection does nothing
- * else until then. The owners of connections (crowd.h) whose headers wait get equal time.
+ * else until then. Owners of connections (crowd.h) take turns.
  *
  * What can go wrong:
  *   1  the header is not valid, or needs too much memory: the request is refused
@@ -89,10 +89,10 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
         config->handshakes->forgets ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING : config->survives);
     if (c->takes_heartbeats)
         SET(&parts.hello, heartbeat_ms, heartbeat_ms(c));
-    fair_lock(config->mutex);
+    uv_mutex_lock(config->mutex);
     SET(&parts.hello, memory_left, core_memory_left(config->core));
     ticket_answer(c, hello, &parts.hello, proof);
-    fair_unlock(config->mutex);
+    uv_mutex_unlock(config->mutex);
     connection_answer(c, &parts.response, NO_DESCRIPTOR);
     return CODE_OK;
 }
@@ -103,7 +103,7 @@ static enum code submit_request(struct connection *c, struct decoded *request, s
     if (code != CODE_OK)
         return code;
     request->event.peer = &c->peer;
-    connection_submit(c, &request->event);
+    connection_submit(c, request->event);
     connection_describe(c);
     return CODE_OK;
 }
@@ -134,10 +134,10 @@ static enum code act(struct connection *c, struct incoming *r, struct error *err
 static void handle_incoming(struct connection *c, struct incoming *r)
 {
     struct error error;
-    if (!r->message || act(c, r, &error) != CODE_OK) {
-        connection_refuse(c, r->id, r->message ? &error : &r->error);
-        c->is_throttled = true;
-    }
+    if (!r->message)
+        connection_refuse(c, r->id, &r->error);
+    else if (act(c, r, &error) != CODE_OK)
+        connection_refuse(c, r->id, &error);
     if (c->must_authenticate) /* an unknown client has only one request */
         c->state = CONNECTION_GOODBYE;
 }
@@ -167,34 +167,22 @@ static void on_read_done(uv_work_t *work, int status)
     connection_set_dirty(h->connection);
 }
 
-/* Unpacking takes time in proportion to its memory. Repeated messages are merged, and that needs
- * memory in the square of their number. So the limit of the arena follows the header's length. */
 static void incoming_begin(struct incoming *r, const struct connection *c)
 {
-    const uint64_t factor = c->must_authenticate ? 0 : LIMIT_ARENA_FACTOR;
-    const uint64_t enough =
-        r->arena.used + LIMIT_HELLO_ARENA_BYTES + factor * c->reader.prefix.header_bytes;
-    r->arena.limit = enough < LIMIT_HEADER_ARENA_BYTES ? enough : LIMIT_HEADER_ARENA_BYTES;
     r->header = c->reader.header;
     r->n = c->reader.prefix.header_bytes;
     r->body_bytes = c->body_left;
     r->buffers = sharing_buffers(c);
 }
 
-/* Returns the first connection of the owners that have used least time. NULL: none waits. */
-static struct connection *find_next(struct long_headers *h)
+/* Returns the connection whose owner was served longest ago. NULL: none waits. */
+static struct connection *find_next(const struct long_headers *h)
 {
     struct connection *next = NULL;
-    uint64_t least_ns = UINT64_MAX;
     list_each (link, &h->waiting) {
         struct connection *c = list_entry(link, struct connection, long_header);
-        uint64_t *used_ns = &h->used_ns[connection_owner(c)];
-        if (*used_ns < h->least_ns)
-            *used_ns = h->least_ns;
-        if (*used_ns < least_ns && throttle_may_step(c)) {
-            least_ns = *used_ns;
+        if (!next || c->place.owner->served_ns < next->place.owner->served_ns)
             next = c;
-        }
     }
     return next;
 }
@@ -205,13 +193,9 @@ static void read_next(struct long_headers *h)
     if (!next)
         return;
     list_remove(&next->long_header);
-    h->least_ns = h->used_ns[connection_owner(next)];
-    h->began_ns = uv_hrtime();
+    next->place.owner->served_ns = uv_hrtime();
     h->connection = next;
     h->is_read = false;
-    h->wide = connection_step_ns(next) >= WIDE_STEP_NS ? next->place.owner : NULL;
-    if (h->wide)
-        h->wide->wide_requests++;
     h->work.data = h;
     incoming_begin(&h->request, h->connection);
     if (uv_queue_work(h->connection->net->loop, &h->work, on_read, on_read_done) == 0)
@@ -223,19 +207,14 @@ static void read_next(struct long_headers *h)
 /* The header of h->connection is handled, or not needed any more. */
 static void end_long_header(struct long_headers *h)
 {
-    incoming_forget(&h->request);
-    h->used_ns[connection_owner(h->connection)] += uv_hrtime() - h->began_ns;
-    if (h->wide)
-        h->wide->wide_requests--;
     h->connection = NULL;
+    incoming_forget(&h->request);
     read_next(h);
 }
 
 bool incoming_continue(struct connection *c)
 {
     struct long_headers *h = &c->net->long_headers;
-    if (!h->connection && throttle_may_step(c)) /* find_next() has skipped the connection */
-        read_next(h);
     if (h->connection != c || !h->is_read)
         return false;
     handle_incoming(c, &h->request);

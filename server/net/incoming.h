@@ -3,7 +3,6 @@
 
 #include <uv.h>
 
-#include "access/crowd.h"
 #include "base/arena.h"
 #include "core/core.h"
 #include "wire/decode.h"
@@ -34,12 +33,8 @@ struct long_headers {
     struct incoming request;
     struct connection *connection; /* whose header is in `request`; NULL: no header is being read */
     bool is_read;
-    struct crowd_owner *wide; /* counts the header in its wide_requests; can be NULL */
     uv_work_t work;
-    struct list waiting;            /* struct connection.long_header */
-    uint64_t began_ns;              /* when `connection` got its turn */
-    uint64_t used_ns[CROWD_OWNERS]; /* the time that the headers of each owner have taken */
-    uint64_t least_ns;              /* lower bound of used_ns: idle owners save up no time */
+    struct list waiting; /* struct connection.long_header */
 };
 
 /* Handles the header that connection.reader has found. Returns false if it is long: then the

@@ -1,7 +1,7 @@
 /* How a connection is accepted. libuv's own listener would close new connections, or use all CPU
  * time, when descriptors run out.
  *
- * 1. The socket is readable: some connections are accepted, see accepts_in_turn().
+ * 1. The socket is readable: up to ACCEPTS_PER_TURN connections are accepted.
  * 2. A TCP connection goes to the net that has the fewest. A connection of a Unix socket stays in
  *    this loop.
  * 3. If the server has max_connections already, whoever has most of them loses one. If that would
@@ -14,7 +14,6 @@
 
 #include <errno.h>
 #include <limits.h>
-#include <netinet/tcp.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -70,10 +69,10 @@ static void hand_over(struct net *net, struct connection *c)
         connection_open(c);
         return;
     }
-    fair_lock(net->config.mutex);
+    uv_mutex_lock(net->config.mutex);
     list_append(&c->net->accepted, &c->link);
     uv_async_send(&c->net->wakeup);
-    fair_unlock(net->config.mutex);
+    uv_mutex_unlock(net->config.mutex);
 }
 
 static void reject_client(struct net *net, struct stream stream)
@@ -99,7 +98,7 @@ static void accept_client(struct listener *l, int fd)
     struct net *chosen = choose_net(l->net);
     /* On a Unix socket, frames are short, because tensors lie in shared memory. Waking another
      * thread would take longer than handling them. */
-    if (l->transport != &transport_tcp)
+    if (l->transport == &transport_unix_server)
         chosen = l->net;
     if (!handshake_has_room(l->net, &stream)) {
         reject_client(l->net, stream);
@@ -117,19 +116,6 @@ static bool lacks_resources(int reason)
     return reason == EMFILE || reason == ENFILE || reason == ENOBUFS || reason == ENOMEM;
 }
 
-/* More newcomers would replace the clients whose handshakes wait for a turn. But if turns are long,
- * a flood fills the queue of the kernel, which then drops the clients of all addresses. */
-static int accepts_in_turn(const struct listener *l)
-{
-    struct tcp_info info = {0};
-    getsockopt(l->fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info});
-    if (info.tcpi_unacked > BACKLOG / 2) /* for a listener, this is the length of its queue */
-        return HANDSHAKES_MAX;
-    if (l->net->rests.skips_strangers && !list_empty(&l->net->again))
-        return 0; /* a rest can last for many passes of the loop */
-    return l->net->rests.owners[STRANGERS].is_on ? ACCEPTS_PER_TURN / 8 : ACCEPTS_PER_TURN;
-}
-
 static void listener_on_readable(uv_poll_t *poll, int status, int events)
 {
     struct listener *l = poll->data;
@@ -138,8 +124,7 @@ static void listener_on_readable(uv_poll_t *poll, int status, int events)
         pause_accepting(l, -status);
         return;
     }
-    const int most = accepts_in_turn(l);
-    for (int i = 0; i < most; i++) {
+    for (int i = 0; i < ACCEPTS_PER_TURN; i++) {
         int fd = accept4(l->fd, NULL, NULL, SOCK_NONBLOCK | SOCK_CLOEXEC);
         if (fd >= 0)
             accept_client(l, fd);
@@ -196,14 +181,8 @@ enum code net_listen_unix(struct net *net, const char *path, mode_t mode, struct
 {
     struct unix_file file;
     int fd;
-    const bool has_strangers = net->config.handshakes->local_needs_token;
-    if (unix_file_listen(&file, path, mode, has_strangers, BACKLOG, &fd, error) != CODE_OK)
+    if (unix_file_listen(&file, path, mode, BACKLOG, &fd, error) != CODE_OK)
         return error->code;
-    if (file.mode != mode)
-        log_warn(net->config.log, LOG_GROUP_NET,
-                 "other users must connect over TCP: with --local token, they can use the Unix "
-                 "socket only since Linux 6.16",
-                 LOG_TEXT("unix", path));
     const int failure = listener_start(net, fd, &transport_unix_server, &file);
     if (failure == 0)
         return CODE_OK;
@@ -215,8 +194,7 @@ static void listener_on_closed(uv_handle_t *handle)
 {
     struct listener *l = handle->data;
     list_remove(&l->link);
-    struct stream stream = stream_of(l->transport, l->fd);
-    l->transport->close(&stream); /* closes the connections that were not accepted, too */
+    close(l->fd);
     free(l);
 }
 

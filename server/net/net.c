@@ -38,7 +38,7 @@ static void net_on_idle(uv_idle_t *idle)
     list_init(&again);
     list_init(&rested);
     list_move(&again, &net->again);
-    rests_pass(&net->rests, coarse_now_ms(), uv_now(net->loop));
+    net->resting = NULL;
     while ((link = list_first(&again))) {
         struct connection *c = list_entry(link, struct connection, again);
         list_remove(link);
@@ -54,13 +54,12 @@ static void net_on_idle(uv_idle_t *idle)
 void net_on_soon(uv_timer_t *timer)
 {
     struct net *net = timer->data;
-    struct heap_node *first;
-    for (int i = 0; i < PASSING_TURNS && (first = heap_first(&net->passing)); i++) {
-        net->passing_turn = first->key;
-        heap_remove(&net->passing, first);
-        connection_set_dirty(list_entry(first, struct connection, passing));
+    struct list *link;
+    for (int i = 0; i < PASSING_TURNS && (link = list_first(&net->passing)); i++) {
+        list_remove(link);
+        connection_set_dirty(list_entry(link, struct connection, passing));
     }
-    if (heap_first(&net->passing))
+    if (!list_empty(&net->passing))
         uv_timer_start(timer, net_on_soon, 1, 0);
 }
 
@@ -89,10 +88,9 @@ static void net_on_sweep(uv_timer_t *timer)
     uint64_t now_ms = uv_now(net->loop);
     bool late = net->close_by_ms > 0 && now_ms >= net->close_by_ms;
     listeners_resume(net);
-    net->fds_pause -= net->fds_pause > 0;
-    fair_lock(net->config.mutex);
+    uv_mutex_lock(net->config.mutex);
     bool hurry = core_readers_hurry(net->config.core);
-    fair_unlock(net->config.mutex);
+    uv_mutex_unlock(net->config.mutex);
     counter_add(&net->config.counters->sweeps, 1);
     list_each (link, &net->connections) {
         struct connection *c = list_entry(link, struct connection, link);
@@ -107,11 +105,11 @@ static void net_on_wakeup(uv_async_t *wakeup)
     struct net *net = wakeup->data;
     struct list accepted;
     list_init(&accepted);
-    fair_lock(net->config.mutex);
+    uv_mutex_lock(net->config.mutex);
     net_collect(net);
     list_move(&accepted, &net->accepted);
     bool close = net->closed && net->close_by_ms == 0;
-    fair_unlock(net->config.mutex);
+    uv_mutex_unlock(net->config.mutex);
     list_each (link, &accepted) {
         list_remove(link);
         connection_open(list_entry(link, struct connection, link));
@@ -135,6 +133,7 @@ struct net *net_new(const struct net_config *config)
     list_init(&net->connections);
     list_init(&net->dirty);
     list_init(&net->again);
+    list_init(&net->passing);
     list_init(&net->mailed);
     list_init(&net->accepted);
     arena_init(&net->request.arena, LIMIT_HEADER_ARENA_BYTES);
@@ -177,13 +176,13 @@ void net_start(struct net *net, uv_loop_t *loop)
 
 void net_close(struct net *net, uint64_t farewell_ms, void (*closed)(void *ctx), void *ctx)
 {
-    fair_lock(net->config.mutex);
+    uv_mutex_lock(net->config.mutex);
     must(!net->closed);
     net->farewell_ms = farewell_ms;
     net->closed = closed;
     net->closed_ctx = ctx;
     uv_async_send(&net->wakeup);
-    fair_unlock(net->config.mutex);
+    uv_mutex_unlock(net->config.mutex);
 }
 
 const char *net_peer_name(const struct peer *peer)

@@ -11,8 +11,6 @@
 #include <stdint.h>
 #include <uv.h>
 
-#include "access/crowd.h"
-#include "access/fair_mutex.h"
 #include "base/counter.h"
 #include "core/core.h"
 #include "log/log.h"
@@ -31,7 +29,6 @@ struct net_counters {
     struct counter connections_refused;
     struct counter connections_timed_out;
     struct counter bytes_received, bytes_sent;
-    struct counter held_bytes[HOLDING_COUNT]; /* of all connections; rises and falls */
     struct counter requests_received;
     struct counter frames_malformed;                   /* answered MALFORMED or TOO_LARGE */
     struct counter unauthenticated, permission_denied; /* requests with this answer */
@@ -42,7 +39,7 @@ struct net_counters {
 /* All pointers must stay valid until the net is closed; counters until all nets are closed. */
 struct net_config {
     const struct core *core; /* read while replies are encoded */
-    struct fair_mutex *mutex;
+    uv_mutex_t *mutex;
     struct log *log; /* NULL: none */
     struct net_counters *counters;
     struct net *const *nets; /* all nets of the server */
@@ -53,7 +50,6 @@ struct net_config {
     unsigned max_connections;        /* limit for all nets together */
     uint64_t idle_ms;              /* a frame without progress for this time ends its connection */
     uint64_t min_rate;             /* bytes a second of a frame, on average over idle_ms */
-    uint64_t held_bytes_max;       /* limit for each enum holding, of all nets together */
     struct budget *headers;        /* for headers that arrive in pieces, and for long ones that are
                                   not sent yet; of all nets together */
     struct list *tickets;          /* struct ticket.link; of all nets together */
@@ -104,9 +100,6 @@ MUST_USE bool net_reply(struct net *here, const struct reply *reply);
 /* Call it when the core may have made a decision about the push that the peer is sending. here:
  * NULL if the caller is no I/O loop. */
 void net_notify(struct net *here, struct peer *peer);
-
-/* Call it with the mutex held, after work for the peer that began at began_ns of uv_hrtime(). */
-void net_charge(struct peer *peer, uint64_t began_ns);
 
 /* Closes the connection when everything is read that has arrived. */
 void net_abandon(struct net *here, struct peer *peer);

@@ -12,7 +12,6 @@
  *    then, its connection is on the list of held ones.
  *
  * 6. The description of a job is packed after the step, without the core's mutex. It can be long.
- *    The same holds for a CreateJob of a part that exists: its answer lists the final workers.
  *
  * What can go wrong:
  *   2, 3  A response cannot be encoded or queued: the client gets an error instead. But after an
@@ -39,7 +38,6 @@ void net_notify(struct net *here, struct peer *peer)
     struct net *there = c->net;
     if (there == here) {
         c->intake = peer->intake.state;
-        c->core_bytes = peer_unbudgeted_bytes(peer);
         connection_set_dirty(c);
     } else if (list_empty(&c->mailed)) {
         if (list_empty(&there->mailed))
@@ -56,8 +54,6 @@ void net_abandon(struct net *here, struct peer *peer)
 
 void net_collect(struct net *net)
 {
-    if (list_empty(&net->mailed)) /* the common case, which the compiler can inline */
-        return;
     list_each (link, &net->mailed) {
         struct connection *c = list_entry(link, struct connection, mailed);
         must(c->known);
@@ -104,9 +100,9 @@ static void count_for_job(const struct connection *c, enum code code)
     const struct rights *rights = &c->visitor.rights;
     if (rights->job_bytes == 0 || rights->job_goes_on)
         return;
-    fair_lock(c->net->config.mutex);
+    uv_mutex_lock(c->net->config.mutex);
     core_count_refusal(c->net->config.core, rights->job, code);
-    fair_unlock(c->net->config.mutex);
+    uv_mutex_unlock(c->net->config.mutex);
 }
 
 void connection_refuse(struct connection *c, uint64_t request_id, const struct error *error)
@@ -209,22 +205,16 @@ void connection_describe(struct connection *c)
     struct error error;
     if (!d->part)
         return;
-    const uint64_t began_ns = uv_hrtime();
     c->sender.queue.needed = d->needed;
-    const bool is_create =
-        d->parts.response.result_case == GRADFOLD__V1__RESPONSE__RESULT_CREATE_JOB;
     const enum code code =
-        is_create || encode_nodes(&d->arena, &d->part->tape, &d->parts)
+        encode_nodes(&d->arena, &d->part->tape, &d->parts)
             ? send_queue_add(&c->sender.queue, &d->parts.response, NULL, 0, NO_DESCRIPTOR, &error)
             : error_set(&error, CODE_RESOURCE_EXHAUSTED, "the response is too large");
-    if (code != CODE_OK && is_create)
-        c->must_close = true;
-    else if (code != CODE_OK)
+    if (code != CODE_OK)
         queue_error(c, &c->sender.queue, d->parts.response.id, &error);
-    fair_lock(c->net->config.mutex);
+    uv_mutex_lock(c->net->config.mutex);
     part_unref(d->part);
-    net_charge(&c->peer, began_ns);
-    fair_unlock(c->net->config.mutex);
+    uv_mutex_unlock(c->net->config.mutex);
     d->part = NULL;
     arena_reset(&d->arena);
 }
@@ -232,8 +222,7 @@ void connection_describe(struct connection *c)
 static enum code queue_result(struct connection *c, struct send_queue *queue,
                               const struct reply *reply, struct error *error)
 {
-    if (reply->request == EVENT_DESCRIBE_JOB ||
-        (reply->request == EVENT_CREATE_JOB && !reply->created))
+    if (reply->request == EVENT_DESCRIBE_JOB)
         return begin_description(c, reply, error);
     if (reply->request == EVENT_PUSH) {
         uint8_t header[VERDICT_BYTES_MAX];
@@ -244,8 +233,7 @@ static enum code queue_result(struct connection *c, struct send_queue *queue,
     struct view_reply view;
     const struct segment *segment =
         reply->request == EVENT_PULL && c->sharing ? pull_segment(reply->pull) : NULL;
-    if (segment && c->net->fds_pause == 0 &&
-        views_show(&c->sharing->views, c->net->config.core, segment, &view))
+    if (segment && views_show(&c->sharing->views, c->net->config.core, segment, &view))
         return queue_view(c, queue, reply, &view, error);
     return queue_reply(c, queue, reply, NULL, error);
 }
@@ -299,11 +287,6 @@ bool net_reply(struct net *here, const struct reply *reply)
     struct send_queue *queue = c->net == here ? &c->sender.queue : &c->mail;
     struct error error;
     wait_for_records(c, queue, reply);
-    if (reply->error.code == CODE_OK)
-        c->refused_pushes = 0;
-    else if (reply->request == EVENT_PUSH &&
-             (reply->error.code == CODE_RESOURCE_EXHAUSTED || ++c->refused_pushes > FREE_REFUSALS))
-        c->is_throttled = true;
     enum code code = reply->error.code == CODE_OK ? queue_result(c, queue, reply, &error)
                                                   : queue_refusal(c, queue, reply, &error);
     if (code != CODE_OK && has_effect(reply))

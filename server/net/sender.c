@@ -25,7 +25,6 @@
 #include <unistd.h>
 
 #include "core/limits.h"
-#include "core/pulls.h"
 #include "net/pieces.h"
 #include "proto/frame.h"
 
@@ -34,7 +33,6 @@ enum {
     SHORT_BYTES = 512, /* frames of this length, such as errors, are in no budget */
     WRITE_BYTES = 1 << 20,
     WRITE_RUNS = 512,
-    RUN_COST = 128, /* added to the bytes of a flush for each run, because tiny runs are slow */
     PULLS_MAX = 64, /* queued pulls; with more, a sender is full */
 };
 
@@ -74,7 +72,6 @@ static struct parcel *parcel_for(struct send_queue *q, size_t n, bool is_last, i
     if (!p)
         return NULL;
     *p = (struct parcel){.fd = fd, .needed = q->needed, .capacity = capacity};
-    q->unbudgeted_bytes += sizeof *p + capacity;
     q->fds += fd != NO_DESCRIPTOR;
     list_append(&q->parcels, &p->link);
     return p;
@@ -85,24 +82,6 @@ static struct parcel *parcel_for(struct send_queue *q, size_t n, bool is_last, i
 static size_t budget_share(const struct send_queue *q, size_t n)
 {
     return n > SHORT_BYTES && q->bytes + n > LIMIT_OUTGOING_BYTES ? n : 0;
-}
-
-static void discharge_queue(struct send_queue *q, size_t bytes)
-{
-    budget_discharge(q->budget, bytes);
-    if (q->owner_bytes && bytes > 0)
-        atomic_fetch_sub(q->owner_bytes, bytes);
-}
-
-static bool charge_queue(struct send_queue *q, size_t bytes)
-{
-    if (!budget_charge(q->budget, bytes))
-        return false;
-    if (!q->owner_bytes ||
-        atomic_fetch_add(q->owner_bytes, bytes) + bytes <= budget_left(q->budget))
-        return true;
-    discharge_queue(q, bytes);
-    return false;
 }
 
 /* Writes the prefix. Returns where the header goes. */
@@ -123,17 +102,16 @@ enum code send_queue_add(struct send_queue *q, const Gradfold__V1__Response *res
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the header of the response is too large; request less at a time");
     size_t share = budget_share(q, FRAME_PREFIX_BYTES + n);
-    if (share > 0 && !charge_queue(q, share))
+    if (share > 0 && !budget_charge(q->budget, share))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the responses that clients have not read need too much memory; try again "
                          "later (--memory)");
     struct parcel *p = parcel_for(q, FRAME_PREFIX_BYTES + n, pull, fd);
     if (!p) {
-        discharge_queue(q, share);
+        budget_discharge(q->budget, share);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "no memory for the response");
     }
     p->charged += share;
-    q->unbudgeted_bytes += pull_size(pull) - share;
     gradfold__v1__response__pack(response, append_prefix(q, p, n, body_bytes));
     if (pull) {
         p->pull = pull;
@@ -157,8 +135,7 @@ void send_queue_move(struct send_queue *to, struct send_queue *from)
     to->bytes += from->bytes;
     to->pulls += from->pulls;
     to->fds += from->fds;
-    to->unbudgeted_bytes += from->unbudgeted_bytes;
-    from->bytes = from->unbudgeted_bytes = from->pulls = from->fds = 0;
+    from->bytes = from->pulls = from->fds = 0;
 }
 
 /* -- Writing -- */
@@ -166,7 +143,7 @@ void send_queue_move(struct send_queue *to, struct send_queue *from)
 struct load {
     struct iovec runs[WRITE_RUNS];
     size_t n;
-    uint64_t bytes, bytes_max;
+    uint64_t bytes;
     int fd;
 };
 
@@ -195,7 +172,7 @@ static void find_passed(struct sender *s, const struct stream *stream)
 
 static bool load_has_room(const struct load *load)
 {
-    return load->n < WRITE_RUNS && load->bytes < load->bytes_max;
+    return load->n < WRITE_RUNS && load->bytes < WRITE_BYTES;
 }
 
 static void load_add(struct load *load, const uint8_t *bytes, uint64_t n)
@@ -211,7 +188,7 @@ static void load_parcel(struct load *load, struct parcel *p)
     p->ahead = p->body;
     while (p->ahead.left > 0 && load_has_room(load)) {
         uint64_t n;
-        const unsigned char *run = pieces_next(&p->ahead, load->bytes_max - load->bytes, &n);
+        const unsigned char *run = pieces_next(&p->ahead, WRITE_BYTES - load->bytes, &n);
         load_add(load, run, n);
     }
 }
@@ -263,8 +240,7 @@ static void finish_first(struct sender *s)
     struct parcel *p = first_parcel(s);
     list_remove(&p->link);
     s->queue.bytes -= p->n;
-    s->queue.unbudgeted_bytes -= sizeof *p + p->capacity + pull_size(p->pull) - p->charged;
-    discharge_queue(&s->queue, p->charged);
+    budget_discharge(s->queue.budget, p->charged);
     close_descriptor(s, p);
     if (!p->pull) {
         free(p);
@@ -289,15 +265,14 @@ int sender_flush(struct sender *s, struct stream *stream, uint64_t now_ms,
                  struct counter *bytes_sent)
 {
     struct load load;
-    load.bytes_max = s->write_bytes > 0 ? s->write_bytes : WRITE_BYTES;
     if (s->moved_ms == 0)
         s->moved_ms = now_ms;
     find_passed(s, stream);
     for (uint64_t bytes = 0;
          !s->blocked &&
          ((!sender_idle(s) && !sender_held(s) && !sender_passes(s)) || stream->unsent > 0);
-         bytes += load.bytes + load.n * RUN_COST) {
-        if (bytes >= load.bytes_max) {
+         bytes += load.bytes) {
+        if (bytes >= WRITE_BYTES) {
             s->blocked = true;
             break;
         }
@@ -346,16 +321,6 @@ void sender_init(struct sender *s, struct budget *budget)
     *s = (struct sender){.blocked = false};
     send_queue_init(&s->queue, budget);
     list_init(&s->done);
-}
-
-bool sender_has_pull(const struct sender *s, bool is(const struct pull *pull))
-{
-    list_each (link, &s->queue.parcels) {
-        const struct pull *pull = list_entry(link, struct parcel, link)->pull;
-        if (pull && is(pull))
-            return true;
-    }
-    return false;
 }
 
 bool sender_idle(const struct sender *s)

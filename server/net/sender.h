@@ -17,15 +17,11 @@ struct pull;
 /* Frames in the order in which they are sent. */
 struct send_queue {
     struct list parcels;
-    struct budget *budget;     /* for headers beyond LIMIT_OUTGOING_BYTES; of all queues together */
-    uint64_t needed;           /* the next frames must wait until this batch of a store is safe */
-    uint64_t bytes;            /* size of all queued prefixes and headers */
-    unsigned pulls;            /* pulls whose bodies are not sent yet */
-    unsigned fds;              /* descriptors that are not sent yet */
-    uint64_t unbudgeted_bytes; /* memory of the frames and their pulls that is not in `budget` */
-    /* What the owner of the connection uses of the budget: at most as much as it leaves to others.
-     * NULL: the client has no such limit. */
-    atomic_uint_fast64_t *owner_bytes;
+    struct budget *budget; /* for headers beyond LIMIT_OUTGOING_BYTES; of all queues together */
+    uint64_t needed;       /* the next frames must wait until this batch of a store is safe */
+    uint64_t bytes;        /* size of all queued prefixes and headers */
+    unsigned pulls;        /* pulls whose bodies are not sent yet */
+    unsigned fds;          /* descriptors that are not sent yet */
 };
 
 struct sender {
@@ -37,7 +33,6 @@ struct sender {
     const _Atomic uint64_t *safe; /* the last batch that is safe; NULL: no frame has to wait */
     bool begun;                   /* sender_begin() has sent the first byte of the next frame */
     uint64_t sent;                /* bytes sent since the connection began */
-    uint64_t write_bytes;         /* a flush ends after so many bytes; 0: the default */
     uint64_t moved_ms; /* when bytes were sent last, or the first frame was queued; 0: no frames */
 };
 
@@ -72,9 +67,6 @@ MUST_USE int sender_begin(struct sender *sender, struct stream *stream);
 
 /* Returns a pull whose sums are not needed any more. NULL: there is none. */
 struct pull *sender_take_done(struct sender *sender);
-
-/* Is there a pull with an unsent body for which `is` returns true? */
-bool sender_has_pull(const struct sender *sender, bool is(const struct pull *pull));
 
 bool sender_idle(const struct sender *sender);
 

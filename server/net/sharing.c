@@ -3,9 +3,6 @@
  * The server makes all shared memory, and sends its descriptors. It accepts no descriptors: closing
  * one can block for ever, if it belongs to a file system of the client.
  *
- * A client can keep such a file after the server has freed it, and no account shows that. So a
- * token with a share (core/shares.h) gets none, unless its user could end the server anyway.
- *
  * A buffer is memory that the client writes and the server reads in place:
  * 1. AddBuffer asks for a buffer, and the answer brings its descriptor. The server keeps the buffer
  *    until DropBuffer, or until the connection ends.
@@ -25,9 +22,7 @@
 
 #include <inttypes.h>
 #include <stdlib.h>
-#include <unistd.h>
 
-#include "base/segment.h"
 #include "net/connection.h"
 #include "wire/encode.h"
 
@@ -53,7 +48,6 @@ static void on_copied(uv_work_t *work, int status)
     struct sharing *s = work->data;
     (void)status; /* uv_cancel() is never called */
     s->copying = false;
-    s->connection->place.owner->copies--;
     connection_set_dirty(s->connection);
 }
 
@@ -65,7 +59,6 @@ void sharing_copy(struct sharing *s)
     s->is_cancelled = false;
     s->copying = bytes > COPIED_AT_ONCE_BYTES &&
                  uv_queue_work(s->connection->net->loop, &s->work, on_copy, on_copied) == 0;
-    s->connection->place.owner->copies += s->copying;
     if (!s->copying)
         on_copy(&s->work);
 }
@@ -87,7 +80,7 @@ static enum code add_buffer(struct sharing *s, uint64_t number, uint64_t bytes, 
                          : error_set(error, CODE_RESOURCE_EXHAUSTED,
                                      "all clients together can have %d buffers", LIMIT_ALL_BUFFERS);
     if (code == CODE_OK) {
-        struct mapping *mapping = net->fds_pause == 0 ? mapping_make(bytes, fd) : NULL;
+        struct mapping *mapping = mapping_make(bytes, fd);
         if (mapping) {
             buffers_add(&s->buffers, number, mapping);
             net->n_buffers++;
@@ -112,13 +105,13 @@ static enum code drop_buffer(struct sharing *s, uint64_t number, struct error *e
 
 static enum code end_view(struct sharing *s, uint64_t id, struct error *error)
 {
-    struct fair_mutex *mutex = s->connection->net->config.mutex;
-    fair_lock(mutex);
+    uv_mutex_t *mutex = s->connection->net->config.mutex;
+    uv_mutex_lock(mutex);
     struct pull *pull = views_end(&s->views, id);
-    fair_unlock(mutex);
+    uv_mutex_unlock(mutex);
     if (!pull)
         return error_set(error, CODE_INVALID_ARGUMENT, "there is no view of pull %" PRIu64, id);
-    connection_submit(s->connection, &(struct event){.kind = EVENT_SENT, .pull = pull});
+    connection_submit(s->connection, (struct event){.kind = EVENT_SENT, .pull = pull});
     return CODE_OK;
 }
 
@@ -126,9 +119,7 @@ const struct buffers *sharing_buffers(const struct connection *c)
 {
     const bool may_share =
         access_allows(&c->visitor.rights, VERB_SHARE, "", 0, 0) == DENIED_NOTHING;
-    if (!c->sharing || !may_share || (c->sharing->is_other_user && c->peer.scope.n > 0))
-        return NULL;
-    return &c->sharing->buffers;
+    return c->sharing && may_share ? &c->sharing->buffers : NULL;
 }
 
 enum code sharing_request(struct connection *c, const Gradfold__V1__Request *message,
@@ -143,10 +134,6 @@ enum code sharing_request(struct connection *c, const Gradfold__V1__Request *mes
     code = authorize_sharing(c, error);
     if (code != CODE_OK)
         return code;
-    if (!sharing_buffers(c))
-        return error_set(error, CODE_PERMISSION_DENIED,
-                         "cannot share memory: the client needs the server's user id, or a token "
-                         "for all jobs");
     if (message->op_case == GRADFOLD__V1__REQUEST__OP_ADD_BUFFER)
         code = add_buffer(c->sharing, message->add_buffer->buffer, message->add_buffer->bytes, &fd,
                           error);
@@ -163,33 +150,20 @@ enum code sharing_request(struct connection *c, const Gradfold__V1__Request *mes
 
 /* -- The beginning and the end -- */
 
-struct sharing *sharing_new(struct connection *connection, int fd)
+struct sharing *sharing_new(struct connection *connection)
 {
-    struct ucred client = {.uid = (uid_t)-1};
     struct sharing *s = calloc(1, sizeof *s);
-    if (!s)
-        return NULL;
-    getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &client, &(socklen_t){sizeof client});
-    s->connection = connection;
-    s->is_other_user = client.uid != 0 && client.uid != geteuid();
+    if (s)
+        s->connection = connection;
     return s;
 }
 
-/* The core has forgotten the peer, so no other loop uses the views any more. The client keeps its
- * segments, but its token can end. */
+/* The core has forgotten the peer, so no other loop uses the views any more. */
 void sharing_lose_views(struct sharing *s)
 {
-    const struct net_config *config = &s->connection->net->config;
-    fair_lock(config->mutex);
-    for (size_t i = 0; i < s->views.n_known && connection_has_token(s->connection); i++) {
-        struct segment *segment = core_find_segment(config->core, s->views.known[i]);
-        if (segment)
-            segment->is_exposed = true;
-    }
-    fair_unlock(config->mutex);
     while (s->views.n > 0)
-        connection_submit(s->connection, &(struct event){.kind = EVENT_VIEW_LOST,
-                                                         .pull = s->views.held[--s->views.n].pull});
+        connection_submit(s->connection, (struct event){.kind = EVENT_VIEW_LOST,
+                                                        .pull = s->views.held[--s->views.n].pull});
 }
 
 void sharing_free(struct sharing *s)

@@ -23,7 +23,6 @@ struct views {
 
 struct sharing {
     struct connection *connection;
-    bool is_other_user; /* the client runs neither as the server's user nor as root */
     struct buffers buffers;
     struct views views;        /* used with the core's mutex held, by all loops */
     uv_work_t work;            /* the thread pool copies a push from buffers into staging */
@@ -31,8 +30,8 @@ struct sharing {
     _Atomic bool is_cancelled; /* makes the thread pool end the copy early */
 };
 
-/* fd: the socket of the connection. NULL: there is no memory. */
-struct sharing *sharing_new(struct connection *connection, int fd);
+/* NULL: there is no memory. */
+struct sharing *sharing_new(struct connection *connection);
 
 /* There must be no copy in progress and no view. sharing may be NULL. */
 void sharing_free(struct sharing *sharing);

@@ -2,21 +2,10 @@
  * libuv keeps polling until a byte comes. That saves two system calls. */
 #include "net/socket.h"
 
-#include <limits.h>
-#include <linux/sock_diag.h>
 #include <stdio.h>
 
 #include "base/list.h"
 #include "proto/ip_address.h"
-
-#ifndef SO_BUF_LOCK
-#define SO_BUF_LOCK 72
-#endif
-
-enum {
-    SEND_LOCK = 1,   /* SOCK_SNDBUF_LOCK */
-    RECEIVE_LOCK = 2 /* SOCK_RCVBUF_LOCK */
-};
 
 static void on_poll(uv_poll_t *poll, int status, int events);
 
@@ -60,51 +49,6 @@ int socket_want(struct socket *s, bool readable, bool writable)
     bool more = (s->wanted & ~s->polled) != 0;
     bool unwritable = (s->polled & ~s->wanted & UV_WRITABLE) != 0;
     return more || unwritable ? set_poll(s) : 0;
-}
-
-struct socket_buffers socket_measure(const struct socket *s)
-{
-    uint32_t bytes[SK_MEMINFO_VARS] = {0};
-    getsockopt(s->stream.fd, SOL_SOCKET, SO_MEMINFO, bytes, &(socklen_t){sizeof bytes});
-    const uint64_t tcp = bytes[SK_MEMINFO_WMEM_QUEUED], local = bytes[SK_MEMINFO_WMEM_ALLOC];
-    return (struct socket_buffers){bytes[SK_MEMINFO_RMEM_ALLOC], tcp > local ? tcp : local,
-                                   bytes[SK_MEMINFO_RCVBUF]};
-}
-
-static bool set_option(const struct socket *s, int name, int value)
-{
-    return setsockopt(s->stream.fd, SOL_SOCKET, name, &value, sizeof value) == 0;
-}
-
-/* The kernel does not adapt a buffer whose size was set. Linux 5.14 can undo that. */
-static bool lock_buffer(const struct socket *s, int lock, bool is_locked)
-{
-    int locks = 0;
-    getsockopt(s->stream.fd, SOL_SOCKET, SO_BUF_LOCK, &locks, &(socklen_t){sizeof locks});
-    return set_option(s, SO_BUF_LOCK, is_locked ? locks | lock : locks & ~lock);
-}
-
-/* SO_RCVBUF is limited by net.core.rmem_max, often to 416 KiB, which is too little for long links.
- * SO_RCVLOWAT enlarges an unlocked buffer beyond that. It adds room for the overhead of the peer's
- * packets, so a buffer that became too large gets another try. */
-void socket_fix_receive_buffer(const struct socket *s, uint64_t bytes)
-{
-    const int half = (int)((bytes < INT_MAX ? bytes : INT_MAX) / 2); /* the kernel doubles it */
-    for (int mark = half; set_option(s, SO_RCVBUF, half) && mark > 0; mark /= 2) {
-        if (socket_measure(s).unread_max >= bytes / 2 || !lock_buffer(s, RECEIVE_LOCK, false))
-            return;
-        set_option(s, SO_RCVLOWAT, mark);
-        set_option(s, SO_RCVLOWAT, 1);
-        lock_buffer(s, RECEIVE_LOCK, true);
-        if (socket_measure(s).unread_max <= bytes)
-            return;
-    }
-}
-
-void socket_set_send_buffer(const struct socket *s, uint64_t bytes, bool is_fixed)
-{
-    if (set_option(s, SO_SNDBUF, (int)((bytes < INT_MAX ? bytes : INT_MAX) / 2)) && !is_fixed)
-        lock_buffer(s, SEND_LOCK, false);
 }
 
 void socket_close(struct socket *s, uv_close_cb closed)

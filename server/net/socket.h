@@ -31,19 +31,5 @@ enum {
 /* Writes the peer's address into name: "127.0.0.1:40000", or "unix:pid=7,uid=0". */
 void socket_name(const struct socket *socket, char name[static NET_NAME_MAX]);
 
-struct socket_buffers {
-    uint64_t unread_bytes, unsent_bytes;
-    uint64_t unread_max; /* the size of the receive buffer */
-};
-
-/* Returns the memory of the socket's buffers in the kernel. Zeros: the kernel does not tell. */
-struct socket_buffers socket_measure(const struct socket *socket);
-
-/* Gives the receive buffer about this size. The kernel no longer adapts it to the link. */
-void socket_fix_receive_buffer(const struct socket *socket, uint64_t bytes);
-
-/* Gives the send buffer at most this size. Unless is_fixed, the kernel can enlarge it again. */
-void socket_set_send_buffer(const struct socket *socket, uint64_t bytes, bool is_fixed);
-
 /* Closes the stream at once. The loop calls `closed` later. */
 void socket_close(struct socket *socket, uv_close_cb closed);

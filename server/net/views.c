@@ -37,7 +37,7 @@ static size_t sort_retired(struct views *v, const struct core *core)
     size_t n = 0;
     for (size_t i = 0; i < v->n_known; i++) {
         uint64_t segment = v->known[i];
-        if (core_find_segment(core, segment))
+        if (core_segment_exists(core, segment))
             continue;
         v->known[i] = v->known[n];
         v->known[n++] = segment;

@@ -5,11 +5,9 @@
 #include <sched.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/param.h>
 #include <unistd.h>
 
 #include "core/limits.h"
-#include "proto/transport.h"
 
 static const char *const level_words[] = {"error", "warn", "info", "debug", NULL};
 static const char *const format_words[] = {"text", "json", NULL};
@@ -21,8 +19,7 @@ const struct command_option options_table[] = {
      .value = "ADDR:PORT",
      .kind = OPTION_TEXT,
      .help = "accept workers on this address; port 0 chooses a free port. Repeat the\n"
-             "option, or separate addresses by commas, for several addresses;\n"
-             "off: only on --unix",
+             "option, or separate addresses by commas, for several addresses",
      .default_text = "127.0.0.1:7433",
      .variable = "GRADFOLDD_LISTEN"},
     {.name = "admin",
@@ -32,12 +29,6 @@ const struct command_option options_table[] = {
              "address; off: serve no HTTP",
      .default_text = "127.0.0.1:7434",
      .variable = "GRADFOLDD_ADMIN"},
-    {.name = "admin-key",
-     .value = "KEY",
-     .kind = OPTION_TEXT,
-     .help = "answer over HTTP only if the path begins with /KEY. Use the variable:\n"
-             "other users can read a command line",
-     .variable = "GRADFOLDD_ADMIN_KEY"},
     {.name = "unix",
      .value = "PATH",
      .kind = OPTION_TEXT,
@@ -97,8 +88,7 @@ const struct command_option options_table[] = {
      .min = MEMORY_BYTES_MIN,
      .max = MEMORY_BYTES_MAX,
      .help = "memory for pushes, sums and everything else about jobs; workers wait\n"
-             "while it is full; with tokens, the default is smaller\n"
-             "[default: nine tenths of the memory]",
+             "while it is full [default: nine tenths of the memory]",
      .variable = "GRADFOLDD_MEMORY"},
     {.name = "state-dir",
      .value = "PATH",
@@ -107,14 +97,6 @@ const struct command_option options_table[] = {
              "continues with them; off: jobs end with the server\n"
              "[default: below --identity]",
      .variable = "GRADFOLDD_STATE_DIR"},
-    {.name = "token-share",
-     .value = "PERCENT",
-     .kind = OPTION_COUNT,
-     .min = 1,
-     .max = 100,
-     .help = "the most memory and disk that one token for some jobs gets",
-     .default_number = 100,
-     .variable = "GRADFOLDD_TOKEN_SHARE"},
     {.name = "max-body-bytes",
      .value = "BYTES",
      .kind = OPTION_BYTES,
@@ -128,7 +110,8 @@ const struct command_option options_table[] = {
      .kind = OPTION_COUNT,
      .min = 1,
      .max = MAX_CONNECTIONS_MAX,
-     .help = "open connections of workers [default: 256 to 10000, by memory]",
+     .help = "number of worker connections that are open at a time",
+     .default_number = DEFAULT_MAX_CONNECTIONS,
      .variable = "GRADFOLDD_MAX_CONNECTIONS"},
     {.name = "idle-timeout",
      .value = "TIME",
@@ -275,8 +258,10 @@ void machine_detect(struct machine *machine)
     machine->cpus = cpus > 0 ? (unsigned)cpus : 1;
 }
 
-static void divide_memory(struct server_options *o, uint64_t bytes)
+/* given: 0 for most of the machine's memory */
+static void divide_memory(struct server_options *o, uint64_t given, uint64_t machine_bytes)
 {
+    const uint64_t bytes = given != 0 ? given : machine_bytes / 10 * 9;
     const uint64_t sixteenth = (bytes < MEMORY_BYTES_MIN ? MEMORY_BYTES_MIN : bytes) / 16;
     const uint64_t enough = UINT64_C(128) << 20; /* lists and headers do not grow with the models */
     const uint64_t lists = sixteenth < enough       ? sixteenth
@@ -287,37 +272,6 @@ static void divide_memory(struct server_options *o, uint64_t bytes)
     o->accumulator_bytes = 2 * sixteenth;
     o->job_bytes = lists;
     o->connection_bytes = lists;
-    o->held_bytes = lists < HELD_BYTES_MIN ? HELD_BYTES_MIN : lists; /* not part of --memory */
-}
-
-bool options_need_tokens(const struct server_options *o)
-{
-    bool reachable = o->has_admin && !address_is_loopback(&o->admin.any);
-    for (unsigned i = 0; i < o->n_listen; i++)
-        reachable = reachable || !address_is_loopback(&o->listen[i].any);
-    return !o->insecure && (reachable || o->local_needs_token || o->tls_cert[0]);
-}
-
-/* Without tokens, every client can end all jobs anyway. With them, the defaults leave room for the
- * most that one client can use beyond --memory. */
-static void read_sizes(const struct command_line *line, uint64_t machine, struct server_options *o)
-{
-    const bool has_tokens = options_need_tokens(o);
-    const uint64_t safe_bytes = machine / 4 * 3 - MIN(machine / 4 * 2, TOKEN_ROOM_BYTES);
-    const uint64_t safe_count = MAX(machine, TOKEN_ROOM_BYTES) / 16 / CONNECTION_ALL_BYTES;
-    uint64_t bytes = command_line_number(line, "memory");
-    if (bytes == 0)
-        bytes = has_tokens ? safe_bytes : machine / 10 * 9;
-    divide_memory(o, bytes);
-    const uint64_t given = command_line_number(line, "max-connections");
-    const uint64_t fit = MAX(machine / 20 / CONNECTION_OWN_BYTES, DEFAULT_CONNECTIONS_MIN);
-    o->max_connections =
-        given != 0 ? given : MIN(has_tokens ? safe_count : fit, DEFAULT_CONNECTIONS_MAX);
-    o->answered_places =
-        LIMIT_ANSWERED / ((given != 0 ? given : fit) < 4 * LIMIT_ANSWERED ? 2u : 1u);
-    o->can_exhaust_machine = has_tokens && (machine < TOKEN_MACHINE_BYTES_MIN ||
-                                            bytes + o->max_connections * CONNECTION_ALL_BYTES >
-                                                safe_bytes + safe_count * CONNECTION_ALL_BYTES);
 }
 
 /* The number that was given, else one for each CPU. */
@@ -383,8 +337,9 @@ static enum command_line_outcome read_addresses(struct command_line *line, struc
     const char *admin = command_line_text(line, "admin");
     const char *list;
     for (size_t at = 0; (list = command_line_next(line, "listen", &at)) != NULL;) {
-        if (strcmp(list, "off") != 0 && add_listeners(line, list, o) != COMMAND_LINE_READ)
-            return COMMAND_LINE_WRONG;
+        enum command_line_outcome outcome = add_listeners(line, list, o);
+        if (outcome != COMMAND_LINE_READ)
+            return outcome;
     }
     o->has_admin = strcmp(admin, "off") != 0;
     if (o->has_admin && !ip_address_parse(admin, &o->admin))
@@ -421,9 +376,6 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
         if (!copy_path(line, paths[i].name, paths[i].path, OPTIONS_PATH_MAX))
             return command_line_refuse(line, paths[i].name, command_line_text(line, paths[i].name),
                                        "expected a path of at most 1023 bytes without line feeds");
-    if (!copy_path(line, "admin-key", o->admin_key, sizeof o->admin_key) ||
-        o->admin_key[strspn(o->admin_key, "0123456789abcdef")] != '\0')
-        return command_line_refuse(line, "admin-key", "...", "expected up to 64 of 0-9 and a-f");
     o->state_is_default = o->state_dir[0] == '\0';
     if (strcmp(o->state_dir, "off") == 0)
         o->state_dir[0] = '\0';
@@ -451,9 +403,10 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         const uint64_t kernels = command_line_number(&line, "kernels");
         o.insecure = command_line_on(&line, "insecure");
         o.local_needs_token = command_line_number(&line, "local") == 1;
+        divide_memory(&o, command_line_number(&line, "memory"), machine->memory_bytes);
         o.min_rate = command_line_number(&line, "min-rate");
-        o.token_percent = command_line_number(&line, "token-share");
         o.max_body_bytes = command_line_number(&line, "max-body-bytes");
+        o.max_connections = command_line_number(&line, "max-connections");
         o.idle_ms = command_line_number(&line, "idle-timeout");
         o.idle_exit_ms = command_line_number(&line, "idle-exit");
         o.threads = thread_count(&line, "threads", machine->cpus, THREADS_MAX);
@@ -462,7 +415,6 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         o.log_level = (enum log_level)command_line_number(&line, "log-level");
         o.log_format = (enum log_format)command_line_number(&line, "log-format");
         outcome = read_texts(&line, &o);
-        read_sizes(&line, machine->memory_bytes, &o);
         if (outcome == COMMAND_LINE_READ)
             *options = o;
     }

@@ -17,10 +17,9 @@ enum {
 
 struct server_options {
     struct ip_address listen[OPTIONS_LISTEN_MAX];
-    unsigned n_listen; /* 0: workers can use only the Unix socket */
+    unsigned n_listen; /* at least 1 */
     bool has_admin;
     struct ip_address admin;
-    char admin_key[64 + 1];                /* the secret start of all HTTP paths; "": none */
     char unix_path[OPTIONS_UNIX_PATH_MAX]; /* "": no Unix socket */
     bool unix_is_default;                  /* no --unix: main() makes a folder for the socket */
     unsigned unix_mode;                    /* file mode of the Unix socket */
@@ -33,7 +32,6 @@ struct server_options {
     char tls_cert[OPTIONS_PATH_MAX];       /* "": the certificate of the identity */
     char tls_key[OPTIONS_PATH_MAX];        /* "": in the file of tls_cert */
     char tls_client_ca[OPTIONS_PATH_MAX];  /* "": none */
-    bool can_exhaust_machine;              /* a token could get the server killed for memory */
     /* Parts of --memory. */
     uint64_t tensor_bytes; /* limit for staging and results together; 0: none */
     uint64_t staging_bytes;
@@ -42,12 +40,9 @@ struct server_options {
     uint64_t accumulator_bytes;
     uint64_t job_bytes;        /* for everything about jobs but tensors */
     uint64_t connection_bytes; /* for headers that arrive in pieces */
-    uint64_t held_bytes;       /* for stalled sockets, and again for buffers of connections */
-    uint64_t token_percent;    /* --token-share */
     uint64_t min_rate;         /* least bytes a second of a frame; 0: no limit */
     uint64_t max_body_bytes;
     uint64_t max_connections;
-    uint64_t answered_places; /* for strangers in a TLS handshake: see net/handshake.c */
     uint64_t idle_ms;
     uint64_t idle_exit_ms; /* time without a worker until the server stops; 0: never */
     uint64_t threads;      /* threads that fold */
@@ -82,8 +77,5 @@ enum options_outcome {
 enum options_outcome options_read(int argc, char *const *argv, const struct machine *machine,
                                   struct server_options *options,
                                   char error[static COMMAND_LINE_ERROR_MAX]);
-
-/* Must some clients use TLS and a token? */
-bool options_need_tokens(const struct server_options *options);
 
 void options_print_help(FILE *out);

@@ -2,7 +2,6 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/stat.h>
@@ -16,7 +15,6 @@ struct disk {
     int folder;
     bool lazy;
     int files[DISK_FILES]; /* -1: does not exist */
-    atomic_int old_log;    /* the log that was replaced; -1: closed */
 };
 
 static int open_file(struct disk *d, enum disk_file file, int flags)
@@ -31,7 +29,7 @@ int disk_open(int folder, bool lazy, struct disk **disk)
     struct disk *d = *disk = malloc(sizeof *d);
     if (d == NULL)
         return ENOMEM;
-    *d = (struct disk){.folder = folder, .lazy = lazy, .files = {-1, -1, -1}, .old_log = -1};
+    *d = (struct disk){.folder = folder, .lazy = lazy, .files = {-1, -1, -1}};
     int error = open_file(d, DISK_LOG, 0);
     if (error == 0 || error == ENOENT)
         error = open_file(d, DISK_TENSORS, O_CREAT | (lazy ? 0 : O_DIRECT));
@@ -44,22 +42,8 @@ int disk_open(int folder, bool lazy, struct disk **disk)
     return error;
 }
 
-static void set_old_log(struct disk *d, int fd)
-{
-    const int old = atomic_exchange(&d->old_log, fd);
-    if (old >= 0)
-        close(old);
-}
-
-void disk_close_old_log(struct disk *d)
-{
-    set_old_log(d, -1);
-}
-
 void disk_close(struct disk *d)
 {
-    if (d != NULL)
-        disk_close_old_log(d);
     for (size_t i = 0; d != NULL && i < DISK_FILES; i++)
         if (d->files[i] >= 0)
             close(d->files[i]);
@@ -109,14 +93,6 @@ int disk_read(struct disk *d, enum disk_file file, uint64_t at, void *to, uint64
     return transfer(d->files[file], false, at, to, bytes);
 }
 
-/* Direct writes can leave old pages in the cache, if an earlier server read ahead meanwhile. */
-int disk_tensors_to_map(struct disk *d)
-{
-    if (!d->lazy)
-        posix_fadvise(d->files[DISK_TENSORS], 0, 0, POSIX_FADV_DONTNEED);
-    return d->files[DISK_TENSORS];
-}
-
 int disk_write(struct disk *d, enum disk_file file, uint64_t at, const void *from, uint64_t bytes)
 {
     return transfer(d->files[file], true, at, (char *)from, bytes);
@@ -130,7 +106,7 @@ int disk_sync(struct disk *d, enum disk_file file)
 int disk_create_log(struct disk *d)
 {
     if (d->files[DISK_NEW_LOG] >= 0)
-        return ftruncate(d->files[DISK_NEW_LOG], 0) == 0 ? 0 : errno;
+        close(d->files[DISK_NEW_LOG]);
     return open_file(d, DISK_NEW_LOG, O_CREAT | O_TRUNC);
 }
 
@@ -139,7 +115,8 @@ int disk_replace_log(struct disk *d)
     if (renameat(d->folder, file_names[DISK_NEW_LOG], d->folder, file_names[DISK_LOG]) != 0 ||
         (!d->lazy && fsync(d->folder) != 0))
         return errno;
-    set_old_log(d, d->files[DISK_LOG]);
+    if (d->files[DISK_LOG] >= 0)
+        close(d->files[DISK_LOG]);
     d->files[DISK_LOG] = d->files[DISK_NEW_LOG];
     d->files[DISK_NEW_LOG] = -1;
     return 0;

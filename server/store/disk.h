@@ -1,7 +1,7 @@
 /* The files of a state directory on a disk. Several threads can use different files, and different
  * parts of a file, at the same time.
  *
- * Unless they say otherwise, functions that return an int return 0 or an errno. */
+ * All functions that return an int return 0 or an errno. */
 #pragma once
 
 #include <stdbool.h>
@@ -35,22 +35,16 @@ uint64_t disk_free_bytes(const struct disk *disk);
 MUST_USE int disk_read(struct disk *disk, enum disk_file file, uint64_t at, void *to,
                        uint64_t bytes);
 
-/* Returns a descriptor of the file `tensors` for mmap(). The disk closes it. */
-int disk_tensors_to_map(struct disk *disk);
-
 /* Writes all bytes. They are safe after the next disk_sync() that begins later. */
 MUST_USE int disk_write(struct disk *disk, enum disk_file file, uint64_t at, const void *from,
                         uint64_t bytes);
 MUST_USE int disk_sync(struct disk *disk, enum disk_file file);
 
-/* Makes the new log, which is empty then. A second call needs no further descriptor. */
+/* Makes the new log, which is empty then. */
 MUST_USE int disk_create_log(struct disk *disk);
 
 /* The new log, which must be safe, takes the place of the log. All names are safe then. */
 MUST_USE int disk_replace_log(struct disk *disk);
-
-/* Frees the space of the log that was replaced, if there is one. That can take long. */
-void disk_close_old_log(struct disk *disk);
 
 /* Frees the space of the file behind the first `bytes`. A failure only wastes space. */
 void disk_trim(struct disk *disk, enum disk_file file, uint64_t bytes);

@@ -24,19 +24,10 @@ static uint64_t batch_hash(const struct disk_batch *batch, uint64_t seed)
 
 /* -- Writing -- */
 
-int disk_log_write_early(struct disk *disk, const struct state_log *copy, uint64_t from,
-                         uint64_t bytes)
+int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy)
 {
-    const int error = disk_write(disk, DISK_NEW_LOG, DISK_BLOCK + sizeof(struct disk_batch) + from,
-                                 (const char *)copy->head + STATE_LOG_HEAD_BYTES + from, bytes);
-    return error != 0 ? error : disk_sync(disk, DISK_NEW_LOG);
-}
-
-int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy,
-                    uint64_t early)
-{
-    *log = (struct disk_log){.end = DISK_BLOCK, .early = early};
-    int error = early > 0 ? 0 : disk_create_log(disk);
+    *log = (struct disk_log){.end = DISK_BLOCK};
+    int error = disk_create_log(disk);
     return error != 0 ? error : disk_write(disk, DISK_NEW_LOG, 0, copy->head, STATE_LOG_HEAD_BYTES);
 }
 
@@ -80,8 +71,7 @@ int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file
     struct disk_batch batch = {
         .number = log->batches + 1, .bytes = bytes, .entries_hash = XXH3_64bits(entries, bytes)};
     batch.hash = batch_hash(&batch, seed);
-    int error = disk_write(disk, file, log->end + sizeof batch + log->early,
-                           (const char *)entries + log->early, bytes - log->early);
+    int error = disk_write(disk, file, log->end + sizeof batch, entries, bytes);
     if (error == 0)
         error = disk_write(disk, file, log->end, &batch, sizeof batch);
     if (error != 0)
@@ -89,7 +79,6 @@ int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file
     if (disk_sync(disk, file) != 0)
         return EIO; /* whatever the reason is, a second sync would not tell the truth */
     log->end = next_end(log, bytes);
-    log->early = 0;
     log->batches++;
     return 0;
 }

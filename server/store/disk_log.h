@@ -17,18 +17,10 @@ struct disk_log {
     uint64_t end;     /* where the next batch begins */
     uint64_t zeroed;  /* length of the file; what lies behind `end` is zero */
     uint64_t batches; /* number of batches in the file */
-    uint64_t early;   /* bytes of the next batch's entries that are in the file already */
 };
 
-/* Writes and syncs `bytes` of the entries of the copy, from byte `from` of them on. They become
- * part of the first batch of a new log, whose file must exist. Returns 0 or an errno. */
-MUST_USE int disk_log_write_early(struct disk *disk, const struct state_log *copy, uint64_t from,
-                                  uint64_t bytes);
-
-/* Begins a new log with the head of the copy in memory. early: the bytes that
- * disk_log_write_early() has written. Returns 0 or an errno. */
-MUST_USE int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy,
-                             uint64_t early);
+/* Begins a new log with the head of the copy in memory. Returns 0 or an errno. */
+MUST_USE int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy);
 
 /* Zeros the file in advance, because a sync is slow while a file grows, and so that a full disk has
  * room for some more batches. ahead: how much behind a batch of `bytes`. Returns 0 or an errno.

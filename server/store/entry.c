@@ -10,10 +10,9 @@
 #include "core/requests.h"
 #include "core/slots.h"
 
-/* -- The format: changes that older servers cannot read need a new FORMAT in state_log.c -- */
+/* -- The format: changes need a new FORMAT in store/state_log.c -- */
 
-struct entry_part { /* followed by the names of the job and the part, by the nodes, and by
-                       record.scope_bytes unless that is 0; older servers ignore it */
+struct entry_part { /* followed by the names of the job and the part, and by the nodes */
     struct entry head;
     uint64_t grace_ms;
     uint32_t world_size;
@@ -138,6 +137,11 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
     }
 }
 
+static uint64_t offset_in(const struct area *area, const void *data)
+{
+    return area == NULL ? AREA_NONE : area_offset(area, data);
+}
+
 static void put_push(struct entry_room *room, const struct record *record, const struct area *area)
 {
     const struct key *key = &record->push.key;
@@ -160,7 +164,7 @@ static void put_push(struct entry_room *room, const struct record *record, const
     push->n_terms = n_terms;
     push->offset = stored != NULL ? stored->offset
                    : n_terms == 0 ? AREA_NONE
-                                  : area_offset(area, record->push.body);
+                                  : offset_in(area, record->push.body);
     push->hash = stored == NULL ? 0 : stored->hash;
     struct entry_term *terms = put_room(room, n_terms * sizeof *terms);
     for (uint32_t i = 0; terms != NULL && i < n_terms; i++)
@@ -184,7 +188,7 @@ static void put_sums(struct entry_room *room, const struct record *record, const
                               .offset = stored != NULL ? stored->offset
                                         : empty        ? AREA_NONE
                                         : segment == NULL
-                                            ? area_offset(area, record->sums.data)
+                                            ? offset_in(area, record->sums.data)
                                             : (uint64_t)(record->sums.data - segment->data),
                               .hash = stored == NULL ? 0 : stored->hash};
     put_bytes(room, &sums, sizeof sums);
@@ -212,9 +216,9 @@ static void entry_finish(struct entry_room *room, void *start, uint32_t kind, ui
     if (room->full)
         return;
     entry->bytes = (uint32_t)bytes;
-    entry->kind = kind == RECORD_FOLDS ? RECORD_RESTS : kind;
+    entry->kind = kind;
     entry->part = part;
-    entry->round = kind == RECORD_FOLDS ? round + ENTRY_FOLDS : round;
+    entry->round = round;
     entry->hash = entry_hash(entry, seed);
 }
 
@@ -225,8 +229,6 @@ void entry_write(struct entry_room *room, const struct record *record, const str
     switch (record->kind) {
     case RECORD_PART:
         put_part(room, record->spec);
-        if (record->scope_bytes > 0)
-            put_bytes(room, &record->scope_bytes, sizeof record->scope_bytes);
         break;
     case RECORD_PUSH:
         put_push(room, record, area);
@@ -235,16 +237,11 @@ void entry_write(struct entry_room *room, const struct record *record, const str
     case RECORD_RESTS:
         put_sums(room, record, area);
         break;
-    case RECORD_FOLDS:
-        put_room(room, sizeof(struct entry));
-        put_bytes(room, record->folds.nodes, record->folds.n_nodes * sizeof(struct node_fold));
-        break;
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:
+    case RECORD_ROOM:
         put_room(room, sizeof(struct entry));
-        if (record->kind == RECORD_CLOSING) /* older servers ignore these bytes */
-            put_bytes(room, &record->keeps, sizeof record->keeps);
         break;
     }
     entry_finish(room, start, (uint32_t)record->kind, record->part, record->round, seed);
@@ -262,7 +259,7 @@ void entry_copy(struct entry_room *room, const struct entry *entry, uint64_t rou
     } else {
         put_bytes(room, entry, entry->bytes);
     }
-    entry_finish(room, start, entry_kind(entry), entry->part, round, seed);
+    entry_finish(room, start, entry->kind, entry->part, round, seed);
 }
 
 /* -- Reading -- */
@@ -322,11 +319,6 @@ uint32_t entry_final_worker(const struct entry *entry)
     const struct entry_push *push = (const void *)entry;
     return entry->kind == RECORD_PUSH && entry->bytes >= sizeof *push && push->final ? push->worker
                                                                                      : NOT_FINAL;
-}
-
-bool entry_has_sums(const struct entry *entry)
-{
-    return entry->bytes > sizeof(struct entry_sums);
 }
 
 bool entry_claim(const struct entry *entry, struct area *area)
@@ -395,8 +387,6 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                          .retain_rounds = part->retain_rounds,
                                          .durability = DURABILITY_SERVER,
                                          .carry = part->carry != 0}};
-    const uint64_t *scope_bytes = get_bytes(rest, sizeof *scope_bytes);
-    record->scope_bytes = scope_bytes == NULL ? 0 : *scope_bytes;
     record->spec = spec;
     return NULL;
 }
@@ -496,10 +486,10 @@ const char *entry_read(const struct entry *entry, struct area *area, struct aren
 {
     struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
     memset(record, 0, sizeof *record); /* an initializer would clear only one member of the union */
-    record->kind = (enum record_kind)entry_kind(entry);
+    record->kind = (enum record_kind)entry->kind;
     record->part = entry->part;
-    record->round = entry->round % ENTRY_FOLDS;
-    switch (record->kind) {
+    record->round = entry->round;
+    switch (entry->kind) {
     case RECORD_PART:
         return read_part_spec(&rest, scratch, record);
     case RECORD_PUSH:
@@ -507,16 +497,10 @@ const char *entry_read(const struct entry *entry, struct area *area, struct aren
     case RECORD_SUMS:
     case RECORD_RESTS:
         return read_sums(&rest, area, scratch, record);
-    case RECORD_FOLDS:
-        record->folds.nodes = (const void *)(entry + 1);
-        record->folds.n_nodes = (entry->bytes - sizeof *entry) / sizeof(struct node_fold);
-        return NULL;
-    case RECORD_CLOSING:
-        if (entry->bytes >= sizeof *entry + sizeof record->keeps)
-            memcpy(&record->keeps, entry + 1, sizeof record->keeps);
-        return NULL;
     case RECORD_GONE:
+    case RECORD_CLOSING:
     case RECORD_ENDED:
+    case RECORD_ROOM:
         return NULL;
     default:
         return "an entry has an unknown kind";

@@ -23,15 +23,6 @@ struct entry {
     uint64_t round;
 };
 
-/* RECORD_FOLDS is written as RECORD_RESTS of a round that is higher by this number. Servers that do
- * not know the kind skip such rests. */
-#define ENTRY_FOLDS (UINT64_C(1) << 63)
-
-static inline uint32_t entry_kind(const struct entry *entry)
-{
-    return entry->kind == RECORD_RESTS && entry->round >= ENTRY_FOLDS ? RECORD_FOLDS : entry->kind;
-}
-
 /* Memory to which entries are written. */
 struct entry_room {
     unsigned char *at;
@@ -62,9 +53,6 @@ void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32
 
 /* The worker of a final push. NOT_FINAL: the entry is something else. */
 uint32_t entry_final_worker(const struct entry *entry);
-
-/* Does an entry of RECORD_SUMS have or name the sums? */
-bool entry_has_sums(const struct entry *entry);
 
 /* Takes the range of the entry's large tensors from the area. Returns false if it is not free. */
 bool entry_claim(const struct entry *entry, struct area *area);

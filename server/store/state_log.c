@@ -7,7 +7,6 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
-#include <sys/param.h>
 #include <sys/random.h>
 #include <sys/stat.h>
 #include <unistd.h>
@@ -15,27 +14,11 @@
 
 #define STATE_LOG_MAGIC "GFDSTATE"
 #define ROOM_BYTES      (UINT64_C(4) << 30) /* of the mapping, for new entries */
-#define GROW_BYTES      (UINT64_C(256) << 10)
-#define AHEAD_BYTES     (UINT64_C(512) << 10) /* to allocate more in advance takes too long */
+#define GROW_BYTES      (UINT64_C(1) << 20)
 
 enum {
     FORMAT = 6, /* a server must read all formats from 6 on: tests/upgrade has their states */
-    PAGE_BYTES = 4096,
-    VISIT_WORK = 16 /* to visit a run takes about as long as to copy so many bytes */
-};
-
-struct part_life {
-    uint64_t part;
-    uint64_t first_round; /* the oldest round that is not retired */
-    uint64_t open_round;  /* the oldest round that is not closed */
-    uint64_t last_end;    /* where the last RECORD_ENDED lies; 0: there is none */
-    uint32_t retain_rounds;
-    uint32_t world_size;
-    bool deleted;
-    bool needs_bodies[LIMIT_RETAIN_ROUNDS]; /* ring of closed rounds: a restart folds the round */
-    /* For each worker: where its last final push in a retired round lies; 0: there is none. NULL:
-     * no worker has one. */
-    uint64_t *last_final;
+    PAGE_BYTES = 4096
 };
 
 static uint64_t head_hash(const struct state_log_head *head)
@@ -74,49 +57,6 @@ static bool map_log(struct state_log *log, uint64_t bytes)
     log->noted = STATE_LOG_HEAD_BYTES;
     log->head = data == MAP_FAILED ? NULL : data;
     return log->head != NULL;
-}
-
-/* Makes or doubles a table. It is a mapping, so that the trash can free it. NULL: no memory. */
-static void *table_grow(void *table, size_t *bytes)
-{
-    const size_t more = MAX(2 * *bytes, PAGE_BYTES);
-    void *data = table != NULL
-                     ? mremap(table, *bytes, more, MREMAP_MAYMOVE)
-                     : mmap(NULL, more, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    if (data == MAP_FAILED)
-        return NULL;
-    *bytes = more;
-    return data;
-}
-
-/* Frees a mapping, of which only the first `used` bytes have memory. data: NULL is allowed. */
-static void unmap_later(struct trash *trash, void *data, uint64_t used, uint64_t bytes)
-{
-    const uint64_t later = MIN(whole_pages(used), bytes);
-    if (data != NULL && later < bytes)
-        munmap((char *)data + later, bytes - later);
-    if (data != NULL && later > 0)
-        trash_unmap(trash, data, later);
-}
-
-static void spend(struct log_survey *survey, uint64_t work)
-{
-    survey->work -= MIN(work, survey->work);
-}
-
-static void free_last_life(struct log_survey *survey)
-{
-    const struct part_life *life = &survey->lives[--survey->n_lives];
-    spend(survey, VISIT_WORK + (life->last_final == NULL ? 0 : life->world_size));
-    free(life->last_final);
-}
-
-static void survey_free(struct log_survey *survey, struct trash *trash)
-{
-    while (survey->n_lives > 0)
-        free_last_life(survey);
-    unmap_later(trash, survey->lives, survey->lives_bytes, survey->lives_bytes);
-    survey->lives = NULL;
 }
 
 /* -- Entries -- */
@@ -161,18 +101,19 @@ static bool note_entry(struct state_log *log, const struct entry *entry)
     const struct log_run *last = log->n_runs == 0 ? NULL : &log->runs[log->n_runs - 1];
     struct log_run run = {.at = log->noted,
                           .part = entry->part,
-                          .round = entry->round % ENTRY_FOLDS,
-                          .kind = entry_kind(entry),
+                          .round = entry->round,
+                          .kind = entry->kind,
                           .worker = entry_final_worker(entry)};
-    const bool is_alone = run.worker != NOT_FINAL || run.kind == RECORD_ENDED;
-    if (!is_alone && last != NULL && last->worker == NOT_FINAL && last->round == run.round &&
-        last->part == run.part && last->kind == run.kind)
+    if (run.worker == NOT_FINAL && last != NULL && last->worker == NOT_FINAL &&
+        last->round == run.round && last->part == run.part && last->kind == run.kind)
         return true;
-    if (log->n_runs == log->runs_bytes / sizeof run) {
-        struct log_run *runs = table_grow(log->runs, &log->runs_bytes);
+    if (log->n_runs == log->runs_room) {
+        size_t room = 2 * log->runs_room + 64;
+        struct log_run *runs = realloc(log->runs, room * sizeof *runs);
         if (runs == NULL)
             return false;
         log->runs = runs;
+        log->runs_room = room;
     }
     log->runs[log->n_runs++] = run;
     return true;
@@ -217,9 +158,6 @@ enum code state_log_create(struct state_log *log, int folder, const char *name, 
 
 void state_log_clear(struct state_log *log)
 {
-    survey_free(&log->survey, NULL);
-    log->survey = (struct log_survey){.end = 0};
-    log->copied_to = 0;
     log->head->end = log->noted = sizeof *log->head;
     log->n_runs = 0;
 }
@@ -290,20 +228,14 @@ enum code state_log_accept_head(const struct state_log *log, struct error *error
     return error->code;
 }
 
-void state_log_discard(struct state_log *log, struct trash *trash)
-{
-    if (log->fd >= 0) /* first: the last reference to a deleted file frees its memory */
-        close(log->fd);
-    if (log->head != NULL)
-        unmap_later(trash, log->head, log->on_disk ? log->head->end : log->allocated, log->bytes);
-    unmap_later(trash, log->runs, log->runs_bytes, log->runs_bytes);
-    survey_free(&log->survey, trash);
-    *log = (struct state_log){.fd = -1};
-}
-
 void state_log_close(struct state_log *log)
 {
-    state_log_discard(log, NULL);
+    if (log->head != NULL)
+        munmap(log->head, log->bytes);
+    if (log->fd >= 0)
+        close(log->fd);
+    free(log->runs);
+    *log = (struct state_log){.fd = -1};
 }
 
 struct entry_room state_log_room(const struct state_log *log)
@@ -327,7 +259,7 @@ bool state_log_reserve(struct state_log *log, uint64_t bytes)
     if (need <= log->allocated)
         return true;
     uint64_t least = whole_pages(need - log->allocated);
-    return log_grow(log, least + whole_pages(GROW_BYTES + MIN(log->allocated / 8, AHEAD_BYTES))) ||
+    return log_grow(log, least + whole_pages(GROW_BYTES + log->allocated / 4)) ||
            log_grow(log, least);
 }
 
@@ -351,75 +283,83 @@ bool state_log_append(struct state_log *log, const struct list *records, const s
 
 /* -- What a new core needs -- */
 
-struct survivor {
-    const struct entry *entry;
-    uint64_t round;    /* replaces the round of the entry */
-    bool without_body; /* a push has lost its contributions and its body */
+struct part_life {
+    uint64_t part;
+    uint64_t first_round; /* the oldest round that is not retired */
+    uint64_t open_round;  /* the oldest round that is not closed */
+    uint32_t retain_rounds;
+    uint32_t world_size;
+    bool deleted;
+    /* For each worker: where its last final push in a retired round lies; 0: there is none. NULL:
+     * no worker has one. */
+    uint64_t *last_final;
 };
 
-/* May a pass that has visited `done` runs visit the next one? */
-static bool may_visit(struct log_survey *survey, size_t done)
-{
-    if (done == survey->n_runs || survey->work == 0)
-        return false;
-    spend(survey, VISIT_WORK);
-    return true;
-}
+struct part_lives {
+    struct part_life *table; /* ascending by part */
+    size_t n;
+    size_t room;
+    uint64_t newest; /* the highest id of a part */
+};
 
-static struct part_life *find_life(const struct log_survey *survey, uint64_t part)
+struct survivor {
+    const struct entry *entry; /* NULL: before the first one */
+    size_t run;                /* index of the entry's run in state_log.runs */
+    uint64_t round;            /* replaces the round of the entry */
+    bool without_body;         /* a push has lost its contributions and its body */
+};
+
+static struct part_life *find_life(const struct part_lives *lives, uint64_t part)
 {
-    size_t low = 0, high = survey->n_lives;
+    size_t low = 0, high = lives->n;
     while (low < high) {
         size_t middle = low + (high - low) / 2;
-        if (survey->lives[middle].part < part)
+        if (lives->table[middle].part < part)
             low = middle + 1;
         else
             high = middle;
     }
-    return low < survey->n_lives && survey->lives[low].part == part ? &survey->lives[low] : NULL;
+    return low < lives->n && lives->table[low].part == part ? &lives->table[low] : NULL;
 }
 
-static enum code add_life(struct log_survey *survey, const struct entry *entry, struct error *error)
+static enum code add_life(struct part_lives *lives, const struct entry *entry, struct error *error)
 {
-    if (survey->n_lives > 0 && entry->part <= survey->newest)
+    if (lives->n > 0 && entry->part <= lives->newest)
         return error_set(error, CODE_INTERNAL, "two parts have the number %" PRIu64, entry->part);
-    if (survey->n_lives == survey->lives_bytes / sizeof *survey->lives) {
-        struct part_life *lives = table_grow(survey->lives, &survey->lives_bytes);
-        if (lives == NULL)
+    if (lives->n == lives->room) {
+        size_t room = 2 * lives->room + 16;
+        struct part_life *table = realloc(lives->table, room * sizeof *table);
+        if (table == NULL)
             return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-        survey->lives = lives;
+        lives->table = table;
+        lives->room = room;
     }
-    survey->newest = entry->part;
-    struct part_life *life = &survey->lives[survey->n_lives++];
+    lives->newest = entry->part;
+    struct part_life *life = &lives->table[lives->n++];
     *life = (struct part_life){
         .part = entry->part, .first_round = entry->round, .open_round = entry->round};
     entry_part_sizes(entry, &life->retain_rounds, &life->world_size);
-    spend(survey, sizeof *life);
     return CODE_OK;
 }
 
-static enum code read_lives(const struct state_log *log, struct log_survey *survey,
+static enum code read_lives(const struct state_log *log, struct part_lives *lives,
                             struct error *error)
 {
-    for (; may_visit(survey, survey->read); survey->read++) {
-        const struct log_run *run = &log->runs[survey->read];
+    for (size_t i = 0; i < log->n_runs; i++) {
+        const struct log_run *run = &log->runs[i];
         if (run->kind == RECORD_PART) {
-            if (add_life(survey, entry_at(log, run->at), error) != CODE_OK)
+            if (add_life(lives, entry_at(log, run->at), error) != CODE_OK)
                 return error->code;
             continue;
         }
-        struct part_life *life = find_life(survey, run->part);
+        struct part_life *life = find_life(lives, run->part);
         if (life == NULL)
             return error_set(error, CODE_INTERNAL,
                              "an entry names part %" PRIu64 ", which is not there", run->part);
         if (run->kind == RECORD_GONE)
             life->deleted = true;
-        if (run->kind == RECORD_ENDED)
-            life->last_end = run->at;
         if (run->kind != RECORD_SUMS)
             continue;
-        life->needs_bodies[run->round % LIMIT_RETAIN_ROUNDS] =
-            log->on_disk && !entry_has_sums(entry_at(log, run->at));
         life->open_round = run->round + 1;
         if (life->open_round > life->first_round + life->retain_rounds)
             life->first_round = life->open_round - life->retain_rounds;
@@ -428,18 +368,16 @@ static enum code read_lives(const struct state_log *log, struct log_survey *surv
 }
 
 /* A worker can repeat its last final push after the round is retired (core/part.h). */
-static enum code find_final_pushes(const struct state_log *log, struct log_survey *survey,
+static enum code find_final_pushes(const struct state_log *log, const struct part_lives *lives,
                                    struct error *error)
 {
-    for (; may_visit(survey, survey->searched); survey->searched++) {
-        const struct log_run *run = &log->runs[survey->searched];
-        struct part_life *life = find_life(survey, run->part);
+    for (size_t i = 0; i < log->n_runs; i++) {
+        const struct log_run *run = &log->runs[i];
+        struct part_life *life = find_life(lives, run->part);
         if (run->round >= life->first_round || life->deleted || run->worker >= life->world_size)
             continue;
-        if (life->last_final == NULL) {
+        if (life->last_final == NULL)
             life->last_final = calloc(life->world_size, sizeof *life->last_final);
-            spend(survey, life->world_size * sizeof *life->last_final);
-        }
         if (life->last_final == NULL)
             return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
         life->last_final[run->worker] = run->at;
@@ -450,8 +388,6 @@ static enum code find_final_pushes(const struct state_log *log, struct log_surve
 /* Does a new core need the entries of the run? */
 static bool run_is_alive(const struct part_life *life, const struct log_run *run)
 {
-    if (run->kind == RECORD_ENDED) /* only the last end counts */
-        return run->at == life->last_end && !life->deleted;
     if (run->kind == RECORD_RESTS && run->round + 1 != life->open_round)
         return false;
     if (life->deleted || run->kind == RECORD_PART || run->round >= life->first_round)
@@ -460,90 +396,74 @@ static bool run_is_alive(const struct part_life *life, const struct log_run *run
            life->last_final[run->worker] == run->at;
 }
 
-/* Begins or continues a survey. A pass pauses only when no work is left, so the next pass cannot
- * overtake it. Call survey_free() also after an error. */
-static enum code survey_log(struct state_log *log, struct log_survey *survey, struct error *error)
+/* Call part_lives_free() also after an error. */
+static enum code survey(struct state_log *log, struct part_lives *lives, struct error *error)
 {
+    *lives = (struct part_lives){.n = 0};
     error_clear(error);
-    if (survey->end == 0 && note_entries(log, false, error) == CODE_OK) {
-        survey->end = log->noted;
-        survey->n_runs = log->n_runs;
-    }
-    if (error->code == CODE_OK && read_lives(log, survey, error) == CODE_OK)
-        find_final_pushes(log, survey, error);
+    if (note_entries(log, false, error) == CODE_OK && read_lives(log, lives, error) == CODE_OK)
+        find_final_pushes(log, lives, error);
     return error->code;
 }
 
-/* Sets *survivor to the next entry that a new core needs. Returns false behind the last one, and
- * if no work is left. */
-static bool next_survivor(const struct state_log *log, struct log_survey *survey,
+static void part_lives_free(struct part_lives *lives)
+{
+    for (size_t i = 0; i < lives->n; i++)
+        free(lives->table[i].last_final);
+    free(lives->table);
+}
+
+/* Sets *survivor to the next entry that a new core needs. Returns false behind the last one. */
+static bool next_survivor(const struct state_log *log, const struct part_lives *lives,
                           struct survivor *survivor)
 {
-    for (; may_visit(survey, survey->passed); survey->passed++) {
-        const struct log_run *run = &log->runs[survey->passed];
-        const uint64_t next = MAX(survey->next, run->at);
-        const uint64_t end = survey->passed + 1 < survey->n_runs ? run[1].at : survey->end;
-        const struct part_life *life = find_life(survey, run->part);
+    const struct entry *last = survivor->entry;
+    uint64_t next = last == NULL ? sizeof *log->head : offset_of(log, last) + last->bytes;
+    for (; survivor->run < log->n_runs; survivor->run++) {
+        const struct log_run *run = &log->runs[survivor->run];
+        const uint64_t end = survivor->run + 1 < log->n_runs ? run[1].at : log->noted;
+        const struct part_life *life = find_life(lives, run->part);
         if (next < end && run_is_alive(life, run)) {
             uint64_t round = run->kind == RECORD_PART ? life->first_round : run->round;
-            bool needs_body = life->needs_bodies[round % LIMIT_RETAIN_ROUNDS];
-            bool over = round < life->first_round || (round < life->open_round && !needs_body);
+            bool over = round < life->first_round || (round < life->open_round && !log->on_disk);
             survivor->entry = entry_at(log, next);
             survivor->round = round;
             survivor->without_body = over && run->kind == RECORD_PUSH;
-            survey->next = next + survivor->entry->bytes;
             return true;
         }
+        next = end;
     }
     return false;
 }
 
-static enum code copy_survivor(const struct state_log *from, struct state_log *to,
-                               const struct survivor *s, struct error *error)
+static enum code copy_survivors(const struct state_log *from, struct state_log *to,
+                                const struct part_lives *lives, struct error *error)
 {
     struct entry_room room = state_log_room(to);
-    if (!entry_is_valid(s->entry, entries_end(from), from->head->seed))
-        return refuse_entry(from, s->entry, error);
-    entry_copy(&room, s->entry, s->round, s->without_body, to->head->seed);
-    while (room.full) {
-        if (!state_log_reserve(to, s->entry->bytes))
-            return log_failure(error, "renew");
-        room = state_log_room(to);
-        entry_copy(&room, s->entry, s->round, s->without_body, to->head->seed);
+    struct survivor s = {.entry = NULL};
+    while (next_survivor(from, lives, &s)) {
+        if (!entry_is_valid(s.entry, entries_end(from), from->head->seed))
+            return refuse_entry(from, s.entry, error);
+        entry_copy(&room, s.entry, s.round, s.without_body, to->head->seed);
+        while (room.full) {
+            if (!state_log_reserve(to, s.entry->bytes))
+                return log_failure(error, "renew");
+            room = state_log_room(to);
+            entry_copy(&room, s.entry, s.round, s.without_body, to->head->seed);
+        }
+        state_log_commit(to, &room);
     }
-    state_log_commit(to, &room);
-    spend(&to->survey, s->entry->bytes);
     return CODE_OK;
-}
-
-enum code state_log_copy_piece(struct state_log *from, struct state_log *to, uint64_t work,
-                               struct trash *trash, struct error *error)
-{
-    struct log_survey *survey = &to->survey;
-    struct survivor s;
-    survey->work = work;
-    enum code code = survey_log(from, survey, error);
-    while (code == CODE_OK && next_survivor(from, survey, &s))
-        code = copy_survivor(from, to, &s, error);
-    while (code == CODE_OK && survey->work > 0 && survey->n_lives > 0)
-        free_last_life(survey);
-    if (code == CODE_OK && survey->work > 0 && to->copied_to == 0) {
-        survey_free(survey, trash);
-        to->kept = to->head->end;
-        to->copied_to = survey->end;
-    }
-    while (code == CODE_OK && survey->work > 0 && !state_log_is_copied(from, to)) {
-        const struct entry *entry = entry_at(from, to->copied_to);
-        s = (struct survivor){.entry = entry, .round = entry->round % ENTRY_FOLDS};
-        code = copy_survivor(from, to, &s, error);
-        to->copied_to += entry->bytes;
-    }
-    return code;
 }
 
 enum code state_log_copy(struct state_log *from, struct state_log *to, struct error *error)
 {
-    return state_log_copy_piece(from, to, UINT64_MAX, NULL, error);
+    struct part_lives lives;
+    enum code code = survey(from, &lives, error);
+    if (code == CODE_OK)
+        code = copy_survivors(from, to, &lives, error);
+    part_lives_free(&lives);
+    return code;
 }
 
 static enum code feed_survivor(const struct survivor *survivor, struct feeding *feeding,
@@ -569,18 +489,18 @@ static enum code feed_survivor(const struct survivor *survivor, struct feeding *
 
 enum code state_log_feed(struct state_log *log, struct feeding *feeding, struct error *error)
 {
-    struct log_survey survey = {.work = UINT64_MAX};
+    struct part_lives lives;
     struct arena scratch;
-    struct survivor survivor;
+    struct survivor survivor = {.entry = NULL};
     arena_init(&scratch, SIZE_MAX / 2);
-    enum code code = survey_log(log, &survey, error);
-    while (code == CODE_OK && next_survivor(log, &survey, &survivor)) {
+    enum code code = survey(log, &lives, error);
+    while (code == CODE_OK && next_survivor(log, &lives, &survivor)) {
         code = feed_survivor(&survivor, feeding, &scratch, error);
         arena_reset(&scratch);
     }
     if (code == CODE_OK)
-        code = core_end_restore(feeding->core, survey.newest, error);
+        code = core_end_restore(feeding->core, lives.newest, error);
     arena_free(&scratch);
-    survey_free(&survey, NULL);
+    part_lives_free(&lives);
     return code;
 }

@@ -22,30 +22,13 @@ enum {
     STATE_LOG_HEAD_BYTES = 64
 };
 
-/* Entries that follow each other and have the same kind, part and round. A final push is alone, and
- * so is the end of a job. */
+/* Entries that follow each other and have the same kind, part and round. A final push is alone. */
 struct log_run {
     uint64_t at; /* offset of the run's first entry in the file */
     uint64_t part;
     uint64_t round;
     uint32_t kind;
     uint32_t worker; /* the worker of a final push; NOT_FINAL: other entries */
-};
-
-/* Finds the entries that a new core needs, among those that a log had when the survey began. A
- * survey pauses when `work` is used up, and the log can grow meanwhile. */
-struct log_survey {
-    uint64_t work;           /* bytes that may still be copied; other work counts as bytes, too */
-    uint64_t end;            /* the end of the log when the survey began; 0: it has not begun */
-    size_t n_runs;           /* number of runs in front of `end` */
-    size_t read;             /* number of runs that read_lives() has visited */
-    size_t searched;         /* number of runs that find_final_pushes() has visited */
-    size_t passed;           /* number of runs that next_survivor() has left behind */
-    uint64_t next;           /* offset behind the last survivor */
-    struct part_life *lives; /* ascending by part */
-    size_t n_lives;
-    size_t lives_bytes; /* size of the mapping of `lives` */
-    uint64_t newest;    /* the highest id of a part */
 };
 
 struct state_log {
@@ -56,13 +39,8 @@ struct state_log {
     uint64_t allocated;          /* bytes of the mapping that have memory */
     struct log_run *runs;        /* an index of the entries, so that a copy can skip most */
     size_t n_runs;
-    size_t runs_bytes; /* size of the mapping of `runs` */
-    uint64_t noted;    /* offset up to which `runs` has the entries */
-
-    /* For a log that is made as a copy of another one. */
-    struct log_survey survey; /* of the other log */
-    uint64_t kept;            /* length of this log without the entries behind survey.end */
-    uint64_t copied_to;       /* offset in the other log; 0: survivors are still missing */
+    size_t runs_room;
+    uint64_t noted; /* offset up to which `runs` has the entries */
 };
 
 /* Makes an empty log, which replaces a file of that name. */
@@ -77,7 +55,7 @@ MUST_USE enum code state_log_open(struct state_log *log, int folder, const char 
                                   struct error *error);
 
 /* Makes an empty log in memory, for one that is on a disk. Pushes of closed rounds keep their
- * bodies there, unless the sums are stored. */
+ * bodies there. */
 MUST_USE enum code state_log_create_copy(struct state_log *log, struct error *error);
 
 /* Checks the head that was read from the disk to log->head. */
@@ -85,9 +63,6 @@ MUST_USE enum code state_log_accept_head(const struct state_log *log, struct err
 
 /* Does nothing if the log is closed. */
 void state_log_close(struct state_log *log);
-
-/* Closes the log, and gives its memory to the trash, which may be NULL. */
-void state_log_discard(struct state_log *log, struct trash *trash);
 
 /* Appends the records: all or none. Returns false if there is not enough memory for them: see
  * state_log_reserve(). */
@@ -131,16 +106,3 @@ MUST_USE enum code state_log_feed(struct state_log *log, struct feeding *feeding
 /* Copies what a new core needs to an empty log. */
 MUST_USE enum code state_log_copy(struct state_log *from, struct state_log *to,
                                   struct error *error);
-
-/* Begins or continues such a copy, so that no step takes long. The copy gets what a new core needed
- * at the first call, and then all later entries as they are. So it becomes the log that one
- * state_log_copy() at that time would have given. work: about so many bytes are copied. After an
- * error, clear or close `to`. */
-MUST_USE enum code state_log_copy_piece(struct state_log *from, struct state_log *to, uint64_t work,
-                                        struct trash *trash, struct error *error);
-
-/* Has the copy caught up with its log? */
-static inline bool state_log_is_copied(const struct state_log *from, const struct state_log *to)
-{
-    return to->copied_to == from->head->end;
-}

@@ -65,8 +65,8 @@ uint64_t store_capacity(const char *path)
                : system.f_blocks * (uint64_t)system.f_bsize;
 }
 
-/* With its copy, the log grows to seven times its records, and a disk store has it in memory.
- * The file of bodies can be twice as long as the bodies. */
+/* The log grows to four times its records before it is copied, and a disk store has it in memory,
+ * too. The file of bodies can be twice as long as the bodies. */
 void store_divide(const char *path, struct core_config *config)
 {
     struct statfs system;
@@ -309,9 +309,7 @@ void store_space(const struct store *s, uint64_t *free_bytes, uint64_t *size_byt
 
 bool store_is_deleted(const struct store *s)
 {
-    return (faccessat(s->folder, log_name, F_OK, 0) != 0 ||
-            faccessat(s->folder, "tensors", F_OK, 0) != 0) &&
-           errno == ENOENT;
+    return faccessat(s->folder, log_name, F_OK, 0) != 0 && errno == ENOENT;
 }
 
 static void delete_files(int folder)

@@ -25,9 +25,7 @@ struct store {
     /* For core_config.area, until store_free(). NULL: the directory is on a disk, and the core
      * needs core_config.store_copies instead. */
     struct area *area;
-    struct segment_folder *segments; /* for core_config.segments; NULL on a disk */
-    struct area *dense;              /* of the core's pools, for restored bodies; NULL: none */
-    struct trash *trash; /* gets large ranges of the area; the caller sets it; NULL: none */
+    struct segment_folder *segments;        /* for core_config.segments; NULL on a disk */
     const struct record_progress *progress; /* NULL: in memory, where no reply has to wait */
 };
 
@@ -82,7 +80,7 @@ MUST_USE bool store_put_aside(struct store *store);
 /* The free space and the size of the file system. Both are 0 if they are unknown. */
 void store_space(const struct store *store, uint64_t *free_bytes, uint64_t *size_bytes);
 
-/* Is the file `log` or `tensors` deleted? Then the next server cannot continue. Needs no mutex. */
+/* Has somebody deleted the log? Then the next server cannot continue. Needs no mutex. */
 bool store_is_deleted(const struct store *store);
 
 /* Frees all memory of the directory that the next server does not need. Free the core first.

@@ -21,8 +21,7 @@ enum {
     BYTES = 2,
 
     NUMBER_BYTES_MAX = 10,
-    FIELDS_BYTES_MAX = 64, /* of a message about a node, without its name and its dimensions */
-    MESSAGE_BYTES_MAX = FIELDS_BYTES_MAX + LIMIT_NAME + LIMIT_DIMENSIONS * NUMBER_BYTES_MAX
+    MESSAGE_BYTES_MAX = 64 + LIMIT_NAME + LIMIT_DIMENSIONS * NUMBER_BYTES_MAX
 };
 
 static uint8_t *put_number(uint8_t *to, uint64_t value)
@@ -52,6 +51,12 @@ static uint8_t *put_shape(uint8_t *to, const struct node *node)
     for (size_t i = 0; i < node->ndim; i++)
         end = put_number(end, node->shape[i]);
     return node->ndim == 0 ? to : put_content(to, 3, shape, (size_t)(end - shape));
+}
+
+/* Bytes that a message about the node can need, with its name. */
+static size_t message_bytes(const struct node *node)
+{
+    return 64 + strlen(node->name) + node->ndim * NUMBER_BYTES_MAX;
 }
 
 /* Adds the messages of a repeated field, which lie from start to end. protobuf-c copies fields that
@@ -89,10 +94,9 @@ static Gradfold__V1__RoundStatus *encode_round(struct arena *arena, const struct
     SET(to, bytes, round->bytes);
     SET(to, age_ms, now_ms - round->opened_ms);
     to->final_workers = workers;
-    to->n_final_workers = round->n_final;
-    for (uint32_t word = 0, n = 0; n < round->n_final; word++) /* a part can have millions */
-        for (uint64_t bits = round->final[word]; bits != 0; bits &= bits - 1)
-            workers[n++] = word * 64 + (uint32_t)__builtin_ctzll(bits);
+    for (uint32_t w = 0; to->n_final_workers < round->n_final; w++)
+        if (round_worker_final(round, w))
+            workers[to->n_final_workers++] = w;
     return to;
 }
 
@@ -108,9 +112,9 @@ static uint8_t *put_node(uint8_t *to, const struct node *node)
 
 bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *description)
 {
-    size_t bytes = tape->size * FIELDS_BYTES_MAX;
+    size_t bytes = 0;
     for (size_t i = 0; i < tape->size; i++)
-        bytes += strlen(tape->nodes[i].name) + tape->nodes[i].ndim * NUMBER_BYTES_MAX;
+        bytes += message_bytes(&tape->nodes[i]);
     uint8_t *start = arena_alloc(arena, bytes), *end = start;
     if (!start)
         return false;
@@ -170,10 +174,8 @@ static void add_name(Gradfold__V1__ListJobsResult *to, const char *name, const s
 static bool encode_names(struct arena *arena, const struct core *core, const char *job,
                          Gradfold__V1__ListJobsResult *to)
 {
+    const size_t most = job[0] ? LIMIT_PARTS : LIMIT_JOBS;
     const struct job *found = job[0] ? core_find_job(core, job) : NULL;
-    size_t most = found ? found->n_parts : 0;
-    for (const struct job *next = NULL; !job[0] && (next = core_next_job(core, next));)
-        most++;
     to->jobs = arena_alloc(arena, most * sizeof *to->jobs);
     to->numbers = arena_alloc(arena, most * sizeof *to->numbers);
     if (!to->jobs || !to->numbers)
@@ -201,16 +203,20 @@ static uint8_t *put_gradient(uint8_t *to, const struct gradient *g, bool in_segm
 static bool encode_pull(struct arena *arena, const struct pull *pull, const struct view_reply *view,
                         Gradfold__V1__PullResult *to, uint64_t *body_bytes)
 {
-    const size_t bytes = pull->n_nodes * FIELDS_BYTES_MAX + pull->numbers * NUMBER_BYTES_MAX;
+    struct gradient g;
+    size_t bytes = 0;
+    for (size_t i = 0; i < pull->n_nodes; i++) {
+        pull_gradient(pull, i, &g);
+        bytes += message_bytes(g.node);
+        if (!view && !checked_add(*body_bytes, g.node->bytes, body_bytes))
+            return false;
+    }
     uint8_t *start = arena_alloc(arena, bytes), *end = start;
     if (!start)
         return false;
     for (size_t i = 0; i < pull->n_nodes; i++) {
         uint8_t gradient[MESSAGE_BYTES_MAX];
-        struct gradient g;
         pull_gradient(pull, i, &g);
-        if (!view && !checked_add(*body_bytes, g.node->bytes, body_bytes))
-            return false;
         end = put_content(end, 3, gradient, (size_t)(put_gradient(gradient, &g, view) - gradient));
     }
     if (!add_messages(arena, start, end, &to->base))

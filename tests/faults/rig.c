@@ -151,9 +151,9 @@ void rig_stop(struct rig *rig)
 
 static void look(struct rig *rig)
 {
-    fair_lock(&rig->server->mutex);
+    uv_mutex_lock(&rig->server->mutex);
     core_stats(rig->server->core, &rig->stats);
-    fair_unlock(&rig->server->mutex);
+    uv_mutex_unlock(&rig->server->mutex);
     server_numbers(rig->server, &rig->numbers);
 }
 

@@ -26,7 +26,7 @@ struct scene {
     struct rig rig;
     struct history *history;
     struct admin *admin;
-    struct fair_mutex mutex;
+    uv_mutex_t mutex;
     int fd;
     bool eof;
     size_t n;
@@ -68,10 +68,10 @@ static void scene_begin(struct scene *s)
     int fds[2];
     must(uv_loop_init(&s->loop) == 0);
     must(rig_init(&s->rig, &config));
-    must((s->history = history_new(0)) != NULL);
+    must((s->history = history_new()) != NULL);
     make_jobs(&s->rig);
     history_add_event(s->history, job_main_part(core_next_job(s->rig.core, NULL)), "fuzz", "\"");
-    s->mutex = FAIR_MUTEX_INIT;
+    must(uv_mutex_init(&s->mutex) == 0);
     must((s->admin = malloc(sizeof *s->admin)) != NULL);
     *s->admin = (struct admin){
         .config = {.mutex = &s->mutex,

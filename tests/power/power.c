@@ -456,7 +456,6 @@ static bool start_server(void)
     config.staging_bytes = 40000 + below(2) * 1000000;
     config.share_bytes_min = 1;
     config.uses_segments = below(4) == 0;
-    p.sizes.folded = below(3) == 0 ? UINT64_MAX : below(2) * below(20000);
     rig_init_stored(&p.rig, config, disk_store_new(&p.sizes));
     p.rig.now_ms = time_ms;
     p.rig.watch = take_reply;
@@ -464,10 +463,6 @@ static bool start_server(void)
     struct error error;
     must(p.rig.store->calls->open(p.rig.store, 0, &error) == CODE_OK);
     if (store_restore(p.rig.store, p.rig.core, time_ms, &summary, &error) == CODE_OK) {
-        struct core_stats stats;
-        core_stats(p.rig.core, &stats);
-        if (p.sizes.folded == 0 && stats.folds > stats.folds_early)
-            fail("a start has folded a round that it had to leave to the steps", NULL);
         rig_step_once(&p.rig, (struct event){.kind = EVENT_TICK});
         return true;
     }
@@ -524,9 +519,7 @@ static void play(uint64_t seed, uint64_t losses)
                                         .piece = 512 * (1 + below(3)),
                                         .block = 512, /* longer bodies are multiples of it */
                                         .ahead = below(2) * 8192,
-                                        .renew = DISK_BLOCK * (4 + below(60)),
-                                        .copied = 16 << below(10)};
-    p.sizes.renewed = p.sizes.piece;
+                                        .renew = 2000 + below(20000)};
     sim_disk_reset(seed);
     for (unsigned i = 0; i < JOBS; i++) {
         memset(&p.jobs[i], 0, sizeof p.jobs[i]);
@@ -560,7 +553,6 @@ static void play(uint64_t seed, uint64_t losses)
         if (n > CALM_STEPS_MAX)
             fail("a round waits for a push that was accepted", NULL);
     }
-    sim_disk_on_sync(NULL, NULL); /* a server ends its writers before it frees the core */
     if (p.failure == NULL)
         end_server();
 }

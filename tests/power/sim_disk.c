@@ -3,8 +3,6 @@
 #include <errno.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/mman.h>
-#include <unistd.h>
 
 #include "base/must.h"
 #include "gradfoldd.h"
@@ -38,7 +36,6 @@ struct disk {
 };
 
 static struct disk sim;
-static int mapped = -1; /* a memfd that shows the file `tensors`; -1: none */
 
 static void file_reset(struct sim_file *f)
 {
@@ -116,13 +113,6 @@ static void remember_sector(struct sim_file *f, uint64_t sector)
     memcpy(w->data, f->seen + sector * SECTOR, SECTOR);
 }
 
-/* A range of the file has changed. */
-static void show_mapped(const struct sim_file *f, uint64_t at, uint64_t bytes)
-{
-    if (mapped >= 0 && f == &sim.files[DISK_TENSORS] && bytes > 0)
-        must(pwrite(mapped, f->seen + at, bytes, (off_t)at) == (ssize_t)bytes);
-}
-
 /* `n` bytes of the write reach the disk. */
 static void make_safe(struct sim_file *f, const struct sector_write *w, size_t n)
 {
@@ -181,16 +171,6 @@ int disk_open(int folder, bool lazy, struct disk **disk)
 void disk_close(struct disk *disk)
 {
     (void)disk;
-    if (mapped >= 0)
-        close(mapped);
-    mapped = -1;
-}
-
-int disk_tensors_to_map(struct disk *d)
-{
-    must(mapped < 0 && (mapped = memfd_create("tensors", 0)) >= 0);
-    show_mapped(&d->files[DISK_TENSORS], 0, d->files[DISK_TENSORS].seen_bytes);
-    return mapped;
 }
 
 uint64_t disk_bytes(const struct disk *d, enum disk_file file)
@@ -225,7 +205,6 @@ int disk_write(struct disk *d, enum disk_file file, uint64_t at, const void *fro
         return 0;
     file_grow(f, (at + bytes + SECTOR - 1) / SECTOR * SECTOR);
     memcpy(f->seen + at, from, bytes);
-    show_mapped(f, at, bytes);
     if (at + bytes > f->seen_bytes)
         f->seen_bytes = at + bytes;
     for (uint64_t sector = at / SECTOR; sector * SECTOR < at + bytes; sector++)
@@ -261,11 +240,6 @@ int disk_create_log(struct disk *d)
     return 0;
 }
 
-void disk_close_old_log(struct disk *d)
-{
-    (void)d;
-}
-
 int disk_replace_log(struct disk *d)
 {
     if (power_fails())
@@ -285,10 +259,8 @@ int disk_replace_log(struct disk *d)
 void disk_punch(struct disk *d, enum disk_file file, uint64_t at, uint64_t bytes)
 {
     struct sim_file *f = &d->files[file];
-    uint64_t i = at;
-    for (; !d->lost && i < at + bytes && i < f->seen_bytes; i++)
+    for (uint64_t i = at; !d->lost && i < at + bytes && i < f->seen_bytes; i++)
         f->seen[i] = f->safe[i] = 0;
-    show_mapped(f, at, i - at);
 }
 
 void disk_trim(struct disk *d, enum disk_file file, uint64_t bytes)
@@ -297,7 +269,6 @@ void disk_trim(struct disk *d, enum disk_file file, uint64_t bytes)
     if (d->lost || bytes >= f->seen_bytes)
         return;
     memset(f->seen + bytes, 0, f->seen_bytes - bytes);
-    show_mapped(f, bytes, f->seen_bytes - bytes);
     if (bytes < f->safe_bytes) {
         memset(f->safe + bytes, 0, f->safe_bytes - bytes);
         f->safe_bytes = bytes;

@@ -45,11 +45,14 @@ static void check_job(struct sim *sim, struct model_job *job)
         sim_fail(sim, "%s keeps %" PRIu64 " rounds, not %" PRIu64, job->plan->name, kept, should);
 }
 
-/* A push without a body may exceed the staging budget. */
+/* A push without a body may exceed the staging budget. So may restored pushes, which the earlier
+ * core had folded early. */
 static void check_budgets(struct sim *sim, const struct core_stats *s)
 {
     uint64_t grace = s->bodies_receiving * SMALL_PUSH_BYTES;
-    if (s->staging_used > s->staging_max + grace)
+    bool restored = sim->crashes > 0 && sim->plan.config.store_copies &&
+                    s->staging_used <= sim->stats.staging_used + grace;
+    if (s->staging_used > s->staging_max + grace && !restored)
         sim_fail(sim, "staging: %" PRIu64 " of %" PRIu64 " bytes", s->staging_used, s->staging_max);
     if (s->results_used > s->results_max)
         sim_fail(sim, "results: %" PRIu64 " of %" PRIu64 " bytes", s->results_used, s->results_max);
@@ -99,22 +102,18 @@ static void check_quiet(struct sim *sim, const struct core_stats *s)
     }
 }
 
-/* True if each job with a waiting push has less staging than another one, and the wait will end.
- * With tokens, one such job is enough: pushes beyond their share wait behind it. */
+/* True if each job with a waiting push has less staging than another one, and the wait will end. */
 static bool wait_for_other_jobs(const struct sim *sim)
 {
     uint64_t most = 0;
     uint64_t most_waiting = 0;
-    uint64_t least_waiting = UINT64_MAX;
     for (const struct job *job = NULL; (job = core_next_job(sim->rig.core, job)) != NULL;)
         for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;) {
             most = MAX(most, job->staged_bytes);
-            if (list_empty(&part->waiting))
-                continue;
-            most_waiting = MAX(most_waiting, job->staged_bytes);
-            least_waiting = MIN(least_waiting, job->staged_bytes);
+            if (!list_empty(&part->waiting))
+                most_waiting = MAX(most_waiting, job->staged_bytes);
         }
-    return (sim->plan.tokens ? least_waiting : most_waiting) < most &&
+    return most_waiting < most &&
            sim->update.wake_at_ms <= sim->now_ms + sim->plan.config.late_worker_ms;
 }
 

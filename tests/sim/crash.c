@@ -1,5 +1,4 @@
 /* The server is killed. Its connections break, and nothing that its core still did matters. */
-#include <inttypes.h>
 #include <stdlib.h>
 
 #include "shared.h"
@@ -59,21 +58,6 @@ static void lose_wires(struct sim *sim)
             shared_answered(sim->requests[i]);
 }
 
-/* sim->stats are those of the killed core. A fold that was running has no record yet, and can have
- * made the accumulator of a few elements smaller. */
-static void check_restored_memory(struct sim *sim)
-{
-    const struct core_stats *was = &sim->stats;
-    struct core_stats is;
-    core_stats(sim->rig.core, &is);
-    if (is.staging_used > was->staging_used ||
-        (is.accumulators_used > was->accumulators_used && was->folds_running == 0))
-        sim_fail(sim,
-                 "the restored core has %" PRIu64 " bytes of staging and %" PRIu64
-                 " of accumulators; the killed one had %" PRIu64 " and %" PRIu64,
-                 is.staging_used, is.accumulators_used, was->staging_used, was->accumulators_used);
-}
-
 void crash_restart(struct sim *sim)
 {
     struct error error;
@@ -86,7 +70,6 @@ void crash_restart(struct sim *sim)
     kill_core(sim);
     if (rig_revive(&sim->rig, &sim->plan.config, &error) != CODE_OK)
         sim_fail(sim, "%s", error.message);
-    check_restored_memory(sim);
     lose_wires(sim);
     sim->folds = 0;
     sim->crashing = false;

@@ -1,7 +1,6 @@
 /* Compares each reply with the model. The model decides before the core does. */
 #include <inttypes.h>
 #include <string.h>
-#include <sys/param.h>
 
 #include "shared.h"
 
@@ -109,18 +108,14 @@ static uint64_t room_for_pushes(const struct sim *sim, const struct core_stats *
     return room < max ? room : max;
 }
 
-static uint64_t staging_cost(const struct push_offer *offer)
-{
-    return pool_cost(offer->body_bytes) + SMALL_PUSH_BYTES +
-           offer->n_contributions * sizeof(struct term);
-}
-
 /* A push may be refused for lack of staging only if it does not fit, and nothing can make room. */
 static bool lacks_staging(struct sim *sim, const struct request *r)
 {
+    const struct push_offer *offer = &r->message->offer;
     struct core_stats now;
     core_stats(sim->rig.core, &now);
-    uint64_t cost = staging_cost(&r->message->offer);
+    uint64_t cost = pool_cost(offer->body_bytes) + SMALL_PUSH_BYTES +
+                    offer->n_contributions * sizeof(struct term);
     uint64_t used =
         now.staging_used > sim->stats.staging_used ? now.staging_used : sim->stats.staging_used;
     uint64_t max = room_for_pushes(sim, &now);
@@ -145,28 +140,12 @@ static bool lacks_results(const struct sim *sim, const struct request *r)
     return needed > sim->plan.config.result_bytes;
 }
 
-/* May the job have more than two thirds of what other jobs leave, if it gets its sums and `cost`?
- * All staging may be the job's own. What other jobs keep counts as used. */
-static bool lacks_share(const struct sim *sim, const struct request *r, uint64_t cost)
-{
-    struct core_stats now;
-    core_stats(sim->rig.core, &now);
-    const uint64_t used = MAX(now.memory_used, sim->stats.memory_used) +
-                          shares_spared(sim->rig.core, &r->wire->peer->scope);
-    const uint64_t staged = MAX(now.staging_used, sim->stats.staging_used);
-    const uint64_t max = now.memory_max - KEPT_FOR_OTHERS(now.memory_max);
-    const uint64_t left = max - MIN(max, used);
-    return r->wire->peer->scope.n > 0 &&
-           plan_result_bytes(r->job) + cost + staged > SHARE_OF(left + staged);
-}
-
 /* The push was offered, but has no verdict yet. */
 static bool push_may_be_refused(struct sim *sim, const struct request *r, enum code code)
 {
     switch (code) {
     case CODE_RESOURCE_EXHAUSTED:
-        return lacks_staging(sim, r) || lacks_share(sim, r, staging_cost(&r->message->offer)) ||
-               (r == sim->current_request && lacks_results(sim, r));
+        return lacks_staging(sim, r) || (r == sim->current_request && lacks_results(sim, r));
     case CODE_NOT_FOUND:
         return sim->just_deleted != NULL && r->admitted == sim->just_deleted;
     case CODE_UNAVAILABLE:
@@ -213,11 +192,10 @@ static bool push_is_right(struct sim *sim, struct request *r, const struct reply
            reply->ignored == sim->verdict.ignored;
 }
 
-/* A job may be refused only if other jobs use the results, or if its share is too small. */
+/* A job may be refused only if other jobs use the results. */
 static bool job_may_be_refused(struct sim *sim, const struct request *r)
 {
-    if (r->kind != EVENT_CREATE_JOB || !sim->verdict.repeated ||
-        !(lacks_results(sim, r) || lacks_share(sim, r, 0)))
+    if (r->kind != EVENT_CREATE_JOB || !sim->verdict.repeated || !lacks_results(sim, r))
         return false;
     r->admitted->deleted = true;
     return true;

@@ -136,7 +136,6 @@ static void make_budgets(struct plan *plan, struct random *r)
         results += needed;
     }
     plan->config = rig_config_of(UINT64_C(64) << 20);
-    plan->config.log_bytes = plan->config.disk_bytes = UINT64_C(1) << 40;
     plan->config.fold_tasks = 1 + (unsigned)random_below(r, 4);
     if (random_one_in(r, 2)) /* room for a few pushes, or for hardly one */
         plan->config.staging_bytes = largest / 2 + random_below(r, 4 * largest);
@@ -144,20 +143,18 @@ static void make_budgets(struct plan *plan, struct random *r)
         plan->config.accumulator_bytes = random_below(r, 8 * largest);
     if (random_one_in(r, 3)) /* exactly what all jobs reserve, or what one of them does */
         plan->config.result_bytes = random_one_in(r, 2) ? results : most_results;
-    if (plan->tokens || random_one_in(r, 3)) { /* one memory for both */
+    if (random_one_in(r, 3)) { /* one memory for both */
         uint64_t both = results + largest + random_below(r, 4 * largest);
-        if (plan->tokens) /* a token gets two thirds */
-            both += both / 2;
         plan->config.memory_bytes = both + both / 7;
         plan->config.staging_bytes = plan->config.result_bytes = plan->config.memory_bytes;
     }
 }
 
-void plan_make(struct plan *plan, struct random *r, bool tokens)
+void plan_make(struct plan *plan, struct random *r)
 {
     static const unsigned delays[] = {0, 1, 5, 40};
     static const unsigned crashes[] = {0, 10, 50, 250};
-    *plan = (struct plan){.n_jobs = 1, .tokens = tokens, .delay_ms = delays[random_below(r, 4)]};
+    *plan = (struct plan){.n_jobs = 1, .delay_ms = delays[random_below(r, 4)]};
     while (plan->n_jobs < PLAN_JOBS && random_one_in(r, 3))
         plan->n_jobs++;
     for (unsigned i = 0; i < plan->n_jobs; i++)

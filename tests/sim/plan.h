@@ -47,7 +47,6 @@ struct plan {
     unsigned patience_ms;
     uint64_t calm_ms; /* when faults end */
     unsigned crash;   /* the server is killed after one of so many steps; 0: never */
-    bool tokens;      /* the workers of each job have a token for that job only */
     bool stops;       /* the server stops during the history */
     bool deletes;     /* jobs are deleted at the end, before the core is freed */
 };
@@ -61,4 +60,4 @@ bool plan_carries(const struct plan_job *job, size_t node);
 /* The results that the server reserves for the job when it gets its first contribution. */
 uint64_t plan_result_bytes(const struct plan_job *job);
 
-void plan_make(struct plan *plan, struct random *random, bool tokens);
+void plan_make(struct plan *plan, struct random *random);

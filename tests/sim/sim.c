@@ -119,7 +119,7 @@ static void play(struct sim *sim)
 
 static void begin(struct sim *sim)
 {
-    plan_make(&sim->plan, &sim->random, sim->seed % 8 == 0);
+    plan_make(&sim->plan, &sim->random);
     for (unsigned j = 0; j < sim->plan.n_jobs; j++)
         for (uint32_t rank = 0; rank < sim->plan.jobs[j].spec.rules.world_size; rank++) {
             struct worker *w = &sim->workers[sim->n_workers++];

@@ -8,7 +8,7 @@
  *
  * All random decisions come from one generator. So a seed always gives the same history.
  *
- * 1. plan.c draws the jobs: workers, quorum, nodes, dtypes, rules, memory budgets and tokens.
+ * 1. plan.c draws the jobs: workers, quorum, nodes, dtypes, rules and memory budgets.
  * 2. Workers push and pull as the client library does, with and without shared memory. They die,
  *    return without memory, and repeat what has no answer.
  * 3. Connections delay, cut and repeat requests. mischief.c sends invalid requests, closes rounds,

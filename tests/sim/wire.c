@@ -5,13 +5,6 @@
 
 #include "shared.h"
 
-/* The client library waits as long as it gets heartbeats, but these workers connect again. Each new
- * offer in shared memory renews the wait for late workers, so a refusal may never come. Therefore
- * workers wait this much longer if a history has not ended this long after its faults. */
-enum {
-    PATIENT_MS = 10000
-};
-
 struct request *request_new(struct sim *sim, struct worker *worker, enum event_kind kind,
                             const struct plan_job *job)
 {
@@ -37,8 +30,6 @@ struct wire *wire_open(struct sim *sim, struct worker *worker)
     w->peer = calloc(1, sizeof *w->peer);
     must(w->peer != NULL);
     peer_init(w->peer);
-    if (worker != NULL && sim->plan.tokens)
-        w->peer->scope = (struct scope){worker->job->name, strlen(worker->job->name) + 1};
     w->worker = worker;
     w->number = ++sim->n_wires;
     w->next = sim->wires;
@@ -83,8 +74,6 @@ void wire_send(struct sim *sim, struct wire *w, struct request *r)
         w->stuck |= !sim->calm && sim_percent(sim, 4);
     }
     uint64_t patience = sim->plan.patience_ms + (r->kind == EVENT_PULL ? r->ask.wait_ms : 0);
-    if (sim->now_ms > sim->plan.calm_ms + PATIENT_MS)
-        patience += PATIENT_MS;
     if (w->stuck)
         patience = sim->plan.delay_ms;
     agenda_add(&sim->agenda, sim->now_ms + patience, ITEM_PATIENCE, r);

@@ -100,19 +100,18 @@ static void retire(struct record_store *store, struct kept_record *k)
 }
 
 /* Drops the bodies of a closed round, and what nobody needs of the round that is retired now. */
-static void close_round(struct record_store *store, uint64_t part, uint64_t closed, bool has_sums)
+static void close_round(struct record_store *store, uint64_t part, uint64_t closed)
 {
     struct record *created = &find_part(store, part)->record;
     if (closed >= created->round + created->spec->rules.retain_rounds)
         created->round = closed - created->spec->rules.retain_rounds + 1;
     list_each (link, &store->kept) {
         struct kept_record *k = list_entry(link, struct kept_record, link);
-        if (k->record.part != part || k->record.kind == RECORD_PART ||
-            k->record.kind == RECORD_ENDED)
+        if (k->record.part != part || k->record.kind == RECORD_PART)
             continue;
         if (k->record.round < created->round || k->record.kind == RECORD_RESTS)
             retire(store, k);
-        else if (k->record.round == closed && k->record.kind == RECORD_PUSH && has_sums)
+        else if (k->record.round == closed && k->record.kind == RECORD_PUSH && !store->copies)
             forget_contents(k);
     }
 }
@@ -133,9 +132,6 @@ static void keep(struct record_store *store, const struct record *record)
         k->bytes = record->push.n_terms == 0 ? 0 : record->push.key.print.body_bytes;
         k->copy = copy_of(record->push.body, k->bytes);
         k->at = k->bytes > PUSH_INLINE_BYTES && !store->copies ? record->push.body : NULL;
-    } else if (record->kind == RECORD_FOLDS) {
-        k->list = copy_of(record->folds.nodes, record->folds.n_nodes * sizeof(struct node_fold));
-        k->record.folds.nodes = k->list;
     } else if (record->kind == RECORD_SUMS && store->copies && !record->sums.needed) {
         k->record.sums.fold_again = true;
     } else if (record->kind == RECORD_RESTS ||
@@ -161,7 +157,7 @@ void record_store_write(struct record_store *store, const struct list *records)
             continue;
         }
         if (record->kind == RECORD_SUMS)
-            close_round(store, record->part, record->round, !store->copies || record->sums.needed);
+            close_round(store, record->part, record->round);
         keep(store, record);
     }
 }

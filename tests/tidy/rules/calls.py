@@ -32,7 +32,6 @@ EXCEPTIONS = {
 }
 # Programs and forked processes may call exit() and _exit(), libraries may not.
 PROGRAM_FOLDERS = ("client/cli",)
-PROCESS_HEAP = "server/malloc.c"        # belongs to the program gradfoldd, not to a server in it
 
 
 def _banned_in(source):
@@ -69,7 +68,7 @@ def mutable_globals(source):
     """Finds mutable variables outside functions, because two servers must work in one process."""
     if not source.path.endswith((".c", ".h")) or not source.path.startswith(SHIPPED_FOLDERS):
         return
-    if source.path.startswith(PROGRAM_FOLDERS) or source.path == PROCESS_HEAP:
+    if source.path.startswith(PROGRAM_FOLDERS):
         return
     for line, text in c_text.outer_statements(source.bare):
         declares = text.split("=", 1)[0]

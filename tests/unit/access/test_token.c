@@ -47,21 +47,6 @@ static void a_token_says_what_it_is_for(void **state)
     assert_int_equal(ids.at[5], token_id(token.key));
 }
 
-static void a_reader_of_all_jobs_cannot_choose_a_share(void **state)
-{
-    (void)state;
-    char text[TOKEN_TEXT_MAX];
-    struct token token;
-    make("role=reader,job=ab", text);
-    assert_int_equal(token_parse(text, &token, NULL), CODE_OK);
-    assert_int_equal(token.scope_bytes, 0);
-    make("job=a*,role=reader,job=ab", text);
-    assert_int_equal(token_parse(text, &token, NULL), CODE_OK);
-    assert_int_equal(token.scope_bytes, 1);
-    assert_int_equal(token_parse_rules("role=reader,job=ab", &token, NULL), CODE_OK);
-    assert_int_equal(token.scope_bytes, sizeof "ab");
-}
-
 /* The pin protects only the client, so this test begins behind it. */
 static void any_changed_character_is_noticed(void **state)
 {
@@ -178,26 +163,6 @@ static void damaged_texts_are_explained(void **state)
                         "the token's key has 17 of 43 characters: was the token cut off?");
 }
 
-/* If the text between a rule's name and the key is lost, the key becomes the value of the rule. */
-static void the_refusal_of_a_garbled_rule_shows_at_most_half_of_the_key(void **state)
-{
-    (void)state;
-    static const char *const rules[] = {"role=", "job=*", "worker=", "until="};
-    char root[TOKEN_TEXT_MAX];
-    char text[TOKEN_TEXT_MAX];
-    struct token token;
-    struct error error;
-    token_root(pin, secret, root);
-    const char *key = strstr(root, ",key=") + strlen(",key=");
-    for (size_t i = 0; i < sizeof rules / sizeof *rules; i++) {
-        snprintf(text, sizeof text, "gf1,%s%s", rules[i], key);
-        assert_int_equal(token_parse(text, &token, &error), CODE_INVALID_ARGUMENT);
-        const char *shown = strstr(error.message, rules[i]);
-        assert_non_null(shown);
-        assert_in_range(strcspn(shown + strlen(rules[i]), "'"), 1, strlen(key) / 2);
-    }
-}
-
 static void a_rule_of_a_later_version_is_left_to_the_server(void **state)
 {
     (void)state;
@@ -215,13 +180,11 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_token_says_what_it_is_for),
-        cmocka_unit_test(a_reader_of_all_jobs_cannot_choose_a_share),
         cmocka_unit_test(any_changed_character_is_noticed),
         cmocka_unit_test(a_rule_cannot_be_removed),
         cmocka_unit_test(narrowing_in_steps_is_narrowing_at_once),
         cmocka_unit_test(rights_that_a_token_lacks_cannot_be_asked_for),
         cmocka_unit_test(damaged_texts_are_explained),
-        cmocka_unit_test(the_refusal_of_a_garbled_rule_shows_at_most_half_of_the_key),
         cmocka_unit_test(a_rule_of_a_later_version_is_left_to_the_server),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

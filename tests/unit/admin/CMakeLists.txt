@@ -3,6 +3,5 @@ foreach(noun http jobs metrics patience)
         LINKS admin core_rig PkgConfig::JANSSON)
 endforeach()
 gradfold_test(test_admin_history SOURCES test_history.c LINKS admin core_rig PkgConfig::JANSSON)
-target_link_options(test_admin_history PRIVATE -Wl,--wrap=malloc)
 target_compile_definitions(test_admin_metrics PRIVATE
     MANUAL="${PROJECT_SOURCE_DIR}/deploy/man/gradfoldd.8")

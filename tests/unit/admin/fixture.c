@@ -22,8 +22,6 @@ enum {
 static void fill(void *context, struct admin_numbers *numbers)
 {
     struct fixture *f = context;
-    if (f->on_fill != NULL)
-        f->on_fill(f);
     *numbers = f->numbers;
     numbers->now_ms = f->rig.now_ms;
 }
@@ -37,7 +35,6 @@ void fixture_restart(struct fixture *f, const struct admin_limits *limits)
                                       .core = f->rig.core,
                                       .fill = fill,
                                       .context = f,
-                                      .gate = f->gate,
                                       .version = "1.2.3",
                                       .kernels = "scalar"};
     if (limits != NULL)
@@ -53,8 +50,7 @@ int set_up(void **state)
     struct fixture *f = test_calloc(1, sizeof *f);
     struct core_config config = rig_config();
     config.result_bytes = 64 << 20; /* for jobs of many nodes */
-    f->mutex = FAIR_MUTEX_INIT;
-    if (uv_loop_init(&f->loop) != 0 || !rig_init(&f->rig, &config))
+    if (uv_loop_init(&f->loop) != 0 || uv_mutex_init(&f->mutex) != 0 || !rig_init(&f->rig, &config))
         return -1;
     fixture_restart(f, NULL);
     *state = f;

@@ -16,11 +16,9 @@ struct fixture {
     struct admin *admin; /* NULL once it has closed */
     struct admin_numbers numbers;
     struct ip_address address; /* of the admin */
-    struct fair_mutex mutex;
+    uv_mutex_t mutex;
     struct admin_config config;
-    struct gate *gate;                  /* for the next fixture_restart(); can be NULL */
-    unsigned turns;                     /* of the loop so far */
-    void (*on_fill)(struct fixture *f); /* called when the admin needs `numbers`; can be NULL */
+    unsigned turns; /* of the loop so far */
 };
 
 /* The data that a client received until the connection was closed. */

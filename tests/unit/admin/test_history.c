@@ -20,7 +20,7 @@
 
 struct world {
     struct rig rig;
-    struct fair_mutex mutex;
+    uv_mutex_t mutex;
     struct history *history;
     char folder[32];
     char file[64];
@@ -39,11 +39,11 @@ static int set_up_world(void **state)
         rig_create(&w->rig, 0, &spec);
         assert_int_equal(rig_last(&w->rig)->error.code, CODE_OK);
     }
-    w->mutex = FAIR_MUTEX_INIT;
+    uv_mutex_init(&w->mutex);
     snprintf(w->folder, sizeof w->folder, "/tmp/history.XXXXXX");
     assert_non_null(mkdtemp(w->folder));
     snprintf(w->file, sizeof w->file, "%s/history", w->folder);
-    w->history = history_new(0);
+    w->history = history_new();
     *state = w;
     return 0;
 }
@@ -55,15 +55,16 @@ static int tear_down_world(void **state)
     unlink(w->file);
     rmdir(w->folder);
     rig_free(&w->rig);
+    uv_mutex_destroy(&w->mutex);
     free(w);
     return 0;
 }
 
 static void add_event(struct world *w, const char *job, const char *detail)
 {
-    fair_lock(&w->mutex);
+    uv_mutex_lock(&w->mutex);
     history_add_event(w->history, job_main_part(core_find_job(w->rig.core, job)), "test", detail);
-    fair_unlock(&w->mutex);
+    uv_mutex_unlock(&w->mutex);
 }
 
 /* Returns the details of all events, with spaces between them. */
@@ -73,9 +74,9 @@ static const char *details(struct world *w, const char *job)
     struct text text = {0};
     size_t i;
     json_t *event;
-    fair_lock(&w->mutex);
+    uv_mutex_lock(&w->mutex);
     history_write(w->history, job, 0, &text);
-    fair_unlock(&w->mutex);
+    uv_mutex_unlock(&w->mutex);
     json_t *all = json_loadb(text.bytes, text.length, 0, NULL);
     assert_non_null(all);
     found[0] = '\0';
@@ -93,7 +94,7 @@ static const char *details(struct world *w, const char *job)
 static void reopen(struct world *w)
 {
     history_free(w->history);
-    w->history = history_new(0);
+    w->history = history_new();
     history_open(w->history, w->folder, w->rig.core, &w->mutex);
 }
 
@@ -113,26 +114,6 @@ static void no_training_pushes_out_the_others(void **state)
     add_event(w, "small", "b");
     free(much);
     assert_string_equal(details(w, "small"), "a b ");
-}
-
-static _Thread_local int n_blocks;
-
-void *__real_malloc(size_t bytes);
-void *__wrap_malloc(size_t bytes);
-void *__wrap_malloc(size_t bytes)
-{
-    n_blocks++;
-    return __real_malloc(bytes);
-}
-
-static void short_entries_share_the_blocks_of_the_heap(void **state)
-{
-    struct world *w = *state;
-    n_blocks = 0;
-    for (int i = 0; i < 40; i++)
-        add_event(w, "small", "a");
-    assert_in_range(n_blocks, 0, 2);
-    assert_int_equal(strlen(details(w, "small")), 2 * 40);
 }
 
 /* Appends a line as a full disk could have left it. ahead_s: how far its time lies in the future */
@@ -176,8 +157,6 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(no_training_pushes_out_the_others, set_up_world,
-                                        tear_down_world),
-        cmocka_unit_test_setup_teardown(short_entries_share_the_blocks_of_the_heap, set_up_world,
                                         tear_down_world),
         cmocka_unit_test_setup_teardown(damaged_lines_are_left_out, set_up_world, tear_down_world),
         cmocka_unit_test_setup_teardown(an_event_of_the_far_future_is_left_out, set_up_world,

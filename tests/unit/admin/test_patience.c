@@ -9,13 +9,10 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
-#include <stdlib.h>
 #include <string.h>
 #include <sys/resource.h>
-#include <time.h>
 #include <unistd.h>
 
-#include "access/gate.h"
 #include "fixture.h"
 
 static void expect_healthy(struct fixture *f)
@@ -114,19 +111,6 @@ static void clients_that_disappear_leak_nothing(void **state)
                                     : "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n");
         close(fd);
     }
-    fixture_run(f, 100);
-    struct answer a = fixture_ask(f, "GET /metrics");
-    assert_non_null(strstr(a.body, "\ngradfoldd_http_connections 1\n"));
-    answer_free(&a);
-}
-
-/* The bytes and the end are both there when the server reads for the first time. */
-static void a_client_that_closes_within_its_request_frees_its_place_at_once(void **state)
-{
-    struct fixture *f = *state;
-    int fd = fixture_connect(f);
-    assert_int_equal(send(fd, "GET /metr", 9, 0), 9);
-    close(fd);
     fixture_run(f, 100);
     struct answer a = fixture_ask(f, "GET /metrics");
     assert_non_null(strstr(a.body, "\ngradfoldd_http_connections 1\n"));
@@ -254,141 +238,6 @@ static void no_connection_is_accepted_after_the_stop(void **state)
     close(fd);
 }
 
-enum {
-    WORK_MS = 40
-};
-
-static uint64_t work_ended_ms, shortest_rest_ms;
-
-static int64_t processor_ms(void)
-{
-    struct timespec now;
-    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &now);
-    return now.tv_sec * 1000 + now.tv_nsec / 1000000;
-}
-
-static unsigned long_works;
-
-static void work_long(struct fixture *f)
-{
-    const uint64_t rest_ms = uv_hrtime() / 1000000 - work_ended_ms;
-    (void)f;
-    long_works++;
-    shortest_rest_ms = rest_ms < shortest_rest_ms ? rest_ms : shortest_rest_ms;
-    for (const int64_t end_ms = processor_ms() + WORK_MS; processor_ms() < end_ms;)
-        continue;
-    work_ended_ms = uv_hrtime() / 1000000;
-}
-
-static void restart_with_tokens_and_long_work(struct fixture *f)
-{
-    char folder[] = "/tmp/gradfold-test-XXXXXX", root[sizeof folder + sizeof ROOT_TOKEN_FILE];
-    struct error error;
-    assert_non_null(mkdtemp(folder));
-    f->gate = gate_new(folder, (const unsigned char[PIN_BYTES]){0}, &error);
-    snprintf(root, sizeof root, "%s/" ROOT_TOKEN_FILE, folder);
-    assert_true(f->gate != NULL && unlink(root) == 0 && rmdir(folder) == 0);
-    fixture_restart(f, NULL);
-    f->on_fill = work_long;
-}
-
-static void a_new_client_is_served_while_another_causes_rest_after_rest(void **state)
-{
-    enum {
-        REQUESTS = 60
-    };
-    struct fixture *f = *state;
-    restart_with_tokens_and_long_work(f);
-    long_works = 0;
-    int busy = fixture_connect(f);
-    for (int i = 0; i < REQUESTS; i++)
-        assert_true(dprintf(busy, "HEAD /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n") > 0);
-    while (long_works == 0)
-        fixture_run(f, 1);
-    const unsigned before = long_works;
-    struct answer a = fixture_ask(f, "GET /healthz");
-    assert_int_equal(a.status, 200);
-    assert_in_range(long_works - before, 1, 10);
-    answer_free(&a);
-    close(busy);
-    assert_true(fixture_stop(f, 20000));
-    gate_free(f->gate);
-}
-
-/* A busy machine can only make a rest longer. */
-static void after_long_work_the_loop_has_time_for_workers(void **state)
-{
-    struct fixture *f = *state;
-    restart_with_tokens_and_long_work(f);
-    shortest_rest_ms = UINT64_MAX;
-    for (int i = 0; i < 4; i++) {
-        struct answer a = fixture_ask(f, "GET /metrics");
-        assert_int_equal(a.status, 200);
-        answer_free(&a);
-    }
-    assert_true(shortest_rest_ms >= WORK_MS / 2);
-    assert_true(fixture_stop(f, 20000));
-    gate_free(f->gate);
-}
-
-enum {
-    SLOW_CLIENTS = 12
-};
-
-static unsigned last_turn, most_works_in_a_turn;
-
-static void work_and_count(struct fixture *f)
-{
-    long_works = f->turns == last_turn ? long_works : 0;
-    last_turn = f->turns;
-    work_long(f);
-    most_works_in_a_turn = long_works > most_works_in_a_turn ? long_works : most_works_in_a_turn;
-}
-
-/* All requests arrive before the loop runs again. */
-static void ask_together(struct fixture *f, int clients[static SLOW_CLIENTS])
-{
-    f->on_fill = work_and_count;
-    long_works = most_works_in_a_turn = 0;
-    for (int i = 0; i < SLOW_CLIENTS; i++)
-        clients[i] = fixture_connect(f);
-    fixture_run(f, 50);
-    for (int i = 0; i < SLOW_CLIENTS; i++)
-        assert_true(dprintf(clients[i], "GET /metrics HTTP/1.0\r\n\r\n") > 0);
-    while (most_works_in_a_turn == 0)
-        fixture_run(f, 1);
-}
-
-static void slow_requests_that_arrive_together_are_answered_in_different_turns(void **state)
-{
-    struct fixture *f = *state;
-    int clients[SLOW_CLIENTS];
-    ask_together(f, clients);
-    for (int i = 0; i < SLOW_CLIENTS; i++) {
-        struct answer a;
-        assert_true(fixture_receive(f, clients[i], 20000, &a));
-        assert_non_null(strstr(a.body, "\ngradfoldd_http_connections "));
-        answer_free(&a);
-    }
-    assert_in_range(most_works_in_a_turn, 1, 3); /* by the idle handle, the poll and the timer */
-}
-
-static void requests_that_wait_for_a_turn_can_be_replaced_and_stopped(void **state)
-{
-    struct fixture *f = *state;
-    int clients[SLOW_CLIENTS], newcomers[SLOW_CLIENTS / 2];
-    fixture_restart(f, &(struct admin_limits){.connections = SLOW_CLIENTS, .stop_ms = 1});
-    ask_together(f, clients);
-    for (int i = 0; i < SLOW_CLIENTS / 2; i++)
-        newcomers[i] = fixture_connect(f);
-    expect_healthy(f);
-    assert_true(fixture_stop(f, 20000));
-    for (int i = 0; i < SLOW_CLIENTS; i++)
-        close(clients[i]);
-    for (int i = 0; i < SLOW_CLIENTS / 2; i++)
-        close(newcomers[i]);
-}
-
 int main(void)
 {
 #define PATIENCE_TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
@@ -398,16 +247,11 @@ int main(void)
         PATIENCE_TEST(a_trickling_client_is_closed_at_its_deadline),
         PATIENCE_TEST(each_answer_renews_the_deadline),
         PATIENCE_TEST(clients_that_disappear_leak_nothing),
-        PATIENCE_TEST(a_client_that_closes_within_its_request_frees_its_place_at_once),
         PATIENCE_TEST(an_idle_admin_does_not_wake_the_loop),
         PATIENCE_TEST(without_descriptors_accepting_pauses),
         PATIENCE_TEST(stopping_closes_silent_connections_at_once),
         PATIENCE_TEST(an_answer_in_progress_ends_before_the_stop),
         PATIENCE_TEST(a_client_that_does_not_read_delays_the_stop_by_stop_ms),
-        PATIENCE_TEST(a_new_client_is_served_while_another_causes_rest_after_rest),
-        PATIENCE_TEST(after_long_work_the_loop_has_time_for_workers),
-        PATIENCE_TEST(slow_requests_that_arrive_together_are_answered_in_different_turns),
-        PATIENCE_TEST(requests_that_wait_for_a_turn_can_be_replaced_and_stopped),
         PATIENCE_TEST(no_connection_is_accepted_after_the_stop),
     };
     return cmocka_run_group_tests_name("admin_patience", tests, NULL, NULL);

@@ -55,28 +55,11 @@ static void removing_twice_does_no_harm(void **state)
     assert_null(heap_first(&heap));
 }
 
-/* Deadlines usually come in ascending order. */
-static void a_removal_changes_few_nodes(void **state)
-{
-    (void)state;
-    static struct heap_node nodes[NODES], before[NODES];
-    struct heap heap = {NULL};
-    int changed = 0;
-    for (int i = 0; i < NODES; i++)
-        heap_insert(&heap, &nodes[i], (uint64_t)i);
-    memcpy(before, nodes, sizeof nodes);
-    heap_remove(&heap, heap_first(&heap));
-    for (int i = 0; i < NODES; i++)
-        changed += memcmp(&before[i], &nodes[i], sizeof *nodes) != 0;
-    assert_in_range(changed, 1, 40);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(the_first_is_the_smallest_whatever_was_removed),
         cmocka_unit_test(removing_twice_does_no_harm),
-        cmocka_unit_test(a_removal_changes_few_nodes),
     };
     return cmocka_run_group_tests_name("base: heap", tests, NULL, NULL);
 }

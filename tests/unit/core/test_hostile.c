@@ -67,8 +67,8 @@ static uint64_t inverse(uint64_t odd)
     return x;
 }
 
-/* The number of a run of 64 sequence numbers of worker 0 whose hash is 0 if the seed is 0. */
-static uint64_t run_with_hash_0(uint32_t i)
+/* A sequence number of worker 0 whose hash is 0 if the seed is 0. */
+static uint64_t sequence_with_hash_0(uint32_t i)
 {
     uint64_t h = unshift(i * inverse(UINT64_C(0x94d049bb133111eb)), 27);
     return unshift(h * inverse(UINT64_C(0xbf58476d1ce4e5b9)), 30) - UINT64_C(0x9e3779b97f4a7c15);
@@ -90,10 +90,9 @@ static uint32_t longest_search(const struct keys *keys)
 static uint32_t longest_search_with(uint64_t seed)
 {
     struct keys keys = {.seed = seed};
-    for (uint32_t i = 0; keys.count < 2000; i++) {
+    for (uint32_t i = 0; i < 2000; i++) {
         assert_true(keys_reserve(&keys, 1));
-        if (run_with_hash_0(i) <= UINT64_MAX / 64)
-            keys_insert(&keys, 0, run_with_hash_0(i) * 64);
+        keys_insert(&keys, 0, sequence_with_hash_0(i));
     }
     uint32_t longest = longest_search(&keys);
     keys_free(&keys);
@@ -273,123 +272,6 @@ static void jobs_take_turns_for_staging(void **state)
     assert_int_equal(f->rig.peers[PUSHES + 1].intake.state, INTAKE_GRANTED);
 }
 
-/* The first fold does not end, so no round is closed. The store keeps room for the end of each. */
-static void end_rounds_until_refused(struct fixture *f, bool by_request)
-{
-    static const uint64_t shape[] = {8192};
-    struct core_config config = rig_config();
-    config.records = true;
-    config.log_bytes = 1 << 20;
-    rig_free(&f->rig);
-    assert_true(rig_init(&f->rig, &config));
-    f->rig.peers[0].scope = (struct scope){"job", sizeof "job"};
-    f->rig.hold_folds = true;
-    f->nodes[B].shape = shape;
-    f->spec.rules.world_size = 1;
-    rig_create(&f->rig, 0, &f->spec);
-    assert_code(push_w(f, 0, 1, 1, true), CODE_OK);
-    for (uint64_t round = 1; rig_last(&f->rig)->error.code == CODE_OK; round++) {
-        assert_in_range(core_room_kept(f->rig.core), 0, config.log_bytes);
-        rig_forget(&f->rig);
-        if (by_request)
-            rig_close(&f->rig, 0, "job", round);
-        else
-            push_final(f, 0);
-    }
-    assert_non_null(strstr(rig_last(&f->rig)->error.message, "log in --state-dir"));
-}
-
-static void rounds_that_cannot_close_count_in_the_share(void **state)
-{
-    end_rounds_until_refused(*state, false);
-    end_rounds_until_refused(*state, true);
-}
-
-/* Pushes 16 KiB to a new job of the peer. Returns how often that was possible, at most `most`. */
-static unsigned stage_in_new_job(struct fixture *f, int p, const char *job, unsigned most)
-{
-    static const uint64_t shape[] = {4096};
-    static const float body[4096];
-    const struct contribution tensor = {.node = W, .dtype = DTYPE_F32, .shape = shape, .ndim = 1};
-    struct push_offer offer = {.job = job,
-                               .weight = 1,
-                               .contributions = &tensor,
-                               .n_contributions = 1,
-                               .body_bytes = sizeof body};
-    f->nodes[W].shape = shape;
-    f->spec.job = job;
-    rig_create(&f->rig, p, &f->spec);
-    for (; offer.sequence < most; offer.sequence++) {
-        rig_forget(&f->rig);
-        rig_push(&f->rig, p, &offer, body);
-        if (f->rig.n_replies == 0 || rig_last(&f->rig)->error.code != CODE_OK)
-            break;
-    }
-    return (unsigned)offer.sequence;
-}
-
-/* No fold ends, and the token gives up each job that has taken its share. */
-static void give_up_jobs_that_fold(struct fixture *f, void give_up(struct rig *, int, const char *))
-{
-    static const char *const jobs[] = {"x0", "x1", "x2", "x3", "x4", "x5"};
-    struct core_config config = rig_config_of(4 << 20);
-    config.memory_bytes = 4 << 20;
-    rig_free(&f->rig);
-    assert_true(rig_init(&f->rig, &config));
-    rig_advance(&f->rig, 1); /* no job can end at time 0 */
-    f->rig.hold_folds = true;
-    for (size_t i = 0; i < sizeof jobs / sizeof *jobs; i++) {
-        f->rig.peers[0].scope = (struct scope){"x", 1};
-        stage_in_new_job(f, 0, jobs[i], 1000);
-        rig_lose(&f->rig, 0);
-        rig_close(&f->rig, 0, jobs[i], 0);
-        give_up(&f->rig, 0, jobs[i]);
-    }
-    f->rig.peers[1].scope = (struct scope){"good", sizeof "good"};
-    assert_int_equal(stage_in_new_job(f, 1, "good", 16), 16);
-    rig_run_folds(&f->rig);
-    f->rig.peers[0].scope = (struct scope){"x", 1};
-    assert_int_equal(stage_in_new_job(f, 0, "x6", 100), 100);
-}
-
-static void a_deleted_job_counts_in_the_share_while_it_folds(void **state)
-{
-    give_up_jobs_that_fold(*state, rig_delete);
-}
-
-static void an_ended_job_counts_in_the_share_while_it_folds(void **state)
-{
-    give_up_jobs_that_fold(*state, rig_end);
-}
-
-/* Job xa keeps the whole share without using it. Then job xb, which has ended, takes the share. */
-static void an_ended_job_takes_what_other_jobs_of_its_token_keep(void **state)
-{
-    static const char *const jobs[] = {"xa", "xb", "xa"};
-    struct fixture *f = *state;
-    struct core_config config = rig_config_of(4 << 20);
-    config.memory_bytes = 4 << 20;
-    rig_free(&f->rig);
-    assert_true(rig_init(&f->rig, &config));
-    rig_advance(&f->rig, 1); /* no job can end at time 0 */
-    f->rig.hold_folds = true;
-    for (size_t i = 0; i < sizeof jobs / sizeof *jobs; i++) {
-        f->rig.peers[0].scope = (struct scope){"x", 1};
-        f->spec.helper = i == 1; /* its pushes do not resume the job */
-        stage_in_new_job(f, 0, jobs[i], 0);
-        if (f->spec.helper)
-            rig_end(&f->rig, 0, jobs[i]);
-        stage_in_new_job(f, 0, jobs[i], 1000);
-        rig_lose(&f->rig, 0);
-        rig_close(&f->rig, 0, jobs[i], i / 2);
-        if (i == 0)
-            rig_run_folds(&f->rig);
-    }
-    f->rig.peers[1].scope = (struct scope){"good", sizeof "good"};
-    assert_int_equal(stage_in_new_job(f, 1, "good", 16), 16);
-    rig_run_folds(&f->rig);
-}
-
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup, teardown)
 
 int main(void)
@@ -401,10 +283,6 @@ int main(void)
         TEST(a_job_reserves_its_lists_until_it_is_deleted),
         TEST(unread_pulls_stall_no_round),
         TEST(jobs_take_turns_for_staging),
-        TEST(rounds_that_cannot_close_count_in_the_share),
-        TEST(a_deleted_job_counts_in_the_share_while_it_folds),
-        TEST(an_ended_job_counts_in_the_share_while_it_folds),
-        TEST(an_ended_job_takes_what_other_jobs_of_its_token_keep),
         TEST(keys_of_one_job_leave_memory_for_others),
     };
     return cmocka_run_group_tests_name("core: hostile clients", tests, NULL, NULL);

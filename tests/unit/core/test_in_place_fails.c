@@ -211,29 +211,6 @@ static void a_push_beyond_its_share_waits_in_place(void **state)
     assert_float_equal(sum_of(f, 0), 3, 0);
 }
 
-/* First the share has no room for the keys, and then none for the next round. */
-static void a_fold_in_place_needs_the_share_of_the_lists(void **state)
-{
-    struct fixture *f = *state;
-    struct budget *lists = &f->rig.core->overhead;
-    struct part *part = job_main_part(core_find_job(f->rig.core, "job"));
-    const uint64_t taken = part->reserved_bytes - part->used_bytes;
-    f->rig.peers[0].scope = f->rig.peers[1].scope = (struct scope){"job", 3};
-    lists->bytes_max = lists->bytes_used / 5 * 7;
-    assert_true(part_charge(part, taken));
-    for (uint64_t folds = 0; folds < 2; folds++) {
-        offer_final(f, 0, 1);
-        offer_final(f, 1, 1);
-        assert_int_equal(stats(f).folds_in_place, folds);
-        for (int p = 0; p < 2; p++) {
-            rig_copy(&f->rig, p);
-            assert_code(reply_of(f, p), CODE_RESOURCE_EXHAUSTED);
-        }
-        assert_true(round_reserve_keys(round_open(part), 2));
-    }
-    part_discharge(part, taken);
-}
-
 int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, setup_in_place, teardown_in_place)
@@ -252,7 +229,6 @@ int main(void)
         TEST(a_stopping_server_refuses_what_is_tried),
         TEST(workers_that_start_again_after_a_long_wait_close_the_round),
         TEST(a_push_beyond_its_share_waits_in_place),
-        TEST(a_fold_in_place_needs_the_share_of_the_lists),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
 /* Tests pulls.c, results.c. */
-#include "core/state.h"
+#include "core/round.h"
 #include "fixture.h"
 
 static int setup_complete_after_two(void **state)
@@ -222,174 +222,6 @@ static void many_wide_pulls_are_answered_in_several_steps(void **state)
         assert_int_equal(f->rig.replies[i].error.code, CODE_OK);
 }
 
-/* Makes a job, and lets the peer wait for n pulls of its first round. */
-static void wait_with_token(struct fixture *f, int p, const char *job, size_t n_nodes, int n)
-{
-    static const uint64_t nodes[LIMIT_NODES];
-    const struct pull_offer ask = {
-        .job = job, .has_round = true, .nodes = nodes, .n_nodes = n_nodes, .wait_ms = 1000};
-    f->spec.job = job;
-    f->rig.peers[p].scope = (struct scope){job, 1};
-    rig_create(&f->rig, RIG_PEERS - 1, &f->spec);
-    for (int i = 0; i < n; i++)
-        rig_pull(&f->rig, p, &ask);
-    assert_int_equal(f->rig.peers[p].n_pulls, n);
-    rig_forget(&f->rig);
-}
-
-static void tokens_take_turns_with_their_answers(void **state)
-{
-    struct fixture *f = *state;
-    static const char *const jobs[] = {"xa", "xb", "xc", "good"};
-    for (int p = 0; p < 4; p++)
-        wait_with_token(f, p, jobs[p], LIMIT_NODES, p < 3 ? 16 : 6);
-    for (int p = 0; p < 4; p++)
-        rig_close(&f->rig, 10, jobs[p], 0);
-    for (int tick = 0; tick < 4; tick++)
-        rig_advance(&f->rig, 1);
-    assert_int_equal(f->rig.peers[3].n_pulls, 0);
-    assert_true(f->rig.peers[0].n_pulls > 0);
-    rig_lose(&f->rig, 0); /* it has the first pull of its token */
-    rig_lose(&f->rig, 2);
-    while (f->rig.wake_at_ms != NO_WAKE)
-        rig_advance(&f->rig, 1);
-    assert_int_equal(f->rig.peers[1].n_pulls, 0);
-}
-
-/* Sends the event, and then ticks until no pull waits. Returns the most replies of one step. */
-static size_t most_replies_of_a_step(struct fixture *f, struct event event)
-{
-    struct core_stats stats;
-    struct update update;
-    size_t most = 0;
-    do {
-        size_t n = 0;
-        rig_decide(&f->rig, event, &update);
-        list_each (link, &update.actions)
-            n++;
-        most = n > most ? n : most;
-        core_stats(f->rig.core, &stats);
-        assert_true(stats.pulls_waiting == 0 || update.wake_at_ms == f->rig.now_ms + 1);
-        f->rig.now_ms++;
-        event = (struct event){.kind = EVENT_TICK};
-    } while (stats.pulls_waiting > 0);
-    return most;
-}
-
-static void very_many_pulls_time_out_in_several_steps(void **state)
-{
-    struct fixture *f = *state;
-    for (int p = 0; p < 10; p++)
-        wait_with_token(f, p, "x", 1, LIMIT_WAITING_PULLS);
-    f->rig.now_ms += 1000;
-    assert_in_range(most_replies_of_a_step(f, (struct event){.kind = EVENT_TICK}), 1, 5000);
-}
-
-static void very_many_pulls_of_a_deleted_job_are_refused_in_several_steps(void **state)
-{
-    struct fixture *f = *state;
-    const struct event event = {.kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "x"};
-    for (int p = 0; p < 10; p++)
-        wait_with_token(f, p, "x", 1, LIMIT_WAITING_PULLS);
-    assert_in_range(most_replies_of_a_step(f, event), 1, 5000);
-}
-
-/* The peers from 4 on wait for w and b, and then peer 3 waits for w alone. */
-static void wait_behind_many_pulls(struct fixture *f, bool of_readers, size_t first)
-{
-    static const uint64_t nodes[] = {W, B};
-    struct pull_offer ask = {
-        .job = "job", .has_round = true, .nodes = nodes + first, .wait_ms = 1000};
-    ask.n_nodes = 2 - first;
-    for (int p = 4; p < 14; p++) {
-        f->rig.peers[p].reads_only = of_readers;
-        for (int i = 0; i < LIMIT_WAITING_PULLS; i++)
-            rig_pull(&f->rig, p, &ask);
-    }
-    ask.nodes = nodes;
-    ask.n_nodes = 1;
-    assert_null(pull(f, &ask));
-    push_w(f, 0, 0, 1, false);
-    push_w(f, 1, 0, 1, false);
-}
-
-/* How many pulls of the peers from 4 on are known to have the sum of their first node. */
-static unsigned checked_pulls(struct fixture *f)
-{
-    unsigned n = 0;
-    for (int p = 4; p < 14; p++)
-        list_each (link, &f->rig.peers[p].pulls)
-            n += list_entry(link, struct pull, peer_link)->ready > 0;
-    return n;
-}
-
-static void assert_checks_take_several_steps(struct fixture *f)
-{
-    assert_in_range(checked_pulls(f), 1, 5000);
-    while (f->rig.wake_at_ms == f->rig.now_ms + 1)
-        rig_advance(&f->rig, 1);
-    assert_int_equal(checked_pulls(f), 10 * LIMIT_WAITING_PULLS);
-    assert_int_equal(f->rig.peers[3].n_pulls, 0);
-    rig_lose(&f->rig, 4);
-    most_replies_of_a_step(
-        f, (struct event){.kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "job"});
-}
-
-static void a_fold_does_not_check_pulls_that_wait_for_other_nodes(void **state)
-{
-    struct fixture *f = *state;
-    wait_behind_many_pulls(f, false, 1);
-    assert_int_equal(f->rig.peers[3].n_pulls, 0);
-    assert_true(f->rig.wake_at_ms > f->rig.now_ms + 1);
-}
-
-static void very_many_pulls_of_a_complete_node_are_checked_in_several_steps(void **state)
-{
-    wait_behind_many_pulls(*state, false, 0);
-    assert_checks_take_several_steps(*state);
-}
-
-static void pulls_of_readers_are_checked_after_those_of_workers(void **state)
-{
-    struct fixture *f = *state;
-    wait_behind_many_pulls(f, true, 0);
-    assert_int_equal(f->rig.peers[3].n_pulls, 0);
-    assert_checks_take_several_steps(f);
-}
-
-static void a_deletion_leaves_most_of_very_many_pulls_to_later_steps(void **state)
-{
-    struct fixture *f = *state;
-    struct update update;
-    for (int p = 0; p < 10; p++)
-        wait_with_token(f, p, "x", 1, LIMIT_WAITING_PULLS);
-    rig_decide(&f->rig, (struct event){.kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "x"},
-               &update);
-    const struct pull *last = list_entry(f->rig.peers[9].pulls.prev, struct pull, peer_link);
-    assert_code(&last->reply, CODE_OK);
-    assert_false(core_idle(f->rig.core));
-    rig_lose(&f->rig, 5);
-    f->rig.now_ms += 1000; /* no timeout names the round, which is freed */
-    rig_decide(&f->rig, (struct event){.kind = EVENT_TICK}, &update);
-    list_each (link, &update.actions)
-        assert_code(list_entry(link, struct action, link)->reply, CODE_NOT_FOUND);
-    most_replies_of_a_step(f, (struct event){.kind = EVENT_TICK});
-}
-
-static void waiting_pulls_count_in_the_share_of_their_token(void **state)
-{
-    struct fixture *f = *state;
-    struct core *core = f->rig.core;
-    wait_with_token(f, 0, "x", LIMIT_NODES, 4);
-    const struct part *part = parts_find(core, "x", NULL);
-    const struct scope *scope = &f->rig.peers[0].scope;
-    const uint64_t pulls = part->job->pull_bytes;
-    const uint64_t need = SHARE_OF(core->overhead.bytes_max) - part_overhead_bytes(part) - pulls;
-    assert_int_equal(share_check(core, scope, part, RESOURCE_LISTS, need - pulls, NULL), CODE_OK);
-    assert_int_equal(share_check(core, scope, part, RESOURCE_LISTS, need + pulls / 6, NULL),
-                     CODE_RESOURCE_EXHAUSTED);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -405,14 +237,6 @@ int main(void)
         TEST(a_connection_may_not_pile_up_pulls),
         TEST(waiting_pulls_list_a_bounded_number_of_nodes),
         TEST(many_wide_pulls_are_answered_in_several_steps),
-        TEST(tokens_take_turns_with_their_answers),
-        TEST(very_many_pulls_time_out_in_several_steps),
-        TEST(very_many_pulls_of_a_deleted_job_are_refused_in_several_steps),
-        TEST(a_fold_does_not_check_pulls_that_wait_for_other_nodes),
-        TEST(very_many_pulls_of_a_complete_node_are_checked_in_several_steps),
-        TEST(pulls_of_readers_are_checked_after_those_of_workers),
-        TEST(a_deletion_leaves_most_of_very_many_pulls_to_later_steps),
-        TEST(waiting_pulls_count_in_the_share_of_their_token),
     };
     return cmocka_run_group_tests_name("core: pull", tests, NULL, NULL);
 }

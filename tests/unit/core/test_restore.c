@@ -403,23 +403,6 @@ static void records_that_contradict_each_other_are_refused(void **state)
     expect_refusal(f, &push, "the end of its round");
 }
 
-/* The owner is a prefix of the job's name, with the NUL at most. A longer one would be read beyond
- * the name. */
-static void an_owner_that_is_longer_than_the_name_of_its_job_is_refused(void **state)
-{
-    struct fixture *f = *state;
-    struct record job = {.kind = RECORD_PART, .part = 7, .spec = &f->spec};
-    struct error error;
-    f->rig.ignores_records = true;
-    job.scope_bytes = UINT64_MAX;
-    expect_refusal(f, &job, "for another job");
-    job.scope_bytes = sizeof "job" + 1;
-    expect_refusal(f, &job, "for another job");
-    job.scope_bytes = sizeof "job";
-    assert_int_equal(core_restore(f->rig.core, &job, 0, &error), CODE_OK);
-    assert_int_equal(core_find_job(f->rig.core, "job")->scope_bytes, sizeof "job");
-}
-
 static void a_job_that_has_ended_stays_so_until_a_push_comes(void **state)
 {
     struct fixture *f = *state;
@@ -433,116 +416,6 @@ static void a_job_that_has_ended_stays_so_until_a_push_comes(void **state)
     assert_int_equal(core_find_job(f->rig.core, "job")->ended_ms, 0);
 }
 
-/* A job that has ended is in no share. If a restart let it go on, its token could keep all
- * memory. */
-static void restart_with_ended_job(struct fixture *f)
-{
-    assert_int_equal(rig_last(&f->rig)->error.code, CODE_OK);
-    assert_int_not_equal(core_find_job(f->rig.core, "job")->finished_ms, 0);
-    restart(f);
-    assert_int_not_equal(core_find_job(f->rig.core, "job")->ended_ms, 0);
-}
-
-/* Adds the part "other", and ends the job with a request that names a part. */
-static void end_by_part(struct fixture *f, const char *part, enum durability durability)
-{
-    struct part_spec other = f->spec;
-    other.name = "other";
-    other.rules.durability = durability;
-    rig_create(&f->rig, 0, &other);
-    rig_advance(&f->rig, 1);
-    struct event event = {
-        .kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "job", .part = part};
-    event.when_needed = true;
-    rig_step(&f->rig, event);
-}
-
-static void the_end_of_a_job_outlasts_a_part_in_memory(void **state)
-{
-    end_by_part(*state, "other", DURABILITY_MEMORY);
-    restart_with_ended_job(*state);
-}
-
-/* Nobody asks the store for room before such a step. */
-static void a_part_in_memory_of_an_ended_job_has_no_records(void **state)
-{
-    struct fixture *f = *state;
-    f->spec.helper = true;
-    end_by_part(f, "", DURABILITY_MEMORY);
-    struct record *end = &core_find_job(f->rig.core, "job")->record;
-    *end = (struct record){0};
-    struct push_offer offer = *offer_empty(0, 1, false);
-    offer.part = f->spec.name = "third";
-    f->spec.rules.durability = DURABILITY_MEMORY;
-    rig_create(&f->rig, 0, &f->spec);
-    rig_push(&f->rig, 0, &offer, "");
-    assert_code(rig_last(&f->rig), CODE_OK);
-    const struct event event = {
-        .kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "job", .part = "third"};
-    rig_step(&f->rig, event);
-    assert_int_not_equal(end->kind, RECORD_ENDED);
-    restart_with_ended_job(f);
-}
-
-static void the_end_of_a_job_outlasts_a_deleted_part(void **state)
-{
-    struct fixture *f = *state;
-    end_by_part(f, "", DURABILITY_SERVER);
-    const struct event event = {
-        .kind = EVENT_DELETE_JOB, .peer = f->rig.peers, .job = "job", .part = ""};
-    rig_step(&f->rig, event);
-    restart_with_ended_job(f);
-}
-
-static void the_end_of_a_job_outlasts_a_push_that_was_arriving(void **state)
-{
-    struct fixture *f = *state;
-    const float body[4] = {0};
-    rig_offer(&f->rig, 1, offer_w(1, 1, false));
-    rig_advance(&f->rig, 1);
-    rig_end(&f->rig, 0, "job");
-    rig_body(&f->rig, 1, body);
-    restart_with_ended_job(f);
-}
-
-/* Round 1 expects as many keys as round 0 had. But round 0 is retired before the restart. */
-static void keys_need_no_more_memory_after_a_restart(void **state)
-{
-    struct fixture *f = *state;
-    struct core_stats was, is;
-    for (uint64_t round = 0; round < 3; round++) {
-        for (uint64_t sequence = 0; sequence < 1025; sequence++) {
-            rig_forget(&f->rig);
-            rig_push(&f->rig, 0, offer_empty(0, sequence, false), "");
-        }
-        rig_close(&f->rig, 0, "job", round);
-    }
-    rig_advance(&f->rig, 1);
-    core_stats(f->rig.core, &was);
-    restart(f);
-    core_stats(f->rig.core, &is);
-    assert_in_range(is.overhead_used, 1, was.overhead_used);
-}
-
-/* Values of very different size need a larger accumulator. */
-static void a_restored_accumulator_counts_for_its_job_and_can_grow(void **state)
-{
-    struct fixture *f = *state;
-    rig_free(&f->rig);
-    config.store_copies = true;
-    config.staging_bytes = 2000;
-    assert_true(rig_init(&f->rig, &config));
-    rig_create(&f->rig, 0, &f->spec);
-    for (uint64_t sequence = 0; sequence < 20; sequence++)
-        assert_code(push_w(f, 0, sequence, 1, false), CODE_OK);
-    restart(f);
-    assert_true(core_find_job(f->rig.core, "job")->accumulators.bytes_used > 0);
-    for (uint64_t sequence = 0; sequence < 20; sequence++)
-        assert_code(push_w(f, 1, sequence, 1e-30f, false), CODE_OK);
-    rig_close(&f->rig, 0, "job", 0);
-    assert_float_equal(sum_w(pull_round(f, 0)), 20, 0);
-}
-
 static void pushes_and_rests_that_the_job_cannot_have_are_refused(void **state)
 {
     struct fixture *f = *state;
@@ -551,7 +424,6 @@ static void pushes_and_rests_that_the_job_cannot_have_are_refused(void **state)
     struct record rests = {.kind = RECORD_RESTS, .part = 1, .round = 3};
     for (int round = 0; round < 3; round++)
         rig_close(&f->rig, 0, "job", (uint64_t)round);
-    restart(f);
     expect_refusal(f, &push, "a worker that does not exist");
     push = (struct record){.kind = RECORD_PUSH, .part = 1, .push = {.terms = &term, .n_terms = 1}};
     expect_refusal(f, &push, "a retired round has contributions");
@@ -567,12 +439,8 @@ static void a_push_to_a_node_that_does_not_exist_is_refused(void **state)
     struct fixture *f = *state;
     struct term term = {.node = NODES, .dtype = DTYPE_F32};
     struct record push = {.kind = RECORD_PUSH, .part = 1, .push = {.terms = &term, .n_terms = 1}};
-    restart(f);
     f->rig.ignores_records = true;
     expect_refusal(f, &push, "a node that does not exist");
-    const struct node_fold fold = {.node = NODES, .folded = 1};
-    expect_refusal(f, &(struct record){.kind = RECORD_FOLDS, .part = 1, .folds = {&fold, 1}},
-                   "this early fold");
     assert_int_equal(push_w(f, 0, 0, 1, false)->verdict, VERDICT_ACCEPTED); /* its key is free */
 }
 
@@ -582,7 +450,6 @@ static void sums_of_another_job_are_refused(void **state)
     const struct node_sum nodes[NODES + 1] = {{0}};
     struct record sums = {.kind = RECORD_SUMS, .part = 1, .sums = {.nodes = nodes}};
     struct error error;
-    restart(f);
     f->rig.ignores_records = true;
     assert_int_equal(
         core_restore(f->rig.core, &(struct record){.kind = RECORD_CLOSING, .part = 1}, 0, &error),
@@ -617,17 +484,9 @@ int main(void)
         TEST(a_job_in_memory_has_no_records),
         TEST(each_round_that_closes_has_room_in_the_store),
         TEST(a_job_that_has_ended_stays_so_until_a_push_comes),
-        TEST(the_end_of_a_job_outlasts_a_part_in_memory),
-        TEST(a_part_in_memory_of_an_ended_job_has_no_records),
-        TEST(the_end_of_a_job_outlasts_a_deleted_part),
-        TEST(the_end_of_a_job_outlasts_a_push_that_was_arriving),
-        TEST(keys_need_no_more_memory_after_a_restart),
-        TEST(a_restored_accumulator_counts_for_its_job_and_can_grow),
         TEST(pushes_and_rests_that_the_job_cannot_have_are_refused),
         TEST(a_push_to_a_node_that_does_not_exist_is_refused),
         TEST(sums_of_another_job_are_refused),
-        cmocka_unit_test_setup_teardown(an_owner_that_is_longer_than_the_name_of_its_job_is_refused,
-                                        setup_with_store, teardown),
         cmocka_unit_test_setup_teardown(records_that_contradict_each_other_are_refused,
                                         setup_with_store, teardown),
     };

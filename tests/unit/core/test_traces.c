@@ -2,7 +2,6 @@
 #include <stdio.h>
 
 #include "core/round.h"
-#include "core/state.h"
 #include "core/watch.h"
 #include "fixture.h"
 
@@ -40,26 +39,6 @@ static void later_scalars_replace_earlier_ones(void **state)
     assert_string_equal(trace->scalars[0].name, "loss");
     assert_float_equal(trace->scalars[0].value, 2, 0);
     assert_float_equal(trace->scalars[1].value, 4, 0);
-}
-
-/* The part has used its reserve. The budget has room, but the share of the token has none. */
-static void scalars_beyond_the_share_are_dropped_and_the_push_counts(void **state)
-{
-    struct fixture *f = *state;
-    const struct scalar loss = {"loss", 3};
-    struct budget *lists = &f->rig.core->overhead;
-    struct part *part = parts_find(f->rig.core, "job", NULL);
-    assert_code(push_with(f, 1, 1, 1, NULL, 0), CODE_OK);
-    const uint64_t rest = part->reserved_bytes - part->used_bytes;
-    assert_true(part_charge(part, rest));
-    lists->bytes_max = lists->bytes_used / 5 * 7;
-    f->rig.peers[0].scope = (struct scope){"job", 3};
-    assert_int_equal(push_with(f, 1, 2, 1, &loss, 1)->verdict, VERDICT_ACCEPTED);
-    assert_int_equal(traces_of(f, 0)->workers[0].n_scalars, 0);
-    f->rig.peers[0].scope.n = 0;
-    assert_code(push_with(f, 1, 3, 1, &loss, 1), CODE_OK);
-    assert_int_equal(traces_of(f, 0)->workers[0].n_scalars, 1);
-    part_discharge(part, rest);
 }
 
 static void a_round_keeps_a_few_scalars_of_each_worker(void **state)
@@ -121,8 +100,6 @@ static void many_workers_in_any_order(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test_setup_teardown(scalars_beyond_the_share_are_dropped_and_the_push_counts,
-                                        setup_job, teardown),
         cmocka_unit_test_setup_teardown(later_scalars_replace_earlier_ones, setup_job, teardown),
         cmocka_unit_test_setup_teardown(a_round_keeps_a_few_scalars_of_each_worker, setup_job,
                                         teardown),

@@ -119,8 +119,8 @@ static void a_view_shows_the_sums(void **state)
     pull_gradient(view, FROZEN, &g);
     assert_null(g.data);
     assert_int_equal(g.contributions, 0);
-    assert_non_null(core_find_segment(f->rig.core, pull_segment(view)->id));
-    assert_null(core_find_segment(f->rig.core, pull_segment(view)->id + 1));
+    assert_true(core_segment_exists(f->rig.core, pull_segment(view)->id));
+    assert_false(core_segment_exists(f->rig.core, pull_segment(view)->id + 1));
     assert_int_equal(stats(f).views, 1);
     rig_end_view(&f->rig, 0, EVENT_SENT);
     assert_int_equal(stats(f).views + stats(f).lent_bytes, 0);
@@ -235,7 +235,7 @@ static void a_lost_view_is_never_written_again(void **state)
     pull_gradient(view, W, &g);
     const unsigned char *theirs = mmap(NULL, bytes, PROT_READ, MAP_SHARED, segment->fd, 0);
     rig_end_view(&f->rig, 0, EVENT_VIEW_LOST);
-    assert_non_null(core_find_segment(f->rig.core, id)); /* the round is still there */
+    assert_true(core_segment_exists(f->rig.core, id)); /* the round is still there */
     for (uint64_t round = 1; round < 10; round++) {
         play_round(f, "job", round, (float)round);
         view = look(f, "job", round);
@@ -245,7 +245,7 @@ static void a_lost_view_is_never_written_again(void **state)
     const float *value = (const float *)(const void *)(theirs + g.offset);
     assert_float_equal(*value, 7, 0);
     munmap((void *)(uintptr_t)theirs, bytes);
-    assert_null(core_find_segment(f->rig.core, id));
+    assert_false(core_segment_exists(f->rig.core, id));
     assert_int_equal(stats(f).lent_bytes, 0);
 }
 

@@ -2,7 +2,7 @@ add_library(net_rig STATIC fixture.c served.c wire.c)
 target_include_directories(net_rig PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_link_libraries(net_rig PUBLIC gradfold_server proto PkgConfig::CMOCKA)
 
-foreach(noun buffers pieces rests sender soon unix_file)
+foreach(noun pieces sender unix_file)
     gradfold_test(test_net_${noun} SOURCES test_${noun}.c LINKS net)
 endforeach()
 foreach(noun serving refusals backpressure patience stopping loops transport logging)
@@ -13,5 +13,3 @@ target_link_options(test_net_backpressure PRIVATE -Wl,--wrap=encode_nodes,--wrap
 gradfold_test(test_net_records SOURCES test_records.c LINKS net_rig)
 target_link_options(test_net_records PRIVATE
     -Wl,--wrap=core_step,--wrap=store_write,--wrap=net_reply)
-gradfold_test(test_net_turns SOURCES test_turns.c LINKS gradfold_server core_rig)
-target_link_options(test_net_turns PRIVATE -Wl,--wrap=uv_hrtime)

@@ -95,9 +95,9 @@ void served_start(struct served *t, unsigned n)
 static void look(struct served *t)
 {
     struct server *server = t->server[t->which];
-    fair_lock(&server->mutex);
+    uv_mutex_lock(&server->mutex);
     core_stats(server->core, &t->stats);
-    fair_unlock(&server->mutex);
+    uv_mutex_unlock(&server->mutex);
     t->accept_pauses = counter_get(&server->loops[0].counters.accept_pauses);
 }
 

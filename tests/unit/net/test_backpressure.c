@@ -28,7 +28,7 @@ enum {
     STAGING_BYTES = 2 << 20
 };
 
-static struct fair_mutex *mutex; /* of the core */
+static uv_mutex_t *mutex; /* of the core */
 
 static int setup(void **state)
 {
@@ -239,9 +239,9 @@ static atomic_uint described, described_with_the_mutex;
 
 bool __wrap_encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *to)
 {
-    bool free = pthread_mutex_trylock(&mutex->plain) == 0;
+    bool free = uv_mutex_trylock(mutex) == 0;
     if (free)
-        fair_unlock(mutex);
+        uv_mutex_unlock(mutex);
     atomic_fetch_add(&described, 1);
     atomic_fetch_add(&described_with_the_mutex, !free);
     return __real_encode_nodes(arena, tape, to);
@@ -269,25 +269,9 @@ int __wrap_uv_queue_work(uv_loop_t *loop, uv_work_t *work, uv_work_cb run, uv_af
 int __real_uv_queue_work(uv_loop_t *loop, uv_work_t *work, uv_work_cb run, uv_after_work_cb after);
 
 static atomic_bool pool_takes_nothing;
-static atomic_bool pool_is_paused;
-static atomic_uint paused_works;
-static _Atomic(uv_work_cb) paused_run;
-static uv_sem_t pool_goes_on;
-
-static void run_after_pause(uv_work_t *work)
-{
-    uv_sem_wait(&pool_goes_on);
-    uv_sem_post(&pool_goes_on);
-    paused_run(work);
-}
 
 int __wrap_uv_queue_work(uv_loop_t *loop, uv_work_t *work, uv_work_cb run, uv_after_work_cb after)
 {
-    if (pool_is_paused) {
-        paused_works++;
-        paused_run = run;
-        run = run_after_pause;
-    }
     return pool_takes_nothing ? UV_ENOMEM : __real_uv_queue_work(loop, work, run, after);
 }
 
@@ -309,30 +293,6 @@ static void a_long_header_is_read_with_and_without_the_thread_pool(void **state)
         assert_int_equal(wire_receive(&f->a), CODE_OK);
     }
     pool_takes_nothing = false;
-}
-
-/* Otherwise copies from shared memory and long headers wait behind all folds. */
-static void the_thread_pool_gets_no_more_folds_than_threads(void **state)
-{
-    struct fixture *f = *state;
-    const uint64_t threads = f->served.options.threads;
-    char job[] = "a";
-    assert_int_equal(uv_sem_init(&pool_goes_on, 0), 0);
-    pool_is_paused = true;
-    for (job[0] = 'a'; job[0] < 'a' + (int)threads + 3; job[0]++) {
-        wire_create(&f->a, job, 4, 1);
-        wire_push_header(&f->a, job, 4, 0, 1, true);
-        wire_write(&f->a, f->floats, 4 * sizeof(float));
-        assert_int_equal(wire_receive(&f->a), CODE_OK);
-    }
-    const unsigned works = paused_works;
-    pool_is_paused = false;
-    uv_sem_post(&pool_goes_on);
-    while (job[0]-- > 'a') {
-        wire_pull(&f->a, job, 2, 600000);
-        assert_int_equal(wire_receive(&f->a), CODE_OK);
-    }
-    assert_int_equal(works, threads);
 }
 
 static void a_connection_beyond_the_limit_gets_an_error(void **state)
@@ -410,7 +370,6 @@ int main(void)
         TEST(replies_that_nobody_reads_stop_the_reading_of_requests),
         TEST(a_long_description_keeps_nobody_from_the_core),
         TEST(a_long_header_is_read_with_and_without_the_thread_pool),
-        TEST(the_thread_pool_gets_no_more_folds_than_threads),
         TEST(a_connection_beyond_the_limit_gets_an_error),
         TEST(exhausted_descriptors_make_new_peers_wait),
     };

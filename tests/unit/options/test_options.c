@@ -44,7 +44,7 @@ static void defaults_and_bounds_are_those_of_limits_h(void **state)
     fixture_init(&f);
     assert_int_equal(READ(&f, NULL), OPTIONS_RUN);
     assert_int_equal(f.options.max_body_bytes, DEFAULT_MAX_BODY_BYTES);
-    assert_in_range(f.options.max_connections, DEFAULT_CONNECTIONS_MIN, DEFAULT_CONNECTIONS_MAX);
+    assert_int_equal(f.options.max_connections, DEFAULT_MAX_CONNECTIONS);
     assert_int_equal(f.options.idle_ms, DEFAULT_IDLE_MS);
     assert_int_equal(READ(&f, "--memory=16MiB"), OPTIONS_RUN);
     assert_int_equal(f.options.tensor_bytes, MEMORY_BYTES_MIN / 4 * 3);
@@ -66,52 +66,7 @@ static void clients_cannot_use_all_memory(void **state)
         uint64_t total =
             o->tensor_bytes + o->accumulator_bytes + o->job_bytes + o->connection_bytes;
         assert_in_range(total, memory / 4 * 3, memory / 16 * 15);
-        if (memory >= UINT64_C(5) << 30)
-            assert_true(total + o->max_connections * CONNECTION_OWN_BYTES <= memory);
     }
-}
-
-static uint64_t memory_of(const struct server_options *o)
-{
-    return o->tensor_bytes + o->accumulator_bytes + o->job_bytes + o->connection_bytes;
-}
-
-static void defaults_leave_room_if_clients_need_tokens(void **state)
-{
-    (void)state;
-    const struct {
-        uint64_t machine_mib, memory_mib, connections;
-    } rows[] = {{512, 128, 256},    {1024, 256, 256},     {2048, 512, 512},     {4096, 2048, 1024},
-                {8192, 5120, 2048}, {32768, 23552, 8192}, {65536, 48128, 10000}};
-    struct fixture f;
-    fixture_init(&f);
-    for (size_t i = 0; i < sizeof rows / sizeof *rows; i++) {
-        f.machine.memory_bytes = rows[i].machine_mib << 20;
-        assert_int_equal(i % 2 ? READ(&f, "--local=token") : READ(&f, "--listen=0.0.0.0:1"),
-                         OPTIONS_RUN);
-        assert_int_equal(memory_of(&f.options), rows[i].memory_mib << 20);
-        assert_int_equal(f.options.max_connections, rows[i].connections);
-        assert_int_equal(f.options.can_exhaust_machine, rows[i].machine_mib < 2048);
-        assert_int_equal(f.options.answered_places, rows[i].machine_mib < 4096 ? 512 : 1024);
-        assert_int_equal(READ(&f, "--listen=0.0.0.0:1", "--insecure"), OPTIONS_RUN);
-        assert_true(memory_of(&f.options) > f.machine.memory_bytes / 8 * 7);
-        assert_false(f.options.can_exhaust_machine);
-    }
-}
-
-static void options_that_leave_less_room_are_noted(void **state)
-{
-    (void)state;
-    struct fixture f;
-    fixture_init(&f);
-    f.machine.memory_bytes = UINT64_C(8) << 30;
-    assert_int_equal(READ(&f, "--local=token", "--memory=5121MiB"), OPTIONS_RUN);
-    assert_true(f.options.can_exhaust_machine);
-    assert_int_equal(READ(&f, "--local=token", "--max-connections=2049"), OPTIONS_RUN);
-    assert_true(f.options.can_exhaust_machine);
-    assert_int_equal(READ(&f, "--local=token", "--memory=4G", "--max-connections=6144"),
-                     OPTIONS_RUN);
-    assert_false(f.options.can_exhaust_machine);
 }
 
 static void odd_machines_get_usable_defaults(void **state)
@@ -124,12 +79,10 @@ static void odd_machines_get_usable_defaults(void **state)
     assert_true(f.options.tensor_bytes >= MEMORY_BYTES_MIN / 2);
     assert_int_equal(f.options.threads, 1);
     assert_int_equal(f.options.io_threads, 1);
-    assert_int_equal(f.options.max_connections, DEFAULT_CONNECTIONS_MIN);
     f.machine = (struct machine){.memory_bytes = UINT64_MAX, .cpus = 100000};
     assert_int_equal(READ(&f, NULL), OPTIONS_RUN);
     assert_int_equal(f.options.threads, 1024);
     assert_int_equal(f.options.io_threads, 4);
-    assert_int_equal(f.options.max_connections, DEFAULT_CONNECTIONS_MAX);
     machine_detect(&f.machine);
     assert_true(f.machine.memory_bytes >= UINT64_C(16) << 20 && f.machine.cpus >= 1);
 }
@@ -341,8 +294,6 @@ int main(void)
         cmocka_unit_test(defaults_are_reachable_only_from_this_machine),
         cmocka_unit_test(defaults_and_bounds_are_those_of_limits_h),
         cmocka_unit_test(clients_cannot_use_all_memory),
-        cmocka_unit_test(defaults_leave_room_if_clients_need_tokens),
-        cmocka_unit_test(options_that_leave_less_room_are_noted),
         cmocka_unit_test(odd_machines_get_usable_defaults),
         cmocka_unit_test(the_smallest_control_group_limits_the_memory),
         cmocka_unit_test(every_option_can_be_given),

@@ -220,50 +220,6 @@ static void a_copy_has_only_what_a_new_core_needs(void **state)
     area_free(area);
 }
 
-/* Appends the sample records of a job, and deletes an earlier job. */
-static void write_later_job(struct state_log *log, uint64_t job)
-{
-    struct record records[SAMPLES];
-    struct record gone = {.kind = RECORD_GONE, .part = job - 3};
-    struct list all;
-    sample_records(records, &all, job);
-    if (job % 2 == 0 && job > 3)
-        list_append(&all, &gone.link);
-    assert_true(state_log_reserve(log, 1 << 16));
-    write_records(log, NULL, &all);
-}
-
-static void a_copy_in_pieces_equals_a_copy_at_its_start_and_the_later_steps(void **state)
-{
-    struct folder *f = *state;
-    for (uint64_t work = 1; work < 100000; work *= 3) {
-        struct state_log log, whole, pieces;
-        struct error error;
-        uint64_t job = 0;
-        assert_int_equal(state_log_create(&log, f->fd, "log", &error), CODE_OK);
-        assert_int_equal(state_log_create(&whole, f->fd, "whole", &error), CODE_OK);
-        assert_int_equal(state_log_create(&pieces, f->fd, "pieces", &error), CODE_OK);
-        pieces.head->seed = whole.head->seed;
-        while (job < 40)
-            write_later_job(&log, ++job);
-        assert_int_equal(state_log_copy(&log, &whole, &error), CODE_OK);
-        for (unsigned i = 0; !state_log_is_copied(&log, &pieces); i++) {
-            const uint64_t before = pieces.head->end;
-            assert_int_equal(state_log_copy_piece(&log, &pieces, work, NULL, &error), CODE_OK);
-            assert_in_range(pieces.head->end - before, 0, work + 2000);
-            if (i % 50 == 0 && i < 2000) {
-                write_later_job(&log, ++job);
-                write_later_job(&whole, job);
-            }
-        }
-        assert_int_equal(pieces.head->end, whole.head->end);
-        assert_memory_equal(pieces.head + 1, whole.head + 1, whole.head->end - sizeof *whole.head);
-        state_log_close(&log);
-        state_log_close(&whole);
-        state_log_close(&pieces);
-    }
-}
-
 int main(void)
 {
 #define LOG_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
@@ -273,7 +229,6 @@ int main(void)
         LOG_TEST(a_step_that_was_not_finished_is_ignored),
         LOG_TEST(entries_with_any_contents_are_read_safely),
         LOG_TEST(a_copy_has_only_what_a_new_core_needs),
-        LOG_TEST(a_copy_in_pieces_equals_a_copy_at_its_start_and_the_later_steps),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -4,7 +4,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/mman.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -103,35 +102,6 @@ static void a_log_that_grows_is_renewed(void **state)
     rig_free(&rig);
     assert_in_range(bytes_of(f, "log"), 1, 1 << 20);
     assert_int_equal(faccessat(f->fd, "log.new", F_OK, 0), -1);
-}
-
-/* Other clients wait for each step. All jobs stay, so the copy is as long as the log. */
-static void no_step_copies_the_whole_log(void **state)
-{
-    const struct folder *f = *state;
-    struct record records[SAMPLES];
-    struct list all;
-    struct stat old, new;
-    struct rig rig;
-    struct state_log log;
-    struct error error;
-    uint64_t job = 0, bytes = 0, entries = 0;
-    begin(&rig, f->path);
-    assert_int_equal(fstatat(f->fd, "log", &old, 0), 0);
-    do {
-        const uint64_t before = bytes;
-        sample_records(records, &all, ++job);
-        assert_true(store_write(rig.store, &all));
-        bytes = bytes_of(f, "log") + bytes_of(f, "log.new");
-        assert_in_range(bytes, 0, before + (2 << 20));
-        assert_int_equal(fstatat(f->fd, "log", &new, 0), 0);
-    } while (new.st_ino == old.st_ino);
-    assert_int_equal(state_log_open(&log, f->fd, "log", &error), CODE_OK);
-    for (const struct entry *e = NULL; (e = state_log_next(&log, e, &error)) != NULL;)
-        entries++;
-    assert_int_equal(entries, job * SAMPLES);
-    state_log_close(&log);
-    rig_free(&rig);
 }
 
 /* A server that is killed leaves the file in which it has made copies of the log. */
@@ -276,7 +246,6 @@ static void returned_memory_keeps_its_contents_until_it_is_reused(void **state)
     struct error error;
     const uint64_t sizes[] = {70000, 3 << 20};
     int fd = openat(f->fd, "tensors", O_RDWR | O_CREAT, 0600);
-    assert_int_equal(ftruncate(fd, TENSOR_BYTES), 0); /* as an earlier server has left it */
     struct area *area = area_new();
     assert_int_equal(area_open(area, fd, TENSOR_BYTES, &error), CODE_OK);
     struct pool *pool = &(struct pool){.max = (7 << 20) + 8192, .area = area};
@@ -293,7 +262,7 @@ static void returned_memory_keeps_its_contents_until_it_is_reused(void **state)
             assert_int_equal(block[at], 0x5a);
         pool_give(pool, other, 7 << 20);
         assert_null(pool_restore(area, offset, NULL, sizes[i]));
-        area_reuse(area, NULL);
+        area_reuse(area);
         assert_int_equal(block[0], 0);
         assert_ptr_equal(pool_restore(area, offset, NULL, sizes[i]), block);
         assert_null(pool_restore(area, offset, NULL, sizes[i]));
@@ -303,226 +272,13 @@ static void returned_memory_keeps_its_contents_until_it_is_reused(void **state)
     close(fd);
 }
 
-static void ranges_that_are_returned_in_any_order_join_again(void **state)
-{
-    enum {
-        RANGES = 256,
-        BYTES = 8192
-    };
-    const struct folder *f = *state;
-    struct error error;
-    void *ranges[RANGES];
-    int fd = openat(f->fd, "tensors", O_RDWR | O_CREAT, 0600);
-    struct area *area = area_new();
-    assert_int_equal(area_open(area, fd, RANGES * BYTES, &error), CODE_OK);
-    for (int i = 0; i < RANGES; i++)
-        assert_non_null(ranges[i] = area_take(area, BYTES));
-    for (int i = 0; i < RANGES; i++) {
-        assert_null(area_take(area, RANGES * BYTES));
-        area_give(area, ranges[i * 77 % RANGES], BYTES);
-        if (i % 32 == 31)
-            area_reuse(area, NULL);
-    }
-    assert_ptr_equal(area_take(area, RANGES * BYTES), ranges[0]);
-    area_free(area);
-    close(fd);
-}
-
-/* A token keeps small ranges at equal distances, and then larger ones that fit no gap. */
-static void scattered_tensors_leave_room_for_a_large_one(void **state)
-{
-    const uint64_t mib = 1 << 20, page = 4096;
-    const struct folder *f = *state;
-    struct rig rig;
-    begin(&rig, f->path);
-    struct area *area = rig.store->area;
-    for (int i = 0; i < 22; i++) {
-        void *range = area_take(area, 2 * mib + page);
-        assert_non_null(range);
-        if (i % 3 != 0)
-            area_give(area, range, 2 * mib + page);
-    }
-    area_reuse(area, NULL);
-    for (int i = 0; i < 4; i++) /* the last one is of another token */
-        assert_non_null(area_take(area, 10 * mib + page));
-    rig_free(&rig);
-}
-
-static uint64_t allocated_bytes(int fd)
-{
-    struct stat file;
-    assert_int_equal(fstat(fd, &file), 0);
-    return (uint64_t)file.st_blocks * 512;
-}
-
-static void large_memory_is_freed_in_pieces_and_is_not_reused_before(void **state)
-{
-    const uint64_t mib = 1 << 20;
-    const struct folder *f = *state;
-    struct trash trash = {.allowance = 2 * mib};
-    struct error error;
-    int fd = openat(f->fd, "tensors", O_RDWR | O_CREAT, 0600);
-    struct area *area = area_new();
-    list_init(&trash.ranges);
-    assert_int_equal(area_open(area, fd, 42 * mib, &error), CODE_OK);
-    void *small = area_take(area, 2 * mib), *large = area_take(area, 40 * mib);
-    assert_true(area_populate(small, 2 * mib) && area_populate(large, 40 * mib));
-    area_give(area, small, 2 * mib);
-    area_give(area, large, 40 * mib);
-    area_reuse(area, &trash);
-    int pieces = 0;
-    for (; !list_empty(&trash.ranges); pieces++) {
-        assert_int_equal(allocated_bytes(fd), trash.bytes);
-        assert_null(area_take(area, 4 * mib));
-        trash_free_piece(trash.ranges.next);
-        trash_end_piece(&trash);
-    }
-    assert_int_equal(pieces, 3);
-    assert_int_equal(allocated_bytes(fd) + trash.bytes, 0);
-    assert_ptr_equal(area_take(area, 42 * mib), small);
-    area_free(area);
-    close(fd);
-}
-
-static void short_ranges_are_freed_in_one_piece_and_used_again(void **state)
-{
-    enum {
-        RANGES = 200,
-        BYTES = 68 << 10
-    };
-    (void)state;
-    struct trash trash = {.allowance = 0};
-    struct area *area = area_new_anonymous(RANGES * BYTES, BYTES);
-    char *ranges[RANGES];
-    list_init(&trash.ranges);
-    assert_null(area_take(area, 2 * BYTES));
-    for (size_t i = 0; i < RANGES; i++)
-        *(ranges[i] = area_take(area, BYTES)) = 1;
-    assert_null(area_take(area, BYTES));
-    for (size_t i = RANGES; i > 0; i -= 2) {
-        area_give(area, ranges[i - 2], BYTES);
-        area_reuse(area, &trash);
-    }
-    trash_free_piece(trash_begin_piece(&trash));
-    trash_end_piece(&trash);
-    assert_int_equal(trash.bytes, 0);
-    for (size_t i = 0; i < RANGES; i++) {
-        assert_int_equal(*ranges[i], i % 2);
-        if (i % 2 == 0)
-            assert_ptr_equal(area_take(area, BYTES), ranges[i]);
-    }
-    area_free(area);
-}
-
-/* Makes a job with 8 MiB of sums, of which the push has only one number. Holds its fold. */
-static void begin_large_fold(struct rig *rig, const char *path, struct trash *trash, bool final)
-{
-    static const uint64_t shapes[] = {1, 2 << 20};
-    const struct node_spec nodes[] = {
-        {.name = "",
-         .dtype = DTYPE_F32,
-         .shape = shapes,
-         .ndim = 1,
-         .requires_grad = true,
-         .expected = !final},
-        {.name = "", .dtype = DTYPE_F32, .shape = shapes + 1, .ndim = 1, .requires_grad = true}};
-    const struct contribution tensor = {.dtype = DTYPE_F32, .shape = shapes, .ndim = 1};
-    struct core_config config = rig_config_of(TENSOR_BYTES);
-    struct store_summary summary;
-    struct error error;
-    config.memory_bytes = config.log_bytes = TENSOR_BYTES;
-    config.uses_segments = true;
-    config.trash = trash;
-    struct store *store = store_new(path);
-    config.segments = store->segments;
-    rig_init_stored(rig, config, store);
-    assert_int_equal(store_open(rig->store, path, TENSOR_BYTES, 0, &error), CODE_OK);
-    assert_int_equal(store_restore(rig->store, rig->core, 0, &summary, &error), CODE_OK);
-    rig->hold_folds = true;
-    rig_create(rig, 0,
-               &(struct part_spec){
-                   .job = "job", .name = "", .nodes = nodes, .n_nodes = 2, .rules = rig_rules(1)});
-    rig_push(rig, 0,
-             &(struct push_offer){.job = "job",
-                                  .weight = 1,
-                                  .final = final,
-                                  .contributions = &tensor,
-                                  .n_contributions = 1,
-                                  .body_bytes = sizeof(float)},
-             &(float){7});
-    rig_forget(rig);
-    rig_pull(rig, 1,
-             &(struct pull_offer){.job = "job",
-                                  .has_round = true,
-                                  .nodes = &(uint64_t){0},
-                                  .n_nodes = 1,
-                                  .wait_ms = 100000});
-}
-
-static void expect_sum_later(struct rig *rig)
-{
-    assert_int_equal(rig->n_replies, 0);
-    rig_advance(rig, 10000);
-    rig_run_folds(rig);
-    assert_int_equal(rig_last(rig)->n_gradients, 1);
-    assert_memory_equal(rig_last(rig)->sums, &(float){7}, sizeof(float));
-    rig_free(rig);
-}
-
-/* A file that is too short has the same effect as a file system that has become full. */
-static void fold_without_pages(const struct folder *f, bool final)
-{
-    struct rig rig;
-    if (madvise(NULL, 0, MADV_POPULATE_WRITE) != 0)
-        skip();
-    begin_large_fold(&rig, f->path, NULL, final);
-    int fd = openat(f->fd, "sums-1", O_RDWR);
-    const off_t length = lseek(fd, 0, SEEK_END);
-    assert_int_equal(allocated_bytes(fd), 0);
-    assert_int_equal(ftruncate(fd, length / 2), 0);
-    rig_run_folds(&rig);
-    assert_int_equal(ftruncate(fd, length), 0);
-    expect_sum_later(&rig);
-    assert_true(allocated_bytes(fd) >= 8 << 20);
-    close(fd);
-}
-
-static void the_fold_allocates_the_pages_of_its_sums_or_is_repeated(void **state)
-{
-    fold_without_pages(*state, true);
-}
-
-static void the_fold_of_a_complete_node_is_repeated_too(void **state)
-{
-    fold_without_pages(*state, false);
-}
-
-static void new_sums_wait_while_the_trash_has_their_memory(void **state)
-{
-    const struct folder *f = *state;
-    struct trash trash = {.bytes = TENSOR_BYTES - (4 << 20), .allowance = UINT64_MAX};
-    struct rig rig;
-    begin_large_fold(&rig, f->path, &trash, true);
-    assert_true(list_empty(&rig.folds));
-    trash.bytes = TENSOR_BYTES / 2;
-    expect_sum_later(&rig);
-}
-
 int main(void)
 {
 #define STORE_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
     const struct CMUnitTest tests[] = {
         STORE_TEST(a_new_core_gets_what_was_written),
         STORE_TEST(a_new_job_does_not_get_the_number_of_a_deleted_one),
-        STORE_TEST(ranges_that_are_returned_in_any_order_join_again),
-        STORE_TEST(scattered_tensors_leave_room_for_a_large_one),
-        STORE_TEST(large_memory_is_freed_in_pieces_and_is_not_reused_before),
-        STORE_TEST(short_ranges_are_freed_in_one_piece_and_used_again),
-        STORE_TEST(the_fold_allocates_the_pages_of_its_sums_or_is_repeated),
-        STORE_TEST(the_fold_of_a_complete_node_is_repeated_too),
-        STORE_TEST(new_sums_wait_while_the_trash_has_their_memory),
         STORE_TEST(a_log_that_grows_is_renewed),
-        STORE_TEST(no_step_copies_the_whole_log),
         STORE_TEST(the_copy_of_a_killed_server_is_removed),
         STORE_TEST(a_record_can_need_more_memory_than_the_log_has),
         STORE_TEST(a_renewed_log_keeps_the_room_for_the_end_of_rounds),
