@@ -15,6 +15,7 @@
 struct entry_part { /* followed by the names of the job and the part, and by the nodes */
     struct entry head;
     uint64_t grace_ms;
+    uint64_t round_bytes;
     uint32_t world_size;
     uint32_t quorum;
     int32_t reduction;
@@ -73,6 +74,15 @@ struct entry_sum {
     uint64_t out_of_range;
 };
 
+struct entry_reservation {
+    struct entry head;
+    uint64_t sums;
+    uint64_t staging;
+    uint64_t accumulators;
+    uint64_t keys;
+    uint64_t further;
+};
+
 /* -- Writing -- */
 
 static uint64_t whole_words(uint64_t bytes)
@@ -110,6 +120,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
 {
     const struct part_rules *rules = &spec->rules;
     struct entry_part part = {.grace_ms = rules->grace_ms,
+                              .round_bytes = spec->round_bytes,
                               .world_size = rules->world_size,
                               .quorum = rules->quorum,
                               .reduction = (int32_t)rules->reduction,
@@ -201,6 +212,16 @@ static void put_sums(struct entry_room *room, const struct record *record, const
         put_bytes(room, record->sums.data, sums.bytes);
 }
 
+static void put_reservation(struct entry_room *room, const struct room *reserved)
+{
+    const struct entry_reservation entry = {.sums = reserved->sums,
+                                            .staging = reserved->staging,
+                                            .accumulators = reserved->accumulators,
+                                            .keys = reserved->keys,
+                                            .further = reserved->further};
+    put_bytes(room, &entry, sizeof entry);
+}
+
 static uint64_t entry_hash(const struct entry *entry, uint64_t seed)
 {
     return XXH3_64bits_withSeed(&entry->bytes, entry->bytes - sizeof entry->hash, seed);
@@ -237,10 +258,12 @@ void entry_write(struct entry_room *room, const struct record *record, const str
     case RECORD_RESTS:
         put_sums(room, record, area);
         break;
+    case RECORD_ROOM:
+        put_reservation(room, &record->room);
+        break;
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:
-    case RECORD_ROOM:
         put_room(room, sizeof(struct entry));
         break;
     }
@@ -376,6 +399,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                .number = part->number,
                                .helper = part->helper != 0,
                                .expendable = part->expendable != 0,
+                               .round_bytes = part->round_bytes,
                                .nodes = nodes,
                                .n_nodes = part->n_nodes,
                                .rules = {.world_size = part->world_size,
@@ -481,6 +505,19 @@ static const char *read_sums(struct entry_rest *rest, struct area *area, struct 
     return read_tensors(rest, area, scratch, tensors, &record->sums.stored, &record->sums.data);
 }
 
+static const char *read_reservation(struct entry_rest *rest, struct record *record)
+{
+    const struct entry_reservation *entry = get_bytes(rest, sizeof *entry);
+    if (entry == NULL)
+        return too_short;
+    record->room = (struct room){.sums = entry->sums,
+                                 .staging = entry->staging,
+                                 .accumulators = entry->accumulators,
+                                 .keys = entry->keys,
+                                 .further = entry->further};
+    return NULL;
+}
+
 const char *entry_read(const struct entry *entry, struct area *area, struct arena *scratch,
                        struct record *record)
 {
@@ -497,10 +534,11 @@ const char *entry_read(const struct entry *entry, struct area *area, struct aren
     case RECORD_SUMS:
     case RECORD_RESTS:
         return read_sums(&rest, area, scratch, record);
+    case RECORD_ROOM:
+        return read_reservation(&rest, record);
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:
-    case RECORD_ROOM:
         return NULL;
     default:
         return "an entry has an unknown kind";

@@ -17,7 +17,7 @@
 #define GROW_BYTES      (UINT64_C(1) << 20)
 
 enum {
-    FORMAT = 6, /* a server must read all formats from 6 on: tests/upgrade has their states */
+    FORMAT = 7, /* after a release, a server must read its format: tests/upgrade has the states */
     PAGE_BYTES = 4096
 };
 
@@ -104,8 +104,9 @@ static bool note_entry(struct state_log *log, const struct entry *entry)
                           .round = entry->round,
                           .kind = entry->kind,
                           .worker = entry_final_worker(entry)};
-    if (run.worker == NOT_FINAL && last != NULL && last->worker == NOT_FINAL &&
-        last->round == run.round && last->part == run.part && last->kind == run.kind)
+    if (run.worker == NOT_FINAL && run.kind != RECORD_ROOM && last != NULL &&
+        last->worker == NOT_FINAL && last->round == run.round && last->part == run.part &&
+        last->kind == run.kind)
         return true;
     if (log->n_runs == log->runs_room) {
         size_t room = 2 * log->runs_room + 64;
@@ -287,6 +288,7 @@ struct part_life {
     uint64_t part;
     uint64_t first_round; /* the oldest round that is not retired */
     uint64_t open_round;  /* the oldest round that is not closed */
+    uint64_t reservation; /* where the newest RECORD_ROOM lies; 0: there is none */
     uint32_t retain_rounds;
     uint32_t world_size;
     bool deleted;
@@ -358,6 +360,8 @@ static enum code read_lives(const struct state_log *log, struct part_lives *live
                              "an entry names part %" PRIu64 ", which is not there", run->part);
         if (run->kind == RECORD_GONE)
             life->deleted = true;
+        if (run->kind == RECORD_ROOM)
+            life->reservation = run->at;
         if (run->kind != RECORD_SUMS)
             continue;
         life->open_round = run->round + 1;
@@ -388,6 +392,8 @@ static enum code find_final_pushes(const struct state_log *log, const struct par
 /* Does a new core need the entries of the run? */
 static bool run_is_alive(const struct part_life *life, const struct log_run *run)
 {
+    if (run->kind == RECORD_ROOM)
+        return !life->deleted && run->at == life->reservation;
     if (run->kind == RECORD_RESTS && run->round + 1 != life->open_round)
         return false;
     if (life->deleted || run->kind == RECORD_PART || run->round >= life->first_round)

@@ -22,7 +22,8 @@ enum {
     STATE_LOG_HEAD_BYTES = 64
 };
 
-/* Entries that follow each other and have the same kind, part and round. A final push is alone. */
+/* Entries that follow each other and have the same kind, part and round. A final push is alone, and
+ * so is a reservation. */
 struct log_run {
     uint64_t at; /* offset of the run's first entry in the file */
     uint64_t part;

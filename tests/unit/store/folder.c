@@ -46,6 +46,7 @@ void sample_records(struct record records[SAMPLES], struct list *all, uint64_t j
                                .name = "",
                                .nodes = &node,
                                .n_nodes = 1,
+                               .round_bytes = SAMPLE_ROUND_BYTES,
                                .rules.world_size = 1,
                                .rules.reduction = 1,
                                .rules.accumulation = 1,

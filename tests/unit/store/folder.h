@@ -22,6 +22,7 @@ int folder_teardown(void **state);
 
 enum {
     SAMPLES = 6,
+    SAMPLE_ROUND_BYTES = 2400,
     SAMPLE_ELEMENTS = 300 /* of the job's only node */
 };
 

@@ -59,6 +59,7 @@ static void records_come_back_as_they_were_written(void **state)
         assert_int_equal(record.round, records[n].round);
         if (record.kind == RECORD_PART) {
             assert_string_equal(record.spec->job, "job1");
+            assert_int_equal(record.spec->round_bytes, SAMPLE_ROUND_BYTES);
             assert_string_equal(record.spec->nodes[0].name, "w");
             assert_int_equal(record.spec->nodes[0].shape[0], SAMPLE_ELEMENTS);
         } else if (record.kind == RECORD_PUSH) {
@@ -220,6 +221,42 @@ static void a_copy_has_only_what_a_new_core_needs(void **state)
     area_free(area);
 }
 
+static void a_copy_has_the_newest_reservation_of_each_living_part(void **state)
+{
+    struct folder *f = *state;
+    struct state_log log, copy;
+    struct error error;
+    struct record records[SAMPLES], record;
+    struct list all;
+    struct area *area = area_new();
+    make_log(f, &log, area);
+    sample_records(records, &all, 2);
+    struct record more[] = {{.kind = RECORD_ROOM, .part = 1, .room = {.sums = 9}},
+                            {.kind = RECORD_ROOM, .part = 2, .room = {.sums = 8}},
+                            {.kind = RECORD_ROOM, .part = 2, .room = {1, 2, 3, 4, 5}},
+                            {.kind = RECORD_GONE, .part = 1},
+                            {.kind = RECORD_CLOSING, .part = 2, .round = 1},
+                            {.kind = RECORD_SUMS, .part = 2, .round = 1}}; /* retires round 0 */
+    for (size_t i = 0; i < sizeof more / sizeof *more; i++)
+        list_append(&all, &more[i].link);
+    write_records(&log, area, &all);
+    assert_int_equal(state_log_create(&copy, f->fd, "copy", &error), CODE_OK);
+    assert_int_equal(state_log_copy(&log, &copy, &error), CODE_OK);
+    unsigned n = 0;
+    for (const struct entry *e = NULL; (e = state_log_next(&copy, e, &error)) != NULL;) {
+        if (e->kind != RECORD_ROOM)
+            continue;
+        assert_null(entry_read(e, area, NULL, &record));
+        assert_int_equal(record.part, 2);
+        assert_memory_equal(&record.room, &more[2].room, sizeof record.room);
+        n++;
+    }
+    assert_int_equal(n, 1);
+    state_log_close(&log);
+    state_log_close(&copy);
+    area_free(area);
+}
+
 int main(void)
 {
 #define LOG_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
@@ -229,6 +266,7 @@ int main(void)
         LOG_TEST(a_step_that_was_not_finished_is_ignored),
         LOG_TEST(entries_with_any_contents_are_read_safely),
         LOG_TEST(a_copy_has_only_what_a_new_core_needs),
+        LOG_TEST(a_copy_has_the_newest_reservation_of_each_living_part),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
