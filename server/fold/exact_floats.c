@@ -122,6 +122,7 @@ struct block_group {
     unsigned count; /* number of spans */
 };
 
+/* This and add_tier1() return false, with the state unchanged, if an addition would be inexact. */
 static bool add_tier0(struct accumulator *acc, const struct block_group *g)
 {
     double sums[FOLD_BLOCK];
@@ -164,27 +165,22 @@ static bool add_tier1(struct accumulator *acc, uint64_t block, const struct bloc
     return true;
 }
 
-static void add_tier2(struct accumulator *acc, uint64_t block, struct block_span span,
-                      const struct group *g)
+/* The chunk that begins at element `at` of the span. */
+static struct block_span span_chunk(struct block_span span, unsigned at)
 {
-    for (unsigned at = 0; at < span.n; at += CHUNK) {
-        unsigned n = span.n - at < CHUNK ? span.n - at : CHUNK;
-        double *hi = state_hi(acc, span.first + at);
-        uint64_t *words = state_words(acc, block, (unsigned)(span.first % FOLD_BLOCK) + at);
-        wide_add_group(words, hi, wide_format(acc->rule.dtype), g, at, n);
-    }
+    span.first += at;
+    span.n = span.n - at < CHUNK ? span.n - at : CHUNK;
+    return span;
 }
 
-/* Adds in the block's tier. Returns false, with the state unchanged, when that would be inexact. */
-static bool add_exactly(struct accumulator *acc, uint64_t block, const struct block_group *g)
+static void add_tier2(struct accumulator *acc, uint64_t block, struct block_span span,
+                      const struct terms *terms, uint64_t end)
 {
-    if (acc->blocks[block].tier == 0)
-        return add_tier0(acc, g);
-    if (acc->blocks[block].tier == 1)
-        return add_tier1(acc, block, g);
-    for (unsigned i = 0; i < g->count; i++)
-        add_tier2(acc, block, g->spans[i], &g->groups[i]);
-    return true;
+    for (unsigned at = 0; at < span.n; at += CHUNK) {
+        struct block_span part = span_chunk(span, at);
+        wide_add_terms(state_words(acc, block, part.first % FOLD_BLOCK), state_hi(acc, part.first),
+                       wide_format(acc->rule.dtype), terms, acc->blocks[block].held, end, part);
+    }
 }
 
 static bool add_floats(struct accumulator *acc, uint64_t block, const struct terms *terms,
@@ -195,15 +191,20 @@ static bool add_floats(struct accumulator *acc, uint64_t block, const struct ter
     if (acc->rule.dtype == DTYPE_F64 && b->tier == 0)
         b->tier = 1;
     g.count = block_spans(acc->elements, block, g.spans);
-    while (b->held < end) {
+    while (b->held < end && b->tier < 2) {
         uint64_t next = end;
         for (unsigned i = 0; i < g.count; i++)
             next = group_take(&g.groups[i], terms, b->held, end, g.spans[i]);
-        while (!add_exactly(acc, block, &g))
-            if (!block_promote(acc, block))
-                return false;
-        b->held = next;
+        if (b->tier == 0 ? add_tier0(acc, &g) : add_tier1(acc, block, &g))
+            b->held = next;
+        else if (!block_promote(acc, block))
+            return false;
     }
+    if (b->held >= end)
+        return true;
+    for (unsigned i = 0; i < g.count; i++)
+        add_tier2(acc, block, g.spans[i], terms, end);
+    b->held = end;
     return true;
 }
 
@@ -236,18 +237,18 @@ static void read_wide(const struct readout *r, uint64_t block, struct block_span
                       void *out)
 {
     double values[CHUNK];
-    unsigned left = span.n - at;
-    struct block_span part = {
-        .first = span.first + at, .n = left < CHUNK ? left : CHUNK, .elements = span.elements};
+    struct block_span part = span_chunk(span, at);
     uint64_t held = readout_held(r, block);
     uint64_t divisor = r->divisor;
-    if (r->rule->dtype == DTYPE_F64 || held > 0 || r->n > PLANE_ADDS_MAX ||
-        !wide_sum_few(r->terms, r->n, part, values)) {
+    if (r->rule->dtype != DTYPE_F64 && held == 0 && r->n <= PLANE_ADDS_MAX &&
+        divisor <= DIVISOR_MAX) {
+        wide_sum_few(r->terms, r->n, part, values);
+    } else {
         struct wide_chunk chunk;
         wide_chunk_init(&chunk, r->rule->dtype);
         if (r->acc != NULL)
             add_state(&chunk, r->acc, block, part);
-        wide_chunk_add_terms(&chunk, r->terms, held, r->n, part);
+        wide_add_terms(chunk.words, chunk.special, chunk.format, r->terms, held, r->n, part);
         wide_chunk_round(&chunk, part.n, divisor, values);
         divisor = 1;
     }

@@ -25,10 +25,9 @@ struct float_kernels {
      * group's dtype and may be one of its tensors. The group must not be scaled. */
     size_t (*sum)(const struct group *group, void *out, size_t from, size_t n, uint64_t divisor);
 
-    /* Tier 2, not for f64: adds finite values to the planes, and others to special. The group must
-     * not be scaled. */
-    void (*add_planes)(int64_t planes[][CHUNK], double *special, const struct group *group,
-                       size_t from);
+    /* Tier 2, not for f64: adds the finite values of the group's first chunk to the planes, and
+     * others to special. */
+    void (*add_planes)(int64_t planes[][CHUNK], double *special, const struct group *group);
 
     /* Writes (hi + lo) / divisor, rounded once to the dtype. lo may be NULL. */
     void (*finish)(const double *hi, const double *lo, void *out, size_t n, uint64_t divisor);
@@ -59,13 +58,13 @@ struct kernels {
     /* Converts planes to doubles, rounded to odd. A `special` that is not finite wins. */
     void (*round_planes)(int64_t planes[][CHUNK], const double *special, double *out);
 
-    /* By dtype. A dtype with scales has add, add_pair, widen and the kernels of codes. */
+    /* By dtype. A dtype with scales has the kernels that add, widen and those of codes. */
     struct float_kernels of[DTYPE_I4_BLOCK + 1];
 };
 
 enum {
-    PLANES = 8,            /* a plane is for the values of 32 binades */
-    PLANE_ADDS_MAX = 128,  /* contributions that planes can hold */
+    PLANES = 10,           /* a plane is for 32 binades */
+    PLANE_ADDS_MAX = 128,  /* contributions that are added to planes before a carry */
     DIVISOR_MAX = 1 << 27, /* the largest divisor of sum() and finish() below f64 */
 };
 

@@ -8,8 +8,6 @@
 #include "fold/vector.inc"
 #include "fold/wide.h"
 
-#include "fold/planes.inc"
-
 enum {
     VECTORS = 4,
     STEP = VECTORS * LANES
@@ -28,6 +26,8 @@ INLINE vd load_term(struct kind kind, const struct group *g, unsigned k, size_t 
     vd x = load(kind.dtype, g->data[k], i);
     return kind.scaled && kind.dtype != DTYPE_F64 ? x * g->scales[scale_row(kind.dtype, i)][k] : x;
 }
+
+#include "fold/planes.inc"
 
 /* -- Sums of a chunk --------------------------------------------------------------------------- */
 
@@ -379,10 +379,9 @@ NON_FINITE(non_finite_bf16, uint16_t, 0x7f80U, 0x0080U)
     }
 
 #define PLANE_KERNEL(d, D)                                                                      \
-    static void add_planes_##d(int64_t planes[][CHUNK], double *special, const struct group *g, \
-                               size_t from)                                                     \
+    static void add_planes_##d(int64_t planes[][CHUNK], double *special, const struct group *g) \
     {                                                                                           \
-        add_planes(DTYPE_##D, planes, special, g, from);                                        \
+        add_planes((struct kind){DTYPE_##D, true}, planes, special, g);                         \
     }
 
 #define CODE_KERNELS(d, D)                                                         \
@@ -438,6 +437,8 @@ DTYPE_KERNELS(bf16, BF16)
 PLANE_KERNEL(f32, F32)
 PLANE_KERNEL(f16, F16)
 PLANE_KERNEL(bf16, BF16)
+PLANE_KERNEL(i8_block, I8_BLOCK)
+PLANE_KERNEL(i4_block, I4_BLOCK)
 
 #define ROW(d, D, planes)                    \
     [DTYPE_##D] = {.add = add_##d,           \
@@ -449,12 +450,13 @@ PLANE_KERNEL(bf16, BF16)
                    .step = step_##d,         \
                    .non_finite = non_finite_##d}
 
-#define CODE_ROW(d, D)                         \
-    [DTYPE_##D] = {.add = add_##d,             \
-                   .add_pair = add_pair_##d,   \
-                   .widen = widen_##d,         \
-                   .add_codes = add_codes_##d, \
-                   .sum_codes = sum_codes_##d, \
+#define CODE_ROW(d, D)                           \
+    [DTYPE_##D] = {.add = add_##d,               \
+                   .add_pair = add_pair_##d,     \
+                   .add_planes = add_planes_##d, \
+                   .widen = widen_##d,           \
+                   .add_codes = add_codes_##d,   \
+                   .sum_codes = sum_codes_##d,   \
                    .encode = encode_##d}
 
 const struct kernels KERNELS = {

@@ -1,34 +1,43 @@
-/* The planes of tier 2 (wide.c): eight 64-bit integers an element, each for the values of 32
- * binades. Only kernels.inc includes this file. */
+/* The planes of tier 2 (wide.c): ten 64-bit integers an element, each for 32 binades. Only
+ * kernels.inc includes this file. */
 
-INLINE void add_planes(enum dtype dtype, int64_t planes[][CHUNK], double *special,
-                       const struct group *g, size_t at)
+static const double plane_unit[PLANES] = {0x1p-149, 0x1p-117, 0x1p-85, 0x1p-53,  0x1p-21,
+                                          0x1p+11,  0x1p+43,  0x1p+75, 0x1p+107, 0x1p+139};
+
+/* Cuts each term into digits, from the highest plane to the lowest. The last bit of `bias` is the
+ * plane's unit. So an addition to it keeps the term's digit, and what it loses is left for the
+ * lower planes, exactly. A digit is at most 2^31, so the sum stays in the binade of `bias`. */
+INLINE void add_planes(struct kind kind, int64_t planes[][CHUNK], double *special,
+                       const struct group *g)
 {
-    for (unsigned k = 0; k < g->count; k++) {
-        uint32_t bits[CHUNK];
-        int64_t value[CHUNK];
-        int64_t plane[CHUNK];
-        for (size_t i = 0; i < CHUNK; i += LANES) {
-            vf x = load_f32(dtype, g->data[k], at + i);
-            memcpy(bits + i, &x, sizeof x);
-            vd d = f32_to_f64(x);
-            vd not_finite = (vd)((vi)d & (d - d != 0));
-            not_finite = load_d(special + i) + not_finite;
-            memcpy(special + i, &not_finite, sizeof not_finite);
+    vd rest[GROUP_MAX][CHUNK / LANES];
+    for (size_t v = 0; v < CHUNK / LANES; v++) {
+        vd others = load_d(special + v * LANES);
+        for (unsigned k = 0; k < g->count; k++) {
+            vd x = load_term(kind, g, k, v * LANES);
+            vi finite = x - x == 0;
+            others += (vd)((vi)x & ~finite);
+            rest[k][v] = (vd)((vi)x & finite);
         }
-        for (size_t i = 0; i < CHUNK; i++) {
-            uint32_t exponent = bits[i] >> 23 & 0xff;
-            uint32_t implicit = exponent > 0 ? 0x800000 : 0;
-            uint32_t position = exponent - (exponent > 0);
-            int64_t m = (int64_t)(uint64_t)((bits[i] & 0x7fffff) | implicit) << (position & 31);
-            int64_t sign = -(int64_t)(bits[i] >> 31);
-            m = (m ^ sign) - sign;
-            value[i] = exponent == 0xff ? 0 : m;
-            plane[i] = position >> 5;
+        memcpy(special + v * LANES, &others, sizeof others);
+    }
+    for (int p = PLANES - 1; p >= 0; p--) {
+        const vd bias = (vd){0} + 0x1.8p52 * plane_unit[p];
+        vd sum[CHUNK / LANES];
+        for (size_t v = 0; v < CHUNK / LANES; v++)
+            sum[v] = bias;
+        for (unsigned k = 0; k < g->count; k++)
+            for (size_t v = 0; v < CHUNK / LANES; v++) {
+                vd before = sum[v];
+                sum[v] += rest[k][v];
+                rest[k][v] -= sum[v] - before;
+            }
+        for (size_t v = 0; v < CHUNK / LANES; v++) {
+            vi plane;
+            memcpy(&plane, &planes[p][v * LANES], sizeof plane);
+            plane += (vi)sum[v] - (vi)bias;
+            memcpy(&planes[p][v * LANES], &plane, sizeof plane);
         }
-        for (int p = 0; p < PLANES; p++)
-            for (size_t i = 0; i < CHUNK; i++)
-                planes[p][i] += plane[i] == p ? value[i] : 0;
     }
 }
 
@@ -50,8 +59,6 @@ INLINE vd digit_value(vu digit)
  * adds the digits from the lowest to the highest. */
 INLINE vd planes_value(int64_t planes[][CHUNK], size_t i)
 {
-    static const double unit[PLANES + 1] = {0x1p-149, 0x1p-117, 0x1p-85, 0x1p-53, 0x1p-21,
-                                            0x1p+11,  0x1p+43,  0x1p+75, 0x1p+107};
     const uint64_t low = 0xffffffff;
     vu digits[PLANES];
     vi top = {0};
@@ -68,9 +75,8 @@ INLINE vd planes_value(int64_t planes[][CHUNK], size_t i)
     for (int p = 0; p < PLANES; p++) {
         vu digit = (digits[p] ^ (negative & low)) + carry;
         carry = digit >> 32;
-        r = odd_above(r, digit_value(digit & low) * unit[p]);
+        r = odd_above(r, digit_value(digit & low) * plane_unit[p]);
     }
-    r = odd_above(r, digit_value(((vu)top ^ negative) + carry) * unit[PLANES]);
     return (vd)((vu)r | (negative & (uint64_t)1 << 63));
 }
 

@@ -1,7 +1,6 @@
-/* Contributions smaller than f64 are summed in planes first: eight 64-bit integers an element,
- * each for 32 binades. A vector kernel adds a contribution to one plane. After PLANE_ADDS_MAX
- * additions the planes are added to the element's integer. Contributions to f64, those with scales
- * and those with a weight go to the integer directly. */
+/* Contributions smaller than f64 are summed in planes first: ten 64-bit integers an element, each
+ * for 32 binades. A vector kernel does that in a time that does not depend on the values. Then the
+ * planes are added to the element's integer. Contributions of f64 go to the integer directly. */
 
 #include "fold/wide.h"
 
@@ -14,15 +13,18 @@
 enum {
     FRACTION_BITS = 52,
     FIRST_UNIT = -1074,
-    FRACTION_WORDS = 2
+    FRACTION_WORDS = 2,
+    PLANES_UNIT = -149,
+    F64_LOW_WORDS = 15, /* words of f64 below the planes */
+    DIVIDED_WORDS = 3   /* their quotient by 32 bits has more than 64 bits */
 };
 
 __extension__ typedef unsigned __int128 u128;
 
 struct wide_format wide_format(enum dtype node)
 {
-    struct wide_format f64 = {.words = WIDE_WORDS_MAX, .unit = FIRST_UNIT};
-    struct wide_format others = {.words = PLANE_WORDS, .unit = -149};
+    struct wide_format f64 = {.words = WIDE_WORDS_MAX, .unit = PLANES_UNIT - 64 * F64_LOW_WORDS};
+    struct wide_format others = {.words = PLANE_WORDS, .unit = PLANES_UNIT};
     return node == DTYPE_F64 ? f64 : others;
 }
 
@@ -99,18 +101,62 @@ static void wide_add_product(uint64_t *words, struct wide_format format, double 
     wide_add(words, format, (x - upper) * factor);
 }
 
-void wide_add_group(uint64_t *words, double *special, struct wide_format format,
-                    const struct group *g, unsigned from, unsigned n)
+static void add_f64_group(uint64_t *words, double *special, struct wide_format format,
+                          const struct group *g, unsigned n)
 {
     double x[CHUNK];
     for (unsigned k = 0; k < g->count; k++) {
-        const double factor = group_widen(g, k, from, x);
+        const double factor = group_widen(g, k, 0, x);
         for (unsigned i = 0; i < n; i++) {
             if (isfinite(x[i]))
                 wide_add_product(words + (size_t)i * format.words, format, x[i], factor);
             else
                 special[i] += x[i];
         }
+    }
+}
+
+_Static_assert(PLANES == PLANE_DIGITS + 2, "the last two planes of an element make one word");
+
+/* Adds the planes of n elements to their integers. */
+static void carry_planes(uint64_t *words, struct wide_format format, int64_t planes[][CHUNK],
+                         unsigned n)
+{
+    const unsigned at = (unsigned)(PLANES_UNIT - format.unit) / 64;
+    const unsigned top = at + PLANE_WORDS - 1;
+    for (unsigned i = 0; i < n; i++, words += format.words) {
+        int64_t digits[PLANES];
+        for (unsigned p = 0; p < PLANES; p++)
+            digits[p] = planes[p][i];
+        const uint64_t before = words[top];
+        words[top] = (uint64_t)digits[PLANE_DIGITS] + ((uint64_t)digits[PLANE_DIGITS + 1] << 32);
+        words_add_planes(words + at, digits);
+        /* Now words[top] is the small number, with a sign, that the words from `top` on lack. */
+        const uint64_t sign = -(words[top] >> 63);
+        const uint64_t carry = __builtin_add_overflow(words[top], before, &words[top]);
+        if (top + 1 < format.words && sign + carry != 0)
+            (carry != 0 ? add_two_words : subtract_two_words)(words, format.words, top + 1, 1, 0);
+    }
+}
+
+void wide_add_terms(uint64_t *words, double *special, struct wide_format format,
+                    const struct terms *terms, uint64_t from, uint64_t end, struct block_span span)
+{
+    while (from < end) {
+        const uint64_t stop = end - from < PLANE_ADDS_MAX ? end : from + PLANE_ADDS_MAX;
+        int64_t planes[PLANES][CHUNK] = {{0}};
+        bool used = false;
+        while (from < stop) {
+            struct group g;
+            from = group_take(&g, terms, from, stop, span);
+            used |= g.dtype != DTYPE_F64;
+            if (g.dtype == DTYPE_F64)
+                add_f64_group(words, special, format, &g, span.n);
+            else
+                kernels_chosen()->of[g.dtype].add_planes(planes, special, &g);
+        }
+        if (used)
+            carry_planes(words, format, planes, span.n);
     }
 }
 
@@ -162,22 +208,20 @@ static double round_top(uint64_t q, bool inexact, int unit, enum rounding roundi
 static double wide_quotient(const uint64_t *words, struct wide_format format, uint64_t n,
                             enum rounding rounding)
 {
-    uint64_t m[FRACTION_WORDS + WIDE_WORDS_MAX] = {0}; /* the words of the fraction first */
+    uint64_t m[FRACTION_WORDS + WIDE_WORDS_MAX]; /* the words of the fraction first */
+    memset(m, 0, FRACTION_WORDS * sizeof *m);
     bool negative = take_magnitude(words, format.words, m + FRACTION_WORDS);
-    unsigned n_words = FRACTION_WORDS + format.words;
-    bool inexact = n > 1 && words_divide(m, n_words, n) != 0;
-    unsigned top = n_words;
-    while (top > 0 && m[top - 1] == 0)
+    unsigned top = FRACTION_WORDS + format.words - 1;
+    while (top > 0 && m[top] == 0)
         top--;
     if (top == 0)
         return 0.0;
-    top--;
+    bool inexact = n > 1 && words_divide(m + top + 1 - DIVIDED_WORDS, DIVIDED_WORDS, n) != 0;
+    top -= m[top] == 0;
     int shift = __builtin_clzll(m[top]);
     uint64_t q = m[top] << shift;
-    if (top > 0) {
-        q |= shift == 0 ? 0 : m[top - 1] >> (64 - shift);
-        inexact |= m[top - 1] << shift != 0;
-    }
+    q |= shift == 0 ? 0 : m[top - 1] >> (64 - shift);
+    inexact |= m[top - 1] << shift != 0;
     for (unsigned i = 0; i + 1 < top; i++)
         inexact |= m[i] != 0;
     int unit = format.unit + 64 * ((int)top - FRACTION_WORDS) - shift;
@@ -222,58 +266,6 @@ void wide_chunk_add(struct wide_chunk *chunk, unsigned i, double x)
         chunk->special[i] += x;
 }
 
-_Static_assert((int)PLANES == (int)PLANE_DIGITS,
-               "words_add_planes() must take all planes of an element");
-
-/* Adds the planes to the integers and sets the planes to 0. */
-static void carry_planes(struct wide_chunk *chunk, int64_t planes[PLANES][CHUNK])
-{
-    for (unsigned i = 0; i < CHUNK; i++) {
-        int64_t digits[PLANES];
-        for (unsigned p = 0; p < PLANES; p++) {
-            digits[p] = planes[p][i];
-            planes[p][i] = 0;
-        }
-        words_add_planes(chunk->words + (size_t)i * PLANE_WORDS, digits);
-    }
-}
-
-static void add_terms_by_planes(struct wide_chunk *chunk, const struct terms *terms, uint64_t from,
-                                uint64_t end, struct block_span span)
-{
-    int64_t planes[PLANES][CHUNK] = {{0}};
-    struct group g;
-    unsigned added = 0;
-    while (from < end) {
-        from = group_take(&g, terms, from, end, span);
-        if (g.scaled) {
-            wide_add_group(chunk->words, chunk->special, chunk->format, &g, 0, span.n);
-            continue;
-        }
-        if (added + g.count > PLANE_ADDS_MAX) {
-            carry_planes(chunk, planes);
-            added = 0;
-        }
-        kernels_chosen()->of[g.dtype].add_planes(planes, chunk->special, &g, 0);
-        added += g.count;
-    }
-    carry_planes(chunk, planes);
-}
-
-void wide_chunk_add_terms(struct wide_chunk *chunk, const struct terms *terms, uint64_t from,
-                          uint64_t end, struct block_span span)
-{
-    struct group g;
-    if (chunk->node != DTYPE_F64) {
-        add_terms_by_planes(chunk, terms, from, end, span);
-        return;
-    }
-    while (from < end) {
-        from = group_take(&g, terms, from, end, span);
-        wide_add_group(chunk->words, chunk->special, chunk->format, &g, 0, span.n);
-    }
-}
-
 void wide_chunk_round(const struct wide_chunk *chunk, unsigned n, uint64_t divisor,
                       double out[CHUNK])
 {
@@ -286,17 +278,14 @@ void wide_chunk_round(const struct wide_chunk *chunk, unsigned n, uint64_t divis
     }
 }
 
-bool wide_sum_few(const struct terms *terms, uint64_t n, struct block_span span, double out[CHUNK])
+void wide_sum_few(const struct terms *terms, uint64_t n, struct block_span span, double out[CHUNK])
 {
     int64_t planes[PLANES][CHUNK] = {{0}};
     double special[CHUNK] = {0};
     struct group g;
     for (uint64_t number = 0; number < n;) {
         number = group_take(&g, terms, number, n, span);
-        if (g.scaled)
-            return false;
-        kernels_chosen()->of[g.dtype].add_planes(planes, special, &g, 0);
+        kernels_chosen()->of[g.dtype].add_planes(planes, special, &g);
     }
     kernels_chosen()->round_planes(planes, special, out);
-    return true;
 }

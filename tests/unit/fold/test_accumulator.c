@@ -3,6 +3,7 @@
 
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #include "cmocka_all.h"
 #include "fold/fold.h"
@@ -177,8 +178,7 @@ static void counts_beyond_the_fast_arithmetic_are_exact(void **state)
     assert_true(odd > 67108863.5 && odd < 67108863.51);
 }
 
-/* A plane can hold 256 of the largest values, 2^24 - 1 shifted by 31. Two tiny values make the sum
- * need tier 2. */
+/* More values than planes take before a carry. Two tiny values make the sum need tier 2. */
 static void planes_are_carried_before_they_overflow(void **state)
 {
     (void)state;
@@ -216,6 +216,96 @@ static void planes_are_carried_before_they_overflow(void **state)
 
 #define WITH_FIXTURE(test) cmocka_unit_test_setup_teardown(test, setup, teardown)
 
+/* The largest products cancel, and the smallest one is left. */
+static void planes_hold_the_largest_and_the_smallest_codes(void **state)
+{
+    (void)state;
+    enum {
+        HALF = 100,
+        ALL = 2 * HALF + 2
+    };
+    static const struct {
+        float scale;
+        int8_t code;
+    } tiny = {0x1p-149F, -3}, one = {1, 1}, large = {0x1.fffffep127F, -128},
+      opposite = {-0x1.fffffep127F, -128};
+    const struct fold_rule f64_sum = {DTYPE_F64, ACCUMULATION_EXACT, REDUCTION_SUM};
+    struct tensor tensors[ALL] = {{&tiny, DTYPE_I8_BLOCK, 1}, {&one, DTYPE_I8_BLOCK, 1}};
+    for (size_t k = 0; k < 2 * HALF; k++)
+        tensors[2 + k] = (struct tensor){k < HALF ? &large : &opposite, DTYPE_I8_BLOCK, 1 << 24};
+    struct terms terms = {.tensors = tensors, .count = 2 + HALF};
+    double out;
+    assert_true(fold_read(&f64_sum, NULL, &terms, terms.count, 1, &out, 0, 1));
+    assert_true(out == -0x1.fffffep158 * HALF);
+    float narrow;
+    assert_true(fold_read(&f32_sum, NULL, &terms, terms.count, 1, &narrow, 0, 1));
+    assert_true(narrow < -0x1.fffffep127F);
+    tensors[1] = tensors[0];
+    terms.count = ALL;
+    assert_true(fold_read(&f64_sum, NULL, &terms, ALL, 1, &out, 0, 1));
+    assert_true(out == -6 * 0x1p-149);
+    assert_true(fold_read(&f32_sum, NULL, &terms, ALL, 1, &narrow, 0, 1));
+    assert_true(narrow == -6 * 0x1p-149F);
+}
+
+/* Two neighbours have the same weight of 30 bits. Their sum has more bits than a double. */
+static void a_tie_with_large_weights_goes_to_the_even_neighbour(void **state)
+{
+    (void)state;
+    enum {
+        TERMS = 128
+    };
+    const struct fold_rule mean = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_MEAN};
+    for (uint32_t bits = 0x3fb00000; bits < 0x3fb00040; bits++) {
+        const uint32_t neighbours[2] = {bits, bits + 1};
+        struct tensor tensors[TERMS];
+        struct terms terms = {.tensors = tensors, .count = TERMS};
+        for (size_t k = 0; k < TERMS; k++) {
+            tensors[k] = (struct tensor){&neighbours[k % 2], DTYPE_F32, (1 << 24) - (k < 6)};
+            terms.weight += tensors[k].weight;
+        }
+        uint32_t out;
+        assert_true(fold_read(&mean, NULL, &terms, TERMS, 1, &out, 0, 1));
+        assert_int_equal(out, bits + bits % 2);
+    }
+}
+
+/* The least CPU time for a sum in tier 2. All elements and all scales of a tensor are equal. */
+static clock_t time_of_wide_sum(enum dtype dtype, uint32_t weight)
+{
+    enum {
+        TERMS = 64
+    };
+    static float data[TERMS][FOLD_BLOCK];
+    float out[FOLD_BLOCK];
+    struct tensor tensors[TERMS];
+    const struct terms terms = {.tensors = tensors, .count = TERMS};
+    for (size_t k = 0; k < TERMS; k++) {
+        const uint32_t bits = (uint32_t)(k % 2 << 31 | (1 + k * 37 % 200) << 23 | 0x357135);
+        for (size_t i = 0; i < FOLD_BLOCK; i++)
+            memcpy(&data[k][i], &bits, sizeof bits);
+        tensors[k] = (struct tensor){data[k], dtype, weight};
+    }
+    clock_t least = 0;
+    for (int run = 0; run < 30; run++) {
+        const clock_t begun = clock();
+        assert_true(fold_read(&f32_sum, NULL, &terms, TERMS, FOLD_BLOCK, out, 0, 1));
+        const clock_t took = clock() - begun;
+        least = run == 0 || took < least ? took : least;
+    }
+    return least;
+}
+
+/* A restart adds all retained pushes again. So slow values would let one token delay it. */
+static void scales_and_weights_do_not_slow_wide_sums(void **state)
+{
+    (void)state;
+    fold_kernels_choose(NULL);
+    const clock_t plain = time_of_wide_sum(DTYPE_F32, 1);
+    assert_in_range(time_of_wide_sum(DTYPE_I4_BLOCK, 1), 0, 2 * plain);
+    assert_in_range(time_of_wide_sum(DTYPE_F32, 3), 0, 2 * plain);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -225,6 +315,9 @@ int main(void)
         WITH_FIXTURE(a_budget_too_small_gives_no_accumulator),
         WITH_FIXTURE(no_contributions_read_as_zero),
         cmocka_unit_test(planes_are_carried_before_they_overflow),
+        cmocka_unit_test(planes_hold_the_largest_and_the_smallest_codes),
+        cmocka_unit_test(a_tie_with_large_weights_goes_to_the_even_neighbour),
+        cmocka_unit_test(scales_and_weights_do_not_slow_wide_sums),
         cmocka_unit_test(counts_beyond_the_fast_arithmetic_are_exact),
     };
     return cmocka_run_group_tests_name("accumulator", tests, NULL, NULL);
