@@ -10,8 +10,15 @@
  *
  * What can go wrong:
  *   - The peer has closed the connection: MSG_NOSIGNAL, else the process would get SIGPIPE.
- *   - A peer sends new keys again and again, but no data: OpenSSL would not return while bytes
+ *   - A peer sends messages again and again, but no data: OpenSSL would not return while bytes
  *     arrive. So IDLE_BYTES without data end the connection.
+ *   - A long ClientHello costs much time. So one beyond CLIENT_HELLO_BYTES ends the connection.
+ *   - OpenSSL decodes all certificates of a peer before it checks one, which can take long. So a
+ *     chain must be short, and its curves must have names, as RFC 5480 demands.
+ *   - A peer sends new keys between single bytes of data. A new key has 27 bytes, and costs more
+ *     time than a whole record. So a peer can send UPDATES_MAX, and one more for each RECORD_BYTES.
+ *   - A peer sends records with one byte of data each, and each record costs a microsecond or more.
+ *     So a read ends after READ_RECORDS, and the caller can serve others.
  *   - The connection ends without close_notify: that is an error, because anybody on the way can
  *     end a TCP connection.
  *   - The errors of OpenSSL are a queue of the thread. Each call begins with an empty queue. */
@@ -29,6 +36,9 @@ enum {
     OUT_BYTES = 4 * RECORD_BYTES, /* encrypted and sent at once */
     OUT_BYTES_MAX = 80 << 10,     /* with headers of records, certificates, and requests for keys */
     READ_AHEAD_BYTES = 64 << 10,
+    READ_RECORDS = 128,
+    UPDATES_MAX = 16,
+    CLIENT_HELLO_BYTES = 4 << 10, /* enough for curl, Python and Go */
     IDLE_BYTES =
         READ_AHEAD_BYTES + 2 * RECORD_BYTES, /* a handshake is smaller, and so is a record */
 };
@@ -37,9 +47,12 @@ struct tls_channel {
     SSL *ssl;
     BIO_METHOD *method;
     int fd;
-    int failure; /* a negative errno that ends the connection; 0: none */
-    bool dry;    /* nothing can be decrypted before more bytes arrive */
-    size_t idle; /* bytes received since the last data of the peer */
+    int failure;          /* a negative errno that ends the connection; 0: none */
+    bool dry;             /* nothing can be decrypted before more bytes arrive */
+    bool has_wrong_chain; /* chain_is_plain() has refused the certificates of the peer */
+    size_t idle;          /* bytes received since the last data of the peer */
+    size_t owed;          /* bytes of data that the peer must still send for its new keys */
+    size_t seen;          /* records that OpenSSL has begun in the current read */
     unsigned char *out;
     size_t out_at, out_n, out_room;
 };
@@ -82,14 +95,16 @@ static int channel_bio_write(BIO *bio, const char *from, size_t n, size_t *writt
 static int channel_bio_read(BIO *bio, char *to, size_t room, size_t *n)
 {
     struct tls_channel *c = BIO_get_data(bio);
+    const bool is_first = SSL_is_server(c->ssl) && SSL_get_finished(c->ssl, to, 0) == 0;
+    const size_t most = is_first ? CLIENT_HELLO_BYTES : IDLE_BYTES;
     ssize_t got;
     BIO_clear_retry_flags(bio);
-    if (c->idle >= IDLE_BYTES) {
+    if (c->idle >= most) {
         c->failure = -EPROTO;
         return 0;
     }
     do
-        got = recv(c->fd, to, room, 0);
+        got = recv(c->fd, to, room < most - c->idle ? room : most - c->idle, 0);
     while (got < 0 && errno == EINTR);
     if (got > 0) {
         c->idle += (size_t)got;
@@ -121,6 +136,44 @@ static BIO_METHOD *bio_method(void)
 }
 
 /* -- Reading -- */
+
+/* Reads a Certificate message (RFC 8446, 4.4.2). OpenSSL finds other faults of it. */
+static bool chain_is_plain(const uint8_t *message, size_t n)
+{
+    static const uint8_t field_type[] = {0x2a, 0x86, 0x48, 0xce, 0x3d, 0x01}; /* of ANSI X9.62 */
+    unsigned count = 0;
+    for (size_t at = n > 4 ? 8 + (size_t)message[4] : n; at + 3 <= n; count++) {
+        at += 3 + ((size_t)message[at] << 16 | (size_t)message[at + 1] << 8 | message[at + 2]);
+        at += 2 + (at + 2 <= n ? (size_t)message[at] << 8 | message[at + 1] : 0); /* extensions */
+    }
+    return count <= CERTIFICATES_MAX && memmem(message, n, field_type, sizeof field_type) == NULL;
+}
+
+/* OpenSSL calls this function for each message. After SSL_set_shutdown(), it handles no further
+ * message of the bytes that it has read ahead. */
+static void channel_on_message(int writes, int version, int type, const void *message, size_t n,
+                               SSL *ssl, void *channel)
+{
+    struct tls_channel *c = channel;
+    const int kind = !writes && type == SSL3_RT_HANDSHAKE ? *(const uint8_t *)message : -1;
+    (void)version;
+    c->seen += !writes && type == SSL3_RT_HEADER;
+    if (kind == SSL3_MT_CLIENT_HELLO && n <= c->idle) /* the server can ask for a second one */
+        c->idle -= n;
+    if (kind == SSL3_MT_CERTIFICATE && !chain_is_plain(message, n)) {
+        /* No callback can refuse a message before it is decoded. Wrong lengths can. */
+        memset((uint8_t *)(uintptr_t)message + SSL3_HM_HEADER_LENGTH, 0xff,
+               n - SSL3_HM_HEADER_LENGTH);
+        c->has_wrong_chain = true;
+    }
+    if (kind != SSL3_MT_KEY_UPDATE)
+        return;
+    c->owed += RECORD_BYTES;
+    if (c->owed <= UPDATES_MAX * RECORD_BYTES)
+        return;
+    c->failure = -EPROTO;
+    SSL_set_shutdown(ssl, SSL_get_shutdown(ssl) | SSL_RECEIVED_SHUTDOWN);
+}
 
 /* Why did OpenSSL stop? Returns 0 at the end of the stream, or a negative errno. */
 static int stop_reason(struct tls_channel *c, int result)
@@ -158,14 +211,17 @@ static ssize_t tls_read(struct stream *s, struct iovec *buffers, size_t n)
     size_t total = 0;
     int reason = c->failure;
     c->dry = false;
+    c->seen = 0;
     for (size_t i = 0; i < n && reason == 0; i++) {
-        for (size_t at = 0, got; at < buffers[i].iov_len; at += got, total += got) {
+        for (size_t at = 0, got; at < buffers[i].iov_len && c->seen < READ_RECORDS;
+             at += got, total += got) {
             ERR_clear_error();
             errno = 0;
             int result = SSL_read_ex(c->ssl, (char *)buffers[i].iov_base + at,
                                      buffers[i].iov_len - at, &got);
             if (result == 1) {
                 c->idle = 0;
+                c->owed -= got < c->owed ? got : c->owed;
                 continue;
             }
             reason = stop_reason(c, result);
@@ -298,6 +354,11 @@ int tls_wrap(struct stream *s, SSL_CTX *context)
     BIO_set_data(bio, c);
     BIO_set_init(bio, 1);
     SSL_set_bio(c->ssl, bio, bio);
+    SSL_set_msg_callback(c->ssl, channel_on_message);
+    SSL_set_msg_callback_arg(c->ssl, c);
+#ifdef SSL_OP_NO_RX_CERTIFICATE_COMPRESSION /* chain_is_plain() would not see such certificates */
+    SSL_set_options(c->ssl, SSL_OP_NO_RX_CERTIFICATE_COMPRESSION);
+#endif
     SSL_set_read_ahead(c->ssl, 1);
     SSL_set_default_read_buffer_len(c->ssl, READ_AHEAD_BYTES);
     SSL_set_mode(c->ssl, SSL_MODE_RELEASE_BUFFERS);
@@ -321,8 +382,25 @@ int tls_handshake(struct stream *s, struct error *error)
     if (result == 1 || reason == -EAGAIN)
         return c->failure != 0 ? c->failure : reason;
     const char *text = queued != 0 ? ERR_reason_error_string(queued) : strerror(-reason);
+    if (c->has_wrong_chain)
+        text = "the peer has sent too many certificates, or one whose curve has no name";
     error_set(error, CODE_UNAVAILABLE, "the TLS handshake failed: %s", text ? text : "unknown");
     return reason != 0 ? reason : -ECONNRESET;
+}
+
+uint64_t tls_written_bytes(const struct stream *s)
+{
+    return BIO_number_written(SSL_get_wbio(s->tls->ssl));
+}
+
+/* OpenSSL frees its buffer for reading when it is empty, unless the body of a record is due. */
+size_t tls_buffer_bytes(const struct stream *s)
+{
+    const struct tls_channel *c = s->tls;
+    if (!c)
+        return 0;
+    const bool reads = SSL_has_pending(c->ssl) == 1 || strcmp(SSL_rstate_string(c->ssl), "RB") == 0;
+    return c->out_room + (reads ? READ_AHEAD_BYTES : 0);
 }
 
 SSL *tls_of(const struct stream *s)

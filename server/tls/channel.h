@@ -13,6 +13,10 @@
 #include "base/must.h"
 #include "proto/transport.h"
 
+enum {
+    CERTIFICATES_MAX = 6 /* in the chain of a peer */
+};
+
 /* AES-128 first: it is the fastest. */
 #define TLS_CIPHERS "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256"
 
@@ -30,6 +34,12 @@ MUST_USE int tls_wrap(struct stream *stream, SSL_CTX *context);
  * readable; stream->unsent also applies. -EPROTONOSUPPORT: the peer does not use TLS. Another
  * negative errno: it failed, and `error` says why. */
 MUST_USE int tls_handshake(struct stream *stream, struct error *error);
+
+/* All bytes that TLS has made for the socket, with those of the handshake. */
+uint64_t tls_written_bytes(const struct stream *stream);
+
+/* The memory that the stream has for buffers at the moment. 0: the stream is plain. */
+size_t tls_buffer_bytes(const struct stream *stream);
 
 /* For settings and questions that only one side has. Borrowed from the stream. */
 SSL *tls_of(const struct stream *stream);

@@ -14,7 +14,8 @@
 #include "tls/channel.h"
 
 enum {
-    FILES = 3
+    FILES = 3,
+    CHAIN_BYTES = 16 << 10 /* all certificates of a client; reading them takes time */
 };
 
 struct credentials {
@@ -93,12 +94,12 @@ static enum code use_key(SSL_CTX *context, const char *path, const char *certifi
 }
 
 /* Clients without a certificate, or with a wrong one, complete the handshake. So the server can
- * refuse them with a message that says what is wrong. */
-static int on_client_certificate(int ok, X509_STORE_CTX *store)
+ * refuse them with a message that says what is wrong. The check ends at the first fault, because
+ * the signatures of a stranger can take much time. */
+static int on_client_certificate(X509_STORE_CTX *store, void *unused)
 {
-    (void)ok;
-    (void)store;
-    return 1;
+    (void)unused;
+    return X509_verify_cert(store) == 1 || X509_STORE_CTX_get_error(store) != X509_V_OK;
 }
 
 static enum code use_client_ca(SSL_CTX *context, const char *path, struct error *error)
@@ -110,7 +111,9 @@ static enum code use_client_ca(SSL_CTX *context, const char *path, struct error 
                          openssl_reason());
     }
     SSL_CTX_set_client_CA_list(context, names);
-    SSL_CTX_set_verify(context, SSL_VERIFY_PEER, on_client_certificate);
+    SSL_CTX_set_verify(context, SSL_VERIFY_PEER, NULL);
+    SSL_CTX_set_cert_verify_callback(context, on_client_certificate, NULL);
+    SSL_CTX_set_max_cert_list(context, CHAIN_BYTES);
     return CODE_OK;
 }
 
@@ -149,6 +152,12 @@ static enum code read_files(char path[static FILES][PATH_MAX], SSL_CTX **made, s
     if (SSL_CTX_use_certificate_chain_file(context, path[0]) != 1)
         code = error_set(error, CODE_UNAVAILABLE, "cannot read a certificate from '%s': %s",
                          path[0], openssl_reason());
+    STACK_OF(X509) *authorities = NULL;
+    SSL_CTX_get0_chain_certs(context, &authorities);
+    if (code == CODE_OK && sk_X509_num(authorities) >= CERTIFICATES_MAX)
+        code = error_set(error, CODE_UNAVAILABLE,
+                         "cannot use '%s': clients accept a chain of %d certificates at most",
+                         path[0], CERTIFICATES_MAX);
     if (code == CODE_OK)
         code = use_key(context, path[1], path[0], error);
     if (code == CODE_OK && path[2][0])
@@ -162,20 +171,23 @@ static enum code read_files(char path[static FILES][PATH_MAX], SSL_CTX **made, s
 
 /* -- Clients with certificates -- */
 
+/* Fails for several names: one that is ignored could be the one that limits the rights. */
 static bool copy_rules(const X509 *certificate, char rules[static CREDENTIALS_RULES_MAX])
 {
     static const char start[] = "gradfold:";
     GENERAL_NAMES *names = X509_get_ext_d2i(certificate, NID_subject_alt_name, NULL, NULL);
+    unsigned n_names = 0;
     bool found = false;
-    for (int i = 0; i < sk_GENERAL_NAME_num(names) && !found; i++) {
+    for (int i = 0; i < sk_GENERAL_NAME_num(names); i++) {
         int type;
         const ASN1_STRING *uri = GENERAL_NAME_get0_value(sk_GENERAL_NAME_value(names, i), &type);
         if (type != GEN_URI)
             continue;
         const char *text = (const char *)ASN1_STRING_get0_data(uri);
         size_t n = (size_t)ASN1_STRING_length(uri);
-        found = n < CREDENTIALS_RULES_MAX && strlen(text) == n &&
-                strncmp(text, start, sizeof start - 1) == 0;
+        if (strncmp(text, start, sizeof start - 1) != 0)
+            continue;
+        found = ++n_names == 1 && n < CREDENTIALS_RULES_MAX && strlen(text) == n;
         if (found)
             memcpy(rules, text + sizeof start - 1, n + 2 - sizeof start);
     }
@@ -206,8 +218,8 @@ enum code credentials_rules(const SSL *connection, uint64_t *end_s,
     if (copy_rules(certificate, rules))
         return CODE_OK;
     return error_set(error, CODE_UNAUTHENTICATED,
-                     "the certificate of this client does not say what it may do; it needs a name "
-                     "such as URI:gradfold:role=worker,job=digits-*");
+                     "the certificate of this client does not say what it may do; it needs exactly "
+                     "one name such as URI:gradfold:role=worker,job=digits-*");
 }
 
 /* -- Changes -- */
@@ -217,7 +229,8 @@ static bool renew_stamps(struct credentials *c)
 {
     bool changed = false;
     for (int i = 0; i < FILES; i++)
-        changed |= stamp_renew(&c->stamp[i], c->path[i]);
+        if (i == 0 || strcmp(c->path[i], c->path[i - 1]) != 0) /* one file can have the key, too */
+            changed |= stamp_renew(&c->stamp[i], c->path[i]);
     return changed;
 }
 

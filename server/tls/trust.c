@@ -62,7 +62,8 @@ static void list_names(const X509 *certificate, char *text, size_t room)
         const char *name = address;
         if (type == GEN_DNS)
             name = (const char *)ASN1_STRING_get0_data(value);
-        else if (type == GEN_IPADD)
+        else if (type == GEN_IPADD &&
+                 (ASN1_STRING_length(value) == 4 || ASN1_STRING_length(value) == 16))
             inet_ntop(ASN1_STRING_length(value) == 4 ? AF_INET : AF_INET6,
                       ASN1_STRING_get0_data(value), address, sizeof address);
         n +=

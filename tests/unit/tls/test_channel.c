@@ -185,7 +185,8 @@ static void endless_requests_for_new_keys_end_the_connection(void **state)
     struct ends *e = &f->ends;
     unsigned char got[1 << 10];
     ssize_t n = 0;
-    stream_write(&e->server, f->large, LARGE); /* the socket is full from now on */
+    SSL_set_msg_callback(tls_of(&e->server), NULL); /* as if there were data for each new key */
+    stream_write(&e->server, f->large, LARGE);      /* the socket is full from now on */
     for (int i = 0; i < 100000 && n >= 0; i++) {
         SSL_key_update(tls_of(&e->client), SSL_KEY_UPDATE_REQUESTED);
         n = stream_write(&e->client, f->large, 1);
@@ -196,8 +197,36 @@ static void endless_requests_for_new_keys_end_the_connection(void **state)
     }
 }
 
-/* New keys are no data. OpenSSL reads on as long as bytes arrive, so a fast peer could keep the
- * thread in one call. */
+/* A byte between new keys must not let the peer keep the thread in one call. */
+static void new_keys_need_more_data_than_single_bytes(void **state)
+{
+    struct fixture *f = *state;
+    struct ends *e = &f->ends;
+    unsigned char got[100];
+    for (size_t i = 0; i < sizeof got; i++) {
+        assert_int_equal(SSL_key_update(tls_of(&e->client), SSL_KEY_UPDATE_NOT_REQUESTED), 1);
+        assert_int_equal(SSL_write(tls_of(&e->client), f->large, 1), 1);
+    }
+    assert_int_equal(stream_write(&e->client, NULL, 0), 0);
+    assert_int_equal(stream_read(&e->server, got, sizeof got), 16);
+    assert_true(transport_tls.pending(&e->server));
+    assert_int_equal(stream_read(&e->server, got, sizeof got), -EPROTO);
+}
+
+static void each_whole_record_can_have_a_new_key(void **state)
+{
+    struct fixture *f = *state;
+    struct ends *e = &f->ends;
+    unsigned char got[SSL3_RT_MAX_PLAIN_LENGTH];
+    for (int i = 0; i < 100; i++) {
+        assert_int_equal(SSL_key_update(tls_of(&e->client), SSL_KEY_UPDATE_REQUESTED), 1);
+        assert_int_equal(stream_write(&e->client, f->large, sizeof got), sizeof got);
+        stream_read_all(&e->server, &e->client, got, sizeof got);
+    }
+}
+
+/* OpenSSL reads on as long as messages without data arrive, so a fast peer could keep the thread in
+ * one call. New keys stand for all such messages here, so their own limit is switched off. */
 static void a_read_ends_although_only_new_keys_arrive(void **state)
 {
     enum {
@@ -206,6 +235,7 @@ static void a_read_ends_although_only_new_keys_arrive(void **state)
     struct fixture *f = *state;
     struct ends *e = &f->ends;
     unsigned char got[1];
+    SSL_set_msg_callback(tls_of(&e->server), NULL);
     for (int i = 1; i <= 2 * UPDATES; i++) {
         assert_int_equal(SSL_key_update(tls_of(&e->client), SSL_KEY_UPDATE_NOT_REQUESTED), 1);
         assert_int_equal(SSL_do_handshake(tls_of(&e->client)), 1);
@@ -300,6 +330,8 @@ int main(void)
         TEST(many_small_buffers_share_records),
         TEST(new_keys_are_answered_when_the_socket_is_writable),
         TEST(endless_requests_for_new_keys_end_the_connection),
+        TEST(new_keys_need_more_data_than_single_bytes),
+        TEST(each_whole_record_can_have_a_new_key),
         TEST(a_read_ends_although_only_new_keys_arrive),
         TEST(an_old_error_of_the_thread_is_not_mistaken_for_one_of_the_stream),
         TEST(each_side_can_end_alone),
