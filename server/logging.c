@@ -105,8 +105,6 @@ static void logging_change(struct server *s, const struct reply *reply, const ch
 void logging_push_event(const struct server *s, const struct event *event)
 {
     const struct push_offer *o = event->offer;
-    if (!log_wants(s->log, LOG_LEVEL_DEBUG))
-        return;
     if (event->kind == EVENT_PUSH)
         log_debug(s->log, LOG_GROUP_CORE, "push offered",
                   LOG_TEXT("peer", net_peer_name(event->peer)), LOG_UINT("id", event->request_id),

@@ -2,22 +2,27 @@
  *
  *   1. Read the options. A wrong option ends the process with status 2.
  *   2. Check what the whole process needs: exact floating point, CPU instructions, descriptors.
- *   3. Run the server until SIGTERM or SIGINT. SIGHUP reads certificates again. Remove the port
- *      file.
+ *   3. Run the server until SIGTERM or SIGINT. SIGHUP reads certificates again, and continues a
+ *      rotated log in a new file. Remove the port file.
  *
  * What can go wrong:
  *   3  the state is damaged: step 3 begins again without it
  *   3  an I/O loop is stuck: systemd gets no more signs of life, and restarts the process */
 #include <errno.h>
+#include <fcntl.h>
 #include <fenv.h>
+#include <glob.h>
+#include <limits.h>
 #include <signal.h>
 #include <stddef.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/resource.h>
 #include <sys/signalfd.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/un.h>
 #include <unistd.h>
 #if defined(__x86_64__)
@@ -39,6 +44,8 @@ struct process {
     uv_timer_t watchdog;
     int signals_fd;
     struct server *server;
+    struct log *log;
+    char log_path[PATH_MAX]; /* name of standard error at the start; empty if that is no file */
 };
 
 /* Exact sums need subnormal numbers and rounding to nearest. Threads inherit the mode. */
@@ -57,15 +64,22 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
     struct rlimit limit;
     uint64_t wanted = options->max_connections + SPARE_DESCRIPTORS;
     wanted += wanted / (DESCRIPTORS_PER_SEGMENT - 1);
-    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= wanted)
+    /* Clients can fill all places at once. */
+    const uint64_t ample = wanted + 4 * SPARE_DESCRIPTORS + options->answered_places;
+    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= ample)
         return;
-    limit.rlim_cur = limit.rlim_max < wanted ? limit.rlim_max : wanted;
+    limit.rlim_cur = limit.rlim_max < ample ? limit.rlim_max : ample;
     setrlimit(RLIMIT_NOFILE, &limit);
-    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= wanted)
+    if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= ample)
         return;
-    limit.rlim_cur -= limit.rlim_cur / DESCRIPTORS_PER_SEGMENT;
-    uint64_t possible = limit.rlim_cur > 2 * SPARE_DESCRIPTORS ? limit.rlim_cur - SPARE_DESCRIPTORS
-                                                               : SPARE_DESCRIPTORS;
+    /* Handshakes keep their least places, unless that would take half of all descriptors. */
+    const uint64_t usable = limit.rlim_cur - limit.rlim_cur / DESCRIPTORS_PER_SEGMENT;
+    const uint64_t with_places = 2 * SPARE_DESCRIPTORS + LIMIT_ANSWERED / 2;
+    options->answered_places = usable > 2 * with_places ? LIMIT_ANSWERED / 2 : 0;
+    const uint64_t spare = options->answered_places > 0 ? with_places : SPARE_DESCRIPTORS;
+    const uint64_t possible = usable > 2 * spare ? usable - spare : SPARE_DESCRIPTORS;
+    if (possible >= options->max_connections)
+        return;
     log_warn(log, LOG_GROUP_SERVER,
              "the limit of file descriptors allows fewer connections than --max-connections",
              LOG_UINT("max_connections", options->max_connections), LOG_UINT("possible", possible));
@@ -85,14 +99,37 @@ static void fit_state_directory(struct server_options *options, struct log *log)
              LOG_UINT("tensor_bytes", room));
 }
 
-/* Without --unix, the socket lies in a new folder that only this user can enter. Without a folder,
- * there is no socket, and workers on this host send their tensors. */
+/* Deletes what killed servers of this user have left: folders with a socket and without a lock. */
+static void delete_old_sockets(void)
+{
+    glob_t found;
+    struct stat folder;
+    if (glob("/tmp/gradfoldd.??????", GLOB_NOSORT, NULL, &found) != 0)
+        return;
+    for (size_t i = 0; i < found.gl_pathc; i++) {
+        const int fd = open(found.gl_pathv[i], O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
+        if (fd < 0)
+            continue;
+        if (fstat(fd, &folder) == 0 && folder.st_uid == geteuid() &&
+            flock(fd, LOCK_EX | LOCK_NB) == 0 && unlinkat(fd, "socket", 0) == 0)
+            rmdir(found.gl_pathv[i]);
+        close(fd);
+    }
+    globfree(&found);
+}
+
+/* Without --unix, the socket lies in a new folder that only this user can enter. The folder is
+ * locked until the process ends. Without a folder, there is no socket, and workers on this host
+ * send their tensors. */
 static void choose_socket(struct server_options *options, char *folder)
 {
-    if (options->unix_is_default && mkdtemp(folder) != NULL)
-        snprintf(options->unix_path, sizeof options->unix_path, "%s/socket", folder);
-    else
+    if (!options->unix_is_default || mkdtemp(folder) == NULL) {
         folder[0] = '\0';
+        return;
+    }
+    flock(open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC), LOCK_EX);
+    delete_old_sockets();
+    snprintf(options->unix_path, sizeof options->unix_path, "%s/socket", folder);
 }
 
 /* Returns a descriptor from which the signals for the server can be read, or -1. They interrupt no
@@ -130,6 +167,41 @@ static void notify_systemd(const char *state)
     close(fd);
 }
 
+static void process_find_log(struct process *p)
+{
+    struct stat file;
+    if (fstat(STDERR_FILENO, &file) == 0 && S_ISREG(file.st_mode) && file.st_nlink > 0)
+        (void)!readlink("/proc/self/fd/2", p->log_path, sizeof p->log_path - 1);
+}
+
+static bool is_same_file(const struct stat *a, const struct stat *b)
+{
+    return a->st_dev == b->st_dev && a->st_ino == b->st_ino;
+}
+
+/* Opens the name of the log again if its file was renamed or deleted. */
+static void process_reopen_log(struct process *p)
+{
+    struct stat old, other;
+    if (p->log_path[0] == '\0' || fstat(STDERR_FILENO, &old) != 0 ||
+        (stat(p->log_path, &other) == 0 && is_same_file(&old, &other)))
+        return;
+    /* Others may have put a link or a pipe there. */
+    const int fd =
+        open(p->log_path, O_WRONLY | O_APPEND | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC,
+             old.st_mode & 0666);
+    if (fd < 0) {
+        log_warn(p->log, LOG_GROUP_SERVER, "cannot open a new log file",
+                 LOG_TEXT("file", p->log_path), LOG_TEXT("reason", strerror(errno)));
+        return;
+    }
+    /* After `>FILE 2>&1`, standard output would keep the disk space of the old file. */
+    if (fstat(STDOUT_FILENO, &other) == 0 && is_same_file(&old, &other))
+        dup2(fd, STDOUT_FILENO);
+    dup2(fd, STDERR_FILENO);
+    close(fd);
+}
+
 static void process_stop(struct process *p)
 {
     notify_systemd("STOPPING=1");
@@ -143,11 +215,14 @@ static void process_on_signals(uv_poll_t *handle, int status, int events)
     struct signalfd_siginfo info;
     (void)status;
     (void)events;
-    while (read(p->signals_fd, &info, sizeof info) == sizeof info)
-        if (info.ssi_signo == SIGHUP)
+    while (read(p->signals_fd, &info, sizeof info) == sizeof info) {
+        if (info.ssi_signo == SIGHUP) {
+            process_reopen_log(p);
             server_refresh(p->server);
-        else
+        } else {
             process_stop(p);
+        }
+    }
 }
 
 static void process_on_watchdog(uv_timer_t *timer)
@@ -176,7 +251,7 @@ static void process_report(struct process *p)
 
 static enum code process_run(struct server_options *options, const char *kernels, struct log *log)
 {
-    struct process p = {.signals_fd = process_open_signals()};
+    struct process p = {.signals_fd = process_open_signals(), .log = log};
     struct error error;
     int failure = p.signals_fd < 0 ? -errno : uv_loop_init(&p.loop);
     if (failure == 0)
@@ -185,6 +260,7 @@ static enum code process_run(struct server_options *options, const char *kernels
         log_error(log, LOG_GROUP_SERVER, "cannot start", LOG_TEXT("reason", uv_strerror(failure)));
         return CODE_UNAVAILABLE;
     }
+    process_find_log(&p);
     uv_timer_init(&p.loop, &p.watchdog);
     p.server = server_new(&p.loop, options, kernels, log, process_on_stopped, &p);
     if (!p.server) {
@@ -212,7 +288,7 @@ static int prepare_and_run(struct server_options *options)
 {
     struct log log;
     char threads[24];
-    char folder[] = "/tmp/gradfoldd-XXXXXX";
+    char folder[] = "/tmp/gradfoldd.XXXXXX";
     log_init(&log, STDERR_FILENO, options->log_level, options->log_format);
     if (!float_mode_is_exact()) {
         log_error(&log, LOG_GROUP_SERVER,

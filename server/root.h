@@ -10,6 +10,7 @@
 #include "net/net.h"
 #include "server.h"
 #include "store/store.h"
+#include "tls/identity.h"
 
 /* One event loop with its connections. The first loop belongs to the caller of server_new() and has
  * the listeners, the admin interface and the timers. Each other loop has a thread of its own. */
@@ -36,6 +37,10 @@ struct server {
     struct ip_address listen[OPTIONS_LISTEN_MAX]; /* as in the options, with the chosen ports */
     struct ip_address admin_address;
     char unix_path[PATH_MAX + OPTIONS_UNIX_PATH_MAX]; /* absolute; "": none */
+    char identity[IDENTITY_PATH_MAX];                 /* path of the folder of the secrets */
+    char held_identity[IDENTITY_PATH_MAX];            /* the same folder, even after a rename */
+    int guards[OPTIONS_LISTEN_MAX + 2]; /* descriptors of that folder and of reserved ports */
+    unsigned n_guards;
 
     uv_mutex_t mutex; /* for the fields up to `threads`, and for the mail between nets */
     struct core *core;
@@ -74,6 +79,7 @@ struct server {
     uv_timer_t second;             /* for changed certificates and tokens, and for the log */
     uint64_t connected_ms;         /* when a worker was connected the last time */
     atomic_bool tokens_are_broken; /* the last refresh could not read the files of tokens */
+    bool identity_is_replaced;     /* `identity` names another folder now, and the log says so */
     uv_prepare_t stop_check;
     unsigned handles; /* libuv handles that are not closed */
     bool closing;
@@ -92,6 +98,13 @@ void server_numbers(void *server, struct admin_numbers *numbers);
 MUST_USE enum code secrets_open(struct server *server, struct error *error);
 void secrets_free(struct server *server);
 
+/* Logs an error if the path of the secrets names another folder now. For the first loop only. */
+void secrets_check_folder(struct server *server);
+
+/* With --local token, keeps other users from listening beside the server. Call it after all
+ * addresses are bound. */
+void secrets_reserve_ports(struct server *server);
+
 /* -- default_state.c -- */
 
 /* Deletes the empty state directory, and the folders above it that were made for it. */
@@ -103,6 +116,7 @@ void logging_start(const struct server *server);
 void logging_state(const struct server *server, const struct store_summary *summary, uint64_t ms);
 void logging_reply(struct server *server, const struct reply *reply);
 void logging_round(const struct server *server, const struct round *round);
+/* Call it only if the log wants LOG_LEVEL_DEBUG. */
 void logging_push_event(const struct server *server, const struct event *event);
 void logging_intake(const struct server *server, struct peer *peer, const char *message);
 void logging_fold(const struct server *server, const struct fold_task *task);

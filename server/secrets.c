@@ -3,7 +3,9 @@
  * 1. They are needed if other machines can reach the server, or if local clients need tokens.
  * 2. The server reads changed files each second, and before each TLS handshake. So a new
  *    certificate and a revoked token need no restart. A file that cannot be used changes nothing,
- *    and the log says why. */
+ *    and the log says why.
+ * 3. The folder is checked once. Whoever may write to its parent could then replace it. So the
+ *    server keeps it open, and reads its files through /proc/self/fd. */
 #include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
@@ -26,28 +28,46 @@ static bool are_needed(const struct server_options *o)
 }
 
 /* Whoever can change the folder chooses the tokens and the key. */
-static enum code check_folder(const char *path, struct error *error)
+static enum code hold_folder(struct server *s, struct error *error)
 {
-    int folder = open(path, O_PATH | O_DIRECTORY | O_CLOEXEC);
+    int folder = open(s->identity, O_PATH | O_DIRECTORY | O_CLOEXEC);
     enum code code = folder < 0 ? error_set(error, CODE_UNAVAILABLE, "%s", strerror(errno))
                                 : folder_check_owner(folder, error);
     if (folder >= 0)
-        close(folder);
+        s->guards[s->n_guards++] = folder;
+    snprintf(s->held_identity, sizeof s->held_identity, "/proc/self/fd/%d", folder);
+    if (access(s->held_identity, F_OK) != 0) /* /proc is not mounted */
+        memcpy(s->held_identity, s->identity, sizeof s->identity);
     if (code != CODE_OK)
-        error_prefix(error, "cannot use the secrets in '%s' (--identity): ", path);
+        error_prefix(error, "cannot use the secrets in '%s' (--identity): ", s->identity);
     return code;
 }
 
-static enum code make_identity(const struct server *s, const char *folder, struct error *error)
+/* Makes the message name the folder as the user knows it. Returns the message. */
+static const char *name_folder(const struct server *s, struct error *error)
+{
+    const struct error was = *error;
+    const char *at = strstr(was.message, s->held_identity);
+    if (at)
+        error_set(error, was.code, "%.*s%s%s", (int)(at - was.message), was.message, s->identity,
+                  at + strlen(s->held_identity));
+    return error->message;
+}
+
+static enum code make_identity(struct server *s, struct error *error)
 {
     bool made;
-    enum code code = identity_open(folder, &made, error);
+    /* Check an existing folder first, so that no key is written into that of another user. */
+    const bool exists = access(s->identity, F_OK) == 0;
+    if (exists && hold_folder(s, error) != CODE_OK)
+        return error->code;
+    enum code code = identity_open(s->identity, &made, error);
     if (code == CODE_OK && made)
         log_info(s->log, LOG_GROUP_SERVER,
                  "made an identity; workers on other machines need a "
                  "token: gradfold token new --job NAME",
-                 LOG_TEXT("dir", folder));
-    return code == CODE_OK ? check_folder(folder, error) : code;
+                 LOG_TEXT("dir", s->identity));
+    return code == CODE_OK && !exists ? hold_folder(s, error) : code;
 }
 
 /* -- Changed files -- */
@@ -62,7 +82,7 @@ static void refresh_certificate(struct server *s)
     case CREDENTIALS_BROKEN:
         log_error(s->log, LOG_GROUP_SERVER,
                   "the new certificate cannot be used; new connections get the old one",
-                  LOG_TEXT("reason", error.message));
+                  LOG_TEXT("reason", name_folder(s, &error)));
         return;
     case CREDENTIALS_REPLACED:
         break;
@@ -71,7 +91,7 @@ static void refresh_certificate(struct server *s)
     credentials_pin(s->handshakes.credentials, pin);
     if (gate_set_pin(s->handshakes.gate, pin, &error) != CODE_OK)
         log_error(s->log, LOG_GROUP_SERVER, "new tokens will not fit the new certificate",
-                  LOG_TEXT("reason", error.message));
+                  LOG_TEXT("reason", name_folder(s, &error)));
 }
 
 /* The reason is logged when it changes, not each time. */
@@ -82,7 +102,7 @@ static void refresh_tokens(struct server *s)
     if (!atomic_exchange(&s->tokens_are_broken, broken) && broken)
         log_error(s->log, LOG_GROUP_SERVER,
                   "cannot read tokens; the ones that were read before stay in use",
-                  LOG_TEXT("reason", error.message));
+                  LOG_TEXT("reason", name_folder(s, &error)));
 }
 
 void server_refresh(struct server *s)
@@ -93,42 +113,76 @@ void server_refresh(struct server *s)
     refresh_tokens(s);
 }
 
+void secrets_check_folder(struct server *s)
+{
+    struct stat named, held;
+    const bool was_replaced = s->identity_is_replaced;
+    s->identity_is_replaced = s->handshakes.gate && stat(s->identity, &named) == 0 &&
+                              stat(s->held_identity, &held) == 0 &&
+                              (named.st_dev != held.st_dev || named.st_ino != held.st_ino);
+    if (s->identity_is_replaced && !was_replaced)
+        log_error(s->log, LOG_GROUP_SERVER,
+                  "the folder of the secrets was replaced: its tokens and revocations count only "
+                  "after a restart",
+                  LOG_TEXT("dir", s->identity));
+}
+
 /* -- The beginning and the end -- */
 
 enum code secrets_open(struct server *s, struct error *error)
 {
     const struct server_options *o = s->options;
-    char folder[IDENTITY_PATH_MAX];
     char own[IDENTITY_PATH_MAX + 16];
     if (o->insecure || !are_needed(o))
         return CODE_OK;
-    if (snprintf(folder, sizeof folder, "%s", o->identity) == 0 && !identity_default(folder))
+    if (snprintf(s->identity, sizeof s->identity, "%s", o->identity) == 0 &&
+        !identity_default(s->identity))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "there is no directory for the server's secrets, because HOME is not set; "
                          "choose one with --identity");
-    enum code code = make_identity(s, folder, error);
+    enum code code = make_identity(s, error);
     if (code != CODE_OK)
         return code;
-    snprintf(own, sizeof own, "%s/" IDENTITY_FILE, folder);
+    snprintf(own, sizeof own, "%s/" IDENTITY_FILE, s->held_identity);
     const char *certificate = o->tls_cert[0] ? o->tls_cert : own;
     s->handshakes.credentials = credentials_new(
         &(struct credentials_files){.certificate = certificate,
                                     .key = o->tls_key[0] ? o->tls_key : certificate,
                                     .client_ca = o->tls_client_ca[0] ? o->tls_client_ca : NULL},
         error);
-    if (!s->handshakes.credentials) /* the files may come later */
-        return error->code = CODE_UNAVAILABLE;
+    if (!s->handshakes.credentials) {
+        name_folder(s, error);
+        return error->code = CODE_UNAVAILABLE; /* the files may come later */
+    }
     unsigned char pin[PIN_BYTES];
     credentials_pin(s->handshakes.credentials, pin);
-    s->handshakes.gate = gate_new(folder, pin, error);
+    s->handshakes.gate = gate_new(s->held_identity, pin, error);
     s->handshakes.local_needs_token = o->local_needs_token;
+    s->handshakes.answered_places = (unsigned)o->answered_places;
     s->handshakes.refresh = server_refresh;
     s->handshakes.server = s;
-    return s->handshakes.gate ? CODE_OK : error->code;
+    if (s->handshakes.gate)
+        return CODE_OK;
+    name_folder(s, error);
+    return error->code;
+}
+
+/* A host name often has an IPv4 and an IPv6 address, and clients use the first that accepts. */
+void secrets_reserve_ports(struct server *s)
+{
+    const unsigned n = s->options->n_listen;
+    for (unsigned i = 0; i < n + (s->admin != NULL) && s->handshakes.local_needs_token; i++) {
+        const struct ip_address *own = i < n ? &s->listen[i] : &s->admin_address;
+        const int fd = ip_address_reserve_twin(own, address_is_loopback(&own->any));
+        if (fd >= 0) /* else there is no IPv6, or the port is in use, perhaps by this server */
+            s->guards[s->n_guards++] = fd;
+    }
 }
 
 void secrets_free(struct server *s)
 {
     credentials_free(s->handshakes.credentials);
     gate_free(s->handshakes.gate);
+    while (s->n_guards > 0)
+        close(s->guards[--s->n_guards]);
 }

@@ -15,6 +15,7 @@
  *   4  a fold takes long: step 5 waits for it */
 #include "server.h"
 
+#include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/random.h>
@@ -50,7 +51,8 @@ static bool make_core(struct server *s)
     if (!make_absolute(o->unix_path, s->unix_path, sizeof s->unix_path) ||
         getrandom(&hash_seed, sizeof hash_seed, 0) != sizeof hash_seed)
         return false;
-    s->handshakes.known.seed = s->handshakes.unknown.seed = hash_seed;
+    s->handshakes.unknown.seed = s->handshakes.answered.seed = s->handshakes.returned.seed =
+        hash_seed;
     s->buffers.bytes_max = o->shared_bytes;
     s->headers.bytes_max = o->connection_bytes;
     struct rlimit descriptors = {0};
@@ -223,6 +225,7 @@ static enum code start_admin(struct server *s, struct error *error)
         .credentials = s->handshakes.credentials,
         .gate = s->handshakes.gate,
         .local_needs_token = s->handshakes.local_needs_token,
+        .key = s->options->admin_key[0] ? s->options->admin_key : NULL,
         .version = GRADFOLD_VERSION,
         .kernels = s->kernels,
     };
@@ -269,10 +272,14 @@ static enum code write_port_file(const struct server *s, const char *path, struc
     return error->code;
 }
 
-/* The server can go on, but must not promise more than it can keep. */
+/* The server can go on, but must not promise more than it can keep. A directory that was moved,
+ * such as to the trash, is lost for the next server, too. */
 static void check_store(struct server *s)
 {
-    if (!s->store || s->handshakes.forgets || !store_is_deleted(s->store))
+    if (!s->store || s->handshakes.forgets)
+        return;
+    const bool is_moved = access(s->options->state_dir, F_OK) != 0 && errno == ENOENT;
+    if (!is_moved && !store_is_deleted(s->store))
         return;
     s->handshakes.forgets = true;
     log_error(s->log, LOG_GROUP_SERVER,
@@ -299,6 +306,7 @@ static void server_on_second(uv_timer_t *timer)
     if (s->options->idle_exit_ms > 0)
         check_idle(s);
     server_refresh(s);
+    secrets_check_folder(s);
     check_store(s);
     log_count(s->log);
     if (!s->history)
@@ -325,6 +333,8 @@ enum code server_start(struct server *s, struct error *error)
         code = start_listeners(s, error);
     if (code == CODE_OK)
         code = start_admin(s, error);
+    if (code == CODE_OK)
+        secrets_reserve_ports(s);
     if (code == CODE_OK && port_file[0])
         code = write_port_file(s, port_file, error);
     if (code != CODE_OK)

@@ -81,7 +81,7 @@ static bool start_fold(struct io_loop *l, struct fold_task *task)
 
 /* -- Actions -- */
 
-static void carry_out_action(struct io_loop *l, struct action *action)
+static void carry_out_action(struct io_loop *l, const struct event *event, struct action *action)
 {
     struct server *s = l->server;
     switch (action->kind) {
@@ -92,7 +92,8 @@ static void carry_out_action(struct io_loop *l, struct action *action)
         break;
     case ACTION_GRANT:
         logging_intake(s, action->peer, "staging granted");
-        net_notify(l->net, action->peer);
+        if (action->peer != event->peer) /* server_submit() notifies that one */
+            net_notify(l->net, action->peer);
         break;
     case ACTION_ABANDON:
         net_abandon(l->net, action->peer);
@@ -139,7 +140,8 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     const uint64_t room = s->store ? core_room_needed(s->core, event) : 0;
     event->store_is_full = room > 0 && !s->store->calls->has_room(s->store, room);
     core_step(s->core, event, &s->update);
-    logging_push_event(s, event);
+    if (log_wants(s->log, LOG_LEVEL_DEBUG))
+        logging_push_event(s, event);
     if (s->store)
         write_records(s);
     if (event->kind == EVENT_STORED) {
@@ -147,7 +149,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         disk_store_forget_sums(s->store, sums);
     }
     list_each (link, &s->update.actions)
-        carry_out_action(l, list_entry(link, struct action, link));
+        carry_out_action(l, event, list_entry(link, struct action, link));
     const bool ends_body = event->kind == EVENT_BODY_COMPLETE ||
                            event->kind == EVENT_BODY_DROPPED || event->kind == EVENT_PEER_LOST;
     if (ends_body && s->store && s->store->progress)

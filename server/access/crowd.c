@@ -5,7 +5,8 @@
 #include <xxhash.h>
 
 enum {
-    ENTRIES_TRIED = 16
+    ENTRIES_TRIED = 16,
+    SITE_BYTES = 6
 };
 
 struct crowd_owner *crowd_owner(struct crowd *crowd, const void *name, size_t bytes)
@@ -30,7 +31,7 @@ struct crowd_owner *crowd_address(struct crowd *crowd, const struct sockaddr *ad
     uint64_t key = 0;
     const char *bytes = (const char *)address;
     if (address->sa_family == AF_INET6)
-        memcpy(&key, bytes + offsetof(struct sockaddr_in6, sin6_addr), sizeof key);
+        memcpy(&key, bytes + offsetof(struct sockaddr_in6, sin6_addr), SITE_BYTES);
     else
         memcpy(&key, bytes + offsetof(struct sockaddr_in, sin_addr), sizeof(struct in_addr));
     return crowd_owner(crowd, &key, sizeof key);

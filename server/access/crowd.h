@@ -1,11 +1,10 @@
-/* Connections by owner. If there are too many, a newcomer replaces a connection of the owner that
- * has most. So nobody can keep others out by holding many. The memory and the time for long headers
- * are divided between the owners, too.
+/* The connections of strangers, by owner: an address, or a user of this machine. If there are too
+ * many, a newcomer replaces a connection of the owner that has most. So no stranger can keep others
+ * out by holding many.
  *
  * All functions need the core's mutex, if several threads use the crowd. */
 #pragma once
 
-#include <stdatomic.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/socket.h>
@@ -20,10 +19,6 @@ struct crowd_owner {
     uint64_t key; /* hash of the owner's name */
     unsigned n;
     struct list places; /* struct crowd_place.link, from the oldest to the newest */
-
-    /* Any thread can use these. */
-    atomic_uint_fast64_t header_bytes; /* memory for headers that arrive in pieces */
-    atomic_uint_fast64_t served_ns;    /* when the thread pool got its last long header */
 };
 
 /* Empty when zeroed. */
@@ -39,15 +34,15 @@ struct crowd_place {
     struct list link;
     uint64_t number; /* grows from connection to connection */
     struct crowd *crowd;
-    struct crowd_owner *owner; /* stays when the connection has left */
+    struct crowd_owner *owner;
 };
 
 /* Returns the entry of the owner with this name, which can be any bytes. Owners share entries only
  * if nearly all are in use. */
 struct crowd_owner *crowd_owner(struct crowd *crowd, const void *name, size_t bytes);
 
-/* Returns the entry of an address. One machine can have 2^64 addresses of IPv6, which share the
- * first 8 bytes and count as one owner. */
+/* Returns the entry of an address. One customer can get a whole /48 of IPv6 (RFC 6177), so
+ * addresses with the same first 6 bytes count as one owner. */
 struct crowd_owner *crowd_address(struct crowd *crowd, const struct sockaddr *address);
 
 /* Returns the owner with the most connections. Of several, the one whose oldest connection came

@@ -253,7 +253,7 @@ void visitor_trusted(struct visitor *visitor)
 static void visitor_set(struct visitor *visitor, const struct token *token)
 {
     visitor->rights = token->rights;
-    visitor->scope_bytes = token->scope_bytes;
+    visitor->quota = token->quota;
     memcpy(visitor->note, token->note, sizeof visitor->note);
 }
 

@@ -17,7 +17,7 @@
 struct visitor {
     bool trusted; /* the client may do everything without a token */
     struct rights rights;
-    size_t scope_bytes;        /* as in struct token */
+    struct token_quota quota;
     char id[TOKEN_ID_MAX];     /* id of the client's token; "": there is none */
     char note[TOKEN_NOTE_MAX]; /* who the client's token is for; "": unknown */
     struct token_ids ids;      /* ids of the token and of those it was made from */

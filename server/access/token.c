@@ -1,16 +1,19 @@
 #include "access/token.h"
 
+#include <inttypes.h>
 #include <openssl/crypto.h>
 #include <openssl/hmac.h>
 #include <openssl/sha.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <time.h>
 
 #include "tls/pin.h"
 
 enum {
-    CODED_BYTES = PIN_TEXT - 1 /* of a key, too */
+    CODED_BYTES = PIN_TEXT - 1, /* of a key, too */
+    MEMORY_DIGITS_MAX = 19      /* such a number has at most 64 bits */
 };
 
 static const char characters[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789"
@@ -105,6 +108,25 @@ static bool is_wider(const struct rights *asked, const struct rights *rights)
            both.job_goes_on != asked->job_goes_on || strcmp(both.job, asked->job) != 0;
 }
 
+static enum code parse_memory(struct token *token, const struct token_rule *rule, const char *value,
+                              struct error *error)
+{
+    struct token_quota *quota = &token->quota;
+    const size_t n = strspn(value, "0123456789");
+    const uint64_t bytes =
+        n <= MEMORY_DIGITS_MAX && value[n] == '\0' ? strtoull(value, NULL, 10) : 0;
+    if (bytes == 0) /* the value could be the key, so show only a part */
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "the token has 'memory=%.19s': expected a number of bytes above 0", value);
+    if (quota->bytes == 0)
+        quota->job_bytes = token->rights.job_bytes + !token->rights.job_goes_on;
+    if (quota->bytes == 0 || bytes <= quota->bytes)
+        quota->bytes = bytes;
+    else if (token->wider.n == 0)
+        token->wider = *rule;
+    return CODE_OK;
+}
+
 static enum code parse_rule(struct token *token, const struct token_rule *rule, struct error *error)
 {
     char text[RIGHTS_JOB_MAX + 16];
@@ -114,7 +136,8 @@ static enum code parse_rule(struct token *token, const struct token_rule *rule, 
     memcpy(text, rule->text, rule->n);
     text[rule->n] = '\0';
     const char *value = strchr(text, '=');
-    if (value == NULL || value == text) /* it may be the key, which no message may show */
+    /* The part may be the key or have control characters, which no message may show. */
+    if (value == NULL || value == text || text + strspn(text, characters) != value)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the token has a part that is no rule: expected one such as role=worker");
     if (strspn(value + 1, characters) != strlen(value + 1))
@@ -130,19 +153,19 @@ static enum code parse_rule(struct token *token, const struct token_rule *rule, 
         memcpy(token->note, value, strlen(value) + 1);
         return CODE_OK;
     }
+    if (strncmp(text, "memory=", 7) == 0)
+        return parse_memory(token, rule, value, error);
     rights = token->rights;
     for (size_t i = 0; i < sizeof kinds / sizeof *kinds; i++) {
         if (strncmp(text, kinds[i].name, (size_t)(value - text)) != 0 ||
             kinds[i].name[value - text] != '\0')
             continue;
-        if (!kinds[i].read(value, &rights))
-            return error_set(error, CODE_INVALID_ARGUMENT, "the token has '%.60s': expected %s",
+        if (!kinds[i].read(value, &rights)) /* the value could be the key, so show only a part */
+            return error_set(error, CODE_INVALID_ARGUMENT, "the token has '%.26s': expected %s",
                              text, kinds[i].expected);
         if (token->wider.n == 0 && is_wider(&rights, &token->rights))
             token->wider = *rule;
         rights_narrow(&token->rights, &rights);
-        if (token->scope_bytes == 0)
-            token->scope_bytes = token->rights.job_bytes + !token->rights.job_goes_on;
         return CODE_OK;
     }
     if (token->unknown.n == 0)
@@ -210,9 +233,10 @@ enum code token_parse(const char *text, struct token *token, struct error *error
 
 static enum code refuse_unknown(const struct token_rule *rule, struct error *error)
 {
-    return error_set(error, CODE_INVALID_ARGUMENT,
-                     "'%.*s': there is no such rule; rules are role, job, worker, until and note",
-                     (int)rule->n, rule->text);
+    return error_set(
+        error, CODE_INVALID_ARGUMENT,
+        "'%.*s': there is no such rule; rules are role, job, worker, until, memory and note",
+        (int)rule->n, rule->text);
 }
 
 /* Narrows token->rights. */
@@ -300,6 +324,11 @@ static enum code refuse_wider(const struct token *token, const struct token_rule
 {
     char id[TOKEN_ID_MAX];
     char text[RIGHTS_TEXT_MAX];
+    if (strncmp(rule->text, "memory=", 7) == 0 && token->quota.bytes > 0)
+        return error_set(error, CODE_PERMISSION_DENIED,
+                         "the token %s has 'memory=%" PRIu64 "'; it does not allow '%.*s'",
+                         token_id_text(token_id(token->key), id), token->quota.bytes, (int)rule->n,
+                         rule->text);
     return error_set(error, CODE_PERMISSION_DENIED,
                      "the token %s is only for: %s; it does not allow '%.*s'",
                      token_id_text(token_id(token->key), id), rights_text(&token->rights, text),
@@ -313,7 +342,7 @@ enum code token_narrow(const char *text, const char *rules, char *out, size_t ro
     struct token added;
     char key[PIN_TEXT];
     enum code code = token_parse(text, &token, error);
-    added = (struct token){.rights = token.rights};
+    added = (struct token){.rights = token.rights, .quota = token.quota};
     if (code == CODE_OK)
         code = parse_rules(rules, &added, error);
     if (code == CODE_OK && added.wider.n > 0)

@@ -30,6 +30,15 @@ struct token_rule {
     size_t n;
 };
 
+/* The memory that some jobs may reserve together: those that the token covers at its first rule
+ * `memory`. Later rules can lower the bytes. They do not change the jobs, because a token for each
+ * single job would escape the limit. */
+struct token_quota {
+    uint64_t bytes; /* 0: there is no limit */
+    size_t
+        job_bytes; /* the jobs begin with so many bytes of rights.job; these can include the NUL */
+};
+
 struct token {
     bool has_pin;
     unsigned char pin[PIN_BYTES];
@@ -38,9 +47,7 @@ struct token {
     struct token_rule unknown; /* a rule that this version does not support; n is 0: none */
     struct token_rule wider; /* a rule that asks for more than the rules before it; n is 0: none */
     struct rights rights;
-    /* The first rule about jobs has so many bytes of rights.job, with the NUL if it is for one job.
-     * Later rules do not change that, so narrower tokens have one share. 0: all jobs. */
-    size_t scope_bytes;
+    struct token_quota quota;
     char note[TOKEN_NOTE_MAX]; /* who the token is for; "": unknown */
     unsigned char key[TOKEN_KEY_BYTES];
 };

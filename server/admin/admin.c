@@ -3,6 +3,7 @@
  * 1. admin_new() listens on the address. http.c answers requests on the libuv loop.
  * 2. At most limits.connections clients are connected. A further client replaces the one that has
  *    waited longest for a complete request. So clients that send nothing cannot hide /healthz.
+ *    With TLS, the address with most connections loses one: see tunnels_add().
  * 3. admin_stop() closes the listening socket. Answers in progress get limits.stop_ms to finish.
  * 4. All libuv handles are closed. The last callback frees the admin server and calls closed().
  *
@@ -19,13 +20,15 @@
 
 enum {
     BACKLOG = 128,
-    ACCEPTS_PER_TURN = 16,
+    ACCEPTS_PER_TURN = 32,
     RETRY_MS = 100,
     STOP_CHECK_MS = 10
 };
 
 static void admin_on_retry(uv_timer_t *timer);
 
+/* Handshakes begin later. Else a flood would fill the queue of the kernel, which drops the clients
+ * of all addresses. */
 static void admin_on_connection(uv_poll_t *poll, int status, int events)
 {
     struct admin *admin = poll->data;
@@ -35,18 +38,21 @@ static void admin_on_connection(uv_poll_t *poll, int status, int events)
         struct ip_address peer = {.length = sizeof peer.v6};
         int fd = accept4(admin->fd, &peer.any, &peer.length, SOCK_NONBLOCK | SOCK_CLOEXEC);
         if (fd < 0 && (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM)) {
-            uv_poll_stop(poll);
+            uv_poll_stop(&admin->listener);
             uv_timer_start(&admin->timer, admin_on_retry, RETRY_MS, 0);
         }
         if (fd < 0)
-            return; /* the loop calls again if other clients wait */
-        if (admin->n_connections >= admin->config.limits.connections)
+            break; /* the loop calls again if other clients wait */
+        /* With TLS, libmicrohttpd also counts replaced clients until its next run. */
+        const unsigned factor = admin->config.credentials ? 2 : 1;
+        if (admin->n_connections >= factor * admin->config.limits.connections)
             http_drop_oldest(admin);
         if (admin->config.credentials)
             tunnels_add(admin, fd, &peer);
         else
             http_add(admin, fd, &peer);
     }
+    http_run(admin);
 }
 
 static void admin_on_retry(uv_timer_t *timer)

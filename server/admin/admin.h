@@ -61,6 +61,7 @@ struct admin_config {
     struct credentials *credentials;
     struct gate *gate;      /* for tokens; NULL without credentials */
     bool local_needs_token; /* clients on this machine need a token, too */
+    const char *key;        /* the secret start of all paths, without slashes; NULL: none */
     const char *version;
     const char *kernels;
     struct admin_limits limits;

@@ -9,9 +9,11 @@
  *   A client sends nothing     libmicrohttpd closes the connection after limits.idle_s.
  *   A client sends very slowly Each request has a deadline, limits.request_ms after the connection
  *                              or the previous answer.
- *   A client sends no HTTP     libmicrohttpd answers 4xx and closes the connection. */
+ *   A client sends no HTTP     libmicrohttpd answers 4xx and closes the connection.
+ *   A client sends and closes  libmicrohttpd can miss the end: see http_report_ends(). */
 #include "admin/http.h"
 
+#include <openssl/crypto.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -26,6 +28,7 @@ struct http_connection {
     struct list link;
     uint64_t deadline_ms; /* of the loop's clock */
     int fd;
+    bool has_ended; /* the client sends no more, and libmicrohttpd has got an event for that */
 };
 
 /* All connections get the same time, so the list stays sorted when c moves to its end. */
@@ -61,6 +64,15 @@ static void http_on_connection(void *context, struct MHD_Connection *connection,
     }
 }
 
+/* Returns the path behind "/KEY", or "" if it does not begin so. key NULL: the whole path. */
+static const char *http_skip_key(const char *url, const char *key)
+{
+    if (key == NULL)
+        return url;
+    const size_t n = strlen(key);
+    return strlen(url) > n && CRYPTO_memcmp(url + 1, key, n) == 0 ? url + 1 + n : "";
+}
+
 /* libmicrohttpd calls this function after the headers of a request, for each part of its body, and
  * at its end. An answer before the end closes the connection: only refusals are sent so early. */
 static enum MHD_Result http_on_request(void *context, struct MHD_Connection *connection,
@@ -70,6 +82,7 @@ static enum MHD_Result http_on_request(void *context, struct MHD_Connection *con
     struct admin *admin = context;
     (void)version;
     (void)upload;
+    url = http_skip_key(url, admin->config.key);
     if (*request != NULL)
         return *upload_size > 0 ? MHD_NO : route_request(admin, connection, method, url);
     *request = admin; /* not NULL, so that http_on_answered() counts the request */
@@ -134,13 +147,27 @@ static uint64_t http_expire(struct admin *admin)
     return UINT64_MAX;
 }
 
+/* libmicrohttpd 0.9.75 waits for a new event after a short read. If the end of the stream came with
+ * these bytes, there is none, and the connection would stay. shutdown() causes an event. */
+static void http_report_ends(struct admin *admin)
+{
+    list_each (link, &admin->connections) {
+        struct http_connection *c = list_entry(link, struct http_connection, link);
+        if (c->has_ended || recv(c->fd, &(char){0}, 1, MSG_PEEK | MSG_DONTWAIT) != 0)
+            continue;
+        c->has_ended = true;
+        shutdown(c->fd, SHUT_RD);
+    }
+}
+
 static void http_on_wakeup(uv_timer_t *timer);
 static void http_on_turn(uv_idle_t *idle);
 
-static void http_run(struct admin *admin)
+void http_run(struct admin *admin)
 {
     MHD_UNSIGNED_LONG_LONG wait_ms = 0;
     MHD_run(admin->daemon);
+    http_report_ends(admin);
     const uint64_t deadline_ms = http_expire(admin);
     if (MHD_get_timeout(admin->daemon, &wait_ms) != MHD_YES || deadline_ms < wait_ms)
         wait_ms = deadline_ms;
@@ -176,11 +203,11 @@ int http_start(struct admin *admin, uv_loop_t *loop)
     admin->daemon = MHD_start_daemon(
         MHD_USE_EPOLL | MHD_USE_NO_LISTEN_SOCKET | MHD_USE_ERROR_LOG, 0, NULL, NULL,
         http_on_request, admin, MHD_OPTION_EXTERNAL_LOGGER, http_on_message, admin,
-        MHD_OPTION_CONNECTION_LIMIT, limits->connections + 1, MHD_OPTION_CONNECTION_TIMEOUT,
-        limits->idle_s, MHD_OPTION_CONNECTION_MEMORY_LIMIT, (size_t)CONNECTION_BYTES,
-        MHD_OPTION_NOTIFY_CONNECTION, http_on_connection, admin, MHD_OPTION_NOTIFY_COMPLETED,
-        http_on_answered, admin, MHD_OPTION_UNESCAPE_CALLBACK, http_keep_escapes, NULL,
-        MHD_OPTION_END);
+        MHD_OPTION_CONNECTION_LIMIT, 4 * limits->connections, /* closed ones count until a run */
+        MHD_OPTION_CONNECTION_TIMEOUT, limits->idle_s, MHD_OPTION_CONNECTION_MEMORY_LIMIT,
+        (size_t)CONNECTION_BYTES, MHD_OPTION_NOTIFY_CONNECTION, http_on_connection, admin,
+        MHD_OPTION_NOTIFY_COMPLETED, http_on_answered, admin, MHD_OPTION_UNESCAPE_CALLBACK,
+        http_keep_escapes, NULL, MHD_OPTION_END);
     if (admin->daemon == NULL)
         return UV_ENOMEM;
     const union MHD_DaemonInfo *info = MHD_get_daemon_info(admin->daemon, MHD_DAEMON_INFO_EPOLL_FD);
@@ -204,13 +231,12 @@ void http_drop_oldest(struct admin *admin)
         return;
     shutdown(list_entry(first, struct http_connection, link)->fd, SHUT_RDWR);
     list_remove(first);
-    http_run(admin);
 }
 
 void http_add(struct admin *admin, int fd, const struct ip_address *peer)
 {
     MHD_add_connection(admin->daemon, fd, &peer->any, peer->length); /* closes fd on failure */
-    http_run(admin);
+    uv_idle_start(&admin->again, http_on_turn); /* a run can be long: newcomers share one */
 }
 
 void http_on_closed(uv_handle_t *handle)

@@ -34,8 +34,13 @@ struct admin {
     unsigned answering; /* requests in progress */
     uint64_t requests;  /* all requests since the start */
 
+    uint64_t descriptors; /* open descriptors of the process, for /metrics */
+    uint64_t counted_ms;  /* when the descriptors were counted */
+
     struct list tunnels; /* struct tunnel.link */
     struct crowd crowd;  /* the tunnels, by the address of their client */
+    uint64_t period;     /* number of the last period in which a tunnel was ready */
+    uint64_t tunnels_ns; /* time that all tunnels have had in that period */
 };
 
 /* Handlers hold the lock while they read the core. */
@@ -66,8 +71,9 @@ void tunnels_close(struct admin *admin);
 /* Returns 0 or an error of libuv. After an error there is nothing to close. */
 MUST_USE int http_start(struct admin *admin, uv_loop_t *loop);
 
-/* Serves a connection, and closes its descriptor at the end. */
+/* Serves a connection from the next http_run() on, and closes its descriptor at the end. */
 void http_add(struct admin *admin, int fd, const struct ip_address *peer);
+void http_run(struct admin *admin);
 
 /* Closes the connection that has waited longest for a complete request. */
 void http_drop_oldest(struct admin *admin);
@@ -91,7 +97,7 @@ bool route_allows(const char *method);
 /* -- metrics.c and job_json.c: each response is NULL if memory is exhausted -- */
 
 /* All metrics in the text format 0.0.4 of Prometheus. */
-struct MHD_Response *metrics_response(const struct admin *admin);
+struct MHD_Response *metrics_response(struct admin *admin);
 
 /* Lists all jobs as JSON. parts: all parts of each job, not only the main one. */
 struct MHD_Response *jobs_response(const struct admin *admin, bool parts);

@@ -201,7 +201,7 @@ static void read_figures(const struct job *job, uint64_t now_ms, struct job_figu
     figures->values[0] = open->part->rules.world_size;
     figures->values[1] = open->number;
     figures->values[2] = open->n_final;
-    figures->values[3] = age_at(now_ms, open->opened_ms) / 1000;
+    figures->values[3] = job->ended_ms != 0 ? 0 : age_at(now_ms, open->opened_ms) / 1000;
     figures->values[4] = activity.is_silent ? age_at(now_ms, activity.since_ms) / 1000 : 0;
     for (size_t i = 0; i < COUNT(faults); i++)
         figures->refused[i] = job->refused[faults[i]];
@@ -237,7 +237,7 @@ static void job_metrics_write(struct long_answer *answer)
         {"gradfoldd_job_final_workers", "gauge",
          "Workers that have sent their final push of the job's open round."},
         {"gradfoldd_job_open_round_age_seconds", "gauge",
-         "Time since the job's open round was opened."},
+         "Time since the job's open round was opened; 0 if the job has ended."},
         {"gradfoldd_job_silent_seconds", "gauge",
          "Time since the job's last push, if it is much longer than a round takes and the job has "
          "not ended; else 0."},
@@ -287,10 +287,12 @@ static void write_memory(struct text *out)
                  "Address space that the process uses.", size * page);
 }
 
-static void write_descriptors(struct text *out)
+/* Counting 10,000 descriptors takes 10 ms. So above 256, they are counted once a second. */
+static uint64_t count_descriptors(struct admin *admin, uint64_t now_ms)
 {
-    struct rlimit limit = {0};
     uint64_t n = 0;
+    if (admin->descriptors > 256 && now_ms < admin->counted_ms + 1000)
+        return admin->descriptors;
     DIR *folder = opendir("/proc/self/fd");
     if (folder != NULL) {
         while (readdir(folder) != NULL)
@@ -298,6 +300,13 @@ static void write_descriptors(struct text *out)
         closedir(folder);
         n -= 3; /* ".", ".." and the descriptor of the folder */
     }
+    admin->counted_ms = now_ms;
+    return admin->descriptors = n;
+}
+
+static void write_descriptors(struct text *out, uint64_t n)
+{
+    struct rlimit limit = {0};
     getrlimit(RLIMIT_NOFILE, &limit);
     write_metric(out, "process_open_fds", "gauge", "Open file descriptors of the process.", n);
     write_metric(out, "process_max_fds", "gauge", "Limit of the open file descriptors.",
@@ -318,7 +327,7 @@ static void write_times(struct text *out, const struct admin *admin)
     text_format(out, "process_start_time_seconds %.3f\n", admin->started_s);
 }
 
-struct MHD_Response *metrics_response(const struct admin *admin)
+struct MHD_Response *metrics_response(struct admin *admin)
 {
     struct core_stats stats;
     struct admin_numbers numbers;
@@ -338,7 +347,7 @@ struct MHD_Response *metrics_response(const struct admin *admin)
     if (numbers.has_state)
         write_metrics(out, state_metrics, COUNT(state_metrics), &numbers);
     write_memory(out);
-    write_descriptors(out);
+    write_descriptors(out, count_descriptors(admin, numbers.now_ms));
     write_times(out, admin);
     m->n = read_jobs(admin, numbers.now_ms, m->jobs, stats.jobs);
     return answer_response(&m->answer);

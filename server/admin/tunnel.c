@@ -9,11 +9,15 @@
  *
  * What can go wrong:
  *   1, 2  the client is slow: the connection is closed after ARRIVAL_MS
+ *   2, 3  clients cause much work: after TUNNELS_NS, the others wait for the next period
  *   3     the client stops: libmicrohttpd closes its socket after its own timeout
- *   4     the client does not take the rest: the connection is closed after END_MS */
+ *   4     the client does not take the rest: the connection is closed after END_MS
+ *   4     the kernel has much to send, which it would keep for minutes: the connection is reset */
 
 #include <errno.h>
+#include <linux/sockios.h>
 #include <stdlib.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -24,7 +28,9 @@
 
 enum {
     ARRIVAL_MS = 5000,
-    END_MS = 5000,
+    END_MS = 60000,
+    PERIOD_MS = 3, /* all tunnels together get TUNNELS_NS in each period */
+    TUNNELS_NS = 1000000,
     LANE_BYTES = 16 << 10
 };
 
@@ -66,10 +72,18 @@ static void tunnel_on_closed(uv_handle_t *handle)
     free(t);
 }
 
+static bool tunnel_kernel_sends(const struct tunnel *t)
+{
+    int unsent = 0;
+    return t->outer.fd >= 0 && ioctl(t->outer.fd, SIOCOUTQ, &unsent) == 0 && unsent > LANE_BYTES;
+}
+
 static void tunnel_close(struct tunnel *t)
 {
     if (uv_is_closing((uv_handle_t *)&t->timer))
         return;
+    if (tunnel_kernel_sends(t))
+        tcp_reset_at_close(t->outer.fd);
     list_remove(&t->link);
     crowd_leave(&t->place);
     uv_close((uv_handle_t *)&t->timer, tunnel_on_closed);
@@ -87,10 +101,11 @@ static void tunnel_on_timer(uv_timer_t *timer)
 
 /* -- Step 3 -- */
 
-/* Carries bytes until one side has to wait. Returns false if the connection is broken. */
+/* Carries bytes until one side has to wait. The bytes of a second read stay in the lane until the
+ * next turn, so that the loop serves others. Returns false if the connection is broken. */
 static bool carry(struct lane *lane, struct stream *from, struct stream *to)
 {
-    while (!lane->ended) {
+    for (int reads = 0; !lane->ended;) {
         if (lane->at == lane->n && lane->over) {
             int failure = to->transport->shut(to);
             lane->ended = failure == 0;
@@ -106,13 +121,15 @@ static bool carry(struct lane *lane, struct stream *from, struct stream *to)
                 return got == -EAGAIN;
             lane->at = 0;
             lane->n = (size_t)got;
+            if (++reads > 1)
+                return true;
         }
         ssize_t put = to->transport->write(
             to, &(struct iovec){lane->bytes + lane->at, lane->n - lane->at}, 1, NO_DESCRIPTOR);
-        if (put == -EPIPE)
-            lane->ended = true; /* the other direction can still have bytes */
+        if (put == -EPIPE && !to->tls)
+            lane->ended = true; /* libmicrohttpd has closed, but its answer can still be unread */
         if (put < 0)
-            return put == -EAGAIN || put == -EPIPE;
+            return put == -EAGAIN || lane->ended;
         lane->at += (size_t)put;
     }
     return true;
@@ -138,7 +155,7 @@ static void tunnel_carry(struct tunnel *t)
     if (t->outer.unsent > 0)
         t->outer.transport->write(&t->outer, NULL, 0, NO_DESCRIPTOR);
     bool works = carry(&t->out, &t->inner, &t->outer) && carry(&t->in, &t->outer, &t->inner);
-    if (!works || (t->in.ended && t->out.ended)) {
+    if (!works || (t->in.ended && t->out.ended && !tunnel_kernel_sends(t))) {
         tunnel_close(t);
         return;
     }
@@ -185,6 +202,8 @@ static void leave_plain(struct tunnel *t)
     }
     t->outer.fd = -1;
     tunnel_close(t); /* frees it later */
+    if (t->admin->n_connections >= t->admin->config.limits.connections)
+        http_drop_oldest(t->admin);
     http_add(t->admin, fd, &t->peer);
 }
 
@@ -219,12 +238,20 @@ static void tunnel_arrive(struct tunnel *t)
 static void tunnel_on_ready(uv_poll_t *poll, int status, int events)
 {
     struct tunnel *t = poll->data;
-    (void)status; /* reading or writing returns the error */
+    struct admin *admin = t->admin;
+    const uint64_t start_ns = uv_hrtime();
     (void)events;
-    if (t->inner.fd >= 0)
+    const uint64_t period = uv_now(poll->loop) / PERIOD_MS;
+    admin->tunnels_ns = admin->period == period ? admin->tunnels_ns : 0;
+    admin->period = period;
+    const bool has_time = admin->tunnels_ns < TUNNELS_NS; /* else the next poll reports it first */
+    if (has_time && t->inner.fd >= 0)
         tunnel_carry(t);
-    else
+    else if (has_time)
         tunnel_arrive(t);
+    else if (status < 0) /* libuv has stopped polling; reading or writing will return the error */
+        tunnel_wait(t);
+    admin->tunnels_ns += uv_hrtime() - start_ns;
 }
 
 void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
@@ -250,7 +277,8 @@ void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
     crowd_enter(crowd, crowd_address(crowd, &peer->any), &t->place);
     admin->open++;
     uv_timer_start(&t->timer, tunnel_on_timer, ARRIVAL_MS, 0);
-    tunnel_arrive(t);
+    tcp_set_options(fd);
+    tunnel_wait(t);
 }
 
 void tunnels_close(struct admin *admin)

@@ -28,7 +28,7 @@ static void arena_use(struct arena *arena, struct arena_chunk *chunk)
 
 /* Adds a chunk with room for `size` bytes. The memory of the arena doubles each time, within
  * limits. */
-static struct arena_chunk *arena_grow(struct arena *arena, size_t size)
+__attribute__((cold)) static struct arena_chunk *arena_grow(struct arena *arena, size_t size)
 {
     size_t want = arena->used < CHUNK_MIN ? CHUNK_MIN : arena->used;
     if (want > CHUNK_MAX)

@@ -16,9 +16,9 @@ struct error {
 };
 
 /* Sets e, which may be NULL, and returns the code. The message becomes one line of valid UTF-8:
- * other bytes become '?'. */
+ * other bytes become '?'. `cold` makes the compiler optimize callers for the case without error. */
 enum code error_set(struct error *e, enum code code, const char *format, ...)
-    __attribute__((format(printf, 3, 4)));
+    __attribute__((cold, format(printf, 3, 4)));
 
 /* Sets CODE_UNAVAILABLE and "cannot WHAT: REASON" after a system call has failed. The format gives
  * WHAT, and errno the REASON. Returns the code. */

@@ -4,6 +4,7 @@
 #include <fcntl.h>
 #include <grp.h>
 #include <limits.h>
+#include <pwd.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -25,13 +26,22 @@ bool folders_make(const char *path, bool *made)
     return *made || errno == EEXIST;
 }
 
+/* A group does not list those whose primary group it is, so /etc/passwd is searched, too. */
 static bool group_has_members(gid_t gid)
 {
+    const uid_t first_person = 1000; /* lower numbers are system accounts */
     char names[4096];
     struct group group;
     struct group *found = NULL;
+    struct passwd user, *next;
     int failure = getgrgid_r(gid, &group, names, sizeof names, &found);
-    return failure == ERANGE || (found != NULL && found->gr_mem[0] != NULL);
+    bool has = failure == ERANGE || (found != NULL && found->gr_mem[0] != NULL);
+    FILE *users = fopen("/etc/passwd", "re");
+    while (!has && users != NULL && fgetpwent_r(users, &user, names, sizeof names, &next) == 0)
+        has = user.pw_gid == gid && user.pw_uid >= first_person && user.pw_uid != geteuid();
+    if (users != NULL)
+        fclose(users);
+    return has;
 }
 
 enum code folder_check_owner(int folder, struct error *error)

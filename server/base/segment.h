@@ -3,6 +3,7 @@
  * so that no client gets a descriptor of the sums of others. */
 #pragma once
 
+#include <stdbool.h>
 #include <stdint.h>
 
 #include "base/list.h"
@@ -13,6 +14,7 @@ struct segment {
     int fd;         /* the descriptor that clients get */
     uint64_t bytes; /* length of the file, in whole pages */
     unsigned char *data;
+    bool is_exposed; /* a client that has left can read the segment, so it is not reused */
 };
 
 /* A folder in memory whose segments survive the process, as the ranges of an area do. */

@@ -278,3 +278,6 @@ uint64_t core_memory_left(const struct core *core);
 
 /* False: no later pull is answered with the segment of that number. */
 bool core_segment_exists(const struct core *core, uint64_t id);
+
+/* A client that has left can still read the segment of that number. So it gets no new sums. */
+void core_expose_segment(const struct core *core, uint64_t id);

@@ -27,7 +27,9 @@ enum {
 
 #define LIMIT_HEADER_BYTES          (UINT32_C(4) << 20)
 #define LIMIT_RESPONSE_HEADER_BYTES (UINT32_C(16) << 20)
-#define LIMIT_HEADER_ARENA_BYTES    (UINT64_C(96) << 20) /* memory for one unpacked header */
+#define LIMIT_HEADER_ARENA_BYTES    (UINT64_C(96) << 20)  /* memory for one unpacked header */
+#define LIMIT_HELLO_ARENA_BYTES     (UINT64_C(256) << 10) /* for the header of an unknown client */
+#define LIMIT_ARENA_FACTOR          128 /* more for a known client, per byte of its header */
 
 /* -- Jobs -- */
 
@@ -100,6 +102,10 @@ enum {
  * lent until no view was lost for this time. Then honest clients have read it, and others could
  * take only a quarter of the memory for tensors meanwhile. */
 #define LOST_VIEW_MS UINT64_C(60000)
+
+/* -- Strangers: see net/handshake.c -- */
+
+#define LIMIT_ANSWERED 1024 /* strangers that are silent since an answer of TLS */
 
 /* -- One connection -- */
 

@@ -25,6 +25,14 @@ bool core_segment_exists(const struct core *core, uint64_t id)
     return false;
 }
 
+void core_expose_segment(const struct core *core, uint64_t id)
+{
+    struct list *bucket = segment_bucket(core, id);
+    list_each (link, bucket)
+        if (list_entry(link, struct segment, link)->id == id)
+            list_entry(link, struct segment, link)->is_exposed = true;
+}
+
 static bool is_shared(const struct core *core, const struct part *part)
 {
     return core->config.uses_segments && core->n_segments < core->config.segments_max &&
@@ -194,7 +202,8 @@ void results_ref(struct results *results)
 /* Returns true if later rounds of the part can use the segment. */
 static bool keep_spare(struct core *core, struct results *r)
 {
-    if (r->segment == NULL || r->view_lost || r->part->deleted || core->stopping)
+    if (r->segment == NULL || r->segment->is_exposed || r->view_lost || r->part->deleted ||
+        core->stopping)
         return false;
     if (!r->charged && !fits_part(core, r))
         return false;

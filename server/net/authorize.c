@@ -45,8 +45,9 @@ enum code authorize_hello(struct connection *c, const char *token, struct error 
     const struct visitor *v = &c->visitor;
     char may[RIGHTS_TEXT_MAX];
     enum code code = admit(c, token, error);
-    c->peer.scope = (struct scope){v->rights.job, v->scope_bytes};
-    if (code == CODE_OK && c->must_authenticate && log_takes(c->net->config.log, LOG_LEVEL_INFO))
+    c->peer.quota = (struct quota){v->quota.bytes, v->rights.job, v->quota.job_bytes};
+    c->peer.reads_only = v->rights.role < ROLE_WORKER;
+    if (code == CODE_OK && log_takes(c->net->config.log, LOG_LEVEL_INFO))
         log_info(c->net->config.log, LOG_GROUP_ACCESS, "admitted",
                  LOG_TEXT("who", log_if_set(v->note)), LOG_TEXT("token", log_if_set(v->id)),
                  LOG_TEXT("may", rights_text(&v->rights, may)), LOG_TEXT("peer", c->name));
@@ -112,11 +113,16 @@ void authorize_list(const struct connection *c, Gradfold__V1__ListJobsResult *re
     result->n_jobs = result->n_numbers = n;
 }
 
+enum code authorize_connection(struct connection *c, struct error *error)
+{
+    return decide(c, &(struct access){VERB_METRICS, "", 0}, error);
+}
+
 void authorize_sweep(struct connection *c)
 {
     struct error error;
     if (c->state != CONNECTION_OPEN || c->must_authenticate ||
-        decide(c, &(struct access){VERB_METRICS, "", 0}, &error) == CODE_OK)
+        authorize_connection(c, &error) == CODE_OK)
         return;
     connection_refuse(c, 0, &error);
     c->state = CONNECTION_GOODBYE;

@@ -46,6 +46,7 @@ enum {
     TURN_BYTES = 1 << 20,   /* read from a connection in one turn */
     REQUEST_COST = 1 << 10, /* added to the bytes of a turn for each request */
     TURN_MS = 2,            /* a turn begins no further request after this time */
+    FDS_PAUSE_SWEEPS = 240, /* a minute in which clients get no new buffers and views */
     GOODBYE_MS = 1000,
     HURRY_MS = 2000, /* replaces idle_ms for unread replies, while they keep too much memory */
     HEADER_FREE_BYTES = 16 << 10, /* smaller headers are in no budget */
@@ -58,41 +59,27 @@ static bool is_copying(const struct connection *c)
 
 /* -- Steps 2 and 4: frames. Each function returns false when it needs more bytes -- */
 
-static void discharge_header(struct connection *c, size_t bytes)
-{
-    if (bytes == 0)
-        return;
-    budget_discharge(c->net->config.headers, bytes);
-    atomic_fetch_sub(&c->place.owner->header_bytes, bytes);
-    c->header_bytes -= bytes;
-}
-
-/* The memory of large headers that arrive in pieces is limited for all connections together. An
- * owner can use as much of it as is left for the others. */
+/* The memory of large headers that arrive in pieces is limited for all connections together. */
 static void charge_header(struct connection *c)
 {
     struct error error;
-    struct budget *budget = c->net->config.headers;
-    size_t bytes = c->reader.partial_capacity;
-    size_t more = bytes - c->header_bytes;
+    const size_t bytes = c->reader.partial_capacity;
     if (bytes <= HEADER_FREE_BYTES)
         return;
-    if (budget_charge(budget, more)) {
+    if (budget_charge(c->net->config.headers, bytes - c->header_bytes)) {
         c->header_bytes = bytes;
-        if (atomic_fetch_add(&c->place.owner->header_bytes, more) + more <= budget_left(budget))
-            return;
-        discharge_header(c, more);
+        return;
     }
     error_set(&error, CODE_RESOURCE_EXHAUSTED,
-              "the headers of all clients, or of those with this token, need too much memory; try "
-              "again later (--memory)");
+              "the headers of all clients need too much memory; try again later (--memory)");
     connection_refuse(c, 0, &error);
     c->state = CONNECTION_GOODBYE;
 }
 
 static void release_header(struct connection *c)
 {
-    discharge_header(c, c->header_bytes);
+    budget_discharge(c->net->config.headers, c->header_bytes);
+    c->header_bytes = 0;
     frame_reader_trim(&c->reader);
 }
 
@@ -103,17 +90,22 @@ static uint64_t coarse_now_ms(void)
     return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
 }
 
+static void continue_later(struct connection *c)
+{
+    if (list_empty(&c->again))
+        list_append(&c->net->again, &c->again);
+}
+
 /* A short request about a job with many nodes can take milliseconds. So a turn also ends by the
- * clock. All connections of the same token then rest until the loop has served the others. */
+ * clock. */
 static bool turn_has_time(struct connection *c)
 {
     const uint64_t now_ms = coarse_now_ms();
-    if (c->turn_end_ms == 0 && !connection_rests(c))
+    if (c->turn_end_ms == 0)
         c->turn_end_ms = now_ms + TURN_MS;
     if (now_ms < c->turn_end_ms)
         return true;
-    if (list_empty(&c->again))
-        list_append(&c->net->again, &c->again);
+    continue_later(c);
     return false;
 }
 
@@ -176,7 +168,7 @@ static bool fill_staging(struct connection *c)
     if (!to) {
         if (!connection_keep_body(c, false))
             return false;
-        connection_submit(c, (struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
+        connection_submit(c, &(struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
         return true;
     }
     if (c->body_left == 0) { /* the tensors lie in buffers */
@@ -218,7 +210,7 @@ static bool take_step(struct connection *c)
         return fill_staging(c);
     if (!connection_keep_body(c, true))
         return false;
-    connection_submit(c, (struct event){.kind = EVENT_BODY_DROPPED, .peer = &c->peer});
+    connection_submit(c, &(struct event){.kind = EVENT_BODY_DROPPED, .peer = &c->peer});
     return true;
 }
 
@@ -235,7 +227,7 @@ static bool wants_bytes(struct connection *c)
     return c->intake == INTAKE_GRANTED && c->body_left > 0;
 }
 
-/* Returns false when the socket has no more bytes for now. */
+/* Returns false after a short read: the socket has no more bytes for now, or they are costly. */
 static bool read_some(struct connection *c)
 {
     struct stream *stream = &c->socket.stream;
@@ -293,7 +285,7 @@ static void return_pulls(struct connection *c)
 {
     struct pull *pull;
     while ((pull = sender_take_done(&c->sender)))
-        connection_submit(c, (struct event){.kind = EVENT_SENT, .pull = pull});
+        connection_submit(c, &(struct event){.kind = EVENT_SENT, .pull = pull});
 }
 
 /* Are there bytes that the socket has not taken? */
@@ -304,10 +296,13 @@ static bool has_unsent(const struct connection *c)
 
 static void flush(struct connection *c)
 {
-    if (c->state == CONNECTION_ARRIVING)
+    if (c->state == CONNECTION_ARRIVING || !has_unsent(c))
         return;
-    if (sender_flush(&c->sender, &c->socket.stream, uv_now(c->net->loop),
-                     &c->net->config.counters->bytes_sent) != 0)
+    const int failure = sender_flush(&c->sender, &c->socket.stream, uv_now(c->net->loop),
+                                     &c->net->config.counters->bytes_sent);
+    if (failure == -ETOOMANYREFS) /* clients keep too many descriptors in their sockets */
+        c->net->fds_pause = FDS_PAUSE_SWEEPS;
+    if (failure != 0)
         c->must_close = true;
     return_pulls(c);
 }
@@ -355,7 +350,7 @@ static bool leave_core(struct connection *c)
         return true;
     if (!connection_keep_body(c, true))
         return false;
-    connection_submit(c, (struct event){.kind = EVENT_PEER_LOST, .peer = &c->peer});
+    connection_submit(c, &(struct event){.kind = EVENT_PEER_LOST, .peer = &c->peer});
     c->known = false;
     if (c->sharing)
         sharing_lose_views(c->sharing);
@@ -367,7 +362,6 @@ static void connection_free(struct connection *c)
     must(list_empty(&c->mailed) && list_empty(&c->held));
     uv_mutex_lock(c->net->config.mutex);
     list_remove(&c->ticket.link);
-    crowd_leave(&c->place);
     uv_mutex_unlock(c->net->config.mutex);
     if (c->rejected)
         c->net->rejects--;
@@ -395,6 +389,7 @@ static void connection_close(struct connection *c)
     list_remove(&c->passing);
     sender_drop(&c->sender);
     return_pulls(c);
+    handshake_leave(c);
     socket_close(&c->socket, connection_on_closed);
 }
 
@@ -444,8 +439,8 @@ static void wait(struct connection *c, bool reads)
 {
     const struct stream *stream = &c->socket.stream;
     const bool has_bytes = c->state != CONNECTION_ARRIVING && stream->transport->pending(stream);
-    if (reads && has_bytes && list_empty(&c->again))
-        list_append(&c->net->again, &c->again);
+    if (reads && has_bytes)
+        continue_later(c);
     if (reads && !c->sharing && is_in_frame(c))
         tcp_acknowledge(c->socket.stream.fd);
     if (reads && !(c->socket.wanted & UV_READABLE))
@@ -471,20 +466,18 @@ static void receive(struct connection *c, bool readable)
     c->turn_end_ms = 0;
     readable |= c->abandoned;
     handle_input(c);
-    while (wants_bytes(c) && (readable || stream->transport->pending(stream)) &&
-           c->turn_bytes < TURN_BYTES) {
+    readable = readable || stream->transport->pending(stream);
+    while (wants_bytes(c) && readable && c->turn_bytes < TURN_BYTES) {
         readable = read_some(c);
         handle_input(c);
     }
     hold_input(c);
-    if (!c->visitor.trusted && c->turn_end_ms > 0 && coarse_now_ms() >= c->turn_end_ms)
-        c->net->resting = c->place.owner;
     if (c->abandoned && !readable) /* everything that had arrived is read */
         c->must_close = true;
 }
 
 /* Each part of a turn acts on what the parts before it have noted. */
-void connection_turn(struct connection *c, bool readable)
+static void act_on_notes(struct connection *c, bool readable)
 {
     const bool arrives = c->state == CONNECTION_ARRIVING && !c->must_close;
     if (arrives && !handshake_continue(c)) {
@@ -499,6 +492,24 @@ void connection_turn(struct connection *c, bool readable)
         connection_close(c);
     else
         wait(c, wants_bytes(c));
+}
+
+/* A handshake costs much more than a request. So all strangers together get one tick of the coarse
+ * clock, a few milliseconds, in each pass of the loop. */
+void connection_turn(struct connection *c, bool readable)
+{
+    if (c->is_answered)
+        handshake_wake(c);
+    if (connection_rests(c)) {
+        list_remove(&c->dirty);
+        continue_later(c);
+        must(socket_want(&c->socket, false, false) == 0); /* only starting to poll can fail */
+        return;
+    }
+    const uint64_t began_ms = c->must_authenticate ? coarse_now_ms() : 0;
+    act_on_notes(c, readable);
+    if (began_ms > 0 && coarse_now_ms() > began_ms)
+        c->net->strangers_rest = true;
 }
 
 static void connection_on_ready(struct socket *socket, bool readable, bool writable)
@@ -579,12 +590,23 @@ static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
     c->must_close = true;
 }
 
+/* A client can ask for a reply of any length. So the end of its token also ends such a reply. */
+static void check_bodies(struct connection *c)
+{
+    struct error error;
+    if (c->sender.queue.pulls == 0 || authorize_connection(c, &error) == CODE_OK)
+        return;
+    net_warn(c->net, "connection closed during a pull", c->name, &error);
+    c->must_close = true;
+}
+
 /* The checks only note what they find. The next turn acts on it. */
 void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
 {
     if (c->state == CONNECTION_CLOSED)
         return;
     check_progress(c, now_ms, hurry);
+    check_bodies(c);
     heartbeat_sweep(c, now_ms);
     handshake_sweep(c, now_ms);
     authorize_sweep(c);
@@ -639,6 +661,7 @@ bool connection_open(struct connection *c)
 {
     struct net *net = c->net;
     if (socket_open(&c->socket, net->loop, connection_on_ready) != 0) {
+        handshake_leave(c);
         connection_free(c);
         return false;
     }

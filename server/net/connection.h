@@ -41,6 +41,7 @@ struct net {
     unsigned next_net;       /* the net that gets the next connection, if several have the fewest */
     unsigned rejects;        /* number of open connections that are refused for the limit */
     size_t n_buffers;        /* shared buffers of all clients; one loop serves all of them */
+    atomic_uint fds_pause;   /* sweeps until clients get descriptors again: see flush() */
     uv_async_t wakeup;       /* another loop has mail or connections for this one */
     uv_prepare_t prepare;
     uv_idle_t idle; /* active while `again` has connections: then polling does not wait */
@@ -51,7 +52,7 @@ struct net {
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;
     struct description description;
-    const struct crowd_owner *resting; /* had a long turn and must wait; NULL: nobody */
+    bool strangers_rest;  /* strangers have had their time in this pass of the loop */
     uint64_t close_by_ms; /* when the last connections are closed; 0: net is not closing */
 
     /* Used with the core's mutex held, by all loops. */
@@ -103,7 +104,9 @@ struct connection {
     enum connection_state state;
     struct visitor visitor;   /* the client and its rights */
     bool must_authenticate;   /* the client must show who it is (handshake.h) */
-    struct crowd_place place; /* among all connections; under the core's mutex */
+    bool is_answered;         /* the client has entered handshakes.answered, and is silent since */
+    bool is_admitted;         /* the connection counts in handshakes.admitted */
+    struct crowd_place place; /* among the strangers; under the core's mutex */
     uint64_t opened_ms;
     bool rejected; /* there are too many connections: the core gets no event from this one */
     bool known;    /* the core has the peer; false after EVENT_PEER_LOST */
@@ -151,15 +154,16 @@ static inline void connection_set_dirty(struct connection *c)
         list_append(&c->net->dirty, &c->dirty);
 }
 
+/* A stranger does not rest while others wait for the descriptor of its connection. */
 static inline bool connection_rests(const struct connection *c)
 {
-    return c->net->resting && c->net->resting == c->place.owner;
+    return c->must_authenticate && c->net->strangers_rest && !c->must_close;
 }
 
 /* Gives an event to the core. */
-static inline void connection_submit(struct connection *c, struct event event)
+static inline void connection_submit(struct connection *c, const struct event *event)
 {
-    c->net->config.submit(c->net->config.ctx, &event);
+    c->net->config.submit(c->net->config.ctx, event);
 }
 
 enum {
@@ -228,6 +232,9 @@ MUST_USE enum code authorize_sharing(struct connection *connection, struct error
 
 /* Removes the jobs that the client may not read. */
 void authorize_list(const struct connection *connection, Gradfold__V1__ListJobsResult *result);
+
+/* CODE_UNAUTHENTICATED: the token has expired or was revoked. */
+MUST_USE enum code authorize_connection(struct connection *connection, struct error *error);
 
 /* Ends the connection if its token has expired or was revoked. */
 void authorize_sweep(struct connection *connection);

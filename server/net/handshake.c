@@ -3,16 +3,22 @@
  * 1. The address tells whether the client must authenticate: it is on another machine, or all
  *    clients need a token (--local token). There is only limited room for unauthenticated clients.
  * 2. The first byte tells the protocol. 0x16 begins a TLS handshake. Everything else is plain.
+ *    After an answer of TLS, a client needs a round trip, in which a flood would replace it. So it
+ *    waits in the large crowd `answered`. With its next byte, it changes to `returned`, which is as
+ *    small as `unknown`. So the work of strangers forms no long queue, and newcomers replace only
+ *    clients that have made no progress.
  * 3. HTTP clients are told that this is the port for workers.
  * 4. The first request of an unauthenticated client must be Hello, over TLS. Then the client is
  *    known, and gets the usual limits. There is room for max_connections known clients.
+ * 5. The token of a later Hello is ignored. Pulls belong to the first token, and must end with it.
  *
  * What can go wrong:
  *   1  too many unauthenticated clients: the oldest one of the address that has most is
  *      disconnected. So whoever holds many places cannot keep others out
+ *   2  a crowd is full: as in step 1
  *   2  the handshake fails: the connection is closed, and the log has the reason
  *   4  a plain client: the request is refused with advice
- *   4  too many known clients: as in step 1, but by the first rule of their tokens
+ *   4  too many known clients: the Hello is refused
  *   -  an unauthenticated client is silent or slow: the connection is closed after HANDSHAKE_MS */
 #include "net/handshake.h"
 
@@ -29,7 +35,6 @@ enum {
     HANDSHAKE_MS = 5000,
     CROWD_MS = 2000,              /* replaces HANDSHAKE_MS while there are many handshakes */
     HELLO_HEADER_BYTES = 8 << 10, /* of Hello, with a token */
-    READER_HEADER_BYTES = 4 * LIMIT_NODES + HELLO_HEADER_BYTES, /* of a pull that names all nodes */
     METHOD_BYTES = 4
 };
 
@@ -42,125 +47,143 @@ static const char http_answer[] = "HTTP/1.1 426 Upgrade Required\r\n"
 
 /* -- Step 1: room -- */
 
+static struct sockaddr_storage peer_address(const struct stream *stream)
+{
+    struct sockaddr_storage address = {.ss_family = AF_INET};
+    getpeername(stream->fd, (struct sockaddr *)&address, &(socklen_t){sizeof address});
+    return address;
+}
+
 /* Must the client show who it is? */
-static bool is_unknown(const struct net *net, const struct stream *stream,
-                       struct sockaddr_storage *address)
+static bool is_unknown(const struct net *net, const struct stream *stream)
 {
     const struct handshakes *a = net->config.handshakes;
-    bool is_near = stream->transport != &transport_tcp;
-    *address = (struct sockaddr_storage){.ss_family = AF_INET};
     if (!a->credentials)
         return false;
-    getpeername(stream->fd, (struct sockaddr *)address, &(socklen_t){sizeof *address});
-    is_near |= address_is_loopback((const struct sockaddr *)address);
+    const struct sockaddr_storage address = peer_address(stream);
+    const bool is_near = stream->transport != &transport_tcp ||
+                         address_is_loopback((const struct sockaddr *)&address);
     return !is_near || a->local_needs_token;
 }
 
-/* Closes the owner's oldest connection that waits for nothing, or else the oldest. The mutex is
- * held. name: gets the name of the connection. */
+/* A client of the Unix socket can choose any address, so it counts by its user. */
+static struct crowd_owner *owner_of_stranger(struct crowd *crowd, const struct stream *stream)
+{
+    const struct sockaddr_storage address = peer_address(stream);
+    struct ucred process = {0};
+    if (address.ss_family != AF_UNIX)
+        return crowd_address(crowd, (const struct sockaddr *)&address);
+    getsockopt(stream->fd, SOL_SOCKET, SO_PEERCRED, &process, &(socklen_t){sizeof process});
+    return crowd_owner(crowd, &process.uid, sizeof process.uid);
+}
+
+/* Closes the owner's oldest connection. The mutex is held. name: gets the connection's name. */
 static void remove_oldest(const struct crowd_owner *owner, char name[static NET_NAME_MAX])
 {
     struct connection *oldest = list_entry(owner->places.next, struct connection, place.link);
-    list_each (link, &owner->places) {
-        struct connection *c = list_entry(link, struct connection, place.link);
-        if (c->peer.n_pulls > 0 || c->peer.intake.state != INTAKE_NONE)
-            continue;
-        oldest = c;
-        break;
-    }
     memcpy(name, oldest->name, sizeof oldest->name);
-    oldest->must_close = true; /* its loop sees that at the next sweep */
+    oldest->must_close = true;
+    shutdown(oldest->socket.stream.fd, SHUT_RD); /* wakes its loop, which frees the descriptor */
     crowd_leave(&oldest->place);
 }
 
-/* Enters among the unknown clients. */
-static void enter(struct connection *c, const struct sockaddr *address)
+static void warn_replaced(const struct net *net, const char *name)
 {
-    struct crowd *unknown = &c->net->config.handshakes->unknown;
-    char name[NET_NAME_MAX];
     struct error error;
-    uv_mutex_lock(c->net->config.mutex);
-    struct crowd_owner *own = crowd_address(unknown, address);
-    const bool own_is_full = own->n >= HANDSHAKES_PER_ADDRESS;
-    const bool is_full = own_is_full || unknown->n >= HANDSHAKES_MAX;
-    if (is_full)
-        remove_oldest(own_is_full ? own : crowd_most(unknown, HANDSHAKES_MAX / 2), name);
-    crowd_enter(unknown, own, &c->place);
-    uv_mutex_unlock(c->net->config.mutex);
-    if (!is_full)
+    if (name[0] == '\0')
         return;
     error_set(&error, CODE_RESOURCE_EXHAUSTED,
               "too many clients have not said who they are, and this one is the oldest");
-    net_warn(c->net, not_admitted, name, &error);
+    net_warn(net, not_admitted, name, &error);
 }
 
-/* A client can add rules to its token, but cannot change the first one. */
-static struct crowd_owner *owner_of(const struct net *net, const struct visitor *visitor)
+/* Enters `unknown` or `returned`, unless another loop has replaced the connection. */
+static void enter(struct connection *c, struct crowd *crowd)
 {
-    struct crowd *known = &net->config.handshakes->known;
-    const struct token_ids *ids = &visitor->ids;
-    if (ids->n > 1)
-        return crowd_owner(known, &ids->at[1], sizeof ids->at[1]);
-    return crowd_owner(known, visitor->rights.job, visitor->rights.job_bytes);
-}
-
-/* Finds a place for this client. If there is none, whoever has most loses one. Returns false if
- * that would be the client itself. c: takes the place; NULL: is not made yet. */
-static bool take_place(const struct net *net, const struct visitor *visitor, struct connection *c)
-{
-    struct crowd *known = &net->config.handshakes->known;
     char name[NET_NAME_MAX] = "";
-    struct error error;
-    uv_mutex_lock(net->config.mutex);
-    struct crowd_owner *own = owner_of(net, visitor);
-    const bool is_full = known->n >= net->config.max_connections;
-    const struct crowd_owner *most = is_full ? crowd_most(known, 0) : NULL;
-    const bool has_room = !most || own->n < most->n;
-    if (most && has_room)
-        remove_oldest(most, name);
-    if (c && has_room) {
+    uv_mutex_lock(c->net->config.mutex);
+    if (!c->must_close) {
+        struct crowd_owner *own = owner_of_stranger(crowd, &c->socket.stream);
+        if (own->n >= HANDSHAKES_PER_ADDRESS)
+            remove_oldest(own, name);
+        else if (crowd->n >= HANDSHAKES_MAX)
+            remove_oldest(crowd_most(crowd, HANDSHAKES_MAX / 2), name);
         crowd_leave(&c->place);
-        crowd_enter(known, own, &c->place);
+        crowd_enter(crowd, own, &c->place);
     }
-    uv_mutex_unlock(net->config.mutex);
-    if (name[0] == '\0')
-        return has_room;
-    counter_add(&net->config.counters->connections_refused, 1);
-    error_set(&error, CODE_RESOURCE_EXHAUSTED,
-              "closed to make room for another client: clients of the same job have most of the %u "
-              "connections (--max-connections)",
-              net->config.max_connections);
-    net_warn(net, "connection refused", name, &error);
-    return true;
+    uv_mutex_unlock(c->net->config.mutex);
+    warn_replaced(c->net, name);
+}
+
+/* A client stays where it is if the server has no descriptors for `answered`. */
+static void enter_answered(struct connection *c)
+{
+    struct crowd *answered = &c->net->config.handshakes->answered;
+    char name[NET_NAME_MAX] = "";
+    uv_mutex_lock(c->net->config.mutex);
+    const unsigned places = c->net->config.handshakes->answered_places;
+    c->is_answered = places > 0 && !c->must_close;
+    if (c->is_answered) {
+        if (answered->n >= places)
+            remove_oldest(crowd_most(answered, places / 2), name);
+        crowd_leave(&c->place);
+        crowd_enter(answered, owner_of_stranger(answered, &c->socket.stream), &c->place);
+    }
+    uv_mutex_unlock(c->net->config.mutex);
+    warn_replaced(c->net, name);
+}
+
+void handshake_wake(struct connection *c)
+{
+    c->is_answered = false;
+    enter(c, &c->net->config.handshakes->returned);
+}
+
+/* Counts the client as known. Returns false if there is no room. */
+static bool take_place(struct connection *c)
+{
+    struct handshakes *h = c->net->config.handshakes;
+    uv_mutex_lock(c->net->config.mutex);
+    c->is_admitted = h->admitted < c->net->config.max_connections;
+    h->admitted += c->is_admitted;
+    if (c->is_admitted)
+        crowd_leave(&c->place);
+    uv_mutex_unlock(c->net->config.mutex);
+    return c->is_admitted;
+}
+
+void handshake_leave(struct connection *c)
+{
+    uv_mutex_lock(c->net->config.mutex);
+    crowd_leave(&c->place);
+    c->net->config.handshakes->admitted -= c->is_admitted;
+    uv_mutex_unlock(c->net->config.mutex);
 }
 
 bool handshake_has_room(const struct net *net, const struct stream *stream)
 {
-    struct sockaddr_storage address;
-    struct visitor trusted;
-    visitor_trusted(&trusted);
-    return is_unknown(net, stream, &address) || take_place(net, &trusted, NULL);
+    uv_mutex_lock(net->config.mutex);
+    const bool has_room = net->config.handshakes->admitted < net->config.max_connections;
+    uv_mutex_unlock(net->config.mutex);
+    return has_room || is_unknown(net, stream);
 }
 
 void handshake_begin(struct connection *c)
 {
-    struct sockaddr_storage address;
     const bool is_unix = c->socket.stream.transport != &transport_tcp;
     const bool has_tls = !is_unix && c->net->config.handshakes->credentials;
     c->state = has_tls ? CONNECTION_ARRIVING : CONNECTION_OPEN;
     visitor_trusted(&c->visitor);
     if (c->rejected)
         return;
-    if (!is_unknown(c->net, &c->socket.stream, &address)) {
-        uv_mutex_lock(c->net->config.mutex);
-        crowd_enter(&c->net->config.handshakes->known, owner_of(c->net, &c->visitor), &c->place);
-        uv_mutex_unlock(c->net->config.mutex);
+    if (!is_unknown(c->net, &c->socket.stream)) {
+        c->must_close = !take_place(c); /* another loop can have taken the last place */
         return;
     }
     c->visitor = (struct visitor){.trusted = false};
     c->must_authenticate = true;
     c->reader.limits = (struct frame_limits){HELLO_HEADER_BYTES, 0};
-    enter(c, (const struct sockaddr *)&address);
+    enter(c, &c->net->config.handshakes->unknown);
 }
 
 /* -- Steps 2 and 3: the protocol -- */
@@ -207,9 +230,15 @@ bool handshake_continue(struct connection *c)
         return false;
     if (!c->socket.stream.tls || c->must_close)
         return true;
-    int failure = tls_handshake(&c->socket.stream, &error);
-    if (failure == -EAGAIN)
+    struct stream *stream = &c->socket.stream;
+    const uint64_t written = tls_written_bytes(stream);
+    int failure = tls_handshake(stream, &error);
+    if (failure == -EAGAIN) {
+        if (c->must_authenticate && tls_written_bytes(stream) > written &&
+            tls_buffer_bytes(stream) == 0)
+            enter_answered(c);
         return false;
+    }
     if (failure == 0) {
         c->state = c->rejected ? CONNECTION_GOODBYE : CONNECTION_OPEN;
     } else {
@@ -226,24 +255,21 @@ enum code handshake_check(struct connection *c, const Gradfold__V1__Request *mes
 {
     const bool greets = message->op_case == GRADFOLD__V1__REQUEST__OP_HELLO;
     const bool is_private = c->socket.stream.tls || c->sharing;
-    if (c->visitor.trusted || (!c->must_authenticate && !greets))
+    if (!c->must_authenticate)
         return CODE_OK;
     if (is_private && !greets)
         return error_set(error, CODE_UNAUTHENTICATED, "the first request must be Hello");
     enum code code = authorize_hello(c, is_private ? message->hello->token : NULL, error);
     if (code != CODE_OK)
         return code;
-    if (c->must_authenticate && !take_place(c->net, &c->visitor, c)) {
+    if (!take_place(c)) {
         counter_add(&c->net->config.counters->connections_refused, 1);
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "too many connections: the server accepts %u (--max-connections), and "
-                         "clients of this job have most of them",
+                         "too many connections: the server accepts %u (--max-connections)",
                          c->net->config.max_connections);
     }
     c->must_authenticate = false;
     c->reader.limits = c->net->limits;
-    if (c->visitor.rights.role < ROLE_WORKER) /* only workers send long lists */
-        c->reader.limits.header_bytes_max = READER_HEADER_BYTES;
     return CODE_OK;
 }
 

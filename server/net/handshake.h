@@ -30,22 +30,30 @@ struct handshakes {
                                         are known */
     struct gate *gate;                /* checks tokens; NULL if `credentials` is NULL */
     bool local_needs_token;           /* clients on this machine must authenticate, too */
+    unsigned answered_places;         /* the most clients in `answered` */
     void (*refresh)(struct server *); /* reads changed files; called before a handshake */
     struct server *server;
 
     /* The connections of all nets. Used with the core's mutex held. */
-    struct crowd unknown; /* unauthenticated clients, by their address */
-    struct crowd known;   /* by the first rule of the token, which names the job; clients without a
-                             token count as one owner */
+    struct crowd unknown;  /* unauthenticated clients, by their address */
+    struct crowd answered; /* unauthenticated clients that are silent since an answer of TLS */
+    struct crowd returned; /* unauthenticated clients that have sent bytes after an answer */
+    unsigned admitted;     /* known clients, for --max-connections */
 };
 
-/* Is there room for a new connection? False: its owner has most of --max-connections already. Any
- * thread can call this function. */
+/* Is there room for a new connection? Any thread can call this function. */
 MUST_USE bool handshake_has_room(const struct net *net, const struct stream *stream);
 
 /* Finds out whether the client of a new connection must authenticate. Any thread can call this
  * function. */
 void handshake_begin(struct connection *connection);
+
+/* Gives up the place of the connection. Call it before the socket is closed: until then, other loops
+ * can use the descriptor. */
+void handshake_leave(struct connection *connection);
+
+/* Call it before the turn of a connection that `is_answered`, also if the connection rests. */
+void handshake_wake(struct connection *connection);
 
 /* Continues with the first byte and the handshake. Returns true when requests can be read, or when
  * the connection must end. */

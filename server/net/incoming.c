@@ -6,7 +6,7 @@
  *    answered here. All others become events of the core.
  *
  * A header of 4 MiB needs 0.2 s, so the thread pool reads long headers. The connection does nothing
- * else until then. Owners of connections (crowd.h) take turns.
+ * else until then.
  *
  * What can go wrong:
  *   1  the header is not valid, or needs too much memory: the request is refused
@@ -103,7 +103,7 @@ static enum code submit_request(struct connection *c, struct decoded *request, s
     if (code != CODE_OK)
         return code;
     request->event.peer = &c->peer;
-    connection_submit(c, request->event);
+    connection_submit(c, &request->event);
     connection_describe(c);
     return CODE_OK;
 }
@@ -167,34 +167,27 @@ static void on_read_done(uv_work_t *work, int status)
     connection_set_dirty(h->connection);
 }
 
+/* Unpacking takes time in proportion to its memory. Repeated messages are merged, and that needs
+ * memory in the square of their number. So the limit of the arena follows the header's length. */
 static void incoming_begin(struct incoming *r, const struct connection *c)
 {
+    const uint64_t factor = c->must_authenticate ? 0 : LIMIT_ARENA_FACTOR;
+    const uint64_t enough =
+        r->arena.used + LIMIT_HELLO_ARENA_BYTES + factor * c->reader.prefix.header_bytes;
+    r->arena.limit = enough < LIMIT_HEADER_ARENA_BYTES ? enough : LIMIT_HEADER_ARENA_BYTES;
     r->header = c->reader.header;
     r->n = c->reader.prefix.header_bytes;
     r->body_bytes = c->body_left;
     r->buffers = sharing_buffers(c);
 }
 
-/* Returns the connection whose owner was served longest ago. NULL: none waits. */
-static struct connection *find_next(const struct long_headers *h)
-{
-    struct connection *next = NULL;
-    list_each (link, &h->waiting) {
-        struct connection *c = list_entry(link, struct connection, long_header);
-        if (!next || c->place.owner->served_ns < next->place.owner->served_ns)
-            next = c;
-    }
-    return next;
-}
-
 static void read_next(struct long_headers *h)
 {
-    struct connection *next = h->connection ? NULL : find_next(h);
-    if (!next)
+    struct list *first = h->connection ? NULL : list_first(&h->waiting);
+    if (!first)
         return;
-    list_remove(&next->long_header);
-    next->place.owner->served_ns = uv_hrtime();
-    h->connection = next;
+    list_remove(first);
+    h->connection = list_entry(first, struct connection, long_header);
     h->is_read = false;
     h->work.data = h;
     incoming_begin(&h->request, h->connection);

@@ -1,11 +1,10 @@
 /* How a connection is accepted. libuv's own listener would close new connections, or use all CPU
  * time, when descriptors run out.
  *
- * 1. The socket is readable: up to ACCEPTS_PER_TURN connections are accepted.
+ * 1. The socket is readable: some connections are accepted, see accepts_in_turn().
  * 2. A TCP connection goes to the net that has the fewest. A connection of a Unix socket stays in
  *    this loop.
- * 3. If the server has max_connections already, whoever has most of them loses one. If that would
- *    be the newcomer, it gets an error instead and is disconnected.
+ * 3. If the server has max_connections already, the newcomer gets an error and is disconnected.
  *
  * What can go wrong:
  *   1  no descriptor or memory: accepting pauses until the next sweep; clients wait in the kernel
@@ -14,6 +13,7 @@
 
 #include <errno.h>
 #include <limits.h>
+#include <netinet/tcp.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -116,6 +116,17 @@ static bool lacks_resources(int reason)
     return reason == EMFILE || reason == ENFILE || reason == ENOBUFS || reason == ENOMEM;
 }
 
+/* More newcomers would replace the clients whose handshakes wait for a turn. But if turns are long,
+ * a flood fills the queue of the kernel, which then drops the clients of all addresses. */
+static int accepts_in_turn(const struct listener *l)
+{
+    struct tcp_info info = {0};
+    getsockopt(l->fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info});
+    if (info.tcpi_unacked > BACKLOG / 2) /* for a listener, this is the length of its queue */
+        return HANDSHAKES_MAX;
+    return l->net->strangers_rest ? ACCEPTS_PER_TURN / 8 : ACCEPTS_PER_TURN;
+}
+
 static void listener_on_readable(uv_poll_t *poll, int status, int events)
 {
     struct listener *l = poll->data;
@@ -124,7 +135,8 @@ static void listener_on_readable(uv_poll_t *poll, int status, int events)
         pause_accepting(l, -status);
         return;
     }
-    for (int i = 0; i < ACCEPTS_PER_TURN; i++) {
+    const int most = accepts_in_turn(l);
+    for (int i = 0; i < most; i++) {
         int fd = accept4(l->fd, NULL, NULL, SOCK_NONBLOCK | SOCK_CLOEXEC);
         if (fd >= 0)
             accept_client(l, fd);
@@ -181,8 +193,14 @@ enum code net_listen_unix(struct net *net, const char *path, mode_t mode, struct
 {
     struct unix_file file;
     int fd;
-    if (unix_file_listen(&file, path, mode, BACKLOG, &fd, error) != CODE_OK)
+    const bool has_strangers = net->config.handshakes->local_needs_token;
+    if (unix_file_listen(&file, path, mode, has_strangers, BACKLOG, &fd, error) != CODE_OK)
         return error->code;
+    if (file.mode != mode)
+        log_warn(net->config.log, LOG_GROUP_NET,
+                 "other users must connect over TCP: with --local token, they can use the Unix "
+                 "socket only since Linux 6.16",
+                 LOG_TEXT("unix", path));
     const int failure = listener_start(net, fd, &transport_unix_server, &file);
     if (failure == 0)
         return CODE_OK;

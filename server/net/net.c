@@ -38,7 +38,7 @@ static void net_on_idle(uv_idle_t *idle)
     list_init(&again);
     list_init(&rested);
     list_move(&again, &net->again);
-    net->resting = NULL;
+    net->strangers_rest = false;
     while ((link = list_first(&again))) {
         struct connection *c = list_entry(link, struct connection, again);
         list_remove(link);
@@ -69,7 +69,7 @@ static void net_on_prepare(uv_prepare_t *prepare)
     struct list *link;
     while ((link = list_first(&net->dirty)))
         connection_turn(list_entry(link, struct connection, dirty), false);
-    if (list_empty(&net->again))
+    if (list_empty(&net->again) && !net->strangers_rest)
         uv_idle_stop(&net->idle);
     else
         uv_idle_start(&net->idle, net_on_idle);
@@ -88,6 +88,7 @@ static void net_on_sweep(uv_timer_t *timer)
     uint64_t now_ms = uv_now(net->loop);
     bool late = net->close_by_ms > 0 && now_ms >= net->close_by_ms;
     listeners_resume(net);
+    net->fds_pause -= net->fds_pause > 0;
     uv_mutex_lock(net->config.mutex);
     bool hurry = core_readers_hurry(net->config.core);
     uv_mutex_unlock(net->config.mutex);

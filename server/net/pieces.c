@@ -8,14 +8,6 @@ enum {
 
 static const unsigned char zeros[ZERO_BYTES];
 
-void pieces_begin(struct pieces *p, const struct pull *pull, uint64_t body_bytes)
-{
-    uint64_t n;
-    *p = (struct pieces){.pull = pull, .left = pull->skip + body_bytes};
-    while (p->left > body_bytes)
-        pieces_next(p, p->left - body_bytes, &n);
-}
-
 /* Finds the first gradient that is not returned completely. *n: its bytes that are left. Returns
  * false after the last gradient. */
 static bool rest_of_gradient(struct pieces *p, struct gradient *g, uint64_t *n)
@@ -27,6 +19,17 @@ static bool rest_of_gradient(struct pieces *p, struct gradient *g, uint64_t *n)
             return true;
     }
     return false;
+}
+
+/* Skips whole gradients, not runs: a node without a sum can have 2^46 runs of zeros. */
+void pieces_begin(struct pieces *p, const struct pull *pull, uint64_t body_bytes)
+{
+    struct gradient g;
+    *p = (struct pieces){.pull = pull, .left = body_bytes};
+    for (uint64_t skip = pull->skip, n; skip > 0 && rest_of_gradient(p, &g, &n); skip -= n) {
+        n = n < skip ? n : skip;
+        p->offset += n;
+    }
 }
 
 /* Does gradient g continue the run of n bytes? */

@@ -54,6 +54,8 @@ void net_abandon(struct net *here, struct peer *peer)
 
 void net_collect(struct net *net)
 {
+    if (list_empty(&net->mailed)) /* the common case, which the compiler can inline */
+        return;
     list_each (link, &net->mailed) {
         struct connection *c = list_entry(link, struct connection, mailed);
         must(c->known);
@@ -233,7 +235,8 @@ static enum code queue_result(struct connection *c, struct send_queue *queue,
     struct view_reply view;
     const struct segment *segment =
         reply->request == EVENT_PULL && c->sharing ? pull_segment(reply->pull) : NULL;
-    if (segment && views_show(&c->sharing->views, c->net->config.core, segment, &view))
+    if (segment && c->net->fds_pause == 0 &&
+        views_show(&c->sharing->views, c->net->config.core, segment, &view))
         return queue_view(c, queue, reply, &view, error);
     return queue_reply(c, queue, reply, NULL, error);
 }

@@ -80,7 +80,7 @@ static enum code add_buffer(struct sharing *s, uint64_t number, uint64_t bytes, 
                          : error_set(error, CODE_RESOURCE_EXHAUSTED,
                                      "all clients together can have %d buffers", LIMIT_ALL_BUFFERS);
     if (code == CODE_OK) {
-        struct mapping *mapping = mapping_make(bytes, fd);
+        struct mapping *mapping = net->fds_pause == 0 ? mapping_make(bytes, fd) : NULL;
         if (mapping) {
             buffers_add(&s->buffers, number, mapping);
             net->n_buffers++;
@@ -111,7 +111,7 @@ static enum code end_view(struct sharing *s, uint64_t id, struct error *error)
     uv_mutex_unlock(mutex);
     if (!pull)
         return error_set(error, CODE_INVALID_ARGUMENT, "there is no view of pull %" PRIu64, id);
-    connection_submit(s->connection, (struct event){.kind = EVENT_SENT, .pull = pull});
+    connection_submit(s->connection, &(struct event){.kind = EVENT_SENT, .pull = pull});
     return CODE_OK;
 }
 
@@ -158,12 +158,18 @@ struct sharing *sharing_new(struct connection *connection)
     return s;
 }
 
-/* The core has forgotten the peer, so no other loop uses the views any more. */
+/* The core has forgotten the peer, so no other loop uses the views any more. The client keeps its
+ * segments, but its token can end. */
 void sharing_lose_views(struct sharing *s)
 {
+    const struct net_config *config = &s->connection->net->config;
+    uv_mutex_lock(config->mutex);
+    for (size_t i = 0; i < s->views.n_known && !s->connection->visitor.trusted; i++)
+        core_expose_segment(config->core, s->views.known[i]);
+    uv_mutex_unlock(config->mutex);
     while (s->views.n > 0)
-        connection_submit(s->connection, (struct event){.kind = EVENT_VIEW_LOST,
-                                                        .pull = s->views.held[--s->views.n].pull});
+        connection_submit(s->connection, &(struct event){.kind = EVENT_VIEW_LOST,
+                                                         .pull = s->views.held[--s->views.n].pull});
 }
 
 void sharing_free(struct sharing *s)

@@ -1,14 +1,20 @@
 /* A server that is killed leaves the file of its socket behind. The next server replaces the
- * file if nobody accepts connections there. */
+ * file if nobody accepts connections there.
+ *
+ * The kernel closes a client's descriptors in the thread that reads or closes the connection. That
+ * can take as long as the client likes. So the server lets the kernel refuse descriptors. */
 #include "net/unix_file.h"
 
 #include <errno.h>
-#include <stdbool.h>
 #include <string.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/un.h>
 #include <unistd.h>
+
+#ifndef SO_PASSRIGHTS
+#define SO_PASSRIGHTS 83 /* since Linux 6.16 */
+#endif
 
 _Static_assert(UNIX_PATH_MAX == sizeof(((struct sockaddr_un *)0)->sun_path),
                "UNIX_PATH_MAX is the size of sun_path");
@@ -47,8 +53,8 @@ static const char *bind_to(int fd, const struct sockaddr_un *address)
                                                                             : strerror(errno);
 }
 
-enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode, int backlog,
-                           int *fd, struct error *error)
+enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode,
+                           bool has_strangers, int backlog, int *fd, struct error *error)
 {
     struct sockaddr_un address = {.sun_family = AF_UNIX};
     size_t n = strlen(path);
@@ -61,11 +67,13 @@ enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode
     *fd = unix_socket();
     if (*fd < 0)
         return error_system(error, "listen on unix:%s", path);
+    if (setsockopt(*fd, SOL_SOCKET, SO_PASSRIGHTS, &(int){0}, sizeof(int)) != 0 && has_strangers)
+        mode &= S_IRWXU;
     fchmod(*fd, mode); /* bind() creates the file with at most this mode */
     const char *why = bind_to(*fd, &address);
     if (why == NULL && chmod(path, mode) == 0 && listen(*fd, backlog) == 0 &&
         stat(path, &now) == 0) {
-        *file = (struct unix_file){.device = now.st_dev, .inode = now.st_ino};
+        *file = (struct unix_file){.device = now.st_dev, .inode = now.st_ino, .mode = mode};
         memcpy(file->path, path, n + 1);
         return CODE_OK;
     }

@@ -19,7 +19,8 @@ const struct command_option options_table[] = {
      .value = "ADDR:PORT",
      .kind = OPTION_TEXT,
      .help = "accept workers on this address; port 0 chooses a free port. Repeat the\n"
-             "option, or separate addresses by commas, for several addresses",
+             "option, or separate addresses by commas, for several addresses;\n"
+             "off: only on --unix",
      .default_text = "127.0.0.1:7433",
      .variable = "GRADFOLDD_LISTEN"},
     {.name = "admin",
@@ -29,6 +30,12 @@ const struct command_option options_table[] = {
              "address; off: serve no HTTP",
      .default_text = "127.0.0.1:7434",
      .variable = "GRADFOLDD_ADMIN"},
+    {.name = "admin-key",
+     .value = "KEY",
+     .kind = OPTION_TEXT,
+     .help = "answer over HTTP only if the path begins with /KEY. Use the variable:\n"
+             "other users can read a command line",
+     .variable = "GRADFOLDD_ADMIN_KEY"},
     {.name = "unix",
      .value = "PATH",
      .kind = OPTION_TEXT,
@@ -337,9 +344,8 @@ static enum command_line_outcome read_addresses(struct command_line *line, struc
     const char *admin = command_line_text(line, "admin");
     const char *list;
     for (size_t at = 0; (list = command_line_next(line, "listen", &at)) != NULL;) {
-        enum command_line_outcome outcome = add_listeners(line, list, o);
-        if (outcome != COMMAND_LINE_READ)
-            return outcome;
+        if (strcmp(list, "off") != 0 && add_listeners(line, list, o) != COMMAND_LINE_READ)
+            return COMMAND_LINE_WRONG;
     }
     o->has_admin = strcmp(admin, "off") != 0;
     if (o->has_admin && !ip_address_parse(admin, &o->admin))
@@ -376,6 +382,9 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
         if (!copy_path(line, paths[i].name, paths[i].path, OPTIONS_PATH_MAX))
             return command_line_refuse(line, paths[i].name, command_line_text(line, paths[i].name),
                                        "expected a path of at most 1023 bytes without line feeds");
+    if (!copy_path(line, "admin-key", o->admin_key, sizeof o->admin_key) ||
+        o->admin_key[strspn(o->admin_key, "0123456789abcdef")] != '\0')
+        return command_line_refuse(line, "admin-key", "...", "expected up to 64 of 0-9 and a-f");
     o->state_is_default = o->state_dir[0] == '\0';
     if (strcmp(o->state_dir, "off") == 0)
         o->state_dir[0] = '\0';
@@ -407,6 +416,7 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         o.min_rate = command_line_number(&line, "min-rate");
         o.max_body_bytes = command_line_number(&line, "max-body-bytes");
         o.max_connections = command_line_number(&line, "max-connections");
+        o.answered_places = LIMIT_ANSWERED;
         o.idle_ms = command_line_number(&line, "idle-timeout");
         o.idle_exit_ms = command_line_number(&line, "idle-exit");
         o.threads = thread_count(&line, "threads", machine->cpus, THREADS_MAX);

@@ -17,9 +17,10 @@ enum {
 
 struct server_options {
     struct ip_address listen[OPTIONS_LISTEN_MAX];
-    unsigned n_listen; /* at least 1 */
+    unsigned n_listen; /* 0: workers can use only the Unix socket */
     bool has_admin;
     struct ip_address admin;
+    char admin_key[64 + 1];                /* the secret start of all HTTP paths; "": none */
     char unix_path[OPTIONS_UNIX_PATH_MAX]; /* "": no Unix socket */
     bool unix_is_default;                  /* no --unix: main() makes a folder for the socket */
     unsigned unix_mode;                    /* file mode of the Unix socket */
@@ -43,6 +44,7 @@ struct server_options {
     uint64_t min_rate;         /* least bytes a second of a frame; 0: no limit */
     uint64_t max_body_bytes;
     uint64_t max_connections;
+    uint64_t answered_places; /* for strangers in a TLS handshake: see net/handshake.c */
     uint64_t idle_ms;
     uint64_t idle_exit_ms; /* time without a worker until the server stops; 0: never */
     uint64_t threads;      /* threads that fold */

@@ -94,9 +94,10 @@ static Gradfold__V1__RoundStatus *encode_round(struct arena *arena, const struct
     SET(to, bytes, round->bytes);
     SET(to, age_ms, now_ms - round->opened_ms);
     to->final_workers = workers;
-    for (uint32_t w = 0; to->n_final_workers < round->n_final; w++)
-        if (round_worker_final(round, w))
-            workers[to->n_final_workers++] = w;
+    to->n_final_workers = round->n_final;
+    for (uint32_t word = 0, n = 0; n < round->n_final; word++) /* a part can have millions */
+        for (uint64_t bits = round->final[word]; bits != 0; bits &= bits - 1)
+            workers[n++] = word * 64 + (uint32_t)__builtin_ctzll(bits);
     return to;
 }
 
@@ -174,8 +175,10 @@ static void add_name(Gradfold__V1__ListJobsResult *to, const char *name, const s
 static bool encode_names(struct arena *arena, const struct core *core, const char *job,
                          Gradfold__V1__ListJobsResult *to)
 {
-    const size_t most = job[0] ? LIMIT_PARTS : LIMIT_JOBS;
     const struct job *found = job[0] ? core_find_job(core, job) : NULL;
+    size_t most = found ? found->n_parts : 0;
+    for (const struct job *next = NULL; !job[0] && (next = core_next_job(core, next));)
+        most++;
     to->jobs = arena_alloc(arena, most * sizeof *to->jobs);
     to->numbers = arena_alloc(arena, most * sizeof *to->numbers);
     if (!to->jobs || !to->numbers)

@@ -49,7 +49,7 @@ static void check_address(const struct ip_address *address)
 
 static void check_options(const struct server_options *o)
 {
-    must(o->n_listen >= 1 && o->n_listen <= OPTIONS_LISTEN_MAX);
+    must(o->n_listen <= OPTIONS_LISTEN_MAX);
     for (unsigned i = 0; i < o->n_listen; i++)
         check_address(&o->listen[i]);
     if (o->has_admin)

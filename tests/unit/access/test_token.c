@@ -47,6 +47,40 @@ static void a_token_says_what_it_is_for(void **state)
     assert_int_equal(ids.at[5], token_id(token.key));
 }
 
+static void a_quota_keeps_its_jobs_and_can_only_be_lowered(void **state)
+{
+    (void)state;
+    static const struct {
+        const char *rules;
+        struct token_quota quota;
+    } rows[] = {
+        {"job=ab", {0, 0}},
+        {"job=ab,memory=100", {100, sizeof "ab"}},
+        {"memory=100,job=ab", {100, 0}},
+        {"job=a*,memory=100,job=ab", {100, 1}},
+        {"job=a*,memory=100,job=ab,memory=99", {99, 1}},
+        {"job=a*,memory=100,job=ab,memory=101", {100, 1}},
+        {"memory=9999999999999999999", {UINT64_C(9999999999999999999), 0}},
+    };
+    static const char *const wrong[] = {"memory=0", "memory=", "memory=8GiB", "memory=-1",
+                                        "memory=18446744073709551617"};
+    char text[TOKEN_TEXT_MAX], narrower[TOKEN_TEXT_MAX];
+    struct token token;
+    struct error error;
+    for (size_t i = 0; i < sizeof rows / sizeof *rows; i++) {
+        assert_int_equal(token_parse_rules(rows[i].rules, &token, NULL), CODE_OK);
+        assert_int_equal(token.quota.bytes, rows[i].quota.bytes);
+        assert_int_equal(token.quota.job_bytes, rows[i].quota.job_bytes);
+    }
+    for (size_t i = 0; i < sizeof wrong / sizeof *wrong; i++)
+        assert_int_equal(token_parse_rules(wrong[i], &token, NULL), CODE_INVALID_ARGUMENT);
+    make("memory=100", text);
+    assert_int_equal(token_narrow(text, "memory=100", narrower, sizeof narrower, NULL), CODE_OK);
+    assert_int_equal(token_narrow(text, "memory=101", narrower, sizeof narrower, &error),
+                     CODE_PERMISSION_DENIED);
+    assert_non_null(strstr(error.message, "has 'memory=100'; it does not allow 'memory=101'"));
+}
+
 /* The pin protects only the client, so this test begins behind it. */
 static void any_changed_character_is_noticed(void **state)
 {
@@ -163,6 +197,26 @@ static void damaged_texts_are_explained(void **state)
                         "the token's key has 17 of 43 characters: was the token cut off?");
 }
 
+/* If the text between a rule's name and the key is lost, the key becomes the value of the rule. */
+static void the_refusal_of_a_garbled_rule_shows_at_most_half_of_the_key(void **state)
+{
+    (void)state;
+    static const char *const rules[] = {"role=", "job=*", "worker=", "until=", "memory="};
+    char root[TOKEN_TEXT_MAX];
+    char text[TOKEN_TEXT_MAX];
+    struct token token;
+    struct error error;
+    token_root(pin, secret, root);
+    const char *key = strstr(root, ",key=") + strlen(",key=");
+    for (size_t i = 0; i < sizeof rules / sizeof *rules; i++) {
+        snprintf(text, sizeof text, "gf1,%s%s", rules[i], key);
+        assert_int_equal(token_parse(text, &token, &error), CODE_INVALID_ARGUMENT);
+        const char *shown = strstr(error.message, rules[i]);
+        assert_non_null(shown);
+        assert_in_range(strcspn(shown + strlen(rules[i]), "'"), 1, strlen(key) / 2);
+    }
+}
+
 static void a_rule_of_a_later_version_is_left_to_the_server(void **state)
 {
     (void)state;
@@ -180,11 +234,13 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_token_says_what_it_is_for),
+        cmocka_unit_test(a_quota_keeps_its_jobs_and_can_only_be_lowered),
         cmocka_unit_test(any_changed_character_is_noticed),
         cmocka_unit_test(a_rule_cannot_be_removed),
         cmocka_unit_test(narrowing_in_steps_is_narrowing_at_once),
         cmocka_unit_test(rights_that_a_token_lacks_cannot_be_asked_for),
         cmocka_unit_test(damaged_texts_are_explained),
+        cmocka_unit_test(the_refusal_of_a_garbled_rule_shows_at_most_half_of_the_key),
         cmocka_unit_test(a_rule_of_a_later_version_is_left_to_the_server),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -196,6 +196,30 @@ static void with_a_quorum_only_workers_of_the_round_before_can_be_missing(void *
     json_decref(json);
 }
 
+static void lists_of_workers_are_right_around_multiples_of_64(void **state)
+{
+    struct fixture *f = *state;
+    const json_int_t workers[] = {63, 64, 192, 258};
+    const struct node_spec w = {
+        .name = "w", .dtype = DTYPE_F32, .shape = two_by_three, .ndim = 2, .requires_grad = true};
+    struct part_spec spec = spec_of("digits", &w, 1);
+    spec.rules.world_size = 259;
+    create(f, &spec);
+    for (int i = 0; i < 4; i++)
+        push(f, (uint32_t)workers[i], 0, true);
+    rig_advance(&f->rig, 5000);
+    push(f, 63, 1, true);
+    push(f, 192, 1, false);
+    json_t *json = fixture_json(f, "/v1/jobs/digits?nodes=0");
+    json_t *closed = json_array_get(json_object_get(json, "rounds"), 0);
+    json_t *open = json_array_get(json_object_get(json, "rounds"), 1);
+    expect_numbers(json_object_get(closed, "final_workers"), 4, workers);
+    assert_int_equal(json_array_size(json_object_get(closed, "missing_workers")), 259 - 4);
+    expect_numbers(json_object_get(open, "missing_workers"), 3, workers + 1);
+    expect_numbers(json_object_get(open, "unfinished_workers"), 1, workers + 2);
+    json_decref(json);
+}
+
 static void expect_state(struct fixture *f, const char *state)
 {
     json_t *json = fixture_json(f, "/v1/jobs/digits?nodes=0");
@@ -369,6 +393,7 @@ int main(void)
         JOBS_TEST(a_job_shows_its_spec),
         JOBS_TEST(rounds_show_who_is_final_and_who_is_missing),
         JOBS_TEST(with_a_quorum_only_workers_of_the_round_before_can_be_missing),
+        JOBS_TEST(lists_of_workers_are_right_around_multiples_of_64),
         JOBS_TEST(a_finished_job_does_not_wait),
         JOBS_TEST(closed_rounds_stay_until_they_are_retired),
         cmocka_unit_test(any_bytes_in_a_name_give_valid_json),

@@ -117,6 +117,19 @@ static void clients_that_disappear_leak_nothing(void **state)
     answer_free(&a);
 }
 
+/* The bytes and the end are both there when the server reads for the first time. */
+static void a_client_that_closes_within_its_request_frees_its_place_at_once(void **state)
+{
+    struct fixture *f = *state;
+    int fd = fixture_connect(f);
+    assert_int_equal(send(fd, "GET /metr", 9, 0), 9);
+    close(fd);
+    fixture_run(f, 100);
+    struct answer a = fixture_ask(f, "GET /metrics");
+    assert_non_null(strstr(a.body, "\ngradfoldd_http_connections 1\n"));
+    answer_free(&a);
+}
+
 static void an_idle_admin_does_not_wake_the_loop(void **state)
 {
     struct fixture *f = *state;
@@ -247,6 +260,7 @@ int main(void)
         PATIENCE_TEST(a_trickling_client_is_closed_at_its_deadline),
         PATIENCE_TEST(each_answer_renews_the_deadline),
         PATIENCE_TEST(clients_that_disappear_leak_nothing),
+        PATIENCE_TEST(a_client_that_closes_within_its_request_frees_its_place_at_once),
         PATIENCE_TEST(an_idle_admin_does_not_wake_the_loop),
         PATIENCE_TEST(without_descriptors_accepting_pauses),
         PATIENCE_TEST(stopping_closes_silent_connections_at_once),

@@ -51,7 +51,7 @@ static int teardown(void **state)
 
 static enum code listen_there(struct fixture *f)
 {
-    return unix_file_listen(&f->file, f->path, 0640, BACKLOG, &f->fd, &f->error);
+    return unix_file_listen(&f->file, f->path, 0640, false, BACKLOG, &f->fd, &f->error);
 }
 
 static bool is_there(const struct fixture *f)
@@ -104,7 +104,7 @@ static void the_file_of_a_running_server_is_not_replaced(void **state)
     struct unix_file other;
     int fd = -1;
     assert_int_equal(listen_there(f), CODE_OK);
-    assert_int_equal(unix_file_listen(&other, f->path, 0600, BACKLOG, &fd, &f->error),
+    assert_int_equal(unix_file_listen(&other, f->path, 0600, false, BACKLOG, &fd, &f->error),
                      CODE_UNAVAILABLE);
     assert_non_null(strstr(f->error.message, f->path));
     assert_non_null(strstr(f->error.message, "another server"));
@@ -130,7 +130,8 @@ static void the_file_of_another_server_is_not_removed(void **state)
     int fd;
     assert_int_equal(listen_there(f), CODE_OK);
     unlink(f->path);
-    assert_int_equal(unix_file_listen(&other, f->path, 0600, BACKLOG, &fd, &f->error), CODE_OK);
+    assert_int_equal(unix_file_listen(&other, f->path, 0600, false, BACKLOG, &fd, &f->error),
+                     CODE_OK);
     unix_file_remove(&f->file);
     assert_true(can_connect(f));
     unix_file_remove(&other);
@@ -145,11 +146,11 @@ static void a_path_must_fit_and_its_folder_must_exist(void **state)
     int fd;
     memset(path, 'x', sizeof path - 1);
     path[sizeof path - 1] = '\0';
-    assert_int_equal(unix_file_listen(&f->file, path, 0600, BACKLOG, &fd, &f->error),
+    assert_int_equal(unix_file_listen(&f->file, path, 0600, false, BACKLOG, &fd, &f->error),
                      CODE_INVALID_ARGUMENT);
     assert_non_null(strstr(f->error.message, "107"));
     snprintf(path, sizeof path, "%s/none/socket", f->folder);
-    assert_int_equal(unix_file_listen(&f->file, path, 0600, BACKLOG, &fd, &f->error),
+    assert_int_equal(unix_file_listen(&f->file, path, 0600, false, BACKLOG, &fd, &f->error),
                      CODE_UNAVAILABLE);
     assert_non_null(strstr(f->error.message, "No such file"));
 }

@@ -93,7 +93,7 @@ static void the_manual_describes_every_option_with_its_default(void **state)
     read_help(help);
     for (const struct command_option *option = options_table; option->kind != OPTION_PRINT;
          option++) {
-        char entry[4096];
+        char entry[8192];
         char word[128];
         char value[64];
         find_entry(manual, option->name, entry, sizeof entry);

@@ -93,6 +93,7 @@ static void invalid_words(void **state)
     REFUSED("'INFO'", "--log-level", "INFO");
     REFUSED("text or json", "--log-format", "xml");
     REFUSED("--admin 'on': expected", "--admin", "on");
+    REFUSED("--admin-key '...': expected up to 64 of 0-9 and a-f", "--admin-key", "12/34");
     char path[1100];
     memset(path, 'p', sizeof path - 1);
     path[sizeof path - 1] = '\0';
