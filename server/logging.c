@@ -35,6 +35,11 @@ void logging_state(const struct server *s, const struct store_summary *summary, 
                  LOG_UINT("jobs", summary->jobs), LOG_UINT("pushes", summary->pushes),
                  LOG_UINT("push_bytes", summary->push_bytes),
                  LOG_UINT("log_bytes", summary->log_bytes), LOG_UINT("ms", ms));
+    if (s->store->in_memory)
+        log_warn(s->log, LOG_GROUP_SERVER,
+                 "the state directory is in memory: its files need memory in addition to --memory, "
+                 "and its jobs end with the machine",
+                 LOG_TEXT("dir", dir));
     if (summary->dropped)
         log_info(s->log, LOG_GROUP_SERVER,
                  "the last records were incomplete and are dropped; no client was told of them",

@@ -27,9 +27,9 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .n_nets = s->n_loops,
         .max_body_bytes = s->options->max_body_bytes,
         .unix_path = s->unix_path[0] != '\0' ? s->unix_path : NULL,
-        .survives = !s->store                          ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING
-                    : s->store->area || s->store->lazy ? GRADFOLD__V1__SURVIVES__SURVIVES_SERVER
-                                                       : GRADFOLD__V1__SURVIVES__SURVIVES_MACHINE,
+        .survives = !s->store        ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING
+                    : s->store->lazy ? GRADFOLD__V1__SURVIVES__SURVIVES_SERVER
+                                     : GRADFOLD__V1__SURVIVES__SURVIVES_MACHINE,
         .max_connections = (unsigned)s->options->max_connections,
         .idle_ms = s->options->idle_ms,
         .min_rate = s->options->min_rate,
@@ -40,7 +40,7 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .held = &s->held,
         .tickets = &s->tickets,
         .submit = server_submit,
-        .keep_body = s->store && s->store->progress ? writers_keep_body : NULL,
+        .keep_body = s->store ? writers_keep_body : NULL,
         .log = s->log,
         .ctx = l,
     };

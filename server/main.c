@@ -6,7 +6,7 @@
  *      rotated log in a new file. Remove the port file.
  *
  * What can go wrong:
- *   3  the state is damaged: step 3 begins again without it
+ *   3  the state is damaged: step 3 begins again without it, or without the damaged job
  *   3  an I/O loop is stuck: systemd gets no more signs of life, and restarts the process */
 #include <errno.h>
 #include <fcntl.h>
@@ -84,19 +84,6 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
              "the limit of file descriptors allows fewer connections than --max-connections",
              LOG_UINT("max_connections", options->max_connections), LOG_UINT("possible", possible));
     options->max_connections = possible;
-}
-
-/* Bodies and sums lie in the directory. An eighth of its file system is for the log. */
-static void fit_state_directory(struct server_options *options, struct log *log)
-{
-    uint64_t room = options->state_dir[0] ? store_capacity(options->state_dir) : UINT64_MAX;
-    room -= room / 8;
-    if (options->tensor_bytes <= room)
-        return;
-    options->tensor_bytes = options->staging_bytes = options->result_bytes = room;
-    log_info(log, LOG_GROUP_SERVER,
-             "the file system of --state-dir is small, so the server uses less memory",
-             LOG_UINT("tensor_bytes", room));
 }
 
 /* Deletes what killed servers of this user have left: folders with a socket and without a lock. */
@@ -308,10 +295,9 @@ static int prepare_and_run(struct server_options *options)
     raise_descriptor_limit(options, &log);
     if (options->state_is_default)
         default_state_choose(options, &log);
-    fit_state_directory(options, &log);
     choose_socket(options, folder);
     enum code code = process_run(options, kernels, &log);
-    if (code == CODE_INTERNAL) /* a damaged state was put aside */
+    for (unsigned n = 0; code == CODE_INTERNAL && n <= LIMIT_JOBS; n++) /* a damaged state */
         code = process_run(options, kernels, &log);
     if (folder[0])
         rmdir(folder);

@@ -135,7 +135,7 @@ void server_on_wakeup(uv_async_t *wakeup);
 
 /* -- writers.c: threads that write the state to a disk -- */
 
-/* Does nothing without a state directory on a disk. */
+/* Does nothing without a state directory. */
 MUST_USE enum code writers_start(struct server *server, struct error *error);
 
 /* Wakes a thread if there is something to write. Needs the mutex. */

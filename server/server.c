@@ -11,7 +11,7 @@
  * What can go wrong:
  *   2  an address is in use: server_start() returns an error, and the caller stops the server
  *   2  the state directory cannot be used: the same
- *   2  the state is damaged: it is put aside, and the caller makes a new server
+ *   2  the state is damaged: it is put aside, or only the damaged job is deleted. The caller makes a new server
  *   4  a fold takes long: step 5 waits for it */
 #include "server.h"
 
@@ -69,15 +69,11 @@ static bool make_core(struct server *s)
         .uses_segments = o->unix_path[0] != '\0',
     };
     if (o->state_dir[0] != '\0') {
-        s->store = store_new(o->state_dir);
+        s->store = store_new(o->state_dir, o->state_is_default, o->tensor_bytes);
         if (!s->store)
             return false;
-        s->store->lazy = o->state_is_default;
         core.records = true;
-        core.area = s->store->area;
-        core.store_copies = core.area == NULL;
-        core.segments = s->store->segments;
-        store_divide(o->state_dir, &core);
+        core.store_copies = true;
     }
     s->core = core_new(&core);
     s->history = o->has_admin ? history_new() : NULL;
@@ -189,12 +185,19 @@ static enum code start_store(struct server *s, struct error *error)
     /* It can take long: another server may still use the directory, or there is much to read. */
     log_info(s->log, LOG_GROUP_SERVER, "opening the state directory",
              LOG_TEXT("dir", o->state_dir));
-    enum code code = store_open(s->store, o->state_dir, o->tensor_bytes, STATE_WAIT_MS, error);
+    enum code code = store_open(s->store, o->state_dir, STATE_WAIT_MS, error);
     if (code != CODE_OK)
         return code;
     code = store_restore(s->store, s->core, start_ms, &s->restored, error);
     s->state_is_restored = code == CODE_OK;
     s->state_is_broken = !s->state_is_restored;
+    if (s->restored.damaged_job[0] != '\0') {
+        log_error(s->log, LOG_GROUP_SERVER,
+                  "cannot read the tensors of a job: the server goes on without this job",
+                  LOG_TEXT("job", s->restored.damaged_job), LOG_TEXT("dir", o->state_dir),
+                  LOG_TEXT("reason", error->message));
+        return code;
+    }
     if (code == CODE_INTERNAL && store_put_aside(s->store)) {
         log_error(
             s->log, LOG_GROUP_SERVER,

@@ -123,10 +123,9 @@ static void carry_out_action(struct io_loop *l, const struct event *event, struc
  * continues with all earlier steps. */
 static void write_records(struct server *s)
 {
-    bool written = store_write(s->store, &s->update.records);
+    bool written = disk_store_write(s->store, &s->update.records);
     if (!written)
-        log_error(s->log, LOG_GROUP_SERVER,
-                  "cannot write the state: the file system of --state-dir is full",
+        log_error(s->log, LOG_GROUP_SERVER, "cannot write the state: the log is too long",
                   LOG_TEXT("dir", s->options->state_dir));
     must(written);
 }
@@ -138,7 +137,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     struct stored_sums sums =
         event->kind == EVENT_STORED ? event->copy->stored : (struct stored_sums){0};
     const uint64_t room = s->store ? core_room_needed(s->core, event) : 0;
-    event->store_is_full = room > 0 && !s->store->calls->has_room(s->store, room);
+    event->store_is_full = room > 0 && !disk_store_has_room(s->store, room);
     core_step(s->core, event, &s->update);
     if (log_wants(s->log, LOG_LEVEL_DEBUG))
         logging_push_event(s, event);
@@ -152,7 +151,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         carry_out_action(l, event, list_entry(link, struct action, link));
     const bool ends_body = event->kind == EVENT_BODY_COMPLETE ||
                            event->kind == EVENT_BODY_DROPPED || event->kind == EVENT_PEER_LOST;
-    if (ends_body && s->store && s->store->progress)
+    if (ends_body && s->store)
         disk_store_forget_body(s->store, event->peer);
     if (event->kind == EVENT_PEER_LOST)
         net_forget(event->peer);

@@ -1,4 +1,4 @@
-/* The threads that write the state to a disk. They exist only if --state-dir is on one.
+/* The threads that write to the state directory.
  *
  * 1. A step of the core adds records or sums, or a connection has received a piece of a body: a
  *    writer is woken.
@@ -23,7 +23,7 @@ enum {
 
 void writers_wake(struct server *s)
 {
-    if (s->state_is_restored && s->store->progress && disk_store_has_task(s->store))
+    if (s->state_is_restored && disk_store_has_task(s->store))
         uv_cond_signal(&s->writes);
 }
 
@@ -115,7 +115,7 @@ static void writer_thread(void *arg)
 
 enum code writers_start(struct server *s, struct error *error)
 {
-    while (s->store && s->store->progress && s->n_writers < WRITERS) {
+    while (s->store && s->n_writers < WRITERS) {
         int err = uv_thread_create(&s->writers[s->n_writers], writer_thread, s);
         if (err)
             return error_set(error, CODE_UNAVAILABLE, "cannot start a thread for the disk: %s",

@@ -3,7 +3,6 @@ gradfold_layer(store
         entry.c
         state_log.c
         store.c
-        memory_store.c
         disk.c
         disk_log.c
         disk_store.c

@@ -106,7 +106,7 @@ int disk_sync(struct disk *d, enum disk_file file)
 int disk_create_log(struct disk *d)
 {
     if (d->files[DISK_NEW_LOG] >= 0)
-        close(d->files[DISK_NEW_LOG]);
+        return ftruncate(d->files[DISK_NEW_LOG], 0) == 0 ? 0 : errno;
     return open_file(d, DISK_NEW_LOG, O_CREAT | O_TRUNC);
 }
 

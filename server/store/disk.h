@@ -1,4 +1,4 @@
-/* The files of a state directory on a disk. Several threads can use different files, and different
+/* The files of a state directory. Several threads can use different files, and different
  * parts of a file, at the same time.
  *
  * All functions that return an int return 0 or an errno. */
@@ -40,7 +40,7 @@ MUST_USE int disk_write(struct disk *disk, enum disk_file file, uint64_t at, con
                         uint64_t bytes);
 MUST_USE int disk_sync(struct disk *disk, enum disk_file file);
 
-/* Makes the new log, which is empty then. */
+/* Makes the new log, which is empty then. A second call needs no further descriptor. */
 MUST_USE int disk_create_log(struct disk *disk);
 
 /* The new log, which must be safe, takes the place of the log. All names are safe then. */

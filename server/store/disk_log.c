@@ -144,7 +144,7 @@ enum code disk_log_read(struct disk *disk, struct state_log *copy, bool *dropped
     struct disk_batch batch;
     int failure;
     *dropped = false;
-    if (state_log_create_copy(copy, error) != CODE_OK)
+    if (state_log_create(copy, error) != CODE_OK)
         return error->code;
     if (file_bytes == 0)
         return error_set(error, CODE_NOT_FOUND, "there is no log");

@@ -1,4 +1,4 @@
-/* The log of a state directory on a disk: the head of a state_log, and batches of its entries.
+/* The log of a state directory as a file: the head of a state_log, and batches of its entries.
  *
  * A batch is written and synced before the next one begins. Each begins with a block of its own, so
  * that no write touches a block that is safe already. A batch counts if its hash is right. So after

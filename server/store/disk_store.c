@@ -1,4 +1,4 @@
-/* The directory of a store lies on a disk:
+/* The state is in two files:
  *
  *   log      the records of the core, in batches (store/disk_log.h)
  *   tensors  the bodies of pushes, at the offsets that the log names
@@ -22,18 +22,23 @@
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
  *   6    power is lost        the old log is complete until the new one is safe
- *   6    the disk is full     the old log goes on
+ *   6    the disk is full     the old log goes on, as it does if there is no descriptor
+ *   2    the copy is too long new pushes and jobs are refused, until rounds are retired or jobs are
+ *                             deleted. Accepted pushes can still be summed
  *   1    the disk is full     the push is refused
  *   3    the disk is full     new pushes are refused. The log has room for the end of rounds; if
  *                             that is used up, nobody gets a reply until there is space
  *   any  another error        the process must end: what a disk has after a failed sync can only
- *                             be found out by reading it again */
+ *                             be found out by reading it again
+ *   5    a body is damaged    the restart deletes its job from the log, and begins again */
 #include "store/disk_store.h"
 
 #include <errno.h>
 #include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <xxhash.h>
 
 #include "base/pool.h"
@@ -43,12 +48,17 @@ enum {
     SCATTER = 2 /* the file of bodies may be so much longer than the bodies */
 };
 
-const struct disk_store_sizes disk_store_sizes_default = {
-    .body_min = 56 * 1024 + 1, /* a pool has aligned memory for these */
-    .piece = 1 << 20,
-    .block = DISK_BLOCK,
-    .ahead = 1 << 20,
-    .renew = 64 << 20};
+/* The copy of the log is memory outside of --memory, and exists twice while it is renewed. */
+struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
+{
+    return (struct disk_store_sizes){
+        .body_min = 56 * 1024 + 1, /* a pool has aligned memory for these */
+        .piece = 1 << 20,
+        .block = DISK_BLOCK,
+        .ahead = 1 << 20,
+        .renew = 64 << 20,
+        .log_max = MIN(MAX(memory_bytes / 20, 256 << 20), STATE_LOG_BYTES_MAX / 2)};
+}
 
 /* A range of the file `tensors`: a body, or the sums or rests of a round. */
 struct disk_body {
@@ -82,7 +92,8 @@ struct disk_store {
     bool restored;         /* the log and the core have the same state */
     bool full;             /* the last batch did not fit the disk */
     bool almost_full;      /* the last batch fitted, but the disk has no room for more */
-    bool asked;            /* a step has asked for room since the last batch */
+    bool refused;          /* a step has found no room since the last batch */
+    uint64_t damaged_part; /* id of the part whose body a restart cannot read; 0: none */
 
     struct list bodies; /* struct disk_body.place, ascending */
     struct list *next;  /* the place in `bodies` where the search for space begins */
@@ -93,12 +104,14 @@ struct disk_store {
 
     /* Batches. A running task uses the log. */
     struct disk_log log;
-    uint64_t taken;   /* the end of the last batch in the copy */
-    uint64_t batches; /* number of batches that this process has begun */
-    bool writing;     /* a task writes a batch now */
-    bool renews;      /* the next batch begins a new log */
-    bool has_bodies;  /* the next batch names new bodies */
-    uint64_t renew_at;
+    uint64_t taken;          /* the end of the last batch in the copy */
+    uint64_t batches;        /* number of batches that this process has begun */
+    bool writing;            /* a task writes a batch now */
+    bool renews;             /* the next batch begins a new log */
+    bool has_bodies;         /* the next batch names new bodies */
+    bool can_shrink;         /* a round was closed or a part deleted since the last renewal */
+    uint64_t renew_at;       /* length of the file at which the log is renewed */
+    uint64_t renew_early_at; /* in place of renew_at, if the disk has little space */
 };
 
 static struct disk_store *on_disk(struct store *store)
@@ -106,12 +119,12 @@ static struct disk_store *on_disk(struct store *store)
     return list_entry(store, struct disk_store, store);
 }
 
-static bool disk_has_room(struct store *store, uint64_t bytes)
+bool disk_store_has_room(struct store *store, uint64_t bytes)
 {
     struct disk_store *w = on_disk(store);
-    struct entry_room room = state_log_room(&w->copy);
-    w->asked = true;
-    return !w->full && !w->almost_full && bytes <= (uint64_t)(room.end - room.at);
+    const bool fits = !w->full && !w->almost_full && w->copy.head->end + bytes <= w->sizes.log_max;
+    w->refused |= !fits;
+    return fits;
 }
 
 /* -- Space for bodies -- */
@@ -351,20 +364,20 @@ static bool can_fold_again(const struct record *record)
     return record->kind == RECORD_SUMS && !record->sums.needed;
 }
 
-static void write_entry(struct disk_store *w, struct entry_room *room, const struct record *record)
+static void write_entry(struct entry_room *room, const struct record *record)
 {
     struct record closed = {.kind = RECORD_SUMS, .part = record->part, .round = record->round};
-    entry_write(room, can_fold_again(record) ? &closed : record, NULL, w->copy.head->seed);
+    entry_write(room, can_fold_again(record) ? &closed : record);
 }
 
-static bool disk_write_records(struct store *store, const struct list *records)
+bool disk_store_write(struct store *store, const struct list *records)
 {
     struct disk_store *w = on_disk(store);
     if (list_empty(records)) /* there may be no log, if the start was refused */
         return true;
     struct entry_room room = state_log_room(&w->copy);
     list_each (link, records)
-        write_entry(w, &room, list_entry(link, struct record, link));
+        write_entry(&room, list_entry(link, struct record, link));
     if (room.full)
         return false;
     state_log_commit(&w->copy, &room);
@@ -377,6 +390,7 @@ static bool disk_write_records(struct store *store, const struct list *records)
             end_bodies(w, record->part, record->round, true);
         else if (record->kind == RECORD_GONE)
             end_bodies(w, record->part, UINT64_MAX, false);
+        w->can_shrink |= record->kind == RECORD_SUMS || record->kind == RECORD_GONE;
         /* Without this record, a restart folds the round again. So no reply has to wait for it. */
         if (!can_fold_again(record))
             w->progress.needed = w->batches + 1;
@@ -396,7 +410,7 @@ static bool new_log_fits(const struct disk_store *w, const struct state_log *cop
 static bool renew_copy(struct disk_store *w, struct state_log *old, struct error *error)
 {
     struct state_log copy;
-    if (state_log_create_copy(&copy, error) != CODE_OK)
+    if (state_log_create(&copy, error) != CODE_OK)
         return false;
     if ((old != NULL && state_log_copy(old, &copy, error) != CODE_OK) ||
         (w->restored && !new_log_fits(w, &copy))) {
@@ -407,16 +421,32 @@ static bool renew_copy(struct disk_store *w, struct state_log *old, struct error
     w->copy = copy;
     w->taken = STATE_LOG_HEAD_BYTES;
     w->renews = true;
+    w->can_shrink = false;
     const uint64_t end = copy.head->end;
-    const uint64_t grown = w->sizes.renew + 2 * end; /* the copy takes memory */
-    const uint64_t half_full = end + (copy.bytes - end) / 2;
-    w->renew_at = grown < half_full ? grown : half_full;
+    const uint64_t left = w->sizes.log_max - MIN(end, w->sizes.log_max);
+    w->renew_at = end + MIN(w->sizes.renew + end, left / 2 + w->sizes.ahead);
+    w->renew_early_at = 2 * end + w->sizes.ahead;
     return true;
+}
+
+/* The file can be 128 times as long as the copy, because each batch takes whole blocks. It must be
+ * renewed before it fills the disk, because the new log needs space, too. */
+static void renew_if_due(struct disk_store *w)
+{
+    struct error error;
+    const uint64_t end = w->log.end + w->copy.head->end - w->taken;
+    const bool is_due = end > w->renew_at || (w->refused && w->can_shrink) ||
+                        (end > w->renew_early_at && disk_free_bytes(w->disk) / 4 < end);
+    if (!is_due || (disk_create_log(w->disk) == 0 && renew_copy(w, &w->copy, &error)))
+        return;
+    /* There is no descriptor, memory or space. The old log goes on. */
+    w->renew_at = end + w->sizes.renew;
+    w->renew_early_at = end + end / 8 + w->sizes.ahead;
 }
 
 static bool has_batch(const struct disk_store *w)
 {
-    bool look_again = w->almost_full && w->asked; /* there may be space now */
+    const bool look_again = w->refused && (w->almost_full || w->can_shrink); /* for more room */
     return !w->writing && (w->renews || look_again || w->copy.head->end != w->taken);
 }
 
@@ -427,11 +457,10 @@ bool disk_store_has_task(struct store *store)
 
 static bool take_batch(struct disk_store *w, struct disk_task *task)
 {
-    struct error error;
     if (!has_batch(w))
         return false;
-    if (!w->renews && w->copy.head->end > w->renew_at && !renew_copy(w, &w->copy, &error))
-        w->renew_at += w->sizes.renew; /* no memory or space; the old log goes on */
+    if (!w->renews && !w->full)
+        renew_if_due(w);
     *task = (struct disk_task){.store = w,
                                .data = (const char *)w->copy.head + w->taken,
                                .bytes = w->copy.head->end - w->taken,
@@ -439,7 +468,7 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
                                .renews = w->renews,
                                .has_bodies = w->has_bodies};
     w->writing = true;
-    w->renews = w->has_bodies = w->asked = false;
+    w->renews = w->has_bodies = w->refused = false;
     return true;
 }
 
@@ -576,13 +605,16 @@ static const char *read_body(struct disk_store *w, const struct disk_body *body,
 
 static bool claim_range(struct disk_store *w, struct disk_body *body)
 {
-    struct list *after = w->bodies.next;
+    struct list *after = w->next->next; /* most bodies lie behind the one before */
+    while (after->prev != &w->bodies && body_at(after->prev)->stored.offset >= body->stored.offset)
+        after = after->prev;
     while (after != &w->bodies && body_at(after)->stored.offset < body->stored.offset)
         after = after->next;
     if (end_of(w, after->prev) > body->stored.offset ||
         (after != &w->bodies && body->stored.offset + body->bytes > body_at(after)->stored.offset))
         return false;
     list_append(after, &body->place);
+    w->next = &body->place;
     w->body_bytes += body->bytes;
     return true;
 }
@@ -604,6 +636,7 @@ static enum code load(struct disk_store *w, const struct record *record,
     if (claim_range(w, body)) {
         name_body(w, record, body);
         why = read_body(w, body, data);
+        w->damaged_part = why == NULL ? 0 : record->part;
     } else {
         free(body);
     }
@@ -618,11 +651,10 @@ static enum code load(struct disk_store *w, const struct record *record,
                      stored->offset, why);
 }
 
-static enum code restore_from_disk(struct feeding *feeding, const struct entry *entry,
-                                   struct record *record, struct error *error)
+static enum code restore_from_disk(struct feeding *feeding, struct record *record,
+                                   struct error *error)
 {
     struct disk_store *w = feeding->store;
-    (void)entry;
     if (record->kind == RECORD_SUMS)
         record->sums.fold_again = record->sums.nodes == NULL;
     if (record->kind == RECORD_PUSH && record->push.stored != NULL)
@@ -653,17 +685,24 @@ static void trim_bodies(struct disk_store *w)
     disk_trim(w->disk, DISK_TENSORS, end_of(w, w->bodies.prev));
 }
 
-static enum code disk_open_files(struct store *store, uint64_t tensor_bytes, struct error *error)
+enum code disk_store_open(struct store *store, struct error *error)
 {
-    (void)tensor_bytes; /* the memory of bodies is anonymous */
     const int failure = disk_open(store->folder, store->lazy, &on_disk(store)->disk);
     return failure == 0
                ? CODE_OK
                : error_set(error, CODE_UNAVAILABLE, "cannot open its files: %s", strerror(failure));
 }
 
-static enum code disk_restore(struct store *store, struct core *core, uint64_t now_ms,
-                              struct store_summary *summary, struct error *error)
+/* The core has a part of the job already, so only a new core can restore the other jobs. */
+static void delete_damaged_job(struct disk_store *w, struct store_summary *summary)
+{
+    const char *job = state_log_delete_job(&w->copy, w->damaged_part);
+    if (run_tasks(w) == 0)
+        snprintf(summary->damaged_job, sizeof summary->damaged_job, "%s", job);
+}
+
+enum code disk_store_restore(struct store *store, struct core *core, uint64_t now_ms,
+                             struct store_summary *summary, struct error *error)
 {
     struct disk_store *w = on_disk(store);
     struct state_log old;
@@ -675,8 +714,11 @@ static enum code disk_restore(struct store *store, struct core *core, uint64_t n
         (void)renew_copy(w, code == CODE_OK ? &old : NULL, error);
     }
     state_log_close(&old);
-    struct feeding feeding = {core, now_ms, NULL, restore_from_disk, w, 0};
-    if (error->code != CODE_OK || state_log_feed(&w->copy, &feeding, error) != CODE_OK)
+    struct feeding feeding = {core, now_ms, &w->restoring, restore_from_disk, w};
+    if (error->code == CODE_OK && state_log_feed(&w->copy, &feeding, error) != CODE_OK &&
+        w->damaged_part != 0)
+        delete_damaged_job(w, summary);
+    if (error->code != CODE_OK)
         return error->code;
     trim_bodies(w); /* a full disk may need this space for the log */
     int failure = run_tasks(w);
@@ -687,7 +729,7 @@ static enum code disk_restore(struct store *store, struct core *core, uint64_t n
     return CODE_OK;
 }
 
-static void disk_free(struct store *store)
+void disk_store_free(struct store *store)
 {
     struct disk_store *w = on_disk(store);
     struct error error;
@@ -705,17 +747,11 @@ static void disk_free(struct store *store)
 
 struct store *disk_store_new(const struct disk_store_sizes *sizes)
 {
-    static const struct store_calls calls = {.open = disk_open_files,
-                                             .restore = disk_restore,
-                                             .has_room = disk_has_room,
-                                             .write = disk_write_records,
-                                             .free = disk_free};
     struct disk_store *w = calloc(1, sizeof *w);
     if (w == NULL)
         return NULL;
-    w->store = (struct store){.calls = &calls, .folder = -1, .lock = -1, .progress = &w->progress};
+    w->store = (struct store){.folder = -1, .lock = -1, .progress = &w->progress};
     w->sizes = *sizes;
-    w->copy.fd = -1;
     w->restoring.max = UINT64_MAX / 2;
     list_init(&w->bodies);
     list_init(&w->queue);

@@ -1,4 +1,4 @@
-/* A store on a disk, which survives a loss of power, unless it is lazy. disk_store.c tells how.
+/* Writes the files of a state directory, and reads them at the next start. disk_store.c tells how.
  *
  * The functions take the store that disk_store_new() made, and need the core's mutex. Only
  * disk_task_run() does not. */
@@ -14,13 +14,28 @@ struct disk_store_sizes {
     uint64_t piece;    /* a body is written in pieces of this length */
     uint64_t block;    /* ranges for bodies are multiples of it */
     uint64_t ahead;    /* bytes of zeros that are kept behind the end of the log */
-    uint64_t renew;    /* a log with fewer bytes is not renewed */
+    uint64_t renew;    /* a log with fewer bytes is not renewed while the disk has space */
+    uint64_t log_max;  /* bytes of entries beyond which the store is full */
 };
 
-extern const struct disk_store_sizes disk_store_sizes_default;
+/* The sizes for a server with so much --memory. */
+struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes);
 
 /* NULL: no memory. */
 struct store *disk_store_new(const struct disk_store_sizes *sizes);
+
+/* The parts of store_open(), store_restore() and store_free() that use the log and the tensors. */
+MUST_USE enum code disk_store_open(struct store *store, struct error *error);
+MUST_USE enum code disk_store_restore(struct store *store, struct core *core, uint64_t now_ms,
+                                      struct store_summary *summary, struct error *error);
+void disk_store_free(struct store *store);
+
+/* Is there room for so many bytes of records? See core_room_needed(). */
+bool disk_store_has_room(struct store *store, uint64_t bytes);
+
+/* Appends the records of a step to the log. Returns false if they are gigabytes longer than the room
+ * that the core has asked for: then nothing that follows from the step may become known. */
+MUST_USE bool disk_store_write(struct store *store, const struct list *records);
 
 /* Writes what has arrived of the body that the peer is sending. drop: the body is not needed any
  * more. Returns true when the store does not need the staging any more; before that,

@@ -2,15 +2,12 @@
 
 #include <string.h>
 
-#define XXH_INLINE_ALL /* most entries are short: a call would cost more than their hash */
-#include <xxhash.h>
-
-#include "base/pool.h"
-#include "base/segment.h"
 #include "core/requests.h"
 #include "core/slots.h"
 
 /* -- The format: changes need a new FORMAT in store/state_log.c -- */
+
+#define IN_ENTRY UINT64_MAX /* in place of an offset: the tensors follow in the entry */
 
 struct entry_part { /* followed by the names of the job and the part, and by the nodes */
     struct entry head;
@@ -49,8 +46,8 @@ struct entry_push { /* followed by the terms and a small body */
     uint32_t final;
     uint64_t weight;
     uint64_t n_terms;
-    uint64_t offset; /* where the body lies; AREA_NONE: it follows the terms */
-    uint64_t hash;   /* hash of a body on a disk */
+    uint64_t offset; /* of the body in the file `tensors`, or IN_ENTRY */
+    uint64_t hash;   /* of a body in the file `tensors` */
 };
 
 struct entry_term {
@@ -63,9 +60,8 @@ struct entry_sums { /* followed by the counts and small sums; rests have no coun
     struct entry head;
     uint64_t bytes;
     uint64_t n_nodes; /* 0: no node has a contribution */
-    uint64_t segment; /* id of the segment with the sums; 0: none */
-    uint64_t offset;  /* of the sums in the segment or area; AREA_NONE: they follow */
-    uint64_t hash;    /* hash of sums on a disk */
+    uint64_t offset;  /* of the sums in the file `tensors`, or IN_ENTRY */
+    uint64_t hash;    /* of sums in the file `tensors` */
 };
 
 struct entry_sum {
@@ -148,12 +144,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
     }
 }
 
-static uint64_t offset_in(const struct area *area, const void *data)
-{
-    return area == NULL ? AREA_NONE : area_offset(area, data);
-}
-
-static void put_push(struct entry_room *room, const struct record *record, const struct area *area)
+static void put_push(struct entry_room *room, const struct record *record)
 {
     const struct key *key = &record->push.key;
     uint32_t n_terms = record->push.n_terms;
@@ -173,34 +164,25 @@ static void put_push(struct entry_room *room, const struct record *record, const
     push->final = key->print.final;
     push->weight = key->print.weight;
     push->n_terms = n_terms;
-    push->offset = stored != NULL ? stored->offset
-                   : n_terms == 0 ? AREA_NONE
-                                  : offset_in(area, record->push.body);
+    push->offset = stored != NULL ? stored->offset : IN_ENTRY;
     push->hash = stored == NULL ? 0 : stored->hash;
     struct entry_term *terms = put_room(room, n_terms * sizeof *terms);
     for (uint32_t i = 0; terms != NULL && i < n_terms; i++)
         terms[i] = (struct entry_term){.offset = record->push.terms[i].offset,
                                        .node = record->push.terms[i].node,
                                        .dtype = (uint32_t)record->push.terms[i].dtype};
-    if (push->offset == AREA_NONE)
+    if (push->offset == IN_ENTRY)
         put_bytes(room, record->push.body, body_bytes);
 }
 
-static void put_sums(struct entry_room *room, const struct record *record, const struct area *area)
+static void put_sums(struct entry_room *room, const struct record *record)
 {
     size_t n = record->sums.nodes == NULL ? 0 : record->sums.n_nodes;
     const bool empty = n == 0 && record->kind == RECORD_SUMS;
     const struct stored_body *stored = record->sums.stored;
-    /* Only a directory in memory has the segments. */
-    const struct segment *segment = area == NULL ? NULL : record->sums.segment;
     struct entry_sums sums = {.bytes = empty ? 0 : record->sums.bytes,
                               .n_nodes = n,
-                              .segment = segment == NULL ? 0 : segment->id,
-                              .offset = stored != NULL ? stored->offset
-                                        : empty        ? AREA_NONE
-                                        : segment == NULL
-                                            ? offset_in(area, record->sums.data)
-                                            : (uint64_t)(record->sums.data - segment->data),
+                              .offset = stored != NULL ? stored->offset : IN_ENTRY,
                               .hash = stored == NULL ? 0 : stored->hash};
     put_bytes(room, &sums, sizeof sums);
     struct entry_sum *nodes = put_room(room, n * sizeof *nodes);
@@ -208,7 +190,7 @@ static void put_sums(struct entry_room *room, const struct record *record, const
         nodes[i] = (struct entry_sum){.contributions = record->sums.nodes[i].contributions,
                                       .weight = record->sums.nodes[i].weight,
                                       .out_of_range = record->sums.nodes[i].out_of_range};
-    if (sums.offset == AREA_NONE)
+    if (sums.offset == IN_ENTRY)
         put_bytes(room, record->sums.data, sums.bytes);
 }
 
@@ -222,14 +204,9 @@ static void put_reservation(struct entry_room *room, const struct room *reserved
     put_bytes(room, &entry, sizeof entry);
 }
 
-static uint64_t entry_hash(const struct entry *entry, uint64_t seed)
-{
-    return XXH3_64bits_withSeed(&entry->bytes, entry->bytes - sizeof entry->hash, seed);
-}
-
 /* Completes the entry that begins at `start`. */
 static void entry_finish(struct entry_room *room, void *start, uint32_t kind, uint64_t part,
-                         uint64_t round, uint64_t seed)
+                         uint64_t round)
 {
     struct entry *entry = start;
     const uint64_t bytes = (uint64_t)(room->at - (unsigned char *)start);
@@ -240,11 +217,9 @@ static void entry_finish(struct entry_room *room, void *start, uint32_t kind, ui
     entry->kind = kind;
     entry->part = part;
     entry->round = round;
-    entry->hash = entry_hash(entry, seed);
 }
 
-void entry_write(struct entry_room *room, const struct record *record, const struct area *area,
-                 uint64_t seed)
+void entry_write(struct entry_room *room, const struct record *record)
 {
     unsigned char *start = room->at;
     switch (record->kind) {
@@ -252,11 +227,11 @@ void entry_write(struct entry_room *room, const struct record *record, const str
         put_part(room, record->spec);
         break;
     case RECORD_PUSH:
-        put_push(room, record, area);
+        put_push(room, record);
         break;
     case RECORD_SUMS:
     case RECORD_RESTS:
-        put_sums(room, record, area);
+        put_sums(room, record);
         break;
     case RECORD_ROOM:
         put_reservation(room, &record->room);
@@ -267,22 +242,22 @@ void entry_write(struct entry_room *room, const struct record *record, const str
         put_room(room, sizeof(struct entry));
         break;
     }
-    entry_finish(room, start, (uint32_t)record->kind, record->part, record->round, seed);
+    entry_finish(room, start, (uint32_t)record->kind, record->part, record->round);
 }
 
 void entry_copy(struct entry_room *room, const struct entry *entry, uint64_t round,
-                bool without_body, uint64_t seed)
+                bool without_body)
 {
     unsigned char *start = room->at;
     if (without_body && entry->kind == RECORD_PUSH && entry->bytes >= sizeof(struct entry_push)) {
         struct entry_push push = *(const struct entry_push *)(const void *)entry;
         push.n_terms = 0;
-        push.offset = AREA_NONE;
+        push.offset = IN_ENTRY;
         put_bytes(room, &push, sizeof push);
     } else {
         put_bytes(room, entry, entry->bytes);
     }
-    entry_finish(room, start, entry->kind, entry->part, round, seed);
+    entry_finish(room, start, entry->kind, entry->part, round);
 }
 
 /* -- Reading -- */
@@ -324,9 +299,10 @@ bool entry_fits(const struct entry *entry, const unsigned char *end)
            entry->bytes % 8 == 0;
 }
 
-bool entry_is_valid(const struct entry *entry, const unsigned char *end, uint64_t seed)
+const char *entry_job(const struct entry *entry)
 {
-    return entry_fits(entry, end) && entry->hash == entry_hash(entry, seed);
+    struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
+    return get_bytes(&rest, sizeof(struct entry_part)) == NULL ? NULL : get_name(&rest);
 }
 
 void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32_t *world_size)
@@ -342,27 +318,6 @@ uint32_t entry_final_worker(const struct entry *entry)
     const struct entry_push *push = (const void *)entry;
     return entry->kind == RECORD_PUSH && entry->bytes >= sizeof *push && push->final ? push->worker
                                                                                      : NOT_FINAL;
-}
-
-bool entry_claim(const struct entry *entry, struct area *area)
-{
-    const struct entry_push *push = (const void *)entry;
-    const struct entry_sums *sums = (const void *)entry;
-    if (entry->kind == RECORD_PUSH && entry->bytes >= sizeof *push && push->offset != AREA_NONE)
-        return pool_restore(area, push->offset, NULL, push->body_bytes) != NULL;
-    if ((entry->kind == RECORD_SUMS || entry->kind == RECORD_RESTS) &&
-        entry->bytes >= sizeof *sums && sums->segment == 0 && sums->offset != AREA_NONE)
-        return pool_restore(area, sums->offset, NULL, sums->bytes) != NULL;
-    return true;
-}
-
-uint64_t entry_segment(const struct entry *entry, uint64_t *offset)
-{
-    const struct entry_sums *sums = (const void *)entry;
-    if (entry->kind != RECORD_SUMS || entry->bytes < sizeof *sums)
-        return 0;
-    *offset = sums->offset;
-    return sums->segment;
 }
 
 static const char too_short[] = "an entry is too short";
@@ -417,33 +372,35 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
 
 /* Where an entry has its tensors. */
 struct entry_tensors {
-    uint64_t offset; /* in the area or on the disk; AREA_NONE: they follow in the entry */
-    uint64_t hash;   /* hash of tensors on the disk */
+    uint64_t offset; /* in the file `tensors`, or IN_ENTRY */
+    uint64_t hash;   /* of tensors in the file */
     uint64_t bytes;
 };
 
-/* Sets *stored if the tensors lie on a disk, else sets *data to a block with them. */
-static const char *read_tensors(struct entry_rest *rest, struct area *area, struct arena *scratch,
+/* Sets *stored if the tensors lie in the file, else sets *data to a block with them. */
+static const char *read_tensors(struct entry_rest *rest, struct pool *pool, struct arena *scratch,
                                 struct entry_tensors t, const struct stored_body **stored,
                                 unsigned char **data)
 {
-    if (area == NULL && t.offset != AREA_NONE) {
+    if (t.offset != IN_ENTRY) {
         struct stored_body *body = arena_alloc(scratch, sizeof *body);
         if (body != NULL)
             *body = (struct stored_body){.offset = t.offset, .hash = t.hash};
         *stored = body;
         return body != NULL ? NULL : no_scratch;
     }
-    const void *copy = t.offset == AREA_NONE ? get_bytes(rest, t.bytes) : NULL;
-    if (t.offset == AREA_NONE && copy == NULL)
+    const void *copy = get_bytes(rest, t.bytes);
+    if (copy == NULL)
         return too_short;
-    *data = pool_restore(area, t.offset, copy, t.bytes);
-    return *data != NULL  ? NULL
-           : copy != NULL ? no_scratch
-                          : "two entries have the same memory, or memory that does not exist";
+    *data = pool_take(pool, t.bytes);
+    if (*data == NULL)
+        return no_scratch;
+    pool_discharge(pool, pool_cost(t.bytes));
+    memcpy(*data, copy, t.bytes);
+    return NULL;
 }
 
-static const char *read_push(struct entry_rest *rest, struct area *area, struct arena *scratch,
+static const char *read_push(struct entry_rest *rest, struct pool *pool, struct arena *scratch,
                              struct record *record)
 {
     const struct entry_push *push = get_bytes(rest, sizeof *push);
@@ -472,14 +429,14 @@ static const char *read_push(struct entry_rest *rest, struct area *area, struct 
             .offset = from[i].offset, .node = from[i].node, .dtype = (enum dtype)from[i].dtype};
     record->push.terms = terms;
     const struct entry_tensors tensors = {push->offset, push->hash, push->body_bytes};
-    if (push->body_bytes > PUSH_INLINE_BYTES || (area == NULL && push->offset != AREA_NONE))
-        return read_tensors(rest, area, scratch, tensors, &record->push.stored, &record->push.body);
+    if (push->body_bytes > PUSH_INLINE_BYTES || push->offset != IN_ENTRY)
+        return read_tensors(rest, pool, scratch, tensors, &record->push.stored, &record->push.body);
     const void *body = get_bytes(rest, push->body_bytes);
     record->push.body = (unsigned char *)(uintptr_t)body; /* the core only reads a small body */
     return body == NULL ? too_short : NULL;
 }
 
-static const char *read_sums(struct entry_rest *rest, struct area *area, struct arena *scratch,
+static const char *read_sums(struct entry_rest *rest, struct pool *pool, struct arena *scratch,
                              struct record *record)
 {
     const struct entry_sums *sums = get_bytes(rest, sizeof *sums);
@@ -499,10 +456,8 @@ static const char *read_sums(struct entry_rest *rest, struct area *area, struct 
                                      .weight = from[i].weight,
                                      .out_of_range = from[i].out_of_range != 0};
     record->sums.nodes = nodes;
-    if (sums->segment != 0 && record->kind == RECORD_SUMS)
-        return NULL;
     const struct entry_tensors tensors = {sums->offset, sums->hash, sums->bytes};
-    return read_tensors(rest, area, scratch, tensors, &record->sums.stored, &record->sums.data);
+    return read_tensors(rest, pool, scratch, tensors, &record->sums.stored, &record->sums.data);
 }
 
 static const char *read_reservation(struct entry_rest *rest, struct record *record)
@@ -518,7 +473,7 @@ static const char *read_reservation(struct entry_rest *rest, struct record *reco
     return NULL;
 }
 
-const char *entry_read(const struct entry *entry, struct area *area, struct arena *scratch,
+const char *entry_read(const struct entry *entry, struct pool *pool, struct arena *scratch,
                        struct record *record)
 {
     struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
@@ -530,10 +485,10 @@ const char *entry_read(const struct entry *entry, struct area *area, struct aren
     case RECORD_PART:
         return read_part_spec(&rest, scratch, record);
     case RECORD_PUSH:
-        return read_push(&rest, area, scratch, record);
+        return read_push(&rest, pool, scratch, record);
     case RECORD_SUMS:
     case RECORD_RESTS:
-        return read_sums(&rest, area, scratch, record);
+        return read_sums(&rest, pool, scratch, record);
     case RECORD_ROOM:
         return read_reservation(&rest, record);
     case RECORD_GONE:

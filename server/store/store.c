@@ -1,10 +1,10 @@
 /* The state directory.
  *
- * 1. store_new() chooses one of two stores by the file system: memory_store.c for a directory in
- *    memory (tmpfs), disk_store.c for one on a disk. Both have the same table of functions.
+ * 1. store_new() finds out whether the directory is in memory (tmpfs). There it works as on a disk,
+ *    but does not survive the machine.
  * 2. store_open() makes the directory, checks who can write to it, and locks it. The file `lock`
  *    has the process number of the running server.
- * 3. The store restores the core, and then writes the records of each step.
+ * 3. disk_store.c restores the core, and then writes the records of each step.
  * 4. A lazy store does not wait for the disk. While it is in use, the file `boot` has the number
  *    of the machine's boot. With another number, the machine has stopped before the files were
  *    safe. */
@@ -17,19 +17,18 @@
 #include <linux/magic.h>
 #include <stdio.h>
 #include <string.h>
-#include <sys/param.h>
 #include <sys/stat.h>
 #include <sys/vfs.h>
 #include <time.h>
 #include <unistd.h>
 
 #include "base/folders.h"
-#include "base/segment.h"
 #include "core/round.h"
 #include "store/disk_store.h"
 
 static const char lock_name[] = "lock";
 static const char log_name[] = "log";
+static const char tensors_name[] = "tensors";
 static const char boot_name[] = "boot";
 
 enum {
@@ -51,40 +50,17 @@ static bool find_system(const char *path, struct statfs *system)
     return true;
 }
 
-static bool is_on_disk(const char *path)
+struct store *store_new(const char *path, bool lazy, uint64_t memory_bytes)
 {
     struct statfs system;
-    return find_system(path, &system) && system.f_type != TMPFS_MAGIC;
-}
-
-uint64_t store_capacity(const char *path)
-{
-    struct statfs system;
-    return !find_system(path, &system) || system.f_type != TMPFS_MAGIC || system.f_blocks == 0
-               ? UINT64_MAX
-               : system.f_blocks * (uint64_t)system.f_bsize;
-}
-
-/* The log grows to four times its records before it is copied, and a disk store has it in memory,
- * too. The file of bodies can be twice as long as the bodies. */
-void store_divide(const char *path, struct core_config *config)
-{
-    struct statfs system;
-    struct stat tensors;
-    char name[PATH_MAX];
-    uint64_t room = store_capacity(path);
-    snprintf(name, sizeof name, "%s/tensors", path);
-    if (is_on_disk(path) && find_system(path, &system))
-        room = system.f_bavail * (uint64_t)system.f_bsize +
-               (stat(name, &tensors) == 0 ? (uint64_t)tensors.st_blocks * 512 : 0);
-    const uint64_t log = MIN(room / 32, config->memory_bytes / 8);
-    config->log_bytes = MIN(log, LIMIT_LOG_BYTES);
-    config->disk_bytes = room / 16 * 7;
-}
-
-struct store *store_new(const char *path)
-{
-    return is_on_disk(path) ? disk_store_new(&disk_store_sizes_default) : memory_store_new();
+    const struct disk_store_sizes sizes = disk_store_sizes_for(memory_bytes);
+    struct store *s = disk_store_new(&sizes);
+    if (s == NULL)
+        return NULL;
+    s->in_memory = find_system(path, &system) &&
+                   (system.f_type == TMPFS_MAGIC || system.f_type == RAMFS_MAGIC);
+    s->lazy = lazy || s->in_memory;
+    return s;
 }
 
 /* -- Opening -- */
@@ -92,12 +68,12 @@ struct store *store_new(const char *path)
 static bool is_own_name(const char *name)
 {
     const char *const names[] = {".",           "..",          boot_name,        lock_name,
-                                 log_name,      "log.new",     "tensors",        "history",
+                                 log_name,      "log.new",     tensors_name,     "history",
                                  "history.old", "log.damaged", "tensors.damaged"};
     for (size_t i = 0; i < sizeof names / sizeof *names; i++)
         if (strcmp(name, names[i]) == 0)
             return true;
-    return segment_id(name) != 0;
+    return false;
 }
 
 /* A wrong path must not put files between those of another program. */
@@ -144,11 +120,10 @@ static enum code open_folder(struct store *s, const char *path, struct error *er
     s->folder = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (s->folder < 0 || fstatfs(s->folder, &system) != 0)
         return error_system(error, "open it");
-    if (is_remote(system.f_type) || (system.f_type != TMPFS_MAGIC) != (s->area == NULL))
-        return error_set(error, CODE_INVALID_ARGUMENT,
-                         "it must be in memory (tmpfs) or on a local disk");
+    if (is_remote(system.f_type))
+        return error_set(error, CODE_INVALID_ARGUMENT, "it must be on a local disk");
     /* An earlier server may have made the directory just before the power was lost. */
-    if (s->area == NULL && !sync_name(s->folder, "..") && made)
+    if (!sync_name(s->folder, "..") && made)
         return error_system(error, "sync the directory above it");
     if (folder_check_owner(s->folder, error) != CODE_OK)
         return error->code;
@@ -157,7 +132,7 @@ static enum code open_folder(struct store *s, const char *path, struct error *er
 
 enum code store_check(const char *path, struct error *error)
 {
-    struct store *s = store_new(path);
+    struct store *s = store_new(path, true, 0);
     error_clear(error);
     if (s == NULL)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "not enough memory");
@@ -206,15 +181,14 @@ static bool is_gone(struct store *s)
     return true;
 }
 
-enum code store_open(struct store *s, const char *path, uint64_t tensor_bytes, uint64_t wait_ms,
-                     struct error *error)
+enum code store_open(struct store *s, const char *path, uint64_t wait_ms, struct error *error)
 {
     error_clear(error);
     do {
         if (open_folder(s, path, error) != CODE_OK || lock_folder(s, wait_ms, error) != CODE_OK)
             break;
     } while (is_gone(s));
-    if (error->code != CODE_OK || s->calls->open(s, tensor_bytes, error) != CODE_OK)
+    if (error->code != CODE_OK || disk_store_open(s, error) != CODE_OK)
         error_prefix(error, "cannot use the state directory '%.200s': ", path);
     return error->code;
 }
@@ -245,7 +219,7 @@ static void read_boot(int folder, const char *name, char text[static BOOT_MAX])
 static void unmark(int folder)
 {
     sync_name(folder, log_name);
-    sync_name(folder, "tensors");
+    sync_name(folder, tensors_name);
     fsync(folder);
     unlinkat(folder, boot_name, 0);
 }
@@ -253,9 +227,12 @@ static void unmark(int folder)
 /* CODE_INTERNAL: the machine has stopped since an earlier server wrote the file `boot`. */
 static enum code mark(struct store *s, struct error *error)
 {
+    static const char boot_id[] = "/proc/sys/kernel/random/boot_id";
     char now[BOOT_MAX], last[BOOT_MAX];
-    read_boot(AT_FDCWD, "/proc/sys/kernel/random/boot_id", now);
+    read_boot(AT_FDCWD, boot_id, now);
     read_boot(s->folder, boot_name, last);
+    if (now[0] == '\0' && (s->lazy || last[0] != '\0'))
+        return error_set(error, CODE_UNAVAILABLE, "cannot read %s", boot_id);
     if (last[0] != '\0' && strcmp(now, last) != 0)
         return error_set(error, CODE_INTERNAL, "the machine stopped before the server");
     if (!s->lazy) {
@@ -278,25 +255,17 @@ enum code store_restore(struct store *s, struct core *core, uint64_t now_ms,
 {
     *summary = (struct store_summary){.jobs = 0};
     error_clear(error);
-    if (mark(s, error) == CODE_OK && s->calls->restore(s, core, now_ms, summary, error) == CODE_OK)
+    if (mark(s, error) == CODE_OK && disk_store_restore(s, core, now_ms, summary, error) == CODE_OK)
         summarize(summary, core);
     return error->code;
-}
-
-bool store_write(struct store *s, const struct list *records)
-{
-    return s->calls->write(s, records);
 }
 
 bool store_put_aside(struct store *s)
 {
     unlinkat(s->folder, boot_name, 0);
     s->marked = false;
-    if (s->area != NULL)
-        unlinkat(s->folder, "tensors", 0);
-    else if (renameat(s->folder, "tensors", s->folder, "tensors.damaged") != 0)
-        return false;
-    return renameat(s->folder, log_name, s->folder, "log.damaged") == 0;
+    return renameat(s->folder, tensors_name, s->folder, "tensors.damaged") == 0 &&
+           renameat(s->folder, log_name, s->folder, "log.damaged") == 0;
 }
 
 void store_space(const struct store *s, uint64_t *free_bytes, uint64_t *size_bytes)
@@ -309,7 +278,9 @@ void store_space(const struct store *s, uint64_t *free_bytes, uint64_t *size_byt
 
 bool store_is_deleted(const struct store *s)
 {
-    return faccessat(s->folder, log_name, F_OK, 0) != 0 && errno == ENOENT;
+    return (faccessat(s->folder, log_name, F_OK, 0) != 0 ||
+            faccessat(s->folder, tensors_name, F_OK, 0) != 0) &&
+           errno == ENOENT;
 }
 
 static void delete_files(int folder)
@@ -329,7 +300,7 @@ void store_free(struct store *s, bool drop)
         return;
     const int files[] = {s->lock, s->folder};
     const bool marked = s->marked;
-    s->calls->free(s);
+    disk_store_free(s);
     if (drop)
         delete_files(files[1]);
     else if (marked)

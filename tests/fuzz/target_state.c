@@ -1,10 +1,9 @@
 /* A server starts with any records in its state directory, and refuses those that are wrong.
  *
  * Input: records, each as its kind, job and round (1 byte each), its length (2 bytes) and its
- * contents. The hash of each record is right, so that the reader sees the contents. */
+ * contents. */
 #include <stdlib.h>
 #include <string.h>
-#include <xxhash.h>
 
 #include "core_rig.h"
 #include "fuzz.h"
@@ -26,19 +25,31 @@ static struct entry *take_entry(struct span *in)
     *entry = head;
     if (contents.n > 0)
         memcpy(entry + 1, contents.at, contents.n);
-    entry->hash = XXH3_64bits_withSeed(&entry->bytes, entry->bytes - sizeof entry->hash, 0);
-    must(entry_is_valid(entry, (unsigned char *)entry + entry->bytes, 0));
     return entry;
 }
 
-/* The core does not take over the tensors of a record that it refuses. */
-static void free_tensors(const struct record *record)
+/* There is no file `tensors`. */
+static bool needs_file(const struct record *record)
 {
     if (record->kind == RECORD_SUMS || record->kind == RECORD_RESTS)
-        free(record->sums.data);
-    else if (record->kind == RECORD_PUSH && record->push.n_terms > 0 &&
-             record->push.key.print.body_bytes > PUSH_INLINE_BYTES)
-        free(record->push.body);
+        return record->sums.stored != NULL;
+    return record->kind == RECORD_PUSH && record->push.stored != NULL;
+}
+
+static void free_block(struct pool *pool, void *block, uint64_t bytes)
+{
+    if (block != NULL)
+        pool_charge(pool, pool_cost(bytes));
+    pool_give(pool, block, bytes);
+}
+
+/* The core does not take over the tensors of a record that it refuses. */
+static void free_tensors(struct pool *pool, const struct record *record)
+{
+    if (record->kind == RECORD_SUMS || record->kind == RECORD_RESTS)
+        free_block(pool, record->sums.data, record->sums.bytes);
+    else if (record->kind == RECORD_PUSH && record->push.key.print.body_bytes > PUSH_INLINE_BYTES)
+        free_block(pool, record->push.body, record->push.key.print.body_bytes);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
@@ -46,21 +57,22 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
     struct span in = {data, n};
     struct arena scratch;
     struct error error = {.code = CODE_OK};
-    struct area *area = area_new();
+    struct pool pool = {.max = UINT64_MAX / 2};
     struct core_config config = rig_config_of(FUZZ_BUDGET);
     struct rig rig;
     config.records = true;
-    config.area = area;
-    must(area != NULL && rig_init(&rig, &config));
+    config.store_copies = true;
+    must(rig_init(&rig, &config));
     arena_init(&scratch, FUZZ_BUDGET);
     while (in.n > 0 && error.code == CODE_OK) {
         struct record record;
-        uint64_t offset;
         struct entry *entry = take_entry(&in);
-        bool complete = entry_segment(entry, &offset) == 0; /* there are no files */
-        if (complete && entry_read(entry, area, &scratch, &record) == NULL &&
-            core_restore(rig.core, &record, 0, &error) != CODE_OK)
-            free_tensors(&record);
+        if (entry_read(entry, &pool, &scratch, &record) == NULL && !needs_file(&record)) {
+            if (record.kind == RECORD_SUMS)
+                record.sums.fold_again = record.sums.nodes == NULL;
+            if (core_restore(rig.core, &record, 0, &error) != CODE_OK)
+                free_tensors(&pool, &record);
+        }
         free(entry);
         arena_reset(&scratch);
     }
@@ -68,6 +80,6 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
         (void)!core_end_restore(rig.core, 0, &error);
     arena_free(&scratch);
     rig_free(&rig);
-    area_free(area);
+    pool_clear(&pool);
     return 0;
 }

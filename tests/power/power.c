@@ -461,7 +461,7 @@ static bool start_server(void)
     p.rig.watch = take_reply;
     struct store_summary summary = {.jobs = 0};
     struct error error;
-    must(p.rig.store->calls->open(p.rig.store, 0, &error) == CODE_OK);
+    must(disk_store_open(p.rig.store, &error) == CODE_OK);
     if (store_restore(p.rig.store, p.rig.core, time_ms, &summary, &error) == CODE_OK) {
         rig_step_once(&p.rig, (struct event){.kind = EVENT_TICK});
         return true;
@@ -519,7 +519,8 @@ static void play(uint64_t seed, uint64_t losses)
                                         .piece = 512 * (1 + below(3)),
                                         .block = 512, /* longer bodies are multiples of it */
                                         .ahead = below(2) * 8192,
-                                        .renew = 2000 + below(20000)};
+                                        .renew = DISK_BLOCK * (4 + below(60)),
+                                        .log_max = 1 << 30};
     sim_disk_reset(seed);
     for (unsigned i = 0; i < JOBS; i++) {
         memset(&p.jobs[i], 0, sizeof p.jobs[i]);
@@ -553,6 +554,7 @@ static void play(uint64_t seed, uint64_t losses)
         if (n > CALM_STEPS_MAX)
             fail("a round waits for a push that was accepted", NULL);
     }
+    sim_disk_on_sync(NULL, NULL); /* a server ends its writers before it frees the core */
     if (p.failure == NULL)
         end_server();
 }

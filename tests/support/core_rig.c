@@ -46,11 +46,10 @@ void rig_init_stored(struct rig *rig, struct core_config config, struct store *s
 {
     must(store != NULL);
     config.records = true;
-    config.area = store->area;
-    config.store_copies = store->area == NULL;
+    config.store_copies = true;
     must(rig_init(rig, &config));
     rig->store = store;
-    rig->has_room = store->calls->has_room;
+    rig->has_room = disk_store_has_room;
 }
 
 static void copy_sums(struct rig_reply *r, struct pull *pull)
@@ -172,12 +171,12 @@ static void write_records(struct rig *rig, const struct event *event, const stru
         record_store_forget_sums(sums);
         return;
     }
-    rig->store_failed |= !store_write(rig->store, records);
+    rig->store_failed |= !disk_store_write(rig->store, records);
     if (event->kind == EVENT_STORED)
         disk_store_forget_sums(rig->store, sums);
     const bool ends_body = event->kind == EVENT_BODY_COMPLETE ||
                            event->kind == EVENT_BODY_DROPPED || event->kind == EVENT_PEER_LOST;
-    if (ends_body && rig->store->progress != NULL)
+    if (ends_body)
         disk_store_forget_body(rig->store, event->peer);
 }
 

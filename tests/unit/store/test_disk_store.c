@@ -1,5 +1,5 @@
 /* Tests disk_store.c, disk_log.c, store/disk.c. */
-/* A store on a disk: what a restart finds, and damage that it must not overlook. tests/power shows
+/* The files of a store: what a restart finds, and damage that it must not overlook. tests/power shows
  * that losses of power do no harm. */
 #include <fcntl.h>
 #include <signal.h>
@@ -24,14 +24,21 @@ struct life {
     struct error error;
 };
 
-static enum code begin(struct life *l, const struct folder *f)
+static enum code begin_with_sizes(struct life *l, const struct folder *f,
+                                  const struct disk_store_sizes *sizes)
 {
-    struct store *store = disk_store_new(&disk_store_sizes_default);
+    struct store *store = disk_store_new(sizes);
     *l = (struct life){.summary.jobs = 0};
     rig_init_stored(&l->rig, rig_config_of(1 << 24), store);
     store->folder = dup(f->fd);
-    assert_int_equal(store->calls->open(store, 0, &l->error), CODE_OK);
+    assert_int_equal(disk_store_open(store, &l->error), CODE_OK);
     return store_restore(store, l->rig.core, 0, &l->summary, &l->error);
+}
+
+static enum code begin(struct life *l, const struct folder *f)
+{
+    const struct disk_store_sizes sizes = disk_store_sizes_for(0);
+    return begin_with_sizes(l, f, &sizes);
 }
 
 static enum code last_code(struct life *l)
@@ -203,13 +210,98 @@ static void a_full_disk_refuses_pushes_and_answers_the_rest(void **state)
     assert_true(l.rig.store->progress->needed <= l.rig.store->progress->safe);
 
     assert_int_equal(setrlimit(RLIMIT_FSIZE, &limit), 0);
-    assert_false(l.rig.store->calls->has_room(l.rig.store, 0));
+    assert_false(disk_store_has_room(l.rig.store, 0));
     run_tasks(&l); /* looks for space again */
     create(&l, false);
     assert_int_equal(push(&l, 1), VERDICT_ACCEPTED);
     stop(&l);
     assert_int_equal(begin(&l, f), CODE_OK);
     assert_int_equal(l.summary.pushes, 1);
+    stop(&l);
+}
+
+/* Small bodies stay in the copy of the log, which is memory outside of --memory. */
+static void a_long_log_refuses_pushes_until_it_can_shrink(void **state)
+{
+    struct disk_store_sizes sizes = disk_store_sizes_for(0);
+    struct life l;
+    uint64_t accepted = 0;
+    sizes.log_max = 64 * 1024;
+    assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
+    create(&l, false);
+    do
+        push_to(&l, 0, 2 * accepted + 1, false);
+    while (last_code(&l) == CODE_OK && ++accepted < 1000);
+    assert_int_equal(last_code(&l), CODE_UNAVAILABLE);
+    assert_in_range(accepted, 100, sizes.log_max / (SMALL * sizeof(float)));
+    rig_delete(&l.rig, 0, "job");
+    run_tasks(&l); /* renews the log */
+    create(&l, false);
+    for (uint64_t sequence = 1; sequence < 100; sequence += 2)
+        assert_int_equal(push(&l, sequence), VERDICT_ACCEPTED);
+    stop(&l);
+}
+
+static fsblkcnt_t free_mebibytes = 1 << 20;
+
+/* Replaces the function of the C library. */
+int fstatvfs(int fd, struct statvfs *system)
+{
+    (void)fd;
+    *system = (struct statvfs){.f_bavail = free_mebibytes, .f_frsize = 1 << 20};
+    return 0;
+}
+
+/* Each batch takes a block of the file, however few bytes its records have. */
+static uint64_t log_bytes_after_short_batches(const struct folder *f, uint64_t renew)
+{
+    struct disk_store_sizes sizes = disk_store_sizes_for(0);
+    struct life l;
+    struct stat log;
+    sizes.ahead = 0;
+    sizes.renew = renew;
+    assert_int_equal(begin_with_sizes(&l, f, &sizes), CODE_OK);
+    create(&l, false);
+    for (uint64_t round = 0; round < 256; round++) {
+        rig_forget(&l.rig);
+        rig_close(&l.rig, 0, "job", round);
+        run_tasks(&l);
+    }
+    assert_int_equal(fstatat(f->fd, "log", &log, 0), 0);
+    stop(&l);
+    return (uint64_t)log.st_size;
+}
+
+static void short_batches_do_not_fill_the_disk(void **state)
+{
+    assert_in_range(log_bytes_after_short_batches(*state, 16 * DISK_BLOCK), 0, 32 * DISK_BLOCK);
+}
+
+static void a_log_is_renewed_early_if_the_disk_has_little_space(void **state)
+{
+    free_mebibytes = 1;
+    const uint64_t bytes = log_bytes_after_short_batches(*state, 64 << 20);
+    free_mebibytes = 1 << 20;
+    assert_in_range(bytes, 0, 1 << 19);
+}
+
+/* Clients can take all descriptors of the process for a while. */
+static void the_old_log_goes_on_without_a_descriptor_for_a_new_one(void **state)
+{
+    struct disk_store_sizes sizes = disk_store_sizes_for(0);
+    struct life l;
+    struct rlimit limit;
+    sizes.renew = 4 * DISK_BLOCK;
+    assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
+    create(&l, false);
+    assert_int_equal(getrlimit(RLIMIT_NOFILE, &limit), 0);
+    assert_int_equal(setrlimit(RLIMIT_NOFILE, &(struct rlimit){0, limit.rlim_max}), 0);
+    for (uint64_t sequence = 1; sequence < 64; sequence += 2)
+        assert_int_equal(push(&l, sequence), VERDICT_ACCEPTED);
+    assert_int_equal(setrlimit(RLIMIT_NOFILE, &limit), 0);
+    stop(&l);
+    assert_int_equal(begin(&l, *state), CODE_OK);
+    assert_int_equal(l.summary.pushes, 32);
     stop(&l);
 }
 
@@ -232,15 +324,15 @@ static void assert_refused(const struct folder *f, const char *why)
     stop(&l);
 }
 
-static void a_damaged_body_is_refused(void **state)
+static void a_damaged_body_deletes_its_job(void **state)
 {
     struct life l;
     begin_with_pushes(&l, *state);
     stop(&l);
     change_byte(*state, "tensors", 5000);
     assert_refused(*state, "cannot read a body at byte 0 of the file 'tensors': its hash is wrong");
-    change_byte(*state, "tensors", 5000); /* the refused server has not changed anything */
     assert_int_equal(begin(&l, *state), CODE_OK);
+    assert_int_equal(l.summary.jobs, 0);
     stop(&l);
 }
 
@@ -258,16 +350,6 @@ static void only_the_last_batch_may_be_incomplete(void **state)
     assert_int_equal(next.summary.pushes, 1);
     stop(&next);
     stop(&l);
-}
-
-static fsblkcnt_t free_mebibytes = 1 << 20;
-
-/* Replaces the function of the C library. */
-int fstatvfs(int fd, struct statvfs *system)
-{
-    (void)fd;
-    *system = (struct statvfs){.f_bavail = free_mebibytes, .f_frsize = 1 << 20};
-    return 0;
 }
 
 /* Otherwise a client could fill the disk with gaps that are too short for later bodies. */
@@ -300,7 +382,11 @@ int main(void)
         WRITTEN_TEST(only_pushes_of_open_rounds_count_as_restored),
         WRITTEN_TEST(sums_that_carry_on_do_not_fill_the_log),
         WRITTEN_TEST(a_full_disk_refuses_pushes_and_answers_the_rest),
-        WRITTEN_TEST(a_damaged_body_is_refused),
+        WRITTEN_TEST(a_long_log_refuses_pushes_until_it_can_shrink),
+        WRITTEN_TEST(short_batches_do_not_fill_the_disk),
+        WRITTEN_TEST(a_log_is_renewed_early_if_the_disk_has_little_space),
+        WRITTEN_TEST(the_old_log_goes_on_without_a_descriptor_for_a_new_one),
+        WRITTEN_TEST(a_damaged_body_deletes_its_job),
         WRITTEN_TEST(only_the_last_batch_may_be_incomplete),
         WRITTEN_TEST(gaps_take_no_space_if_the_disk_is_half_full),
     };

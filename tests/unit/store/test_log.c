@@ -1,60 +1,54 @@
 /* Tests state_log.c, entry.c. */
 /* The log of a state directory, also when it is damaged. */
-#include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/mman.h>
-#include <unistd.h>
 #include <xxhash.h>
 
 #include "folder.h"
 
-static void write_records(struct state_log *log, const struct area *area, const struct list *all)
+static void write_records(struct state_log *log, const struct list *all)
 {
     struct entry_room room = state_log_room(log);
     list_each (link, all)
-        entry_write(&room, list_entry(link, struct record, link), area, log->head->seed);
+        entry_write(&room, list_entry(link, struct record, link));
     assert_false(room.full);
     state_log_commit(log, &room);
 }
 
 /* A log with the sample records of job 1. */
-static void make_log(struct folder *f, struct state_log *log, struct area *area)
+static void make_log(struct state_log *log)
 {
     struct record records[SAMPLES];
     struct list all;
     struct error error;
     sample_records(records, &all, 1);
-    assert_int_equal(state_log_create(log, f->fd, "log", &error), CODE_OK);
-    write_records(log, area, &all);
+    assert_int_equal(state_log_create(log, &error), CODE_OK);
+    write_records(log, &all);
 }
 
-static unsigned count_entries(const struct state_log *log, struct error *error)
+/* Returns the first entry after NULL, and NULL after the last one. */
+static const struct entry *next_entry(const struct state_log *log, const struct entry *entry)
 {
-    unsigned n = 0;
-    error_clear(error);
-    for (const struct entry *e = NULL; (e = state_log_next(log, e, error)) != NULL;)
-        n++;
-    return n;
+    const char *start = (const char *)log->head;
+    const char *at =
+        entry == NULL ? start + STATE_LOG_HEAD_BYTES : (const char *)entry + entry->bytes;
+    return at == start + log->head->end ? NULL : (const void *)at;
 }
 
 static void records_come_back_as_they_were_written(void **state)
 {
-    struct state_log log, again;
-    struct area *area = area_new();
+    struct state_log log;
+    (void)state;
     struct record records[SAMPLES], record;
     struct arena scratch;
+    struct pool pool = {.max = UINT64_MAX / 2};
     struct list all;
-    struct error error;
     unsigned n = 0;
-    make_log(*state, &log, area);
-    state_log_close(&log);
-    assert_int_equal(state_log_open(&again, ((struct folder *)*state)->fd, "log", &error), CODE_OK);
+    make_log(&log);
     sample_records(records, &all, 1);
     arena_init(&scratch, 1 << 20);
-    error_clear(&error);
-    for (const struct entry *e = NULL; (e = state_log_next(&again, e, &error)) != NULL; n++) {
-        assert_null(entry_read(e, area, &scratch, &record));
+    for (const struct entry *e = NULL; (e = next_entry(&log, e)) != NULL; n++) {
+        assert_null(entry_read(e, &pool, &scratch, &record));
         assert_int_equal(record.kind, records[n].kind);
         assert_int_equal(record.round, records[n].round);
         if (record.kind == RECORD_PART) {
@@ -74,56 +68,9 @@ static void records_come_back_as_they_were_written(void **state)
             free(record.sums.data);
         }
     }
-    assert_int_equal(error.code, CODE_OK);
     assert_int_equal(n, SAMPLES);
     arena_free(&scratch);
-    state_log_close(&again);
-    area_free(area);
-}
-
-/* Only three fields of the head have no meaning. */
-static void every_changed_byte_is_noticed(void **state)
-{
-    struct folder *f = *state;
-    struct state_log log, damaged;
-    struct error error;
-    struct area *area = area_new();
-    make_log(f, &log, area);
-    unsigned char *data = (unsigned char *)log.head;
-    const uint64_t end = log.head->end, reserved = 40, head = 64;
-    for (uint64_t at = 0; at < end; at++) {
-        if (at >= reserved && at < head)
-            continue;
-        data[at] ^= 0x10;
-        if (state_log_open(&damaged, f->fd, "log", &error) == CODE_OK) {
-            count_entries(&damaged, &error);
-            state_log_close(&damaged);
-        }
-        assert_int_not_equal(error.code, CODE_OK);
-        assert_true(error.message[0] != '\0');
-        data[at] ^= 0x10;
-    }
-    assert_int_equal(count_entries(&log, &error), SAMPLES);
     state_log_close(&log);
-    area_free(area);
-}
-
-/* Bytes that a process did not finish to write lie behind the end. */
-static void a_step_that_was_not_finished_is_ignored(void **state)
-{
-    struct state_log log;
-    struct error error;
-    struct record records[SAMPLES];
-    struct list all;
-    struct area *area = area_new();
-    make_log(*state, &log, area);
-    sample_records(records, &all, 2);
-    struct entry_room room = state_log_room(&log);
-    entry_write(&room, &records[0], area, log.head->seed);
-    assert_int_equal(count_entries(&log, &error), SAMPLES);
-    assert_int_equal(error.code, CODE_OK);
-    state_log_close(&log);
-    area_free(area);
 }
 
 static uint32_t any_number(uint64_t *count)
@@ -132,20 +79,19 @@ static uint32_t any_number(uint64_t *count)
     return (uint32_t)XXH3_64bits(count, sizeof *count);
 }
 
-/* Random contents with a right hash must neither crash the reader nor read behind the entry. */
+/* Random contents must neither crash the reader nor read behind the entry. */
 static void entries_with_any_contents_are_read_safely(void **state)
 {
     struct state_log log;
-    struct error error;
     struct record record;
     uint32_t retain_rounds, world_size;
     struct arena scratch;
-    struct area *area = area_new();
-    make_log(*state, &log, area);
+    struct pool pool = {.max = UINT64_MAX / 2};
+    (void)state;
+    make_log(&log);
     arena_init(&scratch, 1 << 20);
     uint64_t count = 0;
-    error_clear(&error);
-    for (const struct entry *e = NULL; (e = state_log_next(&log, e, &error)) != NULL;) {
+    for (const struct entry *e = NULL; (e = next_entry(&log, e)) != NULL;) {
         for (unsigned i = 0; i < 20000; i++) {
             /* Exactly as long as the entry, so that the sanitizer finds each byte too many. */
             uint32_t bytes = i % 3 > 0 ? e->bytes : sizeof *e + any_number(&count) % 40 / 8 * 8;
@@ -153,43 +99,39 @@ static void entries_with_any_contents_are_read_safely(void **state)
             memcpy(copy, e, bytes < e->bytes ? bytes : e->bytes);
             copy->bytes = bytes;
             for (uint32_t n = any_number(&count) % 4; n > 0; n--) {
-                uint32_t at = (any_number(&count) % (bytes < 200 ? bytes - 12 : 188)) + 12;
+                uint32_t at = (any_number(&count) % (bytes < 200 ? bytes - 4 : 196)) + 4;
                 ((unsigned char *)copy)[at] =
                     (unsigned char)(any_number(&count) % 3 ? any_number(&count) : 0xff);
             }
-            copy->hash = XXH3_64bits_withSeed(&copy->bytes, bytes - sizeof copy->hash, 0);
-            assert_true(entry_is_valid(copy, (unsigned char *)copy + bytes, 0));
-            bool good = entry_read(copy, area, &scratch, &record) == NULL;
+            bool good = entry_read(copy, &pool, &scratch, &record) == NULL;
             if (good && record.kind == RECORD_PUSH && record.push.n_terms > 0 &&
                 record.push.key.print.body_bytes > PUSH_INLINE_BYTES)
                 free(record.push.body);
             if (good && (record.kind == RECORD_SUMS || record.kind == RECORD_RESTS))
                 free(record.sums.data);
             entry_part_sizes(copy, &retain_rounds, &world_size);
-            entry_claim(copy, area);
+            entry_job(copy);
             unsigned char again[4096];
             struct entry_room room = {.at = again, .end = again + sizeof again};
-            entry_copy(&room, copy, 0, true, 0);
+            entry_copy(&room, copy, 0, true);
             free(copy);
             arena_reset(&scratch);
         }
     }
     arena_free(&scratch);
     state_log_close(&log);
-    area_free(area);
 }
 
 static void a_copy_has_only_what_a_new_core_needs(void **state)
 {
-    struct folder *f = *state;
     struct state_log log, copy;
     struct error error;
     struct record records[SAMPLES];
     struct list all;
-    struct area *area = area_new();
-    make_log(f, &log, area);
+    (void)state;
+    make_log(&log);
     sample_records(records, &all, 2);
-    write_records(&log, area, &all);
+    write_records(&log, &all);
     struct record gone = {.kind = RECORD_GONE, .part = 1};
     struct record closing = {.kind = RECORD_CLOSING, .part = 2, .round = 1};
     struct record sums = {.kind = RECORD_SUMS, .part = 2, .round = 1};
@@ -197,39 +139,35 @@ static void a_copy_has_only_what_a_new_core_needs(void **state)
     list_append(&all, &gone.link);
     list_append(&all, &closing.link);
     list_append(&all, &sums.link);
-    write_records(&log, area, &all);
-    assert_int_equal(state_log_create(&copy, f->fd, "copy", &error), CODE_OK);
+    write_records(&log, &all);
+    assert_int_equal(state_log_create(&copy, &error), CODE_OK);
     assert_int_equal(state_log_copy(&log, &copy, &error), CODE_OK);
-    /* Round 0 is retired: only the final push stays. Round 1 is closed, so its pushes have no
-     * bodies. */
+    /* Round 0 is retired: only the final push stays, without its body. */
     static const struct {
         enum record_kind kind;
         uint64_t round;
     } expected[] = {{RECORD_PART, 1}, {RECORD_PUSH, 0},    {RECORD_PUSH, 1},
                     {RECORD_PUSH, 1}, {RECORD_CLOSING, 1}, {RECORD_SUMS, 1}};
     unsigned n = 0;
-    for (const struct entry *e = NULL; (e = state_log_next(&copy, e, &error)) != NULL; n++) {
+    for (const struct entry *e = NULL; (e = next_entry(&copy, e)) != NULL; n++) {
         assert_int_equal(e->kind, expected[n].kind);
         assert_int_equal(e->part, 2);
         assert_int_equal(e->round, expected[n].round);
-        assert_true(e->bytes < 200);
+        assert_int_equal(e->bytes > 200, e->kind == RECORD_PUSH && e->round == 1);
     }
     assert_int_equal(n, sizeof expected / sizeof *expected);
-    assert_int_equal(error.code, CODE_OK);
     state_log_close(&log);
     state_log_close(&copy);
-    area_free(area);
 }
 
 static void a_copy_has_the_newest_reservation_of_each_living_part(void **state)
 {
-    struct folder *f = *state;
     struct state_log log, copy;
     struct error error;
     struct record records[SAMPLES], record;
     struct list all;
-    struct area *area = area_new();
-    make_log(f, &log, area);
+    (void)state;
+    make_log(&log);
     sample_records(records, &all, 2);
     struct record more[] = {{.kind = RECORD_ROOM, .part = 1, .room = {.sums = 9}},
                             {.kind = RECORD_ROOM, .part = 2, .room = {.sums = 8}},
@@ -239,14 +177,14 @@ static void a_copy_has_the_newest_reservation_of_each_living_part(void **state)
                             {.kind = RECORD_SUMS, .part = 2, .round = 1}}; /* retires round 0 */
     for (size_t i = 0; i < sizeof more / sizeof *more; i++)
         list_append(&all, &more[i].link);
-    write_records(&log, area, &all);
-    assert_int_equal(state_log_create(&copy, f->fd, "copy", &error), CODE_OK);
+    write_records(&log, &all);
+    assert_int_equal(state_log_create(&copy, &error), CODE_OK);
     assert_int_equal(state_log_copy(&log, &copy, &error), CODE_OK);
     unsigned n = 0;
-    for (const struct entry *e = NULL; (e = state_log_next(&copy, e, &error)) != NULL;) {
+    for (const struct entry *e = NULL; (e = next_entry(&copy, e)) != NULL;) {
         if (e->kind != RECORD_ROOM)
             continue;
-        assert_null(entry_read(e, area, NULL, &record));
+        assert_null(entry_read(e, NULL, NULL, &record));
         assert_int_equal(record.part, 2);
         assert_memory_equal(&record.room, &more[2].room, sizeof record.room);
         n++;
@@ -254,19 +192,15 @@ static void a_copy_has_the_newest_reservation_of_each_living_part(void **state)
     assert_int_equal(n, 1);
     state_log_close(&log);
     state_log_close(&copy);
-    area_free(area);
 }
 
 int main(void)
 {
-#define LOG_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
     const struct CMUnitTest tests[] = {
-        LOG_TEST(records_come_back_as_they_were_written),
-        LOG_TEST(every_changed_byte_is_noticed),
-        LOG_TEST(a_step_that_was_not_finished_is_ignored),
-        LOG_TEST(entries_with_any_contents_are_read_safely),
-        LOG_TEST(a_copy_has_only_what_a_new_core_needs),
-        LOG_TEST(a_copy_has_the_newest_reservation_of_each_living_part),
+        cmocka_unit_test(records_come_back_as_they_were_written),
+        cmocka_unit_test(entries_with_any_contents_are_read_safely),
+        cmocka_unit_test(a_copy_has_only_what_a_new_core_needs),
+        cmocka_unit_test(a_copy_has_the_newest_reservation_of_each_living_part),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
