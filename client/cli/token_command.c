@@ -2,6 +2,7 @@
  *
  * A new token comes from a wider one: that of --from or of the environment, else the root token of
  * the server on this machine. */
+#include <inttypes.h>
 #include <openssl/rand.h>
 #include <stdlib.h>
 #include <string.h>
@@ -54,6 +55,14 @@ const struct command_option token_options[] = {
      .max = UINT64_C(36500) * 86400000,
      .help = "new: the token ends after this time, such as 12h or 7d\n"
              "[default: 30d]"},
+    {.name = "memory",
+     .letter = 'm',
+     .value = "BYTES",
+     .kind = OPTION_BYTES,
+     .min = 1,
+     .max = UINT64_C(1) << 60,
+     .help = "new: all jobs of the token together can reserve at most so much of the\n"
+             "server's memory, such as 8GiB"},
     {.name = "note",
      .letter = 'n',
      .value = "WHO",
@@ -161,6 +170,7 @@ static enum code make_token(const struct command_line *line, const char *from, c
 {
     char rules[TOKEN_TEXT_MAX] = "";
     char until[40];
+    char memory[24];
     struct tm parts;
     struct token token;
     const char *role = command_line_text(line, "role");
@@ -175,7 +185,9 @@ static enum code make_token(const struct command_line *line, const char *from, c
         role = token.rights.role < ROLE_WORKER ? role_name(token.rights.role) : "worker";
     gmtime_r(&end, &parts);
     strftime(until, sizeof until, "%Y-%m-%dT%H:%MZ", &parts);
-    add_rule(rules, "job", command_line_text(line, "job")); /* first: see README.md of proto/ */
+    snprintf(memory, sizeof memory, "%" PRIu64, command_line_number(line, "memory"));
+    add_rule(rules, "job", command_line_text(line, "job")); /* `memory` is for these jobs */
+    add_rule(rules, "memory", command_line_text(line, "memory") != NULL ? memory : NULL);
     add_rule(rules, "role", role);
     add_rule(rules, "worker", workers);
     add_rule(rules, "until", ends_first && !given ? NULL : until);
@@ -231,6 +243,19 @@ static enum exit_status new_token(const struct command_line *line)
 
 /* -- show -- */
 
+static void show_quota(const struct token *token)
+{
+    const char *job = token->rights.job;
+    const int n = (int)token->quota.job_bytes;
+    printf("memory  %s for ", text_bytes(token->quota.bytes).text);
+    if (n == 0)
+        printf("all jobs together\n");
+    else if (job[n - 1] == '\0')
+        printf("job %s\n", job);
+    else
+        printf("jobs %.*s* together\n", n, job);
+}
+
 static enum exit_status show_token(const struct command_line *line)
 {
     char text[TOKEN_TEXT_MAX];
@@ -245,6 +270,8 @@ static enum exit_status show_token(const struct command_line *line)
         return fail(STATUS_USAGE, "read this token", &error);
     printf("token   %s\nmay     %s\n", token_id_text(token_id(token.key), id),
            rights_text(&token.rights, may));
+    if (token.quota.bytes > 0)
+        show_quota(&token);
     if (token.note[0] != '\0')
         printf("note    %s\n", token.note);
     if (token.has_pin) {

@@ -71,6 +71,19 @@ class Tokens(Case):
         default = self.output("token", "new", "--quiet", GRADFOLD_TOKEN=token).strip()
         self.assertEqual(self.may(default), self.may(token))
 
+    def test_a_quota_can_only_be_lowered_and_keeps_its_jobs(self):
+        wide = self.new("--job", "a*", "--memory", "8GiB")
+        self.assertIn(",job=a*,memory=8589934592,", wide)
+        self.assertIn("\nmemory  8.0 GiB for jobs a* together\n", self.show(wide))
+        self.assertIn(" GiB for job a\n", self.show(self.new("-j", "a", "-m", "1G")))
+        self.assertIn(" GiB for all jobs together\n", self.show(self.new("-m", "1G")))
+        self.assertNotIn("memory", self.show(self.new()))
+        for options, size in (((), "8.0"), (("--memory", "2GiB"), "2.0")):
+            narrower = self.output("token", "new", "-q", "-j", "ab", *options, GRADFOLD_TOKEN=wide)
+            self.assertIn(f"{size} GiB for jobs a* together", self.show(narrower))
+        said = self.error("token", "new", "--memory", "9GiB", status=USAGE, GRADFOLD_TOKEN=wide)
+        self.assertIn("has 'memory=8589934592'; it does not allow 'memory=9663676416'", said)
+
     def test_no_token_is_made_from_an_expired_one(self):
         rules = f"until={time.strftime('%Y-%m-%dT%H:%MZ', time.gmtime(time.time() - 60))}"
         token = narrow(self.server.token(), rules)

@@ -30,7 +30,7 @@ static void check_rights(const struct rights *wide, const struct rights *narrow)
 
 static void add_rules(const char *rules)
 {
-    static const char before[] = "role=worker,worker=1-3,job=digits-*";
+    static const char before[] = "role=worker,worker=1-3,job=digits-*,memory=1000";
     char root[TOKEN_TEXT_MAX];
     char wide[TOKEN_TEXT_MAX];
     char narrow[TOKEN_TEXT_MAX];
@@ -48,6 +48,8 @@ static void add_rules(const char *rules)
     must(token_parse(narrow, &second, &error) == CODE_OK && second.unknown.n == 0);
     must(token_verify(&second, secret, &ids) && ids.n == second.n_rules + 1);
     check_rights(&first.rights, &second.rights);
+    must(second.quota.bytes > 0 && second.quota.bytes <= first.quota.bytes);
+    must(second.quota.job_bytes == first.quota.job_bytes);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
