@@ -1,19 +1,29 @@
-"""A flood of connections from the address of a worker that is in its handshake."""
+"""Floods of connections and of tiny TLS records, beside clients that must get through."""
 
 import contextlib
 import resource
 import select
 import socket
 import ssl
+import time
 import unittest
 
 import wire
 from server import wait_until
+from test_half_closed import EndingTls
 from test_tls import SecureConnection, SecureServer, any_server
-from wire import OK
+from wire import DEADLINE, F32, OK, new, node
 
 PLACES = 64  # of one address
 FLOOD = PLACES + 16
+
+
+def unread_bytes(address):
+    """Returns the bytes in the receive queues of a server's address, as the kernel tells them."""
+    port = f"0100007F:{address[1]:04X}"
+    with open("/proc/net/tcp", encoding="ascii") as file:
+        queues = {fields[2]: fields[4] for fields in map(str.split, file) if fields[1] == port}
+    return sum(int(queue.split(":")[1], 16) for queue in queues.values())
 
 
 class Handshake:
@@ -92,7 +102,8 @@ class Floods(unittest.TestCase):
         self.expect_replaced(strangers, FLOOD - PLACES)
 
     def test_clients_with_an_answer_have_limited_places(self):
-        self.start("--max-connections", "1000")
+        """With few descriptors, the server has 512 such places."""
+        self.start(preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096)))
         self.expect_replaced(self.answered(516), 4)
 
     def test_a_user_of_the_unix_socket_counts_as_one_with_any_addresses(self):
@@ -103,3 +114,64 @@ class Floods(unittest.TestCase):
             sock.bind("")  # the kernel chooses a new address
             sock.connect(self.server.unix)
         self.expect_replaced(strangers, FLOOD - PLACES)
+
+
+class Turns(unittest.TestCase):
+    """One thread serves all clients. Requests arrive while it is paused, the costly one first."""
+
+    def setUp(self):
+        self.server = SecureServer("--io-threads", "1").start()
+        self.addCleanup(self.server.stop)
+
+    def send_both(self, address, costly, request, other, other_request):
+        """Sends the first request with a TLS record for each byte."""
+        with self.server.paused():
+            for i in range(len(request)):
+                costly.repeat(costly.tls.write, request[i:i + 1])
+            records = costly.sent.read()
+            costly.sock.sendall(records)
+            wait_until(lambda: unread_bytes(address) >= len(records), "the records")
+            before = unread_bytes(address)
+            other.sendall(other_request)
+            wait_until(lambda: unread_bytes(address) > before, "the other request")
+
+    def test_tiny_records_of_a_worker_let_others_go_first(self):
+        costly, other = wire.Connection(self.server.address), self.server.connect()
+        self.addCleanup(costly.close)
+        self.addCleanup(other.close)
+        costly.sock = EndingTls(costly.sock)
+        self.assertEqual(costly.call("hello", protocol=1, token=self.server.token()).code, OK)
+        spec = new("JobSpec", name="job", nodes=[node(F32, [1])] * 200, world_size=1)
+        self.send_both(self.server.address, costly.sock,
+                       wire.frame(wire.request_header("create_job", 7, spec=spec)),
+                       other.sock, wire.frame(wire.request_header("list_jobs", 8)))
+        self.assertEqual(other.wait(8).result.jobs, [])
+        self.assertEqual(costly.wait(7).code, OK)
+
+    def test_tiny_records_of_a_stranger_let_others_go_first_on_the_admin_port(self):
+        costly = EndingTls(socket.create_connection(self.server.admin, DEADLINE))
+        other = any_server().wrap_socket(socket.create_connection(self.server.admin, DEADLINE))
+        self.addCleanup(costly.close)
+        self.addCleanup(other.close)
+        health, answer = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n", bytearray(4096)
+        for sock in (costly, other):  # then the server has completed both handshakes
+            sock.sendall(health + b"\r\n")
+            while b"ok\n" not in answer[:sock.recv_into(answer)]:
+                pass
+        metrics = f"GET /metrics HTTP/1.0\r\nAuthorization: Bearer {self.server.token()}\r\n\r\n"
+        self.send_both(self.server.admin, costly, health + b"X: " + b"x" * 2000 + b"\r\n\r\n",
+                       other, metrics.encode())
+        with other.makefile("rb") as file:
+            self.assertIn(b"\ngradfoldd_http_requests_total 3\n", file.read())
+        self.assertIn(b" 200 ", answer[:costly.recv_into(answer)])
+
+    def test_many_descriptors_are_counted_only_once_a_second(self):
+        """A slow machine only raises the bound."""
+        for _ in range(300):
+            self.addCleanup(self.server.connect().close)
+        start_s, counts = time.monotonic(), set()
+        for _ in range(10):
+            self.addCleanup(self.server.connect().close)
+            counts.add(self.server.metric("process_open_fds"))
+        self.assertGreater(min(counts), 300)
+        self.assertLess(len(counts), time.monotonic() - start_s + 2)

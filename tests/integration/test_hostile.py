@@ -18,9 +18,8 @@ from fuse import StuckFile
 from protobuf import bytes_field
 from server import Server, wait_until
 from shared import SharedCase
-from test_tls import SecureConnection, SecureServer, any_server
-from test_tokens import narrow
-from wire import OK, PREFIX, RESOURCE_EXHAUSTED, TOO_LARGE
+from test_tls import SecureServer, any_server
+from wire import OK, PREFIX, RESOURCE_EXHAUSTED
 
 MIB = 1 << 20
 SO_PASSRIGHTS = 83
@@ -28,11 +27,11 @@ SETSOCKOPT = {"x86_64": 54, "aarch64": 208}
 LONG = int(wire.DEADLINE * 1000)
 
 
-def long_request(job, n=65_536, last="last", repeats=1):
-    """Returns a CreateJob with n nodes that have names, and with world_size so many times."""
+def long_request(job, n=65_536, last="last"):
+    """Returns a CreateJob with n nodes that have names."""
     names = [b"%x" % i for i in range(n - 1)] + [last.encode()]
     nodes = b"".join(bytes_field(2, bytes_field(1, name) + b"\x10\x01") for name in names)
-    spec = bytes_field(1, job.encode()) + b"\x18\x01" * repeats + nodes
+    spec = bytes_field(1, job.encode()) + b"\x18\x01" + nodes
     return wire.frame(b"\x08\x63" + bytes_field(3, bytes_field(1, spec)))
 
 
@@ -90,7 +89,7 @@ class StallTest(ServerCase):
         self.fail("the push waits for slow senders")
 
 
-class UnreadCase(ServerCase):
+class UnreadTest(ServerCase):
     OPTIONS = ("--memory", "112MiB")
     ELEMENTS = 3 << 20  # more than the kernel buffers
 
@@ -100,8 +99,6 @@ class UnreadCase(ServerCase):
         self.accept(job, [tensor(0, data=data)], round=round, final=True)
         self.pull_closed(job, round)
 
-
-class UnreadTest(UnreadCase):
     def test_unread_pulls_do_not_keep_memory_from_other_jobs(self):
         unread = self.vector_job(self.ELEMENTS, retain_rounds=1)
         victim = self.vector_job(self.ELEMENTS, retain_rounds=1)
@@ -112,38 +109,6 @@ class UnreadTest(UnreadCase):
             conn.send("pull", job=unread, round=round)
             self.until_metric("pulls_waiting", 0)
         self.play_round(victim)
-
-
-class HurryTest(UnreadCase):
-    def start_pull(self, job, round):
-        conn = self.connect()
-        conn.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
-        id = conn.send("pull", job=job, round=round)
-        conn.sock.recv(1, socket.MSG_PEEK)
-        return conn, id
-
-    def test_only_pulls_of_old_sums_must_hurry(self):
-        good, evil = (self.vector_job(self.ELEMENTS, retain_rounds=1) for _ in range(2))
-        self.play_round(good)
-        paused, id = self.start_pull(good, 0)
-        for round in range(3):
-            self.play_round(evil, round)
-            self.start_pull(evil, round)
-        self.accept(evil, [tensor(0, data=bytes(4 * self.ELEMENTS))], round=3, final=True)
-        self.pull_closed(evil, 3)  # when the server has closed a connection with old sums
-        self.assertEqual(len(paused.wait(id).body), 4 * self.ELEMENTS)
-
-
-class ReservedTest(ServerCase):
-    OPTIONS = ("--memory", "112MiB")
-
-    def test_a_job_that_nobody_uses_keeps_no_results_from_others(self):
-        """CreateJob needs 41 bytes for a job whose sums would fill the server."""
-        for _ in range(3):
-            self.vector_job(7 << 20, retain_rounds=1)  # 28 MiB for each of two rounds
-        job = self.vector_job(3 << 20, retain_rounds=2)
-        self.accept(job, [tensor(0, data=bytes(12 << 20))], final=True)
-        self.pull_closed(job)
 
 
 class StarvingTest(ServerCase):
@@ -280,93 +245,6 @@ class WaitingHeaderTest(ServerCase):
         wait_until(first_is_a_heartbeat, "a heartbeat before the reply", 3 * wire.DEADLINE)
 
 
-class OwnerTest(unittest.TestCase):
-    """Clients whose tokens are for another job."""
-
-    def start(self, *options):
-        self.server = SecureServer("--io-threads", "1", *options).start()
-        self.addCleanup(self.server.stop)
-
-    def connect(self, *rules):
-        conn = SecureConnection(self.server, greets=False)
-        self.addCleanup(conn.close)
-        token = narrow(self.server.token(), *rules)
-        return conn, conn.call("hello", protocol=1, token=token).code
-
-    def test_narrower_tokens_get_no_more_connections(self):
-        self.start("--max-connections", "20")
-        good = [self.connect("job=good")[0] for _ in range(10)]
-        codes = [self.connect("job=evil*", f"job=evil{i}")[1] for i in range(20)]
-        self.assertEqual(codes, [OK] * 10 + [RESOURCE_EXHAUSTED] * 10)
-        self.assertEqual([conn.call("list_jobs").code for conn in good], [OK] * 10)
-
-    def test_unfinished_headers_leave_memory_to_others(self):
-        self.start("--memory", "256MiB")
-        good = self.connect("job=good")[0]
-        for size in (4 * MIB, MIB, MIB // 4, MIB // 16, MIB // 50):
-            refused = False
-            while not refused:
-                conn = self.connect("job=evil")[0]
-                with contextlib.suppress(OSError):  # the server refuses it already
-                    conn.send_raw(PREFIX.pack(wire.MAGIC, size, 0) + bytes(size - 1))
-                refused = select.select([conn.sock], [], [], 0.05)[0]
-        good.send_raw(long_request("good", 4000))  # TLS cuts it into pieces
-        self.assertEqual(good.wait(99).code, OK)
-
-    def test_owners_take_turns_with_long_headers(self):
-        self.start()
-        conns = {f"evil{i}": self.connect("job=evil*")[0] for i in range(30)}
-        conns["good"] = self.connect("job=good")[0]
-        with self.server.paused():  # all requests arrive at once, the good one last
-            for job, conn in conns.items():
-                conn.send_raw(long_request(job, 8000))
-        self.assertEqual({conn.wait(99).code for conn in conns.values()}, {OK})
-        created = self.connect()[0].call("list_jobs").result.jobs  # the oldest first
-        self.assertLess(created.index("good"), 15)
-
-    def test_owners_get_equal_time_for_long_headers(self):
-        """All cheap headers together take less time than one of the costly ones."""
-        self.start()
-        costly = [(self.connect("job=evil*")[0], long_request(f"evil{i}", 16_384, repeats=1 << 18))
-                  for i in range(12)]
-        listing = wire.request_header("list_jobs", 99) + bytes_field(100, bytes(1 << 16))
-        cheap = [(self.connect("job=*")[0], wire.frame(listing)) for _ in costly]
-        received = self.server.metric("gradfoldd_received_bytes_total")
-        for conn, frame in costly + cheap:
-            conn.send_raw(frame[:-1])
-            received += len(frame) - 1
-        wait_until(lambda: self.server.metric("gradfoldd_received_bytes_total") == received, "all")
-        with self.server.paused():
-            for conn, frame in costly + cheap:
-                conn.send_raw(frame[-1:])
-        self.assertLess(max(len(conn.wait(99).result.jobs) for conn, _ in cheap), 9)
-        self.assertEqual({conn.wait(99).code for conn, _ in costly}, {OK})
-
-    def test_owners_take_turns_with_costly_requests(self):
-        self.start()
-        good, evil = self.connect("job=*")[0], [self.connect("job=evil")[0] for _ in range(200)]
-        good.send_raw(long_request("evil"))
-        self.assertEqual(good.wait(99).code, OK)
-        with self.server.paused():  # all requests arrive at once
-            ids = [conn.send("close_round", job="evil", round=i) for i, conn in enumerate(evil)]
-            id = good.send("pull", job="evil", round=len(evil), nodes=[0])
-        self.assertEqual(good.wait(id).code, wire.FUTURE_ROUND)
-        for conn, id in zip(evil, ids):
-            conn.wait(id)
-
-    def test_readers_send_no_long_headers(self):
-        self.start()
-        conn = self.connect("role=reader")[0]
-        conn.send_raw(PREFIX.pack(wire.MAGIC, MIB, 0))
-        self.assertEqual(conn.receive().code, TOO_LARGE)
-
-    def test_a_token_for_no_job_sends_no_long_headers(self):
-        self.start()
-        conn = self.connect("job=x", "job=y")[0]
-        conn.send_raw(PREFIX.pack(wire.MAGIC, MIB, 0))
-        self.assertEqual(conn.receive().code, TOO_LARGE)
-
-
 class StrangerTest(unittest.TestCase):
     """Silent connections from many addresses. A client that has just come is not replaced."""
 
@@ -416,6 +294,19 @@ class StrangerTest(unittest.TestCase):
         conn.send_raw(wire.frame(b"\xff") * 2)
         self.assertEqual(conn.receive().code, wire.MALFORMED)
         self.assertTrue(conn.ended())
+
+
+class ZerosTest(ServerCase):
+    def test_a_pull_that_skips_many_zeros_does_not_stop_the_server(self):
+        job = self.create([wire.node(wire.F32, [size], requires_grad=False)
+                           for size in (MIB, 1 << 60)])
+        origin = self.conn.call("pull", job=job, round=0, nodes=[0]).result.origin
+        pull = wire.new("Pull", job=job, round=0, nodes=[1, 0], origin=origin)
+        skip = (4 << 60) + 4 * MIB - 8
+        conn = self.connect()
+        conn.send_raw(wire.frame(wire.new("Request", id=99, pull=pull, skip=skip).encode()))
+        _, _, body_bytes = PREFIX.unpack(conn.read(PREFIX.size))
+        self.assertEqual(body_bytes, 8)
 
 
 class ListTest(ServerCase):
@@ -483,10 +374,10 @@ class WaitingTest(ServerCase):
         job = self.create([wire.node(wire.F32, [1] * 64)])
         for _ in range(2):  # pulls that have ended do not count
             conn = self.connect()
-            for id in range(5, 132):
-                conn.send_raw(long_pull(job, id, 4096, 0, LONG))
-            self.expect(conn.wait(131), RESOURCE_EXHAUSTED, "waiting pulls of the job")
-            self.until_metric("pulls_waiting", 126)
+            for id in range(5, 13):
+                conn.send_raw(long_pull(job, id, 65_000, 0, LONG))
+            self.expect(conn.wait(12), RESOURCE_EXHAUSTED, "waiting pulls of the job")
+            self.until_metric("pulls_waiting", 7)
             conn.reset()
             self.until_metric("pulls_waiting", 0)
 

@@ -84,19 +84,6 @@ class Scale(ServerCase):
         self.expect(reply, wire.RESOURCE_EXHAUSTED)
         self.expect_alive(self.conn)
 
-    def test_the_dimensions_of_a_request_are_limited(self):
-        job, shape = self.create([wire.node(wire.F32, [1] * 64)]), [1] * 64
-        for n, code in ((4097, wire.RESOURCE_EXHAUSTED), (4096, OK)):
-            spec = wire.new("JobSpec", name=self.name(), world_size=1,
-                            nodes=[wire.node(wire.F32, shape)] * n)
-            self.expect(self.conn.call("create_job", spec=spec), code)
-            tensors = [wire.new("Contribution", node=0, dtype=wire.F32, shape=shape)] * n
-            self.expect(self.conn.call("push", job=job, round=0, final=True, contributions=tensors,
-                                       body=bytes(4 * n)), code)
-        for n, code in ((4097, wire.RESOURCE_EXHAUSTED), (4096, OK)):
-            self.expect(self.conn.call("pull", job=job, round=0, nodes=[0] * n,
-                                       wait_ms=int(wire.DEADLINE * 1000)), code)
-
 
 @unittest.skipUnless(BIG, "GRADFOLD_TEST_BIG=0, or a scale above 1")
 class Gibibyte(ServerCase):

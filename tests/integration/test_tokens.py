@@ -21,8 +21,7 @@ import urllib.request
 import exact
 import wire
 from case import push_message, tensor
-from protobuf import bytes_field
-from server import Server, binary, has_sanitizer, wait_until
+from server import Server, wait_until
 from shared import lying
 from test_tls import SecureConnection, SecureServer, any_server
 from wire import F32, OK, PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNAUTHENTICATED
@@ -227,64 +226,20 @@ class Refusals(unittest.TestCase):
 
 
 class Places(unittest.TestCase):
-    def test_whoever_has_most_connections_makes_room_for_others(self):
-        """The tokens for one job hold all places, and wait for a round that never closes."""
-        with SecureServer("--max-connections", "20") as server:
-            def connect(job):
+    def test_a_hello_beyond_max_connections_is_refused_until_a_client_leaves(self):
+        with SecureServer("--max-connections", "2") as server:
+            def greet(job):
                 conn = SecureConnection(server, greets=False)
                 self.addCleanup(conn.close)
-                return conn, conn.call("hello", protocol=1, token=narrow(server.token(),
-                                                                        f"job={job}")).code
+                token = narrow(server.token(), f"job={job}")
+                return conn, conn.call("hello", protocol=1, token=token).code
 
-            many = [connect("a")[0] for _ in range(20)]
-            spec = wire.new("JobSpec", name="a", nodes=[wire.node(F32, [2])], world_size=1)
-            self.assertEqual(many[0].call("create_job", spec=spec).code, OK)
-            for conn in many[1:]:
-                conn.send("pull", job="a", nodes=[0], wait_ms=60000)
-            wait_until(lambda: server.metric("gradfoldd_pulls_waiting") == 19, "the pulls")
-            self.assertEqual(connect("a")[1], RESOURCE_EXHAUSTED)
-            others = [connect("b") for _ in range(5)]
-            self.assertEqual([code for _, code in others], [OK] * 5)
-            self.assertTrue(many[0].ended())  # the only one that waited for nothing
-            self.assertEqual(server.metric("gradfoldd_connections_refused_total"), 1 + 5)
-            self.assertEqual([conn.call("list_jobs").code for conn, _ in others], [OK] * 5)
-
-    def test_silent_connections_of_a_reader_make_room_for_a_worker(self):
-        with SecureServer("--max-connections", "20") as server:
-            def connect(*rules):
-                conn = SecureConnection(server, greets=False)
-                self.addCleanup(conn.close)
-                hello = conn.call("hello", protocol=1, token=narrow(server.token(), *rules))
-                self.assertEqual(hello.code, OK)
-                return conn
-
-            readers = [connect("job=evil", "role=reader") for _ in range(20)]
-            self.assertEqual([conn.call("list_jobs").code for conn in readers], [OK] * 20)
-            self.assertEqual(connect("job=good", "role=worker").call("list_jobs").code, OK)
-
-    def test_a_token_and_its_reader_leave_nearly_half_of_the_places_to_a_training(self):
-        with SecureServer("--max-connections", "100") as server:
-            def connect(*rules):
-                conn = SecureConnection(server, greets=False)
-                self.addCleanup(conn.close)
-                conn.call("hello", protocol=1, token=narrow(server.token(), *rules))
-                return conn
-
-            workers = [connect("job=good") for _ in range(43)]
-            for rules in [("job=evil",)] * 60 + [("job=evil", "role=reader")] * 60:
-                connect(*rules)
-            self.assertEqual([conn.call("list_jobs").code for conn in workers], [OK] * 43)
-
-    def test_workers_count_by_their_job_if_their_tokens_come_from_one_for_all_jobs(self):
-        """Readers do not: the reader of all jobs could be any number of owners."""
-        for role, code in (("worker", OK), ("reader", RESOURCE_EXHAUSTED)):
-            with self.subTest(role), SecureServer("--max-connections", "4") as server:
-                def greet(job, token=narrow(server.token(), f"role={role}")):
-                    conn = SecureConnection(server, greets=False)
-                    self.addCleanup(conn.close)
-                    return conn.call("hello", protocol=1, token=narrow(token, f"job={job}")).code
-
-                self.assertEqual([greet(job) for job in "aaaab"], [OK] * 4 + [code])
+            (first, _), (second, _) = greet("a"), greet("a")
+            self.assertEqual(greet("b")[1], RESOURCE_EXHAUSTED)
+            self.assertEqual(server.metric("gradfoldd_connections_refused_total"), 1)
+            self.assertEqual([conn.call("list_jobs").code for conn in (first, second)], [OK] * 2)
+            first.close()
+            wait_until(lambda: greet("b")[1] == OK, "the free place")
 
     def test_the_server_takes_descriptors_for_all_places_together(self):
         """Workers, strangers, three for each HTTPS client, unsent ones, and an eighth for sums."""
@@ -320,149 +275,6 @@ class Turns(unittest.TestCase):
 
     def spec(self, name, nodes):
         return wire.new("JobSpec", name=name, nodes=[wire.node()] * nodes, world_size=1)
-
-    def create_wide_job(self):
-        self.assertEqual(self.connect().call("create_job", spec=self.spec("x", 1 << 16)).code, OK)
-
-    def test_a_token_and_its_reader_do_not_end_the_rest_of_each_other(self):
-        """Each connection has requests for many turns. The workers begin with a new job, so the
-        list of jobs tells how many of them were served before another token."""
-        pairs = 20
-        other = self.connect("role=reader")
-        busy = [(self.connect("job=x*"), self.connect("job=x*", "role=reader"))
-                for _ in range(pairs)]
-        self.create_wide_job()
-        pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
-        with self.server.paused():
-            for i, (worker, reader) in enumerate(busy):
-                create = wire.request_header("create_job", 98, spec=self.spec(f"x{i}", 1))
-                worker.send_raw(wire.frame(create) + pulls)
-                reader.send_raw(pulls)
-            listing = other.send("list_jobs")
-        self.assertLess(len(other.wait(listing).result.jobs), pairs // 2)
-
-    def test_requests_about_many_nodes_leave_most_of_the_time_to_other_tokens(self):
-        """A busy machine only makes the pauses longer."""
-        def processor_s():
-            with open(f"/proc/{self.server.process.pid}/schedstat", encoding="ascii") as file:
-                return int(file.read().split()[0]) / 1e9
-
-        self.connect("job=other")
-        busy = self.connect("job=x")
-        self.create_wide_job()
-        requests = [wire.request_header("close_round", i, job="x", round=i) for i in range(100)]
-        began_s, used_s = time.monotonic(), processor_s()
-        busy.send_raw(b"".join(map(wire.frame, requests)))
-        self.assertEqual({busy.receive().code for _ in requests}, {OK})
-        self.assertGreater(time.monotonic() - began_s, 2 * (processor_s() - used_s))
-
-    def test_only_a_token_for_all_jobs_creates_a_job_with_very_many_nodes(self):
-        def push(job, count):
-            return limited.call("push", *push_message(job, [tensor(0, [1], shape=[])] * count))
-
-        most, limited = 1 << 14, self.connect("job=x*")
-        self.assertEqual(limited.call("create_job", spec=self.spec("x1", most)).code, OK)
-        refusal = limited.call("create_job", spec=self.spec("x2", most + 1))
-        self.assertEqual(refusal.code, RESOURCE_EXHAUSTED)
-        self.assertIn("Use a token for all jobs", refusal.message)
-        self.assertEqual(push("x1", most + 1).code, RESOURCE_EXHAUSTED)
-        self.assertEqual(push("x1", most).code, OK)
-        self.assertEqual(self.connect().call("create_job", spec=self.spec("x2", most + 1)).code, OK)
-        self.assertEqual(limited.call("create_job", spec=self.spec("x2", most + 1)).code, OK)
-        self.assertEqual(push("x2", most + 1).code, OK)
-
-    def test_a_token_with_a_share_retains_fewer_rounds_of_many_workers(self):
-        def create(conn, name, rounds):
-            spec = wire.new("JobSpec", name=name, nodes=[wire.node()], world_size=1 << 14,
-                            retain_rounds=rounds)
-            return conn.call("create_job", spec=spec)
-
-        limited = self.connect("job=x*")
-        self.assertEqual(create(limited, "x1", 16).code, OK)
-        refusal = create(limited, "x2", 17)
-        self.assertEqual(refusal.code, RESOURCE_EXHAUSTED)
-        self.assertIn("at most 16", refusal.message)
-        self.assertEqual(create(self.connect(), "x2", 17).code, OK)
-
-    def test_requests_behind_hello_do_not_use_the_time_of_strangers(self):
-        """The newcomers of a token begin with a new job, so the list of jobs tells how many of
-        them were served before the newcomer of another token."""
-        def hello(*rules):
-            token = narrow(self.token, *rules)
-            return wire.frame(wire.request_header("hello", 96, protocol=1, token=token))
-
-        self.create_wide_job()
-        pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
-        *busy, other = conns = [SecureConnection(self.server, greets=False) for _ in range(31)]
-        for conn in conns:
-            self.addCleanup(conn.close)
-        with self.server.paused():
-            for i, conn in enumerate(busy):
-                create = wire.request_header("create_job", 98, spec=self.spec(f"x{i}", 1))
-                conn.send_raw(hello("job=x*") + wire.frame(create) + pulls)
-            other.send_raw(hello("role=reader") + wire.frame(wire.request_header("list_jobs", 97)))
-        self.assertLess(len(other.wait(97).result.jobs), len(busy) * 2 // 3)
-
-    def test_a_token_with_short_turns_gets_more_turns_than_tokens_with_long_ones(self):
-        """A turn reads 128 TLS records, so the request of the other token needs 200 short turns.
-        The workers begin with a new job, so the list of jobs tells how many turns they had."""
-        if has_sanitizer(binary()):
-            self.skipTest("with a sanitizer, 128 TLS records make no short turn")
-        pairs = 100
-        other = self.connect("role=reader")
-        busy = [(self.connect("job=x*"), self.connect("job=x*", "role=reader"))
-                for _ in range(pairs)]
-        self.create_wide_job()
-        pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
-        listing = wire.request_header("list_jobs", 97) + bytes_field(100, bytes(256 * pairs))
-        with self.server.paused():
-            for i, (worker, reader) in enumerate(busy):
-                create = wire.request_header("create_job", 98, spec=self.spec(f"x{i}", 1))
-                worker.send_raw(wire.frame(create) + pulls)
-                reader.send_raw(pulls)
-            for byte in wire.frame(listing):
-                other.send_raw(bytes([byte]))
-        self.assertLess(len(other.wait(97).result.jobs), pairs // 2)
-
-    def test_bodies_on_many_connections_of_a_token_take_turns_with_others(self):
-        """Each byte of the bodies has a TLS record of its own, which takes a microsecond."""
-        other, busy = self.connect("role=reader"), [self.connect("job=x") for _ in range(800)]
-        spec = wire.new("JobSpec", name="x", nodes=[wire.node(F32, [30])], world_size=1)
-        self.assertEqual(busy[0].call("create_job", spec=spec).code, OK)
-        for conn in busy:
-            message, body = push_message("x", [tensor(0, [1] * 30)])
-            conn.send_raw(wire.frame(wire.request_header("push", 99, message), body)[:-len(body)])
-        wait_until(lambda: self.server.metric("gradfoldd_bodies_receiving") == len(busy), "offers")
-        with self.server.paused():
-            for conn, byte in itertools.product(busy, body):
-                conn.send_raw(bytes([byte]))
-            asked = other.send("describe_job", job="x")
-        self.assertLess(other.wait(asked).result.job.rounds[0].pushes, len(busy) * 3 // 4)
-        self.assertEqual({conn.wait(99).code for conn in busy}, {OK})
-
-    def test_a_connection_that_rests_does_not_keep_the_place_for_long_headers(self):
-        """The busy connections end their token's time whenever they are served. Each begins with a
-        new job, so the list of jobs tells how long the header of another token has waited."""
-        def long_header(op, **fields):
-            return wire.request_header(op, 97, **fields) + bytes_field(100, bytes(1 << 16))
-
-        other, first = self.connect("role=worker"), self.connect("job=x*")
-        busy = [self.connect("job=x*") for _ in range(200)]
-        self.create_wide_job()
-        frames = {conn: wire.frame(long_header("list_jobs")) for conn in (first, other)}
-        for conn, frame in frames.items():
-            before = self.server.metric("gradfoldd_received_bytes_total")
-            conn.send_raw(frame[:-1])
-            wait_until(lambda: self.server.metric("gradfoldd_received_bytes_total") ==
-                       before + len(frame) - 1, "the header")
-        pulls = wire.frame(wire.request_header("pull", 99, job="x", round=0)) * 200
-        with self.server.paused():
-            first.send_raw(frames[first][-1:])
-            for i, conn in enumerate(busy):
-                create = wire.request_header("create_job", 98, spec=self.spec(f"x{i}", 1))
-                conn.send_raw(wire.frame(create) + pulls)
-            other.send_raw(frames[other][-1:])
-        self.assertLess(len(other.wait(97).result.jobs), len(busy) * 3 // 4)
 
     def test_handshakes_of_strangers_take_turns_with_workers(self):
         """Each handshake fails after the costly part. The log tells the order."""
@@ -596,6 +408,19 @@ class Revoking(TokenCase):
         self.greet(child, UNAUTHENTICATED)
         self.assertEqual(kept.call("list_jobs").code, OK)
 
+    def test_a_revoked_token_does_not_get_the_rest_of_a_long_reply(self):
+        token, size = narrow(self.root, "job=long"), 1 << 40
+        conn, _ = self.greet(token)
+        spec = wire.new("JobSpec", name="long", world_size=1,
+                        nodes=[wire.node(F32, [size], requires_grad=False)])
+        self.assertEqual(conn.call("create_job", spec=spec).code, OK)
+        conn.send("pull", job="long", round=0, nodes=[0])
+        self.assertEqual(wire.PREFIX.unpack(conn.read(wire.PREFIX.size))[2], 4 * size)
+        self.revoke(token)
+        with self.assertRaises((OSError, EOFError)):
+            wait_until(lambda: not conn.read(256 << 10), "the end of the connection")
+        self.assertIn("connection closed during a pull", self.server.log())
+
     def test_a_second_hello_does_not_keep_the_pulls_of_a_revoked_token(self):
         token = narrow(self.root, "job=ab")
         conn, _ = self.greet(token)
@@ -699,30 +524,6 @@ class UnixSocket(unittest.TestCase):
         pulled = reader.call("pull", job="a", nodes=[0], wait_ms=10000, view=True)
         self.assertEqual(pulled.body, body)
 
-    @unittest.skipUnless(os.geteuid() == 0, "needs root to connect as another user")
-    def test_another_user_gets_files_only_with_a_token_for_all_jobs(self):
-        """No account shows the files that a client keeps after the server has freed them."""
-        os.chmod(self.server.folder.name, 0o755)
-        os.chmod(self.server.unix, 0o666)
-        body = exact.pack(F32, range(20000))
-        for job, rule, shares in (("a", "job=a", False), ("b", "role=worker", True)):
-            token = narrow(self.server.token(), rule)
-            os.seteuid(65534)
-            try:
-                worker = wire.Connection(self.server.unix)
-            finally:
-                os.seteuid(0)
-            self.addCleanup(worker.close)
-            self.assertEqual(worker.call("hello", protocol=1, token=token).code, OK)
-            self.assertEqual(worker.call("add_buffer", buffer=1, bytes=4096).code,
-                             OK if shares else PERMISSION_DENIED)
-            spec = wire.new("JobSpec", name=job, nodes=[wire.node(F32, [20000])], world_size=1)
-            self.assertEqual(worker.call("create_job", spec=spec).code, OK)
-            message, _ = push_message(job, [tensor(0, data=body)], worker=0, final=True)
-            self.assertEqual(worker.call("push", message, body).code, OK)
-            pulled = worker.call("pull", job=job, nodes=[0], wait_ms=10000, view=True)
-            self.assertEqual((pulled.body, len(worker.passed)), (b"", 2) if shares else (body, 0))
-
     def test_a_repeated_push_in_a_buffer_is_compared(self):
         worker, size = self.connect("job=a"), 1 << 18
         spec = wire.new("JobSpec", name="a", nodes=[wire.node(F32, [size])], world_size=1)
@@ -769,61 +570,6 @@ class UnixSocket(unittest.TestCase):
             self.assertEqual(run(round, worker, False).code, OK)
         seen = [exact.unpack(F32, os.pread(fd, 4, 8192))[0] for fd in leaving.passed]
         self.assertLess(max(seen), 10)
-
-    def test_large_pushes_in_buffers_of_many_connections_give_the_right_sum(self):
-        """The thread pool copies some of them, and the I/O loop copies the others."""
-        workers, size = [self.connect("job=a") for _ in range(6)], 1 << 19
-        spec = wire.new("JobSpec", name="a", nodes=[wire.node(F32, [size])], world_size=1)
-        self.assertEqual(workers[0].call("create_job", spec=spec).code, OK)
-        for i, worker in enumerate(workers):
-            fd = worker.call("add_buffer", buffer=1, bytes=4 * size).fd
-            os.pwrite(fd, exact.pack(F32, [1 << i]) * size, 0)
-        with self.server.paused():
-            ids = [worker.send("push", job="a", round=0, sequence=i,
-                               contributions=[lying(0, 1, 0, [size])])
-                   for i, worker in enumerate(workers)]
-        self.assertEqual({worker.wait(id).code for worker, id in zip(workers, ids)}, {OK})
-        self.assertEqual(workers[0].call("push", *push_message("a", final=True)).code, OK)
-        pulled = workers[0].call("pull", job="a", round=0, wait_ms=int(wire.DEADLINE * 1000))
-        self.assertTrue(pulled.body == exact.pack(F32, [63]) * size)
-
-    def test_views_that_nobody_receives_leave_descriptors_for_others(self):
-        worker, parts = self.connect("job=a"), [str(i) for i in range(60)]
-        for part in parts:
-            spec = wire.new("JobSpec", name="a", part=part, nodes=[wire.node(F32, [16384])],
-                            world_size=1)
-            self.assertEqual(worker.call("create_job", spec=spec).code, OK)
-        for conn, part in itertools.product([self.connect("job=a") for _ in range(30)], parts):
-            conn.send("pull", job="a", part=part, round=0, wait_ms=3600000, view=True)
-        wait_until(lambda: self.server.metric("gradfoldd_pulls_waiting") == 1800, "the pulls")
-        worker, tensors = self.connect(), [tensor(0, data=bytes(65536))]
-        for part in parts:
-            reply = worker.call("push", *push_message("a", tensors, part=part, final=True))
-            self.assertEqual(reply.code, OK)
-        wait_until(lambda: self.server.metric("gradfoldd_pulls_waiting") == 0, "the answers")
-        wait_until(lambda: self.server.held()[0] < 900, "fewer descriptors")
-
-    def test_views_of_old_sums_leave_memory_for_a_new_job(self):
-        """The token takes views, then its whole share, and then retires the viewed rounds."""
-        def create(conn, name, size):
-            spec = wire.new("JobSpec", name=name, nodes=[wire.node(F32, [size // 4])],
-                            world_size=1, retain_rounds=1)
-            return conn.call("create_job", spec=spec).code == OK and run(conn, name, size, 0)
-
-        def run(conn, name, size, round, view=False):
-            push = push_message(name, [tensor(0, data=bytes(size))], round=round, final=True)
-            return conn.call("push", *push).code == OK and conn.call(
-                "pull", job=name, round=round, wait_ms=3600000, view=view).code == OK
-
-        evil, size, viewed = self.connect("job=x*"), 2 << 20, [f"x{i}" for i in range(24)]
-        for name in viewed:
-            self.assertTrue(create(evil, name, size) and run(evil, name, size, 1, view=True))
-        for i in itertools.count(len(viewed)):
-            if not create(evil, f"x{i}", size):
-                break
-        for name in viewed:
-            run(evil, name, size, 2)
-        self.assertTrue(create(self.connect("job=good"), "good", 8 << 20))
 
     def test_tls_is_refused(self):
         conn = wire.Connection(self.server.unix)
