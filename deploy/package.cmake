@@ -14,6 +14,7 @@ if(NOT GRADFOLD_SERVICE)
 endif()
 
 install(FILES deploy/gradfoldd.service deploy/run-gradfoldd.mount DESTINATION /lib/systemd/system COMPONENT gradfoldd)
+install(FILES deploy/gradfoldd@.service DESTINATION /lib/systemd/system COMPONENT gradfoldd)
 install(FILES deploy/sysusers.conf DESTINATION /usr/lib/sysusers.d RENAME gradfoldd.conf
     COMPONENT gradfoldd)
 install(FILES deploy/gradfoldd.conf DESTINATION /etc/gradfold COMPONENT gradfoldd)

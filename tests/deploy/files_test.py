@@ -112,6 +112,42 @@ class Service(unittest.TestCase):
         self.assertGreater(int(limit[1]), int(connections[1]) + 1000)
 
 
+class Template(unittest.TestCase):
+    """gradfoldd@.service. tests/deploy/packages starts it with systemd."""
+
+    @staticmethod
+    def settings(unit):
+        return re.findall(r"^(\w+)=(.*)$", text_of(unit), re.M)
+
+    def test_it_differs_from_the_plain_service_only_in_what_each_instance_has_for_itself(self):
+        plain, template = map(self.settings, ("gradfoldd.service", "gradfoldd@.service"))
+        own = {"Description", "EnvironmentFile", "RuntimeDirectory", "StateDirectory"}
+        self.assertEqual({name for name, _ in set(plain) ^ set(template)},
+                         own | {"Environment", "MemoryMax"})
+        for name in own:
+            self.assertIn("%i", dict(template)[name])
+
+    def test_its_variables_start_a_server_that_wants_a_token_from_local_clients(self):
+        variables = dict(pair.split("=") for name, value in self.settings("gradfoldd@.service")
+                         if name == "Environment" for pair in value.split())
+        self.assertIn("%i", variables["GRADFOLDD_UNIX"])
+        with tempfile.TemporaryDirectory() as folder:
+            variables.update(GRADFOLDD_UNIX=f"{folder}/socket", STATE_DIRECTORY=folder,
+                             GRADFOLDD_PORT_FILE=f"{folder}/ports")
+            tool, address = os.path.join(server.BIN[0], "gradfold"), f"unix:{folder}/socket"
+            with subprocess.Popen([server.binary()], env=variables,
+                                  stderr=subprocess.DEVNULL) as process:
+                try:
+                    server.wait_until(lambda: os.path.exists(f"{folder}/ports"), "the server")
+                    refused = run(tool, "jobs", "--server", address, env={})
+                    served = run(tool, "jobs", "--server", address,
+                                 env={"GRADFOLD_TOKEN_FILE": f"{folder}/root.token"})
+                finally:
+                    process.terminate()
+        self.assertIn("wants a token", refused.stderr)
+        self.assertEqual(served.returncode, 0, served.stderr)
+
+
 class Documentation(unittest.TestCase):
     def test_every_metric_in_the_readme_exists(self):
         with Server() as running:
