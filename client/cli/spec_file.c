@@ -18,7 +18,8 @@
 #define JSON_SPACE " \t\r\n"
 
 enum {
-    DIMENSIONS_MAX = 64 /* the limit of the server */
+    DIMENSIONS_MAX = 64, /* the limit of the server */
+    WORDS_BYTES = 224    /* room for the longest list of words: the fields of a job */
 };
 
 /* -- Positions in the text -- */
@@ -110,6 +111,8 @@ static const struct spec_field job_fields[] = {
     {"retain_rounds", FIELD_NUMBER, false, UINT32_MAX, NULL},
     {"durability", FIELD_WORD, false, 0, durabilities},
     {"carry", FIELD_TRUTH, false, 0, NULL},
+    {"round_bytes", FIELD_NUMBER, false, INT64_MAX, NULL},
+    {"reserve_bytes", FIELD_NUMBER, false, INT64_MAX, NULL},
     {"nodes", FIELD_NODES, true, 0, NULL},
     {NULL, FIELD_TEXT, false, 0, NULL},
 };
@@ -175,11 +178,11 @@ static int word_value(const json_t *json, const char *const *words)
 }
 
 /* Writes '"sum" or "mean"'. */
-static const char *list_words(const char *const *words, char out[static 160])
+static const char *list_words(const char *const *words, char out[static WORDS_BYTES])
 {
     size_t n = 0;
     for (size_t i = 0; words[i] != NULL; i++)
-        n += (size_t)snprintf(out + n, 160 - n, "%s\"%s\"",
+        n += (size_t)snprintf(out + n, WORDS_BYTES - n, "%s\"%s\"",
                               i == 0                 ? ""
                               : words[i + 1] == NULL ? " or "
                                                      : ", ",
@@ -190,7 +193,7 @@ static const char *list_words(const char *const *words, char out[static 160])
 static bool check_field(const struct spec_text *text, const struct json_place *place,
                         const struct spec_field *field, const json_t *json)
 {
-    char words[160];
+    char words[WORDS_BYTES];
     switch (field->kind) {
     case FIELD_TEXT:
         return json_is_string(json) || spec_wrong(text, place, "expected a string");
@@ -231,7 +234,7 @@ static bool check_fields(const struct spec_text *text, const struct json_place *
             field++;
         if (field->name == NULL) {
             const char *names[16] = {NULL};
-            char list[160];
+            char list[WORDS_BYTES];
             for (size_t i = 0; fields[i].name != NULL; i++)
                 names[i] = fields[i].name;
             return spec_wrong(text, &member, "unknown field; expected %s", list_words(names, list));
@@ -272,6 +275,8 @@ static void set_spec_rules(gf_spec *spec, const json_t *job)
     gf_spec_set_non_finite(spec, (gf_non_finite)WORD("non_finite", non_finites));
     gf_spec_set_durability(spec, (gf_durability)WORD("durability", durabilities));
     gf_spec_set_carry(spec, json_is_true(json_object_get(job, "carry")));
+    gf_spec_set_round_bytes(spec, (uint64_t)member_integer(job, "round_bytes"));
+    gf_spec_set_reserve_bytes(spec, (uint64_t)member_integer(job, "reserve_bytes"));
     if (json_object_get(job, "retain_rounds") != NULL)
         gf_spec_set_retain_rounds(spec, (uint32_t)member_integer(job, "retain_rounds"));
 }
@@ -371,7 +376,7 @@ json_t *spec_file_json(const gf_job *job)
     gf_node node;
     for (uint64_t id = 0; gf_job_node(job, id, &node); id++)
         json_array_append_new(nodes, node_json(&node));
-    return json_pack("{s:s, s:I, s:I, s:I, s:s, s:s, s:s, s:I, s:s, s:b, s:o}", "name",
+    return json_pack("{s:s, s:I, s:I, s:I, s:s, s:s, s:s, s:I, s:s, s:b, s:I, s:o}", "name",
                      gf_job_name(job), "world_size", (json_int_t)gf_job_world_size(job), "quorum",
                      (json_int_t)gf_job_quorum(job), "grace_ms", (json_int_t)gf_job_grace_ms(job),
                      "reduction", word_of(reductions, (int)gf_job_reduction(job)), "accumulation",
@@ -379,5 +384,6 @@ json_t *spec_file_json(const gf_job *job)
                      word_of(non_finites, (int)gf_job_non_finite(job)), "retain_rounds",
                      (json_int_t)gf_job_retain_rounds(job), "durability",
                      word_of(durabilities, (int)gf_job_durability(job)), "carry",
-                     (int)gf_job_carry(job), "nodes", nodes);
+                     (int)gf_job_carry(job), "round_bytes", (json_int_t)gf_job_round_bytes(job),
+                     "nodes", nodes);
 }

@@ -138,6 +138,11 @@ bool gf_job_carry(const gf_job *job)
     return job->status->spec->carry;
 }
 
+uint64_t gf_job_round_bytes(const gf_job *job)
+{
+    return job->status->spec->round_bytes;
+}
+
 size_t gf_job_node_count(const gf_job *job)
 {
     return job->status->spec->n_nodes;

@@ -192,6 +192,17 @@ void gf_spec_set_retain_rounds(gf_spec *spec, uint32_t rounds)
     spec->message.retain_rounds = rounds;
 }
 
+void gf_spec_set_round_bytes(gf_spec *spec, uint64_t bytes)
+{
+    spec->message.has_round_bytes = bytes != 0;
+    spec->message.round_bytes = bytes;
+}
+
+void gf_spec_set_reserve_bytes(gf_spec *spec, uint64_t bytes)
+{
+    spec->reserve_bytes = bytes;
+}
+
 void gf_spec_set_expendable(gf_spec *spec, bool expendable)
 {
     spec->message.has_expendable = true;

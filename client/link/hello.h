@@ -9,7 +9,7 @@ struct hello_answer {
     char version[64];
     uint64_t max_header_bytes; /* 0: the limit is unknown */
     uint64_t max_body_bytes;
-    uint64_t memory_left; /* bytes for tensors that no job uses or has reserved */
+    uint64_t memory_left; /* bytes that a new job can reserve */
     bool shared;          /* the connection shares memory with the server */
     /* path of the server's Unix socket; "": there is none that this client can use */
     char unix_path[108];

@@ -111,7 +111,7 @@ typedef struct gf_server_info {
     bool shared_memory;      /* tensors in buffers and views are not copied */
     gf_survives survives;
     uint64_t servers;     /* the number of servers in the client's address */
-    uint64_t memory_left; /* bytes for tensors that no running job uses or has reserved */
+    uint64_t memory_left; /* bytes that a new job can reserve */
     uint64_t reserved[1];
 } gf_server_info;
 

@@ -69,8 +69,8 @@ GF_API uint64_t gf_spec_add_node(gf_spec *spec, const char *name, gf_dtype dtype
  * care about, so `gradfold status` and the web page do not show it. */
 GF_API void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool helper);
 
-/* The server deletes the part if it would otherwise refuse the same token, or a client that may use
- * all jobs, for lack of memory. Default: false. */
+/* The server deletes the part if it would otherwise refuse another one for lack of memory.
+ * Default: false. */
 GF_API void gf_spec_set_expendable(gf_spec *spec, bool expendable);
 
 /* The node has other numbers than gradients. The web page does not show their norm. */
@@ -99,6 +99,16 @@ GF_API void gf_spec_set_carry(gf_spec *spec, bool carry);
 
 /* The number of closed rounds that can still be pulled; at least 1. */
 GF_API void gf_spec_set_retain_rounds(gf_spec *spec, uint32_t rounds);
+
+/* The size of all pushes of one round, for which the server reserves memory. Larger rounds work if
+ * the server has free memory. 0, the default: each node gets its expected contributions, or else
+ * one from each worker. gradfoldd(8) has the formula for the memory of a job. */
+GF_API void gf_spec_set_round_bytes(gf_spec *spec, uint64_t bytes);
+
+/* While this part exists, the server keeps so many bytes for the other parts of the job. So parts
+ * that fit into these bytes can be created on a full server. gf_job_create() with a larger number
+ * raises the reservation of a part that exists; a smaller number changes nothing. Default: 0. */
+GF_API void gf_spec_set_reserve_bytes(gf_spec *spec, uint64_t bytes);
 
 /* -- A snapshot of a job --------------------------------------------------------------------------
  *
@@ -140,6 +150,7 @@ GF_API gf_non_finite gf_job_non_finite(const gf_job *job);
 GF_API gf_durability gf_job_durability(const gf_job *job);
 GF_API uint32_t gf_job_retain_rounds(const gf_job *job);
 GF_API bool gf_job_carry(const gf_job *job);
+GF_API uint64_t gf_job_round_bytes(const gf_job *job); /* 0: the spec has none */
 
 /* The nodes of a job from gf_job_describe(); a job from gf_job_create() has none. false: there is
  * no such node. */
@@ -162,7 +173,7 @@ GF_API uint64_t gf_job_open_round(const gf_job *job);
  * the job new? It can be false for a new job if the first answer was lost. NULL is allowed. job:
  * the caller's until gf_job_free(), without nodes; NULL is allowed. GF_ALREADY_EXISTS: a job with
  * this name has another spec. GF_INVALID_ARGUMENT: the spec breaks a rule. GF_RESOURCE_EXHAUSTED:
- * the server is full. */
+ * the server cannot reserve the memory of the job; the message has the numbers. */
 GF_API gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_ms,
                              bool *created, gf_job **job, gf_error *error);
 
@@ -178,8 +189,8 @@ GF_API gf_code gf_job_delete(gf_client *client, const char *name, const gf_part 
                              uint32_t timeout_ms, gf_error *error);
 
 /* Says that a job has ended. Its sums can still be pulled until other jobs need the memory, for at
- * most seven days. While one of its workers is connected and uses no other job, the job stays,
- * unless another job of its token needs the memory. A push to the job makes it go on.
+ * most seven days. While one of its workers is connected and uses no other job, the job stays. A
+ * push to the job makes it go on.
  * GF_NOT_FOUND: there is no such job. */
 GF_API gf_code gf_job_end(gf_client *client, const char *name, uint32_t timeout_ms,
                           gf_error *error);

@@ -21,6 +21,7 @@ NODE = '{"dtype": "f32", "shape": [2]}'
 # Wrong specs with their errors. The error must name the position of the @.
 WRONG = (
     ('{"name": "x",\n "world_size": 2,\n @"nodez": []}', "nodez: unknown field"),
+    ('{@"x": 1}', '"reserve_bytes" or "nodes"'),
     ('{"name": "x", "nodes": [],\n  @"world_size": "two"}', "world_size: expected a whole number"),
     ('{"name": "x", "nodes": [], @"world_size": 2.5}', "world_size: expected a whole number"),
     ('{"name": "x", "nodes": [], @"world_size": -1}', "world_size: expected a whole number"),
@@ -96,6 +97,14 @@ class Create(Case):
         text = self.output("describe", "--spec", "first")
         self.assertEqual(self.json("create", "-", stdin=text)["created"], False)
         self.assertEqual(self.json("create", "-n", "second", "-", stdin=text)["created"], True)
+
+    def test_round_bytes_belong_to_the_spec(self):
+        self.run_tool("create", "-", "-n", "sized", stdin=json.dumps({**SPEC, "round_bytes": 99}))
+        self.assertEqual(json.loads(self.output("describe", "--spec", "sized"))["round_bytes"], 99)
+
+    def test_reserve_bytes_reach_the_server(self):
+        self.assertIn("RESOURCE_EXHAUSTED", self.error(
+            "create", "-", stdin=json.dumps({**SPEC, "name": "greedy", "reserve_bytes": 1 << 50})))
 
     def test_a_spec_cannot_control_the_terminal(self):
         for text, status in ((json.dumps({"\x1b[2J": 1}), FILE), ("\x1b[2J", FILE),

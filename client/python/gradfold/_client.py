@@ -34,7 +34,7 @@ AnyJob = Union[str, Part, Job]
 @dataclass(frozen=True)
 class ServerInfo:
     """shared_memory: True if buffers and views share memory with the server, without copies
-    memory_left:   bytes for tensors that no job uses or has reserved"""
+    memory_left:   bytes that a new job can reserve"""
 
     version: str
     max_header_bytes: int
@@ -201,6 +201,7 @@ class Client:
                    grace: float = 0.0, reduction: str = "sum", accumulation: str = "exact",
                    non_finite: str = "reject", retain_rounds: int = 2, durability: str = "server",
                    carry: bool = False, helper: bool = False, expendable: bool = False,
+                   round_bytes: int = 0, reserve_bytes: int = 0,
                    timeout: Optional[float] = None) -> Job:
         """Creates a job. If a job with the same name and spec exists, returns that job. All workers
         make the same call.
@@ -223,11 +224,15 @@ class Client:
                        are not lost
         helper:        True for a part without sums that people care about: `gradfold status` and
                        the web page do not show it
-        expendable:    True: the server deletes the part if its token needs the memory
+        expendable:    True: the server deletes the part if another part needs the memory
+        round_bytes:   size of all pushes of one round, for which the server reserves memory; 0:
+                       each node gets its `expected` contributions, or else one from each worker
+        reserve_bytes: memory that the server keeps for other parts of the job while this part
+                       exists. A call with a larger number raises the reservation.
 
         Raises AlreadyExists if the job exists with another spec, and ResourceExhausted if the
-        server has too little memory for the job. `Job.created` may be False for a new job if the
-        connection was lost during the call.
+        server cannot reserve the memory of the job: gradfoldd(8) has the formula. `Job.created` may
+        be False for a new job if the connection was lost during the call.
         """
         nodes = _job.nodes_of(nodes)
         job, part = _place(Part(name) if isinstance(name, str) else name)
@@ -244,6 +249,8 @@ class Client:
             _job.add_nodes(spec, nodes)
             lib.gf_spec_set_part(spec, part, helper)
             lib.gf_spec_set_expendable(spec, expendable)
+            lib.gf_spec_set_round_bytes(spec, unsigned("round_bytes", round_bytes, 64))
+            lib.gf_spec_set_reserve_bytes(spec, unsigned("reserve_bytes", reserve_bytes, 64))
             created, handle = ctypes.c_bool(), ctypes.c_void_p()
             self._call(lib.gf_job_create, spec, timeout=timeout, results=[created, handle])
         finally:
@@ -282,8 +289,7 @@ class Client:
     def end_job(self, name: str, timeout: Optional[float] = None) -> None:
         """Says that a job has ended. Its sums can still be pulled until other jobs need the memory,
         for at most seven days. While one of its workers is connected and uses no other job, the job
-        stays, unless another job of its token needs the memory.
-        A push to the job makes it go on."""
+        stays. A push to the job makes it go on."""
         self._call(lib.gf_job_end, name.encode(), timeout=timeout)
 
     def jobs(self, timeout: Optional[float] = None, misplaced: bool = False) -> List[str]:

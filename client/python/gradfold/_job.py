@@ -85,6 +85,7 @@ class Job:
     rounds: Tuple[Round, ...]
     carry: bool = False
     created: bool = False
+    round_bytes: int = 0
 
     @functools.cached_property
     def _ids(self) -> Dict[str, int]:
@@ -172,7 +173,8 @@ def job_of(handle: Any, place: Place, nodes: Optional[Tuple[Node, ...]], created
     place: of the request. The answer must not direct later requests to another job."""
     job, part = place
     rules = {name: getattr(lib, f"gf_job_{name}")(handle)
-             for name in ("world_size", "quorum", "retain_rounds", "carry", *_POLICIES)}
+             for name in ("world_size", "quorum", "retain_rounds", "carry", "round_bytes",
+                          *_POLICIES)}
     rules.update((name, values[rules[name] - 1]) for name, values in _POLICIES.items())
     return Job(Part(job.decode(), lib.gf_job_part(handle).decode(), part.number if part else 0),
                nodes=tuple(_nodes(handle)) if nodes is None else nodes,
