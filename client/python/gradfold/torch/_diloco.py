@@ -58,7 +58,8 @@ class DiLoCo:
                     frozen, as with LoRA, it is 0.5 from the start.
     wire:           dtype of the exchanged changes: "f32", "bf16", "int8" or "int4". What rounding
                     takes away is sent in the next round.
-    min_workers:    a round needs so many workers
+    min_workers:    a round needs so many workers. The server reserves memory for so many, and for
+                    at least 4. Further workers wait with a warning while the server is full.
     grace:          seconds for which a round waits for a worker that was in the round before;
                     the first round always lasts so long if min_workers is 1
     stateful:       schedulers and other objects with state_dict(). A worker that starts later gets
@@ -173,6 +174,8 @@ class DiLoCo:
             fragment.due = self._clock() + fragment.period * phase
             self._between_steps()
         self._servers.check_list()  # others may have started at the same time
+        for fragment in self._fragments:  # only now, because the sums of all fragments come first
+            fragment.reserve()
         found = self._fragments[0].found
         warn_of_earlier_run(found, found.open_round and self.round, "rounds")
         if found.open_round and self._training.lacks_scheduler:

@@ -36,6 +36,7 @@ from ._local import choose_server
 from ._model import Model, claim, dense, host_array, put_mean
 from ._parts import Parts
 from ._patience import completes
+from ._reservation import SMALL, Reservation, version_bytes
 from ._seeds import seed_everything
 from ._servers import Servers, draw, warn_of_earlier_run
 from ._state import pieces, size_of, unpack
@@ -114,15 +115,17 @@ class ElasticOptimizer(WrappedOptimizer):
         self._client, self._ask, parts = servers.client, servers.ask, Parts(job)
         self._part, self._claims = parts.gradients, parts.claims
         self._states = servers.store(parts.states)
+        self._reservation, self._has_reserved = Reservation(self._client, parts.reservation), False
         servers.check_list()
         self._place = table_node(micro_batches, 2)  # further columns: buffers, weight
         # The memory for a push, and after the last push of a step for the means.
         self._bucket = Bucket(self._client, self._model.slots, [*self._buffers.nodes, self._place])
         servers.check_size(self._bucket.nbytes)
         # Pulls use this description, so that the nodes of this process decide the sizes.
+        # With reserve_bytes, the sums do not count against the reservation for states.
         self._created = servers.create(
             self._part, [*nodes, self._place], micro_batches, reduction="mean",
-            retain_rounds=2 * state_every + 2,
+            retain_rounds=2 * state_every + 2, reserve_bytes=SMALL,
             non_finite="propagate" if self._training.scales_gradients else "reject")
         servers.create(self._claims, [], micro_batches, helper=True)
         servers.check_list()  # others may have started at the same time
@@ -162,15 +165,17 @@ class ElasticOptimizer(WrappedOptimizer):
 
     def _store_state(self) -> None:
         """Stores the state before a step. The schedulers have made their last step at this time."""
+        if self._training.stepped and not self._has_reserved:  # the optimizer has made its state
+            self._has_reserved = True
+            size = size_of(pieces(self._training.state(first=self._first)))
+            # The newest state stays while the next one is written.
+            self._reservation.wish(2 * version_bytes(size),
+                                   f"store the states of job '{self._job}'")
         if self._job_round > 0 and self._job_round % self._state_every == 0 and \
                 self._training.is_exact():
             self._states.finish()
             self._states.store(self._job_round, pieces(self._training.state(first=self._first)),
                                min(self._patience, self._servers.timeout))
-        elif self._job_round == 1:  # the optimizers have made their states
-            self._states.reserve(size_of(pieces(self._training.state(first=self._first))))
-        elif self._job_round == 2:  # the job now keeps memory for two states and a step's pushes
-            self._states.release()
 
     @property
     def _job_round(self) -> int:
@@ -329,6 +334,7 @@ class ElasticOptimizer(WrappedOptimizer):
         if isinstance(error, errors.FutureRound) or \
                 self._part.name not in self._client.parts(self._part):
             self._states.withdraw()
+            self._reservation.withdraw()
             raise self._servers.lost_job() from error
         if not self._in_step:
             raise errors.NotFound(f"{error}. This process is too far behind: write the loop as "

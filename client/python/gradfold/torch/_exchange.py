@@ -13,7 +13,6 @@ Otherwise parameters are grouped into buckets. Each bucket is one push and one p
 during the backward pass.
 """
 
-import contextlib
 import math
 import operator
 import sys
@@ -24,7 +23,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from .. import errors
 from .._arrays import Repeated, outline
 from .._client import AnyJob, Client
 from .._job import Node, Part
@@ -32,7 +30,7 @@ from .._operation import Operation, PullResult
 from ._checks import Table, read_table, table_node, write_row
 from ._model import Slot, dense, host_array, tensor_of
 from ._patience import completes
-from ._servers import CALL_SECONDS, draw
+from ._servers import CALL_SECONDS
 from ._training import Training
 
 _CACHE_LINE = 64  # bytes
@@ -296,11 +294,6 @@ class Exchange:
         """Changes while other workers send something."""
         latest = self._client.describe(self._part, CALL_SECONDS).rounds[-1]
         return latest.pushes, latest.bytes
-
-    def beat(self) -> None:
-        """Shows the others that this worker is busy with the state of the training."""
-        with contextlib.suppress(errors.Error):
-            self._client.push(self._part, 0, self._rank, draw.getrandbits(63), timeout=CALL_SECONDS)
 
     def final_workers(self) -> Optional[List[int]]:
         """The workers that have sent all of this round. None: the round is not open."""

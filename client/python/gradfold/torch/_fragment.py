@@ -46,13 +46,15 @@ from ._model import Slot, tensor_of
 from ._parts import Parts
 from ._patience import POLL, Patience
 from ._positions import Positions
+from ._reservation import SMALL, Reservation, version_bytes
 from ._scalars import Scalars
 from ._servers import CALL_SECONDS, Servers, draw
 from ._shards import shard_like, whole
-from ._state import Pieces, pieces, unpack
+from ._state import Pieces, pieces, size_of, unpack
 from ._training import NONE, SURROUNDINGS, Training
 
 _WORKERS = 1024  # a worker chooses one of so many numbers
+_USUAL_WORKERS = 4  # the server reserves memory for so many pushes, or for those of min_workers
 WIRE = {"f32": "f32", "bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # dtypes of nodes
 _SAMPLE = 4096  # elements of a change that are compared with those of other workers
 _EQUAL_ROUNDS = 3  # so many rounds with equal changes are no coincidence
@@ -199,8 +201,9 @@ class Fragment:
         self._replaced: List[int] = []  # runs that began without a checkpoint, or with an older one
         self._states = servers.store(self._parts.states)
         self._surroundings = servers.store(self._parts.surroundings)
-        self._state_bytes = 0  # upper bound for the size of a stored state
+        self._reservation = Reservation(self._client, self._parts.reservation)
         self._is_new = True  # this worker may have the surroundings of an earlier step
+        self._was_refused = False  # the server has had no memory for a push of this worker
         self._stores = False  # it is the turn of this worker to store the state
         self._news: Any = None  # surroundings of another worker that this one has yet to load
         self._number = draw.randrange(_WORKERS)
@@ -307,7 +310,6 @@ class Fragment:
             if self.common.round <= (self._first + made if self.origin == mine[1] else 0):
                 break
             self._replace(made, *mine)
-        self._state_bytes = data.size + 10 * len(self._began)  # weights in f64, and a velocity
         self._follow(self._first + made)
         self.common = self._newest
         self._joined = self.common.round
@@ -318,9 +320,20 @@ class Fragment:
         self._last_result = time.monotonic()
 
     def _create_run(self) -> Job:
+        """With reserve_bytes, the sums do not count against the reservation for states."""
+        options = self._options
         return self._servers.create(
-            self._part, self._nodes, _WORKERS, quorum=self._options.min_workers, reduction="mean",
-            carry=True, grace=self._options.grace, retain_rounds=2 * self._options.state_every + 1)
+            self._part, self._nodes, _WORKERS, quorum=options.min_workers, reduction="mean",
+            carry=True, grace=options.grace, retain_rounds=2 * options.state_every + 1,
+            round_bytes=max(options.min_workers, _USUAL_WORKERS) * self.nbytes, reserve_bytes=SMALL)
+
+    def reserve(self) -> None:
+        """Reserves memory for two versions of the state and of the surroundings: the newest one
+        stays while the next one is written."""
+        small = size_of(pieces(self._training.surroundings())) if self._training else 0
+        state = self.common.weights.nbytes + self.common.velocity.nbytes + small
+        self._reservation.wish(2 * (version_bytes(state) + version_bytes(small)),
+                               f"store the states of job '{self._job}'")
 
     def _replace(self, made: int, run: int, origin: int) -> None:
         """Lets all workers continue from the checkpoint of this one. The others have begun without
@@ -363,6 +376,7 @@ class Fragment:
         """Deletes the states that this worker has stored last, because the job is lost."""
         self._surroundings.withdraw()
         self._states.withdraw()
+        self._reservation.withdraw()
 
     @property
     def done(self) -> bool:
@@ -402,9 +416,11 @@ class Fragment:
             except errors.InvalidArgument:  # another worker has the same number
                 self._number = draw.randrange(_WORKERS)
             except errors.ResourceExhausted as error:  # the next round can have room
-                if self._newest.round == self._first or patience.is_over:
+                if patience.is_over:
                     raise
-                patience.report(f"this worker waits for room in job '{self._job}': {error}")
+                if patience.start_report() or not self._was_refused:
+                    warn(f"this worker waits for room in job '{self._job}': {error}")
+                self._was_refused = True
                 time.sleep(_REFUSED_SECONDS)
             except errors.NonFinite as error:
                 raise errors.NonFinite(f"this worker has diverged: {error}") from error
@@ -527,11 +543,7 @@ class Fragment:
         try:
             try:
                 expected = self._newest.round
-                if expected == self._first + 1:  # by now, all fragments have called reserve()
-                    self._states.release()
                 counted = self._push(change, steps)
-                if counted == self._first:
-                    self._states.reserve(self._state_bytes)
                 self._follow(counted + 1)
                 self._take_turns()
                 self._late_seconds = self._lateness(counted) if expected < counted else 0.0

@@ -55,6 +55,7 @@ class Parts:
         self.sent = Series(job, "sent", fragment)  # for each run: the state for new workers
         self.left = Series(job, "left", fragment)  # for each run: a barrier before it begins
         self.loaded = Series(job, "loaded", fragment)  # for each run: a barrier after the loading
+        self.reservation = Part(job, f"reservation.{fragment}", fragment)  # memory for later parts
         self.rendezvous = Part(job, "meeting")  # running trainings use this name, so it stays
         self.gradients = Part(job)  # the gradients of ElasticOptimizer
         self.claims = Part(job, "claims")  # which process computes which micro-batch

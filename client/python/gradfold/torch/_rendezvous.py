@@ -63,12 +63,13 @@ class Rendezvous:
     def __init__(self, client: Client, job: str, rank: int, world_size: int, model: int):
         self._client, self._job, self._rank, self._world_size = client, job, rank, world_size
         self._model, self._part, self._runs = model, Parts(job).rendezvous, Parts(job).runs
+        self._sent = Parts(job).sent
         self._seen: Dict[int, int] = {}  # the open round of each run when it was first seen
         self._pull: Optional[Operation[PullResult]] = None
         self._watch: Optional[Operation[PullResult]] = None
         self._next = self._other_size_since = 0.0
         self._place = self._mistake = ""
-        self.runs: List[int] = []  # the runs that existed before this worker joined the last round
+        self.runs: List[int] = []  # runs that had parts before this worker joined the last round
         self.missing: Optional[List[int]] = None  # the ranks that the last round lacked
 
     def poll(self, me: Member) -> Optional[Agreement]:
@@ -183,7 +184,7 @@ class Rendezvous:
     def _other_run_is_busy(self, mine: int) -> bool:
         """Returns True if another run of this job may be in progress. Its last step shows how long
         a step takes. A run that makes two steps meanwhile has all workers: that raises an error."""
-        busy, self.runs = False, []
+        busy, self.runs = False, self._sent.numbers(self._client, CALL_SECONDS)
         for run, job in self._runs.describe(self._client, CALL_SECONDS):
             self.runs.append(run)
             if run == mine:

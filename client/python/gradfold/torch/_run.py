@@ -2,8 +2,8 @@
 
 1. Every run has its own part of the job. So gradients of an earlier run cannot count.
 2. When all workers have left the earlier run, it is deleted. The worker with the newest state sends
-   it to new workers. When all have loaded the state, it is deleted, too. So the server does not
-   need memory for the state and for gradients at once.
+   it to new workers. When all have loaded the state, it is deleted, too, and the part of the new
+   run is created. So the job reserves only the memory of the larger of these two parts.
 3. A worker that has waited for a second joins the rendezvous. When the missing worker is back, all
    workers agree on a new run, and send the gradients of the interrupted step again.
 4. One worker may have received the last means of a run, and others not. This worker is one step
@@ -15,7 +15,7 @@
 7. Worker 0 stores its state on the server now and then. A launcher that stops all workers, because
    one has failed, sends them SIGTERM: they store their state before they end. So the training goes
    on if all workers are started again. The state is deleted when the training is complete. The
-   server deletes it earlier if a training needs the memory, unless it was stored on SIGTERM.
+   server deletes it earlier if a job needs the memory, unless it was stored on SIGTERM.
 8. A program may have several runs, such as two for a GAN. Their states are stored as one, because
    they must belong to the same moment: the beginning of an iteration of the program's loop.
 """
@@ -23,29 +23,32 @@
 import contextlib
 import math
 import time
-from typing import Any, Callable, Dict, List, Mapping, Optional, Sequence, Set, Tuple
+from typing import Any, Callable, Dict, Iterable, List, Mapping, Optional, Sequence, Set, Tuple
 
+import numpy as np
 import torch
 
 from .. import errors
-from .._job import Node, Part
+from .._job import Job, Node
 from .._log import warn
 from ._exchange import Exchange, Results
 from ._launcher import restart_advice
 from ._parts import Parts, Series
 from ._patience import POLL, Patience, completes
 from ._rendezvous import Agreement, Member, Rendezvous
-from ._servers import Servers
+from ._reservation import SMALL, Reservation, run_bytes, version_bytes
+from ._servers import CALL_SECONDS, Servers, draw
 from ._state import Pieces, checked, pieces, size_of, unpack
 from ._stop import stop_signal
-from ._store import CHUNK, Store
+from ._store import Store
 from ._training import STATE, Training
 
-PROCEDURE = 2  # version of the steps in _begin(); workers with different versions are refused
+PROCEDURE = 3  # version of the steps in _begin(); workers with different versions are refused
 _PATIENCE = 1.0  # seconds until a worker that waits joins the rendezvous
 _ANSWER_SECONDS = 2.0  # the timeout of the question who is missing
 _PROGRESS_SECONDS = 2.0  # the time between two questions about the progress of other workers
 _STORE_COST = 0.01  # the part of the time that storing states may take
+_MEMBER_BYTES = 1 << 14  # the server's memory for a worker in the rendezvous and in barriers
 _STATE = {**STATE, "exchanges": int}  # the form of a state, for unpack()
 _open: List["Run"] = []  # the runs of this process
 _loaded: Dict[str, Any] = {}  # states of further jobs that the first run of this process has found
@@ -67,10 +70,12 @@ class Run:
         self._training, self._exchange, self._parts = training, exchange, Parts(self._job)
         self._name = f"worker {rank} of job '{self._job}'"
         self._rendezvous = Rendezvous(self._client, self._job, rank, world_size, model)
-        self._sent = Store(self._client, self._parts.sent, servers.timeout, exchange.beat, "memory")
+        self._sent = Store(self._client, self._parts.sent, servers.timeout, self._beat, "memory")
         self._states = servers.store(self._parts.states)
         self._states.expendable = True
-        self._barrier: Optional[Part] = None  # the barrier at which this worker waits
+        self._reservation = Reservation(self._client, self._parts.reservation)
+        self._has_reserved = False  # the reservation includes the state of the optimizer
+        self._barrier: Optional[Job] = None  # the barrier that this worker passes next
         self._next_state = 0.0  # the time at which the next state is stored; infinite: never
         self._together: List[Run] = []  # runs of one loop: the first one stores the states of all
         self._trains = False  # this process has had the common state
@@ -99,6 +104,7 @@ class Run:
                  scalars: Mapping[str, float]) -> Optional[Results]:
         """Returns Exchange.results(). Returns None if this worker was one step behind and has
         loaded the state of another worker."""
+        self._reserve()
         self._store()
         while True:
             if self.active:
@@ -127,19 +133,9 @@ class Run:
             self._parts.sent.clear(self._client, but=self._number)
             self._parts.left.clear(self._client)
             self._parts.loaded.clear(self._client)
-            self._reserve_pushes()
         self._exchange.next_round()
         self._exchanges += 1
         self._training.passes += 1
-
-    def _reserve_pushes(self) -> None:
-        """Takes for a moment the memory that the gradients of all workers need if one is late."""
-        size = self._world_size * sum(slot.nbytes for slot in self._training.model.slots)
-        with contextlib.suppress(errors.Error):
-            if self._world_size > 1 and size > CHUNK:
-                left = self._client.ping(_ANSWER_SECONDS).memory_left
-                self._states.reserve(min(size, left // 2), count=1)
-                self._states.release()
 
     @property
     def active(self) -> bool:
@@ -238,19 +234,20 @@ class Run:
              f"'{self._job}', which has {size // 10**6} MB. If all workers are killed, a new "
              "training must begin with a checkpoint")
         self._store_at(math.inf)
-        if self._world_size > 1:
-            self._reserve_state(size)
         return False
 
-    def _reserve_state(self, size: int) -> None:
-        """Takes for a moment what a state of so many bytes needs beyond the sums of the run."""
-        sums = 2 * sum(slot.nbytes for slot in self._training.model.slots)
-        more = size * 5 // 4 + 2 * CHUNK - sums  # the server rounds sizes up, by a quarter at most
-        refusal = self._states.reserve(max(more, 0), count=1)
-        self._states.release()
-        if refusal:
-            warn(f"the server may lack the memory to start a worker of job '{self._job}' again: "
-                 f"{refusal}")
+    def _reserve(self) -> None:
+        """Raises the reservation once, when the optimizer has made its state."""
+        if self._rank == 0 and self._world_size > 1 and self._training.stepped and \
+                not self._has_reserved:
+            self._has_reserved = True
+            self._reservation.wish(self._needed(size_of(self._pieces())),
+                                   f"start a worker of job '{self._job}' again")
+
+    def _needed(self, state_bytes: int) -> int:
+        """The memory for a run or for a state that is sent, and for the rendezvous and barriers."""
+        return _MEMBER_BYTES * self._world_size + max(
+            run_bytes(self._exchange.nodes, self._world_size), version_bytes(state_bytes))
 
     def _store(self) -> None:
         """Stores the states before a step, if this costs little time."""
@@ -295,7 +292,8 @@ class Run:
             states = self._together[0]._states
             with contextlib.suppress(errors.Error):
                 states.finish()
-                states.expendable = False
+                # With reserve_bytes, this state does not count against the reservation for runs.
+                states.expendable, states.reserve_bytes = False, SMALL
                 states.write(*self._all_pieces())
         stop_signal.end()
 
@@ -311,6 +309,7 @@ class Run:
                                   "process was started with its rank") from error
         if self._rendezvous.was_deleted():
             self._states.withdraw()
+            self._reservation.withdraw()
             raise errors.NotFound(f"job '{self._job}' was deleted, so worker {self._rank} "
                                   "stops") from error
         warn(f"the server was restarted and has lost job '{self._job}': worker {self._rank} looks "
@@ -325,58 +324,86 @@ class Run:
             if behind and self._exchanges < agreement.step - 1:
                 raise RuntimeError(f"{self._name} was replaced while it did not answer")
             self._exchange.cancel()
+            earlier = {self._number, *self._rendezvous.runs} - {0, agreement.run}
             self._number, self._place = agreement.run, agreement.place
             try:
-                new = self._pass_barrier(self._parts.left, self._parts.runs,
-                                         set(self._rendezvous.runs) - {self._number})
+                own = self._state_to_send() if agreement.source == self._rank else []
+                new, size = self._pass_barrier(self._parts.left, earlier, size_of(own))
+                if new is None:  # all workers ask for the same, so that a refusal ends them all
+                    self._reservation.require(self._needed(size))
+                    new = self._share_state(agreement, behind, own)
+                del own
+                if new is None:
+                    caught_up |= behind
+                    new, _ = self._pass_barrier(self._parts.loaded)
+                if new is None:
+                    self._parts.sent.delete(self._client, self._number)
+                    self._exchange.begin(self._parts.runs[self._number])
             except BaseException:  # a repeated step must not push to the earlier run
                 self.leave()
                 raise
-            if new is None:
-                self._exchange.begin(self._parts.runs[self._number])
-                new = self._share_state(agreement, behind)
-            if new is None:
-                caught_up |= behind
-                new = self._pass_barrier(self._parts.loaded, self._parts.sent, {self._number})
+            finally:
+                self._barrier = None
             agreement = new
         self._rendezvous.watch()
         return caught_up
 
-    def _pass_barrier(self, barriers: Series, unused: Series,
-                      numbers: Set[int]) -> Optional[Agreement]:
-        """Waits until all workers are at this run's barrier, and then deletes these numbers of
-        `unused`. Returns a new agreement if there is one meanwhile. The first exchange deals with a
-        server that has lost the run."""
-        part = barriers[self._number]
-        created = self._client.create_job(part, [Node("", ())], self._world_size, helper=True,
-                                          durability="memory")
-        barrier = self._client.push_pull_async(created, 0, self._rank, 0, {}, timeout=math.inf)
-        self._barrier = part
+    def _approach(self, barriers: Series) -> Job:
+        """Creates this run's barrier, unless it exists."""
+        self._barrier = self._client.create_job(
+            barriers[self._number], [Node("", (), "i64")], self._world_size, retain_rounds=1,
+            helper=True, durability="memory")
+        return self._barrier
+
+    def _pass_barrier(self, barriers: Series, unused: Iterable[int] = (),
+                      number: int = 0) -> Tuple[Optional[Agreement], int]:
+        """Waits until all workers are at this run's barrier, and then deletes the parts of unused
+        runs. Returns a new agreement if there is one meanwhile, and the sum of all workers' numbers.
+        The first exchange deals with a server that has lost the run."""
+        total = np.zeros((), np.int64)
+        barrier = self._client.push_pull_async(
+            self._approach(barriers), 0, self._rank, 0, {0: np.array(number, np.int64)}, {0: total},
+            timeout=math.inf)
         try:
-            agreement = self._wait(lambda seconds: completes(barrier, seconds),
-                                   self._exchange.progress)
+            agreement = self._wait(lambda seconds: completes(barrier, seconds), self._beats)
             if agreement is None:
                 with contextlib.suppress(errors.Error):
                     barrier.wait()
-                    for number in numbers:
-                        unused.delete(self._client, number)
-            return agreement
+                    for run in unused:
+                        self._parts.runs.delete(self._client, run)
+                        self._parts.sent.delete(self._client, run)
+            return agreement, int(total)
         finally:
-            self._barrier = None
             barrier.cancel()
 
-    def _share_state(self, agreement: Agreement, behind: bool) -> Optional[Agreement]:
-        """Sends or loads the newest state. Returns a new agreement if there is one meanwhile."""
+    def _beat(self) -> None:
+        """Shows the workers at the barrier that this one is busy with the state of the training."""
+        with contextlib.suppress(errors.Error):
+            self._client.push(self._parts.loaded[self._number], 0, self._rank,
+                              draw.getrandbits(63), timeout=CALL_SECONDS)
+
+    def _beats(self) -> int:
+        """Changes while other workers are busy with the state of the training."""
+        return self._client.describe(self._parts.loaded[self._number],
+                                     CALL_SECONDS).rounds[-1].pushes
+
+    def _state_to_send(self) -> Pieces:
+        if self._world_size == 1:
+            return []
+        if not self._training.is_exact():
+            warn(f"the program of job '{self._job}' has changed its weights for the time of this "
+                 "step, as SAM does. If a worker joins now, stop all and start all again")
+        return self._pieces()
+
+    def _share_state(self, agreement: Agreement, behind: bool, own: Pieces) -> Optional[Agreement]:
+        """Sends or loads the newest state. Returns a new agreement if there is one meanwhile.
+
+        own: the state of this worker, if it is the source"""
+        self._approach(self._parts.loaded)
         if agreement.source == self._rank:
-            if self._world_size > 1:
-                if not self._training.is_exact():
-                    warn(f"the program of job '{self._job}' has changed its weights for the time "
-                         "of this step, as SAM does. If a worker joins now, stop all and start all "
-                         "again")
-                own = self._pieces()
-                while not self._sent.send(agreement.run, own, hashes=self._exchanges == 0):
-                    # a lost answer hides that this worker has created the part
-                    self._parts.sent.delete(self._client, agreement.run)
+            while own and not self._sent.send(agreement.run, own, hashes=self._exchanges == 0):
+                # a lost answer hides that this worker has created the part
+                self._parts.sent.delete(self._client, agreement.run)
         elif behind or not self._trains:
             data = None
 

@@ -10,8 +10,6 @@
    reads them, and copies each chunk. So no later step can change a version.
 5. The server moves each chunk from its staging to the sums at once, so it never has a version
    twice. The writer waits for that: it pulls a node without elements that it pushes with the chunk.
-6. A job keeps the memory that it has needed once. So versions that stay incomplete take the memory
-   for later ones in advance, before a token for another job can take it.
 """
 
 import collections
@@ -19,6 +17,7 @@ import contextlib
 import functools
 import hashlib
 import itertools
+import math
 import queue
 import threading
 import time
@@ -38,12 +37,11 @@ from ._state import Pieces, size_of
 
 CHUNK = 1 << 22  # bytes in one push: an interrupted transfer repeats only these
 _WORD = 8  # bytes in an element of a node
-_UNDER_WAY = 5  # chunks that travel at the same time
+UNDER_WAY = 5  # chunks that travel at the same time
 _PAUSE_SECONDS = 5.0  # the longest wait for the server, instead of a copy of a state
 _LAST_CHUNKS = 2  # so many chunks are copied without a wait
 _LINK_COST = 0.1  # the part of the time in which optional states may use the link
 _SILENT_SECONDS = 5.0  # a first writer without progress for so long counts as dead
-_RESERVED = (-1000, -1001)  # versions of reserve(), which are older than all others
 _SLOWEST = 125_000  # bytes a second: the first writer also gets the time for a chunk at this rate
 
 
@@ -97,6 +95,7 @@ class Store:
                  beat: Callable[[], None] = lambda: None, durability: str = "server"):
         self._client, self._versions, self._patience = client, versions, patience
         self.expendable = False  # True: the server may delete the next versions for their memory
+        self.reserve_bytes = 0  # of the next versions, as for Client.create_job()
         self._beat, self._durability = beat, durability
         self._storing: Optional[threading.Thread] = None
         self._stored: Optional[int] = None  # the last version of store()
@@ -121,10 +120,12 @@ class Store:
         nodes = [Node("", shape, "i64", expected=1) for shape in shapes + [(0,)] * len(shapes)]
         arrays = itertools.chain([table], map(_words, chunks))
         empty = np.empty(0, np.int64)
+        under_way = min(_WORD * sum(map(math.prod, shapes)), UNDER_WAY * CHUNK)
         try:
-            job = self._client.create_job(self._versions[version], nodes, 1, retain_rounds=1,
-                                          helper=True, durability=self._durability,
-                                          expendable=self.expendable)
+            job = self._client.create_job(
+                self._versions[version], nodes, 1, retain_rounds=1, helper=True,
+                durability=self._durability, expendable=self.expendable, round_bytes=under_way,
+                reserve_bytes=self.reserve_bytes)
         except errors.AlreadyExists:
             return False
         if not job.created:
@@ -143,7 +144,7 @@ class Store:
         patience = Patience(self._patience)
         try:
             for complete in itertools.count():
-                under_way.extend(itertools.islice(operations, _UNDER_WAY - len(under_way)))
+                under_way.extend(itertools.islice(operations, UNDER_WAY - len(under_way)))
                 if not under_way:
                     return
                 while not completes(under_way[0], 1.0):
@@ -194,32 +195,6 @@ class Store:
             return self._client.describe(self._versions[version]).rounds[-1].bytes
         return 0
 
-    def reserve(self, size: int, count: int = 2) -> str:
-        """Takes the memory for versions of so many bytes, until release(). Two versions exist while
-        a new one is written. Returns the server's first refusal, or "" if there was none."""
-        refusal, versions = "", list(_RESERVED[:count])
-        for eighths in range(8, 3, -1):  # after a refusal, ask for less, down to half the size
-            nodes = [Node("", (size * eighths // 8 // _WORD,), "i64"), Node("", (), "i64")]
-            try:
-                while versions:
-                    part = self._client.create_job(
-                        self._versions[versions[0]], nodes, 1, retain_rounds=1, helper=True,
-                        durability="memory", expendable=True)
-                    self._client.push(part, 0, 0, 0, {1: np.zeros((), np.int64)}, final=False)
-                    del versions[0]
-            except errors.ResourceExhausted as error:
-                refusal = refusal or str(error)
-                self.release(versions)
-            except errors.Error:  # another process reserves, or the server is away
-                break
-        return refusal
-
-    def release(self, versions: Iterable[int] = _RESERVED) -> None:
-        """Deletes the versions that reserve() has made. The job keeps their memory."""
-        with contextlib.suppress(errors.Error):
-            for version in versions:
-                self._versions.delete(self._client, version)
-
     # -- The newest version -----------------------------------------------------------------------
 
     def write(self, version: int, data: Pieces) -> bool:
@@ -233,6 +208,15 @@ class Store:
             if complete:
                 self._versions.delete(self._client, old)
             complete = complete or _is_complete(job)
+
+    def _delete_incomplete(self, before: int) -> bool:
+        """Deletes the older versions that killed processes may have left, because they hold the
+        memory of the next one. Returns False if there is none."""
+        found = [old for old, job in self._versions.describe(self._client)
+                 if old < before and not _is_complete(job)]
+        for old in found:
+            self._versions.delete(self._client, old)
+        return bool(found)
 
     def store(self, version: int, data: Pieces, patience: float = 0.0) -> None:
         """Writes a version in a thread, unless the last one is still being written. A failure is
@@ -270,7 +254,13 @@ class Store:
         began = time.monotonic()
         try:
             self._delete_old()
-            self._send(version, [(size, 0) for size in sizes], chunks)
+            rows = [(size, 0) for size in sizes]
+            try:
+                self._send(version, rows, chunks)
+            except errors.ResourceExhausted:
+                if not self._delete_incomplete(version):
+                    raise
+                self._send(version, rows, chunks)
             if self.expendable:  # only a new start reads these versions, and it needs the newest
                 self._delete_old()
             self._rested = began + (time.monotonic() - began) / _LINK_COST
