@@ -33,7 +33,7 @@ services:
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    mem_limit: 3g # jobs get 1.25 GiB: see --memory in `man gradfoldd`
+    mem_limit: 3g # the server uses nine tenths of this memory for jobs
     ulimits:
       nofile: 65536
 

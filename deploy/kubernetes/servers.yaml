@@ -53,7 +53,7 @@ spec:
             failureThreshold: 6
           resources:
             requests: {memory: 8Gi}
-            limits: {memory: 8Gi} # jobs get 5 GiB: see --memory in `man gradfoldd`
+            limits: {memory: 8Gi} # the server uses nine tenths for jobs
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false

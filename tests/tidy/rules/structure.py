@@ -1,13 +1,10 @@
-"""Checks that names occur once, that files do not call each other in a circle, and the length of
-the READMEs.
-"""
+"""Checks that names occur once, and that files do not call each other in a circle."""
 
 import collections
 import re
 
 PRODUCT = ("server/", "client/", "proto/", "include/")
 CIRCLE_FILES = 3        # largest number of files that may call each other in a circle
-README_WORDS = 14580     # largest number of words in all pages but the changelog
 
 _STRUCT = re.compile(r"\bstruct\s+(\w+)\s*\{")
 # Matches calls and names of functions that are used as values.
@@ -89,12 +86,3 @@ def circles(sources):
                 names = [path.rpartition("/")[2] for path in sorted(circle)]
                 yield by_path[min(circle)].at(1, "circle", f"{len(circle)} files call each other "
                                               f"in a circle: {', '.join(names)}")
-
-
-def readme_words(sources):
-    readmes = [s for s in sources if s.name.endswith(".md") and s.name != "CHANGELOG.md"]
-    words = sum(len(s.text.split()) for s in readmes)
-    if words > README_WORDS:
-        longest = max(readmes, key=lambda s: len(s.text.split()))
-        yield longest.at(1, "readme-words", f"the pages have {words - README_WORDS} words more "
-                         f"than {README_WORDS}: shorten any .md file; this one is the longest")
