@@ -4,9 +4,7 @@ cut:      it closes a connection after so many bytes of either side, when these 
 forget(): connections that exist now go on to accept bytes, and deliver none
 forgets:  it calls forget() once, after so many bytes"""
 
-import contextlib
 import math
-import select
 import socket
 import threading
 
@@ -18,8 +16,6 @@ class Proxy:
         self.address = "{}:{}".format(*self._listener.getsockname())
         self.bytes = self.connections = 0
         self._living, self._forgotten = set(), set()
-        self._answers = threading.Event()
-        self._answers.set()
         threading.Thread(target=self._accept, daemon=True).start()
 
     def __enter__(self):
@@ -35,23 +31,6 @@ class Proxy:
 
     def forget(self):
         self._forgotten |= self._living
-
-    @contextlib.contextmanager
-    def answers_stopped(self):
-        """During the block, the proxy stops reading from the server."""
-        self._answers.clear()
-        try:
-            yield
-        finally:
-            self._answers.set()
-
-    def is_reset(self):
-        """Returns True if the server has reset a connection that the proxy has not ended yet."""
-        sockets = select.poll()
-        for _, to_server in list(self._living):
-            with contextlib.suppress(ValueError):  # the socket is closed
-                sockets.register(to_server, 0)
-        return any(events & select.POLLHUP for _, events in sockets.poll(0))
 
     def _accept(self):
         with self._listener:
@@ -80,8 +59,6 @@ class Proxy:
         with source:
             try:
                 while data := source.recv(1 << 16):
-                    if source is pair[1]:
-                        self._answers.wait()
                     if self.bytes >= self._forgets:
                         self._forgets = math.inf
                         self.forget()

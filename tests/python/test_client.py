@@ -87,6 +87,15 @@ def test_weights_count_in_sums_and_means(client, name):
             client.push(job, 1, 0, 1, {"weight": W}, weight=weight)
 
 
+def test_a_job_says_how_much_memory_it_needs(client, name):
+    left = client.ping().memory_left
+    job = client.create_job(name, {"weight": W}, 8, quorum=1, round_bytes=1 << 20)
+    assert job.round_bytes == client.describe(name).round_bytes == 1 << 20
+    assert (left - client.ping().memory_left) >> 20 < 4
+    client.create_job(name, {"weight": W}, 8, quorum=1, round_bytes=1 << 20, reserve_bytes=8 << 20)
+    assert (left - client.ping().memory_left) >> 20 >= 9
+
+
 def test_what_rounding_takes_away_is_carried_on(client, name):
     job = client.create_job(name, {"weight": gradfold.quantize(W)}, 1, carry=True)
     assert job.carry and client.describe(name).carry

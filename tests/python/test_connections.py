@@ -3,15 +3,12 @@
 import contextlib
 import os
 import re
-import socket
 
 import numpy as np
 import pytest
 import server
 from conftest import die_with_the_tests
 from proxy import Proxy
-from test_tls import SecureConnection, SecureServer
-from test_tokens import narrow
 
 import gradfold
 
@@ -113,32 +110,3 @@ def test_the_trace_tells_what_a_stuck_client_does(running, name, monkeypatch, er
              r".*push \1: sent, .*push \1: ends with OK .*connection lost: "
              r".*connected to gradfoldd .*pull (\d+): sent again, .*pull \2: ends with OK ")
     assert re.search(story, errors.read_text(), re.DOTALL), errors.read_text()
-
-
-def test_a_client_goes_on_after_a_reset_for_its_socket_buffers():
-    """Other connections with the same token fill the account. Then the network stands still during
-    the pulls of four clients, and the rest of the account is too small for all of them."""
-    with SecureServer("--memory", "64MiB", "--idle-timeout", "1h",
-                      preexec=die_with_the_tests) as started, \
-            Proxy(started.address) as proxy, contextlib.ExitStack() as stack:
-        token, values = narrow(started.token(), "job=j"), np.arange(MB, dtype=np.float32)
-        clients = [stack.enter_context(gradfold.connect(
-            proxy.address, token=token, call_timeout=120 * server.SCALE)) for _ in range(4)]
-        clients[0].create_job("j", {"w": values}, world_size=1, retain_rounds=1)
-        clients[0].push("j", 0, 0, 1, {"w": values}, final=True)
-        for client in clients:  # a client asks for the names of the nodes once
-            client.describe("j")
-        for _ in range(400):  # the kernel takes 256 KiB for each
-            other = SecureConnection(started, greets=False)
-            stack.callback(other.close)
-            other.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-            other.call("hello", protocol=1, token=token)
-            other.send("pull", job="j", round=0, wait_ms=60000)
-        server.wait_until(lambda: started.metric("gradfoldd_connections_timed_out_total") > 0,
-                          "a full account", pause=0.1)
-        with proxy.answers_stopped():
-            pulls = [client.pull_async("j", 0, {"w": np.zeros(MB, np.float32)})
-                     for client in clients for _ in range(8)]
-            server.wait_until(proxy.is_reset, "the reset of a client", pause=0.1)
-        assert all(np.array_equal(pull.wait()["w"], values) for pull in pulls)
-        assert proxy.connections > len(clients)

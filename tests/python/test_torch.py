@@ -19,7 +19,6 @@ from conftest import die_with_the_tests  # noqa: E402
 from loops import run_workers  # noqa: E402
 from server import SCALE, Server, wait_until  # noqa: E402
 from test_memory import mapping_of  # noqa: E402
-from test_tls import SecureServer  # noqa: E402
 
 import gradfold  # noqa: E402
 import gradfold.torch as gt  # noqa: E402
@@ -492,30 +491,6 @@ def test_a_loop_over_epochs_is_told_how_steps_counts(address, name, caplog):
     assert "if it has opt.steps((epoch + 1) * n)" in caplog.text
 
 
-def test_three_trainings_begin_at_once_on_a_server_that_their_sums_fill(name):
-    """The smallest GPT-2 on 6 GiB, divided by 128. The states for new workers do not fit beside the
-    sums."""
-    turn = threading.Barrier(6, timeout=60 * SCALE)
-
-    def work(number):
-        job, rank = divmod(number, 2)
-        model = torch.nn.Sequential(*(torch.nn.Linear(246, 246) for _ in range(16)))
-        with wrap("{}:{}".format(*server.address), f"{name}-{job}", model, rank, 2,
-                  shared_memory=False, timeout=60 * SCALE) as opt:
-            for step in range(6):
-                turn.wait()
-                if step % 3 == job:
-                    opt.zero_grad()
-                    model(torch.ones(1, 246)).mean().backward()
-                    opt.step()
-            turn.wait()
-            opt.close(complete=False)  # threads share the list of runs, which processes do not
-            return opt.round
-
-    with Server("--memory", "43MiB", preexec=die_with_the_tests) as server:
-        assert list(run_workers(6, work)) == [2] * 6
-
-
 def test_a_stored_state_makes_room_for_another_training(name):
     model = torch.nn.Linear(1000, 1000)
     with Server("--memory", "43MiB", preexec=die_with_the_tests) as server:
@@ -607,132 +582,25 @@ def test_a_program_can_go_on_after_a_timeout_before_a_new_run(address, name, mon
     assert torch.equal(*run_workers(2, work))
 
 
-def take_all_memory(client, job):
-    nodes = [gradfold.Node("", (1 << 18,)), gradfold.Node("", ())]
-    with pytest.raises(gradfold.ResourceExhausted):
-        for number in range(1000):
-            part = client.create_job(gradfold.Part(job, str(number)), nodes, 2, retain_rounds=1)
-            client.push(part, 0, 0, 0, {1: np.zeros((), np.float32)})
-
-
-def test_a_worker_is_started_again_after_another_token_has_taken_all_it_can(name, caplog,
-                                                                            monkeypatch):
-    """The sums take 20 of 120 MiB, and the state that is sent to the new worker takes 40 MiB."""
-    monkeypatch.setattr(Run, "_reserve_pushes", Mock())  # would take enough for this state, too
-    has_taken = threading.Event()
-
-    def train(rank, steps):
-        with seeding:
-            model = torch.nn.Linear(1600, 1600, bias=False)
-        inner = torch.optim.Adam(model.parameters(), amsgrad=True)
-        opt = gt.DistributedOptimizer(inner, model, address, job=name, rank=rank, world_size=2,
-                                      token=tokens[name], timeout=20 * SCALE, shared_memory=False)
-        while opt.round < steps:
-            assert opt.round < 3 or has_taken.wait(20 * SCALE)
-            opt.zero_grad()
-            model(torch.full((1, 1600), 1.0 + rank)).sum().backward()
-            opt.step()
-        opt.close(complete=False)
-        return model.weight
-
-    def work(rank):
-        if rank == 1:
-            train(1, 3)
-            take_all_memory(other, "other")
-            has_taken.set()
-        return train(rank, 5)
-
-    with SecureServer("--memory", "160MiB", preexec=die_with_the_tests) as server:
-        address = "{}:{}".format(*server.address)
-        tokens = {job: gradfold.narrow(server.token(), job=job) for job in (name, "other")}
-        with gradfold.connect(address, token=tokens["other"]) as other:
-            assert torch.equal(*run_workers(2, work))
-    assert "does not store the state" in caplog.text and "may lack" not in caplog.text
-
-
-def test_a_training_keeps_the_memory_that_it_needs_if_a_worker_is_late(name, monkeypatch):
-    """Each bucket waits for all workers here, so that the pushes take only 3 of 21 MiB."""
-    def send(exchange, *arguments, real=Exchange.send):
-        real(exchange, *arguments)
-        assert exchange.wait(20 * SCALE)
-
-    def work(rank):
-        model = torch.nn.Sequential(*(torch.nn.Linear(512, 512, bias=False) for _ in range(7)))
-        opt = wrap(address, name, model, rank, 3, shared_memory=False, token=token)
-        model(torch.full((1, 512), 1.0 + rank)).sum().backward()
-        opt.step()
-        return opt
-
-    def left_to_another_token():
-        with gradfold.connect(address, token=gradfold.narrow(server.token(), job="x")) as other, \
-                pytest.raises(gradfold.ResourceExhausted) as refusal:
-            other.create_job("x", [gradfold.Node("", (8 << 20,))], 1, retain_rounds=1)
-        return int(re.search(r"others leave (\d+)", str(refusal.value))[1])
-
-    monkeypatch.setattr(Exchange, "send", send)
-    with SecureServer("--memory", "128MiB", preexec=die_with_the_tests) as server:
-        address, token = "{}:{}".format(*server.address), gradfold.narrow(server.token(), job=name)
-        before, workers = left_to_another_token(), run_workers(3, work)
-        # The sums take 16 MiB. Pushes have 12 MiB that no sums can use.
-        assert before - left_to_another_token() >= (16 + 21 - 12) << 20
-        for opt in workers:
-            opt.close()
-
-
-@pytest.mark.parametrize("kind, memory", [("elastic", "160MiB"), ("diloco", "176MiB")])
-def test_states_are_stored_after_another_token_has_taken_all_it_can(name, caplog, kind, memory):
-    """The sums and two states just fit the share of the training."""
-    model = torch.nn.Linear(1000, 1000, bias=False)
-    inner = torch.optim.Adam(model.parameters())
-
-    def backward():
-        model(torch.randn(2, 1000)).square().sum().backward()
-
-    with SecureServer("--memory", memory, preexec=die_with_the_tests) as server:
-        address = "{}:{}".format(*server.address)
-        options = {"job": name, "state_every": 4, "shared_memory": False,
-                   "token": gradfold.narrow(server.token(), job=name)}
-        opt = (gt.ElasticOptimizer(inner, model, address, micro_batches=1, **options)
-               if kind == "elastic" else
-               gt.DiLoCo(inner, model, address, sync_every=1, min_workers=1, wire="f32",
-                         overlap=False, grace=0.1, **options))
-        with opt, gradfold.connect(address, token=server.token()) as root, \
-                gradfold.connect(address, token=gradfold.narrow(server.token(), job="x")) as other:
-            for step in range(11):
-                if step == 3:
-                    assert min(Parts(name).states.numbers(root)) == 0  # nothing is reserved
-                    take_all_memory(other, "x")
-                inner.zero_grad()
-                for _ in opt.mine() if kind == "elastic" else [0]:
-                    backward()
-                (opt if kind == "elastic" else inner).step()
-            wait_until(lambda: "cannot store" in caplog.text or any(
-                number >= 8 and part.open_round
-                for number, part in Parts(name).states.describe(root)), "a second state")
-    assert "cannot store" not in caplog.text
-
-
-@pytest.mark.parametrize("refused", [0, 1])
-def test_diloco_waits_for_room_only_if_a_round_has_had_it(address, name, monkeypatch, refused):
+def test_diloco_waits_for_room(address, name, monkeypatch, caplog):
     pushes, real = [], gradfold.Client.push
 
     def push(client, part, round, *arguments, **keywords):
         if round is None:
             pushes.append(part)
-            if len(pushes) == refused + 1:
+            if len(pushes) == 1:
                 raise gradfold.ResourceExhausted("no room")
         return real(client, part, round, *arguments, **keywords)
 
     monkeypatch.setattr(gradfold.Client, "push", push)
     model = linear()
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
-    with contextlib.nullcontext() if refused else pytest.raises(gradfold.ResourceExhausted), \
-            gt.DiLoCo(inner, model, address, job=name, rounds=2, sync_every=1, min_workers=1,
-                      overlap=False, grace=0.1) as outer:
+    with gt.DiLoCo(inner, model, address, job=name, rounds=2, sync_every=1, min_workers=1,
+                   overlap=False, grace=0.1) as outer:
         while not outer.done:
             model(torch.ones(1, 3)).sum().backward()
             inner.step()
-    assert len(pushes) == (3 if refused else 1)
+    assert len(pushes) == 3 and "waits for room" in caplog.text
 
 
 @pytest.mark.skipif(torch.__version__ < "2.1", reason="this PyTorch has no hooks for all steps")

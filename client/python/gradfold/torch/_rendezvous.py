@@ -63,6 +63,7 @@ class Rendezvous:
     def __init__(self, client: Client, job: str, rank: int, world_size: int, model: int):
         self._client, self._job, self._rank, self._world_size = client, job, rank, world_size
         self._model, self._part, self._runs = model, Parts(job).rendezvous, Parts(job).runs
+        self.round_bytes = 2 * world_size**2 * _COLUMNS * 8  # two tables for each rank
         self._sent = Parts(job).sent
         self._seen: Dict[int, int] = {}  # the open round of each run when it was first seen
         self._pull: Optional[Operation[PullResult]] = None
@@ -160,7 +161,8 @@ class Rendezvous:
             try:
                 job = self._client.create_job(
                     self._part, [node], 4 * self._world_size + 64, quorum=1, grace=_SECONDS,
-                    retain_rounds=8, helper=True, durability="memory", timeout=CALL_SECONDS)
+                    retain_rounds=8, helper=True, durability="memory",
+                    round_bytes=self.round_bytes, timeout=CALL_SECONDS)
             except errors.InvalidArgument as error:
                 raise ValueError(f"cannot use the job name '{self._job}': {error}") from error
         if [(node.dtype, node.shape[1:]) for node in job.nodes] != [("i64", (_COLUMNS,))]:

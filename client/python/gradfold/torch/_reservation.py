@@ -25,8 +25,9 @@ def run_bytes(nodes: Sequence[Node], world_size: int) -> int:
     """The memory of a part that retains one round, and gets all nodes from each worker."""
     size = sum(outline(node.shape, node.dtype).nbytes for node in nodes)
     elements = sum(math.prod(node.shape) for node in nodes)
-    return (2 * size + min(world_size * size, size + 16 * elements) +
-            _ENTRY * len(nodes) * world_size)
+    accumulators = 16 * elements + elements // 32  # with the lists of their blocks
+    return (2 * size + min(world_size * size, size + accumulators) +
+            _ENTRY * len(nodes) * (world_size + 2))
 
 
 def version_bytes(size: int) -> int:
@@ -41,7 +42,7 @@ class Reservation:
         self._client, self._part = client, part
 
     def require(self, size: int) -> None:
-        """Raises the reservation to so many bytes. Raises ResourceExhausted if the server cannot."""
+        """Increases the reservation to so many bytes, or raises ResourceExhausted."""
         self._client.create_job(self._part, [], 1, retain_rounds=1, helper=True,
                                 reserve_bytes=size + SMALL)
 
