@@ -1,11 +1,9 @@
 # Tests _optimizer.py, _exchange.py, _wrapped.py, _model.py.
 """Tests of gradfold.torch.DistributedOptimizer. The workers are threads of one process."""
 
-import contextlib
 import copy
 import json
 import random
-import re
 import threading
 import time
 from unittest.mock import Mock
@@ -22,7 +20,6 @@ from test_memory import mapping_of  # noqa: E402
 
 import gradfold  # noqa: E402
 import gradfold.torch as gt  # noqa: E402
-from gradfold.torch._exchange import Exchange  # noqa: E402
 from gradfold.torch._group import Group  # noqa: E402
 from gradfold.torch._model import Model  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
