@@ -48,8 +48,8 @@ MUST_USE bool handshake_has_room(const struct net *net, const struct stream *str
  * function. */
 void handshake_begin(struct connection *connection);
 
-/* Gives up the place of the connection. Call it before the socket is closed: until then, other loops
- * can use the descriptor. */
+/* Gives up the place of the connection. Call it before the socket is closed: other loops can use
+ * the descriptor until this call. */
 void handshake_leave(struct connection *connection);
 
 /* Call it before the turn of a connection that `is_answered`, also if the connection rests. */
