@@ -26,8 +26,8 @@ RUN groupadd --system --gid 743 gradfold && \
     install -d -o gradfold -g gradfold /run/gradfold && \
     install -d -m 0700 -o gradfold -g gradfold /var/lib/gradfold
 USER 743:743
-# The server makes its secrets in /var/lib/gradfold. Mount a volume there, so that tokens stay valid
-# for the next container.
+# The server keeps its secrets and its jobs in /var/lib/gradfold. Mount a volume there, so that the
+# next container has both.
 ENV GRADFOLDD_LISTEN=0.0.0.0:7433 GRADFOLDD_ADMIN=0.0.0.0:7434 GRADFOLDD_IDENTITY=/var/lib/gradfold
 EXPOSE 7433 7434
 STOPSIGNAL SIGTERM

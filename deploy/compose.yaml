@@ -7,7 +7,8 @@
 # the dashboard "gradfold" and the alerts. Other machines cannot reach these ports. Workers in
 # containers use the network "gradfold_workers", where only the server is.
 #
-# 1. gradfoldd makes its secrets in the volume "secrets".
+# 1. gradfoldd makes its secrets in the volume "secrets". Its jobs are there, too, so they survive
+#    a new container.
 # 2. The service "tokens" makes a token for Prometheus, which allows only /metrics and ends after an
 #    hour. It replaces the token every 20 minutes.
 # 3. Prometheus starts, and checks the certificate of the server.
@@ -19,12 +20,8 @@ services:
       context: ..
       dockerfile: deploy/Dockerfile
     image: gradfoldd
-    environment:
-      GRADFOLDD_STATE_DIR: /dev/shm/gradfold
     volumes:
       - secrets:/var/lib/gradfold
-      # Memory of the host, so that jobs survive a new container.
-      - /dev/shm:/dev/shm
     networks: [workers, monitoring]
     ports:
       - 127.0.0.1:7433:7433

@@ -13,7 +13,7 @@ if(NOT GRADFOLD_SERVICE)
     return()
 endif()
 
-install(FILES deploy/gradfoldd.service deploy/run-gradfoldd.mount DESTINATION /lib/systemd/system COMPONENT gradfoldd)
+install(FILES deploy/gradfoldd.service DESTINATION /lib/systemd/system COMPONENT gradfoldd)
 install(FILES deploy/gradfoldd@.service DESTINATION /lib/systemd/system COMPONENT gradfoldd)
 install(FILES deploy/sysusers.conf DESTINATION /usr/lib/sysusers.d RENAME gradfoldd.conf
     COMPONENT gradfoldd)

@@ -37,6 +37,7 @@ static bool make_loop(struct server *s, struct io_loop *l)
         .buffers = &s->buffers,
         .handshakes = &s->handshakes,
         .progress = s->store ? s->store->progress : NULL,
+        .store_full_until_ms = &s->store_full_until_ms,
         .held = &s->held,
         .tickets = &s->tickets,
         .submit = server_submit,

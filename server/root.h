@@ -51,10 +51,11 @@ struct server {
     bool state_is_broken;          /* the core must not be stepped */
     struct budget buffers;
     struct handshakes handshakes;
-    struct list held;  /* connections with replies that wait for the disk */
-    uv_cond_t writes;  /* there may be a task for the writers */
-    bool writers_end;  /* the writers end as soon as there is no task */
-    bool disk_is_full; /* the last write found no space, and the log says so */
+    struct list held;                     /* connections with replies that wait for the disk */
+    uv_cond_t writes;                     /* there may be a task for the writers */
+    bool writers_end;                     /* the writers end as soon as there is no task */
+    bool disk_is_full;                    /* the last batch of records found no space */
+    _Atomic uint64_t store_full_until_ms; /* see writers_note_full(); is read without the mutex */
     struct budget headers;
     struct list tickets; /* struct ticket.link */
     struct update update;
@@ -140,6 +141,10 @@ MUST_USE enum code writers_start(struct server *server, struct error *error);
 
 /* Wakes a thread if there is something to write. Needs the mutex. */
 void writers_wake(struct server *server);
+
+/* The store has had no room for something. The log says so once, and heartbeats for some seconds.
+ * Needs the mutex. */
+void writers_note_full(struct server *server, const char *reason);
 
 /* Ends the threads when everything is written, or the disk is full. */
 void writers_stop(struct server *server);

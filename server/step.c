@@ -138,6 +138,8 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         event->kind == EVENT_STORED ? event->copy->stored : (struct stored_sums){0};
     const uint64_t room = s->store ? core_room_needed(s->core, event) : 0;
     event->store_is_full = room > 0 && !disk_store_has_room(s->store, room);
+    if (event->store_is_full)
+        writers_note_full(s, disk_store_why_full(s->store));
     core_step(s->core, event, &s->update);
     if (log_wants(s->log, LOG_LEVEL_DEBUG))
         logging_push_event(s, event);

@@ -7,7 +7,8 @@
  *    on. A round whose sums are written is closed.
  *
  * What can go wrong:
- *   2  the disk is full       the store keeps the records, and the writer tries again
+ *   2  the disk is full       the store keeps the records, and the writer tries again. The log and
+ *                             the heartbeats of waiting clients say so
  *   2  any other I/O error    the process ends at once, so that no client hears of lost records */
 #include <string.h>
 #include <unistd.h>
@@ -17,8 +18,9 @@
 
 enum {
     EXIT_DISK = 3,
-    FULL_DISK_MS = 100, /* until the next attempt */
-    SLOW_MS = 1000      /* a write that takes longer gets a line in the log */
+    FULL_DISK_MS = 100,   /* until the next attempt */
+    STAYS_FULL_MS = 5000, /* longer than the pauses of a client that repeats a push */
+    SLOW_MS = 1000        /* a write that takes longer gets a line in the log */
 };
 
 void writers_wake(struct server *s)
@@ -35,13 +37,17 @@ static void disk_is_broken(const struct server *s, int error)
     _exit(EXIT_DISK);
 }
 
-/* The log gets one line, not one for each attempt. */
+void writers_note_full(struct server *s, const char *reason)
+{
+    const uint64_t now_ms = server_now_ms();
+    if (now_ms >= atomic_exchange(&s->store_full_until_ms, now_ms + STAYS_FULL_MS))
+        log_warn(s->log, LOG_GROUP_SERVER,
+                 "the state directory is full, so workers have to wait; free space, or delete jobs",
+                 LOG_TEXT("dir", s->options->state_dir), LOG_TEXT("reason", reason));
+}
+
 static void wait_for_space(struct server *s)
 {
-    if (!s->disk_is_full)
-        log_warn(s->log, LOG_GROUP_SERVER,
-                 "the disk is full, so replies have to wait; free some space",
-                 LOG_TEXT("dir", s->options->state_dir));
     s->disk_is_full = true;
     uv_mutex_unlock(&s->mutex);
     uv_sleep(FULL_DISK_MS);
@@ -71,7 +77,10 @@ static void sums_are_ready(struct server *s, struct sums_copy *copy)
 
 static void end_task(struct server *s, struct disk_task *task)
 {
-    switch (disk_store_end_task(s->store, task)) {
+    const enum disk_news news = disk_store_end_task(s->store, task);
+    if (task->error != 0 && news != DISK_BROKEN)
+        writers_note_full(s, strerror(task->error));
+    switch (news) {
     case DISK_NOTHING:
         break;
     case DISK_MOVED:

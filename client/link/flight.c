@@ -116,6 +116,27 @@ void requests_settle(struct link *link)
     }
 }
 
+enum {
+    OBSTACLE_MS = 10000 /* longer than the time between heartbeats, or between retries */
+};
+
+void link_note_obstacle(struct link *link, const char *reason)
+{
+    if (reason == NULL)
+        report_ok(&link->obstacle.said);
+    else
+        report(&link->obstacle.said, GF_UNAVAILABLE, "%s: %.300s", link->text, reason);
+    link->obstacle.epoch = link->epoch;
+    link->obstacle.until_ms = clock_now_ms() + OBSTACLE_MS;
+}
+
+const char *link_obstacle(const struct link *link, uint64_t now_ms)
+{
+    const bool holds = link->obstacle.said.code != GF_OK && link->obstacle.epoch == link->epoch &&
+                       now_ms < link->obstacle.until_ms;
+    return holds ? link->obstacle.said.message : "";
+}
+
 static void request_expire(struct link *link, struct request *request, uint64_t now_ms)
 {
     const gf_error *trouble = &link->trouble;
@@ -123,7 +144,9 @@ static void request_expire(struct link *link, struct request *request, uint64_t 
                            : request->state == REQUEST_AWAITING ? "no answer"
                            : link->state == LINK_READY          ? "not sent"
                                                                 : "no connection";
+    const char *obstacle = link_obstacle(link, now_ms);
     const char *reason = trouble->code != GF_OK ? trouble->message
+                         : obstacle[0] != '\0'  ? obstacle
                          : link->is_one_of_many ? link->text
                                                 : "";
     gf_error outcome;

@@ -94,6 +94,11 @@ struct link {
     struct backoff backoff;
     /* why the last connection was lost, until the next one works; GF_OK: no error */
     gf_error trouble;
+    struct {           /* why the server makes requests wait: the end of the message of a timeout */
+        gf_error said; /* GF_OK: the server has named no reason */
+        uint64_t epoch;    /* of the connection on which the server said it */
+        uint64_t until_ms; /* after this time, the reason is out of date */
+    } obstacle;
 
     /* Notes for link_tick(). */
     struct list noted; /* requests that are DONE or to be sent AGAIN */

@@ -79,6 +79,7 @@ static void reply_unavailable(struct link *link, struct request *request, const 
         return;
     }
     report(&link->trouble, reason->code, "%s: UNAVAILABLE: %.300s", link->text, reason->message);
+    link_note_obstacle(link, reason->message);
     request->sendings--; /* the server has not handled the request */
     if (request->kind->of_connection)
         request_done(request, reason);
@@ -86,6 +87,15 @@ static void reply_unavailable(struct link *link, struct request *request, const 
         request_again(request);
     link->proven = false;
     link->hold_ms = clock_now_ms() + backoff_next_ms(&link->backoff);
+}
+
+/* A pull can time out because the server cannot store the round, or the push of another worker. */
+static void reply_name_obstacle(const struct link *link, gf_error *reason)
+{
+    const char *obstacle = link_obstacle(link, clock_now_ms());
+    const gf_error plain = *reason;
+    if (plain.code == GF_DEADLINE_EXCEEDED && obstacle[0] != '\0')
+        report(reason, plain.code, "%.250s (%.250s)", plain.message, obstacle);
 }
 
 static void reply_refuses(struct link *link, struct request *request, gf_error *reason)
@@ -104,6 +114,7 @@ static void reply_refuses(struct link *link, struct request *request, gf_error *
     }
     reply_proves(link);
     reply_name_server(link, reason);
+    reply_name_obstacle(link, reason);
     if (kind->again != NULL && request->state == REQUEST_AWAITING &&
         kind->again(request, reason->code, clock_now_ms()))
         request_again(request);
@@ -228,8 +239,10 @@ static void clean_names(const Gradfold__V1__Response *response)
 static void reply_dispatch(struct link *link, const Gradfold__V1__Response *response)
 {
     gf_error status;
-    if (response->result_case == GRADFOLD__V1__RESPONSE__RESULT_HEARTBEAT)
+    if (response->result_case == GRADFOLD__V1__RESPONSE__RESULT_HEARTBEAT) {
+        link_note_obstacle(link, response->heartbeat->obstacle);
         return;
+    }
     struct request *request = link->greeting;
     if (request == NULL)
         request = request_find(link, response->id);

@@ -42,6 +42,8 @@ enum {
     RECORD_TENSOR_BYTES = 64 * 1024 /* a store may copy smaller tensors, and needs room for them */
 };
 
+#define RECORD_STORE_IS_FULL "the state directory of the server is full (--state-dir)"
+
 /* How far a store has come that writes records behind the steps, in batches. */
 struct record_progress {
     uint64_t needed;       /* number of the batch that new replies must wait for */

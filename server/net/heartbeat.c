@@ -3,7 +3,9 @@
  * A tunnel or a load balancer can forget a connection: it accepts bytes and delivers none. A client
  * cannot tell this from a server that waits for other workers. So while a request has no answer,
  * the server sends a Heartbeat now and then. A client that receives nothing for longer connects
- * again. */
+ * again.
+ *
+ * While the state directory is full, heartbeats say so, because replies may have to wait for it. */
 #include "net/connection.h"
 
 enum {
@@ -30,13 +32,15 @@ static bool client_waits(struct connection *c)
 }
 
 /* The heartbeat is sent first, because the other responses may wait for a disk. */
-static void heartbeat_send(struct connection *c)
+static void heartbeat_send(struct connection *c, uint64_t now_ms)
 {
+    const _Atomic uint64_t *full_until_ms = c->net->config.store_full_until_ms;
+    const bool is_full = full_until_ms && now_ms < atomic_load(full_until_ms);
     struct send_queue queue;
     struct encoded parts;
     struct error trouble;
     send_queue_init(&queue, c->net->config.headers);
-    encode_heartbeat(&parts);
+    encode_heartbeat(&parts, is_full ? RECORD_STORE_IS_FULL : NULL);
     if (send_queue_add(&queue, &parts.response, NULL, 0, NO_DESCRIPTOR, &trouble) != CODE_OK)
         return;
     send_queue_move(&queue, &c->sender.queue);
@@ -52,5 +56,5 @@ void heartbeat_sweep(struct connection *c, uint64_t now_ms)
     c->silence = (struct pace){now_ms, c->sender.sent};
     bool free = sender_idle(&c->sender) || sender_held(&c->sender);
     if (!moves && free && c->state == CONNECTION_OPEN && client_waits(c))
-        heartbeat_send(c);
+        heartbeat_send(c, now_ms);
 }

@@ -55,7 +55,8 @@ struct net_config {
     struct list *tickets;          /* struct ticket.link; of all nets together */
     struct budget *buffers;        /* memory for the shared buffers of all clients */
     struct handshakes *handshakes; /* what the server demands of new clients; shared by all nets */
-    const struct record_progress *progress; /* NULL: no reply has to wait for records */
+    const struct record_progress *progress;      /* NULL: no reply has to wait for records */
+    const _Atomic uint64_t *store_full_until_ms; /* for heartbeats; NULL: there is no store */
     struct list *held; /* connections of all nets with replies that wait; under the mutex */
 
     /* Gives an event to the core, and sets its now_ms. Takes the mutex, calls net_collect(), steps

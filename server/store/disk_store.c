@@ -127,6 +127,15 @@ bool disk_store_has_room(struct store *store, uint64_t bytes)
     return fits;
 }
 
+const char *disk_store_why_full(struct store *store)
+{
+    const struct disk_store *w = on_disk(store);
+    return w->full || w->almost_full
+               ? "its file system has no space for the log"
+               : "the log has reached its limit, which grows with --memory; jobs can use fewer and "
+                 "larger pushes, or a lower retain_rounds";
+}
+
 /* -- Space for bodies -- */
 
 /* Records lend a body as const, because the core must not change it. NULL is allowed. */

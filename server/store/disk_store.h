@@ -33,6 +33,9 @@ void disk_store_free(struct store *store);
 /* Is there room for so many bytes of records? See core_room_needed(). */
 bool disk_store_has_room(struct store *store, uint64_t bytes);
 
+/* Why disk_store_has_room() has returned false, for the operator. */
+const char *disk_store_why_full(struct store *store);
+
 /* Appends the records of a step to the log. Returns false if they are gigabytes longer than the room
  * that the core has asked for: then nothing that follows from the step may become known. */
 MUST_USE bool disk_store_write(struct store *store, const struct list *records);

@@ -317,10 +317,11 @@ void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request_
         RESULT(to, end_view, END_VIEW, gradfold__v1__end_view_result__init);
 }
 
-void encode_heartbeat(struct encoded *to)
+void encode_heartbeat(struct encoded *to, const char *obstacle)
 {
     encode_status(to, 0, CODE_OK, "");
     RESULT(to, heartbeat, HEARTBEAT, gradfold__v1__heartbeat__init);
+    to->heartbeat.obstacle = (char *)obstacle;
 }
 
 size_t encode_verdict(const struct reply *reply, uint8_t to[static VERDICT_BYTES_MAX])

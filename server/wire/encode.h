@@ -56,7 +56,9 @@ void encode_status(struct encoded *to, uint64_t request_id, enum code code, cons
 void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request__OpCase request);
 
 /* Encodes a response that belongs to no request, and shows that the connection works. */
-void encode_heartbeat(struct encoded *to);
+
+/* obstacle: borrowed until the response is packed; NULL: none. */
+void encode_heartbeat(struct encoded *to, const char *obstacle);
 
 enum {
     VERDICT_BYTES_MAX = 64

@@ -73,7 +73,7 @@ class Configuration(unittest.TestCase):
 
     def test_the_server_takes_all_of_its_values_together(self):
         with tempfile.TemporaryDirectory() as folder, \
-                tempfile.TemporaryDirectory(dir="/dev/shm") as state:
+                tempfile.TemporaryDirectory() as state:
             certificate, key = make_certificate(folder, "server")
             here = {
                 "GRADFOLDD_IDENTITY": os.path.join(folder, "identity"),
@@ -183,15 +183,10 @@ class Containers(unittest.TestCase):
     def test_every_file_that_is_mounted_is_there(self):
         volumes = self.yaml.safe_load(text_of("compose.yaml"))["volumes"]
         mounts = [m for s in self.services.values() for m in s.get("volumes", [])
-                  if m.split(":")[0] not in {*volumes, "/dev/shm"}]
+                  if m.split(":")[0] not in volumes]
         self.assertGreater(len(mounts), 4)
         for mount in mounts:
             self.assertTrue(os.path.isfile(os.path.join(DEPLOY, mount.split(":")[0])), mount)
-
-    def test_the_container_keeps_its_state_in_memory_that_is_mounted(self):
-        server = self.services["gradfoldd"]
-        state = os.path.dirname(server["environment"]["GRADFOLDD_STATE_DIR"])
-        self.assertIn(f"{state}:{state}", server["volumes"])
 
     def test_nothing_is_open_to_other_machines(self):
         for name, service in self.services.items():

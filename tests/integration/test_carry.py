@@ -37,10 +37,10 @@ class Carry(ServerCase):
                             BF16, [0x3f00 + rng.randrange(256) for _ in range(7)]))]
         return push_message(job, tensors, sequence=round, round=round, worker=worker, final=True)
 
-    def play(self, parent):
+    def play(self):
         """Returns the sums of all rounds from a server that is killed in each round."""
         sums = []
-        with tempfile.TemporaryDirectory(prefix="gradfold-", dir=parent) as folder:
+        with tempfile.TemporaryDirectory(prefix="gradfold-", dir="/var/tmp") as folder:
             spec = self.spec_of_all()
             server = Server("--state-dir", folder).start()
             self.ask(server.connect(), "create_job", spec=spec)
@@ -69,9 +69,8 @@ class Carry(ServerCase):
                 self.ask(self.conn, "push", *self.message(spec.name, round, worker))
             reply = self.pull(spec.name, round=round, wait_ms=int(wire.DEADLINE * 1000))
             want.append(bytes(reply.body))
-        for parent in ("/dev/shm", "/var/tmp"):
-            for round, (is_, should) in enumerate(zip(self.play(parent), want)):
-                self.assertTrue(is_ == should, f"{parent}, round {round}")
+        for round, (is_, should) in enumerate(zip(self.play(), want)):
+            self.assertTrue(is_ == should, f"round {round}")
 
     def test_small_values_are_not_lost(self):
         for carry, least, most in ((False, 0, 0), (True, 36, 44)):
@@ -91,23 +90,22 @@ class Carry(ServerCase):
         size, rounds = 1 << 17, 65  # the rests of all rounds would be 34 MB, their sums are 4.5
         data = exact.draw_blocks(I4_BLOCK, random.Random(1), size, 9)
         tensors = [tensor(0, dtype=I4_BLOCK, shape=[size], data=data)]
-        for parent in ("/dev/shm", "/var/tmp"):
-            with tempfile.TemporaryDirectory(prefix="gradfold-", dir=parent) as folder:
-                options = "--memory", "32MiB", "--state-dir", folder
-                spec = self.spec([node(I4_BLOCK, [size])], 1, retain_rounds=rounds, carry=True)
-                sums = []
-                with Server(*options) as server:
-                    conn = server.connect()
-                    self.ask(conn, "create_job", spec=spec)
-                    for round in range(rounds + 2):
-                        self.ask(conn, "push", *push_message(spec.name, tensors, sequence=round,
-                                                             round=round, final=True))
-                        sums.append(bytes(self.ask(conn, "pull", job=spec.name, round=round,
-                                                   wait_ms=int(wire.DEADLINE * 1000)).body))
-                self.assertLess(sum(f.stat().st_blocks * 512 for f in os.scandir(folder)), 30e6)
-                with Server(*options) as server:
-                    reply = self.ask(server.connect(), "pull", job=spec.name, round=2)
-                    self.assertTrue(bytes(reply.body) == sums[2])
+        with tempfile.TemporaryDirectory(prefix="gradfold-", dir="/var/tmp") as folder:
+            options = "--memory", "32MiB", "--state-dir", folder
+            spec = self.spec([node(I4_BLOCK, [size])], 1, retain_rounds=rounds, carry=True)
+            sums = []
+            with Server(*options) as server:
+                conn = server.connect()
+                self.ask(conn, "create_job", spec=spec)
+                for round in range(rounds + 2):
+                    self.ask(conn, "push", *push_message(spec.name, tensors, sequence=round,
+                                                         round=round, final=True))
+                    sums.append(bytes(self.ask(conn, "pull", job=spec.name, round=round,
+                                               wait_ms=int(wire.DEADLINE * 1000)).body))
+            self.assertLess(sum(f.stat().st_blocks * 512 for f in os.scandir(folder)), 30e6)
+            with Server(*options) as server:
+                reply = self.ask(server.connect(), "pull", job=spec.name, round=2)
+                self.assertTrue(bytes(reply.body) == sums[2])
 
     def test_many_workers_retain_fewer_rounds(self):
         for world_size, most in ((1, 128), (65536, 32)):

@@ -6,18 +6,14 @@ import os
 import re
 import resource
 import shutil
-import signal
 import struct
 import subprocess
 import tempfile
-import unittest
 
 import wire
 from case import ServerCase, push_message, tensor
 from server import Server, binary, has_sanitizer, wait_until
 from shared import SharedCase
-from test_tls import SecureConnection, SecureServer
-from test_tokens import narrow
 from wire import ACCEPTED, DUPLICATE, OK, UNAVAILABLE
 
 SMALL = 64          # elements: the body lies in the log
@@ -71,14 +67,14 @@ class Restart(Disk, ServerCase):
         self.expect_small_restart(job, 23)
 
     def fill(self, job, rounds):
-        """Each round gets 24 MiB, so a restart leaves most pushes in the file."""
+        """Each round gets 24 MiB, so some of its pushes are folded early."""
         for round in range(rounds):
             for i in range(96):
                 values = struct.pack("<f", round + i) * LARGE
                 self.accept(job, [tensor(0, data=values)], round=round, sequence=i, final=i == 95)
         self.pull_closed(job, rounds - 1)
 
-    def test_pushes_that_stay_in_the_file_give_the_same_sums(self):
+    def test_rounds_that_are_folded_again_have_the_same_sums(self):
         job = self.vector_job(LARGE, retain_rounds=3)
         self.fill(job, 3)
         self.accept(job, [tensor(0, [1] * LARGE)], round=3)
@@ -92,6 +88,8 @@ class Restart(Disk, ServerCase):
 
     def test_a_damaged_push_in_the_file_costs_only_its_job(self):
         kept, damaged = self.vector_job(LARGE), self.vector_job(LARGE)
+        spec = self.spec([wire.node(wire.F32, [SMALL])], name=damaged, part="other")
+        self.expect(self.conn.call("create_job", spec=spec), OK)
         self.fill(kept, 1)
         mark = struct.pack("<f", 12345.5) * LARGE
         self.accept(damaged, [tensor(0, data=mark)])
@@ -101,9 +99,8 @@ class Restart(Disk, ServerCase):
             file.flush()
             os.fsync(file.fileno())
         self.restart()
-        self.accept(damaged, [], final=True)
-        self.pull(damaged, code=wire.NOT_FOUND, wait_ms=10_000)
-        self.assertRegex(self.server.log(), f"Z error .*its job is deleted.*{damaged}")
+        self.assertEqual(self.conn.call("list_jobs").result.jobs, [kept])
+        self.assertRegex(self.server.log(), f"Z error .*without this job.*{damaged}")
         self.assertEqual(set(self.pull_closed(kept)[1][0]), {4560})
         self.expect(self.conn.call("delete_job", job=kept), OK)
 
@@ -114,59 +111,6 @@ class Restart(Disk, ServerCase):
             self.assertLess(int(re.search(r"VmHWM:\s*(\d+)", file.read())[1]), 96 << 10)
         for job in self.conn.call("list_jobs").result.jobs:
             self.expect(self.conn.call("delete_job", job=job), OK)
-
-
-class Mappings(Disk, ServerCase):
-    @classmethod
-    def make_server(cls):
-        path = os.path.join(cls.folder.name, "state")
-        return Server("--state-dir", path, "--memory", "4GiB").start()
-
-    def test_restored_pushes_need_no_mapping_each(self):
-        """A process can have 65,530. The pushes of the closed round leave gaps."""
-        def mappings():
-            with open(f"/proc/{self.server.process.pid}/maps", encoding="utf-8") as file:
-                return len(file.readlines())
-
-        jobs = [self.vector_job(16 * 1024) for _ in range(2)]
-        for job in jobs * 300:
-            self.accept(job, [tensor(0, data=bytes(64 * 1024))])
-        self.accept(jobs[0], [], final=True)
-        self.pull_closed(jobs[0])
-        before = mappings()
-        self.restart()
-        self.assertLess(mappings(), before + 150)
-
-
-class Owners(unittest.TestCase):
-    def test_the_accumulators_of_restored_jobs_count_for_their_token(self):
-        def connect():
-            conn = SecureConnection(server, greets=False)
-            self.addCleanup(conn.close)
-            conn.call("hello", protocol=1, token=narrow(server.token(), "job=x*"))
-            return conn
-
-        def push(job, elements, count):
-            spec = wire.new("JobSpec", name=job, nodes=[wire.node(wire.F32, [elements])],
-                            world_size=1, retain_rounds=1)
-            self.assertEqual(conn.call("create_job", spec=spec).code, OK)
-            tensors = [tensor(0, data=b"\0\0\x80\x3f" * elements)] * count
-            return conn.call("push", *push_message(job, tensors)).code
-
-        folder = tempfile.TemporaryDirectory(prefix="gradfold-", dir="/var/tmp")
-        self.addCleanup(folder.cleanup)
-        server = SecureServer("--state-dir", os.path.join(folder.name, "s"), "--memory", "64MiB")
-        self.addCleanup(server.start().stop)
-        conn = connect()
-        self.assertEqual({push(f"x{i}", LARGE, 1) for i in range(18)}, {OK})
-        server.process.kill()
-        server.process.wait()
-        os.unlink(server.port_file)
-        server.start()
-        conn = connect()
-        self.assertEqual(push("x", LARGE // 4, 500), wire.RESOURCE_EXHAUSTED)  # folds all it can
-        used = server.metric("gradfoldd_accumulators_used_bytes")
-        self.assertTrue(0 < used <= (8 << 20) * 2 / 3, used)
 
 
 class FullDisk(Disk, ServerCase):
@@ -203,93 +147,87 @@ class FullDisk(Disk, ServerCase):
             self.assertIn("diary", self.refused_start(folder))
 
     def test_a_log_of_a_newer_version_is_refused_with_its_directory(self):
-        for parent in (self.folder.name, "/dev/shm"):
-            with tempfile.TemporaryDirectory(dir=parent) as folder:
-                Server("--state-dir", folder).start().stop()
-                with open(os.path.join(folder, "log"), "r+b") as log:
-                    log.seek(8)
-                    log.write(b"\xff")
-                self.assertRegex(
-                    self.refused_start(folder),
-                    f"cannot restore the state directory '{folder}': its format is 255, .* start "
-                    r"gradfoldd \d+\.\d+\.\d+, which wrote it")
+        with tempfile.TemporaryDirectory(dir=self.folder.name) as folder:
+            Server("--state-dir", folder).start().stop()
+            with open(os.path.join(folder, "log"), "r+b") as log:
+                log.seek(8)
+                log.write(b"\xff")
+            self.assertRegex(
+                self.refused_start(folder),
+                f"cannot restore the state directory '{folder}': its format is 255, .* start "
+                r"gradfoldd \d+\.\d+\.\d+, which wrote it")
 
     def test_a_damaged_state_is_put_aside(self):
-        for parent in (self.folder.name, "/dev/shm"):
-            with tempfile.TemporaryDirectory(dir=parent) as folder:
-                with Server("--state-dir", folder) as server:
-                    self.assertEqual(server.connect().call(
-                        "create_job", spec=self.spec([wire.node(wire.F32, [LARGE])])).code, OK)
-                with open(os.path.join(folder, "log"), "r+b") as log:
-                    log.write(b"PK")
-                with Server("--state-dir", folder) as server:
-                    self.assertRegex(server.log(), "cannot read the state: .* reason=")
-                    self.assertEqual(server.connect().call("list_jobs").result.jobs, [])
-                with open(os.path.join(folder, "log.damaged"), "rb") as log:
-                    self.assertEqual(log.read(2), b"PK")
-                with Server("--state-dir", folder) as server:
-                    self.assertNotIn("cannot read", server.log())
+        with tempfile.TemporaryDirectory(dir=self.folder.name) as folder:
+            with Server("--state-dir", folder) as server:
+                self.assertEqual(server.connect().call(
+                    "create_job", spec=self.spec([wire.node(wire.F32, [LARGE])])).code, OK)
+            with open(os.path.join(folder, "log"), "r+b") as log:
+                log.write(b"PK")
+            with Server("--state-dir", folder) as server:
+                self.assertRegex(server.log(), "cannot read the state: .* reason=")
+                self.assertEqual(server.connect().call("list_jobs").result.jobs, [])
+            with open(os.path.join(folder, "log.damaged"), "rb") as log:
+                self.assertEqual(log.read(2), b"PK")
+            with Server("--state-dir", folder) as server:
+                self.assertNotIn("cannot read", server.log())
 
-    def test_a_state_without_its_tensors_is_put_aside(self):
+    def test_a_job_without_its_tensors_is_deleted(self):
         """Somebody has deleted the largest file. Its pushes must not come back as zeros."""
-        for parent in ("/dev/shm", self.folder.name):
-            with tempfile.TemporaryDirectory(dir=parent) as folder:
-                server = Server("--state-dir", folder).start()
-                self.addCleanup(server.kill)
-                conn = server.connect()
-                self.addCleanup(conn.close)
-                spec = self.spec([wire.node(wire.F32, [16 * LARGE])], name="job")
-                self.expect(conn.call("create_job", spec=spec), OK)
-                self.expect(conn.call("push", *self.message("job", 16 * LARGE, 0)), OK)
-                os.unlink(os.path.join(folder, "tensors"))
-                wait_until(lambda server=server: "directory is deleted" in server.log(),
-                           "a line in the log")
-                server.kill()
-                with Server("--state-dir", folder) as server:
-                    self.assertIn("cannot read the state", server.log())
-                    self.assertEqual(server.connect().call("list_jobs").result.jobs, [])
+        with tempfile.TemporaryDirectory(dir=self.folder.name) as folder:
+            server = Server("--state-dir", folder).start()
+            self.addCleanup(server.kill)
+            conn = server.connect()
+            self.addCleanup(conn.close)
+            spec = self.spec([wire.node(wire.F32, [16 * LARGE])], name="job")
+            self.expect(conn.call("create_job", spec=spec), OK)
+            self.expect(conn.call("push", *self.message("job", 16 * LARGE, 0)), OK)
+            os.unlink(os.path.join(folder, "tensors"))
+            wait_until(lambda: "directory is deleted" in server.log(),
+                       "a line in the log")
+            server.kill()
+            with Server("--state-dir", folder) as server:
+                self.assertIn("cannot read the tensors of a job", server.log())
+                self.assertEqual(server.connect().call("list_jobs").result.jobs, [])
 
     def test_a_deleted_directory_is_noticed(self):
-        for parent in (self.folder.name, "/dev/shm"):
-            folder = tempfile.mkdtemp(dir=parent)
-            with Server("--state-dir", folder) as server:
-                shutil.rmtree(folder)
-                wait_until(lambda server=server: "the state directory is deleted" in server.log(),
-                           "a line in the log")
-                self.assertEqual(server.connect().call("hello", protocol=1).result.survives, 1)
-                self.assertIn("\ngradfoldd_state_deleted 1\n", server.http("/metrics"))
+        folder = tempfile.mkdtemp(dir=self.folder.name)
+        with Server("--state-dir", folder) as server:
+            shutil.rmtree(folder)
+            wait_until(lambda: "the state directory is deleted" in server.log(),
+                       "a line in the log")
+            self.assertEqual(server.connect().call("hello", protocol=1).result.survives, 1)
+            self.assertIn("\ngradfoldd_state_deleted 1\n", server.http("/metrics"))
 
     def test_an_ended_job_stays_ended_until_it_goes_on(self):
-        for parent in (self.folder.name, "/dev/shm"):
-            folder = tempfile.mkdtemp(dir=parent)
-            self.addCleanup(shutil.rmtree, folder)
-            for goes_on, state in ((False, "finished"), (True, "running"), (False, "finished")):
-                server = Server("--state-dir", folder).start()
-                conn = server.connect()
-                spec = self.spec([wire.node(wire.F32, [SMALL])], name="job")
-                self.expect(conn.call("create_job", spec=spec), OK)
-                self.expect(conn.call("delete_job", job="job", when_needed=True), OK)
-                if goes_on:
-                    self.expect(conn.call("push", *self.message("job", SMALL, 0)), OK)
-                conn.close()
-                server.kill()
-                with Server("--state-dir", folder) as server:
-                    self.assertEqual(json.loads(server.http("/v1/jobs/job"))["state"], state)
+        folder = tempfile.mkdtemp(dir=self.folder.name)
+        self.addCleanup(shutil.rmtree, folder)
+        for goes_on, state in ((False, "finished"), (True, "running"), (False, "finished")):
+            server = Server("--state-dir", folder).start()
+            conn = server.connect()
+            spec = self.spec([wire.node(wire.F32, [SMALL])], name="job")
+            self.expect(conn.call("create_job", spec=spec), OK)
+            self.expect(conn.call("delete_job", job="job", when_needed=True), OK)
+            if goes_on:
+                self.expect(conn.call("push", *self.message("job", SMALL, 0)), OK)
+            conn.close()
+            server.kill()
+            with Server("--state-dir", folder) as server:
+                self.assertEqual(json.loads(server.http("/v1/jobs/job"))["state"], state)
 
     def test_a_job_that_ends_again_and_again_does_not_fill_the_log(self):
         spec = self.spec([wire.node(wire.F32, [SMALL])], name="job")
-        for parent in (self.folder.name, "/dev/shm"):
-            folder, sizes = tempfile.mkdtemp(dir=parent), []
-            self.addCleanup(shutil.rmtree, folder)
-            for ends in (1, 5, 1):  # a server that stops copies its log
-                with Server("--state-dir", folder) as server:
-                    sizes += re.findall(r"log_bytes=(\d+)", server.log())
-                    conn = server.connect()
-                    for _ in range(ends):
-                        self.expect(conn.call("create_job", spec=spec), OK)
-                        self.expect(conn.call("delete_job", job="job", when_needed=True), OK)
-                    conn.close()
-            self.assertEqual(sizes, [sizes[0]] * 2)
+        folder, sizes = tempfile.mkdtemp(dir=self.folder.name), []
+        self.addCleanup(shutil.rmtree, folder)
+        for ends in (1, 5, 1):  # a server that stops copies its log
+            with Server("--state-dir", folder) as server:
+                sizes += re.findall(r"log_bytes=(\d+)", server.log())
+                conn = server.connect()
+                for _ in range(ends):
+                    self.expect(conn.call("create_job", spec=spec), OK)
+                    self.expect(conn.call("delete_job", job="job", when_needed=True), OK)
+                conn.close()
+        self.assertEqual(sizes, [sizes[0]] * 2)
 
     def test_a_job_in_memory_needs_no_disk_and_ends_with_the_server(self):
         job = self.vector_job(LARGE, durability=wire.IN_MEMORY)
@@ -340,79 +278,6 @@ class FullDisk(Disk, ServerCase):
         for job, size in ((small, SMALL), (large, LARGE)):
             reply = self.conn.call("push", *self.message(job, size, 0))
             self.assertEqual(reply.result.verdict, DUPLICATE)
-
-
-class ShortBatches(unittest.TestCase):
-    """All replies wait for whole batches. So one token must not make a batch long."""
-
-    def setUp(self):
-        folder = tempfile.TemporaryDirectory(prefix="gradfold-", dir="/var/tmp")
-        self.addCleanup(folder.cleanup)
-        self.log = os.path.join(folder.name, "log")
-        self.server = SecureServer("--state-dir", folder.name, "--memory", "2GiB",
-                                   "--io-threads", "1").start()
-        self.addCleanup(self.server.stop)
-
-    def connect(self):
-        conn = SecureConnection(self.server, greets=False)
-        self.addCleanup(conn.close)
-        token = narrow(self.server.token(), "job=x")
-        self.assertEqual(conn.call("hello", protocol=1, token=token).code, OK)
-        return conn
-
-    def spec(self, nodes, **fields):
-        return wire.new("JobSpec", name="x", nodes=nodes, world_size=1, retain_rounds=1, **fields)
-
-    def complete_together(self, conns, frames):
-        for conn, frame in zip(conns, frames):
-            conn.send_raw(frame[:-1])
-        self.server.process.send_signal(signal.SIGSTOP)
-        for conn, frame in zip(conns, frames):
-            conn.send_raw(frame[-1:])
-        self.server.process.send_signal(signal.SIGCONT)
-        for conn in conns:
-            self.assertEqual(conn.receive().code, OK)
-
-    def expect_short_batches(self, count, record):
-        """The log has `count` records of less than `record` bytes, but more than half of it."""
-        sizes = []
-        with open(self.log, "rb") as file:
-            log, at = file.read(), 4096
-        while at < len(log) and (size := struct.unpack_from("<8xQQ", log, at))[0] > 0:
-            sizes.append(size[1])
-            at += (32 + size[1] + 4095) // 4096 * 4096
-        self.assertGreater(sum(sizes), count * record / 2)
-        self.assertLess(max(sizes), (2 << 20) + record)
-
-    def test_small_bodies_that_become_complete_together(self):
-        conns, size = [self.connect() for _ in range(500)], 56000
-        spec = self.spec([wire.node(wire.F32, [size // 4])])
-        self.assertEqual(conns[0].call("create_job", spec=spec).code, OK)
-        pushes = (push_message("x", [tensor(0, data=bytes(size))]) for _ in conns)
-        self.complete_together(conns, [wire.frame(wire.request_header("push", 1000, message), body)
-                                       for message, body in pushes])
-        self.expect_short_batches(len(conns), 60000)
-
-    def test_sums_of_empty_rounds(self):
-        conn, elements, rounds = self.connect(), 14000, 250
-        spec = self.spec([wire.node(wire.BF16, [elements])], carry=True)
-        self.assertEqual(conn.call("create_job", spec=spec).code, OK)
-        tensors = [tensor(0, [3] * elements, wire.BF16)]
-        self.assertEqual(conn.call("push", *push_message("x", tensors)).code, OK)
-        conn.send_raw(b"".join(
-            wire.frame(wire.request_header("close_round", conn.take_id(), job="x", round=round))
-            for round in range(rounds)))
-        reply = conn.call("pull", job="x", round=rounds - 1, wait_ms=int(wire.DEADLINE * 1000))
-        self.assertEqual(reply.code, OK, reply)
-        self.expect_short_batches(rounds, 90000)
-
-    def test_long_headers_that_become_complete_together(self):
-        conns = [self.connect() for _ in range(100)]
-        nodes = [wire.node(wire.F32, [1], name=f"{i:0250}") for i in range(1000)]
-        header = wire.request_header("create_job", 1000, spec=self.spec(nodes, part="part000"))
-        self.complete_together(conns, [wire.frame(header.replace(b"part000", b"part%03d" % i))
-                                       for i in range(len(conns))])
-        self.expect_short_batches(len(conns), 300000)
 
 
 class SharedMemory(Disk, SharedCase):

@@ -60,7 +60,7 @@ heartbeats=24 bool, host=25 string
 HelloResult: protocol=1 uint32, server_version=2 string, max_header_bytes=3 uint64, \
 max_body_bytes=4 uint64, unix_path=16 string, survives=18 enum, ticket=19 string, \
 proof=20 string, heartbeat_ms=24 uint32, memory_left=25 uint64
-Heartbeat:
+Heartbeat: obstacle=1 string
 CreateJob: spec=1 JobSpec
 CreateJobResult: job=1 JobStatus, created=2 bool
 DescribeJob: job=1 string, part=21 string

@@ -1,6 +1,6 @@
 """A recording is what a release has left behind, as the file recorded/VERSION.tar.gz:
 
-  memory/, disk/       state directories of servers that were killed after the half "before"
+  state/               the state directory of a server that was killed after the half "before"
   before, after        the frames of both halves of cases.py: a request, its reply, and so on
   fields.json          the numbers of the fields that the release had in each message
 
@@ -25,7 +25,6 @@ import wire  # noqa: E402  (after the path is set)
 from protobuf import Message  # noqa: E402
 from server import Server  # noqa: E402
 
-STORES = {"memory": "/dev/shm", "disk": "/var/tmp"}  # where a directory gets each store
 # Fields that depend on the machine, the time or the options. Messages of errors may change, too.
 VARIABLE = {
     "Request": {"id"}, "Response": {"id"}, "Status": {"message"}, "Hello": {"host"},
@@ -72,8 +71,8 @@ class Build:
         assert done.returncode == 0, done.stderr
 
 
-def state_folder(store):
-    return tempfile.TemporaryDirectory(prefix="gradfold-", dir=STORES[store])
+def state_folder():
+    return tempfile.TemporaryDirectory(prefix="gradfold-")
 
 
 def read_frame(file, kind):
@@ -153,9 +152,9 @@ class Recording:
                 pairs.append((request, read_frame(file, "Response")))
         return cases
 
-    def unpack_state(self, store, folder):
+    def unpack_state(self, folder):
         subprocess.run(["tar", "-xzf", self.path, "-C", folder, "--no-same-owner",
-                        "--strip-components=1", store], check=True)
+                        "--strip-components=1", "state"], check=True)
 
     def meaning(self, value):
         """What the recorded release reads in a frame or a message: it skips newer fields."""
