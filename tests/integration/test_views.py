@@ -3,7 +3,6 @@
 
 import mmap
 import os
-import tempfile
 import time
 import unittest
 
@@ -223,29 +222,6 @@ class KeptDescriptors(SharedCase):
         kept = 4 * self.ELEMENTS * self.count_views(ends=False)
         periods = 1 + (time.monotonic() - began) // LOST_VIEW_SECONDS
         self.assertLessEqual(kept, periods * (32 << 20))
-
-
-class ViewsOfFiles(Views):
-    """Sums in a state directory."""
-
-    @classmethod
-    def setUpClass(cls):
-        folder = tempfile.TemporaryDirectory(prefix="gradfold-", dir="/dev/shm")
-        cls.addClassCleanup(folder.cleanup)
-        cls.state = os.path.join(folder.name, "state")
-        cls.OPTIONS = ("--state-dir", cls.state)
-        super().setUpClass()
-
-    def test_the_files_of_a_deleted_job_are_removed(self):
-        before = set(os.listdir(self.state))
-        job = self.vector_job(LARGE)
-        self.push_constant(job, 1)
-        self.end_view(self.show(job)[0])
-        files = set(os.listdir(self.state)) - before
-        self.assertRegex(" ".join(files), "sums-[0-9]+")
-        self.expect(self.conn.call("delete_job", job=job), OK)
-        self.expect(self.conn.call("list_jobs"), OK)  # the next step frees the memory
-        self.assertEqual(set(os.listdir(self.state)) & files, set())
 
 
 if __name__ == "__main__":

@@ -12,4 +12,4 @@ target_link_options(test_net_serving PRIVATE -Wl,--wrap=tcp_acknowledge)
 target_link_options(test_net_backpressure PRIVATE -Wl,--wrap=encode_nodes,--wrap=uv_queue_work)
 gradfold_test(test_net_records SOURCES test_records.c LINKS net_rig)
 target_link_options(test_net_records PRIVATE
-    -Wl,--wrap=core_step,--wrap=store_write,--wrap=net_reply)
+    -Wl,--wrap=core_step,--wrap=disk_store_write,--wrap=net_reply)

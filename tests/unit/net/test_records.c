@@ -11,13 +11,13 @@
 #include <cmocka.h>
 
 #include "fixture.h"
-#include "store/store.h"
+#include "store/disk_store.h"
 
 /* The linker redirects these calls of the server to this file. */
 void __wrap_core_step(struct core *core, const struct event *event, struct update *update);
 void __real_core_step(struct core *core, const struct event *event, struct update *update);
-bool __wrap_store_write(struct store *store, const struct list *records);
-bool __real_store_write(struct store *store, const struct list *records);
+bool __wrap_disk_store_write(struct store *store, const struct list *records);
+bool __real_disk_store_write(struct store *store, const struct list *records);
 bool __wrap_net_reply(struct net *here, const struct reply *reply);
 bool __real_net_reply(struct net *here, const struct reply *reply);
 
@@ -30,9 +30,9 @@ void __wrap_core_step(struct core *core, const struct event *event, struct updat
     __real_core_step(core, event, update);
 }
 
-bool __wrap_store_write(struct store *store, const struct list *records)
+bool __wrap_disk_store_write(struct store *store, const struct list *records)
 {
-    written = __real_store_write(store, records);
+    written = __real_disk_store_write(store, records);
     return written;
 }
 
