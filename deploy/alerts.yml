@@ -61,7 +61,6 @@ groups:
           description: "The server has no memory for their pushes. Increase --memory, or run fewer trainings at the same time."
 
       - alert: GradfoldMemoryNearlyFull
-        # An eighth is only for pushes, so all new jobs are refused from 0.875 on.
         expr: gradfoldd_memory_used_bytes > 0.8 * gradfoldd_memory_limit_bytes
         for: 5m
         labels:
@@ -69,6 +68,14 @@ groups:
         annotations:
           summary: "gradfoldd on {{ $labels.instance }} has little memory left"
           description: "The server may refuse new jobs. Increase --memory, or start the next training when another one has ended."
+
+      - alert: GradfoldRefusesJobs
+        expr: increase(gradfoldd_memory_refusals_total[5m]) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "gradfoldd on {{ $labels.instance }} refuses jobs for lack of memory"
+          description: "`gradfold status` shows which jobs hold the memory. Delete a job, or increase --memory or the quota of the token."
 
       - alert: GradfoldRefusesConnections
         expr: increase(gradfoldd_connections_refused_total[5m]) > 0

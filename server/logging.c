@@ -21,7 +21,7 @@ void logging_start(const struct server *s)
         log_info(s->log, LOG_GROUP_ADMIN, "listening", LOG_TEXT("address", s->admin_address.text));
     log_info(s->log, LOG_GROUP_SERVER, "started", LOG_TEXT("version", GRADFOLD_VERSION),
              LOG_TEXT("kernels", s->kernels), LOG_UINT("threads", s->options->threads),
-             LOG_UINT("io_threads", s->n_loops), LOG_UINT("tensor_bytes", s->options->tensor_bytes),
+             LOG_UINT("io_threads", s->n_loops), LOG_UINT("job_bytes", s->options->job_bytes),
              LOG_UINT("max_connections", s->options->max_connections));
 }
 
@@ -161,6 +161,13 @@ void logging_reply(struct server *s, const struct reply *reply)
         logging_change(s, reply, reply->part->deleted ? "job deleted" : "job ended");
     else if (reply->request == EVENT_CLOSE_ROUND)
         logging_change(s, reply, "round closed on request");
+}
+
+void logging_part_taken(const struct server *s, const struct part *part)
+{
+    log_warn(s->log, LOG_GROUP_CORE, "deleted a part of a job to free its memory",
+             LOG_TEXT("job", part->job->name), LOG_TEXT("part", part->name),
+             LOG_TEXT("reason", part->taken_for));
 }
 
 void logging_round(const struct server *s, const struct round *round)

@@ -116,6 +116,7 @@ void default_state_delete(const struct server_options *options);
 void logging_start(const struct server *server);
 void logging_state(const struct server *server, const struct store_summary *summary, uint64_t ms);
 void logging_reply(struct server *server, const struct reply *reply);
+void logging_part_taken(const struct server *server, const struct part *part);
 void logging_round(const struct server *server, const struct round *round);
 /* Call it only if the log wants LOG_LEVEL_DEBUG. */
 void logging_push_event(const struct server *server, const struct event *event);

@@ -58,22 +58,18 @@ static bool make_core(struct server *s)
     struct rlimit descriptors = {0};
     getrlimit(RLIMIT_NOFILE, &descriptors);
     struct core_config core = {
-        .memory_bytes = o->tensor_bytes,
-        .job_bytes = o->job_bytes,
+        .memory_bytes = o->job_bytes,
+        .job_timeout_ms = o->job_timeout_ms,
         .hash_seed = hash_seed,
-        .staging_bytes = o->staging_bytes,
-        .result_bytes = o->result_bytes,
-        .accumulator_bytes = o->accumulator_bytes,
         .fold_tasks = (unsigned)o->threads,
         .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,
         .uses_segments = o->unix_path[0] != '\0',
     };
     if (o->state_dir[0] != '\0') {
-        s->store = store_new(o->state_dir, o->state_is_default, o->tensor_bytes);
+        s->store = store_new(o->state_dir, o->state_is_default, o->job_bytes);
         if (!s->store)
             return false;
         core.records = true;
-        core.store_copies = true;
     }
     s->core = core_new(&core);
     s->history = o->has_admin ? history_new() : NULL;

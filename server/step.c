@@ -111,6 +111,9 @@ static void carry_out_action(struct io_loop *l, const struct event *event, struc
         if (disk_store_keep_sums(s->store, action->copy))
             action_done(s, action);
         break;
+    case ACTION_PART_TAKEN:
+        logging_part_taken(s, action->part);
+        break;
     case ACTION_ROUND_CLOSED:
         logging_round(s, action->round);
         if (s->history)

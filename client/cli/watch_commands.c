@@ -150,8 +150,9 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
         fputs("\nno jobs\n", out);
         return;
     }
-    fprintf(out, "\n%-*s  %7s  %9s  %8s  %13s  %12s  %s%s\n", width, "JOB", "NODES", "GRADIENT",
-            "ROUND", "FINAL WORKERS", "AGE", rates == NULL ? "" : "ROUNDS/S  ", "MISSING WORKERS");
+    fprintf(out, "\n%-*s  %7s  %9s  %9s  %8s  %13s  %12s  %s%s\n", width, "JOB", "NODES",
+            "GRADIENT", "MEMORY", "ROUND", "FINAL WORKERS", "AGE",
+            rates == NULL ? "" : "ROUNDS/S  ", "MISSING WORKERS");
     json_array_foreach(snapshot->jobs, i, job)
     {
         /* Until the workers have found each other, a job has only helper parts. */
@@ -159,10 +160,11 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
         const json_t *open = job_open_round(job);
         const json_t *rate =
             json_object_get(json_object_get(rates, "jobs"), member_text(job, "name"));
-        fprintf(out, "%-*s  %7lld  %9s  %8lld  %13s  %12s  ", width,
+        fprintf(out, "%-*s  %7lld  %9s  %9s  %8lld  %13s  %12s  ", width,
                 job_label(snapshot, job, label),
                 member_integer(json_object_get(job, "spec"), "node_count"),
                 text_bytes((uint64_t)member_integer(job, "gradient_bytes")).text,
+                text_bytes((uint64_t)member_integer(job, "job_memory_bytes")).text,
                 member_integer(open, "round"), is_starting ? "-" : final_text(job, open).text,
                 member_ms(open, "age_ms").text);
         if (rate != NULL)

@@ -24,8 +24,8 @@ static uint64_t sums_bytes(const struct round *round)
 }
 
 /* Writes the members that the list of jobs and the description of one job share. */
-static void write_part(struct text *out, const struct part *part, const struct activity *activity,
-                       uint64_t now_ms)
+static void write_part(struct text *out, const struct core *core, const struct part *part,
+                       const struct activity *activity, uint64_t now_ms)
 {
     uint64_t staged_bytes = 0, result_bytes = 0;
     list_each (link, &part->rounds) {
@@ -40,6 +40,7 @@ static void write_part(struct text *out, const struct part *part, const struct a
     text_string(out, "state", activity->state);
     text_number(out, "state_ms", age_at(now_ms, activity->since_ms));
     text_number(out, "age_ms", age_at(now_ms, part->created_ms));
+    text_number(out, "job_memory_bytes", core_memory_held(core, part->job));
     text_number(out, "staged_bytes", staged_bytes);
     text_number(out, "result_bytes", result_bytes);
     if (!part->restored)
@@ -70,11 +71,12 @@ static void write_workers(struct text *out, const char *key, const struct round 
     text_add(out, "]");
 }
 
-static void write_summary(struct text *out, const struct part *part, uint64_t now_ms)
+static void write_summary(struct text *out, const struct core *core, const struct part *part,
+                          uint64_t now_ms)
 {
     const struct activity activity = activity_of(part, now_ms);
     const struct round *open = round_open(part);
-    write_part(out, part, &activity, now_ms);
+    write_part(out, core, part, &activity, now_ms);
     text_number(out, "nodes", part->tape.size);
     text_number(out, "world_size", part->rules.world_size);
     text_number(out, "open_round", open->number);
@@ -231,7 +233,7 @@ static void stream_list(struct job_stream *s)
             if (part != main && !s->parts)
                 continue;
             text_add(&s->answer.text, s->separator);
-            write_summary(&s->answer.text, part, s->now_ms);
+            write_summary(&s->answer.text, s->admin->config.core, part, s->now_ms);
             s->separator = ",\n";
         }
     }
@@ -244,7 +246,7 @@ static void stream_list(struct job_stream *s)
 static void stream_job(struct job_stream *s)
 {
     const struct activity activity = activity_of(s->part, s->now_ms);
-    write_part(&s->answer.text, s->part, &activity, s->now_ms);
+    write_part(&s->answer.text, s->admin->config.core, s->part, &activity, s->now_ms);
     text_number(&s->answer.text, "gradient_bytes", s->part->grads_bytes);
     if (!s->part->deleted)
         write_missing(&s->answer.text, s->part, s->now_ms);

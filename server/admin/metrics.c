@@ -51,26 +51,26 @@ static const struct metric core_metrics[] = {
     COUNTER(core_stats, rounds_in_place, "rounds_in_place",
             "Rounds whose sums were computed directly from shared memory."),
     COUNTER(core_stats, jobs_removed, "jobs_removed",
-            "Jobs that had ended and were deleted because others needed the memory."),
+            "Jobs whose workers were gone, and that the server deleted."),
     GAUGE(core_stats, memory_used, "memory_used_bytes",
-          "Memory for tensors that jobs use or have reserved, without jobs that have ended."),
+          "Memory that a new job cannot get, because other jobs have reserved it."),
     GAUGE(core_stats, memory_max, "memory_limit_bytes",
-          "Limit of the memory for tensors, a part of --memory."),
+          "Memory that all jobs can reserve together, most of --memory."),
+    COUNTER(core_stats, memory_refusals, "memory_refusals",
+            "Requests that were refused because their job could not reserve more memory."),
+    GAUGE(core_stats, memory_lent, "memory_lent_bytes",
+          "Unreserved memory that jobs have borrowed for pushes and sums."),
+    GAUGE(core_stats, memory_kept, "memory_kept_bytes",
+          "Free memory that the server keeps for the next pushes and sums."),
     GAUGE(core_stats, staging_used, "staging_used_bytes",
           "Memory in use for pushes that are not folded yet (staging)."),
-    GAUGE(core_stats, staging_kept, "staging_kept_bytes",
-          "Free staging memory that the server keeps for the next pushes."),
     GAUGE(core_stats, results_used, "results_used_bytes", "Memory in use for the sums of rounds."),
-    GAUGE(core_stats, results_spare, "results_spare_bytes",
-          "Part of the memory for sums that is kept for the next rounds."),
     GAUGE(core_stats, views, "views",
           "Pulls whose sums clients on this machine read directly from server memory."),
-    GAUGE(core_stats, lent_bytes, "view_bytes",
+    GAUGE(core_stats, view_bytes, "view_bytes",
           "Memory of the sums that clients on this machine read directly."),
     GAUGE(core_stats, accumulators_used, "accumulators_used_bytes",
           "Memory in use for intermediate sums of early folds (accumulators)."),
-    GAUGE(core_stats, overhead_used, "jobs_used_bytes",
-          "Memory in use for nodes, workers and keys of pushes."),
     GAUGE(core_stats, pushes_waiting, "pushes_waiting", "Pushes that wait for staging memory."),
     GAUGE(core_stats, pushes_waiting_in_place, "pushes_waiting_in_place",
           "Final pushes in shared memory that wait for the final pushes of other workers."),
@@ -177,7 +177,7 @@ static void write_replies(struct text *out, const struct core_stats *stats)
 /* -- Jobs -- */
 
 enum {
-    JOB_METRICS = 5
+    JOB_METRICS = 6
 };
 
 /* Other refusals are normal: clients handle them. */
@@ -193,7 +193,8 @@ struct job_figures {
     uint64_t refused[COUNT(faults)];
 };
 
-static void read_figures(const struct job *job, uint64_t now_ms, struct job_figures *figures)
+static void read_figures(const struct core *core, const struct job *job, uint64_t now_ms,
+                         struct job_figures *figures)
 {
     const struct round *open = round_open(job_main_part(job));
     const struct activity activity = activity_of(open->part, now_ms);
@@ -203,6 +204,7 @@ static void read_figures(const struct job *job, uint64_t now_ms, struct job_figu
     figures->values[2] = open->n_final;
     figures->values[3] = job->ended_ms != 0 ? 0 : age_at(now_ms, open->opened_ms) / 1000;
     figures->values[4] = activity.is_silent ? age_at(now_ms, activity.since_ms) / 1000 : 0;
+    figures->values[5] = core_memory_held(core, job);
     for (size_t i = 0; i < COUNT(faults); i++)
         figures->refused[i] = job->refused[faults[i]];
 }
@@ -216,7 +218,7 @@ static size_t read_jobs(const struct admin *admin, uint64_t now_ms, struct job_f
     admin_lock(admin);
     while (n < most && (job = core_next_job(admin->config.core, job)) != NULL)
         if (visitor_sees(&admin->visitor, job->name))
-            read_figures(job, now_ms, &jobs[n++]);
+            read_figures(admin->config.core, job, now_ms, &jobs[n++]);
     admin_unlock(admin);
     return n;
 }
@@ -241,6 +243,8 @@ static void job_metrics_write(struct long_answer *answer)
         {"gradfoldd_job_silent_seconds", "gauge",
          "Time since the job's last push, if it is much longer than a round takes and the job has "
          "not ended; else 0."},
+        {"gradfoldd_job_memory_bytes", "gauge",
+         "Memory that the job has reserved, and that a new job cannot get."},
         {"gradfoldd_job_refusals_total", "counter",
          "Refused requests of the job's workers that somebody should look at, by result code."},
     };

@@ -1,5 +1,4 @@
 gradfold_layer(base SOURCES
-    area.c
     arena.c
     budget.c
     code.c

@@ -1,5 +1,6 @@
 gradfold_layer(core
     SOURCES
+        admission.c
         batch.c
         body.c
         commit.c
@@ -14,6 +15,7 @@ gradfold_layer(core
         memory.c
         offer.c
         pulls.c
+        reclaim.c
         record.c
         pushes.c
         push_check.c
@@ -24,7 +26,6 @@ gradfold_layer(core
         round.c
         sample.c
         schedule.c
-        shares.c
         slots.c
         sources.c
         staging.c

@@ -169,14 +169,14 @@ static float *rests_of(const struct results *results, const struct node *node)
 }
 
 /* Skips the node of an early fold if there is no memory for its accumulator. */
-static void add_item(struct core *core, struct batch *batch, uint32_t id, struct tensor **tensors)
+static void add_item(struct batch *batch, uint32_t id, struct tensor **tensors)
 {
     struct round *round = batch->round;
     const struct node *node = &round->part->tape.nodes[id];
     struct slot *slot = &round->slots[id];
     struct fold_rule rule = part_rule(round->part, id);
     if (batch->purpose == BATCH_EARLY && slot->sum == NULL && node->elements > 0) {
-        slot->sum = accumulator_new(&rule, node->elements, &core->accumulators);
+        slot->sum = accumulator_new(&rule, node->elements, &round->part->accumulators);
         if (slot->sum == NULL)
             return;
     }
@@ -356,7 +356,7 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
     for (size_t i = 0; i < n_candidates(round, purpose); i++) {
         uint32_t id = candidate(round, purpose, i);
         if (takes_part(round, id, purpose, all))
-            add_item(core, batch, id, &at);
+            add_item(batch, id, &at);
     }
     if (batch->n_items == 0) { /* no accumulator could be made */
         free(batch);
@@ -388,8 +388,7 @@ void batch_drop(struct core *core, struct batch *batch)
     free(batch);
 }
 
-/* Removes the first n terms of the slot, which are in a sum now. Frees pushes without terms, unless
- * a store may need their bodies until the round is closed. */
+/* Removes the first n terms of the slot, which are in a sum now. Frees pushes without terms. */
 static uint64_t drop_terms(struct core *core, struct round *round, struct slot *slot, uint64_t n)
 {
     uint64_t freed = 0;
@@ -400,7 +399,7 @@ static uint64_t drop_terms(struct core *core, struct round *round, struct slot *
         slot->first = term->next;
         if (slot->first == NULL)
             slot->last = NULL;
-        if (--push->unfolded > 0 || keeps_staging(core))
+        if (--push->unfolded > 0)
             continue;
         round->staged_bytes -= push_cost(push);
         freed += push_cost(push);
@@ -421,7 +420,8 @@ static void finish_read(struct core *core, struct round *round, struct fold_item
 {
     struct slot *slot = item->slot;
     drop_terms(core, round, slot, item->terms.count);
-    round_free_sum(core, slot);
+    accumulator_free(slot->sum);
+    slot->sum = NULL;
     slot->complete = true;
     round->results->nodes[item->node_id] =
         (struct node_sum){.contributions = (uint32_t)item->contributions,
@@ -441,7 +441,7 @@ void batch_finish(struct core *core, struct batch *batch)
             finish_read(core, round, &batch->items[i]);
     }
     if (batch->purpose == BATCH_EARLY && freed == 0)
-        round->stuck_at = core->accumulators_freed + 1;
+        round->stuck = true;
     core->stats.folded_bytes += batch->bytes;
     core->stats.rounds_in_place += batch->purpose == BATCH_IN_PLACE;
     batch_drop(core, batch);

@@ -55,36 +55,36 @@ static enum code check_complete_push(const struct core *core, const struct intak
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "round %" PRIu64 " has %" PRIu32 " pushes, which is the limit",
                          (*round)->number, LIMIT_KEYS_PER_ROUND);
-    if (code == CODE_OK && !round_reserve_keys(*round, 1))
-        code = error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "there is no memory for the keys of more pushes (--memory)");
+    if (code == CODE_OK && !keys_reserve(&(*round)->keys, 1))
+        code = error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     if (code == CODE_OK)
         code = record_check_room(core, push->part, error);
     return code;
 }
 
-/* The push counts from here on. The caller has reserved room for its key. */
+/* The push counts from here on. Its key is new, and the caller has reserved room for it. The caller
+ * has also called reply_to_push(). */
 static void commit_push(struct core *core, struct update *update, struct peer *peer,
                         struct round *round, struct push *push, uint64_t now_ms)
 {
     sources_free(push->sources, push->n_sources); /* the worker may change that memory now */
     push->sources = NULL;
-    must(keys_find(&round->keys, push->worker, push->sequence) == NULL);
     const struct key *key = round_count_push(round, push);
     bool staged = push->n_terms > 0 && !push->without_body;
-    record_add(core, round->part, &peer->intake.record,
-               (struct record){.kind = RECORD_PUSH,
-                               .round = round->number,
-                               .push = {.key = *key,
-                                        .terms = push->terms,
-                                        .n_terms = staged ? push->n_terms : 0,
-                                        .body = staged ? push->body : NULL,
-                                        .stored = peer->intake.stored}});
+    if (is_recorded(core, round->part)) /* else it would be a waste to fill the record */
+        record_add(core, round->part, &peer->intake.record,
+                   (struct record){.kind = RECORD_PUSH,
+                                   .round = round->number,
+                                   .push = {.key = *key,
+                                            .terms = push->terms,
+                                            .n_terms = staged ? push->n_terms : 0,
+                                            .body = staged ? push->body : NULL,
+                                            .stored = peer->intake.stored}});
     core->stats.pushes_accepted++;
     core->stats.accepted_bytes += push->body_bytes;
     core->stats.contributions_accepted += push->n_terms;
     core->stats.contributions_ignored += push->ignored;
-    struct reply *reply = reply_to_push(peer, push);
+    struct reply *reply = &peer->intake.reply;
     reply->verdict = VERDICT_ACCEPTED;
     reply->round = push->round_number;
     reply->ignored = push->ignored;
@@ -128,6 +128,8 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     struct round *round = NULL;
     const struct key *repeated = NULL;
     enum code code = check_complete_push(core, intake, &round, &repeated, &reply->error);
+    if (code == CODE_OK && repeated == NULL && push->any_round) /* it can be in a later round now */
+        code = admission_continue(core, push->part, reply);
     intake_take(core, event->peer);
     if (code == CODE_OK && repeated == NULL) {
         commit_push(core, update, event->peer, round, push, event->now_ms);
@@ -145,6 +147,8 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
         struct push *push = intake_take(core, peer);
         push->in_place = NULL;
         push->without_body = true;
+        must(keys_find(&round->keys, push->worker, push->sequence) == NULL);
+        reply_to_push(peer, push);
         commit_push(core, update, peer, round, push, now_ms);
     }
 }

@@ -21,12 +21,11 @@ struct core *core_new(const struct core_config *config)
         core->config.segments_max = LIMIT_SEGMENTS;
     if (config->continue_bytes_min == 0)
         core->config.continue_bytes_min = DEFAULT_CONTINUE_BYTES_MIN;
-    if (config->late_worker_ms == 0)
-        core->config.late_worker_ms = LATE_WORKER_MS;
-    core->staging = (struct pool){.max = config->staging_bytes, .area = config->area};
-    core->results = (struct pool){.max = config->result_bytes, .area = config->area};
-    budget_init(&core->accumulators, config->accumulator_bytes);
-    budget_init(&core->overhead, config->job_bytes == 0 ? DEFAULT_JOB_BYTES : config->job_bytes);
+    if (config->job_timeout_ms == 0)
+        core->config.job_timeout_ms = DEFAULT_JOB_TIMEOUT_MS;
+    core->memory.max = core->config.memory_bytes;
+    core->gone_at_ms = NO_WAKE;
+    core->steps = 1;
     list_init(&core->records);
     list_init(&core->jobs);
     list_init(&core->parts);
@@ -41,8 +40,14 @@ struct core *core_new(const struct core_config *config)
     list_init(&core->refused_pulls);
     list_init(&core->retired_rounds);
     list_init(&core->deleted_parts);
-    list_init(&core->lingering_parts);
+    list_init(&core->creditors);
     return core;
+}
+
+static bool has_leftovers(const struct core *core)
+{
+    return !list_empty(&core->refused_pulls) || !list_empty(&core->retired_rounds) ||
+           !list_empty(&core->deleted_parts);
 }
 
 /* Frees what the actions of the last step could name. */
@@ -58,7 +63,6 @@ static void free_leftovers(struct core *core)
     }
     list_each (link, &core->deleted_parts) {
         list_remove(link);
-        list_append(&core->lingering_parts, link);
         part_unref(list_entry(link, struct part, link));
     }
 }
@@ -72,9 +76,8 @@ void core_free(struct core *core)
     list_each (link, &core->parts)
         remove_part(core, list_entry(link, struct part, link));
     free_leftovers(core);
-    list_remove(&core->lingering_parts); /* watchers may keep them longer */
-    pool_clear(&core->staging);
-    pool_clear(&core->results);
+    must(core->memory.used == 0 && core->memory.reserved == 0 && core->memory.lent == 0);
+    pool_trim(&core->memory.pool, 0);
     free(core);
 }
 
@@ -159,11 +162,12 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces,
                                         &core->in_place_waits};
     uint64_t wake = interrupted_wake_ms(core);
-    if (core->staging_wake_ms < wake && !list_empty(&core->staging_queue))
-        wake = core->staging_wake_ms;
-    if ((core->push_needs_memory || memory_is_short(core)) &&
-        (memory_ended_job(core, UINT64_MAX) != NULL || memory_expendable_part(core) != NULL))
+    if (reclaim_is_due(core) || (!list_empty(&core->due_rounds) && has_leftovers(core)))
         return now_ms;
+    if (core->gone_at_ms < wake)
+        wake = core->gone_at_ms;
+    if (core->age_at_ms < wake && core->memory.pool.kept > 0)
+        wake = core->age_at_ms;
     for (size_t i = 0; i < sizeof heaps / sizeof *heaps; i++) {
         const struct heap_node *first = heap_first(heaps[i]);
         if (first != NULL && first->key < wake)
@@ -176,29 +180,18 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     return unfinished && wake > now_ms + RETRY_MS ? now_ms + RETRY_MS : wake;
 }
 
-/* Deletes jobs that have ended, if others need their memory or if they ended long ago. Expendable
- * parts follow if that is not enough. No action of the step names one of their rounds yet. */
-static void reclaim_memory(struct core *core, const struct event *event, struct update *update)
+static void age_pool(struct core *core)
 {
-    bool needed = core->push_needs_memory;
-    core->push_needs_memory = false;
-    for (; needed || memory_is_short(core); needed = false)
-        if (!remove_ended_job(core, update, UINT64_MAX) && !remove_expendable_part(core, update))
-            break;
-    if (event->kind != EVENT_CREATE_JOB || event->now_ms < ENDED_JOB_MS)
-        return;
-    while (remove_ended_job(core, update, event->now_ms - ENDED_JOB_MS))
-        ;
+    core->age_at_ms = core->now_ms + POOL_AGE_MS;
+    pool_age(&core->memory.pool);
 }
 
-/* The pools keep free blocks for later. Frees them if the memory for tensors is short. */
-static void trim_pools(struct core *core)
+/* A tick comes when a job is gone, so that core_memory_left() is right on an idle server. */
+static void watch_jobs(struct core *core)
 {
-    uint64_t left = memory_unused(core);
-    if (core->staging.kept + core->results.kept <= left)
-        return;
-    pool_trim(&core->staging, left / 2);
-    pool_trim(&core->results, left / 2);
+    core->gone_at_ms = NO_WAKE;
+    list_each (link, &core->jobs)
+        job_watch(core, list_entry(link, struct job, link));
 }
 
 uint64_t core_room_kept(const struct core *core)
@@ -224,8 +217,9 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     } else if (event->kind == EVENT_CLOSE_ROUND &&
                (part = parts_find(core, event->close->job, event->close->part)) != NULL) {
         bytes = record_room_of_end(part);
-    } else if (event->kind == EVENT_DELETE_JOB && event->when_needed) {
-        part = parts_find(core, event->job, event->part);
+    } else if (event->kind == EVENT_DELETE_JOB && event->when_needed &&
+               (part = parts_find(core, event->job, event->part)) != NULL) {
+        part = record_part_of(core, part->job);
     }
     return part != NULL && is_recorded(core, part) ? core->kept_record_bytes + bytes : 0;
 }
@@ -237,11 +231,17 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     list_init(&update->records);
     list_init(&update->actions);
     core->store_is_full = event->store_is_full;
-    free_leftovers(core);
+    core->now_ms = event->now_ms;
+    core->steps++;
+    if (has_leftovers(core))
+        free_leftovers(core);
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST)
         remove_peer(core, event->peer, event->now_ms);
-    reclaim_memory(core, event, update);
+    if (reclaim_is_due(core) || core->memory.wanted > 0)
+        reclaim_memory(core, update);
+    if (event->kind == EVENT_CREATE_JOB)
+        reclaim_old_jobs(core, update);
     pull_expire(core, update, event->now_ms);
     expire_graces(core, event->now_ms);
     in_place_expire(core, event->now_ms);
@@ -250,8 +250,11 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     interrupted_expire(core, event->now_ms);
     handle_event(core, event, update);
     schedule_run(core, update, event->now_ms);
-    staging_grant(core, update, event->now_ms);
-    trim_pools(core);
+    staging_grant(core, update);
+    if (event->now_ms >= core->age_at_ms)
+        age_pool(core);
+    if (event->now_ms >= core->gone_at_ms)
+        watch_jobs(core);
     list_move(&update->records, &core->records);
     update->wake_at_ms = next_wake(core, event->now_ms);
 }

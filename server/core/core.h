@@ -21,32 +21,17 @@
 #include "core/requests.h"
 #include "core/watch.h"
 
-struct area;
-struct segment_folder;
-
 struct core_config {
-    uint64_t memory_bytes;      /* limit for bodies and sums together; 0: none */
-    uint64_t staging_bytes;     /* budget for bodies of pushes, until they are folded */
-    uint64_t result_bytes;      /* budget for the sums of rounds */
-    uint64_t accumulator_bytes; /* budget for sums of rounds that are still open */
-    uint64_t job_bytes;         /* budget for nodes, rounds and keys; 0: DEFAULT_JOB_BYTES */
-    uint64_t hash_seed;         /* random: clients must not know it */
-    unsigned fold_tasks;        /* one fold is cut into at most so many tasks (1 …) */
-    uint64_t share_bytes_min;   /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
-    uint64_t segments_max;      /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */
+    uint64_t memory_bytes;    /* what all jobs can reserve: see core/memory.h; 0: no limit */
+    uint64_t job_timeout_ms;  /* a job without workers is gone then; 0: DEFAULT_JOB_TIMEOUT_MS */
+    uint64_t hash_seed;       /* random: clients must not know it */
+    unsigned fold_tasks;      /* one fold is cut into at most so many tasks (1 …) */
+    uint64_t share_bytes_min; /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
+    uint64_t segments_max;    /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */
     /* Smaller pushes do not continue after a lost connection. 0: DEFAULT_CONTINUE_BYTES_MIN */
     uint64_t continue_bytes_min;
-    uint64_t late_worker_ms; /* how long a push waits for late workers; 0: LATE_WORKER_MS */
-    /* Fill update.records for a store. A push then keeps its staging until its round is closed. */
-    bool records;
-    /* With records: the store has its own copies of all bodies, so staging is freed early. It gets
-     * ACTION_STORE for sums that cannot be folded again. */
-    bool store_copies;
-    uint64_t log_bytes;              /* room in a store for records, which tokens share */
-    uint64_t disk_bytes;             /* room in a store for large tensors, which tokens share */
-    struct area *area;               /* memory of large bodies and sums; NULL: anonymous memory */
-    bool uses_segments;              /* large sums lie in segments, which clients can map */
-    struct segment_folder *segments; /* where segments survive the process; NULL: they do not */
+    bool records;       /* fill update.records for a store, and send it ACTION_STORE */
+    bool uses_segments; /* large sums lie in segments, which clients can map */
 };
 
 enum event_kind {
@@ -80,7 +65,7 @@ struct reply {
     enum event_kind request;
     uint64_t now_ms;            /* time of the event, from which the ages of rounds are computed */
     bool unrecorded;            /* the part has no records, so the reply waits for no store */
-    const struct job *largest;  /* if memory is lacking: the job that uses most; else NULL */
+    bool lacks_memory;          /* the error should be followed by the jobs that hold the memory */
     struct part *part;          /* the part that the request names; NULL: there is none */
     bool created;               /* CREATE_JOB: the part is new */
     const struct round *closed; /* CLOSE_ROUND: the round, which is closing or closed */
@@ -94,13 +79,14 @@ struct reply {
 };
 
 enum action_kind {
-    ACTION_REPLY,       /* answer a request; drop the rest of a refused push's body */
-    ACTION_GRANT,       /* read the body of the peer's push into its staging */
-    ACTION_ABANDON,     /* the peer's client uses another connection: read what has arrived, and
+    ACTION_REPLY,        /* answer a request; drop the rest of a refused push's body */
+    ACTION_GRANT,        /* read the body of the peer's push into its staging */
+    ACTION_ABANDON,      /* the peer's client uses another connection: read what has arrived, and
                            close this one */
-    ACTION_FOLD,        /* call fold_task_run() on any thread, then send EVENT_FOLDED */
-    ACTION_STORE,       /* copy sums to the store, then send EVENT_STORED */
-    ACTION_ROUND_CLOSED /* write to the log */
+    ACTION_FOLD,         /* call fold_task_run() on any thread, then send EVENT_FOLDED */
+    ACTION_STORE,        /* copy sums to the store, then send EVENT_STORED */
+    ACTION_ROUND_CLOSED, /* write to the log */
+    ACTION_PART_TAKEN    /* write to the log: the part was deleted, because others need memory */
 };
 
 struct action {
@@ -112,6 +98,7 @@ struct action {
         struct fold_task *task;
         struct sums_copy *copy;
         const struct round *round;
+        const struct part *part; /* PART_TAKEN */
     };
 };
 
@@ -160,17 +147,10 @@ struct quota {
     size_t n;
 };
 
-/* The jobs that have one share: those whose names begin with the same n bytes as `job`. The bytes
- * can include the final NUL. n is 0: all jobs, without a limit. */
-struct scope {
-    const char *job;
-    size_t n;
-};
-
 /* Part of the connection's own structure. Call peer_init() first. */
 struct peer {
     struct intake intake;
-    struct scope scope; /* the jobs that the client's token is for */
+    struct job *job;    /* referenced: the job whose worker the client is; NULL: none */
     struct quota quota; /* of the client's token */
     bool reads_only;    /* the client's token does not allow pushes */
     struct list pulls;  /* struct pull.peer_link: the pulls that wait */
@@ -192,7 +172,8 @@ struct event {
     union { /* borrowed until the actions of the step are carried out */
         struct {
             const struct part_spec *spec;
-            struct draft *draft; /* made by core_draft() from the spec */
+            struct draft *draft;    /* made by core_draft() from the spec */
+            uint64_t reserve_bytes; /* the least room.further of the part */
         };
         struct {
             const char *job;  /* DESCRIBE_JOB, DELETE_JOB; LIST_JOBS, where "" asks for all jobs */
@@ -234,7 +215,7 @@ struct draft {
     struct error error; /* the spec is not valid, or memory is exhausted */
 };
 
-void core_draft(const struct core *core, const struct part_spec *spec, struct draft *draft);
+void core_draft(const struct part_spec *spec, struct draft *draft);
 
 /* Call it after the step. */
 void draft_free(struct draft *draft);
@@ -252,7 +233,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
  * send EVENT_TICK, which continues the folds. Quorums get their whole grace again.
  *
  * The core takes over the memory of sums, and of bodies that are larger than PUSH_INLINE_BYTES. It
- * must be like memory from pool_take(). The budgets may be exceeded. After an error the core can
+ * must come from pool_new_block(). The reservations may exceed the memory. After an error the core can
  * only be freed. CODE_RESOURCE_EXHAUSTED: memory is exhausted. Other codes: the records are not
  * those of a core. */
 MUST_USE enum code core_restore(struct core *core, const struct record *record, uint64_t now_ms,
@@ -268,13 +249,15 @@ void fold_task_run(struct fold_task *task);
 /* True if a stopping server may end: no fold and no round that closes. */
 bool core_idle(const struct core *core);
 
-/* True if clients that read slowly have much of the memory for sums. Connections whose replies make
- * no progress should be closed soon. */
+/* True if a round or a new job waits for memory that slow readers may hold. Connections whose
+ * replies make no progress should be closed soon. */
 bool core_readers_hurry(const struct core *core);
 
-/* What is left of core_config.memory_bytes. What jobs have reserved for sums counts as used, until
- * they end. */
+/* The bytes that a new job can reserve. */
 uint64_t core_memory_left(const struct core *core);
+
+/* The bytes that the job keeps from a new job. */
+uint64_t core_memory_held(const struct core *core, const struct job *job);
 
 /* False: no later pull is answered with the segment of that number. */
 bool core_segment_exists(const struct core *core, uint64_t id);

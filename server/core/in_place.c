@@ -16,7 +16,6 @@
  *   2'  a push would be refused or is a duplicate, or memory is exhausted
  *   3'  the store has no space
  *   4'  a sum is out of range or not finite, or a push was accepted or lost since step 2
- * A push for which the staging has no room goes back from 1' to step 1, for some minutes.
  *
  * Workers can write to their memory during the fold. That spoils the written elements only, as in a
  * copy. The sums are checked for NaN and infinity, not the tensors: a sum of a NaN or an infinity
@@ -58,7 +57,7 @@ static bool may_join(const struct core *core, const struct round *round, const s
     const struct part *part = push->part;
     const struct in_place *p = round->in_place;
     return push->sources != NULL && push->final && push->n_terms > 0 && !push->print.has_checksum &&
-           !push->repeats && !push->any_round && !push->lacks_results &&
+           !push->repeats && !push->any_round && list_empty(&part->creditor) &&
            push->body_bytes >= core->config.share_bytes_min &&
            push->round_number == round->number && part->rules.quorum == part->rules.world_size &&
            (p == NULL || (p->state == IN_PLACE_WAITING &&
@@ -74,11 +73,8 @@ bool in_place_join(struct core *core, struct intake *intake, uint64_t now_ms)
     if (round->in_place == NULL)
         round->in_place = in_place_new(round);
     struct in_place *p = round->in_place;
-    if (p != NULL && list_empty(&intake->wait)) /* the push is new, and has not waited yet */
-        p->until_ms = now_ms + LATE_IN_PLACE * core->config.late_worker_ms;
-    if (p == NULL || now_ms >= p->until_ms)
+    if (p == NULL)
         return false;
-    list_remove(&intake->wait);
     push->print.checksum = sample_sources(push); /* meanwhile, the other workers compute */
     if (p->n_waiting++ == 0)
         heap_insert(&core->in_place_waits, &p->deadline, now_ms + IN_PLACE_WAIT_MS);
@@ -147,7 +143,7 @@ void in_place_start(struct core *core, struct update *update, struct round *roun
     struct in_place *p = round->in_place;
     struct batch *started = NULL;
     bool accepted = round->keys.count + p->n_waiting <= LIMIT_KEYS_PER_ROUND &&
-                    round_reserve_keys(round, p->n_waiting);
+                    keys_reserve(&round->keys, p->n_waiting);
     list_each (wait, &p->pushes)
         accepted = accepted && would_be_accepted(round, waiting_push(wait));
     if (accepted)

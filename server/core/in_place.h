@@ -15,7 +15,6 @@ struct in_place {
     } state;
     struct list pushes; /* struct intake.wait */
     uint32_t n_waiting;
-    uint64_t until_ms;         /* after this time, pushes do not come back from the staging */
     struct heap_node deadline; /* in core.in_place_waits while pushes wait */
     struct list lost;          /* struct push.link: ended while tasks read their tensors */
     uint64_t pushes_before;    /* pushes that the round had when the fold began */

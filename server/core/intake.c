@@ -9,6 +9,7 @@ void intake_grant(struct core *core, struct update *update, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
     core->stats.bodies_receiving++;
+    intake->push->part->arriving_bytes += push_cost(intake->push);
     intake->state = INTAKE_GRANTED;
     intake->action.kind = ACTION_GRANT;
     intake->action.peer = peer;
@@ -24,12 +25,12 @@ struct push *intake_take(struct core *core, struct peer *peer)
         in_place_leave(core, push);
     } else {
         core->stats.bodies_receiving--;
+        push->part->arriving_bytes -= push_cost(push);
     }
     list_remove(&intake->link);
     list_remove(&intake->wait);
-    part_discharge(push->part, push->list_bytes);
-    push->list_bytes = 0;
-    XXH3_freeState(intake->check.hash);
+    if (intake->check.hash != NULL)
+        XXH3_freeState(intake->check.hash);
     intake->check.hash = NULL;
     intake->push = NULL;
     intake->state = INTAKE_NONE;
@@ -42,21 +43,25 @@ void intake_end(struct core *core, struct peer *peer)
         push_end(core, intake_take(core, peer));
 }
 
-void intake_refuse(struct core *core, struct update *update, struct peer *peer, enum code code,
-                   const char *why)
+void intake_refuse_with_reply(struct core *core, struct update *update, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
-    const struct push *push = intake->push;
-    if (intake->state != INTAKE_WAITING && intake->state != INTAKE_GRANTED)
-        return;
-    struct reply *reply = reply_to_push(peer, push);
-    error_set(&reply->error, code, "cannot accept push of worker %" PRIu32 ": %s", push->worker,
-              why);
-    reply_send(core, update, &intake->action, reply);
+    error_prefix(&intake->reply.error, "cannot accept push of worker %" PRIu32 ": ",
+                 intake->push->worker);
+    reply_send(core, update, &intake->action, &intake->reply);
     if (intake->state == INTAKE_WAITING) {
         intake_end(core, peer);
         return;
     }
     intake->state = INTAKE_REFUSED;
     list_remove(&intake->link);
+}
+
+void intake_refuse(struct core *core, struct update *update, struct peer *peer, enum code code,
+                   const char *why)
+{
+    if (peer->intake.state != INTAKE_WAITING && peer->intake.state != INTAKE_GRANTED)
+        return;
+    error_set(&reply_to_push(peer, peer->intake.push)->error, code, "%s", why);
+    intake_refuse_with_reply(core, update, peer);
 }

@@ -97,12 +97,14 @@ void interrupted_continue(struct core *core, struct update *update, const struct
 
 /* -- The end -- */
 
-bool interrupted_end_first(struct core *core)
+bool interrupted_end_first(struct core *core, const struct part *part)
 {
-    struct list *first = list_first(&core->interrupted);
-    if (first != NULL)
-        interrupted_end(core, interrupted_in(first));
-    return first != NULL;
+    list_each (link, &core->interrupted)
+        if (interrupted_in(link)->push->part == part) {
+            interrupted_end(core, interrupted_in(link));
+            return true;
+        }
+    return false;
 }
 
 void interrupted_end_all(struct core *core, const struct part *part)
@@ -121,5 +123,5 @@ uint64_t interrupted_wake_ms(const struct core *core)
 void interrupted_expire(struct core *core, uint64_t now_ms)
 {
     while (interrupted_wake_ms(core) <= now_ms)
-        interrupted_end_first(core);
+        interrupted_end(core, interrupted_in(list_first(&core->interrupted)));
 }

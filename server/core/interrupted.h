@@ -23,8 +23,8 @@ void interrupted_keep(struct core *core, struct peer *peer, uint64_t now_ms);
 void interrupted_continue(struct core *core, struct update *update, const struct event *event,
                           const struct push *probe, uint64_t *received);
 
-/* Frees the push that was interrupted first. Returns false if there is none. */
-bool interrupted_end_first(struct core *core);
+/* Frees the push of the part that was interrupted first. Returns false if there is none. */
+bool interrupted_end_first(struct core *core, const struct part *part);
 
 /* Frees the interrupted pushes of a part. */
 void interrupted_end_all(struct core *core, const struct part *part);

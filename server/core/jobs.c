@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <xxhash.h>
 
 #include "core/state.h"
@@ -65,77 +66,68 @@ struct part *parts_need(const struct core *core, const char *job, const char *na
     return reply->part;
 }
 
-/* Memory for the sums of all rounds that the part may have at the same time. Most helpers have only
- * one round. */
-static uint64_t needed_results(const struct part *part, uint64_t round)
+/* -- Workers -- */
+
+void job_leave(struct core *core, struct peer *peer)
 {
-    uint64_t results = part->rules.retain_rounds + 1; /* and the next round that closes */
-    if (part->helper && round + 1 < results)
-        results = round + 1;
-    const uint64_t rests = part->rests_bytes == 0 ? 0 : 2 * pool_cost(part->rests_bytes);
-    return results * pool_cost(part->grads_bytes) + rests;
+    struct job *job = peer->job;
+    if (job == NULL)
+        return;
+    peer->job = NULL;
+    job->n_workers--;
+    job->used_ms = core->now_ms;
+    job_watch(core, job);
+    job_unref(job);
 }
 
-/* The job of the part that has reserved most for sums. NULL: no part has reserved any. */
-static const struct job *largest_job(const struct core *core)
+void job_use(struct core *core, struct peer *peer, struct job *job)
 {
-    const struct part *largest = NULL;
-    list_each (link, &core->parts) {
-        const struct part *part = list_entry(link, struct part, link);
-        if (part->result_bytes > (largest == NULL ? 0 : largest->result_bytes))
-            largest = part;
-    }
-    return largest == NULL ? NULL : largest->job;
+    if (peer->reads_only)
+        return;
+    job->used_ms = core->now_ms;
+    job->is_shrunk = false;
+    if (peer->job == job)
+        return;
+    job_leave(core, peer);
+    peer->job = job;
+    job->n_workers++;
+    job->refs++;
 }
 
-static enum code check_results(struct core *core, const struct scope *scope,
-                               const struct part *part, uint64_t need, struct reply *reply)
+void job_watch(struct core *core, const struct job *job)
 {
-    const uint64_t left = memory_for_sums(core, part);
-    if (need <= left)
-        return share_check(core, scope, part, RESOURCE_SUMS, need, &reply->error);
-    reply->largest = largest_job(core);
-    return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
-                     "the sums of the job's rounds need %" PRIu64 " bytes more, and %" PRIu64
-                     " are left (--memory)",
-                     need, left);
+    const uint64_t at_ms = job->used_ms + core->config.job_timeout_ms;
+    if (job->n_parts > 0 && (job->n_workers == 0 || job->ended_ms != 0) && at_ms > core->now_ms &&
+        at_ms < core->gone_at_ms)
+        core->gone_at_ms = at_ms;
 }
 
-static uint64_t more_results(const struct round *round)
+static void record_end(struct core *core, struct job *job, enum record_kind kind)
 {
-    const struct part *part = round->part;
-    uint64_t need = needed_results(part, round->number);
-    return need > part->result_bytes ? need - part->result_bytes : 0;
+    const struct part *part = record_part_of(core, job);
+    if (part != NULL)
+        record_add(core, part, &job->end,
+                   (struct record){.kind = kind, .round = round_open(part)->number});
 }
 
-static void reserve_results(struct core *core, struct part *part, uint64_t more)
+/* Without room for the record, the next server takes the job for one that goes on. */
+void job_end(struct core *core, struct job *job)
 {
-    core->reserved_result_bytes += more;
-    part->result_bytes += more;
-    if (more > 0)
-        part->has_fitted = false;
+    if (job->ended_ms == 0 && !core->store_is_full)
+        record_end(core, job, RECORD_ENDED);
+    job->ended_ms = core->now_ms;
+    job_watch(core, job);
 }
 
-enum code parts_reserve_results(struct core *core, const struct scope *scope, struct push *push,
-                                struct reply *reply)
+void job_resume(struct core *core, const struct part *used)
 {
-    struct part *part = push->part;
-    const uint64_t more = more_results(round_open(part));
-    if (more > 0 && check_results(core, scope, part, more, reply) != CODE_OK)
-        return reply->error.code;
-    push->lacks_results = more > 0 && share_check(core, scope, part, RESOURCE_STAGING, more,
-                                                  &reply->error) != CODE_OK;
-    if (!push->lacks_results)
-        reserve_results(core, part, more);
-    return reply->error.code;
+    if (used->job->ended_ms == 0 || used->helper)
+        return;
+    used->job->ended_ms = 0;
+    record_end(core, used->job, RECORD_RESUMED);
 }
 
-void parts_restore_results(struct core *core, const struct round *round)
-{
-    reserve_results(core, round->part, more_results(round));
-    if (core->results.max < core->reserved_result_bytes)
-        core->results.max = core->reserved_result_bytes;
-}
+/* -- New parts -- */
 
 static struct job *job_new(const char *name)
 {
@@ -164,9 +156,6 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
                     uint64_t round, uint64_t now_ms, struct error *error)
 {
     struct job *job = core_find_job(core, name);
-    enum code code = part_reserve(part, rounds_overhead(part), &core->overhead, error);
-    if (code != CODE_OK)
-        return code;
     struct job *made = job == NULL ? job_new(name) : NULL;
     if (job == NULL)
         job = made;
@@ -181,14 +170,17 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
     part->created_ms = now_ms;
     list_append(&core->parts, &part->link);
     add_to_job(core, job, part);
+    memory_reserve(&core->memory, part, &part->needs);
+    job->used_ms = now_ms;
     return CODE_OK;
 }
 
-void core_draft(const struct core *core, const struct part_spec *spec, struct draft *draft)
+void core_draft(const struct part_spec *spec, struct draft *draft)
 {
     draft->part = NULL;
-    draft->error.code =
-        part_create(spec, core->config.result_bytes / 2, &draft->part, &draft->error);
+    draft->error.code = part_create(spec, &draft->part, &draft->error);
+    if (draft->part != NULL)
+        admission_plan(draft->part);
 }
 
 void draft_free(struct draft *draft)
@@ -198,71 +190,94 @@ void draft_free(struct draft *draft)
     draft->part = NULL;
 }
 
-static void forget_stored(struct core *core, const struct part *part)
+static bool has_gone_job(const struct core *core)
 {
-    for (int r = 0; r < STORED_COUNT; r++)
-        core->stored_peak[r] -= part->stored_peak[r];
+    list_each (link, &core->jobs)
+        if (job_is_gone(core, list_entry(link, struct job, link)))
+            return true;
+    return false;
 }
 
-/* Adds the part that the event asks for, if there is room for it. */
-static enum code admit_part(struct core *core, const struct event *event, struct part *part,
-                            bool is_first, struct reply *reply)
+/* job: NULL if the part is the first one */
+static enum code check_counts(const struct core *core, const struct job *job, struct error *error)
 {
-    const struct scope *scope = &event->peer->scope;
-    const uint64_t lists = part->tape_bytes + rounds_overhead(part);
+    if (job == NULL && core->stats.jobs >= LIMIT_JOBS && !has_gone_job(core))
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "%d jobs exist already; delete one",
+                         LIMIT_JOBS);
+    if (job != NULL && job->n_parts >= LIMIT_PARTS)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "the job has %d parts already",
+                         LIMIT_PARTS);
+    return CODE_OK;
+}
+
+static struct room with_further(struct room room, const struct event *event)
+{
+    room.further = MAX(room.further, MIN(event->reserve_bytes, MEMORY_BYTES_MAX));
+    return room;
+}
+
+/* Takes the part of the event's draft, if there is room for it. */
+static enum code create_part(struct core *core, const struct event *event, const struct job *job,
+                             struct reply *reply)
+{
     struct error *error = &reply->error;
-    if (check_results(core, scope, part, needed_results(part, 0), reply) != CODE_OK ||
-        (is_first && share_check(core, scope, part, RESOURCE_JOBS, 1, error) != CODE_OK) ||
-        share_check(core, scope, part, RESOURCE_LISTS, lists, error) != CODE_OK ||
+    struct part *part = event->draft->part;
+    const struct room room = with_further(part->needs, event);
+    const uint64_t reserved_before = core->memory.reserved;
+    if (check_counts(core, job, error) != CODE_OK ||
+        admission_check(core, job, part, &room, reply) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||
-        record_charge_part(core, scope, part, error) != CODE_OK ||
         parts_add(core, event->spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
             CODE_OK)
-        forget_stored(core, part);
-    return error->code;
+        return error->code;
+    event->draft->part = NULL;
+    record_add(core, part, &part->record,
+               (struct record){.kind = RECORD_PART, .spec = event->spec});
+    admission_set_room(core, part, &room);
+    if (core->memory.reserved > reserved_before)
+        admission_collect(core, part);
+    job_use(core, event->peer, part->job);
+    job_watch(core, part->job);
+    core->has_too_many_jobs = core->stats.jobs > LIMIT_JOBS;
+    reply->part = part;
+    reply->created = true;
+    return CODE_OK;
 }
 
-/* Returns a new part, or the one that exists with the same spec. NULL: see the error. */
-static struct part *find_or_create(struct core *core, const struct event *event,
-                                   struct reply *reply)
+/* A part that has kept only what it uses gets its room back. */
+static enum code confirm_part(struct core *core, const struct event *event, struct part *part,
+                              struct reply *reply)
 {
-    struct error *error = &reply->error;
-    const struct part_spec *spec = event->spec;
-    struct draft *draft = event->draft;
-    struct job *job = core_find_job(core, spec->job);
-    if (job != NULL && share_resume(core, &event->peer->scope, job, spec->helper, error) != CODE_OK)
-        return NULL;
-    struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
-    if (known != NULL && part_compare(known, spec, error) == CODE_OK)
-        return known;
-    if (job == NULL ? core->stats.jobs >= LIMIT_JOBS && memory_ended_job(core, UINT64_MAX) == NULL
-                    : known == NULL && job->n_parts >= LIMIT_PARTS) {
-        error_set(error, CODE_RESOURCE_EXHAUSTED,
-                  job == NULL ? "%d jobs exist already; delete one"
-                              : "the job has %d parts already",
-                  job == NULL ? LIMIT_JOBS : LIMIT_PARTS);
-        return NULL;
-    }
-    if (draft->part == NULL)
-        *error = draft->error;
-    if (draft->part == NULL || known != NULL)
-        return NULL;
-    struct part *part = draft->part;
-    draft->part = NULL;
-    if (admit_part(core, event, part, job == NULL, reply) != CODE_OK) {
-        part_unref(part);
-        return NULL;
-    }
-    record_add(core, part, &part->record, (struct record){.kind = RECORD_PART, .spec = spec});
-    reply->created = true;
-    return part;
+    struct room room = with_further(part->room, event);
+    if (part_compare(part, event->spec, &reply->error) != CODE_OK)
+        return reply->error.code;
+    if (!part->helper)
+        room = with_further(admission_room_for_round(part), event);
+    if (admission_grow(core, part, &room, reply) != CODE_OK)
+        return reply->error.code;
+    reply->part = part;
+    return CODE_OK;
 }
 
 void jobs_create(struct core *core, const struct event *event, struct reply *reply)
 {
-    reply->part = find_or_create(core, event, reply);
+    const struct part_spec *spec = event->spec;
+    struct job *job = core_find_job(core, spec->job);
+    struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
+    if (job == NULL)
+        job_leave(core, event->peer); /* the new job may need the memory of the last one */
+    else
+        job_use(core, event->peer, job);
+    if (event->draft->part == NULL)
+        reply->error = event->draft->error;
+    else if (known != NULL)
+        confirm_part(core, event, known, reply);
+    else
+        create_part(core, event, job, reply);
     if (reply->part == NULL)
-        error_prefix(&reply->error, "cannot create job '%.80s': ", event->spec->job);
+        error_prefix(&reply->error, "cannot create job '%.80s': ", spec->job);
+    else
+        job_resume(core, reply->part);
 }
 
 void parts_remove(struct core *core, struct part *part)
@@ -270,14 +285,15 @@ void parts_remove(struct core *core, struct part *part)
     struct job *job = part->job;
     list_remove(&part->link);
     list_remove(&part->of_job);
-    core->reserved_result_bytes -= part->result_bytes;
+    list_remove(&part->creditor);
+    if (core->defaulter == part)
+        core->defaulter = NULL;
+    memory_release(&core->memory, part);
     core->kept_record_bytes -= record_room_kept(part);
-    forget_stored(core, part);
     if (--job->n_parts > 0)
         return;
     list_remove(&job->link);
     list_remove(&job->bucket);
-    core->guaranteed_bytes -= job->guaranteed_bytes;
     core->stats.jobs--;
 }
 
@@ -295,7 +311,9 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
     struct round *round = round_need(part, ask->round, "close", error);
     if (round != round_open(part))
         return round;
-    if (record_check_room(core, part, error) != CODE_OK) {
+    job_use(core, event->peer, part->job);
+    if (record_check_room(core, part, error) != CODE_OK ||
+        admission_continue(core, part, reply) != CODE_OK) {
         error_prefix(error, "cannot close round %" PRIu64 ": ", round->number);
         return NULL;
     }

@@ -6,7 +6,8 @@
 #include <stdlib.h>
 
 enum {
-    KEYS_MAX = INT32_MAX
+    KEYS_MAX = INT32_MAX,
+    RUN = 64 /* sequence numbers with the same hash */
 };
 
 /* Workers may choose any sequence numbers, so all bits are mixed. Without the seed, which no worker
@@ -26,9 +27,11 @@ static uint32_t scale(uint32_t h, uint32_t n)
     return (uint32_t)((uint64_t)h * n / 0x100000000);
 }
 
+/* Most workers count upwards. A run of numbers gets adjacent buckets, for fewer cache misses. */
 static uint32_t bucket_at(uint32_t worker, uint64_t sequence, uint64_t seed, uint32_t n_buckets)
 {
-    return scale(hash(worker, sequence, seed), n_buckets);
+    const uint32_t offset = (uint32_t)(sequence % RUN) * (UINT32_MAX / n_buckets + 1);
+    return scale(hash(worker, sequence / RUN, seed) + offset, n_buckets);
 }
 
 bool key_print_equal(const struct key_print *a, const struct key_print *b)

@@ -13,7 +13,8 @@
 #define IDLE_MS_MAX             (UINT64_C(24) * 60 * 60 * 1000)
 #define DEFAULT_IDLE_MS         UINT64_C(60000)
 #define DEFAULT_MIN_RATE        (UINT64_C(16) << 10)
-#define DEFAULT_JOB_BYTES       (UINT64_C(256) << 20)
+#define JOB_TIMEOUT_MS_MAX      (UINT64_C(365) * 24 * 60 * 60 * 1000)
+#define DEFAULT_JOB_TIMEOUT_MS  (UINT64_C(15) * 60 * 1000)
 #define DEFAULT_SHARE_BYTES_MIN (UINT64_C(64) << 10) /* smaller results are sent, not shared */
 enum {
     DEFAULT_MAX_CONNECTIONS = 10000,
@@ -33,14 +34,6 @@ enum {
 
 /* -- Jobs -- */
 
-/* An eighth of the memory for tensors is only for staging, and an eighth of the staging for jobs
- * that have nothing there yet. An eighth of the memory for everything but tensors is for parts that
- * exist already. So no job can stop the others. */
-#define KEPT_FOR_OTHERS(bytes) ((bytes) / 8)
-
-/* What the jobs of one token may have of the bytes that other jobs leave: see core/shares.h. */
-#define SHARE_OF(bytes) ((bytes) / 3 * 2)
-
 /* Limit for the records that a restart needs. The log grows to four times as much, 4 GiB. */
 #define LIMIT_LOG_BYTES (UINT64_C(1) << 30)
 
@@ -52,6 +45,7 @@ enum {
     LIMIT_DIMENSIONS = 64,
     LIMIT_WORLD_SIZE = 1 << 16,
     LIMIT_RETAIN_ROUNDS = 128,
+    LIMIT_CLOSING_ROUNDS = 256, /* of a part; further pushes must be repeated later */
     LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* retain_rounds × world_size */
     TRACED_WORKERS = 256, /* a round has details only of the first workers */
 };
@@ -74,6 +68,11 @@ enum {
     DESCRIPTORS_PER_SEGMENT = 8 /* segments get an eighth of the descriptors of the process */
 };
 
+/* -- Pools -- */
+
+/* A free block goes back to the system after this time at least, and twice this time at most. */
+#define POOL_AGE_MS UINT64_C(30000)
+
 /* -- One push -- */
 
 enum {
@@ -93,14 +92,11 @@ enum {
 #define LIMIT_KEYS_PER_ROUND         (UINT32_C(1) << 22) /* accepted pushes */
 #define LIMIT_CONTRIBUTIONS_PER_NODE UINT32_MAX
 enum {
-    LATE_WORKER_MS = 60000, /* a push that finds no staging waits this long for late workers */
-    LATE_IN_PLACE = 5,      /* times LATE_WORKER_MS: the wait of a push in shared memory */
     IN_PLACE_WAIT_MS = 100 /* a push that could be folded in place waits this long for the others */
 };
 
-/* The system does not tell how long a client that has left reads a view. So the memory counts as
- * lent until no view was lost for this time. Then honest clients have read it, and others could
- * take only a quarter of the memory for tensors meanwhile. */
+/* The system does not tell how long a client that has left reads a view. So the sums count
+ * against the limit of all views until no view was lost for this time. */
 #define LOST_VIEW_MS UINT64_C(60000)
 
 /* -- Strangers: see net/handshake.c -- */
@@ -113,8 +109,6 @@ enum {
 enum {
     LIMIT_WAITING_PULLS = 1024,
     LIMIT_WAITING_PULL_NODES = 1 << 20, /* of all waiting pulls together */
-    FREE_PULL_BYTES = 16 << 10,         /* waiting pulls that need more are in a budget */
-    FREE_PUSH_BYTES = 128 << 10,        /* longer lists of the tensors of a push are in a budget */
     LIMIT_BUFFERS = 256,
     LIMIT_VIEWS = 64,
 };

@@ -1,81 +1,151 @@
-/* One memory for the tensors of all jobs: the sums that parts have reserved, and the pushes that
- * are not folded yet. Each may use what the other leaves. An eighth is kept for pushes. */
-#include "core/state.h"
+#include "core/memory.h"
 
-/* Everything but pushes. */
-static uint64_t memory_used(const struct core *core)
+/* -- Reservations -- */
+
+uint64_t room_bytes(const struct part *part, const struct room *room)
 {
-    uint64_t used = core->results.used;
-    if (used < core->reserved_result_bytes)
-        used = core->reserved_result_bytes;
-    return used + core->retired_bytes;
+    return part->list_bytes + room->sums + room->staging + room->accumulators + room->keys;
 }
 
-uint64_t memory_for_pushes(const struct core *core)
+/* The parts of a job, by what they do with room.further. */
+struct job_total {
+    uint64_t own;     /* parts that keep room for others, and expendable parts */
+    uint64_t further; /* the room that they keep */
+    uint64_t others;  /* parts that use this room first */
+};
+
+static void add_room(struct job_total *total, const struct part *part, const struct room *room)
 {
-    return left_of(core->config.memory_bytes, memory_used(core));
+    if (part->expendable || room->further > 0)
+        total->own += room_bytes(part, room);
+    else
+        total->others += room_bytes(part, room);
+    total->further += room->further;
 }
 
-uint64_t memory_unused(const struct core *core)
+uint64_t memory_of_job(const struct job *job, const struct part *part, const struct room *room)
 {
-    return left_of(memory_for_pushes(core), core->staging.used);
+    struct job_total total = {0};
+    if (part != NULL)
+        add_room(&total, part, room);
+    for (const struct part *p = NULL; job != NULL && (p = job_next_part(job, p)) != NULL;)
+        if (p != part)
+            add_room(&total, p, &p->room);
+    return total.own + (total.others > total.further ? total.others : total.further);
 }
 
-uint64_t memory_for_readers(const struct core *core)
+/* What the part uses beyond its room. */
+static uint64_t lent_to(const struct part *part)
 {
-    return left_of(memory_for_pushes(core), KEPT_FOR_OTHERS(core->config.memory_bytes));
+    return left_of(part->sums_bytes, part->room.sums) +
+           left_of(part->staged_bytes, part->room.staging);
 }
 
-uint64_t memory_reclaimable(const struct core *core, bool expendable)
+/* own: what the part reserves for itself from now on */
+static void set_room(struct memory *memory, struct part *part, const struct room *room,
+                     uint64_t own)
 {
-    uint64_t bytes = 0;
-    list_each (link, &core->parts) {
-        const struct part *part = list_entry(link, struct part, link);
-        if (part->job->ended_ms != 0 || (expendable && part->expendable))
-            bytes += part->result_bytes;
-    }
-    return bytes;
+    struct job *job = part->job;
+    /* Nobody counts lists and accumulators while they grow, so all of their room is in use. */
+    memory->used -= part->reserved_bytes - part->room.sums - part->room.staging;
+    memory->lent -= lent_to(part);
+    if (part->expendable)
+        job->expendable_bytes += own - part->reserved_bytes;
+    part->room = *room;
+    part->reserved_bytes = own;
+    memory->used += part->reserved_bytes - part->room.sums - part->room.staging;
+    memory->lent += lent_to(part);
+
+    memory->reserved -= job->reserved_bytes;
+    job->reserved_bytes = memory_of_job(job, NULL, NULL);
+    memory->reserved += job->reserved_bytes;
+    memory_trim(memory);
 }
 
-uint64_t core_memory_left(const struct core *core)
+void memory_reserve(struct memory *memory, struct part *part, const struct room *room)
 {
-    return memory_unused(core) + memory_reclaimable(core, false);
+    set_room(memory, part, room, room_bytes(part, room));
 }
 
-struct part *memory_expendable_part(const struct core *core)
+void memory_release(struct memory *memory, struct part *part)
 {
-    list_each (link, &core->parts) {
-        struct part *part = list_entry(link, struct part, link);
-        if (part->expendable && part->result_bytes > 0)
-            return part;
-    }
-    return NULL;
+    set_room(memory, part, &(struct room){0}, 0);
 }
 
-uint64_t memory_for_sums(const struct core *core, const struct part *part)
+uint64_t memory_unreserved(const struct memory *memory)
 {
-    const struct core_config *config = &core->config;
-    const uint64_t given = memory_reclaimable(core, !part->expendable);
-    uint64_t reserved = core->reserved_result_bytes - given;
-    uint64_t used = memory_used(core) - given + KEPT_FOR_OTHERS(config->memory_bytes);
-    uint64_t left = left_of(config->memory_bytes, used);
-    uint64_t own = left_of(config->result_bytes, reserved);
-    return left < own ? left : own;
+    return left_of(memory->max, memory->reserved + memory->pinned);
 }
 
-bool memory_is_short(const struct core *core)
+bool memory_is_overbooked(const struct memory *memory)
 {
-    return memory_for_readers(core) == 0 ||
-           core->reserved_result_bytes > core->config.result_bytes || core->stats.jobs > LIMIT_JOBS;
+    return memory->reserved + memory->pinned > memory->max;
 }
 
-struct job *memory_ended_job(const struct core *core, uint64_t before_ms)
+bool memory_is_overdrawn(const struct memory *memory)
 {
-    struct job *first = NULL;
-    list_each (link, &core->jobs) {
-        struct job *job = list_entry(link, struct job, link);
-        if (job->ended_ms != 0 && job->ended_ms < (first == NULL ? before_ms : first->ended_ms))
-            first = job;
-    }
-    return first;
+    return memory->lent > memory_unreserved(memory);
+}
+
+/* -- Tensors -- */
+
+bool memory_fits_room(const struct part *part, enum use use, uint64_t bytes)
+{
+    return use == USE_SUMS ? part->sums_bytes + bytes <= part->room.sums
+                           : part->staged_bytes + bytes <= part->room.staging;
+}
+
+bool memory_can_lend(struct memory *memory, uint64_t bytes)
+{
+    if (memory->lent + bytes <= memory_unreserved(memory))
+        return true;
+    if (memory->wanted < bytes)
+        memory->wanted = bytes;
+    return false;
+}
+
+/* bytes: modulo 2^64 */
+static void add_use(struct memory *memory, struct part *part, enum use use, uint64_t bytes)
+{
+    memory->lent -= lent_to(part);
+    *(use == USE_SUMS ? &part->sums_bytes : &part->staged_bytes) += bytes;
+    memory->lent += lent_to(part);
+}
+
+void memory_use(struct memory *memory, struct part *part, enum use use, uint64_t bytes)
+{
+    add_use(memory, part, use, bytes);
+    memory->used += bytes;
+}
+
+void memory_end_use(struct memory *memory, struct part *part, enum use use, uint64_t bytes)
+{
+    add_use(memory, part, use, -bytes);
+    memory->used -= bytes;
+}
+
+void memory_pin(struct memory *memory, struct part *part, uint64_t bytes)
+{
+    add_use(memory, part, USE_SUMS, -bytes);
+    part->job->pinned_bytes += bytes;
+    memory->pinned += bytes;
+}
+
+void memory_unpin(struct memory *memory, struct part *part, uint64_t bytes)
+{
+    add_use(memory, part, USE_SUMS, bytes);
+    part->job->pinned_bytes -= bytes;
+    memory->pinned -= bytes;
+}
+
+void memory_trim(struct memory *memory)
+{
+    pool_trim(&memory->pool, left_of(memory->max, memory->used));
+}
+
+void *memory_take_block(struct memory *memory, uint64_t bytes)
+{
+    void *block = pool_take(&memory->pool, bytes);
+    memory_trim(memory); /* a new block has no pages yet */
+    return block;
 }

@@ -1,7 +1,7 @@
 /* From the header of a push to the moment when its body may be sent.
  *
  * 1. Everything that can be checked without the body is checked, in this order: job, worker, key,
- *    round, contributions, length of the body, results budget, staging budget.
+ *    round, contributions, length of the body, memory for the round.
  * 2. The push waits for staging (staging.c), or for the final pushes of the other workers
  *    (in_place.c).
  *
@@ -114,6 +114,7 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
     struct term *term = push->terms;
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
+        offset += i > 0 ? contribution_bytes(c - 1) : 0;
         if (push->part->tape.nodes[c->node].requires_grad)
             *term++ = (struct term){.push = push,
                                     .offset = offset,
@@ -121,7 +122,6 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
                                     .dtype = (enum dtype)c->dtype};
         else if (push->sources != NULL)
             push->sources[i].ignored = true;
-        offset += contribution_bytes(c);
     }
 }
 
@@ -159,52 +159,16 @@ static bool begin_body_check(struct intake *intake, const struct push_offer *off
     return true;
 }
 
-/* A push that waits, or that is repeated, has no staging. But its lists can need megabytes. */
-static bool charge_lists(struct push *push)
-{
-    const size_t n_sources = push->sources == NULL ? 0 : push->n_sources;
-    const uint64_t bytes = push->own_bytes + n_sources * sizeof *push->sources;
-    if (bytes <= FREE_PUSH_BYTES)
-        return true;
-    push->list_bytes = part_charge(push->part, bytes) ? bytes : 0;
-    return push->list_bytes > 0;
-}
-
-/* The keys of many pushes need more than the part has reserved. */
-static enum code check_shares(struct core *core, const struct scope *scope, struct push *push,
-                              struct error *error)
-{
-    const struct part *part = push->part;
-    if (part->used_bytes > part->reserved_bytes && !push->repeats &&
-        share_check(core, scope, part, RESOURCE_LISTS, 0, error) != CODE_OK)
-        return error->code;
-    return record_charge_push(core, scope, push, error);
-}
-
 static enum code begin_intake(struct core *core, const struct event *event, struct push *push,
                               struct error *error)
 {
     struct intake *intake = &event->peer->intake;
     must(intake->state == INTAKE_NONE);
-    enum code code = CODE_OK;
     intake->push = push;
-    if (push_cost(push) > core->config.staging_bytes)
-        code = error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "the body of %" PRIu64 " bytes can never fit the staging of %" PRIu64
-                         " bytes (--memory)",
-                         push->body_bytes, core->config.staging_bytes);
-    else if (check_shares(core, &event->peer->scope, push, error) != CODE_OK)
-        code = error->code;
-    else if (!charge_lists(push))
-        code = error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "the pushes that are arriving have too many tensors (--memory)");
-    else if (!begin_body_check(intake, event->offer))
-        code = error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-    if (code != CODE_OK) {
-        part_discharge(push->part, push->list_bytes);
+    if (!begin_body_check(intake, event->offer)) {
         intake->push = NULL;
         push_end(core, push);
-        return code;
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
     intake->state = INTAKE_WAITING;
     list_append(&push->part->intakes, &intake->link);
@@ -244,8 +208,7 @@ static enum code make_probe(struct core *core, const struct event *event, struct
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the push has %zu tensors; the limit is %d", offer->n_contributions,
                          LIMIT_NODES);
-    if (share_resume(core, &event->peer->scope, part->job, part->helper, error) != CODE_OK)
-        return error->code;
+    job_use(core, event->peer, part->job);
     traces_heard(part, event->peer, offer->worker, event->now_ms);
     *probe =
         (struct push){.part = part,
@@ -269,11 +232,10 @@ static enum code admit_push(struct core *core, struct update *update, const stru
     if (scalars_check(event->offer, error) != CODE_OK ||
         check_contributions(probe, round, event->offer, error) != CODE_OK)
         return error->code;
-    if (probe->n_terms > 0 && !probe->repeats &&
-        parts_reserve_results(core, &event->peer->scope, probe, reply) != CODE_OK) {
-        if (!probe->lacks_results)
+    if (!probe->repeats) {
+        if (admission_continue(core, probe->part, reply) != CODE_OK)
             return error->code;
-        error_clear(error); /* staging.c tries again */
+        job_resume(core, probe->part);
     }
     if (event->offer->skip > 0) {
         interrupted_continue(core, update, event, probe, &reply->received);

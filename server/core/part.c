@@ -34,8 +34,8 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
         n_dims += spec->nodes[i].ndim;
         n_chars += strlen(spec->nodes[i].name) + 1;
     }
-    part->tape_bytes = spec->n_nodes * sizeof(struct node) + n_dims * sizeof(uint64_t) + n_chars;
-    struct node *nodes = malloc(part->tape_bytes);
+    part->list_bytes = spec->n_nodes * sizeof(struct node) + n_dims * sizeof(uint64_t) + n_chars;
+    struct node *nodes = malloc(part->list_bytes);
     if (nodes == NULL)
         return false;
     uint64_t *shapes = (void *)(nodes + spec->n_nodes);
@@ -70,10 +70,9 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
     return true;
 }
 
-enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, struct part **part,
-                      struct error *error)
+enum code part_create(const struct part_spec *spec, struct part **part, struct error *error)
 {
-    enum code code = part_check(spec, model_bytes_max, error);
+    enum code code = part_check(spec, error);
     if (code != CODE_OK)
         return code;
     struct part *p = calloc(1, sizeof *p);
@@ -82,6 +81,7 @@ enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, st
     p->number = spec->number;
     p->helper = spec->helper;
     p->expendable = spec->expendable;
+    p->round_bytes = spec->round_bytes;
     p->rules = effective_rules(spec);
     p->refs = 1;
     list_init(&p->link);
@@ -89,7 +89,8 @@ enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, st
     list_init(&p->rounds);
     list_init(&p->intakes);
     list_init(&p->waiting);
-    list_init(&p->turn);
+    list_init(&p->queued);
+    list_init(&p->creditor);
     list_init(&p->spare);
     p->name = strdup(spec->name);
     p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
@@ -99,7 +100,7 @@ enum code part_create(const struct part_spec *spec, uint64_t model_bytes_max, st
         part_unref(p);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
-    p->tape_bytes += p->rules.world_size * sizeof *p->retired_pushes +
+    p->list_bytes += p->rules.world_size * sizeof *p->retired_pushes +
                      part_traced_workers(p) * sizeof *p->members;
     *part = p;
     return CODE_OK;
@@ -153,6 +154,7 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"carry", is->carry, asked.carry},
         {"helper", part->helper, spec->helper},
         {"expendable", part->expendable, spec->expendable},
+        {"round_bytes", part->round_bytes, spec->round_bytes},
         {"the number of the part", part->number, spec->number},
         {"the number of nodes", part->tape.size, spec->n_nodes},
     };
@@ -172,73 +174,23 @@ void part_ref(struct part *part)
     part->refs++;
 }
 
-uint64_t part_overhead_bytes(const struct part *part)
+void job_unref(struct job *job)
 {
-    bool exceeds = part->used_bytes > part->reserved_bytes;
-    return part->tape_bytes + (exceeds ? part->used_bytes : part->reserved_bytes);
-}
-
-enum code part_reserve(struct part *part, uint64_t bytes, struct budget *budget,
-                       struct error *error)
-{
-    uint64_t need = part->tape_bytes + bytes;
-    uint64_t left = budget_left(budget);
-    uint64_t kept = KEPT_FOR_OTHERS(budget->bytes_max);
-    left = left > kept ? left - kept : 0;
-    if (need > left || !budget_charge(budget, need))
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "its nodes and rounds need %" PRIu64
-                         " bytes besides their tensors; %" PRIu64 " of %" PRIu64
-                         " are left (--memory)",
-                         need, left, budget->bytes_max);
-    part->budget = budget;
-    part->reserved_bytes = bytes;
-    return CODE_OK;
-}
-
-bool part_charge(struct part *part, uint64_t bytes)
-{
-    uint64_t before = part_overhead_bytes(part);
-    part->used_bytes += bytes;
-    uint64_t more = part_overhead_bytes(part) - before;
-    if (more == 0)
-        return true;
-    uint64_t beyond = part->job->unreserved_bytes + more;
-    uint64_t left = budget_left(part->budget);
-    if (more <= left && beyond <= left - more && budget_charge(part->budget, more)) {
-        part->job->unreserved_bytes = beyond;
-        return true;
-    }
-    part->used_bytes -= bytes;
-    return false;
-}
-
-void part_discharge(struct part *part, uint64_t bytes)
-{
-    uint64_t before = part_overhead_bytes(part);
-    part->used_bytes -= bytes;
-    uint64_t less = before - part_overhead_bytes(part);
-    if (less == 0)
-        return;
-    budget_discharge(part->budget, less);
-    part->job->unreserved_bytes -= less;
+    if (job != NULL && --job->refs == 0)
+        free(job);
 }
 
 void part_unref(struct part *part)
 {
     if (--part->refs > 0)
         return;
-    must(list_empty(&part->rounds) && list_empty(&part->spare) && part->used_bytes == 0);
-    if (part->budget != NULL)
-        budget_discharge(part->budget, part_overhead_bytes(part));
-    list_remove(&part->turn);
-    list_remove(&part->link);
+    must(list_empty(&part->rounds) && part->sums_bytes == 0 && part->staged_bytes == 0);
+    list_remove(&part->queued);
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);
     free(part->members);
     free(part->name);
-    if (part->job != NULL && --part->job->refs == 0)
-        free(part->job);
+    job_unref(part->job);
     free(part);
 }
 

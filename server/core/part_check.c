@@ -161,7 +161,7 @@ static enum code check_names_unique(const struct part_spec *s, struct error *err
 }
 
 /* Only nodes that require a gradient have sums. */
-static enum code check_model_bytes(const struct part_spec *s, uint64_t max, struct error *error)
+static enum code check_model_bytes(const struct part_spec *s, struct error *error)
 {
     uint64_t total = 0;
     for (size_t i = 0; i < s->n_nodes; i++) {
@@ -171,16 +171,16 @@ static enum code check_model_bytes(const struct part_spec *s, uint64_t max, stru
         must(shape_size((enum dtype)n->dtype, n->shape, n->ndim, &elements, &bytes));
         if (n->requires_grad &&
             (!checked_add(total, bytes, &total) ||
-             !checked_add(total, part_carry_bytes(s, i), &total) || total > max))
+             !checked_add(total, part_carry_bytes(s, i), &total) || total > MEMORY_BYTES_MAX))
             return error_set(error, CODE_RESOURCE_EXHAUSTED,
                              "the nodes up to %zu need more than the %" PRIu64
-                             " bytes that a round may have (--memory)",
-                             i, max);
+                             " bytes that a round may have",
+                             i, MEMORY_BYTES_MAX);
     }
     return CODE_OK;
 }
 
-enum code part_check(const struct part_spec *spec, uint64_t model_bytes_max, struct error *error)
+enum code part_check(const struct part_spec *spec, struct error *error)
 {
     enum code code = check_job_and_part(spec, error);
     if (code == CODE_OK)
@@ -193,6 +193,6 @@ enum code part_check(const struct part_spec *spec, uint64_t model_bytes_max, str
     if (code == CODE_OK)
         code = check_names_unique(spec, error);
     if (code == CODE_OK)
-        code = check_model_bytes(spec, model_bytes_max, error);
+        code = check_model_bytes(spec, error);
     return code;
 }

@@ -79,11 +79,9 @@ void pull_end(struct core *core, struct pull *pull, bool view_lost)
     pull_stop_waiting(core, pull);
     list_remove(&pull->link);
     if (pull->view && pull->results != NULL)
-        results_take_back(core, pull->results, view_lost);
+        results_end_view(core, pull->results, view_lost);
     results_unref(core, pull->results);
     part_unref(pull->part);
-    core->pull_bytes -= pull->charged;
-    budget_discharge(&core->overhead, pull->charged);
     free(pull);
 }
 
@@ -116,7 +114,7 @@ static void take_sums(struct core *core, struct pull *pull, const struct round *
     pull->round = NULL;
     pull->results = round->results;
     results_ref(pull->results);
-    pull->view = pull->view && results_lend(core, pull->results);
+    pull->view = pull->view && results_begin_view(core, pull->results);
     pull->number = round->number;
     pull->state = round->state == ROUND_CLOSED ? ROUND_CLOSED : ROUND_OPEN;
 }
@@ -255,28 +253,8 @@ static void wait_for_round(struct core *core, const struct event *event, struct 
     heap_insert(&core->pull_deadlines, &pull->deadline, event->now_ms + wait_ms);
 }
 
-static uint64_t pull_bytes(uint64_t pulls, uint64_t nodes)
-{
-    return pulls * sizeof(struct pull) + nodes * sizeof(uint32_t);
-}
-
-/* A few short pulls of a connection can always wait. The others, of all connections, get at most as
- * much memory as they leave to parts. */
-static bool charge_pull(struct core *core, const struct peer *peer, struct pull *pull)
-{
-    uint64_t bytes = pull_bytes(1, pull->all ? 0 : pull->n_nodes);
-    uint64_t left = budget_left(&core->overhead);
-    if (pull_bytes(peer->n_pulls, peer->n_pull_nodes) + bytes <= FREE_PULL_BYTES)
-        return true;
-    if (bytes > left || core->pull_bytes > left - bytes || !budget_charge(&core->overhead, bytes))
-        return false;
-    core->pull_bytes += bytes;
-    pull->charged = bytes;
-    return true;
-}
-
-static enum code check_wait(struct core *core, const struct event *event, struct pull *pull,
-                            const struct round *round, struct error *error)
+static enum code check_wait(const struct event *event, struct pull *pull, const struct round *round,
+                            struct error *error)
 {
     if (event->ask->wait_ms == 0)
         return error_set(error, CODE_DEADLINE_EXCEEDED,
@@ -296,10 +274,6 @@ static enum code check_wait(struct core *core, const struct event *event, struct
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "cannot wait for a pull: the waiting pulls of the job have too many "
                          "nodes and dimensions");
-    if (!charge_pull(core, event->peer, pull))
-        return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "cannot wait for a pull: the waiting pulls of all connections need too "
-                         "much memory (--memory)");
     return CODE_OK;
 }
 
@@ -312,6 +286,7 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
         reply_send(core, update, &update->action, reply);
         return;
     }
+    job_use(core, event->peer, part->job);
     struct pull *pull = pull_create(part, event->ask);
     if (pull == NULL) {
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
@@ -322,7 +297,7 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
     if (pull_ready(pull, round)) {
         take_sums(core, pull, round);
         answer_pull(core, update, pull);
-    } else if (check_wait(core, event, pull, round, &pull->reply.error) == CODE_OK) {
+    } else if (check_wait(event, pull, round, &pull->reply.error) == CODE_OK) {
         wait_for_round(core, event, pull, round);
     } else {
         refuse_pull(core, update, pull);

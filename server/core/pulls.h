@@ -20,7 +20,6 @@ struct pull {
     size_t ready;     /* number of leading nodes that have a final sum */
     uint64_t skip;    /* bytes at the beginning of the sums that are not sent */
     uint64_t numbers; /* nodes and dimensions that a waiting pull adds to its job */
-    uint64_t charged; /* bytes that the pull uses of core.overhead */
     struct action action;
     struct reply reply;
     uint32_t nodes[]; /* the nodes that the pull asks for, unless `all` is set */

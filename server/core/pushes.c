@@ -16,8 +16,7 @@ uint64_t push_cost(const struct push *push)
 {
     if (push->repeats)
         return 0;
-    return (has_buffer(push) && !push->without_body ? pool_cost(push->body_bytes) : 0) +
-           push->own_bytes;
+    return (has_buffer(push) && !push->without_body ? push->body_bytes : 0) + push->own_bytes;
 }
 
 struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_bytes)
@@ -39,35 +38,26 @@ struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_b
     return push;
 }
 
-static void charge_own(struct core *core, struct push *push)
-{
-    pool_charge(&core->staging, push->own_bytes);
-    push->part->job->staged_bytes += push_cost(push);
-    push->granted = true;
-}
-
 void push_restore_staging(struct core *core, struct push *push, unsigned char *body)
 {
-    if (has_buffer(push)) {
+    if (has_buffer(push))
         push->body = body;
-        pool_charge(&core->staging, pool_cost(push->body_bytes));
-    } else if (push->body_bytes > 0) {
+    else if (push->body_bytes > 0)
         memcpy(push->body, body, push->body_bytes);
-    }
-    charge_own(core, push);
+    memory_use(&core->memory, push->part, USE_STAGING, push_cost(push));
+    memory_trim(&core->memory);
+    push->granted = true;
 }
 
 bool push_take_staging(struct core *core, struct push *push)
 {
     if (push->repeats)
         return true;
-    if (has_buffer(push)) {
-        push->body = pool_take(&core->staging, push->body_bytes);
-        if (push->body == NULL)
-            return false;
-    }
-    charge_own(core, push);
-    return true;
+    memory_use(&core->memory, push->part, USE_STAGING, push_cost(push));
+    push->granted = true;
+    if (has_buffer(push))
+        push->body = memory_take_block(&core->memory, push->body_bytes);
+    return push->body != NULL;
 }
 
 void push_end(struct core *core, struct push *push)
@@ -78,12 +68,9 @@ void push_end(struct core *core, struct push *push)
     }
     if (push->granted) {
         if (has_buffer(push))
-            pool_give(&core->staging, push->body, push->body_bytes);
-        pool_discharge(&core->staging, push->own_bytes);
-        push->part->job->staged_bytes -= push_cost(push);
+            pool_give(&core->memory.pool, push->body, push->body_bytes);
+        memory_end_use(&core->memory, push->part, USE_STAGING, push_cost(push));
     }
-    for (int r = 0; r < STORED_COUNT; r++)
-        push->part->stored[r] -= push->stored[r];
     sources_free(push->sources, push->n_sources);
     free(push->scalars);
     list_remove(&push->link);

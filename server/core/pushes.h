@@ -23,21 +23,18 @@ struct push {
     uint32_t worker;
     uint32_t ignored; /* contributions to frozen nodes */
     bool final;
-    bool repeats;       /* the key is used: the tensors are only compared with `print` */
-    bool lacks_results; /* the part has not reserved memory for its sums yet */
-    bool sampled;       /* print.checksum is complete */
+    bool repeats; /* the key is used: the tensors are only compared with `print` */
+    bool sampled; /* print.checksum is complete */
     struct key_print print;
     struct in_place *in_place;     /* where the push waits or is being folded */
     struct pinned_source *sources; /* where to copy the tensors from; NULL: they are the body */
     size_t n_sources;
     unsigned char *body; /* the staging of the tensors */
     uint64_t body_bytes;
-    uint64_t own_bytes;            /* size of this structure, the terms and a small body */
-    uint64_t list_bytes;           /* charged to the part for long lists, while the push arrives */
-    uint64_t stored[STORED_COUNT]; /* bytes in part.stored, until the round takes them over */
-    bool granted;                  /* the push is charged to the staging budget */
-    bool without_body;             /* the push was folded in place and has no staging */
-    struct kept_scalar *scalars;   /* scalars of the offer, until the push counts; NULL: none */
+    uint64_t own_bytes;          /* size of this structure, the terms and a small body */
+    bool granted;                /* the push counts in part.staged_bytes */
+    bool without_body;           /* the push was folded in place and has no staging */
+    struct kept_scalar *scalars; /* scalars of the offer, until the push counts; NULL: none */
     uint32_t n_scalars;
     uint32_t place; /* index of the worker in the round's traces, once the push counts */
     uint32_t n_terms;
@@ -46,19 +43,19 @@ struct push {
 };
 
 enum {
-    REPEATED_BYTES = 16 * 1024 /* staging of a repeated push, in no budget */
+    REPEATED_BYTES = 16 * 1024 /* staging of a repeated push, in no room */
 };
 
 /* Makes a push like the other one, with room for terms and for a small body. NULL: no memory. */
 struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_bytes);
 
-/* What the push takes from the staging budget. */
+/* What the push takes of the staging. */
 uint64_t push_cost(const struct push *push);
 
-/* Charges the budget and takes memory for the body. Returns false if memory is exhausted. */
+/* Counts the push in the staging, and takes memory for the body. Returns false if memory is exhausted. */
 bool push_take_staging(struct core *core, struct push *push);
 
-/* Charges the budget, which may be exceeded. Takes over a large body, and copies a small one. */
+/* Counts the push in the staging. Takes over a large body, and copies a small one. */
 void push_restore_staging(struct core *core, struct push *push, unsigned char *body);
 
 /* Frees the push and its staging; an in-place fold that reads its tensors delays that. */

@@ -24,7 +24,7 @@ uint64_t record_room_of_end(const struct part *part)
 uint64_t record_room_kept(const struct part *part)
 {
     uint64_t end = record_room_of_end(part);
-    return end == 0 ? 0 : RECORD_OWN_BYTES + end;
+    return end == 0 ? 0 : 2 * RECORD_OWN_BYTES + end; /* with GONE and ROOM */
 }
 
 enum code record_refuse(struct error *error)
@@ -53,46 +53,20 @@ uint64_t record_room_of_push(const struct push *push)
     return RECORD_OWN_BYTES + push->n_terms * sizeof(struct term) + tensor_room(push->body_bytes);
 }
 
-/* -- Shares -- */
-
-static enum code charge_stored(struct core *core, const struct scope *scope, struct part *part,
-                               const uint64_t bytes[static STORED_COUNT], struct error *error)
+void record_room(struct core *core, struct part *part)
 {
-    uint64_t more[STORED_COUNT];
-    for (enum resource r = 0; r <= RESOURCE_DISK; r++) {
-        more[r] = left_of(part->stored[r] + bytes[r], part->stored_peak[r]);
-        if (more[r] > 0 && share_check(core, scope, part, r, more[r], error) != CODE_OK)
-            return CODE_RESOURCE_EXHAUSTED;
-    }
-    for (int r = 0; r < STORED_COUNT; r++) {
-        part->stored[r] += bytes[r];
-        part->stored_peak[r] += more[r];
-        core->stored_peak[r] += more[r];
-    }
-    return CODE_OK;
+    if (part->room_step == core->steps)
+        part->room_record.room = part->room;
+    else
+        record_add(core, part, &part->room_record,
+                   (struct record){.kind = RECORD_ROOM, .room = part->room});
+    part->room_step = core->steps;
 }
 
-/* The nodes, the last push of each worker, and the sums of all rounds. */
-enum code record_charge_part(struct core *core, const struct scope *scope, struct part *part,
-                             struct error *error)
+struct part *record_part_of(const struct core *core, const struct job *job)
 {
-    const uint64_t rounds = part->rules.retain_rounds + 2;
-    const bool copies = core->config.store_copies && part->rules.carry;
-    const uint64_t bytes[] = {
-        [RESOURCE_LOG] = 2 * part->tape_bytes + rounds * record_room_kept(part),
-        [RESOURCE_DISK] = copies ? rounds * part->grads_bytes + 2 * part->rests_bytes : 0};
-    return is_recorded(core, part) ? charge_stored(core, scope, part, bytes, error) : CODE_OK;
-}
-
-enum code record_charge_push(struct core *core, const struct scope *scope, struct push *push,
-                             struct error *error)
-{
-    if (!is_recorded(core, push->part) || push->repeats)
-        return CODE_OK;
-    const uint64_t bytes[] = {[RESOURCE_LOG] = record_room_of_push(push),
-                              [RESOURCE_DISK] = core->config.store_copies ? push->body_bytes : 0};
-    const enum code code = charge_stored(core, scope, push->part, bytes, error);
-    if (code == CODE_OK)
-        memcpy(push->stored, bytes, sizeof bytes);
-    return code;
+    list_each (link, &job->parts)
+        if (is_recorded(core, list_entry(link, struct part, of_job)))
+            return list_entry(link, struct part, of_job);
+    return NULL;
 }

@@ -4,11 +4,10 @@
  * before any action of the step is carried out. Requests without an answer are not recorded:
  * clients send them again.
  *
- * What a record points to is valid until the next step. Three kinds of memory stay as they are for
- * longer, so a store does not have to copy them:
- *   - a body of more than PUSH_INLINE_BYTES, until the round is closed or its part is deleted;
- *   - the sums of a round, until the round is retired or its part is deleted;
- *   - the rests of a round, until the next round is closed or its part is deleted.
+ * What a record points to is valid until the next step. So a store copies each body before its push
+ * counts, and keeps it until its round is retired. It needs sums only of rounds that were folded in
+ * place or that carry on what rounding took away: ACTION_STORE. core_restore() folds the other
+ * closed rounds again, with the same result.
  *
  * Before a step, the store makes room for core_room_needed(), or sets event.store_is_full.
  *
@@ -17,12 +16,8 @@
  *     retain_rounds newer ones are closed. But the last final push of each worker is kept, in
  *     whichever round it was;
  *   - only the newest closed round of a part has its rests;
- *   - a push of a closed or retired round has no terms and no body.
- *
- * A store can instead copy each body before its push counts (core_config.store_copies). It keeps
- * the bodies until their round is retired, and needs sums only of rounds that were folded in place
- * or that carry on what rounding took away: ACTION_STORE. core_restore() then folds the other
- * closed rounds again, with the same result. */
+ *   - only the newest ROOM of a part is needed, and the newest of its ENDED and RESUMED;
+ *   - a push of a retired round has no terms and no body. */
 #pragma once
 
 #include <stdbool.h>
@@ -33,7 +28,6 @@
 #include "core/keys.h"
 
 struct part_spec;
-struct segment;
 struct term;
 
 enum {
@@ -75,7 +69,7 @@ struct room {
     uint64_t sums;         /* for the sums of its rounds */
     uint64_t staging;      /* for the bodies of its pushes */
     uint64_t accumulators; /* for early folds; 0: the staging holds all pushes of a round */
-    uint64_t keys;         /* for the keys of the pushes of one round */
+    uint64_t keys;         /* for the keys of the pushes of its rounds */
     uint64_t further;      /* for other parts of the job */
 };
 
@@ -85,9 +79,10 @@ enum record_kind {
     RECORD_PUSH,    /* a push was accepted */
     RECORD_CLOSING, /* the round accepts no more pushes, and the next one is open */
     RECORD_SUMS,    /* the round is closed */
-    RECORD_ENDED,   /* the job of the part has ended, unless a push or a new part follows */
+    RECORD_ENDED,   /* the job of the part has ended */
     RECORD_RESTS,   /* what rounding took away from the sums; follows RECORD_SUMS */
     RECORD_ROOM,    /* the reservation of the part has changed; only the newest one is needed */
+    RECORD_RESUMED, /* the job of the part goes on after RECORD_ENDED */
 };
 
 struct record {
@@ -107,7 +102,6 @@ struct record {
         } push;
         struct {
             unsigned char *data;          /* the sum of each node, at its offset in the tape */
-            struct segment *segment;      /* where data lies; NULL: in other memory */
             uint64_t bytes;               /* size of `data` */
             const struct node_sum *nodes; /* one for each node; NULL: no node has a contribution */
             size_t n_nodes;

@@ -41,59 +41,36 @@ void remove_part(struct core *core, struct part *part)
     record_add(core, part, &part->record, (struct record){.kind = RECORD_GONE});
 }
 
-/* only: NULL for all parts */
-static void remove_parts(struct core *core, struct update *update, const struct job *job,
-                         const struct part *only)
+void remove_part_in_use(struct core *core, struct update *update, struct part *part,
+                        const char *why)
 {
-    list_each (link, &job->parts) {
-        struct part *part = list_entry(link, struct part, of_job);
-        if (only != NULL && part != only)
-            continue;
-        refuse_waiting(core, update, part, CODE_NOT_FOUND, "the job was deleted");
-        remove_part(core, part);
-    }
-}
-
-bool remove_ended_job(struct core *core, struct update *update, uint64_t before_ms)
-{
-    const struct job *first = memory_ended_job(core, before_ms);
-    if (first == NULL)
-        return false;
-    remove_parts(core, update, first, NULL);
-    core->stats.jobs_removed++;
-    return true;
-}
-
-bool remove_expendable_part(struct core *core, struct update *update)
-{
-    const struct part *part = memory_expendable_part(core);
-    if (part != NULL)
-        remove_parts(core, update, part->job, part);
-    return part != NULL;
-}
-
-/* Without room for the record, the next server takes the job for one that goes on. */
-static void end_job(struct core *core, struct part *part, uint64_t now_ms)
-{
-    if (part->job->ended_ms == 0 && record_check_room(core, part, NULL) == CODE_OK)
-        record_add(core, part, &part->record,
-                   (struct record){.kind = RECORD_ENDED, .round = round_open(part)->number});
-    part->job->ended_ms = now_ms;
+    refuse_waiting(core, update, part, CODE_NOT_FOUND, why);
+    remove_part(core, part);
 }
 
 void remove_job_request(struct core *core, const struct event *event, struct update *update,
                         struct reply *reply)
 {
-    struct part *named = parts_need(core, event->job, event->part, reply);
-    if (named != NULL && event->when_needed)
-        end_job(core, named, event->now_ms);
-    else if (named != NULL)
-        remove_parts(core, update, named->job, event->part == NULL ? NULL : named);
+    const struct part *named = parts_need(core, event->job, event->part, reply);
+    if (named == NULL)
+        return;
+    if (event->when_needed) {
+        if (event->peer->job == named->job)
+            job_leave(core, event->peer);
+        job_end(core, named->job);
+        return;
+    }
+    list_each (link, &named->job->parts) {
+        struct part *part = list_entry(link, struct part, of_job);
+        if (event->part == NULL || part == named)
+            remove_part_in_use(core, update, part, "the job was deleted");
+    }
 }
 
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
 {
     interrupted_keep(core, peer, now_ms);
+    job_leave(core, peer);
     list_each (link, &peer->pulls)
         pull_end(core, list_entry(link, struct pull, peer_link), false);
 }

@@ -3,13 +3,11 @@
  * A restored push goes the way of a new one from its commit on. So the last final push closes its
  * round, and a quorum starts its grace.
  *
- * Folds wait for the first step, with one exception: if the store has copies of the bodies, closed
- * rounds are folded again, one after the other. So their pushes never need memory together. */
+ * Closed rounds are folded again, one after the other. So their pushes never need memory together.
+ * What an earlier core had is never refused: a part gets the room that its records need. */
 #include <inttypes.h>
 
 #include "core/state.h"
-
-static const struct scope all_jobs = {.n = 0}; /* what an earlier core had is never refused */
 
 static enum code no_memory(struct error *error)
 {
@@ -32,7 +30,6 @@ static struct part *part_of(const struct core *core, uint64_t id)
     return NULL;
 }
 
-/* The budgets may be smaller than those of the earlier core. */
 static enum code restore_part(struct core *core, const struct record *record, uint64_t now_ms,
                               struct error *error)
 {
@@ -41,16 +38,44 @@ static enum code restore_part(struct core *core, const struct record *record, ui
     if (part_of(core, record->part) != NULL ||
         (job != NULL && job_find_part(job, record->spec->name) != NULL))
         return contradiction(error, "the job exists already");
-    enum code code = part_create(record->spec, UINT64_MAX, &part, error);
+    enum code code = part_create(record->spec, &part, error);
     if (code != CODE_OK)
         return code;
+    admission_plan(part);
     code = parts_add(core, record->spec->job, part, record->part, record->round, now_ms, error);
     if (code != CODE_OK) {
         part_unref(part);
         return code;
     }
-    job_goes_on(part->job, part->helper);
-    record_charge_part(core, &all_jobs, part, error);
+    job_watch(core, part->job);
+    return CODE_OK;
+}
+
+/* The store keeps only the newest room of a part. So pushes can come before the room that they
+ * had. */
+static void fit_pushes(struct core *core, struct round *round, uint64_t now_ms)
+{
+    struct part *part = round->part;
+    while (round->state == ROUND_OPEN && round->staged_bytes > part->room.staging) {
+        const uint64_t before = round->staged_bytes;
+        schedule_restored_push(core, round, now_ms);
+        if (round->staged_bytes < before)
+            continue;
+        if (part->room.accumulators > 0 && !round->stuck)
+            return; /* an earlier round is still closing */
+        const struct room room = admission_room_for_pushes(part, round->staged_bytes, 0);
+        admission_set_room(core, part, &room);
+    }
+}
+
+static enum code restore_room(struct core *core, struct part *part, struct room room,
+                              struct error *error)
+{
+    if ((room.sums | room.staging | room.accumulators | room.keys | room.further) >> 60 != 0)
+        return contradiction(error, "a reservation is too large");
+    if (room.accumulators < atomic_load(&part->accumulators.bytes_used))
+        room.accumulators = part->room.accumulators;
+    admission_set_room(core, part, &room);
     return CODE_OK;
 }
 
@@ -71,7 +96,7 @@ static enum code restore_push(struct core *core, const struct record *record, st
     for (uint32_t i = 0; i < n_terms; i++)
         if (record->push.terms[i].node >= round->part->tape.size)
             return contradiction(error, "a push has a contribution to a node that does not exist");
-    if (!round_reserve_keys(round, 1))
+    if (!keys_reserve(&round->keys, 1))
         return no_memory(error);
     struct push *push = push_new(&like, n_terms, n_terms == 0 ? 0 : key->print.body_bytes);
     if (push == NULL)
@@ -81,14 +106,12 @@ static enum code restore_push(struct core *core, const struct record *record, st
         push->terms[i].push = push;
         push->terms[i].next = NULL;
     }
-    record_charge_push(core, &all_jobs, push, error);
+    const struct room room = admission_room_for_round(round->part);
+    admission_set_room(core, round->part, &room);
     push_restore_staging(core, push, record->push.body);
-    if (n_terms > 0)
-        parts_restore_results(core, round);
-    job_goes_on(round->part->job, round->part->helper);
     round_count_push(round, push);
     round_take_push(core, round, push, now_ms);
-    schedule_restored_push(core, now_ms);
+    fit_pushes(core, round, now_ms);
     return CODE_OK;
 }
 
@@ -116,7 +139,9 @@ static enum code restore_sums(struct core *core, const struct record *record, st
         if (record->sums.n_nodes != round->part->tape.size ||
             record->sums.bytes != round->part->grads_bytes)
             return contradiction(error, "the sums are those of another job");
-        parts_restore_results(core, round);
+        results_unref(core, round->results); /* of nodes that fit_pushes() has read out */
+        results_unref(core, round->rests);
+        round->rests = NULL;
         round->results = results_restore(core, round->part, record);
         if (round->results == NULL)
             return no_memory(error);
@@ -143,8 +168,10 @@ static enum code restore(struct core *core, const struct record *record, uint64_
     struct part *part = part_of(core, record->part);
     if (part == NULL)
         return contradiction(error, "there is no such job");
-    if (record->kind == RECORD_ENDED) {
-        part->job->ended_ms = now_ms;
+    if (record->kind == RECORD_ROOM)
+        return restore_room(core, part, record->room, error);
+    if (record->kind == RECORD_ENDED || record->kind == RECORD_RESUMED) {
+        part->job->ended_ms = record->kind == RECORD_ENDED ? now_ms : 0;
         return CODE_OK;
     }
     struct round *round = round_find(part, record->round);
@@ -182,10 +209,8 @@ static void note_restored(struct part *part)
 enum code core_restore(struct core *core, const struct record *record, uint64_t now_ms,
                        struct error *error)
 {
-    uint64_t overhead_max = core->overhead.bytes_max;
-    core->overhead.bytes_max = UINT64_MAX; /* what an earlier core had is never refused */
+    core->now_ms = now_ms;
     enum code code = restore(core, record, now_ms, error);
-    core->overhead.bytes_max = overhead_max;
     if (code == CODE_OK)
         note_restored(part_of(core, record->part));
     list_init(&core->records); /* a store has them already */
@@ -211,6 +236,8 @@ static bool keys_differ(const struct keys *keys)
 
 enum code core_end_restore(struct core *core, uint64_t newest_part, struct error *error)
 {
+    if (memory_is_overbooked(&core->memory))
+        core->memory.need = NEED_ADMISSION;
     if (core->parts_made < newest_part)
         core->parts_made = newest_part;
     list_each (part_link, &core->parts) {

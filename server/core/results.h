@@ -1,13 +1,14 @@
 /* The sums of one round: one buffer, with each node at its offset in the tape. The buffer stays
- * until its round is retired and all replies that read from it are sent.
+ * until its round is retired and all replies that read from it are sent. If slow readers keep
+ * several, the next fold of their part borrows memory or waits for them.
  *
  * Large results lie in segments, which clients can map, if core_config.uses_segments is set. A
- * part keeps its segments for later rounds as far as it has reserved memory, since clients have
- * mapped them already.
+ * part keeps its segments for later rounds as far as it has room, since clients have mapped them
+ * already.
  *
- * A view lends a segment to a client for as long as the client wants. When the round is retired,
- * lent segments leave the budget, so that no other round waits for them. All lent segments together
- * may take a quarter of the memory; beyond that, pulls are answered with a body. */
+ * A view shows a segment to a client for as long as the client wants. So the sums are pinned in
+ * memory that nobody has reserved, and no round waits for a view. All views together may take a
+ * quarter of the memory. A pull that cannot have a view is answered with a body. */
 #pragma once
 
 #include "base/segment.h"
@@ -22,12 +23,10 @@ struct results {
     struct node_sum *nodes;
     unsigned refs;
     unsigned views;
-    bool charged;   /* counted in core.results; false: in core.retired_bytes */
-    bool unread;    /* the round is retired, and a reply still reads the sums */
     bool view_lost; /* a view was lost: its client may read the segment for ever */
 };
 
-/* For a round of the part. NULL: the budget or the memory is exhausted. */
+/* For a round of the part. NULL: there is no memory now. */
 struct results *results_new(struct core *core, struct part *part);
 
 /* Memory for what rounding takes away from the sums of a round. Only the next fold reads these
@@ -41,15 +40,12 @@ struct results *results_restore(struct core *core, struct part *part, const stru
 void results_ref(struct results *results);
 void results_unref(struct core *core, struct results *results);
 
-/* The round is retired. Replies that still read from the results do not keep memory from other
- * rounds. NULL is allowed. */
-void results_retire(struct core *core, struct results *results);
-
-/* Returns false if the results are no segment, or if too much is lent. NULL is allowed. */
-bool results_lend(struct core *core, struct results *results);
+/* Returns false if the results are no segment, or if there is no memory for a view. NULL is
+ * allowed. */
+bool results_begin_view(struct core *core, struct results *results);
 
 /* The view has ended, or is lost with its connection. */
-void results_take_back(struct core *core, struct results *results, bool lost);
+void results_end_view(struct core *core, struct results *results, bool lost);
 
 /* Frees the segments that the part keeps for later rounds. */
 void results_free_spare(struct core *core, struct part *part);

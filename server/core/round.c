@@ -19,7 +19,8 @@ static bool has_quorum_rule(const struct part *part)
 /* -- Memory -- */
 
 enum {
-    KEY_BYTES = sizeof(struct key) + sizeof(int32_t)
+    KEY_BYTES = 2 * (sizeof(struct key) + sizeof(int32_t)), /* a table can be half empty */
+    UNCLOSED = 2 /* rounds: one that is open, and one that closes */
 };
 
 /* What a round needs until it is retired, apart from its keys. */
@@ -36,14 +37,15 @@ static uint64_t unclosed_bytes(const struct part *part)
            (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0);
 }
 
-uint64_t rounds_overhead(const struct part *part)
+uint64_t rounds_list_bytes(const struct part *part)
 {
-    enum {
-        UNCLOSED = 2 /* one that is open, and one that closes */
-    };
-    return (part->rules.retain_rounds + UNCLOSED) *
-               (kept_bytes(part) + ((uint64_t)part->rules.world_size + KEYS_MIN) * KEY_BYTES) +
+    return (part->rules.retain_rounds + UNCLOSED) * kept_bytes(part) +
            UNCLOSED * unclosed_bytes(part);
+}
+
+uint64_t rounds_key_bytes(const struct part *part, uint64_t pushes)
+{
+    return (part->rules.retain_rounds + UNCLOSED) * pushes * KEY_BYTES;
 }
 
 static void free_unclosed(struct round *round)
@@ -54,7 +56,6 @@ static void free_unclosed(struct round *round)
     round->slots = NULL;
     round->complete = NULL;
     round->held = NULL;
-    part_discharge(round->part, unclosed_bytes(round->part));
 }
 
 static void free_memory(struct round *round)
@@ -63,9 +64,8 @@ static void free_memory(struct round *round)
         free_unclosed(round);
     free(round->final);
     free(round->pushed);
-    traces_free(round->traces, round->part);
+    traces_free(round->traces);
     free(round->in_place);
-    part_discharge(round->part, kept_bytes(round->part));
     free(round);
 }
 
@@ -75,7 +75,7 @@ static bool allocate_lists(struct round *round)
     const struct part *part = round->part;
     round->final = calloc(final_words(part), sizeof *round->final);
     round->pushed = calloc(final_words(part), sizeof *round->pushed);
-    round->traces = calloc(1, traces_bytes(part));
+    round->traces = traces_new(part);
     round->slots = calloc(part->tape.size + 1, sizeof *round->slots);
     round->complete = malloc((part->tape.size + 1) * sizeof *round->complete);
     if (has_quorum_rule(part))
@@ -87,14 +87,9 @@ static bool allocate_lists(struct round *round)
 
 struct round *round_new(struct core *core, struct part *part, uint64_t number, uint64_t now_ms)
 {
-    uint64_t bytes = kept_bytes(part) + unclosed_bytes(part);
-    if (!part_charge(part, bytes))
-        return NULL;
     struct round *round = calloc(1, sizeof *round);
-    if (round == NULL) {
-        part_discharge(part, bytes);
+    if (round == NULL)
         return NULL;
-    }
     round->part = part;
     round->number = number;
     round->state = ROUND_OPEN;
@@ -112,30 +107,11 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
     return round;
 }
 
-bool round_reserve_keys(struct round *round, uint32_t n)
-{
-    struct keys *keys = &round->keys;
-    uint64_t before = keys->n_buckets;
-    if (keys->count + (uint64_t)n <= before)
-        return true;
-    uint64_t most = before + n + KEYS_MIN; /* keys_reserve() adds no more without a hint */
-    uint64_t hinted = most + keys->hint + keys->hint / 8;
-    if (part_charge(round->part, hinted * KEY_BYTES)) {
-        most = hinted;
-    } else {
-        keys->hint = 0;
-        if (!part_charge(round->part, most * KEY_BYTES))
-            return false;
-    }
-    bool reserved = keys_reserve(keys, n);
-    part_discharge(round->part, (most - (keys->n_buckets - before)) * KEY_BYTES);
-    return reserved;
-}
-
 /* The round is closed, or is freed. */
 static void end_closing(struct core *core, const struct round *round)
 {
     core->closing--;
+    round->part->n_closing--;
     core->kept_record_bytes -= record_room_of_end(round->part);
 }
 
@@ -158,19 +134,10 @@ static void free_all_pushes(struct core *core, struct round *round)
             core->stats.pushes_discarded += free_pushes(core, &round->held[w]);
 }
 
-void round_free_sum(struct core *core, struct slot *slot)
-{
-    if (slot->sum == NULL)
-        return;
-    accumulator_free(slot->sum);
-    slot->sum = NULL;
-    core->accumulators_freed++;
-}
-
-static void free_sums(struct core *core, struct round *round)
+static void free_sums(struct round *round)
 {
     for (size_t i = 0; round->slots != NULL && i < round->part->tape.size; i++)
-        round_free_sum(core, &round->slots[i]);
+        accumulator_free(round->slots[i].sum);
 }
 
 void round_free(struct core *core, struct round *round)
@@ -178,14 +145,10 @@ void round_free(struct core *core, struct round *round)
     must(list_empty(&round->pulls) && round->batch == NULL && !round->storing);
     must(round->in_place == NULL || list_empty(&round->in_place->pushes));
     free_all_pushes(core, round);
-    free_sums(core, round);
+    free_sums(round);
     if (round->state == ROUND_CLOSING)
         end_closing(core, round);
-    part_discharge(round->part, round->keys.n_buckets * (uint64_t)KEY_BYTES);
     keys_free(&round->keys);
-    for (int r = 0; r < STORED_COUNT; r++)
-        round->part->stored[r] -= round->stored[r];
-    results_retire(core, round->results);
     results_unref(core, round->results);
     results_unref(core, round->rests);
     heap_remove(&core->graces, &round->grace);
@@ -300,6 +263,7 @@ bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms
     round->state = ROUND_CLOSING;
     round->closing_ms = now_ms;
     core->closing++;
+    round->part->n_closing++;
     core->kept_record_bytes += record_room_of_end(round->part);
     record_add(core, round->part, &round->closing,
                (struct record){.kind = RECORD_CLOSING, .round = round->number});
@@ -311,7 +275,7 @@ void round_set_closed(struct core *core, struct round *round, uint64_t now_ms)
 {
     end_closing(core, round);
     free_all_pushes(core, round);
-    free_sums(core, round);
+    free_sums(round);
     free_unclosed(round);
     round->state = ROUND_CLOSED;
     round->closed_ms = now_ms;
@@ -335,8 +299,6 @@ static void make_eligible(struct core *core, struct round *round, struct push *p
             round->complete[round->n_complete++] = term->node;
     }
     list_append(&round->staged, &push->link);
-    round->staged_bytes += push_cost(push);
-    round->stuck_at = 0;
     if (round->n_complete > 0)
         round_due(core, round);
 }
@@ -378,15 +340,13 @@ const struct key *round_count_push(struct round *round, const struct push *push)
 void round_take_push(struct core *core, struct round *round, struct push *push, uint64_t now_ms)
 {
     uint32_t worker = push->worker;
-    for (int r = 0; r < STORED_COUNT; r++) {
-        round->stored[r] += push->stored[r];
-        push->stored[r] = 0;
-    }
     traces_push(round->traces, push, now_ms);
     bool all_final = push->final && set_final(core, round, worker, now_ms);
     bool held = has_quorum_rule(round->part) && !round_worker_final(round, worker);
     if (round->held != NULL && !held)
         make_worker_eligible(core, round, worker);
+    if (push->n_terms > 0)
+        round->staged_bytes += push_cost(push);
     if (push->n_terms == 0)
         push_end(core, push);
     else if (held)

@@ -23,9 +23,8 @@ struct round {
     uint64_t opened_ms;
     uint64_t closing_ms;
     uint64_t closed_ms;
-    uint64_t pushes;               /* number of accepted pushes */
-    uint64_t bytes;                /* size of the bodies of all accepted pushes */
-    uint64_t stored[STORED_COUNT]; /* bytes in part.stored, for accepted pushes */
+    uint64_t pushes; /* number of accepted pushes */
+    uint64_t bytes;  /* size of the bodies of all accepted pushes */
 
     uint64_t *final;  /* one bit for each worker that is final */
     uint64_t *pushed; /* one bit for each worker with an accepted push */
@@ -38,29 +37,30 @@ struct round {
     struct list staged;    /* struct push.link: accepted pushes that have staging */
     struct list *held;     /* for each worker, pushes that count if it becomes final; zeroed
                                until the first one. NULL: quorum == world_size, or closed */
-    uint64_t staged_bytes; /* staging that the pushes in `staged` use */
+    uint64_t staged_bytes; /* staging that the pushes in `staged` and `held` use */
     uint32_t *complete;    /* nodes that have all expected contributions, to be folded now */
     uint32_t n_complete;
 
     struct list due;           /* core.due_rounds */
     struct batch *batch;       /* the fold that runs */
     struct in_place *in_place; /* NULL: no push could be folded in place */
-    uint64_t stuck_at;         /* an early fold freed nothing at this 1 + core.accumulators_freed */
-    struct results *results;   /* NULL: no node has a sum yet */
-    struct results *rests; /* what rounding took away, until the next round closes; NULL: none */
-    struct sums_copy copy; /* the sums that the store copies */
-    bool storing;          /* the store copies the sums, until EVENT_STORED */
-    uint64_t fold_at_ms;   /* no fold begins earlier: the store was full */
-    struct list pulls;     /* struct pull.link: waiting pulls */
-    struct action action;  /* ACTION_ROUND_CLOSED */
-    struct record closing; /* RECORD_CLOSING */
-    struct record sums;    /* RECORD_SUMS */
-    struct record carried; /* RECORD_RESTS */
+    bool stuck;              /* an early fold has freed nothing: its accumulators need more room */
+    struct results *results; /* NULL: no node has a sum yet */
+    struct results *rests;   /* what rounding took away, until the next round closes; NULL: none */
+    struct sums_copy copy;   /* the sums that the store copies */
+    bool storing;            /* the store copies the sums, until EVENT_STORED */
+    uint64_t fold_at_ms;     /* no fold begins earlier: the store was full */
+    struct list pulls;       /* struct pull.link: waiting pulls */
+    struct action action;    /* ACTION_ROUND_CLOSED */
+    struct record closing;   /* RECORD_CLOSING */
+    struct record sums;      /* RECORD_SUMS */
+    struct record carried;   /* RECORD_RESTS */
 };
 
-/* What the rounds that exist at a time need, apart from tensors, if each worker pushes once in
- * each of them. */
-uint64_t rounds_overhead(const struct part *part);
+/* What the rounds that exist at a time need: without tensors and keys, and for the keys of so many
+ * pushes in each round. */
+uint64_t rounds_list_bytes(const struct part *part);
+uint64_t rounds_key_bytes(const struct part *part, uint64_t pushes);
 
 /* Adds an open round to the part. NULL: no memory. */
 struct round *round_new(struct core *core, struct part *part, uint64_t number, uint64_t now_ms);
@@ -68,9 +68,6 @@ struct round *round_new(struct core *core, struct part *part, uint64_t number, u
 /* Frees the round and its pushes. No pull may wait, no fold may run, and no store may copy the
  * sums. */
 void round_free(struct core *core, struct round *round);
-
-/* Frees the sum that an early fold made. */
-void round_free_sum(struct core *core, struct slot *slot);
 
 /* NULL: the round is retired, or has not begun. */
 struct round *round_find(const struct part *part, uint64_t number);
@@ -94,11 +91,8 @@ void round_due(struct core *core, struct round *round);
  * stays open and tries again soon. */
 bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms);
 
-/* Makes room for the keys of n more pushes. */
-MUST_USE bool round_reserve_keys(struct round *round, uint32_t n);
-
-/* Counts an accepted push, and returns its key, which must be new. round_reserve_keys() has made
- * room for the key. */
+/* Counts an accepted push, and returns its key, which must be new. keys_reserve() has made room
+ * for the key. */
 const struct key *round_count_push(struct round *round, const struct push *push);
 
 /* Stages a counted push, or holds it until its worker is final. Frees a push without terms. The

@@ -1,8 +1,8 @@
 /* When to fold, and when a round is closed.
  *
  * A fold of many contributions at once needs half the memory traffic of adding each on arrival. So
- * a node is folded when it has all expected contributions or when its round closes. Only a full
- * staging budget makes rounds fold earlier. A round has one fold at a time, so that two folds never
+ * a node is folded when it has all expected contributions or when its round closes. Only a lack
+ * of staging makes rounds fold earlier. A round has one fold at a time, so that two folds never
  * write to the same accumulator. */
 #include "core/batch.h"
 #include "core/in_place.h"
@@ -24,7 +24,7 @@ static bool may_close(const struct round *round)
     return round->state == ROUND_CLOSING && is_next_to_close(round);
 }
 
-/* The part has reserved results for one round that is not closed: see needed_results(). */
+/* The part has reserved results for one round that is not closed: see admission.c. */
 static bool may_read_out_complete(const struct round *round)
 {
     return round->n_complete > 0 && is_next_to_close(round);
@@ -53,7 +53,6 @@ static void retire_old_rounds(struct core *core, struct part *part, uint64_t fir
         struct round *round = list_entry(link, struct round, link);
         if (round->number >= first)
             return;
-        results_retire(core, round->results);
         remember_final_pushes(part, round);
         list_remove(&round->link);
         list_append(&core->retired_rounds, &round->link);
@@ -94,7 +93,6 @@ static void close_round(struct core *core, struct update *update, struct round *
         (struct record){.kind = RECORD_SUMS,
                         .round = round->number,
                         .sums = {.data = sums == NULL ? NULL : sums->data,
-                                 .segment = sums == NULL ? NULL : sums->segment,
                                  .bytes = sums == NULL ? 0 : sums->bytes,
                                  .nodes = sums == NULL ? NULL : sums->nodes,
                                  .n_nodes = sums == NULL ? 0 : round->part->tape.size,
@@ -117,8 +115,7 @@ static void close_round(struct core *core, struct update *update, struct round *
 static bool store_sums(struct core *core, struct update *update, struct round *round, bool in_place)
 {
     const struct results *sums = round->results;
-    if (!core->config.store_copies || !is_recorded(core, round->part) || sums == NULL ||
-        !(in_place || round->part->rules.carry))
+    if (!is_recorded(core, round->part) || sums == NULL || !(in_place || round->part->rules.carry))
         return false;
     round->copy = (struct sums_copy){.action.kind = ACTION_STORE,
                                      .round = round,
@@ -175,39 +172,19 @@ void schedule_run(struct core *core, struct update *update, uint64_t now_ms)
     list_move(&core->due_rounds, &without_memory);
 }
 
-/* If staging is kept for a store, no push is folded early.
- *
- * Returns the round whose early fold frees the most staging, or NULL. Sets *progress if a round
- * with pushes will close without help. */
-static struct round *best_for_early(const struct core *core, bool *progress)
+bool schedule_early(struct core *core, struct update *update, struct part *part)
 {
-    struct round *best = NULL;
-    list_each (part_link, &core->parts) {
-        struct part *part = list_entry(part_link, struct part, link);
-        list_each (link, &part->rounds) {
-            struct round *round = list_entry(link, struct round, link);
-            if (round->pushes > 0 && heap_contains(&round->grace))
-                *progress = true;
-            if (round->batch == NULL && round->stuck_at != core->accumulators_freed + 1 &&
-                round->staged_bytes > (best == NULL ? 0 : best->staged_bytes))
-                best = round;
-        }
-    }
-    return best;
-}
-
-bool schedule_early(struct core *core, struct update *update)
-{
-    bool progress = core->stats.folds_running > 0 || core->stats.bodies_receiving > 0 ||
-                    !list_empty(&core->due_rounds) || heap_first(&core->in_place_waits) != NULL;
-    struct round *round;
-    while ((round = best_for_early(core, &progress)) != NULL && !keeps_staging(core)) {
+    struct round *round = round_open(part);
+    if (round->batch != NULL || part->n_closing > 0)
+        return true;
+    if (part->room.accumulators > 0 && round->staged_bytes > 0 && !round->stuck) {
         struct batch *started = NULL;
+        part->accumulators.bytes_max = part->room.accumulators;
         if (batch_start(core, update, round, BATCH_EARLY, &started) && started != NULL)
             return true;
-        round->stuck_at = core->accumulators_freed + 1;
+        round->stuck = true;
     }
-    return progress;
+    return part->arriving_bytes > 0 || heap_contains(&round->grace) || !list_empty(&round->due);
 }
 
 /* The round has no fold any more, and is not closed. */
@@ -301,16 +278,15 @@ static void run_folds(struct core *core, struct update *update, uint64_t now_ms)
     }
 }
 
-void schedule_restored_push(struct core *core, uint64_t now_ms)
+void schedule_restored_push(struct core *core, struct round *round, uint64_t now_ms)
 {
     struct update *update = &core->restoring;
     list_init(&update->actions);
-    while (!keeps_staging(core) && core->staging.used > core->staging.max) {
-        schedule_early(core, update);
-        if (list_empty(&update->actions))
-            return;
-        run_folds(core, update, now_ms);
-    }
+    if (round->state == ROUND_OPEN && may_read_out_complete(round))
+        (void)serve_round(core, update, round, now_ms);
+    else if (round->state == ROUND_OPEN)
+        schedule_early(core, update, round->part);
+    run_folds(core, update, now_ms);
 }
 
 void schedule_restored_sums(struct core *core, struct round *round, uint64_t now_ms)

@@ -65,7 +65,9 @@ struct pinned_source *sources_pin(const struct push_offer *offer)
 
 void sources_free(struct pinned_source *sources, size_t n)
 {
-    for (size_t i = 0; i < n && sources != NULL; i++)
+    if (sources == NULL)
+        return;
+    for (size_t i = 0; i < n; i++)
         mapping_unref(sources[i].mapping);
     free(sources);
 }

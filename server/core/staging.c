@@ -1,21 +1,19 @@
-/* Memory for the bodies of pushes. An eighth is only for jobs that have little there. Parts take
- * turns, so that many pushes of one part cannot delay another part. Pushes of one part are granted
- * in the order of their offers. While the first push of the queue does not fit, only jobs that have
- * little there go on.
+/* Memory for the bodies of pushes. The pushes of a part get it in the order of their offers.
  *
- * Each job has a guarantee: the most staging that it has used. All guarantees together are at most
- * an eighth of the memory. A push within the guarantee fits even if other jobs have taken all
- * memory, so the memory for tensors can be exceeded by that eighth.
+ * For the first waiting push of each part, the first of these that is possible happens:
+ * 1. The push fits the room of its part.
+ * 2. The push borrows memory, if a fold can give it back.
+ * 3. The round has more pushes than the part has room for: the part asks for a larger room.
+ * 4. The part drops an interrupted push.
+ * 5. The push waits for a fold or for other bodies of its part. An early fold starts if it can.
+ * 6. The push is refused, because it would wait for ever.
  *
- * If the first waiting push does not fit, interrupted pushes are dropped, and then jobs that have
- * ended. Then staged pushes are folded early, and then expendable parts are deleted. If nothing can
- * free staging, the push is refused: it would wait for ever. But a job that has less there than
- * another one first waits for the late workers of that job.
+ * A new reservation can include memory that is lent. Its part is then a creditor: its pushes wait,
+ * and all parts with loans fold early.
  *
- * A push that exceeds the share of its token (shares.h) delays no push of another token. */
-#include <string.h>
-
-#include "core/in_place.h"
+ * What can go wrong:
+ *   5   sums of extreme values need larger accumulators     as 3, and else 6
+ *       the same, while a creditor waits                    the next step deletes the part */
 #include "core/interrupted.h"
 #include "core/state.h"
 
@@ -29,193 +27,120 @@ static bool needs_no_staging(const struct push *push)
 void staging_wait(struct core *core, struct intake *intake)
 {
     struct part *part = intake->push->part;
-    bool first = needs_no_staging(intake->push);
-    list_append(first ? part->waiting.next : &part->waiting, &intake->wait);
-    if (first)
-        list_remove(&part->turn);
-    if (list_empty(&part->turn))
-        list_append(first ? core->staging_queue.next : &core->staging_queue, &part->turn);
+    list_append(needs_no_staging(intake->push) ? part->waiting.next : &part->waiting,
+                &intake->wait);
+    if (list_empty(&part->queued))
+        list_append(&core->staging_queue, &part->queued);
 }
 
-/* modest: only if the job has little in the staging. */
-static bool push_fits(const struct core *core, const struct push *push, bool modest)
-{
-    const uint64_t cost = push_cost(push);
-    const uint64_t staged = push->part->job->staged_bytes;
-    uint64_t used = core->staging.used;
-    uint64_t max = memory_for_pushes(core);
-    const bool guaranteed =
-        push->part->has_fitted && staged + cost <= push->part->job->guaranteed_bytes;
-    if (guaranteed || max > core->staging.max)
-        max = core->staging.max;
-    const bool little = staged == 0 || staged + cost <= KEPT_FOR_OTHERS(max);
-    if (!little)
-        max -= KEPT_FOR_OTHERS(max);
-    return needs_no_staging(push) || ((little || !modest) && used <= max && cost <= max - used);
-}
-
-/* The first push of a part also reserves memory for the sums here, if it has not done so yet. If a
- * scope exceeds its share, its later pushes wait without a further check. */
-static bool is_within_share(struct core *core, struct peer *peer)
-{
-    struct reply *reply = &peer->intake.reply; /* gets the reason */
-    const struct scope *scope = &peer->scope;
-    const struct scope *over = core->over_share;
-    struct push *push = peer->intake.push;
-    if (scope->n == 0 || needs_no_staging(push))
-        return true;
-    if (over != NULL && over->n == scope->n && memcmp(over->job, scope->job, scope->n) == 0)
-        return false;
-    error_clear(&reply->error);
-    if ((!push->lacks_results || parts_reserve_results(core, scope, push, reply) == CODE_OK) &&
-        share_check(core, scope, push->part, RESOURCE_STAGING, push_cost(push), &reply->error) ==
-            CODE_OK)
-        return true;
-    core->over_share = scope;
-    return false;
-}
-
-static struct peer *first_waiting(const struct part *part)
-{
-    return list_entry(list_entry(part->waiting.next, struct intake, wait), struct peer, intake);
-}
-
-/* A job gets at most as much as it leaves for the guarantees of others. */
-static void raise_guarantee(struct core *core, struct job *job)
-{
-    const uint64_t others = core->guaranteed_bytes - job->guaranteed_bytes;
-    const uint64_t most = (KEPT_FOR_OTHERS(core->config.memory_bytes) - others) / 2;
-    const uint64_t bytes = job->staged_bytes < most ? job->staged_bytes : most;
-    if (bytes <= job->guaranteed_bytes)
-        return;
-    job->guaranteed_bytes = bytes;
-    core->guaranteed_bytes = others + bytes;
-}
-
-/* Returns false if there is no memory, though the budget has room. */
-static bool grant_staging(struct core *core, struct update *update, struct peer *peer)
+static void grant_staging(struct core *core, struct update *update, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
-    if (!push_take_staging(core, intake->push))
-        return false;
-    if (!needs_no_staging(intake->push)) {
-        intake->push->part->has_fitted = true;
-        raise_guarantee(core, intake->push->part->job);
+    if (!push_take_staging(core, intake->push)) {
+        intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
+                      "the system has no memory for the body");
+        return;
     }
     list_remove(&intake->wait);
     core->stats.pushes_waiting--;
     intake_grant(core, update, peer);
-    return true;
 }
 
-/* Grants staging to the first push of the part, if it fits. Then it is the turn of others. */
-static bool grant_first(struct core *core, struct update *update, struct part *part, bool modest)
+/* The staging that stays in use until the open round closes or is folded early. */
+static uint64_t open_bytes(const struct part *part)
 {
-    struct peer *peer = first_waiting(part);
-    if (!push_fits(core, peer->intake.push, modest) || !grant_staging(core, update, peer))
+    return round_open(part)->staged_bytes + part->arriving_bytes;
+}
+
+/* True if folds can bring the part back into its room, with a push of this cost. */
+static bool can_repay(const struct part *part, uint64_t cost)
+{
+    if (part->room.accumulators > 0 && !round_open(part)->stuck)
+        return cost <= part->room.staging;
+    return open_bytes(part) + cost <= part->room.staging;
+}
+
+/* Steps 1 to 6. Returns false if the push has to wait. */
+static bool serve_push(struct core *core, struct update *update, struct peer *peer)
+{
+    const struct push *push = peer->intake.push;
+    struct part *part = push->part;
+    const uint64_t cost = push_cost(push);
+    if (!needs_no_staging(push) && !list_empty(&part->creditor))
         return false;
-    list_remove(&part->turn);
-    if (!list_empty(&part->waiting))
-        list_append(&core->staging_queue, &part->turn);
+    if (needs_no_staging(push) || memory_fits_room(part, USE_STAGING, cost) ||
+        (can_repay(part, cost) && memory_can_lend(&core->memory, cost))) {
+        grant_staging(core, update, peer);
+        return true;
+    }
+    struct reply *reply = reply_to_push(peer, push);
+    if (!can_repay(part, cost)) {
+        const struct room room = admission_room_for_pushes(part, open_bytes(part), cost);
+        if (admission_grow(core, part, &room, reply) == CODE_OK)
+            return true;
+    }
+    if (interrupted_end_first(core, part))
+        return true;
+    const bool was_stuck = round_open(part)->stuck;
+    if (schedule_early(core, update, part))
+        return false;
+    if (round_open(part)->stuck && !was_stuck) /* no accumulator could be made */
+        return true;
+    must(reply->error.code != CODE_OK);
+    error_prefix(&reply->error, "%s: ",
+                 was_stuck ? "the sums have extreme values" : "the round is larger than planned");
+    intake_refuse_with_reply(core, update, peer);
     return true;
 }
 
-/* Grants staging to all pushes that fit and whose job has little there. */
-static void grant_modest(struct core *core, struct update *update)
+/* Makes the part give back the staging that it has borrowed. */
+static void recall_loan(struct core *core, struct update *update, struct part *part)
 {
-    list_each (turn, &core->staging_queue) {
-        struct part *part = list_entry(turn, struct part, turn);
-        while (!list_empty(&part->waiting) && is_within_share(core, first_waiting(part)) &&
-               grant_first(core, update, part, true))
+    while (!memory_fits_room(part, USE_STAGING, 0) && interrupted_end_first(core, part))
+        ;
+    while (!memory_fits_room(part, USE_STAGING, 0) && !schedule_early(core, update, part)) {
+        const struct room room = admission_room_for_pushes(part, part->staged_bytes, 0);
+        const uint64_t more = room_bytes(part, &room) - part->reserved_bytes;
+        if (round_open(part)->stuck && more > memory_unreserved(&core->memory)) {
+            core->defaulter = part;
+            return;
+        }
+        admission_set_room(core, part, &room);
+    }
+}
+
+static void recall_loans(struct core *core, struct update *update)
+{
+    list_each (link, &core->parts)
+        if (memory_is_overdrawn(&core->memory))
+            recall_loan(core, update, list_entry(link, struct part, link));
+    if (memory_is_overdrawn(&core->memory))
+        return;
+    core->defaulter = NULL;
+    list_each (link, &core->creditors)
+        list_remove(link);
+}
+
+static void serve_parts(struct core *core, struct update *update)
+{
+    list_each (link, &core->staging_queue) {
+        struct part *part = list_entry(link, struct part, queued);
+        struct list *first;
+        while ((first = list_first(&part->waiting)) != NULL &&
+               serve_push(core, update, list_entry(first, struct peer, intake.wait)))
             ;
+        if (first == NULL)
+            list_remove(link);
     }
 }
 
-/* Returns the most staging that a job has whose last push is recent: its late workers may still
- * come. Sets when that ends. The jobs of `own` do not count. */
-static uint64_t most_staged_lately(struct core *core, const struct scope *own, uint64_t now_ms)
+void staging_grant(struct core *core, struct update *update)
 {
-    uint64_t most = 0;
-    list_each (link, &core->parts) {
-        const struct part *part = list_entry(link, struct part, link);
-        const struct round *round = round_open(part);
-        const uint64_t until_ms = round->traces->pushed_ms + core->config.late_worker_ms;
-        if (round->pushes > 0 && now_ms < until_ms && part->job->staged_bytes > most &&
-            (own == NULL || strncmp(part->job->name, own->job, own->n) != 0)) {
-            most = part->job->staged_bytes;
-            core->staging_wake_ms = until_ms;
-        }
-    }
-    return most;
-}
-
-/* Pushes in shared memory need no staging if they meet those of all other workers. Returns false if
- * the part has no such push. */
-static bool wait_in_place(struct core *core, struct part *part, uint64_t now_ms)
-{
-    bool joined = false;
-    list_each (wait, &part->waiting)
-        joined |= in_place_join(core, list_entry(wait, struct intake, wait), now_ms);
-    return joined;
-}
-
-/* The first push of the part exceeds its share. It waits behind all others, if staging can become
- * free. */
-static void put_off(struct core *core, struct update *update, struct part *part, struct list *later,
-                    uint64_t now_ms)
-{
-    struct peer *peer = first_waiting(part);
-    if (list_empty(later) && !schedule_early(core, update)) {
-        const struct error why = peer->intake.reply.error;
-        core->over_share = NULL;
-        if (interrupted_end_first(core) || wait_in_place(core, part, now_ms))
-            return;
-        if (most_staged_lately(core, &peer->scope, now_ms) <= part->job->staged_bytes) {
-            intake_refuse(core, update, peer, why.code, why.message);
-            return;
-        }
-    }
-    list_remove(&part->turn);
-    list_append(later, &part->turn);
-}
-
-void staging_grant(struct core *core, struct update *update, uint64_t now_ms)
-{
-    struct list *turn;
-    struct list later; /* struct part.turn: parts that let all others go first */
-    uint64_t most = 0;
-    list_init(&later);
-    core->over_share = NULL;
-    core->staging_wake_ms = NO_WAKE;
-    while ((turn = list_first(&core->staging_queue)) != NULL) {
-        struct part *part = list_entry(turn, struct part, turn);
-        if (list_empty(&part->waiting)) {
-            list_remove(turn);
-        } else if (!is_within_share(core, first_waiting(part))) {
-            put_off(core, update, part, &later, now_ms);
-        } else if (grant_first(core, update, part, false) || interrupted_end_first(core)) {
-            continue;
-        } else if (part->job->staged_bytes < most) {
-            list_remove(turn);
-            list_append(&later, turn);
-        } else if (memory_ended_job(core, UINT64_MAX) != NULL) {
-            core->push_needs_memory = true;
-            break;
-        } else if (schedule_early(core, update)) {
-            grant_modest(core, update);
-            break;
-        } else if (memory_expendable_part(core) != NULL) {
-            core->push_needs_memory = true;
-            break;
-        } else if (!wait_in_place(core, part, now_ms) &&
-                   (most = most_staged_lately(core, NULL, now_ms)) <= part->job->staged_bytes) {
-            struct peer *peer = first_waiting(part);
-            intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
-                          push_fits(core, peer->intake.push, false)
-                              ? "memory for the body is exhausted"
-                              : "the staging is full and nothing in progress can free it "
-                                "(--memory)");
-        }
-    }
-    list_move(&core->staging_queue, &later);
+    bool has_recalled;
+    do {
+        if (!list_empty(&core->creditors))
+            recall_loans(core, update);
+        has_recalled = !list_empty(&core->creditors);
+        serve_parts(core, update);
+    } while (!has_recalled && !list_empty(&core->creditors));
 }

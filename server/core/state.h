@@ -3,16 +3,18 @@
  * The files call each other in one direction, downwards in this list:
  *   core.c                                    runs the phases of a step
  *   restore.c                                 takes back the records of an earlier core
- *   offer.c, staging.c, removal.c, jobs.c     answer requests, and decide who gets memory
+ *   reclaim.c                                 takes memory from jobs whose workers are gone
+ *   offer.c, staging.c, removal.c, jobs.c     answer requests
  *   schedule.c                                decides what is folded, and closes rounds
  *   commit.c, pulls.c, interrupted.c          count a push, answer a pull, continue a push
  *   intake.c, in_place.c, batch.c             the ways of a push to its fold
- *   push_check.c, round.c, pushes.c, results.c, record.c, reply.c, shares.c, memory.c */
+ *   admission.c                               decides who gets memory
+ *   push_check.c, round.c, pushes.c, results.c, record.c, reply.c, memory.c */
 #pragma once
 
 #include "base/heap.h"
-#include "base/pool.h"
 #include "core/core.h"
+#include "core/memory.h"
 #include "core/part.h"
 #include "core/pulls.h"
 #include "core/pushes.h"
@@ -26,19 +28,18 @@ enum {
 
 struct core {
     struct core_config config;
-    struct budget accumulators;
-    struct budget overhead; /* memory of all parts for everything but tensors */
-    uint64_t pull_bytes;    /* bytes that waiting pulls use of `overhead` */
-    struct pool staging;
-    struct pool results;
-    uint64_t retired_bytes; /* sums of retired rounds, not charged to `results` */
-    uint64_t unread_bytes;  /* sums of retired rounds that replies still read */
+    uint64_t now_ms; /* time of this step */
+    uint64_t steps;  /* number of this step */
+
+    struct memory memory;
+    struct list creditors;  /* struct part.creditor: parts whose room is still lent to others */
+    struct part *defaulter; /* cannot give its loan back, and the next step deletes it; or NULL */
+    bool has_too_many_jobs; /* the next step deletes a job that is gone: see LIMIT_JOBS */
+    uint64_t gone_at_ms;    /* when the next job may be gone: see job_is_gone() */
+    uint64_t age_at_ms;     /* when the pool next frees its unused blocks: see POOL_AGE_MS */
     uint64_t lost_bytes;    /* sums whose views were lost: see LOST_VIEW_MS */
     uint64_t lost_until_ms;
-    uint64_t reserved_result_bytes;        /* sum of part.result_bytes of all parts */
-    uint64_t guaranteed_bytes;             /* sum of job.guaranteed_bytes of all jobs */
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
-    uint64_t stored_peak[STORED_COUNT];    /* sum of part.stored_peak of all parts */
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
     uint64_t n_segments;
     uint64_t segments_made;
@@ -51,13 +52,10 @@ struct core {
     struct list job_buckets[JOB_BUCKETS]; /* struct job.bucket, by name */
     struct list parts;                    /* struct part.link, oldest first */
 
-    struct list staging_queue;      /* struct part.turn: parts with pushes that wait for staging */
-    bool push_needs_memory;         /* the next step deletes an ended job or an expendable part */
-    uint64_t staging_wake_ms;       /* until when pushes wait for the late workers of another job */
-    const struct scope *over_share; /* last scope that staging_grant() found over its share */
-    struct list interrupted;        /* struct interrupted.link */
-    struct list due_rounds;         /* struct round.due: rounds that may have something to fold */
-    struct list ready_pulls;        /* struct pull.link: have their sums; ticks answer them */
+    struct list staging_queue; /* struct part.queued: parts with pushes that wait for staging */
+    struct list interrupted;   /* struct interrupted.link */
+    struct list due_rounds;    /* struct round.due: rounds that may have something to fold */
+    struct list ready_pulls;   /* struct pull.link: have their sums; ticks answer them */
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
     struct heap in_place_waits; /* struct in_place.deadline */
@@ -67,19 +65,11 @@ struct core {
     struct list retired_rounds; /* struct round.link */
     struct list deleted_parts;  /* struct part.link */
 
-    struct list lingering_parts; /* struct part.link: deleted, but a reply or a fold uses them */
-
-    uint64_t accumulators_freed; /* counts freed accumulators: see round.stuck_at */
-    bool store_is_full;          /* event.store_is_full of this step */
+    bool store_is_full; /* event.store_is_full of this step */
     bool stopping;
     unsigned closing;        /* number of rounds that are closing */
     struct core_stats stats; /* core_stats() adds the state of the budgets */
 };
-
-static inline uint64_t left_of(uint64_t bytes, uint64_t used)
-{
-    return used < bytes ? bytes - used : 0;
-}
 
 /* False: no store hears of the part. */
 static inline bool is_recorded(const struct core *core, const struct part *part)
@@ -97,12 +87,6 @@ static inline void record_add(struct core *core, const struct part *part, struct
     *at = record;
     at->part = part->id;
     list_append(&core->records, &at->link);
-}
-
-/* True if a store needs the staging of a push until its round is closed. */
-static inline bool keeps_staging(const struct core *core)
-{
-    return core->config.records && !core->config.store_copies;
 }
 
 /* -- reply.c -- */
@@ -133,12 +117,11 @@ enum code record_check_room(const struct core *core, const struct part *part, st
 uint64_t record_room_of_part(const struct part *part);
 uint64_t record_room_of_push(const struct push *push);
 
-/* Counts what a store keeps of a new part or of a push, if the share of the scope has room. Else
- * returns CODE_RESOURCE_EXHAUSTED. */
-enum code record_charge_part(struct core *core, const struct scope *scope, struct part *part,
-                             struct error *error);
-enum code record_charge_push(struct core *core, const struct scope *scope, struct push *push,
-                             struct error *error);
+/* Adds the RECORD_ROOM of the part to the records of this step, or updates it there. */
+void record_room(struct core *core, struct part *part);
+
+/* The part whose records tell about the whole job. NULL: no store hears of the job. */
+struct part *record_part_of(const struct core *core, const struct job *job);
 
 /* The room for the records that end a round of the part: CLOSING, SUMS and RESTS. */
 uint64_t record_room_of_end(const struct part *part);
@@ -148,10 +131,11 @@ uint64_t record_room_kept(const struct part *part);
 
 /* -- traces.c -- */
 
-/* Bytes of the traces of a round, which begin as zeros. */
+/* What the traces of a round need at most. */
 uint64_t traces_bytes(const struct part *part);
 
-void traces_free(struct traces *traces, struct part *part); /* NULL is allowed */
+struct traces *traces_new(const struct part *part); /* NULL: no memory */
+void traces_free(struct traces *traces);            /* NULL is allowed */
 
 /* Returns the place of the worker in traces.workers, or TRACED_WORKERS if it has none. */
 uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker);
@@ -159,7 +143,7 @@ uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t w
 /* The peer has offered a push as this worker: updates part.members. */
 void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms);
 
-/* The push counts from now on. Takes its scalars, unless the part has no memory for them. */
+/* The push counts from now on. Takes its scalars, unless there is no memory for them. */
 void traces_push(struct traces *traces, struct push *push, uint64_t now_ms);
 
 /* The worker has repeated a push, which counts only once. */
@@ -197,6 +181,40 @@ enum code push_check_node(struct round *round, uint32_t id, uint32_t weight, str
  * slot.offered. Adds the push to these; slots_forget_offered() takes them back. */
 enum code push_check_expected(const struct push *push, struct round *round, struct error *error);
 
+/* -- admission.c -- */
+
+/* Sets part.needs of a new part. Any thread can call it. */
+void admission_plan(struct part *part);
+
+/* The room with which the open round of the part can take one more push, and close. */
+struct room admission_room_for_round(const struct part *part);
+
+/* The next larger room for a push of this cost, beside open_bytes of pushes in the open round. */
+struct room admission_room_for_pushes(const struct part *part, uint64_t open_bytes, uint64_t cost);
+
+/* May the part have the room? Else returns CODE_RESOURCE_EXHAUSTED in the reply. job: as for
+ * memory_of_job() */
+MUST_USE enum code admission_check(const struct core *core, const struct job *job,
+                                   const struct part *part, const struct room *room,
+                                   struct reply *reply);
+
+/* Gives the part the room without a check, and records that. */
+void admission_set_room(struct core *core, struct part *part, const struct room *room);
+
+/* The part has got more room. Notes what others have to give up or give back for that. */
+void admission_collect(struct core *core, struct part *part);
+
+/* The three functions above, for a part that exists. */
+MUST_USE enum code admission_grow(struct core *core, struct part *part, const struct room *room,
+                                  struct reply *reply);
+
+/* Makes sure of admission_room_for_round(). CODE_UNAVAILABLE: too many rounds are closing. */
+MUST_USE enum code admission_continue(struct core *core, struct part *part, struct reply *reply);
+
+/* True if the job has ended and has no worker. Also true if it has one of the two, and no worker
+ * has made a request for core_config.job_timeout_ms. */
+bool job_is_gone(const struct core *core, const struct job *job);
+
 /* -- intake.c -- */
 
 /* The push has its staging: its body can be read. */
@@ -213,6 +231,9 @@ void intake_end(struct core *core, struct peer *peer);
 void intake_refuse(struct core *core, struct update *update, struct peer *peer, enum code code,
                    const char *why);
 
+/* Refuses a waiting or granted push with the error in peer->intake.reply. */
+void intake_refuse_with_reply(struct core *core, struct update *update, struct peer *peer);
+
 /* -- commit.c -- */
 
 void push_body_complete(struct core *core, const struct event *event, struct update *update);
@@ -226,16 +247,16 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
 /* Starts all folds that are due and have memory; closes rounds without a fold. */
 void schedule_run(struct core *core, struct update *update, uint64_t now_ms);
 
-/* Folds staged pushes of an open round. False: neither that nor anything in progress can free
- * staging. */
-bool schedule_early(struct core *core, struct update *update);
+/* Folds the staged pushes of the open round, if the part has room for accumulators. False: neither
+ * that nor anything in progress can free staging of the part. */
+bool schedule_early(struct core *core, struct update *update, struct part *part);
 
 void schedule_folded(struct core *core, const struct event *event, struct update *update);
 void schedule_stored(struct core *core, const struct event *event, struct update *update);
 
-/* Fold before the first step, if the store has copies of the bodies. A push was restored: folds
- * early what exceeds the staging budget. */
-void schedule_restored_push(struct core *core, uint64_t now_ms);
+/* Folds before the first step. The restored pushes of the round exceed its staging: folds what can
+ * be folded. */
+void schedule_restored_push(struct core *core, struct round *round, uint64_t now_ms);
 
 /* The round was closed: closes it again. If memory is lacking, a later step does that. */
 void schedule_restored_sums(struct core *core, struct round *round, uint64_t now_ms);
@@ -253,12 +274,12 @@ void staging_wait(struct core *core, struct intake *intake);
 static inline void staging_wait_all(struct core *core, struct part *part, struct list *pushes)
 {
     list_move(&part->waiting, pushes);
-    if (list_empty(&part->turn))
-        list_append(&core->staging_queue, &part->turn);
+    if (list_empty(&part->queued))
+        list_append(&core->staging_queue, &part->queued);
 }
 
-/* Grants staging to waiting pushes. Parts take turns. Refuses those that would wait for ever. */
-void staging_grant(struct core *core, struct update *update, uint64_t now_ms);
+/* Grants staging to waiting pushes. Refuses those that would wait for ever. */
+void staging_grant(struct core *core, struct update *update);
 
 /* -- jobs.c -- */
 
@@ -278,46 +299,22 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
 MUST_USE enum code parts_add(struct core *core, const char *job, struct part *part, uint64_t id,
                              uint64_t round, uint64_t now_ms, struct error *error);
 
-/* Reserves memory for the sums of all rounds that the part may have at the same time, before its
- * first contribution. So no fold waits for the memory of another part, and a part that nobody uses
- * keeps no memory from others. CODE_RESOURCE_EXHAUSTED: other parts have reserved too much. If the
- * reason is only that the staging is too full for now, push.lacks_results is set. */
-MUST_USE enum code parts_reserve_results(struct core *core, const struct scope *scope,
-                                         struct push *push, struct reply *reply);
+/* The peer is a worker of this job from now on, and of no other one, unless it only reads. */
+void job_use(struct core *core, struct peer *peer, struct job *job);
+void job_leave(struct core *core, struct peer *peer);
 
-/* The same for a restored contribution or sum. Without results, no round of the part could ever
- * close, so the budget grows if it is too small. */
-void parts_restore_results(struct core *core, const struct round *round);
+/* A client says that the job has ended. */
+void job_end(struct core *core, struct job *job);
+
+/* The job goes on after its end, because the part is used. A helper does not count: a worker may
+ * leave after the others. */
+void job_resume(struct core *core, const struct part *used);
+
+/* Asks for a tick at the time when the job may be gone. */
+void job_watch(struct core *core, const struct job *job);
 
 /* Takes the part out of the list of parts. */
 void parts_remove(struct core *core, struct part *part);
-
-/* -- memory.c -- */
-
-/* What the pushes of all jobs may use together. */
-uint64_t memory_for_pushes(const struct core *core);
-
-/* What sums may use after their rounds are retired, because clients still read them. */
-uint64_t memory_for_readers(const struct core *core);
-
-/* What nobody uses or has reserved, not even a job that has ended. */
-uint64_t memory_unused(const struct core *core);
-
-/* What ended jobs have reserved for sums. expendable: also what expendable parts have. */
-uint64_t memory_reclaimable(const struct core *core, bool expendable);
-
-/* What the part may still reserve for sums. Jobs that have ended give their memory, and expendable
- * parts give theirs to parts that are not. Staged pushes do not count: they are folded soon. */
-uint64_t memory_for_sums(const struct core *core, const struct part *part);
-
-/* The oldest expendable part that has memory for sums. NULL: there is none. */
-struct part *memory_expendable_part(const struct core *core);
-
-/* True if jobs that have ended, or expendable parts, must give their memory now. */
-bool memory_is_short(const struct core *core);
-
-/* The job that has ended first, if that was before `before_ms`. NULL: there is none. */
-struct job *memory_ended_job(const struct core *core, uint64_t before_ms);
 
 /* -- removal.c -- */
 
@@ -325,13 +322,24 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
                         struct reply *reply);
 void remove_part(struct core *core, struct part *part);
 
-/* Deletes the job that has ended first, if that was before `before_ms`. Returns false if there is
- * no such job. */
-bool remove_ended_job(struct core *core, struct update *update, uint64_t before_ms);
+/* Also refuses the requests that wait for the part, with CODE_NOT_FOUND. */
+void remove_part_in_use(struct core *core, struct update *update, struct part *part,
+                        const char *why);
 
-/* Deletes memory_expendable_part(). Returns false if there is none. */
-bool remove_expendable_part(struct core *core, struct update *update);
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms);
 
 /* Refuses all requests that wait, and all later ones. */
 void remove_all_requests(struct core *core, struct update *update);
+
+/* -- reclaim.c. Call these before any action of the step names a round. -- */
+
+static inline bool reclaim_is_due(const struct core *core)
+{
+    return core->memory.need != NEED_NONE || core->defaulter != NULL || core->has_too_many_jobs;
+}
+
+/* Takes from others what the last step has promised to a part. */
+void reclaim_memory(struct core *core, struct update *update);
+
+/* Deletes the jobs that have ended more than ENDED_JOB_MS ago. */
+void reclaim_old_jobs(struct core *core, struct update *update);

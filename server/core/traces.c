@@ -11,16 +11,20 @@ enum {
 
 uint64_t traces_bytes(const struct part *part)
 {
-    return sizeof(struct traces) + part_traced_workers(part) * sizeof(struct worker_trace);
+    return sizeof(struct traces) +
+           part_traced_workers(part) * (sizeof(struct worker_trace) + SCALARS_BYTES);
 }
 
-void traces_free(struct traces *traces, struct part *part)
+struct traces *traces_new(const struct part *part)
 {
-    for (uint32_t i = 0; traces != NULL && i < traces->n_workers; i++) {
-        if (traces->workers[i].scalars != NULL)
-            part_discharge(part, SCALARS_BYTES);
+    return calloc(1,
+                  sizeof(struct traces) + part_traced_workers(part) * sizeof(struct worker_trace));
+}
+
+void traces_free(struct traces *traces)
+{
+    for (uint32_t i = 0; traces != NULL && i < traces->n_workers; i++)
         free(traces->workers[i].scalars);
-    }
     free(traces);
 }
 
@@ -41,15 +45,10 @@ uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t w
 
 /* -- Scalars -- */
 
-static bool allocate_scalars(struct worker_trace *trace, struct part *part)
+static bool allocate_scalars(struct worker_trace *trace)
 {
-    if (trace->scalars != NULL)
-        return true;
-    if (!part_charge(part, SCALARS_BYTES))
-        return false;
-    trace->scalars = malloc(SCALARS_BYTES);
     if (trace->scalars == NULL)
-        part_discharge(part, SCALARS_BYTES);
+        trace->scalars = malloc(SCALARS_BYTES);
     return trace->scalars != NULL;
 }
 
@@ -121,7 +120,7 @@ void traces_push(struct traces *traces, struct push *push, uint64_t now_ms)
         struct worker_trace *trace = &traces->workers[push->place];
         if (push->final)
             trace->final_ms = now_ms;
-        if (push->n_scalars > 0 && allocate_scalars(trace, push->part))
+        if (push->n_scalars > 0 && allocate_scalars(trace))
             for (uint32_t i = 0; i < push->n_scalars; i++)
                 add_scalar(trace, &push->scalars[i]);
     }

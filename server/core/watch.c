@@ -17,15 +17,15 @@ const struct part *job_next_part(const struct job *job, const struct part *part)
 void core_stats(const struct core *core, struct core_stats *stats)
 {
     *stats = core->stats;
-    stats->memory_max = core->config.memory_bytes;
-    const uint64_t left = core_memory_left(core);
-    stats->memory_used = left < stats->memory_max ? stats->memory_max - left : 0;
-    stats->staging_used = core->staging.used;
-    stats->staging_max = core->staging.max;
-    stats->staging_kept = core->staging.kept;
-    stats->results_used = core->results.used;
-    stats->results_max = core->results.max;
-    stats->accumulators_used = atomic_load(&core->accumulators.bytes_used);
-    stats->accumulators_max = core->accumulators.bytes_max;
-    stats->overhead_used = atomic_load(&core->overhead.bytes_used);
+    stats->memory_max = core->memory.max;
+    stats->memory_used = core->memory.max - core_memory_left(core);
+    stats->memory_lent = core->memory.lent;
+    stats->memory_kept = core->memory.pool.kept;
+    stats->view_bytes = stats->results_used = core->memory.pinned;
+    list_each (link, &core->parts) {
+        const struct part *part = list_entry(link, struct part, link);
+        stats->staging_used += part->staged_bytes;
+        stats->results_used += part->sums_bytes;
+        stats->accumulators_used += atomic_load(&part->accumulators.bytes_used);
+    }
 }

@@ -86,8 +86,12 @@ void part_unref(struct part *part);
 
 struct core_stats {
     uint64_t jobs;
-    uint64_t jobs_removed;            /* ended jobs that were deleted to free memory */
-    uint64_t memory_used, memory_max; /* bytes for tensors that running jobs hold, and the limit */
+    uint64_t jobs_removed;    /* jobs that were deleted, because their workers were gone */
+    uint64_t memory_max;      /* bytes that jobs can reserve */
+    uint64_t memory_used;     /* bytes of memory_max that a new job cannot get */
+    uint64_t memory_lent;     /* bytes that parts use beyond their reservations */
+    uint64_t memory_kept;     /* bytes of free blocks that are kept for later */
+    uint64_t memory_refusals; /* requests that did not get the memory that they needed */
     uint64_t pushes_accepted, pushes_duplicate;
     uint64_t replies[CODE_COUNT]; /* all requests, by code */
     uint64_t contributions_accepted, contributions_ignored;
@@ -96,11 +100,8 @@ struct core_stats {
     uint64_t pushes_continued; /* pushes that went on after a lost connection */
     uint64_t folds, folds_early, folded_bytes;
     uint64_t folds_in_place, rounds_in_place; /* in-place folds that began, and that succeeded */
-    uint64_t staging_used, staging_max, staging_kept;
-    uint64_t results_used, results_max, results_spare;
-    uint64_t views, lent_bytes; /* open views, and the size of the sums that they show */
-    uint64_t accumulators_used, accumulators_max;
-    uint64_t overhead_used; /* bytes for everything about parts but tensors */
+    uint64_t staging_used, results_used, accumulators_used; /* bytes of tensors that exist */
+    uint64_t views, view_bytes; /* open views, and the size of the sums that they show */
     uint64_t pushes_waiting, pushes_waiting_in_place, pulls_waiting, bodies_receiving,
         folds_running;
 };

@@ -39,7 +39,7 @@ static bool is_for_core(const Gradfold__V1__Request *message)
 }
 
 /* Any thread can do this. */
-static void read_request(struct incoming *r, const struct core *core)
+static void read_request(struct incoming *r)
 {
     r->code = header_unpack_request(&r->arena, r->header, r->n, &r->message, &r->error);
     if (r->code != CODE_OK) { /* in a malformed message, even the id is not reliable */
@@ -59,7 +59,7 @@ static void read_request(struct incoming *r, const struct core *core)
         decode_request(&r->arena, r->message, r->body_bytes, r->buffers, &r->decoded, &r->error);
     if (r->code != CODE_OK || r->decoded.event.kind != EVENT_CREATE_JOB)
         return;
-    core_draft(core, &r->decoded.spec, &r->draft);
+    core_draft(&r->decoded.spec, &r->draft);
     r->decoded.event.draft = &r->draft;
 }
 
@@ -156,7 +156,7 @@ _Static_assert((int)LONG_HEADER_BYTES >= (int)READ_BYTES,
 static void on_read(uv_work_t *work)
 {
     struct long_headers *h = work->data;
-    read_request(&h->request, h->connection->net->config.core);
+    read_request(&h->request);
 }
 
 static void on_read_done(uv_work_t *work, int status)
@@ -237,7 +237,7 @@ bool incoming_handle(struct connection *c)
         return incoming_continue(c); /* true if the thread pool takes no work */
     }
     incoming_begin(r, c);
-    read_request(r, c->net->config.core);
+    read_request(r);
     handle_incoming(c, r);
     incoming_forget(r);
     return true;

@@ -270,17 +270,68 @@ void net_forget(struct peer *peer)
     list_remove(&connection_of(peer)->held);
 }
 
-/* The client hears which job uses most, if it may know of that job. */
+/* The job that holds most memory, of those that the client may know and that hold less than
+ * `below`. NULL: there is none. */
+static const struct job *largest_holder(const struct connection *c, const struct job *below)
+{
+    const struct core *core = c->net->config.core;
+    const uint64_t most = below == NULL ? UINT64_MAX : core_memory_held(core, below);
+    const struct job *largest = NULL;
+    uint64_t largest_bytes = 0;
+    bool is_later = false; /* of equal jobs, the older one comes first */
+    for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
+        const uint64_t bytes = core_memory_held(core, job);
+        if (bytes > largest_bytes && (bytes < most || (bytes == most && is_later)) &&
+            visitor_sees(&c->visitor, job->name)) {
+            largest = job;
+            largest_bytes = bytes;
+        }
+        is_later |= job == below;
+    }
+    return largest;
+}
+
+/* Adds to the error who holds the memory, as far as the message has room. */
+static void name_holders(const struct connection *c, struct error *error)
+{
+    enum {
+        NAMED_MAX = 3,
+        END_BYTES = 90 /* of the message, for what follows the names */
+    };
+    const struct core *core = c->net->config.core;
+    const struct job *job = NULL;
+    uint64_t others = 0;
+    while ((job = core_next_job(core, job)) != NULL)
+        others += core_memory_held(core, job);
+    struct error longer = *error;
+    unsigned named = 0;
+    for (; named < NAMED_MAX && (job = largest_holder(c, job)) != NULL; named++) {
+        error_set(&longer, error->code, "%s; job '%.60s' holds %" PRIu64 "%s", error->message,
+                  job->name, core_memory_held(core, job),
+                  job->n_workers ? "" : " without a worker");
+        if (strlen(longer.message) + END_BYTES >= sizeof longer.message)
+            break;
+        *error = longer;
+        others -= core_memory_held(core, job);
+    }
+    if (others > 0) {
+        error_set(&longer, error->code, "%s; other jobs hold %" PRIu64, error->message, others);
+        *error = longer;
+    }
+    if (named > 0) {
+        error_set(&longer, error->code, "%s. 'gradfold delete JOB' frees the memory of a job",
+                  error->message);
+        *error = longer;
+    }
+}
+
 static enum code queue_refusal(struct connection *c, struct send_queue *queue,
                                const struct reply *reply, struct error *error)
 {
-    const char *job = reply->largest ? reply->largest->name : "";
-    if (job[0] == '\0' || !visitor_sees(&c->visitor, job))
+    if (!reply->lacks_memory)
         return queue_reply(c, queue, reply, NULL, error);
     struct reply named = *reply;
-    error_set(&named.error, reply->error.code,
-              "%.260s; job '%.80s' uses most: delete it if it has ended", reply->error.message,
-              job);
+    name_holders(c, &named.error);
     return queue_reply(c, queue, &named, NULL, error);
 }
 

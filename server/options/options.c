@@ -94,9 +94,18 @@ const struct command_option options_table[] = {
      .kind = OPTION_BYTES,
      .min = MEMORY_BYTES_MIN,
      .max = MEMORY_BYTES_MAX,
-     .help = "memory for pushes, sums and everything else about jobs; workers wait\n"
-             "while it is full [default: nine tenths of the memory]",
+     .help = "memory that jobs can reserve; a job that does not fit is refused\n"
+             "[default: nine tenths of the memory]",
      .variable = "GRADFOLDD_MEMORY"},
+    {.name = "job-timeout",
+     .value = "TIME",
+     .kind = OPTION_TIME,
+     .min = IDLE_MS_MIN,
+     .max = JOB_TIMEOUT_MS_MAX,
+     .help = "when a job has had no worker for this time, other jobs can take its\n"
+             "memory, and last its stored state",
+     .default_number = DEFAULT_JOB_TIMEOUT_MS,
+     .variable = "GRADFOLDD_JOB_TIMEOUT"},
     {.name = "state-dir",
      .value = "PATH",
      .kind = OPTION_TEXT,
@@ -270,15 +279,9 @@ static void divide_memory(struct server_options *o, uint64_t given, uint64_t mac
 {
     const uint64_t bytes = given != 0 ? given : machine_bytes / 10 * 9;
     const uint64_t sixteenth = (bytes < MEMORY_BYTES_MIN ? MEMORY_BYTES_MIN : bytes) / 16;
-    const uint64_t enough = UINT64_C(128) << 20; /* lists and headers do not grow with the models */
-    const uint64_t lists = sixteenth < enough       ? sixteenth
-                           : sixteenth / 2 < enough ? enough
-                                                    : sixteenth / 2;
-    o->tensor_bytes = o->staging_bytes = o->result_bytes = 14 * sixteenth - 2 * lists;
-    o->shared_bytes = o->tensor_bytes; /* extra: the system charges whoever writes a page first */
-    o->accumulator_bytes = 2 * sixteenth;
-    o->job_bytes = lists;
-    o->connection_bytes = lists;
+    o->job_bytes = 15 * sixteenth;
+    o->connection_bytes = sixteenth;
+    o->shared_bytes = o->job_bytes; /* extra: the system charges whoever writes a page first */
 }
 
 /* The number that was given, else one for each CPU. */
@@ -418,6 +421,7 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         o.max_connections = command_line_number(&line, "max-connections");
         o.answered_places = LIMIT_ANSWERED;
         o.idle_ms = command_line_number(&line, "idle-timeout");
+        o.job_timeout_ms = command_line_number(&line, "job-timeout");
         o.idle_exit_ms = command_line_number(&line, "idle-exit");
         o.threads = thread_count(&line, "threads", machine->cpus, THREADS_MAX);
         o.io_threads = thread_count(&line, "io-threads", machine->cpus, DEFAULT_IO_THREADS_MAX);

@@ -34,22 +34,19 @@ struct server_options {
     char tls_key[OPTIONS_PATH_MAX];        /* "": in the file of tls_cert */
     char tls_client_ca[OPTIONS_PATH_MAX];  /* "": none */
     /* Parts of --memory. */
-    uint64_t tensor_bytes; /* limit for staging and results together; 0: none */
-    uint64_t staging_bytes;
-    uint64_t result_bytes;
-    uint64_t shared_bytes; /* for the buffers of all clients */
-    uint64_t accumulator_bytes;
-    uint64_t job_bytes;        /* for everything about jobs but tensors */
+    uint64_t job_bytes;        /* for the reservations of all jobs */
+    uint64_t shared_bytes;     /* for the buffers of all clients */
     uint64_t connection_bytes; /* for headers that arrive in pieces */
     uint64_t min_rate;         /* least bytes a second of a frame; 0: no limit */
     uint64_t max_body_bytes;
     uint64_t max_connections;
     uint64_t answered_places; /* for strangers in a TLS handshake: see net/handshake.c */
     uint64_t idle_ms;
-    uint64_t idle_exit_ms; /* time without a worker until the server stops; 0: never */
-    uint64_t threads;      /* threads that fold */
-    uint64_t io_threads;   /* threads that serve connections */
-    const char *kernels;   /* for fold_kernels_choose(), static storage; NULL: the best ones */
+    uint64_t job_timeout_ms; /* time without a worker until a job gives its memory to others */
+    uint64_t idle_exit_ms;   /* time without a worker until the server stops; 0: never */
+    uint64_t threads;        /* threads that fold */
+    uint64_t io_threads;     /* threads that serve connections */
+    const char *kernels;     /* for fold_kernels_choose(), static storage; NULL: the best ones */
     enum log_level log_level;
     enum log_format log_format;
 };

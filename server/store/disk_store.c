@@ -52,7 +52,7 @@ enum {
 struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
 {
     return (struct disk_store_sizes){
-        .body_min = 56 * 1024 + 1, /* a pool has aligned memory for these */
+        .body_min = POOL_SMALL_BYTES + 1,
         .piece = 1 << 20,
         .block = DISK_BLOCK,
         .ahead = 1 << 20,
@@ -88,7 +88,6 @@ struct disk_store {
     struct disk_store_sizes sizes;
     struct state_log copy; /* the log as it is in memory */
     struct record_progress progress;
-    struct pool restoring; /* gives the memory of bodies while they are restored */
     bool restored;         /* the log and the core have the same state */
     bool full;             /* the last batch did not fit the disk */
     bool almost_full;      /* the last batch fitted, but the disk has no room for more */
@@ -634,10 +633,10 @@ static enum code load(struct disk_store *w, const struct record *record,
                       struct error *error)
 {
     struct disk_body *body = body_new(w, length);
-    unsigned char *data = pool_take(&w->restoring, length);
+    unsigned char *data = pool_new_block(length);
     if (body == NULL || data == NULL) {
         free(body);
-        pool_give(&w->restoring, data, length);
+        pool_free_block(data, length);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
     body->stored = *stored;
@@ -650,11 +649,10 @@ static enum code load(struct disk_store *w, const struct record *record,
         free(body);
     }
     if (why == NULL) {
-        pool_discharge(&w->restoring, pool_cost(length));
         *to = data;
         return CODE_OK;
     }
-    pool_give(&w->restoring, data, length);
+    pool_free_block(data, length);
     return error_set(error, CODE_INTERNAL,
                      "cannot read a body at byte %" PRIu64 " of the file 'tensors': %s",
                      stored->offset, why);
@@ -723,7 +721,7 @@ enum code disk_store_restore(struct store *store, struct core *core, uint64_t no
         (void)renew_copy(w, code == CODE_OK ? &old : NULL, error);
     }
     state_log_close(&old);
-    struct feeding feeding = {core, now_ms, &w->restoring, restore_from_disk, w};
+    struct feeding feeding = {core, now_ms, restore_from_disk, w};
     if (error->code == CODE_OK && state_log_feed(&w->copy, &feeding, error) != CODE_OK &&
         w->damaged_part != 0)
         delete_damaged_job(w, summary);
@@ -749,7 +747,6 @@ void disk_store_free(struct store *store)
     list_each (link, &w->bodies)
         free_body(w, body_at(link));
     state_log_close(&w->copy);
-    pool_clear(&w->restoring);
     disk_close(w->disk);
     free(w);
 }
@@ -761,7 +758,6 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes)
         return NULL;
     w->store = (struct store){.folder = -1, .lock = -1, .progress = &w->progress};
     w->sizes = *sizes;
-    w->restoring.max = UINT64_MAX / 2;
     list_init(&w->bodies);
     list_init(&w->queue);
     list_init(&w->over);

@@ -239,6 +239,7 @@ void entry_write(struct entry_room *room, const struct record *record)
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:
+    case RECORD_RESUMED:
         put_room(room, sizeof(struct entry));
         break;
     }
@@ -378,7 +379,7 @@ struct entry_tensors {
 };
 
 /* Sets *stored if the tensors lie in the file, else sets *data to a block with them. */
-static const char *read_tensors(struct entry_rest *rest, struct pool *pool, struct arena *scratch,
+static const char *read_tensors(struct entry_rest *rest, struct arena *scratch,
                                 struct entry_tensors t, const struct stored_body **stored,
                                 unsigned char **data)
 {
@@ -392,16 +393,14 @@ static const char *read_tensors(struct entry_rest *rest, struct pool *pool, stru
     const void *copy = get_bytes(rest, t.bytes);
     if (copy == NULL)
         return too_short;
-    *data = pool_take(pool, t.bytes);
+    *data = pool_new_block(t.bytes);
     if (*data == NULL)
         return no_scratch;
-    pool_discharge(pool, pool_cost(t.bytes));
     memcpy(*data, copy, t.bytes);
     return NULL;
 }
 
-static const char *read_push(struct entry_rest *rest, struct pool *pool, struct arena *scratch,
-                             struct record *record)
+static const char *read_push(struct entry_rest *rest, struct arena *scratch, struct record *record)
 {
     const struct entry_push *push = get_bytes(rest, sizeof *push);
     const struct entry_term *from =
@@ -430,14 +429,13 @@ static const char *read_push(struct entry_rest *rest, struct pool *pool, struct 
     record->push.terms = terms;
     const struct entry_tensors tensors = {push->offset, push->hash, push->body_bytes};
     if (push->body_bytes > PUSH_INLINE_BYTES || push->offset != IN_ENTRY)
-        return read_tensors(rest, pool, scratch, tensors, &record->push.stored, &record->push.body);
+        return read_tensors(rest, scratch, tensors, &record->push.stored, &record->push.body);
     const void *body = get_bytes(rest, push->body_bytes);
     record->push.body = (unsigned char *)(uintptr_t)body; /* the core only reads a small body */
     return body == NULL ? too_short : NULL;
 }
 
-static const char *read_sums(struct entry_rest *rest, struct pool *pool, struct arena *scratch,
-                             struct record *record)
+static const char *read_sums(struct entry_rest *rest, struct arena *scratch, struct record *record)
 {
     const struct entry_sums *sums = get_bytes(rest, sizeof *sums);
     const struct entry_sum *from =
@@ -457,7 +455,7 @@ static const char *read_sums(struct entry_rest *rest, struct pool *pool, struct 
                                      .out_of_range = from[i].out_of_range != 0};
     record->sums.nodes = nodes;
     const struct entry_tensors tensors = {sums->offset, sums->hash, sums->bytes};
-    return read_tensors(rest, pool, scratch, tensors, &record->sums.stored, &record->sums.data);
+    return read_tensors(rest, scratch, tensors, &record->sums.stored, &record->sums.data);
 }
 
 static const char *read_reservation(struct entry_rest *rest, struct record *record)
@@ -473,8 +471,7 @@ static const char *read_reservation(struct entry_rest *rest, struct record *reco
     return NULL;
 }
 
-const char *entry_read(const struct entry *entry, struct pool *pool, struct arena *scratch,
-                       struct record *record)
+const char *entry_read(const struct entry *entry, struct arena *scratch, struct record *record)
 {
     struct entry_rest rest = {.at = (const unsigned char *)entry, .bytes = entry->bytes};
     memset(record, 0, sizeof *record); /* an initializer would clear only one member of the union */
@@ -485,15 +482,16 @@ const char *entry_read(const struct entry *entry, struct pool *pool, struct aren
     case RECORD_PART:
         return read_part_spec(&rest, scratch, record);
     case RECORD_PUSH:
-        return read_push(&rest, pool, scratch, record);
+        return read_push(&rest, scratch, record);
     case RECORD_SUMS:
     case RECORD_RESTS:
-        return read_sums(&rest, pool, scratch, record);
+        return read_sums(&rest, scratch, record);
     case RECORD_ROOM:
         return read_reservation(&rest, record);
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:
+    case RECORD_RESUMED:
         return NULL;
     default:
         return "an entry has an unknown kind";

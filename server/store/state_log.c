@@ -48,6 +48,11 @@ static const unsigned char *entries_end(const struct state_log *log)
     return (const unsigned char *)log->head + log->head->end;
 }
 
+static bool is_about_end(uint32_t kind)
+{
+    return kind == RECORD_ENDED || kind == RECORD_RESUMED;
+}
+
 static bool note_entry(struct state_log *log, const struct entry *entry)
 {
     const struct log_run *last = log->n_runs == 0 ? NULL : &log->runs[log->n_runs - 1];
@@ -57,7 +62,7 @@ static bool note_entry(struct state_log *log, const struct entry *entry)
                           .kind = entry->kind,
                           .worker = entry_final_worker(entry)};
     const bool is_alone =
-        run.worker != NOT_FINAL || run.kind == RECORD_ROOM || run.kind == RECORD_ENDED;
+        run.worker != NOT_FINAL || run.kind == RECORD_ROOM || is_about_end(run.kind);
     if (!is_alone && last != NULL && last->worker == NOT_FINAL && last->round == run.round &&
         last->part == run.part && last->kind == run.kind)
         return true;
@@ -172,7 +177,7 @@ struct part_life {
     uint64_t first_round; /* the oldest round that is not retired */
     uint64_t open_round;  /* the oldest round that is not closed */
     uint64_t reservation; /* where the newest RECORD_ROOM lies; 0: there is none */
-    uint64_t last_end;    /* where the newest RECORD_ENDED lies; 0: there is none */
+    uint64_t last_end;    /* where the newest ENDED or RESUMED lies; 0: there is none */
     uint32_t retain_rounds;
     uint32_t world_size;
     bool deleted;
@@ -246,7 +251,7 @@ static enum code read_lives(const struct state_log *log, struct part_lives *live
             life->deleted = true;
         if (run->kind == RECORD_ROOM)
             life->reservation = run->at;
-        if (run->kind == RECORD_ENDED)
+        if (is_about_end(run->kind))
             life->last_end = run->at;
         if (run->kind != RECORD_SUMS)
             continue;
@@ -280,7 +285,7 @@ static bool run_is_alive(const struct part_life *life, const struct log_run *run
 {
     if (run->kind == RECORD_ROOM)
         return !life->deleted && run->at == life->reservation;
-    if (run->kind == RECORD_ENDED && run->at != life->last_end)
+    if (is_about_end(run->kind) && run->at != life->last_end)
         return false;
     if (run->kind == RECORD_RESTS && run->round + 1 != life->open_round)
         return false;
@@ -354,7 +359,7 @@ static enum code feed_survivor(const struct survivor *survivor, struct feeding *
         must(!room.full);
         entry = (const void *)copy;
     }
-    const char *why = entry_read(entry, feeding->pool, scratch, &record);
+    const char *why = entry_read(entry, scratch, &record);
     if (why != NULL)
         return error_set(error, CODE_INTERNAL, "%s", why);
     record.round = survivor->round;

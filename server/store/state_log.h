@@ -66,7 +66,6 @@ const char *state_log_delete_job(struct state_log *log, uint64_t part);
 struct feeding {
     struct core *core;
     uint64_t now_ms;
-    struct pool *pool; /* for entry_read() */
     /* Reads the tensors that entry_read() leaves to its caller, and calls core_restore(). */
     enum code (*restore)(struct feeding *feeding, struct record *record, struct error *error);
     void *store; /* for `restore` */

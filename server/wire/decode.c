@@ -40,6 +40,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .number = from->number,
         .helper = from->helper,
         .expendable = from->expendable,
+        .round_bytes = from->round_bytes,
         .nodes = nodes,
         .n_nodes = from->n_nodes,
         .rules = {.world_size = from->world_size,
@@ -53,6 +54,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
                   .carry = from->carry},
     };
     to->event.spec = &to->spec;
+    to->event.reserve_bytes = message->reserve_bytes;
     return CODE_OK;
 }
 

@@ -145,6 +145,8 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     SET(spec, helper, part->helper);
     if (part->expendable)
         SET(spec, expendable, true);
+    if (part->round_bytes > 0)
+        SET(spec, round_bytes, part->round_bytes);
     SET(spec, world_size, rules->world_size);
     SET(spec, quorum, rules->quorum);
     SET(spec, grace_ms, rules->grace_ms);

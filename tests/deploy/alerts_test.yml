@@ -143,6 +143,8 @@ tests:
         values: 2x120
       - series: gradfoldd_memory_used_bytes{instance="a"}
         values: 70x30 85x90
+      - series: gradfoldd_memory_refusals_total{instance="a"}
+        values: 0x30 1x90
       - series: gradfoldd_memory_limit_bytes{instance="a"}
         values: 100x120
       - series: process_open_fds{job="gradfoldd", instance="a"}
@@ -157,6 +159,13 @@ tests:
             exp_annotations:
               summary: "workers of gradfoldd on a wait for memory"
               description: "The server has no memory for their pushes. Increase --memory, or run fewer trainings at the same time."
+      - alertname: GradfoldRefusesJobs
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a}
+            exp_annotations:
+              summary: "gradfoldd on a refuses jobs for lack of memory"
+              description: "`gradfold status` shows which jobs hold the memory. Delete a job, or increase --memory or the quota of the token."
       - alertname: GradfoldMemoryNearlyFull
         eval_time: 6m
         exp_alerts: []

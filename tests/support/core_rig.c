@@ -7,17 +7,14 @@
 #include "core/part.h"
 #include "store/disk_store.h"
 
-struct core_config rig_config_of(uint64_t budget_bytes)
+struct core_config rig_config_of(uint64_t memory_bytes)
 {
-    return (struct core_config){.staging_bytes = budget_bytes,
-                                .result_bytes = budget_bytes,
-                                .accumulator_bytes = budget_bytes,
-                                .fold_tasks = 2};
+    return (struct core_config){.memory_bytes = memory_bytes, .fold_tasks = 2};
 }
 
 struct core_config rig_config(void)
 {
-    return rig_config_of(1 << 20);
+    return rig_config_of(64 << 20);
 }
 
 struct part_rules rig_rules(uint32_t world_size)
@@ -32,7 +29,7 @@ struct part_rules rig_rules(uint32_t world_size)
 
 bool rig_init(struct rig *rig, const struct core_config *config)
 {
-    *rig = (struct rig){.wake_at_ms = NO_WAKE, .records.copies = config->store_copies};
+    *rig = (struct rig){.wake_at_ms = NO_WAKE};
     list_init(&rig->folds);
     list_init(&rig->copies);
     record_store_init(&rig->records);
@@ -46,7 +43,6 @@ void rig_init_stored(struct rig *rig, struct core_config config, struct store *s
 {
     must(store != NULL);
     config.records = true;
-    config.store_copies = true;
     must(rig_init(rig, &config));
     rig->store = store;
     rig->has_room = disk_store_has_room;
@@ -88,8 +84,6 @@ static struct pull *keep_reply(struct rig *rig, const struct reply *reply)
                             .round = reply->round,
                             .ignored = reply->ignored};
     snprintf(r->job, sizeof r->job, "%.31s", reply->job_name);
-    if (reply->largest != NULL)
-        snprintf(r->largest, sizeof r->largest, "%.31s", reply->largest->name);
     if (reply->pull != NULL && reply->error.code == CODE_OK)
         copy_sums(r, reply->pull);
     else
@@ -186,7 +180,7 @@ void rig_decide(struct rig *rig, struct event event, struct update *update)
     const struct stored_sums sums =
         event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
     if (event.kind == EVENT_CREATE_JOB) {
-        core_draft(rig->core, event.spec, &draft);
+        core_draft(event.spec, &draft);
         event.draft = &draft;
     }
     const bool asks = rig->has_room != NULL && !rig->killed;
@@ -408,7 +402,6 @@ enum code rig_revive(struct rig *rig, const struct core_config *config, struct e
 void rig_restart(struct rig *rig, const struct core_config *config)
 {
     struct error error;
-    must(record_store_intact(&rig->records));
     rig_kill(rig);
     must(rig_revive(rig, config, &error) == CODE_OK);
     rig_forget(rig);

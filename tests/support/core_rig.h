@@ -25,7 +25,6 @@ struct rig_reply {
     char job[32]; /* the start of the job's name; "": none */
     enum event_kind request;
     struct error error;
-    char largest[32]; /* the job that uses the memory that is lacking; "": none */
     bool created;
     enum verdict verdict;
     uint64_t received;
@@ -66,9 +65,9 @@ struct rig {
     void (*watch)(struct rig *rig, const struct action *action);
 };
 
-/* Each budget has 1 MiB, or so many bytes. */
+/* A core with 64 MiB, or with so many bytes. */
 struct core_config rig_config(void);
-struct core_config rig_config_of(uint64_t budget_bytes);
+struct core_config rig_config_of(uint64_t memory_bytes);
 
 /* Exact sums, which the server keeps for two rounds. */
 struct part_rules rig_rules(uint32_t world_size);

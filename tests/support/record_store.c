@@ -5,19 +5,15 @@
 
 #include "base/must.h"
 #include "base/pool.h"
-#include "base/segment.h"
 #include "core/pushes.h"
 
 struct kept_record {
     struct list link;
     struct record record;
-    struct part_spec spec;   /* PART */
-    void *list;              /* the nodes of a spec, the terms of a push, or the sums' nodes */
-    unsigned char *copy;     /* of the body or the sums */
-    const unsigned char *at; /* where the core has them; NULL: they are small */
+    struct part_spec spec; /* PART */
+    void *list;            /* the nodes of a spec, the terms of a push, or the sums' nodes */
+    unsigned char *copy;   /* of the body or the sums */
     uint64_t bytes;
-    uint64_t segment; /* with the sums; 0: none */
-    uint64_t offset;  /* of the sums in the segment */
 };
 
 /* The sums of a round that is not closed yet. */
@@ -45,7 +41,6 @@ static void forget_contents(struct kept_record *k)
     free(k->list);
     free(k->copy);
     k->list = k->copy = NULL;
-    k->at = NULL;
     k->bytes = 0;
 }
 
@@ -99,7 +94,7 @@ static void retire(struct record_store *store, struct kept_record *k)
     }
 }
 
-/* Drops the bodies of a closed round, and what nobody needs of the round that is retired now. */
+/* Drops what nobody needs of the round that is retired now. */
 static void close_round(struct record_store *store, uint64_t part, uint64_t closed)
 {
     struct record *created = &find_part(store, part)->record;
@@ -107,12 +102,11 @@ static void close_round(struct record_store *store, uint64_t part, uint64_t clos
         created->round = closed - created->spec->rules.retain_rounds + 1;
     list_each (link, &store->kept) {
         struct kept_record *k = list_entry(link, struct kept_record, link);
-        if (k->record.part != part || k->record.kind == RECORD_PART)
+        if (k->record.part != part || k->record.kind == RECORD_PART ||
+            k->record.kind == RECORD_ROOM)
             continue;
         if (k->record.round < created->round || k->record.kind == RECORD_RESTS)
             retire(store, k);
-        else if (k->record.round == closed && k->record.kind == RECORD_PUSH && !store->copies)
-            forget_contents(k);
     }
 }
 
@@ -131,8 +125,7 @@ static void keep(struct record_store *store, const struct record *record)
         k->list = copy_of(record->push.terms, record->push.n_terms * sizeof(struct term));
         k->bytes = record->push.n_terms == 0 ? 0 : record->push.key.print.body_bytes;
         k->copy = copy_of(record->push.body, k->bytes);
-        k->at = k->bytes > PUSH_INLINE_BYTES && !store->copies ? record->push.body : NULL;
-    } else if (record->kind == RECORD_SUMS && store->copies && !record->sums.needed) {
+    } else if (record->kind == RECORD_SUMS && !record->sums.needed) {
         k->record.sums.fold_again = true;
     } else if (record->kind == RECORD_RESTS ||
                (record->kind == RECORD_SUMS && record->sums.nodes != NULL)) {
@@ -140,11 +133,15 @@ static void keep(struct record_store *store, const struct record *record)
         k->bytes = record->sums.bytes;
         const struct copied_sums *sums = (const void *)record->sums.stored;
         k->copy = copy_of(sums == NULL ? record->sums.data : sums->copy, k->bytes);
-        k->at = store->copies ? NULL : record->sums.data;
-        if (record->sums.segment != NULL) {
-            k->segment = record->sums.segment->id;
-            k->offset = (uint64_t)(record->sums.data - record->sums.segment->data);
-        }
+    }
+}
+
+static void forget_room(struct record_store *store, uint64_t part)
+{
+    list_each (link, &store->kept) {
+        struct kept_record *k = list_entry(link, struct kept_record, link);
+        if (k->record.part == part && k->record.kind == RECORD_ROOM)
+            forget(k);
     }
 }
 
@@ -156,6 +153,8 @@ void record_store_write(struct record_store *store, const struct list *records)
             forget_part(store, record->part);
             continue;
         }
+        if (record->kind == RECORD_ROOM)
+            forget_room(store, record->part);
         if (record->kind == RECORD_SUMS)
             close_round(store, record->part, record->round);
         keep(store, record);
@@ -189,52 +188,25 @@ void record_store_forget_sums(struct stored_sums stored)
     free(stored.rests);
 }
 
-bool record_store_intact(const struct record_store *store)
-{
-    list_each (link, &store->kept) {
-        const struct kept_record *k = list_entry(link, struct kept_record, link);
-        if (k->at != NULL && memcmp(k->at, k->copy, k->bytes) != 0)
-            return false;
-    }
-    return true;
-}
-
 /* Memory that the core can take over. */
-static unsigned char *lend(struct pool *pool, const struct kept_record *k)
+static unsigned char *lend(const struct kept_record *k)
 {
-    unsigned char *data = pool_take(pool, k->bytes);
+    unsigned char *data = pool_new_block(k->bytes);
     must(data != NULL);
-    pool_discharge(pool, pool_cost(k->bytes));
     memcpy(data, k->copy, k->bytes);
     return data;
 }
 
-static void lend_sums(struct pool *pool, const struct kept_record *k, struct record *record)
-{
-    record->sums.segment = NULL;
-    if (k->segment == 0) {
-        record->sums.data = lend(pool, k);
-        return;
-    }
-    record->sums.segment = segment_new(NULL, k->segment, k->offset + k->bytes);
-    must(record->sums.segment != NULL);
-    record->sums.data = record->sums.segment->data + k->offset;
-    memcpy(record->sums.data, k->copy, k->bytes);
-}
-
-static struct record restored(const struct record_store *store, struct pool *pool,
-                              struct kept_record *k)
+static struct record restored(const struct kept_record *k)
 {
     struct record record = k->record;
     if (record.kind == RECORD_PUSH) {
         record.push.terms = k->list;
         record.push.n_terms = k->list == NULL ? 0 : record.push.n_terms;
-        record.push.body = k->bytes > PUSH_INLINE_BYTES ? lend(pool, k) : k->copy;
-        k->at = k->bytes > PUSH_INLINE_BYTES && !store->copies ? record.push.body : NULL;
+        record.push.body = k->bytes > PUSH_INLINE_BYTES ? lend(k) : k->copy;
     } else if ((record.kind == RECORD_SUMS || record.kind == RECORD_RESTS) && k->list != NULL) {
         record.sums.nodes = k->list;
-        lend_sums(pool, k, &record);
-        k->at = store->copies ? NULL : record.sums.data;
+        record.sums.data = lend(k);
     }
     return record;
 }
@@ -242,15 +214,10 @@ static struct record restored(const struct record_store *store, struct pool *poo
 enum code record_store_restore(struct record_store *store, struct core *core, uint64_t now_ms,
                                struct error *error)
 {
-    struct pool *pool = &(struct pool){.max = UINT64_C(1) << 40, .area = NULL};
-    enum code code = CODE_OK;
-    must(pool != NULL);
     list_each (link, &store->kept) {
-        struct record record = restored(store, pool, list_entry(link, struct kept_record, link));
-        code = core_restore(core, &record, now_ms, error);
-        if (code != CODE_OK)
-            break;
+        const struct record record = restored(list_entry(link, struct kept_record, link));
+        if (core_restore(core, &record, now_ms, error) != CODE_OK)
+            return error->code;
     }
-    pool_clear(pool);
-    return code == CODE_OK ? core_end_restore(core, 0, error) : code;
+    return core_end_restore(core, 0, error);
 }

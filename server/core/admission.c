@@ -1,0 +1,244 @@
+/* What a part needs, and whether it gets it. core/memory.h has the rule.
+ *
+ * With S bytes of sums in E elements, and P bytes in all pushes of a round, a part needs
+ *
+ *     (retain_rounds + 1) × S     for the sums of its closed rounds, and of the one that closes
+ *   + min(P, S + 16 × E)          for all pushes of a round, or for one push and accumulators
+ *   + its lists                   for nodes, rounds and the keys of pushes
+ *
+ * Exceptions:
+ *   - With a quorum, a push counts only if its worker becomes final. So it cannot be folded early,
+ *     and the part needs P.
+ *   - A helper, such as a stored state, mostly has one round. It begins with the sums of one.
+ *   - A part that carries on what rounding took away also needs the rests of two rounds. */
+#include <inttypes.h>
+#include <string.h>
+#include <sys/param.h>
+
+#include "base/checked.h"
+#include "core/state.h"
+
+enum {
+    /* An exact sum of floats has 8 bytes, and 8 more if its terms differ much in size. */
+    ACCUMULATOR_ELEMENT_BYTES = 16,
+    EXTREME_ELEMENT_BYTES = 512,  /* no sum of any values needs more: see fold/wide.h */
+    ACCUMULATOR_NODE_BYTES = 768, /* an accumulator without its elements, and its padding */
+    TERM_BYTES = sizeof(struct term) + sizeof(float), /* with a scale for a few elements */
+    PLANNED_PUSHES_MAX = 4096, /* besides one of each worker; more pushes in a round are growth */
+};
+
+/* -- The formula -- */
+
+/* No part gets MEMORY_BYTES_MAX, so larger numbers need not be exact. */
+static uint64_t capped_product(uint64_t a, uint64_t b)
+{
+    uint64_t product;
+    return checked_mul(a, b, &product) ? MIN(product, MEMORY_BYTES_MAX) : MEMORY_BYTES_MAX;
+}
+
+static uint64_t all_sums(const struct part *part)
+{
+    return (part->rules.retain_rounds + UINT64_C(1)) * part->grads_bytes + 2 * part->rests_bytes;
+}
+
+/* Room for a push of all nodes, also if each node has a push of its own. */
+static uint64_t one_push(const struct part *part)
+{
+    return part->grads_bytes + part->tape.size * (sizeof(struct push) + TERM_BYTES);
+}
+
+static uint64_t all_accumulators(const struct part *part)
+{
+    const uint64_t blocks = part->elements / 32; /* more than their `struct block` */
+    return part->elements * ACCUMULATOR_ELEMENT_BYTES + blocks +
+           part->tape.size * ACCUMULATOR_NODE_BYTES;
+}
+
+static bool is_better_folded_early(const struct part *part, uint64_t pushes_bytes)
+{
+    return part->rules.quorum == part->rules.world_size &&
+           pushes_bytes > one_push(part) + all_accumulators(part);
+}
+
+void admission_plan(struct part *part)
+{
+    const uint64_t declared = MIN(part->round_bytes, MEMORY_BYTES_MAX);
+    const uint64_t models = declared / MAX(part->grads_bytes, 1) + 1;
+    uint64_t bytes = 0, terms = 0;
+    for (const struct node *n = part->tape.nodes; n < part->tape.nodes + part->tape.size; n++) {
+        if (!n->requires_grad)
+            continue;
+        const uint64_t each = n->expected > 0 ? n->expected
+                              : declared > 0  ? models
+                                              : part->rules.world_size;
+        part->elements += n->elements;
+        bytes = MIN(bytes + capped_product(each, n->bytes), MEMORY_BYTES_MAX);
+        terms = MIN(terms + each, MEMORY_BYTES_MAX);
+    }
+    const uint64_t pushes = part->rules.world_size + MIN(terms, PLANNED_PUSHES_MAX);
+    const uint64_t all = (declared > 0 ? declared : bytes) + capped_product(terms, TERM_BYTES) +
+                         pushes * sizeof(struct push);
+    const bool early = is_better_folded_early(part, all);
+    part->list_bytes += rounds_list_bytes(part);
+    part->needs =
+        (struct room){.sums = part->helper ? part->grads_bytes + part->rests_bytes : all_sums(part),
+                      .staging = early ? one_push(part) : all,
+                      .accumulators = early ? all_accumulators(part) : 0,
+                      .keys = rounds_key_bytes(part, pushes + KEYS_MIN)};
+}
+
+/* -- Larger rooms -- */
+
+struct room admission_room_for_round(const struct part *part)
+{
+    const struct round *open = round_open(part);
+    const uint64_t keys = rounds_key_bytes(part, open->keys.count + 1);
+    const struct room *has = &part->room;
+    return (struct room){.sums =
+                             MAX(has->sums, open->number > 0 ? all_sums(part) : part->needs.sums),
+                         .staging = MAX(has->staging, part->needs.staging),
+                         .accumulators = MAX(has->accumulators, part->needs.accumulators),
+                         .keys = keys > has->keys ? 2 * keys : has->keys,
+                         .further = has->further};
+}
+
+struct room admission_room_for_pushes(const struct part *part, uint64_t open_bytes, uint64_t cost)
+{
+    struct room room = part->room;
+    const bool is_stuck = round_open(part)->stuck;
+    if (room.accumulators == 0 && !is_better_folded_early(part, open_bytes + cost))
+        room.staging = MAX(room.staging, open_bytes + cost + open_bytes / 8); /* few steps */
+    else if (room.accumulators == 0)
+        room.accumulators = all_accumulators(part);
+    else if (is_stuck && room.accumulators <= all_accumulators(part) / ACCUMULATOR_ELEMENT_BYTES *
+                                                  EXTREME_ELEMENT_BYTES)
+        room.accumulators *= 2;
+    else if (is_stuck) /* the system has no memory for accumulators */
+        room.staging = MAX(room.staging, open_bytes + cost);
+    room.staging = MAX(room.staging, cost);
+    return room;
+}
+
+static bool is_same_room(const struct room *a, const struct room *b)
+{
+    return a->sums == b->sums && a->staging == b->staging && a->accumulators == b->accumulators &&
+           a->keys == b->keys && a->further == b->further;
+}
+
+void admission_set_room(struct core *core, struct part *part, const struct room *room)
+{
+    if (is_same_room(room, &part->room))
+        return;
+    if (room->accumulators > part->room.accumulators)
+        round_open(part)->stuck = false;
+    memory_reserve(&core->memory, part, room);
+    record_room(core, part);
+}
+
+/* -- The decision -- */
+
+bool job_is_gone(const struct core *core, const struct job *job)
+{
+    const bool is_silent = core->now_ms - job->used_ms >= core->config.job_timeout_ms;
+    return job->ended_ms != 0 ? job->n_workers == 0 || is_silent : job->n_workers == 0 && is_silent;
+}
+
+/* What the job does not give up of its reservation. */
+static uint64_t held_by(const struct core *core, const struct job *job, enum need need)
+{
+    const bool is_gone = job_is_gone(core, job);
+    if (need == NEED_OPTIONAL)
+        return is_gone && job->ended_ms != 0 ? 0 : job->reserved_bytes;
+    return is_gone ? 0 : job->reserved_bytes - job->expendable_bytes;
+}
+
+/* What the jobs of the quota do not give up. */
+static uint64_t held_by_all(const struct core *core, const struct quota *quota, enum need need)
+{
+    uint64_t bytes = 0;
+    list_each (link, &core->jobs) {
+        const struct job *job = list_entry(link, struct job, link);
+        if (quota->n == 0 || strncmp(job->name, quota->job, quota->n) == 0)
+            bytes += held_by(core, job, need);
+    }
+    return bytes;
+}
+
+static uint64_t available(const struct core *core, enum need need)
+{
+    const struct quota all_jobs = {.n = 0};
+    return left_of(core->memory.max, held_by_all(core, &all_jobs, need) + core->memory.pinned);
+}
+
+uint64_t core_memory_left(const struct core *core)
+{
+    return available(core, NEED_ADMISSION);
+}
+
+uint64_t core_memory_held(const struct core *core, const struct job *job)
+{
+    return held_by(core, job, NEED_ADMISSION) + job->pinned_bytes;
+}
+
+static enum need need_of(const struct part *part)
+{
+    return part->expendable ? NEED_OPTIONAL : NEED_ADMISSION;
+}
+
+enum code admission_check(const struct core *core, const struct job *job, const struct part *part,
+                          const struct room *room, struct reply *reply)
+{
+    const struct quota *quota = &reply->peer->quota;
+    const uint64_t has = job == NULL ? 0 : job->reserved_bytes;
+    const uint64_t more = left_of(memory_of_job(job, part, room), has);
+    const char *needs = job == NULL ? "the job needs" : "the job needs another";
+    if (more == 0)
+        return CODE_OK;
+    const uint64_t allowed =
+        quota->bytes == 0 ? more : left_of(quota->bytes, held_by_all(core, quota, need_of(part)));
+    const uint64_t free_bytes = available(core, need_of(part));
+    reply->lacks_memory = more > allowed || more > free_bytes;
+    if (more > allowed)
+        return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
+                         "%s %" PRIu64 " bytes of memory, and %" PRIu64 " of the token's %" PRIu64
+                         " are free (gradfold token new --memory)",
+                         needs, more, allowed, quota->bytes);
+    if (more > free_bytes)
+        return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
+                         "%s %" PRIu64 " bytes of memory, and %" PRIu64 " of %" PRIu64
+                         " are free (--memory)",
+                         needs, more, free_bytes, core->memory.max);
+    return CODE_OK;
+}
+
+void admission_collect(struct core *core, struct part *part)
+{
+    struct memory *memory = &core->memory;
+    if (memory_is_overbooked(memory))
+        memory->need = MAX(memory->need, need_of(part));
+    if (memory_is_overdrawn(memory) && list_empty(&part->creditor))
+        list_append(&core->creditors, &part->creditor);
+}
+
+enum code admission_grow(struct core *core, struct part *part, const struct room *room,
+                         struct reply *reply)
+{
+    if (is_same_room(room, &part->room))
+        return CODE_OK;
+    if (admission_check(core, part->job, part, room, reply) != CODE_OK)
+        return reply->error.code;
+    const uint64_t before = part->job->reserved_bytes;
+    admission_set_room(core, part, room);
+    if (part->job->reserved_bytes > before)
+        admission_collect(core, part);
+    return CODE_OK;
+}
+
+enum code admission_continue(struct core *core, struct part *part, struct reply *reply)
+{
+    if (part->n_closing >= LIMIT_CLOSING_ROUNDS)
+        return error_set(&reply->error, CODE_UNAVAILABLE, "%d rounds of the job are still closing",
+                         LIMIT_CLOSING_ROUNDS);
+    const struct room room = admission_room_for_round(part);
+    return admission_grow(core, part, &room, reply);
+}

@@ -1,0 +1,151 @@
+/* Takes memory back for a part that needs it. Whatever hurts least goes first:
+ *
+ * 1. what jobs whose workers are gone have reserved, and do not use;
+ * 2. the parts of these jobs that would not survive a restart;
+ * 3. jobs that have ended;
+ * 4. expendable parts;
+ * 5. the other jobs whose workers are gone, with their stored state.
+ *
+ * Of two equal ones, the job that was used last stays. For NEED_OPTIONAL, only jobs that have ended
+ * lose parts. */
+#include <sys/param.h>
+
+#include "core/interrupted.h"
+#include "core/state.h"
+
+enum loss {
+    LOSS_UNUSED_ROOM,
+    LOSS_UNSTORED_PART,
+    LOSS_ENDED_JOB,
+    LOSS_EXPENDABLE_PART,
+    LOSS_SILENT_JOB,
+    LOSS_NONE
+};
+
+static enum loss next_loss(const struct core *core, const struct part *part, enum need need)
+{
+    const struct job *job = part->job;
+    const bool is_gone = job_is_gone(core, job);
+    const bool has_ended = is_gone && job->ended_ms != 0;
+    if (is_gone && !job->is_shrunk)
+        return LOSS_UNUSED_ROOM;
+    if (need == NEED_OPTIONAL && !has_ended)
+        return LOSS_NONE;
+    if (is_gone && part->rules.durability == DURABILITY_MEMORY)
+        return LOSS_UNSTORED_PART;
+    if (has_ended)
+        return LOSS_ENDED_JOB;
+    return part->expendable ? LOSS_EXPENDABLE_PART : is_gone ? LOSS_SILENT_JOB : LOSS_NONE;
+}
+
+/* The room that the part needs as long as no request comes. A grace can still close its round. */
+static struct room used_room(const struct part *part)
+{
+    const struct round *open = round_open(part);
+    const bool is_at_rest = open->pushes == 0 && part->n_closing == 0 && list_empty(&part->intakes);
+    struct room room = {.sums = is_at_rest ? 0 : part->room.sums,
+                        .staging = MIN(part->staged_bytes, part->room.staging),
+                        .accumulators = is_at_rest ? 0 : part->room.accumulators,
+                        .keys = part->room.keys};
+    for (const struct round *r = open; is_at_rest && r != NULL; r = round_before(r))
+        room.sums += (r->results ? r->results->bytes : 0) + (r->rests ? r->rests->bytes : 0);
+    room.sums = MIN(room.sums, part->room.sums);
+    return room;
+}
+
+static void shrink_job(struct core *core, struct job *job)
+{
+    job->is_shrunk = true;
+    list_each (link, &job->parts) {
+        struct part *part = list_entry(link, struct part, of_job);
+        interrupted_end_all(core, part);
+        results_free_spare(core, part);
+        const struct room room = used_room(part);
+        admission_set_room(core, part, &room);
+    }
+}
+
+static void take_part(struct core *core, struct update *update, struct part *part, const char *why)
+{
+    remove_part_in_use(core, update, part, why);
+    part->taken_for = why;
+    part->taken = (struct action){.kind = ACTION_PART_TAKEN, .part = part};
+    list_append(&update->actions, &part->taken.link);
+    core->stats.jobs_removed += part->job->n_parts == 0;
+}
+
+static void take_job(struct core *core, struct update *update, struct job *job)
+{
+    list_each (link, &job->parts)
+        take_part(core, update, list_entry(link, struct part, of_job),
+                  "the job was deleted, because its workers were gone");
+}
+
+/* Returns false if nobody has anything to give. */
+static bool take_least(struct core *core, struct update *update, enum need need)
+{
+    struct part *victim = NULL;
+    enum loss least = LOSS_NONE;
+    list_each (link, &core->parts) {
+        struct part *part = list_entry(link, struct part, link);
+        const enum loss loss = next_loss(core, part, need);
+        if (loss < least ||
+            (loss == least && victim && part->job->used_ms < victim->job->used_ms)) {
+            victim = part;
+            least = loss;
+        }
+    }
+    if (least == LOSS_UNUSED_ROOM)
+        shrink_job(core, victim->job);
+    else if (least == LOSS_UNSTORED_PART || least == LOSS_EXPENDABLE_PART)
+        take_part(core, update, victim, "the part was deleted, because a job needed its memory");
+    else if (least != LOSS_NONE)
+        take_job(core, update, victim->job);
+    return least != LOSS_NONE;
+}
+
+/* Of the jobs that are gone: one that has ended, and then the one that was used first. */
+static struct job *oldest_gone_job(const struct core *core)
+{
+    struct job *oldest = NULL;
+    list_each (link, &core->jobs) {
+        struct job *job = list_entry(link, struct job, link);
+        if (!job_is_gone(core, job))
+            continue;
+        const bool is_alike = oldest != NULL && (job->ended_ms == 0) == (oldest->ended_ms == 0);
+        if (is_alike ? job->used_ms < oldest->used_ms : oldest == NULL || job->ended_ms != 0)
+            oldest = job;
+    }
+    return oldest;
+}
+
+void reclaim_memory(struct core *core, struct update *update)
+{
+    struct memory *memory = &core->memory;
+    while (memory->need != NEED_NONE && memory_is_overbooked(memory) &&
+           take_least(core, update, memory->need))
+        ;
+    while (memory->wanted > 0 && !memory_can_lend(memory, memory->wanted) &&
+           take_least(core, update, NEED_OPTIONAL))
+        ;
+    memory->need = NEED_NONE;
+    memory->wanted = 0;
+    if (core->defaulter != NULL && memory_is_overdrawn(memory))
+        take_part(core, update, core->defaulter,
+                  "the job was deleted: its sums have extreme values, and need memory that another "
+                  "job has reserved (--memory)");
+    core->defaulter = NULL;
+    if (core->has_too_many_jobs && oldest_gone_job(core) != NULL)
+        take_job(core, update, oldest_gone_job(core));
+    core->has_too_many_jobs = false;
+}
+
+void reclaim_old_jobs(struct core *core, struct update *update)
+{
+    list_each (link, &core->jobs) {
+        struct job *job = list_entry(link, struct job, link);
+        if (job->ended_ms != 0 && core->now_ms - job->ended_ms > ENDED_JOB_MS &&
+            job_is_gone(core, job))
+            take_job(core, update, job);
+    }
+}
