@@ -11,7 +11,8 @@
  * What can go wrong:
  *   2  an address is in use: server_start() returns an error, and the caller stops the server
  *   2  the state directory cannot be used: the same
- *   2  the state is damaged: it is put aside, or only the damaged job is deleted. The caller makes a new server
+ *   2  the state is damaged: it is put aside, or only the damaged job is deleted. The caller makes
+ *      a new server
  *   4  a fold takes long: step 5 waits for it */
 #include "server.h"
 

@@ -36,8 +36,8 @@ bool disk_store_has_room(struct store *store, uint64_t bytes);
 /* Why disk_store_has_room() has returned false, for the operator. */
 const char *disk_store_why_full(struct store *store);
 
-/* Appends the records of a step to the log. Returns false if they are gigabytes longer than the room
- * that the core has asked for: then nothing that follows from the step may become known. */
+/* Appends the records of a step to the log. Returns false if they are gigabytes longer than the
+ * room that the core has asked for: then nothing that follows from the step may become known. */
 MUST_USE bool disk_store_write(struct store *store, const struct list *records);
 
 /* Writes what has arrived of the body that the peer is sending. drop: the body is not needed any

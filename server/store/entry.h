@@ -1,10 +1,10 @@
 /* An entry is a record of the core as bytes, in the log of a state directory.
  *
- * All numbers have the byte order of the machine, because the directory does not leave it. Entries and all
- * arrays in them begin at multiples of 8 bytes.
+ * All numbers have the byte order of the machine, because the directory does not leave it. Entries
+ * and all arrays in them begin at multiples of 8 bytes.
  *
- * Tensors of small bodies and sums follow their entry. Large ones lie in the file `tensors`, and the
- * entry has their offset. */
+ * Tensors of small bodies and sums follow their entry. Large ones lie in the file `tensors`, and
+ * the entry has their offset. */
 #pragma once
 
 #include <stdbool.h>

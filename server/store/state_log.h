@@ -1,5 +1,5 @@
-/* The log of a state directory as it is in memory: a head and entries, from the oldest to the newest.
- * store/disk_log.h tells how it gets to the file `log`, and back.
+/* The log of a state directory as it is in memory: a head and entries, from the oldest to the
+ * newest. store/disk_log.h tells how it gets to the file `log`, and back.
  *
  * The log knows which entries are over, so it can be copied without them. */
 #pragma once
@@ -56,8 +56,8 @@ struct entry_room state_log_room(const struct state_log *log);
 /* The entries up to room->at count from now on. */
 void state_log_commit(struct state_log *log, const struct entry_room *room);
 
-/* Appends RECORD_GONE for all parts of the job that has this part. Returns the name of the job, which
- * lies in the log. The log must have no deleted parts. */
+/* Appends RECORD_GONE for all parts of the job that has this part. Returns the name of the job,
+ * which lies in the log. The log must have no deleted parts. */
 const char *state_log_delete_job(struct state_log *log, uint64_t part);
 
 /* -- What a new core needs: nothing of deleted parts and retired rounds -- */

@@ -37,9 +37,10 @@ MUST_USE enum code store_check(const char *path, struct error *error);
 MUST_USE enum code store_open(struct store *store, const char *path, uint64_t wait_ms,
                               struct error *error);
 
-/* Gives the state to the core, which must be new. After an error, the core and the store can only be
- * freed. CODE_INTERNAL: the state is damaged. If only tensors of one job are, that job is deleted
- * from the directory and named in summary->damaged_job. Otherwise the directory stays as it is. */
+/* Gives the state to the core, which must be new. After an error, the core and the store can only
+ * be freed. CODE_INTERNAL: the state is damaged. If only tensors of one job are, that job is
+ * deleted from the directory and named in summary->damaged_job. Otherwise the directory stays as it
+ * is. */
 MUST_USE enum code store_restore(struct store *store, struct core *core, uint64_t now_ms,
                                  struct store_summary *summary, struct error *error);
 
@@ -53,6 +54,6 @@ void store_space(const struct store *store, uint64_t *free_bytes, uint64_t *size
 /* Is the file `log` or `tensors` deleted? Then the next server cannot continue. Needs no mutex. */
 bool store_is_deleted(const struct store *store);
 
-/* Frees the store, and all space of the directory that the next server does not need. Free the core first.
- * drop: deletes all files, because there is no job. NULL is allowed. */
+/* Frees the store, and all space of the directory that the next server does not need. Free the core
+ * first. drop: deletes all files, because there is no job. NULL is allowed. */
 void store_free(struct store *store, bool drop);

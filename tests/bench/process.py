@@ -3,6 +3,7 @@
 import ctypes
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -64,7 +65,7 @@ class Server(server.Server):
         return {name: int(status[key].split()[0]) * 1024 for name, key in MEMORY.items()}
 
     def __exit__(self, *_):
-        if said := self.log():
+        if said := re.sub(r".*the state directory is in memory.*\n", "", self.log()):
             print(f"bench: the output of the server: {said}", file=sys.stderr)
         with self.state:
             try:
