@@ -4,7 +4,7 @@
  *   tensors  the bodies of pushes, at the offsets that the log names
  *
  * 1. A body arrives in the memory of the core. Tasks write it to the file `tensors`, piece by
- *    piece. Small bodies go to the log instead.
+ *    piece. Small bodies go to the log instead, unless it is long: the log takes memory.
  * 2. When the last piece is written, the core counts the push. The records of each step are
  *    appended to a copy of the log in memory.
  * 3. One task at a time syncs the bodies, and then appends all new records to the log as a batch.
@@ -45,6 +45,7 @@
 
 enum {
     PART_LISTS = 64,
+    SMALL_BYTES_MAX = 64 * 1024,
     SCATTER = 2 /* the file of bodies may be so much longer than the bodies */
 };
 
@@ -53,6 +54,7 @@ struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
 {
     return (struct disk_store_sizes){
         .body_min = POOL_SMALL_BYTES + 1,
+        .log_bodies_max = 128 << 20,
         .piece = 1 << 20,
         .block = DISK_BLOCK,
         .ahead = 1 << 20,
@@ -69,6 +71,7 @@ struct disk_body {
     uint64_t part;             /* id of the body's part; 0: no record names the body yet */
     uint64_t round;
     bool is_rests;
+    bool is_small;       /* its memory is not aligned, and ends before its last block does */
     uint64_t over_after; /* the range is free when this batch is safe */
 
     /* While the body is being written. */
@@ -211,6 +214,7 @@ static struct disk_body *body_new(const struct disk_store *w, uint64_t length)
     list_init(&body->place);
     list_init(&body->list);
     body->length = length;
+    body->is_small = length < w->sizes.body_min;
     body->bytes = (length + w->sizes.block - 1) / w->sizes.block * w->sizes.block;
     return body;
 }
@@ -234,7 +238,9 @@ static struct disk_body *begin_body(struct disk_store *w, struct peer *peer)
 {
     uint64_t length;
     const unsigned char *data = body_staging(&peer->intake, &length);
-    if (peer->intake.check.unrecorded || length < w->sizes.body_min)
+    const bool log_is_short = w->copy.head->end < w->sizes.log_bodies_max;
+    if (peer->intake.check.unrecorded || length <= PUSH_INLINE_BYTES ||
+        (length < w->sizes.body_min && log_is_short))
         return NULL;
     struct disk_body *body = body_new(w, length);
     peer->intake.check.not_stored = body == NULL;
@@ -493,6 +499,7 @@ bool disk_store_take_task(struct store *store, struct disk_task *task)
     uint64_t left = body->arrived - body->begun;
     *task = (struct disk_task){.store = w,
                                .body = body,
+                               .is_small = body->is_small,
                                .data = body->data + body->begun,
                                .bytes = left < w->sizes.piece ? left : w->sizes.piece,
                                .number = body->begun / w->sizes.piece,
@@ -540,10 +547,16 @@ void disk_task_run(struct disk_task *task)
         task->error = run_batch(task);
         return;
     }
-    /* The memory behind a body reaches to the end of its last block. */
+    /* The memory behind a large body reaches to the end of its last block. */
+    _Alignas(DISK_BLOCK) unsigned char aligned[SMALL_BYTES_MAX];
+    const uint64_t bytes = (task->bytes + block - 1) / block * block;
+    if (task->is_small) {
+        memcpy(aligned, task->data, task->bytes);
+        memset(aligned + task->bytes, 0, bytes - task->bytes);
+    }
     task->hash = piece_hash(task->data, task->bytes, task->number);
-    task->error = disk_write(w->disk, DISK_TENSORS, task->at, task->data,
-                             (task->bytes + block - 1) / block * block);
+    task->error =
+        disk_write(w->disk, DISK_TENSORS, task->at, task->is_small ? aligned : task->data, bytes);
 }
 
 static enum disk_news end_batch(struct disk_store *w, const struct disk_task *task)
@@ -600,9 +613,13 @@ static const char *read_body(struct disk_store *w, const struct disk_body *body,
                              unsigned char *data)
 {
     uint64_t hash = 0;
-    int error = disk_read(w->disk, DISK_TENSORS, body->stored.offset, data, body->bytes);
+    _Alignas(DISK_BLOCK) unsigned char aligned[SMALL_BYTES_MAX];
+    int error = disk_read(w->disk, DISK_TENSORS, body->stored.offset,
+                          body->is_small ? aligned : data, body->bytes);
     if (error != 0)
         return strerror(error);
+    if (body->is_small)
+        memcpy(data, aligned, body->length);
     for (uint64_t at = 0; at < body->length; at += w->sizes.piece) {
         uint64_t left = body->length - at;
         hash += piece_hash(data + at, left < w->sizes.piece ? left : w->sizes.piece,

@@ -287,7 +287,7 @@ static void begin_request(struct power_job *job, unsigned worker, unsigned l)
 
 static void begin_job(struct power_job *job)
 {
-    static const uint64_t lengths[] = {1, 40, 128, 384, ELEMENTS_MAX};
+    static const uint64_t lengths[] = {1, 40, 300, 128, 384, ELEMENTS_MAX};
     job->created = false;
     job->rounds = 1 + below(6);
     job->retain_rounds = 1 + (uint32_t)below(3);
@@ -295,7 +295,7 @@ static void begin_job(struct power_job *job)
     job->shares = below(2) == 0;
     job->carries = below(3) == 0;
     for (unsigned n = 0; n < NODES; n++) /* sums on the disk end with a block */
-        job->elements[n] = lengths[job->shares || job->carries ? 2 + below(3) : below(5)];
+        job->elements[n] = lengths[job->shares || job->carries ? 3 + below(3) : below(6)];
     for (unsigned w = 0; w < WORKERS; w++) {
         job->workers[w].round = 0;
         job->workers[w].pulled_before = false;
@@ -520,6 +520,7 @@ static void play(uint64_t seed, uint64_t losses)
                                         .block = 512, /* longer bodies are multiples of it */
                                         .ahead = below(2) * 8192,
                                         .renew = DISK_BLOCK * (4 + below(60)),
+                                        .log_bodies_max = below(2) << 30,
                                         .log_max = 1 << 30};
     sim_disk_reset(seed);
     for (unsigned i = 0; i < JOBS; i++) {

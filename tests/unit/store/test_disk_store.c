@@ -15,7 +15,7 @@
 
 enum {
     LARGE = 100000, /* elements; the body lies in the file `tensors` */
-    SMALL = 100     /* the body lies in the log */
+    SMALL = 300     /* the body lies in the log */
 };
 
 struct life {
@@ -233,12 +233,29 @@ static void a_long_log_refuses_pushes_until_it_can_shrink(void **state)
         push_to(&l, 0, 2 * accepted + 1, false);
     while (last_code(&l) == CODE_OK && ++accepted < 1000);
     assert_int_equal(last_code(&l), CODE_UNAVAILABLE);
-    assert_in_range(accepted, 100, sizes.log_max / (SMALL * sizeof(float)));
+    assert_in_range(accepted, 30, sizes.log_max / (SMALL * sizeof(float)));
     rig_delete(&l.rig, 0, "job");
     run_tasks(&l); /* renews the log */
     create(&l, false);
-    for (uint64_t sequence = 1; sequence < 100; sequence += 2)
+    for (uint64_t sequence = 1; sequence < 40; sequence += 2)
         assert_int_equal(push(&l, sequence), VERDICT_ACCEPTED);
+    stop(&l);
+}
+
+/* So a round can have more small pushes than the log has room for. */
+static void small_bodies_go_to_the_file_if_the_log_is_long(void **state)
+{
+    struct disk_store_sizes sizes = disk_store_sizes_for(0);
+    struct life l;
+    sizes.log_max = 64 * 1024;
+    sizes.log_bodies_max = sizes.log_max / 2;
+    assert_int_equal(begin_with_sizes(&l, *state, &sizes), CODE_OK);
+    create(&l, false);
+    for (uint64_t sequence = 1; sequence < 200; sequence += 2)
+        assert_int_equal(push(&l, sequence), VERDICT_ACCEPTED);
+    stop(&l);
+    assert_int_equal(begin(&l, *state), CODE_OK);
+    assert_int_equal(l.summary.pushes, 100);
     stop(&l);
 }
 
@@ -383,6 +400,7 @@ int main(void)
         WRITTEN_TEST(sums_that_carry_on_do_not_fill_the_log),
         WRITTEN_TEST(a_full_disk_refuses_pushes_and_answers_the_rest),
         WRITTEN_TEST(a_long_log_refuses_pushes_until_it_can_shrink),
+        WRITTEN_TEST(small_bodies_go_to_the_file_if_the_log_is_long),
         WRITTEN_TEST(short_batches_do_not_fill_the_disk),
         WRITTEN_TEST(a_log_is_renewed_early_if_the_disk_has_little_space),
         WRITTEN_TEST(the_old_log_goes_on_without_a_descriptor_for_a_new_one),
