@@ -29,8 +29,7 @@ uint64_t record_room_kept(const struct part *part)
 
 enum code record_refuse(struct error *error)
 {
-    return error_set(error, CODE_UNAVAILABLE,
-                     "the state directory of the server is full (--state-dir)");
+    return error_set(error, CODE_UNAVAILABLE, RECORD_STORE_IS_FULL);
 }
 
 enum code record_check_room(const struct core *core, const struct part *part, struct error *error)

@@ -2,6 +2,7 @@
 
 #include <string.h>
 
+#include "base/pool.h"
 #include "core/requests.h"
 #include "core/slots.h"
 

@@ -11,7 +11,6 @@
 #include <stdint.h>
 
 #include "base/arena.h"
-#include "base/pool.h"
 #include "core/record.h"
 
 /* The beginning of each entry. */

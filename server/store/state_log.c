@@ -285,8 +285,8 @@ static bool run_is_alive(const struct part_life *life, const struct log_run *run
 {
     if (run->kind == RECORD_ROOM)
         return !life->deleted && run->at == life->reservation;
-    if (is_about_end(run->kind) && run->at != life->last_end)
-        return false;
+    if (is_about_end(run->kind))
+        return !life->deleted && run->at == life->last_end;
     if (run->kind == RECORD_RESTS && run->round + 1 != life->open_round)
         return false;
     if (life->deleted || run->kind == RECORD_PART || run->round >= life->first_round)

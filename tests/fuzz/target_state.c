@@ -5,6 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/pool.h"
 #include "core_rig.h"
 #include "fuzz.h"
 #include "store/entry.h"
@@ -36,20 +37,13 @@ static bool needs_file(const struct record *record)
     return record->kind == RECORD_PUSH && record->push.stored != NULL;
 }
 
-static void free_block(struct pool *pool, void *block, uint64_t bytes)
-{
-    if (block != NULL)
-        pool_charge(pool, pool_cost(bytes));
-    pool_give(pool, block, bytes);
-}
-
 /* The core does not take over the tensors of a record that it refuses. */
-static void free_tensors(struct pool *pool, const struct record *record)
+static void free_tensors(const struct record *record)
 {
     if (record->kind == RECORD_SUMS || record->kind == RECORD_RESTS)
-        free_block(pool, record->sums.data, record->sums.bytes);
+        pool_free_block(record->sums.data, record->sums.bytes);
     else if (record->kind == RECORD_PUSH && record->push.key.print.body_bytes > PUSH_INLINE_BYTES)
-        free_block(pool, record->push.body, record->push.key.print.body_bytes);
+        pool_free_block(record->push.body, record->push.key.print.body_bytes);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
@@ -57,21 +51,19 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
     struct span in = {data, n};
     struct arena scratch;
     struct error error = {.code = CODE_OK};
-    struct pool pool = {.max = UINT64_MAX / 2};
     struct core_config config = rig_config_of(FUZZ_BUDGET);
     struct rig rig;
     config.records = true;
-    config.store_copies = true;
     must(rig_init(&rig, &config));
     arena_init(&scratch, FUZZ_BUDGET);
     while (in.n > 0 && error.code == CODE_OK) {
         struct record record;
         struct entry *entry = take_entry(&in);
-        if (entry_read(entry, &pool, &scratch, &record) == NULL && !needs_file(&record)) {
+        if (entry_read(entry, &scratch, &record) == NULL && !needs_file(&record)) {
             if (record.kind == RECORD_SUMS)
                 record.sums.fold_again = record.sums.nodes == NULL;
             if (core_restore(rig.core, &record, 0, &error) != CODE_OK)
-                free_tensors(&pool, &record);
+                free_tensors(&record);
         }
         free(entry);
         arena_reset(&scratch);
@@ -80,6 +72,5 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
         (void)!core_end_restore(rig.core, 0, &error);
     arena_free(&scratch);
     rig_free(&rig);
-    pool_clear(&pool);
     return 0;
 }

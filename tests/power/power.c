@@ -174,6 +174,7 @@ static void create_job(struct power_job *job, struct lane *lane)
                                    .name = "",
                                    .nodes = nodes,
                                    .n_nodes = NODES,
+                                   .round_bytes = job->retain_rounds % 2, /* 1: it must grow */
                                    .rules.world_size = job->n_workers,
                                    .rules.reduction = 1,
                                    .rules.accumulation = job->carries ? ACCUMULATION_EXACT
@@ -453,8 +454,6 @@ static bool start_server(void)
 {
     const uint64_t time_ms = p.rig.now_ms;
     struct core_config config = rig_config();
-    config.staging_bytes = 40000 + below(2) * 1000000;
-    config.share_bytes_min = 1;
     config.uses_segments = below(4) == 0;
     rig_init_stored(&p.rig, config, disk_store_new(&p.sizes));
     p.rig.now_ms = time_ms;

@@ -9,6 +9,7 @@
 #include <sys/statvfs.h>
 #include <unistd.h>
 
+#include "core/part.h"
 #include "core_rig.h"
 #include "folder.h"
 #include "store/disk_store.h"
@@ -32,7 +33,7 @@ static enum code begin_with_sizes(struct life *l, const struct folder *f,
     rig_init_stored(&l->rig, rig_config_of(1 << 24), store);
     store->folder = dup(f->fd);
     assert_int_equal(disk_store_open(store, &l->error), CODE_OK);
-    return store_restore(store, l->rig.core, 0, &l->summary, &l->error);
+    return store_restore(store, l->rig.core, 1, &l->summary, &l->error);
 }
 
 static enum code begin(struct life *l, const struct folder *f)
@@ -146,6 +147,21 @@ static void accepted_pushes_are_there_after_a_restart(void **state)
     assert_int_equal(l.summary.pushes, 2);
     assert_int_equal(push(&l, 0), VERDICT_DUPLICATE);
     assert_int_equal(push(&l, 1), VERDICT_DUPLICATE);
+    stop(&l);
+}
+
+static void the_end_of_a_job_outlasts_its_round(void **state)
+{
+    struct life l;
+    begin_with_pushes(&l, *state);
+    rig_advance(&l.rig, 1);
+    rig_end(&l.rig, 0, "job");
+    for (uint64_t round = 0; round < 3; round++)
+        rig_close(&l.rig, 0, "job", round);
+    run_tasks(&l);
+    stop(&l);
+    assert_int_equal(begin(&l, *state), CODE_OK);
+    assert_int_not_equal(core_find_job(l.rig.core, "job")->ended_ms, 0);
     stop(&l);
 }
 
@@ -396,6 +412,7 @@ int main(void)
 #define WRITTEN_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
     const struct CMUnitTest tests[] = {
         WRITTEN_TEST(accepted_pushes_are_there_after_a_restart),
+        WRITTEN_TEST(the_end_of_a_job_outlasts_its_round),
         WRITTEN_TEST(only_pushes_of_open_rounds_count_as_restored),
         WRITTEN_TEST(sums_that_carry_on_do_not_fill_the_log),
         WRITTEN_TEST(a_full_disk_refuses_pushes_and_answers_the_rest),

@@ -41,14 +41,13 @@ static void records_come_back_as_they_were_written(void **state)
     (void)state;
     struct record records[SAMPLES], record;
     struct arena scratch;
-    struct pool pool = {.max = UINT64_MAX / 2};
     struct list all;
     unsigned n = 0;
     make_log(&log);
     sample_records(records, &all, 1);
     arena_init(&scratch, 1 << 20);
     for (const struct entry *e = NULL; (e = next_entry(&log, e)) != NULL; n++) {
-        assert_null(entry_read(e, &pool, &scratch, &record));
+        assert_null(entry_read(e, &scratch, &record));
         assert_int_equal(record.kind, records[n].kind);
         assert_int_equal(record.round, records[n].round);
         if (record.kind == RECORD_PART) {
@@ -86,7 +85,6 @@ static void entries_with_any_contents_are_read_safely(void **state)
     struct record record;
     uint32_t retain_rounds, world_size;
     struct arena scratch;
-    struct pool pool = {.max = UINT64_MAX / 2};
     (void)state;
     make_log(&log);
     arena_init(&scratch, 1 << 20);
@@ -103,7 +101,7 @@ static void entries_with_any_contents_are_read_safely(void **state)
                 ((unsigned char *)copy)[at] =
                     (unsigned char)(any_number(&count) % 3 ? any_number(&count) : 0xff);
             }
-            bool good = entry_read(copy, &pool, &scratch, &record) == NULL;
+            bool good = entry_read(copy, &scratch, &record) == NULL;
             if (good && record.kind == RECORD_PUSH && record.push.n_terms > 0 &&
                 record.push.key.print.body_bytes > PUSH_INLINE_BYTES)
                 free(record.push.body);
@@ -184,7 +182,7 @@ static void a_copy_has_the_newest_reservation_of_each_living_part(void **state)
     for (const struct entry *e = NULL; (e = next_entry(&copy, e)) != NULL;) {
         if (e->kind != RECORD_ROOM)
             continue;
-        assert_null(entry_read(e, NULL, NULL, &record));
+        assert_null(entry_read(e, NULL, &record));
         assert_int_equal(record.part, 2);
         assert_memory_equal(&record.room, &more[2].room, sizeof record.room);
         n++;
