@@ -110,6 +110,9 @@ static struct results *make_results(struct core *core, struct part *part, uint64
 
 struct results *results_new(struct core *core, struct part *part)
 {
+    list_each (link, &part->spare)
+        if (list_entry(link, struct results, link)->segment->is_exposed)
+            results_free(core, list_entry(link, struct results, link));
     if (list_empty(&part->spare))
         return make_results(core, part, part->grads_bytes, is_shared(core, part));
     struct results *r = list_entry(list_first(&part->spare), struct results, link);

@@ -206,7 +206,7 @@ class Requests(TokenCase):
 class Refusals(unittest.TestCase):
     def test_they_name_only_jobs_that_the_client_may_read(self):
         elements = 1 << 20
-        with SecureServer("--memory", "96MiB") as server:
+        with SecureServer("--memory", "64MiB") as server:
             def create(job, *rules):
                 conn = SecureConnection(server, greets=False)
                 self.addCleanup(conn.close)
@@ -222,7 +222,29 @@ class Refusals(unittest.TestCase):
             blind, seeing = create("b", "job=b")[1], create("b")[1]
             self.assertEqual((blind.code, seeing.code), (RESOURCE_EXHAUSTED,) * 2)
             self.assertNotIn("secret", blind.message)
-            self.assertIn("job 'secret' uses most", seeing.message)
+            self.assertIn("job 'secret' holds", seeing.message)
+
+    def test_a_quota_counts_all_jobs_of_its_token_and_no_others(self):
+        """Each job needs a little more than 12 MiB. Anybody can add rules that ask for more."""
+        with SecureServer("--memory", "256MiB") as server:
+            def create(job, *rules):
+                conn = SecureConnection(server, greets=False)
+                self.addCleanup(conn.close)
+                conn.call("hello", protocol=1, token=narrow(server.token(), *rules))
+                spec = wire.new("JobSpec", name=job, nodes=[wire.node(F32, [1 << 20])],
+                                world_size=1, retain_rounds=1)
+                return conn.call("create_job", spec=spec)
+
+            limited = ("job=a*", f"memory={30 << 20}")
+            self.assertEqual(create("b").code, OK)
+            self.assertEqual(create("a1", *limited).code, OK)
+            self.assertEqual(create("a2", *limited, f"memory={20 << 20}").code, RESOURCE_EXHAUSTED)
+            self.assertEqual(create("a2", *limited, "job=a2").code, OK)
+            for added in ((), ("job=a3",), ("job=a3", limited[1]), (f"memory={1 << 40}",)):
+                refusal = create("a3", *limited, *added)
+                self.assertEqual(refusal.code, RESOURCE_EXHAUSTED, added)
+                self.assertIn(f"of the token's {30 << 20} are free", refusal.message)
+            self.assertEqual(create("a3", "job=a*").code, OK)
 
 
 class Places(unittest.TestCase):
