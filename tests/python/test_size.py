@@ -13,6 +13,7 @@ torch = pytest.importorskip("torch")
 import gradfold.torch  # noqa: E402
 from gradfold.torch import _reservation, _store  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
+from gradfold.torch._rendezvous import Member, Rendezvous  # noqa: E402
 from gradfold.torch._run import Run  # noqa: E402
 from loops import KINDS, run_workers, train  # noqa: E402
 
@@ -149,6 +150,19 @@ def test_a_training_keeps_its_memory_when_the_server_is_restarted(name, tmp_path
         assert torch.equal(*run_workers(2, go_on))
 
 
+@pytest.mark.parametrize("workers", [1, 8, 64, 1024])
+def test_the_small_parts_of_a_training_fit_their_reservation(client, name, workers):
+    rendezvous, parts = Rendezvous(client, name, 0, workers, 0), Parts(name)
+    _reservation.Reservation(client, parts.reservation).require(rendezvous.server_bytes)
+    left = client.ping().memory_left
+    with contextlib.closing(rendezvous):
+        rendezvous.poll(Member(False, 0, 0, ""))
+    for number in range(4):  # the two barriers of this run, and those of the run before
+        client.create_job(parts.left[number], [gradfold.Node("", (), "i64")], workers,
+                          retain_rounds=1, helper=True)
+    assert len(client.parts(name)) == 6 and client.ping().memory_left == left
+
+
 def test_a_training_that_does_not_fit_is_refused_in_all_workers(name):
     def work(rank):
         with pytest.raises(gradfold.ResourceExhausted, match="bytes"):
@@ -213,7 +227,8 @@ def test_a_version_that_a_killed_process_has_left_makes_room_for_the_next(name):
 
 
 @pytest.mark.parametrize("nodes, elements, dtype, workers", [
-    (1, 1 << 24, "f32", 2), (1, 1 << 24, "bf16", 64), (3000, 1, "f32", 1), (3000, 100, "f64", 64)])
+    (1, 1 << 24, "f32", 2), (1, 1 << 24, "bf16", 64), (3000, 1, "f32", 1), (3000, 100, "f64", 64),
+    (128, 1000, "f32", 32), (3000, 1000, "bf16", 8), (1000, 1, "f32", 1024)])
 def test_the_server_needs_no_more_for_a_run_than_was_reserved(client, name, nodes, elements, dtype,
                                                               workers):
     run = [gradfold.Node(f"{i:0200}", (elements,), dtype, expected=workers) for i in range(nodes)]

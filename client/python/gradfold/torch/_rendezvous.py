@@ -29,6 +29,7 @@ from ._servers import CALL_SECONDS, NO_ANSWER, draw
 _SECONDS = 1.0  # how long a round waits for more members
 _DELETED = "the job was deleted"  # the server's message to pulls that wait during the deletion
 _ALIVE_SECONDS = 10.0  # a run that has made no step for so long counts as dead
+_MEMBER_BYTES = 1 << 15  # the server's lists for one worker, here and in the barriers of its runs
 # The columns of the table. _COUNT: processes with this rank. _BUSY: another run may be in progress.
 _COUNT, _TRAINS, _STEP, _MODEL, _RUN, _BUSY, _DRAW, _COLUMNS = range(8)
 _OUTDATED = (errors.NotFound, errors.StaleRound, errors.FutureRound, errors.InvalidArgument,
@@ -63,7 +64,8 @@ class Rendezvous:
     def __init__(self, client: Client, job: str, rank: int, world_size: int, model: int):
         self._client, self._job, self._rank, self._world_size = client, job, rank, world_size
         self._model, self._part, self._runs = model, Parts(job).rendezvous, Parts(job).runs
-        self.round_bytes = 2 * world_size**2 * _COLUMNS * 8  # two tables for each rank
+        self._round_bytes = 2 * world_size**2 * _COLUMNS * 8  # two tables for each rank
+        self.server_bytes = self._round_bytes + world_size * _MEMBER_BYTES  # to be reserved
         self._sent = Parts(job).sent
         self._seen: Dict[int, int] = {}  # the open round of each run when it was first seen
         self._pull: Optional[Operation[PullResult]] = None
@@ -162,7 +164,7 @@ class Rendezvous:
                 job = self._client.create_job(
                     self._part, [node], 4 * self._world_size + 64, quorum=1, grace=_SECONDS,
                     retain_rounds=8, helper=True, durability="memory",
-                    round_bytes=self.round_bytes, timeout=CALL_SECONDS)
+                    round_bytes=self._round_bytes, timeout=CALL_SECONDS)
             except errors.InvalidArgument as error:
                 raise ValueError(f"cannot use the job name '{self._job}': {error}") from error
         if [(node.dtype, node.shape[1:]) for node in job.nodes] != [("i64", (_COLUMNS,))]:

@@ -17,8 +17,12 @@ from .._job import Node, Part
 from .._log import warn
 from ._store import CHUNK, UNDER_WAY
 
-SMALL = 1 << 18  # bytes for the small parts of a job, such as barriers and claims
-_ENTRY = 1 << 10  # bytes, more than the server's lists need for one tensor of a push
+SMALL = 1 << 20  # bytes for the small parts of a job, such as the rendezvous and claims
+# Upper bounds for the server's lists, in bytes
+_NODE = 2 << 10
+_PUSH = 1 << 10
+_TENSOR = 128  # for a tensor of a push
+_PUSHES_MAX = 4096  # the server plans a push for each tensor, but at most so many in a round
 
 
 def run_bytes(nodes: Sequence[Node], world_size: int) -> int:
@@ -26,13 +30,14 @@ def run_bytes(nodes: Sequence[Node], world_size: int) -> int:
     size = sum(outline(node.shape, node.dtype).nbytes for node in nodes)
     elements = sum(math.prod(node.shape) for node in nodes)
     accumulators = 16 * elements + elements // 32  # with the lists of their blocks
-    return (2 * size + min(world_size * size, size + accumulators) +
-            _ENTRY * len(nodes) * (world_size + 2))
+    pushes = min(world_size * (size + _TENSOR * len(nodes)), size + accumulators)
+    lists = _NODE * len(nodes) + _PUSH * (world_size + min(world_size * len(nodes), _PUSHES_MAX))
+    return 2 * size + pushes + lists
 
 
 def version_bytes(size: int) -> int:
     """The memory of a version of a Store that has so many bytes."""
-    return size + min(size, UNDER_WAY * CHUNK) + 4 * _ENTRY * (size // CHUNK)
+    return size + min(size, UNDER_WAY * CHUNK) + 2 * _NODE * (size // CHUNK)
 
 
 class Reservation:

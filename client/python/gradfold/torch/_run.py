@@ -48,7 +48,6 @@ _PATIENCE = 1.0  # seconds until a worker that waits joins the rendezvous
 _ANSWER_SECONDS = 2.0  # the timeout of the question who is missing
 _PROGRESS_SECONDS = 2.0  # the time between two questions about the progress of other workers
 _STORE_COST = 0.01  # the part of the time that storing states may take
-_MEMBER_BYTES = 1 << 14  # for each worker: the server's lists for the rendezvous and for barriers
 _STATE = {**STATE, "exchanges": int}  # the form of a state, for unpack()
 _open: List["Run"] = []  # the runs of this process
 _loaded: Dict[str, Any] = {}  # states of further jobs that the first run of this process has found
@@ -246,7 +245,7 @@ class Run:
 
     def _needed(self, state_bytes: int) -> int:
         """The memory for a run or for a state that is sent, and for the rendezvous and barriers."""
-        return self._rendezvous.round_bytes + _MEMBER_BYTES * self._world_size + max(
+        return self._rendezvous.server_bytes + max(
             run_bytes(self._exchange.nodes, self._world_size), version_bytes(state_bytes))
 
     def _store(self) -> None:
