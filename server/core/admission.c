@@ -9,6 +9,7 @@
  * Exceptions:
  *   - With a quorum, a push counts only if its worker becomes final. So it cannot be folded early,
  *     and the part needs P.
+ *   - A small part gets accumulators in any case, so its workers can push a node many times.
  *   - A helper, such as a stored state, mostly has one round. It begins with the sums of one.
  *   - A part that carries on what rounding took away also needs the rests of two rounds. */
 #include <inttypes.h>
@@ -24,6 +25,7 @@ enum {
     EXTREME_ELEMENT_BYTES = 512,  /* no sum of any values needs more: see fold/wide.h */
     ACCUMULATOR_NODE_BYTES = 768, /* an accumulator without its elements, and its padding */
     TERM_BYTES = sizeof(struct term) + sizeof(float), /* with a scale for a few elements */
+    SMALL_ACCUMULATORS_BYTES = 1 << 20,
     PLANNED_PUSHES_MAX = 4096, /* besides one of each worker; more pushes in a round are growth */
 };
 
@@ -75,16 +77,20 @@ void admission_plan(struct part *part)
         bytes = MIN(bytes + capped_product(each, n->bytes), MEMORY_BYTES_MAX);
         terms = MIN(terms + each, MEMORY_BYTES_MAX);
     }
-    const uint64_t pushes = part->rules.world_size + MIN(terms, PLANNED_PUSHES_MAX);
+    const uint64_t workers = part->rules.world_size;
+    const uint64_t pushes = workers + MIN(terms, PLANNED_PUSHES_MAX);
+    const uint64_t keys = MAX(pushes, MIN(workers * KEYS_MIN, PLANNED_PUSHES_MAX));
     const uint64_t all = (declared > 0 ? declared : bytes) + capped_product(terms, TERM_BYTES) +
                          pushes * sizeof(struct push);
     const bool early = is_better_folded_early(part, all);
+    const bool is_small = all_accumulators(part) <= SMALL_ACCUMULATORS_BYTES && !part->helper &&
+                          part->rules.quorum == workers && declared == 0;
     part->list_bytes += rounds_list_bytes(part);
     part->needs =
         (struct room){.sums = part->helper ? part->grads_bytes + part->rests_bytes : all_sums(part),
                       .staging = early ? one_push(part) : all,
-                      .accumulators = early ? all_accumulators(part) : 0,
-                      .keys = rounds_key_bytes(part, pushes + KEYS_MIN)};
+                      .accumulators = early || is_small ? all_accumulators(part) : 0,
+                      .keys = rounds_key_bytes(part, keys + KEYS_MIN)};
 }
 
 /* -- Larger rooms -- */
@@ -216,8 +222,8 @@ void admission_collect(struct core *core, struct part *part)
     struct memory *memory = &core->memory;
     if (memory_is_overbooked(memory))
         memory->need = MAX(memory->need, need_of(part));
-    if (memory_is_overdrawn(memory) && list_empty(&part->creditor))
-        list_append(&core->creditors, &part->creditor);
+    if (memory_is_overdrawn(memory) && list_empty(&part->job->creditor))
+        list_append(&core->creditors, &part->job->creditor);
 }
 
 enum code admission_grow(struct core *core, struct part *part, const struct room *room,

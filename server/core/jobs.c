@@ -136,6 +136,7 @@ static struct job *job_new(const char *name)
         return NULL;
     snprintf(job->name, sizeof job->name, "%s", name);
     list_init(&job->parts);
+    list_init(&job->creditor);
     return job;
 }
 
@@ -285,7 +286,6 @@ void parts_remove(struct core *core, struct part *part)
     struct job *job = part->job;
     list_remove(&part->link);
     list_remove(&part->of_job);
-    list_remove(&part->creditor);
     if (core->defaulter == part)
         core->defaulter = NULL;
     memory_release(&core->memory, part);
@@ -294,6 +294,7 @@ void parts_remove(struct core *core, struct part *part)
         return;
     list_remove(&job->link);
     list_remove(&job->bucket);
+    list_remove(&job->creditor);
     core->stats.jobs--;
 }
 

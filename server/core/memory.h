@@ -4,7 +4,7 @@
  *    the formula. If the reservations of all jobs would exceed the memory, the part is refused.
  * 2. A part that needs more later asks for a larger room in the same way, and keeps it.
  * 3. Memory that nobody has reserved is lent. A push borrows only what an early fold can give back.
- *    So a part that has just got more room waits for these folds: see staging.c.
+ *    So a job that has just got more room waits for these folds: see staging.c.
  * 4. A client can keep a view for as long as it likes. So the sums of a view are pinned: they leave
  *    the room of their part, and no job can reserve their memory.
  * 5. The memory of jobs whose workers are gone counts as available. So does that of expendable

@@ -90,7 +90,6 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     list_init(&p->intakes);
     list_init(&p->waiting);
     list_init(&p->queued);
-    list_init(&p->creditor);
     list_init(&p->spare);
     p->name = strdup(spec->name);
     p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);

@@ -32,6 +32,7 @@ struct job {
     uint64_t reserved_bytes;   /* see core/memory.h */
     uint64_t expendable_bytes; /* what expendable parts have of reserved_bytes */
     uint64_t pinned_bytes;     /* sums that views show */
+    struct list creditor;      /* core.creditors */
     bool is_shrunk;            /* the workers are gone, and the parts keep only what they use */
     uint64_t waiting_numbers;  /* nodes and dimensions in all waiting pulls of the job */
     uint64_t refused[CODE_COUNT]; /* number of refused requests, by code */
@@ -80,7 +81,6 @@ struct part {
     uint64_t staged_bytes;      /* staging that pushes use */
     uint64_t arriving_bytes;    /* staging of the pushes whose bodies are arriving */
     struct budget accumulators; /* limits early folds to room.accumulators */
-    struct list creditor;       /* core.creditors */
     struct record room_record;  /* RECORD_ROOM */
     uint64_t room_step;         /* core.steps when room_record was last listed */
 

@@ -51,12 +51,13 @@ static enum code restore_part(struct core *core, const struct record *record, ui
     return CODE_OK;
 }
 
-/* The store keeps only the newest room of a part. So pushes can come before the room that they
- * had. */
+/* Folds the pushes of a part that has borrowed too much. The store keeps only the newest room of a
+ * part. So pushes can come before the room that they had. */
 static void fit_pushes(struct core *core, struct round *round, uint64_t now_ms)
 {
     struct part *part = round->part;
-    while (round->state == ROUND_OPEN && round->staged_bytes > part->room.staging) {
+    while (round->state == ROUND_OPEN && round->staged_bytes > part->room.staging &&
+           memory_is_overdrawn(&core->memory)) {
         const uint64_t before = round->staged_bytes;
         schedule_restored_push(core, round, now_ms);
         if (round->staged_bytes < before)
@@ -106,7 +107,8 @@ static enum code restore_push(struct core *core, const struct record *record, st
         push->terms[i].push = push;
         push->terms[i].next = NULL;
     }
-    const struct room room = admission_room_for_round(round->part);
+    struct room room = round->part->room;
+    room.sums = admission_room_for_round(round->part).sums;
     admission_set_room(core, round->part, &room);
     push_restore_staging(core, push, record->push.body);
     round_count_push(round, push);
@@ -236,12 +238,11 @@ static bool keys_differ(const struct keys *keys)
 
 enum code core_end_restore(struct core *core, uint64_t newest_part, struct error *error)
 {
-    if (memory_is_overbooked(&core->memory))
-        core->memory.need = NEED_ADMISSION;
     if (core->parts_made < newest_part)
         core->parts_made = newest_part;
     list_each (part_link, &core->parts) {
-        const struct part *part = list_entry(part_link, struct part, link);
+        struct part *part = list_entry(part_link, struct part, link);
+        admission_collect(core, part);
         list_each (link, &part->rounds) {
             const struct round *round = list_entry(link, struct round, link);
             if (!keys_differ(&round->keys))

@@ -8,7 +8,7 @@
  * 5. The push waits for a fold or for other bodies of its part. An early fold starts if it can.
  * 6. The push is refused, because it would wait for ever.
  *
- * A new reservation can include memory that is lent. Its part is then a creditor: its pushes wait,
+ * A new reservation can include memory that is lent. Its job is then a creditor: its pushes wait,
  * and all parts with loans fold early.
  *
  * What can go wrong:
@@ -66,7 +66,7 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
     const struct push *push = peer->intake.push;
     struct part *part = push->part;
     const uint64_t cost = push_cost(push);
-    if (!needs_no_staging(push) && !list_empty(&part->creditor))
+    if (!needs_no_staging(push) && !list_empty(&part->job->creditor))
         return false;
     if (needs_no_staging(push) || memory_fits_room(part, USE_STAGING, cost) ||
         (can_repay(part, cost) && memory_can_lend(&core->memory, cost))) {

@@ -32,7 +32,7 @@ struct core {
     uint64_t steps;  /* number of this step */
 
     struct memory memory;
-    struct list creditors;  /* struct part.creditor: parts whose room is still lent to others */
+    struct list creditors;  /* struct job.creditor: jobs whose room is still lent to others */
     struct part *defaulter; /* cannot give its loan back, and the next step deletes it; or NULL */
     bool has_too_many_jobs; /* the next step deletes a job that is gone: see LIMIT_JOBS */
     uint64_t gone_at_ms;    /* when the next job may be gone: see job_is_gone() */

@@ -1,8 +1,7 @@
 /* Checks that do not depend on the event: after each step, and at the end of a history. */
 #include <inttypes.h>
-#include <sys/param.h>
 
-#include "core/round.h"
+#include "core/state.h"
 #include "sim.h"
 
 static bool same_finals(const struct round *round, const struct model_round *m, uint32_t world)
@@ -45,37 +44,37 @@ static void check_job(struct sim *sim, struct model_job *job)
         sim_fail(sim, "%s keeps %" PRIu64 " rounds, not %" PRIu64, job->plan->name, kept, should);
 }
 
-/* A push without a body may exceed the staging budget. So may restored pushes, which the earlier
- * core had folded early. */
-static void check_budgets(struct sim *sim, const struct core_stats *s)
+static bool has_extreme_values(const struct sim *sim)
 {
-    uint64_t grace = s->bodies_receiving * SMALL_PUSH_BYTES;
-    bool restored = sim->crashes > 0 && sim->plan.config.store_copies &&
-                    s->staging_used <= sim->stats.staging_used + grace;
-    if (s->staging_used > s->staging_max + grace && !restored)
-        sim_fail(sim, "staging: %" PRIu64 " of %" PRIu64 " bytes", s->staging_used, s->staging_max);
-    if (s->results_used > s->results_max)
-        sim_fail(sim, "results: %" PRIu64 " of %" PRIu64 " bytes", s->results_used, s->results_max);
-    if (s->accumulators_used > s->accumulators_max)
-        sim_fail(sim, "accumulators: %" PRIu64 " of %" PRIu64 " bytes", s->accumulators_used,
-                 s->accumulators_max);
+    for (unsigned i = 0; i < sim->plan.n_jobs; i++)
+        if (!plan_has_plain_values(&sim->plan.jobs[i]))
+            return true;
+    return false;
+}
+
+/* A push without a body always gets staging. A restart folds in other groups than the earlier core,
+ * and extreme values can then need larger accumulators. */
+static void check_memory(struct sim *sim, const struct core_stats *s)
+{
+    const struct core *core = sim->rig.core;
+    const struct memory *m = &core->memory;
+    const uint64_t max = m->max + s->bodies_receiving * sizeof(struct push);
+    const bool is_settled =
+        list_empty(&core->creditors) && !reclaim_is_due(core) &&
+        !(sim->crashes > 0 && memory_is_overbooked(m) && has_extreme_values(sim));
+    const uint64_t tensors = s->staging_used + s->results_used + s->accumulators_used;
+    sim->recalls += !list_empty(&core->creditors);
+    if (is_settled && m->reserved + m->pinned + m->lent > max)
+        sim_fail(sim,
+                 "%" PRIu64 " bytes are reserved, %" PRIu64 " pinned and %" PRIu64
+                 " lent, of %" PRIu64,
+                 m->reserved, m->pinned, m->lent, m->max);
+    if (tensors + s->memory_kept > max && !reclaim_is_due(core))
+        sim_fail(sim, "tensors use %" PRIu64 " bytes and the pool %" PRIu64 ", of %" PRIu64,
+                 tensors, s->memory_kept, m->max);
     if (s->folds_running != sim->folds || s->pulls_waiting != sim->n_pulls)
         sim_fail(sim, "%" PRIu64 " folds and %" PRIu64 " pulls, not %u and %u", s->folds_running,
                  s->pulls_waiting, sim->folds, sim->n_pulls);
-}
-
-static uint64_t grads_cost(const struct plan_job *job)
-{
-    uint64_t bytes = 0;
-    for (size_t i = 0; i < job->spec.n_nodes; i++)
-        bytes += job->elements[i] * 8;
-    return pool_cost(bytes);
-}
-
-/* Spare segments are free memory. */
-static uint64_t results_left(const struct core_stats *s)
-{
-    return s->results_max - s->results_used + s->results_spare;
 }
 
 /* A store that is full refuses to copy sums. Then the core folds them again a little later. */
@@ -87,12 +86,11 @@ static bool may_fold_again(const struct sim *sim)
     return carries && sim->update.wake_at_ms <= sim->now_ms + 10;
 }
 
-/* When nothing is in progress, no work may be left. The results of a deleted job may still be being
- * sent. */
-static void check_quiet(struct sim *sim, const struct core_stats *s)
+/* When nothing is in progress, no work may be left. */
+static void check_quiet(struct sim *sim)
 {
     for (struct model_job *job = sim->model.jobs; job != NULL; job = job->next) {
-        if (job->deleted || results_left(s) < 2 * grads_cost(job->plan))
+        if (job->deleted)
             continue;
         for (uint64_t n = 0; n < job->n_rounds; n++)
             if (job->rounds[n].state == MODEL_CLOSING)
@@ -102,32 +100,15 @@ static void check_quiet(struct sim *sim, const struct core_stats *s)
     }
 }
 
-/* True if each job with a waiting push has less staging than another one, and the wait will end. */
-static bool wait_for_other_jobs(const struct sim *sim)
-{
-    uint64_t most = 0;
-    uint64_t most_waiting = 0;
-    for (const struct job *job = NULL; (job = core_next_job(sim->rig.core, job)) != NULL;)
-        for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;) {
-            most = MAX(most, job->staged_bytes);
-            if (!list_empty(&part->waiting))
-                most_waiting = MAX(most_waiting, job->staged_bytes);
-        }
-    return most_waiting < most &&
-           sim->update.wake_at_ms <= sim->now_ms + sim->plan.config.late_worker_ms;
-}
-
 /* A push may only wait for staging while something can free staging or close its round. */
 static void check_waiting_pushes(struct sim *sim, const struct core_stats *s)
 {
     if (s->pushes_waiting_in_place > 0 && sim->update.wake_at_ms > sim->now_ms + IN_PLACE_WAIT_MS)
         sim_fail(sim, "pushes wait for an in-place fold, but the core needs no tick");
-    if (s->pushes_waiting == 0 || s->bodies_receiving > 0 || s->pushes_waiting_in_place > 0 ||
-        wait_for_other_jobs(sim))
+    if (s->pushes_waiting == 0 || s->bodies_receiving > 0 || s->pushes_waiting_in_place > 0)
         return;
     for (struct model_job *job = sim->model.jobs; job != NULL; job = job->next)
-        if (!job->deleted && (model_open(job)->grace_at_ms != NO_WAKE ||
-                              results_left(s) < 2 * grads_cost(job->plan)))
+        if (!job->deleted && model_open(job)->grace_at_ms != NO_WAKE)
             return;
     sim_fail(sim, "%" PRIu64 " pushes wait for staging, but nothing can free any",
              s->pushes_waiting);
@@ -146,9 +127,11 @@ void check_step(struct sim *sim)
     }
     if (s.jobs != jobs)
         sim_fail(sim, "there are %" PRIu64 " jobs, not %" PRIu64, s.jobs, jobs);
-    check_budgets(sim, &s);
-    if (s.folds_running == 0 && !may_fold_again(sim)) {
-        check_quiet(sim, &s);
+    check_memory(sim, &s);
+    const bool waits_for_readers = sim->sending > 0 && core_readers_hurry(sim->rig.core);
+    if (s.folds_running == 0 && !may_fold_again(sim) && !waits_for_readers &&
+        sim->update.wake_at_ms > sim->now_ms) {
+        check_quiet(sim);
         check_waiting_pushes(sim, &s);
     }
     sim->early_folds += s.folds_early - sim->stats.folds_early;

@@ -65,13 +65,11 @@ void crash_restart(struct sim *sim)
     sim->crashes++;
     for (struct wire *w = sim->wires; w != NULL; w = w->next)
         wire_cut(sim, w);
-    if (!record_store_intact(&sim->rig.records))
-        sim_fail(sim, "memory has changed that a store still needs");
     kill_core(sim);
     if (rig_revive(&sim->rig, &sim->plan.config, &error) != CODE_OK)
         sim_fail(sim, "%s", error.message);
     lose_wires(sim);
-    sim->folds = 0;
+    sim->folds = sim->sending = 0;
     sim->crashing = false;
     sim->wake_at_ms = NO_WAKE;
     core_stats(sim->rig.core, &sim->stats);

@@ -16,6 +16,19 @@ static struct verdict_model says(enum code code)
     return (struct verdict_model){.code = code};
 }
 
+static void delete_job(struct sim *sim, struct model_job *job)
+{
+    job->deleted = job->just_deleted = true;
+    sim->deleted[job->plan - sim->plan.jobs] = true;
+    worker_job_deleted(sim, job->plan);
+}
+
+static bool is_silent(const struct sim *sim, const struct model_job *job)
+{
+    const uint64_t timeout_ms = sim->plan.config.job_timeout_ms;
+    return sim->now_ms - job->used_ms >= (timeout_ms == 0 ? DEFAULT_JOB_TIMEOUT_MS : timeout_ms);
+}
+
 /* -- Before the step -- */
 
 static void before_push(struct sim *sim, struct request *r, struct model_job *job)
@@ -54,12 +67,10 @@ static void before_other(struct sim *sim, struct request *r, struct model_job *j
     sim->verdict_due = true;
     if (r->kind == EVENT_CREATE_JOB && job == NULL) {
         r->admitted = model_create(&sim->model, r->job);
+        r->admitted->used_ms = sim->now_ms;
         sim->verdict.repeated = true; /* the job will be created */
     } else if (r->kind == EVENT_DELETE_JOB && job != NULL) {
-        job->deleted = true;
-        sim->just_deleted = job;
-        sim->deleted[job->plan - sim->plan.jobs] = true;
-        worker_job_deleted(sim, job->plan);
+        delete_job(sim, job);
     }
 }
 
@@ -68,6 +79,10 @@ static void before_request(struct sim *sim, struct request *r)
     struct model_job *job = model_find(&sim->model, r->job->name);
     r->offered = true;
     r->admitted = job;
+    if (job != NULL)
+        job->was_gone |= is_silent(sim, job);
+    if (job != NULL && r->kind == EVENT_PUSH && r->message->planned)
+        job->used_ms = sim->now_ms;
     if (sim->stopping) {
         sim->verdict = says(CODE_UNAVAILABLE);
         sim->verdict_due = true;
@@ -100,54 +115,25 @@ void expect_before(struct sim *sim, struct request *r, const struct event *event
 
 /* -- The answer -- */
 
-/* What the sums leave. */
-static uint64_t room_for_pushes(const struct sim *sim, const struct core_stats *stats)
+/* True if the job has said what it needs, and the push and its round keep to that. */
+static bool is_honest(const struct request *r)
 {
-    uint64_t room = stats->memory_max - (stats->memory_used - stats->staging_used);
-    uint64_t max = sim->plan.config.staging_bytes;
-    return room < max ? room : max;
-}
-
-/* A push may be refused for lack of staging only if it does not fit, and nothing can make room. */
-static bool lacks_staging(struct sim *sim, const struct request *r)
-{
-    const struct push_offer *offer = &r->message->offer;
-    struct core_stats now;
-    core_stats(sim->rig.core, &now);
-    uint64_t cost = pool_cost(offer->body_bytes) + SMALL_PUSH_BYTES +
-                    offer->n_contributions * sizeof(struct term);
-    uint64_t used =
-        now.staging_used > sim->stats.staging_used ? now.staging_used : sim->stats.staging_used;
-    uint64_t max = room_for_pushes(sim, &now);
-    if (max > room_for_pushes(sim, &sim->stats))
-        max = room_for_pushes(sim, &sim->stats);
-    max -= KEPT_FOR_OTHERS(max);
-    return cost > max || (used + cost > max && now.folds_running == 0);
-}
-
-/* Have other jobs perhaps reserved the results that this one needs? Clients may also still read
- * those of a deleted job. */
-static bool lacks_results(const struct sim *sim, const struct request *r)
-{
-    struct core_stats now;
-    core_stats(sim->rig.core, &now);
-    if (plan_result_bytes(r->job) + KEPT_FOR_OTHERS(now.memory_max) > room_for_pushes(sim, &now))
-        return true;
-    uint64_t needed = plan_result_bytes(r->job);
-    for (const struct model_job *job = sim->model.jobs; job != NULL; job = job->next)
-        if (!job->deleted && job != r->admitted)
-            needed += plan_result_bytes(job->plan);
-    return needed > sim->plan.config.result_bytes;
+    struct model_job *job = r->admitted;
+    for (const struct counted *c = model_open(job)->pushes; c != NULL; c = c->next)
+        if (!c->message->planned && c->message->offer.n_contributions > 0)
+            return false;
+    return (r->message->planned || r->message->offer.n_contributions == 0) &&
+           job->plan->is_honest && plan_has_plain_values(job->plan) && !job->was_gone;
 }
 
 /* The push was offered, but has no verdict yet. */
-static bool push_may_be_refused(struct sim *sim, const struct request *r, enum code code)
+static bool push_may_be_refused(struct sim *sim, const struct request *r, const struct reply *reply)
 {
-    switch (code) {
+    switch (reply->error.code) {
     case CODE_RESOURCE_EXHAUSTED:
-        return lacks_staging(sim, r) || (r == sim->current_request && lacks_results(sim, r));
+        return reply->lacks_memory && !is_honest(r);
     case CODE_NOT_FOUND:
-        return sim->just_deleted != NULL && r->admitted == sim->just_deleted;
+        return r->admitted != NULL && r->admitted->just_deleted;
     case CODE_UNAVAILABLE:
         return sim->current->kind == EVENT_STOP;
     default:
@@ -160,6 +146,7 @@ static bool accepted_is_right(struct sim *sim, const struct request *r, const st
 {
     const struct counted *counted = model_count(r->admitted, r->message, r->round, sim->now_ms);
     sim->accepted++;
+    sim->tight += is_honest(r) && sim->stats.memory_used == sim->stats.memory_max;
     return reply->verdict == VERDICT_ACCEPTED && reply->round == r->round &&
            reply->ignored == counted->ignored;
 }
@@ -179,7 +166,11 @@ static bool push_is_right(struct sim *sim, struct request *r, const struct reply
     if ((r != sim->current_request || !sim->verdict_due) && code == CODE_OK)
         return shared_in_place(sim, r) && accepted_is_right(sim, r, reply);
     if (r != sim->current_request || !sim->verdict_due)
-        return push_may_be_refused(sim, r, code);
+        return push_may_be_refused(sim, r, reply);
+    if (code == CODE_RESOURCE_EXHAUSTED && sim->verdict.code == CODE_OK) {
+        sim->verdict_due = false; /* the push is in a later round than at its offer */
+        return r->message->offer.any_round && push_may_be_refused(sim, r, reply);
+    }
     if (code != sim->verdict.code)
         return false;
     sim->verdict_due = false;
@@ -192,13 +183,14 @@ static bool push_is_right(struct sim *sim, struct request *r, const struct reply
            reply->ignored == sim->verdict.ignored;
 }
 
-/* A job may be refused only if other jobs use the results. */
+/* A new job may be refused only if it does not fit. One that exists only if it was gone. */
 static bool job_may_be_refused(struct sim *sim, const struct request *r)
 {
-    if (r->kind != EVENT_CREATE_JOB || !sim->verdict.repeated || !lacks_results(sim, r))
-        return false;
+    if (r->kind != EVENT_CREATE_JOB || !sim->verdict.repeated)
+        return r->admitted->was_gone || !r->admitted->plan->is_honest;
     r->admitted->deleted = true;
-    return true;
+    sim->jobs_refused++;
+    return plan_needed_bytes(r->job) > core_memory_left(sim->rig.core);
 }
 
 static bool other_is_right(struct sim *sim, struct request *r, const struct reply *reply)
@@ -255,6 +247,16 @@ void expect_reply(struct sim *sim, struct request *r, const struct reply *reply)
                  sim->verdict_due ? code_name((int)sim->verdict.code) : "");
 }
 
+void expect_taken(struct sim *sim, const struct part *part)
+{
+    struct model_job *job = model_find(&sim->model, part->job->name);
+    sim_say(sim, "server: %s", part->taken_for);
+    if (!is_silent(sim, job) && plan_has_plain_values(job->plan))
+        sim_fail(sim, "%s is deleted while it is in use", job->plan->name);
+    sim->jobs_taken++;
+    delete_job(sim, job);
+}
+
 void expect_after(struct sim *sim)
 {
     struct request *r = sim->current_request;
@@ -262,4 +264,6 @@ void expect_after(struct sim *sim)
         sim_fail(sim, "%s %" PRIu64 " of %s gets no answer; %s is due", request_name(r->kind),
                  r->id, r->job->name, code_name((int)sim->verdict.code));
     expect_no_overdue_pull(sim);
+    for (struct model_job *job = sim->model.jobs; job != NULL; job = job->next)
+        job->just_deleted = false;
 }

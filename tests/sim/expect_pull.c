@@ -149,7 +149,7 @@ bool expect_pulled(struct sim *sim, struct request *r, const struct reply *reply
     case CODE_DEADLINE_EXCEEDED:
         return !closed && sim->now_ms >= r->deadline_ms && !all_complete(r, round, true);
     case CODE_NOT_FOUND:
-        return sim->just_deleted != NULL && r->admitted == sim->just_deleted;
+        return r->admitted != NULL && r->admitted->just_deleted;
     case CODE_UNAVAILABLE:
         return sim->current->kind == EVENT_STOP;
     default:

@@ -171,9 +171,11 @@ struct message *message_planned(const struct plan_job *job, uint64_t round, uint
     for (size_t n = AUDIT_NODE + 1; n < job->spec.n_nodes; n++) {
         const struct node_spec *node = &job->nodes[n];
         bool mine = node->expected > 0 ? k == n % job->pushes : !random_one_in(&r, 3);
+        if (job->is_honest && !node->requires_grad)
+            continue;
         for (; mine && m->offer.n_contributions < MESSAGE_TERMS; mine = random_one_in(&r, 5)) {
             add_tensor(m, n, dtype_for((enum dtype)node->dtype, &r));
-            if (node->expected > 0)
+            if (node->expected > 0 || job->is_honest)
                 break;
         }
     }

@@ -45,6 +45,9 @@ struct model_job {
     struct model_job *next;
     const struct plan_job *plan;
     bool deleted;
+    bool just_deleted;    /* in this step */
+    bool was_gone;        /* no request came for --job-timeout, so the job may have lost its room */
+    uint64_t used_ms;     /* when a worker last asked for something */
     uint64_t n_rounds;    /* that have begun */
     uint64_t first_known; /* a restarted server has forgotten the rounds that were retired */
     struct model_round rounds[MODEL_ROUNDS];

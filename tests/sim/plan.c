@@ -2,7 +2,7 @@
 
 #include <stdio.h>
 
-#include "base/pool.h"
+#include "core/memory.h"
 #include "core_rig.h"
 
 uint64_t plan_sum_bytes(const struct plan_job *job, uint64_t node)
@@ -60,6 +60,21 @@ static void make_node(struct plan_job *job, size_t node, struct random *r)
     }
 }
 
+/* A job that says much more than it pushes gets room for one push, and accumulators. */
+static void make_promise(struct plan_job *job, struct random *r)
+{
+    uint64_t model = 0;
+    for (size_t i = 0; i < job->spec.n_nodes; i++)
+        model += plan_sum_bytes(job, i);
+    job->is_honest = !random_one_in(r, 3);
+    if (random_one_in(r, 2) && job->spec.rules.quorum == job->spec.rules.world_size)
+        job->spec.round_bytes = 1000 * model;
+    else if (job->is_honest && job->pushes > 1)
+        job->spec.round_bytes = model * job->pushes * job->spec.rules.world_size;
+    if (job->is_honest && random_one_in(r, 2) && job->values != VALUES_SPECIAL)
+        job->values = random_one_in(r, 2) ? VALUES_SAME_SCALE : VALUES_SPREAD_24;
+}
+
 static void make_job(struct plan_job *job, unsigned number, struct random *r)
 {
     *job = (struct plan_job){.pushes = 1 + (unsigned)random_below(r, PLAN_PUSHES),
@@ -96,58 +111,37 @@ static void make_job(struct plan_job *job, unsigned number, struct random *r)
     job->weighted = !job->small_integers && random_one_in(r, 3);
     for (size_t i = 0; i < job->spec.n_nodes; i++)
         make_node(job, i, r);
+    make_promise(job, r);
+    job->is_greedy = number > 0 && random_one_in(r, 2);
+    job->start_ms = number > 0 && random_one_in(r, 2) ? 300 : 10;
 }
 
-/* About the size of a worker's largest push. */
-static uint64_t push_bytes(const struct plan_job *job)
+uint64_t plan_needed_bytes(const struct plan_job *job)
 {
-    uint64_t bytes = 2 * SMALL_PUSH_BYTES;
-    for (size_t i = 0; i < job->spec.n_nodes; i++)
-        bytes += job->elements[i] * 8;
+    struct draft draft;
+    core_draft(&job->spec, &draft);
+    const uint64_t bytes = room_bytes(draft.part, &draft.part->needs);
+    draft_free(&draft);
     return bytes;
 }
 
-uint64_t plan_result_bytes(const struct plan_job *job)
+bool plan_has_plain_values(const struct plan_job *job)
 {
-    uint64_t bytes = 0;
-    uint64_t rests = 0;
-    for (size_t i = 0; i < job->spec.n_nodes; i++) {
-        const struct node_spec *node = &job->nodes[i];
-        uint64_t size = dtype_alignment((enum dtype)node->dtype);
-        if (node->requires_grad)
-            bytes = (bytes + size - 1) / size * size + plan_sum_bytes(job, i);
-        if (plan_carries(job, i))
-            rests += 4 * job->elements[i];
-    }
-    return pool_cost(bytes) * (job->spec.rules.retain_rounds + 1) +
-           (rests > 0 ? 2 * pool_cost(rests) : 0);
+    return job->small_integers || (!job->weighted && job->values <= VALUES_SPREAD_24);
 }
 
-static void make_budgets(struct plan *plan, struct random *r)
+/* Plenty, or what some of the jobs reserve, with nothing or little to lend. */
+static void make_memory(struct plan *plan, struct random *r)
 {
-    uint64_t largest = 0;
-    uint64_t results = 0;
-    uint64_t most_results = 0; /* of one job */
-    for (unsigned i = 0; i < plan->n_jobs; i++) {
-        uint64_t bytes = push_bytes(&plan->jobs[i]);
-        largest = bytes > largest ? bytes : largest;
-        uint64_t needed = plan_result_bytes(&plan->jobs[i]);
-        most_results = needed > most_results ? needed : most_results;
-        results += needed;
-    }
-    plan->config = rig_config_of(UINT64_C(64) << 20);
+    uint64_t bytes = 0;
+    for (unsigned i = 0; i < plan->n_jobs; i++)
+        bytes += i == 0 || !random_one_in(r, 4) ? plan_needed_bytes(&plan->jobs[i]) : 0;
+    if (random_one_in(r, 2))
+        bytes += random_below(r, random_one_in(r, 2) ? 4 * SMALL_PUSH_BYTES : bytes);
+    plan->config = rig_config_of(random_one_in(r, 3) ? UINT64_C(64) << 20 : bytes);
     plan->config.fold_tasks = 1 + (unsigned)random_below(r, 4);
-    if (random_one_in(r, 2)) /* room for a few pushes, or for hardly one */
-        plan->config.staging_bytes = largest / 2 + random_below(r, 4 * largest);
-    if (random_one_in(r, 3))
-        plan->config.accumulator_bytes = random_below(r, 8 * largest);
-    if (random_one_in(r, 3)) /* exactly what all jobs reserve, or what one of them does */
-        plan->config.result_bytes = random_one_in(r, 2) ? results : most_results;
-    if (random_one_in(r, 3)) { /* one memory for both */
-        uint64_t both = results + largest + random_below(r, 4 * largest);
-        plan->config.memory_bytes = both + both / 7;
-        plan->config.staging_bytes = plan->config.result_bytes = plan->config.memory_bytes;
-    }
+    if (random_one_in(r, 4)) /* a worker that dies can be away for longer */
+        plan->config.job_timeout_ms = 1 + random_below(r, 200);
 }
 
 void plan_make(struct plan *plan, struct random *r)
@@ -155,11 +149,11 @@ void plan_make(struct plan *plan, struct random *r)
     static const unsigned delays[] = {0, 1, 5, 40};
     static const unsigned crashes[] = {0, 10, 50, 250};
     *plan = (struct plan){.n_jobs = 1, .delay_ms = delays[random_below(r, 4)]};
-    while (plan->n_jobs < PLAN_JOBS && random_one_in(r, 3))
+    while (plan->n_jobs < PLAN_JOBS && random_one_in(r, 2))
         plan->n_jobs++;
     for (unsigned i = 0; i < plan->n_jobs; i++)
         make_job(&plan->jobs[i], i, r);
-    make_budgets(plan, r);
+    make_memory(plan, r);
     plan->fold_ms = delays[random_below(r, 4)] * 4;
     plan->repeat = (unsigned)random_below(r, 3) * 25;
     plan->shares = (unsigned)random_below(r, 3) * 50;
@@ -175,9 +169,7 @@ void plan_make(struct plan *plan, struct random *r)
     plan->config.records = random_one_in(r, 2);
     if (plan->config.records)
         plan->crash = crashes[random_below(r, 4)];
-    plan->config.store_copies = plan->config.records && random_one_in(r, 2);
     plan->stops = random_one_in(r, 12);
     plan->deletes = random_one_in(r, 2);
     plan->config.continue_bytes_min = random_one_in(r, 2); /* 0: no push is so large */
-    plan->config.late_worker_ms = 100;                     /* workers reconnect meanwhile */
 }

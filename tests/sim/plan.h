@@ -1,4 +1,4 @@
-/* What a seed decides: jobs, budgets, delays and faults. */
+/* What a seed decides: jobs, memory, delays and faults. */
 #pragma once
 
 #include "core/core.h"
@@ -6,7 +6,7 @@
 #include "values.h"
 
 enum {
-    /* that a push with a small body takes from the staging budget, at most */
+    /* that a push with a small body takes of the staging, at most */
     SMALL_PUSH_BYTES = sizeof(struct push) + 2 * sizeof(struct term) + PUSH_INLINE_BYTES
 };
 
@@ -31,6 +31,9 @@ struct plan_job {
     unsigned pushes; /* of a worker in a round: 1 … PLAN_PUSHES */
     unsigned rounds; /* rounds that a worker takes part in */
     bool checksums;
+    bool is_honest;    /* its rounds have no more than it has said when it was created */
+    bool is_greedy;    /* it reserves all memory that is left when it is created */
+    unsigned start_ms; /* its workers begin within this time */
 };
 
 struct plan {
@@ -57,7 +60,10 @@ uint64_t plan_sum_bytes(const struct plan_job *job, uint64_t node);
 /* Is what rounding takes away from the node's sums added to the next ones? */
 bool plan_carries(const struct plan_job *job, size_t node);
 
-/* The results that the server reserves for the job when it gets its first contribution. */
-uint64_t plan_result_bytes(const struct plan_job *job);
+/* What the job reserves when it is created. */
+uint64_t plan_needed_bytes(const struct plan_job *job);
+
+/* True if the job's sums fit two doubles each. */
+bool plan_has_plain_values(const struct plan_job *job);
 
 void plan_make(struct plan *plan, struct random *random);

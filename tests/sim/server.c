@@ -1,6 +1,7 @@
 /* Does what server/step.c does, in virtual time. Folds take random times, and end in any order. */
 #include <stdlib.h>
 
+#include "core/state.h"
 #include "shared.h"
 
 static void enqueue(struct sim *sim, const struct event *event)
@@ -41,6 +42,7 @@ static void reply(struct sim *sim, const struct reply *reply)
         return;
     bool view = pull_segment(request->pull) != NULL;
     sim->views += view;
+    sim->sending++;
     sim_later(sim, view ? VIEW_MS : sim->plan.delay_ms * 4, ITEM_SENT, request);
 }
 
@@ -83,6 +85,8 @@ static void carry_out(struct sim *sim, struct action *action)
         sim->folds++;
         sim_later(sim, sim->plan.fold_ms, ITEM_STORED, action->copy);
         break;
+    case ACTION_PART_TAKEN:
+        break; /* see step() */
     case ACTION_ROUND_CLOSED:
         note_closed(sim, action->round);
         break;
@@ -91,6 +95,13 @@ static void carry_out(struct sim *sim, struct action *action)
 
 /* -- Steps -- */
 
+static uint64_t greed_of(const struct sim *sim, const struct plan_job *job)
+{
+    if (!job->is_greedy || model_find(&sim->model, job->name) != NULL)
+        return 0;
+    return left_of(core_memory_left(sim->rig.core), plan_needed_bytes(job));
+}
+
 static void step(struct sim *sim, struct event event)
 {
     sim->rig.now_ms = sim->now_ms;
@@ -98,8 +109,13 @@ static void step(struct sim *sim, struct event event)
     sim->events++;
     model_advance(&sim->model, sim->now_ms);
     sim->verdict_due = false;
+    if (event.kind == EVENT_CREATE_JOB)
+        event.reserve_bytes = greed_of(sim, sim->current_request->job);
     expect_before(sim, sim->current_request, &event);
     rig_decide(&sim->rig, event, &sim->update);
+    list_each (link, &sim->update.actions) /* this explains the replies before it */
+        if (list_entry(link, struct action, link)->kind == ACTION_PART_TAKEN)
+            expect_taken(sim, list_entry(link, struct action, link)->part);
     list_each (link, &sim->update.actions) {
         list_remove(link);
         if (!sim->failed)
@@ -109,7 +125,6 @@ static void step(struct sim *sim, struct event event)
         expect_after(sim);
     if (!sim->failed)
         check_step(sim);
-    sim->just_deleted = NULL;
     sim->current_request = NULL;
     sim->current = NULL;
     if (sim->update.wake_at_ms != NO_WAKE && sim->update.wake_at_ms < sim->wake_at_ms) {
@@ -135,6 +150,10 @@ void server_submit(struct sim *sim, const struct event *event)
     sim->stepping = true;
     while (sim->queue_at < sim->queue_n && !sim->failed && !sim->crashing) {
         struct event next = sim->queue[sim->queue_at++];
+        /* The model decides before a step, so jobs are deleted for their memory in a step of their own. */
+        while (reclaim_is_due(sim->rig.core) && next.kind != EVENT_TICK &&
+               next.kind != EVENT_PEER_LOST && !sim->failed)
+            step(sim, (struct event){.kind = EVENT_TICK});
         sim->current_request = find_request(sim, next.request_id);
         step(sim, next);
         sim->crashing = sim->plan.crash > 0 && !sim->calm && sim_below(sim, sim->plan.crash) == 0;
@@ -153,6 +172,7 @@ static void sent(struct sim *sim, struct request *r)
         sim_fail(sim, "the sums changed while they were being sent");
     struct event event = {.kind = shared_end_view(sim, r), .pull = r->pull};
     r->pull = NULL;
+    sim->sending--;
     server_submit(sim, &event);
 }
 

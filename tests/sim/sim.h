@@ -8,7 +8,7 @@
  *
  * All random decisions come from one generator. So a seed always gives the same history.
  *
- * 1. plan.c draws the jobs: workers, quorum, nodes, dtypes, rules and memory budgets.
+ * 1. plan.c draws the jobs: workers, quorum, nodes, dtypes, rules and memory.
  * 2. Workers push and pull as the client library does, with and without shared memory. They die,
  *    return without memory, and repeat what has no answer.
  * 3. Connections delay, cut and repeat requests. mischief.c sends invalid requests, closes rounds,
@@ -16,7 +16,7 @@
  * 4. The server is killed after any step. A new core is made from the records of the old one, and
  *    workers repeat what has no answer.
  * 5. After each step, each answer and each pulled sum is compared with the model, bit by bit.
- *    Budgets must hold, and nothing may wait without a reason.
+ *    The memory must hold, no honest job may lack any, and nothing may wait without a reason.
  * 6. At the end the faults stop. All workers must finish, and all memory must be free again. */
 #pragma once
 
@@ -141,11 +141,11 @@ struct sim {
     struct request *current_request; /* that the event is about, or NULL */
     struct verdict_model verdict;    /* the expected verdict */
     bool verdict_due;
-    struct model_job *just_deleted;
     struct core_stats stats; /* before the step */
     bool crashing;           /* the server does nothing more until crash_restart() */
     uint64_t wake_at_ms;
     unsigned folds;         /* tasks that run */
+    unsigned sending;       /* answered pulls whose sums are still read */
     struct wire *wires;     /* wires that the server has not closed */
     struct wire *old_wires; /* closed wires */
     unsigned n_wires;
@@ -168,6 +168,7 @@ struct sim {
     uint64_t events;
     uint64_t accepted, duplicates, refused, rounds, pulls_answered, cuts, deaths, repeats, crashes;
     uint64_t early_folds, early_pulls, discarded, continued;
+    uint64_t tight, recalls, jobs_refused, jobs_taken;
     uint64_t shared, folds_in_place, in_place, views, views_lost;
 };
 
@@ -212,6 +213,8 @@ struct request *request_new(struct sim *sim, struct worker *worker, enum event_k
 
 void expect_before(struct sim *sim, struct request *request, const struct event *event);
 void expect_reply(struct sim *sim, struct request *request, const struct reply *reply);
+/* The server has deleted a job for its memory. */
+void expect_taken(struct sim *sim, const struct part *part);
 void expect_after(struct sim *sim);
 /* The requests of the wire need no answer any more. */
 void expect_wire_lost(struct sim *sim, const struct wire *wire);

@@ -28,7 +28,8 @@ static void join(struct sim *sim, struct worker *w)
 
 void worker_start(struct sim *sim, struct worker *w)
 {
-    join(sim, w);
+    w->phase = WORKER_JOINS;
+    turn_within(sim, w, w->job->start_ms);
 }
 
 static struct message *find_message(struct sim *sim, const struct worker *w, unsigned k)
@@ -244,6 +245,14 @@ static void round_is_over(struct worker *w)
     w->final_settled = true;
 }
 
+/* The server has no memory for the job. */
+static void give_up(struct sim *sim, const struct plan_job *job)
+{
+    for (unsigned i = 0; i < sim->n_workers; i++)
+        if (sim->workers[i].job == job)
+            sim->workers[i].phase = WORKER_HOME;
+}
+
 static void push_refused(struct sim *sim, struct worker *w, const struct request *r)
 {
     const struct message *m = r->message;
@@ -253,7 +262,9 @@ static void push_refused(struct sim *sim, struct worker *w, const struct request
         return;
     case CODE_RESOURCE_EXHAUSTED:
         if (++w->tries > 6)
-            settle(w, m); /* gives up on it */
+            settle(w, m);  /* gives up on it */
+        if (w->tries > 60) /* even a push without tensors is refused */
+            give_up(sim, w->job);
         try_again(sim, w);
         return;
     case CODE_STALE_ROUND:
@@ -317,14 +328,6 @@ static void heard_pull(struct sim *sim, struct worker *w, const struct request *
     default:
         return; /* and asks again */
     }
-}
-
-/* The server has no memory for the job. */
-static void give_up(struct sim *sim, const struct plan_job *job)
-{
-    for (unsigned i = 0; i < sim->n_workers; i++)
-        if (sim->workers[i].job == job)
-            sim->workers[i].phase = WORKER_HOME;
 }
 
 static void heard_join(struct sim *sim, struct worker *w, const struct request *r)
