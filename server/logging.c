@@ -9,7 +9,9 @@ static const char *const request_names[] = {[EVENT_CREATE_JOB] = "create_job",
                                             [EVENT_DELETE_JOB] = "delete_job",
                                             [EVENT_PUSH] = "push",
                                             [EVENT_PULL] = "pull",
-                                            [EVENT_CLOSE_ROUND] = "close_round"};
+                                            [EVENT_CLOSE_ROUND] = "close_round",
+                                            [EVENT_PUT] = "put",
+                                            [EVENT_READ] = "read"};
 
 void logging_start(const struct server *s)
 {

@@ -45,6 +45,15 @@ static bool make_absolute(const char *path, char *absolute, size_t room)
     return true;
 }
 
+/* Microseconds since 1970. No server makes a version in each of them, so a new one repeats no
+ * version, not even without a state directory. */
+static uint64_t first_key_version(void)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_REALTIME, &now);
+    return (uint64_t)now.tv_sec * 1000000 + (uint64_t)now.tv_nsec / 1000;
+}
+
 static bool make_core(struct server *s)
 {
     const struct server_options *o = s->options;
@@ -62,6 +71,7 @@ static bool make_core(struct server *s)
         .memory_bytes = o->job_bytes,
         .job_timeout_ms = o->job_timeout_ms,
         .hash_seed = hash_seed,
+        .key_version = first_key_version(),
         .fold_tasks = (unsigned)o->threads,
         .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,
         .uses_segments = o->unix_path[0] != '\0',

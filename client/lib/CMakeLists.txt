@@ -5,6 +5,7 @@ gradfold_layer(lib
         drive.c
         job.c
         jobs.c
+        key_calls.c
         op.c
         pull.c
         push.c

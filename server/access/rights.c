@@ -162,6 +162,7 @@ static const char *verb_text(enum verb verb)
         [VERB_READ] = "read jobs",
         [VERB_SHARE] = "share memory",
         [VERB_CREATE] = "create jobs",
+        [VERB_PUT] = "put keys",
         [VERB_PUSH] = "push",
         [VERB_PART] = "end parts of a job",
         [VERB_CLOSE] = "close rounds",

@@ -11,6 +11,8 @@ gradfold_layer(core
         part.c
         part_check.c
         jobs.c
+        key_requests.c
+        key_table.c
         keys.c
         memory.c
         offer.c

@@ -11,6 +11,7 @@
  *     and the part needs P.
  *   - A small part gets accumulators in any case, so its workers can push a node many times.
  *   - A helper, such as a stored state, mostly has one round. It begins with the sums of one.
+ *   - The room for keys that clients put begins with the first put, and grows with them.
  *   - A part that carries on what rounding took away also needs the rests of two rounds. */
 #include <inttypes.h>
 #include <string.h>
@@ -27,6 +28,7 @@ enum {
     TERM_BYTES = sizeof(struct term) + sizeof(float), /* with a scale for a few elements */
     SMALL_ACCUMULATORS_BYTES = 1 << 20,
     PLANNED_PUSHES_MAX = 4096, /* besides one of each worker; more pushes in a round are growth */
+    KEYS_ROOM_MIN = 64 << 10,  /* most users of keys never need a second admission */
 };
 
 /* -- The formula -- */
@@ -105,7 +107,8 @@ struct room admission_room_for_round(const struct part *part)
                          .staging = MAX(has->staging, part->needs.staging),
                          .accumulators = MAX(has->accumulators, part->needs.accumulators),
                          .keys = keys > has->keys ? 2 * keys : has->keys,
-                         .further = has->further};
+                         .further = has->further,
+                         .values = has->values};
 }
 
 struct room admission_room_for_pushes(const struct part *part, uint64_t open_bytes, uint64_t cost)
@@ -125,10 +128,18 @@ struct room admission_room_for_pushes(const struct part *part, uint64_t open_byt
     return room;
 }
 
+struct room admission_room_for_keys(const struct part *part, uint64_t bytes)
+{
+    struct room room = part->room;
+    if (bytes > room.values)
+        room.values = MAX(bytes + bytes / 8, KEYS_ROOM_MIN); /* few steps */
+    return room;
+}
+
 static bool is_same_room(const struct room *a, const struct room *b)
 {
     return a->sums == b->sums && a->staging == b->staging && a->accumulators == b->accumulators &&
-           a->keys == b->keys && a->further == b->further;
+           a->keys == b->keys && a->further == b->further && a->values == b->values;
 }
 
 void admission_set_room(struct core *core, struct part *part, const struct room *room)

@@ -41,6 +41,8 @@ struct core *core_new(const struct core_config *config)
     list_init(&core->retired_rounds);
     list_init(&core->deleted_parts);
     list_init(&core->creditors);
+    list_init(&core->key_state.answered);
+    core->key_state.version = config->key_version;
     return core;
 }
 
@@ -53,6 +55,7 @@ static bool has_leftovers(const struct core *core)
 /* Frees what the actions of the last step could name. */
 static void free_leftovers(struct core *core)
 {
+    key_free_answered(core);
     list_each (link, &core->refused_pulls)
         pull_end(core, list_entry(link, struct pull, link), false);
     list_each (link, &core->retired_rounds) {
@@ -85,6 +88,7 @@ void peer_init(struct peer *peer)
 {
     *peer = (struct peer){0};
     list_init(&peer->pulls);
+    list_init(&peer->reads);
     list_init(&peer->intake.link);
     list_init(&peer->intake.wait);
 }
@@ -105,6 +109,8 @@ static void answer_request(struct core *core, const struct event *event, struct 
         remove_job_request(core, event, update, reply);
     else if (event->kind == EVENT_CLOSE_ROUND)
         reply->closed = jobs_close_round(core, event, reply);
+    else if (event->kind == EVENT_PUT)
+        key_put(core, event, update, reply);
     reply_send(core, update, &update->action, reply);
 }
 
@@ -134,6 +140,7 @@ static void handle_event(struct core *core, const struct event *event, struct up
         break;
     case EVENT_TICK:
         pull_answer_more(core, update);
+        key_tick(core, update, event->now_ms);
         break;
     case EVENT_STOP:
         remove_all_requests(core, update);
@@ -143,6 +150,8 @@ static void handle_event(struct core *core, const struct event *event, struct up
             push_offer(core, event, update);
         else if (event->kind == EVENT_PULL && !core->stopping)
             pull_ask(core, event, update);
+        else if (event->kind == EVENT_READ && !core->stopping)
+            key_read(core, event, update);
         else
             answer_request(core, event, update);
     }
@@ -162,6 +171,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces,
                                         &core->in_place_waits};
     uint64_t wake = interrupted_wake_ms(core);
+    if (key_wake_ms(core) < wake)
+        wake = key_wake_ms(core);
     if (reclaim_is_due(core) || (!list_empty(&core->due_rounds) && has_leftovers(core)))
         return now_ms;
     if (core->gone_at_ms < wake)
@@ -220,6 +231,8 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     } else if (event->kind == EVENT_DELETE_JOB && event->when_needed &&
                (part = parts_find(core, event->job, event->part)) != NULL) {
         part = record_part_of(core, part->job);
+    } else if (event->kind == EVENT_PUT || event->kind == EVENT_TICK) {
+        part = key_room_needed(core, event, &bytes);
     }
     return part != NULL && is_recorded(core, part) ? core->kept_record_bytes + bytes : 0;
 }

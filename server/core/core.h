@@ -25,6 +25,7 @@ struct core_config {
     uint64_t memory_bytes;    /* what all jobs can reserve: see core/memory.h; 0: no limit */
     uint64_t job_timeout_ms;  /* a job without workers is gone then; 0: DEFAULT_JOB_TIMEOUT_MS */
     uint64_t hash_seed;       /* random: clients must not know it */
+    uint64_t key_version;     /* versions of keys begin above it; no earlier core got so far */
     unsigned fold_tasks;      /* one fold is cut into at most so many tasks (1 …) */
     uint64_t share_bytes_min; /* smaller results are not shared; 0: DEFAULT_SHARE_BYTES_MIN */
     uint64_t segments_max;    /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */
@@ -43,6 +44,8 @@ enum event_kind {
     EVENT_PUSH,
     EVENT_PULL,
     EVENT_CLOSE_ROUND,
+    EVENT_PUT,
+    EVENT_READ,
     /* Results of actions. */
     EVENT_BODY_COMPLETE, /* peer: the staging is full, and body_received() has seen all of it */
     EVENT_BODY_DROPPED,  /* peer: nobody writes to the staging any more */
@@ -74,6 +77,9 @@ struct reply {
     uint64_t round;             /* PUSH: the round in which the push counts */
     uint32_t ignored;           /* PUSH: contributions to frozen nodes */
     struct pull *pull;          /* PULL: read it through core/pulls.h */
+    uint64_t version;           /* PUT: of the key; 0: the condition was not met */
+    struct key_choice chosen;   /* READ: the answer has these keys of part.key_table */
+    bool without_values;        /* READ */
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
     struct error error;
 };
@@ -155,11 +161,19 @@ struct peer {
     bool reads_only;    /* the client's token does not allow pushes */
     struct list pulls;  /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
+    struct list reads; /* struct waiting_read.peer_link */
+    unsigned n_reads;
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
     char host[LIMIT_HOST + 1]; /* the name that the client gives for its host */
 };
 
 void peer_init(struct peer *peer);
+
+/* Does a pull or a read of the peer wait? */
+static inline bool peer_waits(const struct peer *peer)
+{
+    return peer->n_pulls > 0 || peer->n_reads > 0;
+}
 
 /* -- Events -- */
 
@@ -183,6 +197,8 @@ struct event {
         const struct push_offer *offer;
         const struct pull_offer *ask;
         const struct close_offer *close;
+        const struct put_offer *put;
+        const struct read_offer *read;
         struct fold_task *task;
         struct sums_copy *copy;
         struct pull *pull;

@@ -103,11 +103,24 @@ enum {
 
 #define LIMIT_ANSWERED 1024 /* strangers that are silent since an answer of TLS */
 
+/* -- The keys of a part, which clients put and read -- */
+
+#define LIMIT_KEY_TABLE_BYTES \
+    (UINT64_C(64) << 20) /* all keys and values, with KEY_OWN_BYTES each */
+enum {
+    LIMIT_KEY = 1024,            /* bytes in a key */
+    LIMIT_VALUE_BYTES = 4000000, /* a value is part of a header */
+    LIMIT_KEYS = 1 << 16,
+    LIMIT_WRITERS = 1 << 14, /* writers whose last put is remembered */
+    KEY_OWN_BYTES = 128      /* what a key needs besides its bytes and those of its value */
+};
+
 /* -- One connection -- */
 
 #define LIMIT_OUTGOING_BYTES (UINT64_C(64) << 10) /* unsent replies; above it no request is read */
 enum {
     LIMIT_WAITING_PULLS = 1024,
+    LIMIT_WAITING_READS = 64,
     LIMIT_WAITING_PULL_NODES = 1 << 20, /* of all waiting pulls together */
     LIMIT_BUFFERS = 256,
     LIMIT_VIEWS = 64,

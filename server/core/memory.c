@@ -4,7 +4,8 @@
 
 uint64_t room_bytes(const struct part *part, const struct room *room)
 {
-    return part->list_bytes + room->sums + room->staging + room->accumulators + room->keys;
+    return part->list_bytes + room->sums + room->staging + room->accumulators + room->keys +
+           room->values;
 }
 
 /* The parts of a job, by what they do with room.further. */

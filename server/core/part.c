@@ -91,6 +91,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     list_init(&p->waiting);
     list_init(&p->queued);
     list_init(&p->spare);
+    list_init(&p->key_table.reads);
     p->name = strdup(spec->name);
     p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
     p->members = calloc(part_traced_workers(p), sizeof *p->members);
@@ -187,6 +188,7 @@ void part_unref(struct part *part)
     list_remove(&part->queued);
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);
+    key_table_free(&part->key_table);
     free(part->members);
     free(part->name);
     job_unref(part->job);

@@ -72,6 +72,8 @@ struct part {
     struct action taken;   /* ACTION_PART_TAKEN */
     const char *taken_for; /* why the server has deleted the part; static storage */
 
+    struct key_table key_table;
+
     /* Memory: see core/memory.h. */
     struct room needs;          /* the room with which the part begins */
     struct room room;           /* what the part has reserved */

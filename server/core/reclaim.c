@@ -46,7 +46,8 @@ static struct room used_room(const struct part *part)
     struct room room = {.sums = is_at_rest ? 0 : part->room.sums,
                         .staging = MIN(part->staged_bytes, part->room.staging),
                         .accumulators = is_at_rest ? 0 : part->room.accumulators,
-                        .keys = part->room.keys};
+                        .keys = part->room.keys,
+                        .values = part->room.values};
     for (const struct round *r = open; is_at_rest && r != NULL; r = round_before(r))
         room.sums += (r->results ? r->results->bytes : 0) + (r->rests ? r->rests->bytes : 0);
     room.sums = MIN(room.sums, part->room.sums);

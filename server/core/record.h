@@ -16,6 +16,7 @@
  *     retain_rounds newer ones are closed. But the last final push of each worker is kept, in
  *     whichever round it was;
  *   - only the newest closed round of a part has its rests;
+ *   - of the records of a part's keys, only those with the highest `round` are kept;
  *   - only the newest ROOM of a part is needed, and the newest of its ENDED and RESUMED;
  *   - a push of a retired round has no terms and no body. */
 #pragma once
@@ -25,6 +26,7 @@
 #include <stdint.h>
 
 #include "base/list.h"
+#include "core/key_table.h"
 #include "core/keys.h"
 
 struct part_spec;
@@ -71,6 +73,18 @@ struct room {
     uint64_t accumulators; /* for early folds; 0: the staging holds all pushes of a round */
     uint64_t keys;         /* for the keys of the pushes of its rounds */
     uint64_t further;      /* for other parts of the job */
+    uint64_t values;       /* for the keys that clients put, with their values */
+};
+
+/* How the keys of a part have changed. Their records come in generations, whose number is
+ * record.round. The first record of a generation has all values and all answers. */
+struct key_change {
+    uint64_t version;          /* of the change */
+    struct key_choice deleted; /* prefix NULL: no key was deleted */
+    struct key_value *const *values;
+    size_t n_values;
+    const struct put_answer *answers;
+    size_t n_answers;
 };
 
 enum record_kind {
@@ -83,6 +97,7 @@ enum record_kind {
     RECORD_RESTS,   /* what rounding took away from the sums; follows RECORD_SUMS */
     RECORD_ROOM,    /* the reservation of the part has changed; only the newest one is needed */
     RECORD_RESUMED, /* the job of the part goes on after RECORD_ENDED */
+    RECORD_KEYS,    /* keys of the part were put or deleted */
 };
 
 struct record {
@@ -93,6 +108,7 @@ struct record {
     union {
         const struct part_spec *spec; /* PART */
         struct room room;             /* ROOM */
+        struct key_change keys;       /* KEYS */
         struct {
             struct key key;           /* worker, sequence, ignored and print */
             const struct term *terms; /* core/slots.h: offset, node and dtype */

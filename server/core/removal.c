@@ -12,6 +12,7 @@ static void refuse_waiting(struct core *core, struct update *update, struct part
     }
     list_each (link, &part->rounds)
         pull_refuse_all(core, update, list_entry(link, struct round, link), code, why);
+    key_refuse_reads(core, update, part, code, why);
 }
 
 /* A round that closes and a request that deletes its part can meet in one step. The record of the
@@ -36,6 +37,7 @@ void remove_part(struct core *core, struct part *part)
             round_free(core, round);
     }
     results_free_spare(core, part);
+    key_stop_leases(core, part);
     interrupted_end_all(core, part);
     list_append(&core->deleted_parts, &part->link);
     record_add(core, part, &part->record, (struct record){.kind = RECORD_GONE});
@@ -71,6 +73,7 @@ void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
 {
     interrupted_keep(core, peer, now_ms);
     job_leave(core, peer);
+    key_forget_reads(core, peer);
     list_each (link, &peer->pulls)
         pull_end(core, list_entry(link, struct pull, peer_link), false);
 }

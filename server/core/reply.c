@@ -19,6 +19,10 @@ static const char *requested_job(const struct event *event)
         return event->ask->job;
     case EVENT_CLOSE_ROUND:
         return event->close->job;
+    case EVENT_PUT:
+        return event->put->job;
+    case EVENT_READ:
+        return event->read->job;
     default:
         return "";
     }

@@ -6,6 +6,7 @@
 #include <stdint.h>
 
 #include "base/mapping.h"
+#include "core/key_table.h"
 #include "fold/fold.h"
 #include "fold/tape.h"
 
@@ -112,6 +113,30 @@ struct close_offer {
     const char *part; /* NULL: the main part */
     bool has_round;
     uint64_t round;
+};
+
+struct put_offer {
+    const char *job;
+    const char *part;
+    const char *key;
+    bool has_value; /* false: deletes all keys that begin with `key` */
+    const unsigned char *data;
+    uint64_t bytes; /* size of `data` */
+    bool exact;     /* without a value: deletes only `key` itself */
+    bool has_if_version;
+    uint64_t if_version; /* the version that `key` must have; 0: it must be absent */
+    uint64_t lease_ms;   /* 0: no lease */
+    uint64_t writer;
+    uint64_t sequence;
+};
+
+struct read_offer {
+    const char *job;
+    const char *part;
+    struct key_choice chosen;
+    uint64_t after_version;
+    uint64_t wait_ms; /* how long to wait until a chosen key has changed after `after_version` */
+    bool without_values;
 };
 
 /* Returns how many characters at the start of a name are valid. */

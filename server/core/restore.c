@@ -72,7 +72,9 @@ static void fit_pushes(struct core *core, struct round *round, uint64_t now_ms)
 static enum code restore_room(struct core *core, struct part *part, struct room room,
                               struct error *error)
 {
-    if ((room.sums | room.staging | room.accumulators | room.keys | room.further) >> 60 != 0)
+    if ((room.sums | room.staging | room.accumulators | room.keys | room.further | room.values) >>
+            60 !=
+        0)
         return contradiction(error, "a reservation is too large");
     if (room.accumulators < atomic_load(&part->accumulators.bytes_used))
         room.accumulators = part->room.accumulators;
@@ -170,6 +172,8 @@ static enum code restore(struct core *core, const struct record *record, uint64_
     struct part *part = part_of(core, record->part);
     if (part == NULL)
         return contradiction(error, "there is no such job");
+    if (record->kind == RECORD_KEYS)
+        return key_restore(core, part, record, now_ms) ? CODE_OK : no_memory(error);
     if (record->kind == RECORD_ROOM)
         return restore_room(core, part, record->room, error);
     if (record->kind == RECORD_ENDED || record->kind == RECORD_RESUMED) {

@@ -4,16 +4,18 @@
  *   core.c                                    runs the phases of a step
  *   restore.c                                 takes back the records of an earlier core
  *   reclaim.c                                 takes memory from jobs whose workers are gone
- *   offer.c, staging.c, removal.c, jobs.c     answer requests
+ *   offer.c, staging.c, removal.c             answer requests
+ *   key_requests.c, jobs.c                    answer requests about keys, and about jobs
  *   schedule.c                                decides what is folded, and closes rounds
  *   commit.c, pulls.c, interrupted.c          count a push, answer a pull, continue a push
  *   intake.c, in_place.c, batch.c             the ways of a push to its fold
  *   admission.c                               decides who gets memory
- *   push_check.c, round.c, pushes.c, results.c, record.c, reply.c, memory.c */
+ *   push_check.c, round.c, pushes.c, results.c, record.c, reply.c, memory.c, key_table.c */
 #pragma once
 
 #include "base/heap.h"
 #include "core/core.h"
+#include "core/key_requests.h"
 #include "core/memory.h"
 #include "core/part.h"
 #include "core/pulls.h"
@@ -59,6 +61,8 @@ struct core {
     struct heap pull_deadlines;
     struct heap graces;         /* struct round.grace: when the round starts to close */
     struct heap in_place_waits; /* struct in_place.deadline */
+
+    struct key_state key_state;
 
     /* Named by actions of the last step; the next step frees them. */
     struct list refused_pulls;  /* struct pull.link */
@@ -191,6 +195,9 @@ struct room admission_room_for_round(const struct part *part);
 
 /* The next larger room for a push of this cost, beside open_bytes of pushes in the open round. */
 struct room admission_room_for_pushes(const struct part *part, uint64_t open_bytes, uint64_t cost);
+
+/* The room of the part, with so many bytes for the keys that clients put. */
+struct room admission_room_for_keys(const struct part *part, uint64_t bytes);
 
 /* May the part have the room? Else returns CODE_RESOURCE_EXHAUSTED in the reply. job: as for
  * memory_of_job() */

@@ -309,11 +309,11 @@ static void flush(struct connection *c)
 
 /* -- Steps 6 to 8: the end -- */
 
-/* Does a pull wait, or has another loop queued a response that is not sent yet? */
+/* Does a request wait, or has another loop queued a response that is not sent yet? */
 static bool will_answer(struct connection *c)
 {
     uv_mutex_lock(c->net->config.mutex);
-    bool will = !list_empty(&c->mailed) || c->peer.n_pulls > 0;
+    bool will = !list_empty(&c->mailed) || peer_waits(&c->peer);
     uv_mutex_unlock(c->net->config.mutex);
     return will;
 }

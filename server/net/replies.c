@@ -140,6 +140,7 @@ static bool has_effect(const struct reply *reply)
     case EVENT_CREATE_JOB:
     case EVENT_DELETE_JOB:
     case EVENT_CLOSE_ROUND:
+    case EVENT_PUT:
         return reply->error.code == CODE_OK;
     default:
         return false;

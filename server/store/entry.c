@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/pool.h"
+#include "core/limits.h"
 #include "core/requests.h"
 #include "core/slots.h"
 
@@ -78,6 +79,24 @@ struct entry_reservation {
     uint64_t accumulators;
     uint64_t keys;
     uint64_t further;
+    uint64_t values;
+};
+
+struct entry_keys { /* followed by the deleted prefix, the answers and the values */
+    struct entry head;
+    uint64_t version;
+    uint32_t deletes; /* 0: the prefix is empty and has no meaning */
+    uint32_t exact;
+    uint64_t n_answers;
+    uint64_t n_values;
+};
+
+_Static_assert(sizeof(struct put_answer) == 24, "entries contain answers as they are");
+
+struct entry_value { /* followed by the key and the data */
+    uint64_t version;
+    uint64_t lease_ms;
+    uint64_t bytes;
 };
 
 /* -- Writing -- */
@@ -201,8 +220,28 @@ static void put_reservation(struct entry_room *room, const struct room *reserved
                                             .staging = reserved->staging,
                                             .accumulators = reserved->accumulators,
                                             .keys = reserved->keys,
-                                            .further = reserved->further};
+                                            .further = reserved->further,
+                                            .values = reserved->values};
     put_bytes(room, &entry, sizeof entry);
+}
+
+static void put_keys(struct entry_room *room, const struct key_change *change)
+{
+    const struct entry_keys keys = {.version = change->version,
+                                    .deletes = change->deleted.prefix != NULL,
+                                    .exact = change->deleted.exact,
+                                    .n_answers = change->n_answers,
+                                    .n_values = change->n_values};
+    put_bytes(room, &keys, sizeof keys);
+    put_name(room, keys.deletes ? change->deleted.prefix : "");
+    put_bytes(room, change->answers, change->n_answers * sizeof *change->answers);
+    for (size_t i = 0; i < change->n_values; i++) {
+        const struct key_value *from = change->values[i];
+        const struct entry_value value = {from->version, from->lease_ms, from->bytes};
+        put_bytes(room, &value, sizeof value);
+        put_name(room, from->key);
+        put_bytes(room, from->data, from->bytes);
+    }
 }
 
 /* Completes the entry that begins at `start`. */
@@ -236,6 +275,9 @@ void entry_write(struct entry_room *room, const struct record *record)
         break;
     case RECORD_ROOM:
         put_reservation(room, &record->room);
+        break;
+    case RECORD_KEYS:
+        put_keys(room, &record->keys);
         break;
     case RECORD_GONE:
     case RECORD_CLOSING:
@@ -468,7 +510,40 @@ static const char *read_reservation(struct entry_rest *rest, struct record *reco
                                  .staging = entry->staging,
                                  .accumulators = entry->accumulators,
                                  .keys = entry->keys,
-                                 .further = entry->further};
+                                 .further = entry->further,
+                                 .values = entry->values};
+    return NULL;
+}
+
+static const char *read_keys(struct entry_rest *rest, struct arena *scratch, struct record *record)
+{
+    const struct entry_keys *keys = get_bytes(rest, sizeof *keys);
+    const char *prefix = keys == NULL ? NULL : get_name(rest);
+    const struct put_answer *answers =
+        prefix == NULL ? NULL : get_array(rest, keys->n_answers, sizeof *answers);
+    if (answers == NULL || keys->n_values > rest->bytes / sizeof(struct entry_value))
+        return too_short;
+    struct key_value *values = arena_alloc(scratch, keys->n_values * sizeof *values);
+    struct key_value **pointers = arena_alloc(scratch, keys->n_values * sizeof values);
+    if (values == NULL || pointers == NULL)
+        return no_scratch;
+    for (size_t i = 0; i < keys->n_values; i++) {
+        const struct entry_value *value = get_bytes(rest, sizeof *value);
+        const char *key = value == NULL ? NULL : get_name(rest);
+        const unsigned char *data = key == NULL ? NULL : get_bytes(rest, value->bytes);
+        if (data == NULL)
+            return too_short;
+        if (strlen(key) > LIMIT_KEY)
+            return "a key is too long";
+        values[i] = (struct key_value){key, data, value->bytes, value->version, value->lease_ms};
+        pointers[i] = &values[i];
+    }
+    record->keys = (struct key_change){.version = keys->version,
+                                       .deleted = {keys->deletes ? prefix : NULL, keys->exact != 0},
+                                       .values = pointers,
+                                       .n_values = keys->n_values,
+                                       .answers = answers,
+                                       .n_answers = keys->n_answers};
     return NULL;
 }
 
@@ -489,6 +564,8 @@ const char *entry_read(const struct entry *entry, struct arena *scratch, struct 
         return read_sums(&rest, scratch, record);
     case RECORD_ROOM:
         return read_reservation(&rest, record);
+    case RECORD_KEYS:
+        return read_keys(&rest, scratch, record);
     case RECORD_GONE:
     case RECORD_CLOSING:
     case RECORD_ENDED:

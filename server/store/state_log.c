@@ -178,6 +178,7 @@ struct part_life {
     uint64_t open_round;  /* the oldest round that is not closed */
     uint64_t reservation; /* where the newest RECORD_ROOM lies; 0: there is none */
     uint64_t last_end;    /* where the newest ENDED or RESUMED lies; 0: there is none */
+    uint64_t generation;  /* the round of the newest RECORD_KEYS */
     uint32_t retain_rounds;
     uint32_t world_size;
     bool deleted;
@@ -253,6 +254,8 @@ static enum code read_lives(const struct state_log *log, struct part_lives *live
             life->reservation = run->at;
         if (is_about_end(run->kind))
             life->last_end = run->at;
+        if (run->kind == RECORD_KEYS)
+            life->generation = run->round;
         if (run->kind != RECORD_SUMS)
             continue;
         life->open_round = run->round + 1;
@@ -287,6 +290,8 @@ static bool run_is_alive(const struct part_life *life, const struct log_run *run
         return !life->deleted && run->at == life->reservation;
     if (is_about_end(run->kind))
         return !life->deleted && run->at == life->last_end;
+    if (run->kind == RECORD_KEYS)
+        return !life->deleted && run->round == life->generation;
     if (run->kind == RECORD_RESTS && run->round + 1 != life->open_round)
         return false;
     if (life->deleted || run->kind == RECORD_PART || run->round >= life->first_round)

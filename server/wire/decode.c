@@ -149,6 +149,38 @@ static void decode_close_round(const Gradfold__V1__CloseRound *from, struct deco
     to->event.close = &to->close;
 }
 
+static void decode_put(const Gradfold__V1__Put *from, struct decoded *to)
+{
+    to->put = (struct put_offer){
+        .job = text_or_empty(from->job),
+        .part = text_or_empty(from->part),
+        .key = text_or_empty(from->key),
+        .has_value = from->has_value,
+        .data = from->value.data,
+        .bytes = from->value.len,
+        .exact = from->exact,
+        .has_if_version = from->has_if_version,
+        .if_version = from->if_version,
+        .lease_ms = from->lease_ms,
+        .writer = from->writer,
+        .sequence = from->sequence,
+    };
+    to->event.put = &to->put;
+}
+
+static void decode_read(const Gradfold__V1__Read *from, struct decoded *to)
+{
+    to->read = (struct read_offer){
+        .job = text_or_empty(from->job),
+        .part = text_or_empty(from->part),
+        .chosen = {text_or_empty(from->prefix), from->exact},
+        .after_version = from->after_version,
+        .wait_ms = from->wait_ms,
+        .without_values = from->without_values,
+    };
+    to->event.read = &to->read;
+}
+
 enum code decode_request(struct arena *arena, const Gradfold__V1__Request *message,
                          uint64_t body_bytes, const struct buffers *buffers, struct decoded *to,
                          struct error *error)
@@ -184,6 +216,14 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
     case GRADFOLD__V1__REQUEST__OP_CLOSE_ROUND:
         event->kind = EVENT_CLOSE_ROUND;
         decode_close_round(message->close_round, to);
+        return CODE_OK;
+    case GRADFOLD__V1__REQUEST__OP_PUT:
+        event->kind = EVENT_PUT;
+        decode_put(message->put, to);
+        return CODE_OK;
+    case GRADFOLD__V1__REQUEST__OP_READ:
+        event->kind = EVENT_READ;
+        decode_read(message->read, to);
         return CODE_OK;
     default:
         return error_set(error, CODE_INVALID_ARGUMENT,

@@ -13,6 +13,8 @@ struct decoded {
         struct push_offer push;
         struct pull_offer pull;
         struct close_offer close;
+        struct put_offer put;
+        struct read_offer read;
     };
 };
 

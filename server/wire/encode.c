@@ -244,6 +244,31 @@ static bool encode_pull(struct arena *arena, const struct pull *pull, const stru
     return true;
 }
 
+/* -- Keys -- */
+
+static bool encode_keys(struct arena *arena, const struct reply *reply,
+                        Gradfold__V1__ReadResult *to)
+{
+    const struct key_table *table = &reply->part->key_table;
+    const struct key_range range = key_table_find(table, reply->chosen);
+    SET(to, version, table->version);
+    to->n_keys = range.end - range.begin;
+    to->keys = arena_alloc(arena, to->n_keys * sizeof *to->keys);
+    Gradfold__V1__KeyValue *keys = arena_alloc(arena, to->n_keys * sizeof *keys);
+    if (!to->keys || !keys)
+        return false;
+    for (size_t i = 0; i < to->n_keys; i++) {
+        const struct key_value *from = table->values[range.begin + i];
+        to->keys[i] = &keys[i];
+        gradfold__v1__key_value__init(&keys[i]);
+        keys[i].key = (char *)from->key;
+        SET(&keys[i], version, from->version);
+        if (!reply->without_values)
+            SET(&keys[i], value, ((ProtobufCBinaryData){from->bytes, (uint8_t *)from->data}));
+    }
+    return true;
+}
+
 /* -- Responses -- */
 
 void encode_status(struct encoded *to, uint64_t id, enum code code, const char *message)
@@ -289,6 +314,13 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         RESULT(to, close_round, CLOSE_ROUND, gradfold__v1__close_round_result__init);
         to->close_round.round = encode_round(arena, reply->closed, reply->now_ms);
         return to->close_round.round;
+    case EVENT_PUT:
+        RESULT(to, put, PUT, gradfold__v1__put_result__init);
+        SET(&to->put, version, reply->version);
+        return true;
+    case EVENT_READ:
+        RESULT(to, read, READ, gradfold__v1__read_result__init);
+        return encode_keys(arena, reply, &to->read);
     default: /* no request */
         break;
     }

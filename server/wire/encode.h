@@ -21,6 +21,8 @@ struct encoded {
         Gradfold__V1__PushResult push;
         Gradfold__V1__PullResult pull;
         Gradfold__V1__CloseRoundResult close_round;
+        Gradfold__V1__PutResult put;
+        Gradfold__V1__ReadResult read;
         Gradfold__V1__AddBufferResult add_buffer;
         Gradfold__V1__DropBufferResult drop_buffer;
         Gradfold__V1__EndViewResult end_view;

@@ -5,6 +5,7 @@ import ctypes
 import math
 import os
 import re
+import threading
 import time
 from dataclasses import dataclass
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, Optional, Tuple, Union
@@ -18,7 +19,10 @@ from ._arrays import (
 )
 from ._guard import Guard, Owned
 from ._job import Job, Nodes, Part
-from ._library import NO_TIMEOUT, ROUND_STATES, gf_options, gf_part, gf_server_info, lib
+from ._keys import KEYS_PART, Put, Read, Values, key_bytes
+from ._library import (
+    NO_TIMEOUT, ROUND_STATES, gf_options, gf_part, gf_put_args, gf_read_args, gf_server_info, lib
+)
 from ._log import warn
 from ._operation import Operation, PullResult, PushResult, Result
 
@@ -65,6 +69,12 @@ def _place(job: AnyJob) -> Place:
         return job.encode(), None
     part = job.part if isinstance(job, Job) else job
     return part.job.encode(), gf_part(part.name.encode(), unsigned("number", part.number, 32))
+
+
+def _place_of_keys(job: AnyJob) -> Dict[str, Any]:
+    """The fields `job` and `part` of a put or a read."""
+    name, part = _place(Part(job, KEYS_PART) if isinstance(job, str) else job)
+    return {"job": name, "part": ctypes.pointer(part)}
 
 
 def connect(address: Optional[str] = None, **options: Any) -> "Client":
@@ -136,6 +146,7 @@ class Client:
         self._guard = Guard()
         self._call_timeout_ms = milliseconds(call_timeout)
         self._jobs: Dict[Part, Job] = {}
+        self._writer = threading.local()  # a writer of keys makes one put at a time
         texts = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
         options = gf_options(size=ctypes.sizeof(gf_options), call_timeout_ms=self._call_timeout_ms,
                              no_shared_memory=not shared_memory, insecure=insecure,
@@ -443,6 +454,69 @@ class Client:
             array = array.base
         with self._guard:
             return array is not None and lib.gf_buffer_is_stale(array.owner.handle)
+
+    # -- Keys -------------------------------------------------------------------------------------
+
+    def create_keys(self, job: str, *, timeout: Optional[float] = None) -> bool:
+        """Lets a job have keys, and creates the job if there is none. Returns True if the job had
+        no keys. All workers make the same call.
+
+        The keys lie in the helper part "keys". They survive a restart of the server, and end with
+        the job. Any other part can have keys, too: give its `Part` to put() and read()."""
+        return self.create_job(Part(job, KEYS_PART), [], 1, retain_rounds=1, helper=True,
+                               timeout=timeout).created
+
+    def put(self, job: AnyJob, key: str, value: Optional[bytes], *,
+            if_version: Optional[int] = None, lease: Optional[float] = None, exact: bool = False,
+            timeout: Optional[float] = None) -> int:
+        """Sets a key, or deletes keys. Returns the version of the key or of the deletion, or 0 if
+        `if_version` was not met. A put happens once, even if the connection is lost or the server
+        restarts. Versions rise, and no version is used twice.
+
+        key:        1 to 1,024 bytes in UTF-8, without NUL
+        value:      up to 4,000,000 bytes. None deletes all keys that begin with `key`
+        if_version: put only if `key` has this version; 0: only if it is absent
+        lease:      seconds after which the key vanishes. A put with the value and the lease that
+                    the key has renews the lease: the version stays, and no read wakes up. A
+                    restarted server grants all leases anew.
+        exact:      True: a value of None deletes only `key` itself
+
+        Raises NotFound before create_keys() and after the job was deleted, and ResourceExhausted
+        beyond 65,536 keys or 64 MiB. After DeadlineExceeded, the put may still happen.
+        """
+        writer = self._writer
+        if not hasattr(writer, "number"):
+            writer.number, writer.sequence = int.from_bytes(os.urandom(8), "little"), 0
+        writer.sequence += 1
+        data = value if value is None or isinstance(value, bytes) else memoryview(value).tobytes()
+        arguments = gf_put_args(
+            ctypes.sizeof(gf_put_args), **_place_of_keys(job), key=key_bytes(key), value=data,
+            bytes=len(data or b""), exact=exact, conditional=if_version is not None,
+            if_version=unsigned("if_version", if_version or 0, 64), lease_ms=milliseconds(lease),
+            writer=writer.number, sequence=writer.sequence, timeout_ms=milliseconds(timeout))
+        return self._run(Put(self._guard, other=(lib.gf_put_submit, arguments)))
+
+    def read(self, job: AnyJob, prefix: str = "", *, exact: bool = False,
+             after_version: Optional[int] = None, wait: float = 0.0, values: bool = True,
+             timeout: Optional[float] = None) -> Tuple[int, Values]:
+        """Returns the newest version and {key: (version, value)} of all keys that begin with
+        `prefix`, in ascending order.
+
+        exact:         True reads only the key that is equal to `prefix`
+        after_version: the first number that an earlier read has returned. This read then waits up
+                       to `wait` seconds until one of its keys was put, was deleted or has vanished
+                       since. It may return earlier. The end of the wait is no error.
+        values:        False returns None in place of each value
+        timeout:       counts from the end of `wait`
+
+        Raises NotFound as put() does, and ResourceExhausted if the result has more than 16 MiB.
+        """
+        arguments = gf_read_args(
+            ctypes.sizeof(gf_read_args), **_place_of_keys(job), prefix=key_bytes(prefix),
+            exact=exact, without_values=not values, timeout_ms=milliseconds(timeout),
+            after_version=unsigned("after_version", after_version or 0, 64),
+            wait_ms=milliseconds(wait) if wait > 0 and after_version is not None else 0)
+        return self._run(Read(self._guard, other=(lib.gf_read_submit, arguments)))
 
     # -- Nodes ------------------------------------------------------------------------------------
 

@@ -144,6 +144,55 @@ class gf_pull_result(Structure):
     ]
 
 
+class gf_put_args(Structure):
+    _fields_ = [
+        ("size", c_size_t),
+        ("job", c_char_p),
+        ("part", POINTER(gf_part)),
+        ("key", c_char_p),
+        ("value", c_char_p),
+        ("bytes", c_uint64),
+        ("exact", c_bool),
+        ("conditional", c_bool),
+        ("if_version", c_uint64),
+        ("lease_ms", c_uint64),
+        ("writer", c_uint64),
+        ("sequence", c_uint64),
+        ("timeout_ms", c_uint32),
+    ]
+
+
+class gf_read_args(Structure):
+    _fields_ = [
+        ("size", c_size_t),
+        ("job", c_char_p),
+        ("part", POINTER(gf_part)),
+        ("prefix", c_char_p),
+        ("exact", c_bool),
+        ("without_values", c_bool),
+        ("after_version", c_uint64),
+        ("wait_ms", c_uint32),
+        ("timeout_ms", c_uint32),
+    ]
+
+
+class gf_key(Structure):
+    _fields_ = [
+        ("key", c_char_p),
+        ("version", c_uint64),
+        ("value", c_void_p),
+        ("bytes", c_uint64),
+    ]
+
+
+class gf_keys(Structure):
+    _fields_ = [
+        ("version", c_uint64),
+        ("list", POINTER(gf_key)),
+        ("n", c_size_t),
+    ]
+
+
 class gf_node(Structure):
     _fields_ = [
         ("name", c_char_p),
@@ -238,11 +287,16 @@ FUNCTIONS = {
     "gf_pull_submit": (_code, (_handle, POINTER(gf_pull_args), _out, _error)),
     "gf_push_pull_submit": (
         _code, (_handle, POINTER(gf_push_args), POINTER(gf_pull_args), _out, _error)),
+    "gf_put_submit": (_code, (_handle, POINTER(gf_put_args), _out, _error)),
+    "gf_read_submit": (_code, (_handle, POINTER(gf_read_args), _out, _error)),
+    "gf_keys_free": (None, (POINTER(gf_keys),)),
     "gf_op_wait": (_code, (_handle, _error)),
     "gf_op_wait_any_for": (_code, (_out, c_size_t, c_uint32, POINTER(c_size_t), _error)),
     "gf_op_test": (c_bool, (_handle,)),
     "gf_op_push_result": (c_bool, (_handle, POINTER(gf_push_result))),
     "gf_op_pull_result": (c_bool, (_handle, POINTER(gf_pull_result))),
+    "gf_op_put_result": (c_bool, (_handle, POINTER(c_uint64))),
+    "gf_op_read_result": (c_bool, (_handle, POINTER(POINTER(gf_keys)))),
     "gf_op_free": (None, (_handle,)),
 }
 

@@ -61,8 +61,9 @@ class Operation(Generic[Result]):
     cancelled. Any thread may wait for it.
     """
 
-    def __init__(self, guard: Guard, push: Any = None, pull: Any = None):
-        """Starts the operation. push, pull: results of push_arguments() and pull_arguments()"""
+    def __init__(self, guard: Guard, push: Any = None, pull: Any = None, other: Any = None):
+        """Starts the operation. push, pull: results of push_arguments() and pull_arguments().
+        other: in place of both, a function of the library and its arguments"""
         self._guard, self._push, self._pull = guard, push, pull
         self._handle = ctypes.c_void_p()  # the library sets it, so that Ctrl-C cannot lose it
         self._waiting = 0  # the number of threads that wait for this operation
@@ -71,8 +72,9 @@ class Operation(Generic[Result]):
         self._failure: Optional[Exception] = None
         submit = (lib.gf_push_pull_submit if push and pull else
                   lib.gf_push_submit if push else lib.gf_pull_submit)
+        submit, *arguments = other or (submit, *filter(None, (push, pull)))
         with guard as client:
-            errors.checked(submit, client, *filter(None, (push, pull)), self._handle)
+            errors.checked(submit, client, *arguments, self._handle)
 
     @property
     def done(self) -> bool:
