@@ -16,6 +16,7 @@ SCALARS = {
     "fixed64": FIXED64,
     "double": FIXED64,
     "string": BYTES,
+    "bytes": BYTES,
 }
 FORMATS = {"fixed64": "<Q", "double": "<d"}
 
@@ -122,7 +123,7 @@ class Schema:
 
     @staticmethod
     def _field(name, number, label, kind, default):
-        zero = {"string": "", "bool": False}.get(kind, 0 if kind in SCALARS else None)
+        zero = {"string": "", "bytes": b"", "bool": False}.get(kind, 0 if kind in SCALARS else None)
         value = zero if default is None else default == "true" if kind == "bool" else int(default)
         return Field(name, int(number), kind, label, value)
 
@@ -186,6 +187,8 @@ class Schema:
             return self._decode_packed(piece), end
         if field.kind == "string":
             return piece.decode(), end
+        if field.kind == "bytes":
+            return piece, end
         return self.decode(field.kind, piece), end
 
     @staticmethod

@@ -80,6 +80,13 @@ PullResult: round=1 uint64, state=2 enum, gradients=3 repeated Gradient, segment
 segment_bytes=17 uint64, retired=18 packed uint64, origin=19 uint64, skip=20 uint64
 CloseRound: job=1 string, round=2 uint64, part=21 string
 CloseRoundResult: round=1 RoundStatus
+Put: job=1 string, key=2 string, value=3 bytes, exact=4 bool, if_version=5 uint64, \
+lease_ms=6 uint64, writer=7 fixed64, sequence=8 uint64, part=21 string
+PutResult: version=1 uint64
+Read: job=1 string, prefix=2 string, exact=3 bool, after_version=4 uint64, wait_ms=5 uint64, \
+without_values=6 bool, part=21 string
+KeyValue: key=1 string, version=2 uint64, value=3 bytes
+ReadResult: version=1 uint64, keys=2 repeated KeyValue
 AddBuffer: buffer=1 uint64, bytes=2 uint64
 AddBufferResult:
 DropBuffer: buffer=1 uint64
@@ -89,10 +96,12 @@ EndViewResult:
 Status: code=1 enum, message=2 string
 Request: id=1 uint64, hello=2 Hello, create_job=3 CreateJob, describe_job=4 DescribeJob, \
 list_jobs=5 ListJobs, delete_job=6 DeleteJob, push=7 Push, pull=8 Pull, close_round=9 CloseRound, \
+put=10 Put, read=11 Read, \
 add_buffer=16 AddBuffer, drop_buffer=17 DropBuffer, end_view=18 EndView, skip=24 uint64
 Response: id=1 uint64, status=2 Status, hello=3 HelloResult, create_job=4 CreateJobResult, \
 describe_job=5 DescribeJobResult, list_jobs=6 ListJobsResult, delete_job=7 DeleteJobResult, \
 push=8 PushResult, pull=9 PullResult, close_round=10 CloseRoundResult, \
+put=11 PutResult, read=12 ReadResult, \
 add_buffer=16 AddBufferResult, drop_buffer=17 DropBufferResult, end_view=18 EndViewResult, \
 heartbeat=24 Heartbeat
 """
@@ -106,6 +115,8 @@ OPS = {
     "push": "Push",
     "pull": "Pull",
     "close_round": "CloseRound",
+    "put": "Put",
+    "read": "Read",
     "add_buffer": "AddBuffer",
     "drop_buffer": "DropBuffer",
     "end_view": "EndView",

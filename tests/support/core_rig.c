@@ -183,10 +183,10 @@ void rig_decide(struct rig *rig, struct event event, struct update *update)
         core_draft(event.spec, &draft);
         event.draft = &draft;
     }
+    event.now_ms = rig->now_ms;
     const bool asks = rig->has_room != NULL && !rig->killed;
     const uint64_t room = asks ? core_room_needed(rig->core, &event) : 0;
     event.store_is_full = room > 0 && !rig->has_room(rig->store, room);
-    event.now_ms = rig->now_ms;
     core_step(rig->core, &event, update);
     draft_free(&draft);
     rig->stepped = true;
