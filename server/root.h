@@ -51,6 +51,7 @@ struct server {
     bool state_is_broken;          /* the core must not be stepped */
     struct budget buffers;
     struct handshakes handshakes;
+    uint64_t started_us;                  /* microseconds since 1970 */
     struct list held;                     /* connections with replies that wait for the disk */
     uv_cond_t writes;                     /* there may be a task for the writers */
     bool writers_end;                     /* the writers end as soon as there is no task */

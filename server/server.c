@@ -45,9 +45,7 @@ static bool make_absolute(const char *path, char *absolute, size_t room)
     return true;
 }
 
-/* Microseconds since 1970. No server makes a version in each of them, so a new one repeats no
- * version, not even without a state directory. */
-static uint64_t first_key_version(void)
+static uint64_t microseconds_since_1970(void)
 {
     struct timespec now;
     clock_gettime(CLOCK_REALTIME, &now);
@@ -65,13 +63,15 @@ static bool make_core(struct server *s)
         hash_seed;
     s->buffers.bytes_max = o->shared_bytes;
     s->headers.bytes_max = o->connection_bytes;
+    s->started_us = microseconds_since_1970();
     struct rlimit descriptors = {0};
     getrlimit(RLIMIT_NOFILE, &descriptors);
     struct core_config core = {
         .memory_bytes = o->job_bytes,
         .job_timeout_ms = o->job_timeout_ms,
         .hash_seed = hash_seed,
-        .key_version = first_key_version(),
+        /* No server makes a version in each microsecond, so a later one repeats none. */
+        .key_version = s->started_us,
         .fold_tasks = (unsigned)o->threads,
         .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,
         .uses_segments = o->unix_path[0] != '\0',

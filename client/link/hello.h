@@ -10,7 +10,8 @@ struct hello_answer {
     uint64_t max_header_bytes; /* 0: the limit is unknown */
     uint64_t max_body_bytes;
     uint64_t memory_left; /* bytes that a new job can reserve */
-    bool shared;          /* the connection shares memory with the server */
+    uint64_t started_us;
+    bool shared; /* the connection shares memory with the server */
     /* path of the server's Unix socket; "": there is none that this client can use */
     char unix_path[108];
     char ticket[64]; /* the client shows it on the Unix socket; "": there is none */

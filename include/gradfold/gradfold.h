@@ -112,13 +112,17 @@ typedef struct gf_server_info {
     gf_survives survives;
     uint64_t servers;     /* the number of servers in the client's address */
     uint64_t memory_left; /* bytes that a new job can reserve */
-    uint64_t reserved[1];
+    uint64_t started_us;  /* the server's start, in microseconds since 1970; shows a restart */
 } gf_server_info;
 
 /* Gets the server's version and limits. Of several servers, all must answer, and the smallest
- * limits count. info: NULL is allowed. */
+ * limits and the latest start count. info: NULL is allowed. */
 GF_API gf_code gf_ping(gf_client *client, uint32_t timeout_ms, gf_server_info *info,
                        gf_error *error);
+
+/* Like gf_ping(), but asks only the server that has the part, or would have it. */
+GF_API gf_code gf_ping_part(gf_client *client, const char *job, const gf_part *part,
+                            uint32_t timeout_ms, gf_server_info *info, gf_error *error);
 
 /* -- Buffers: tensors that need not be copied --------------------------------------------------
  *

@@ -85,6 +85,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     SET(&parts.hello, protocol, PROTOCOL_VERSION);
     SET(&parts.hello, max_header_bytes, LIMIT_HEADER_BYTES);
     SET(&parts.hello, max_body_bytes, config->max_body_bytes);
+    SET(&parts.hello, started_us, config->started_us);
     SET(&parts.hello, survives,
         config->handshakes->forgets ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING : config->survives);
     if (c->takes_heartbeats)

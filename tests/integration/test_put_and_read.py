@@ -2,10 +2,11 @@
 
 import os
 import tempfile
+import time
 
 import wire
 from case import ServerCase, numbers
-from server import Server
+from server import Server, wait_until
 from test_tokens import TokenCase, narrow
 from wire import NOT_FOUND, OK, PERMISSION_DENIED, UNAVAILABLE
 
@@ -111,11 +112,43 @@ class Keys(ServerCase):
 
     def test_a_server_that_has_lost_the_job_repeats_no_version(self):
         self.job = self.create([], durability=wire.IN_MEMORY)
-        before = self.put("a", b"")
+        before, started = self.put("a", b""), self.conn.call("hello", protocol=1).result.started_us
         self.restart()
+        self.assertNotEqual(self.conn.call("hello", protocol=1).result.started_us, started)
         self.expect(self.conn.call("read", job=self.job), NOT_FOUND)
         self.create([], name=self.job)
         self.assertGreater(self.put("a", b""), before)
+
+
+class Memory(ServerCase):
+    OPTIONS = ("--memory", "16MiB", "--job-timeout", "1s")
+
+    def fill(self, job):
+        """Puts values until one is refused. Returns their number."""
+        for count in range(100):
+            reply = self.conn.call("put", put_message(job, str(count), bytes(2**19)))
+            if reply.code != OK:
+                self.expect(reply, wire.RESOURCE_EXHAUSTED, "the job needs another", "--memory")
+                return count
+        raise AssertionError("no value was refused")
+
+    def create_large(self, conn):
+        return conn.call("create_job", spec=self.spec([wire.node(wire.F32, [2**19])]))
+
+    def test_keys_reserve_memory_and_keep_it_while_a_client_uses_them(self):
+        job = self.create([], helper=True)
+        count = self.fill(job)
+        self.assertGreater(count, 10)
+        self.expect(self.conn.call("put", put_message(job, "", None)), OK)
+        other, reader = self.connect(), self.connect()
+        self.expect(self.create_large(other), wire.RESOURCE_EXHAUSTED)
+        self.assertEqual(self.fill(job), count)
+        self.expect(reader.call("read", job=job, prefix="none"), OK)
+        self.conn.close()
+        time.sleep(1.2)  # longer than --job-timeout
+        self.expect(self.create_large(other), wire.RESOURCE_EXHAUSTED)
+        reader.close()
+        wait_until(lambda: self.create_large(other).code == OK, "the memory of the keys")
 
 
 class Rights(TokenCase):

@@ -60,15 +60,14 @@ def test_a_put_whose_answer_is_lost_happens_once_and_a_read_waits_on(running, cl
     client.create_keys(name)
     with Proxy(running.address) as proxy, ThreadPoolExecutor() as pool, \
             gradfold.connect(proxy.address, shared_memory=False) as far:
-        read = pool.submit(far.read, name, "later", after_version=client.put(name, "a", b""),
-                           wait=LONG)
-        with proxy.answers_stopped():
-            put = pool.submit(far.put, name, "lock", b"mine", if_version=0)
-            version, _ = wait_until(lambda: client.read(name)[1].get("lock"), "the put")
+        read = far.read_async(name, "later", after_version=client.put(name, "a", b""), wait=LONG)
+        with running.paused():  # the server gets the put on both connections
+            put = pool.submit(far.put, name, "lock", bytes(10_000), if_version=0)
+            wait_until(lambda: proxy.bytes > 10_000, "the put")
             proxy.cut_all()
-        assert put.result(LONG) == version
+        assert put.result(LONG) == client.read(name)[1]["lock"][0]
         later = client.put(name, "later", b"")
-        assert read.result(LONG)[1] == {"later": (later, b"")}
+        assert read.wait(LONG)[1] == {"later": (later, b"")}
 
 
 def test_threads_that_share_a_client_count_exactly(client, name):

@@ -29,7 +29,7 @@ from server import Server  # noqa: E402
 VARIABLE = {
     "Request": {"id"}, "Response": {"id"}, "Status": {"message"}, "Hello": {"host"},
     "HelloResult": {"server_version", "max_header_bytes", "max_body_bytes", "memory_left",
-                    "unix_path", "ticket", "proof", "survives", "heartbeat_ms"},
+                    "unix_path", "ticket", "proof", "survives", "heartbeat_ms", "started_us"},
     "RoundStatus": {"age_ms", "state"}, "Pull": {"wait_ms"}, "PullResult": {"origin"},
 }
 

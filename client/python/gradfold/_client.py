@@ -38,7 +38,8 @@ AnyJob = Union[str, Part, Job]
 @dataclass(frozen=True)
 class ServerInfo:
     """shared_memory: True if buffers and views share memory with the server, without copies
-    memory_left:   bytes that a new job can reserve"""
+    memory_left:   bytes that a new job can reserve
+    started_us:    when the server was started, in microseconds since 1970; shows a restart"""
 
     version: str
     max_header_bytes: int
@@ -46,6 +47,7 @@ class ServerInfo:
     shared_memory: bool
     servers: int = 1
     memory_left: int = 0
+    started_us: int = 0
 
 
 def _in_slices(call: Callable[[int], None], timeout_ms: int, slice_ms: int, again: int) -> None:
@@ -201,12 +203,14 @@ class Client:
         _in_slices(attempt, milliseconds(timeout, self._call_timeout_ms), _CALL_SLICE_MS,
                    errors.DeadlineExceeded.code)
 
-    def ping(self, timeout: Optional[float] = None) -> ServerInfo:
-        """Checks that all servers answer."""
+    def ping(self, timeout: Optional[float] = None, part: Optional[Part] = None) -> ServerInfo:
+        """Checks that all servers answer. part: asks only the server that has it, or would."""
         info = gf_server_info()
-        self._call(lib.gf_ping, timeout=timeout, results=[info])
+        call = (lib.gf_ping,) if part is None else (lib.gf_ping_part, *_place(part))
+        self._call(*call, timeout=timeout, results=[info])
         return ServerInfo(info.version.decode(errors="replace"), info.max_header_bytes,
-                          info.max_body_bytes, info.shared_memory, info.servers, info.memory_left)
+                          info.max_body_bytes, info.shared_memory, info.servers, info.memory_left,
+                          info.started_us)
 
     def create_job(self, name: Union[str, Part], nodes: Nodes, world_size: int, *, quorum: int = 0,
                    grace: float = 0.0, reduction: str = "sum", accumulation: str = "exact",
@@ -511,12 +515,19 @@ class Client:
 
         Raises NotFound as put() does, and ResourceExhausted if the result has more than 16 MiB.
         """
+        return self._run(self.read_async(job, prefix, exact=exact, after_version=after_version,
+                                         wait=wait, values=values, timeout=timeout))
+
+    def read_async(self, job: AnyJob, prefix: str = "", *, exact: bool = False,
+                   after_version: Optional[int] = None, wait: float = 0.0, values: bool = True,
+                   timeout: Optional[float] = None) -> Operation[Tuple[int, Values]]:
+        """Starts a read and returns at once. `.wait()` returns the result."""
         arguments = gf_read_args(
             ctypes.sizeof(gf_read_args), **_place_of_keys(job), prefix=key_bytes(prefix),
             exact=exact, without_values=not values, timeout_ms=milliseconds(timeout),
             after_version=unsigned("after_version", after_version or 0, 64),
             wait_ms=milliseconds(wait) if wait > 0 and after_version is not None else 0)
-        return self._run(Read(self._guard, other=(lib.gf_read_submit, arguments)))
+        return Read(self._guard, other=(lib.gf_read_submit, arguments))
 
     # -- Nodes ------------------------------------------------------------------------------------
 

@@ -51,7 +51,7 @@ class gf_server_info(Structure):
         ("survives", c_int),
         ("servers", c_uint64),
         ("memory_left", c_uint64),
-        ("reserved", c_uint64 * 1),
+        ("started_us", c_uint64),
     ]
 
 
@@ -232,6 +232,8 @@ FUNCTIONS = {
     "gf_token_narrow": (_code, (c_char_p, c_char_p, c_char_p, c_size_t, _error)),
     "gf_close": (None, (_handle,)),
     "gf_ping": (_code, (_handle, c_uint32, POINTER(gf_server_info), _error)),
+    "gf_ping_part": (
+        _code, (_handle, c_char_p, _part, c_uint32, POINTER(gf_server_info), _error)),
     "gf_spec_new": (c_void_p, (c_char_p, c_uint32)),
     "gf_spec_free": (None, (_handle,)),
     "gf_spec_add_node": (
