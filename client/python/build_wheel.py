@@ -15,6 +15,7 @@ import zipfile
 HERE = os.path.dirname(os.path.abspath(__file__))
 TOP = os.path.dirname(os.path.dirname(HERE))
 SONAME = "libgradfold.so.0"
+AUTOLOAD = "_gradfold_autoload.py"
 METADATA = """Metadata-Version: 2.1
 Name: gradfold
 Version: {version}
@@ -96,7 +97,7 @@ def build_programs():
 
 def package_files():
     """{path in the wheel: content} of the Python package."""
-    found = {}
+    found = {AUTOLOAD: read(HERE, AUTOLOAD)}
     for folder, _, names in sorted(os.walk(os.path.join(HERE, "gradfold"))):
         for name in sorted(names):
             if name.endswith((".py", "py.typed")):
@@ -120,6 +121,7 @@ def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
         f"{info}/METADATA": METADATA.format(
             version=version, readme=read(HERE, "README.md").decode()).encode(),
         f"{info}/WHEEL": WHEEL.format(tag=tag).encode(),
+        f"{info}/entry_points.txt": read(HERE, "gradfold.dist-info/entry_points.txt"),
         f"{info}/LICENSE": read(TOP, "LICENSE"),
     }
     record = ""
