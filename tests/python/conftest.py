@@ -37,6 +37,14 @@ def running(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
+def far():
+    """A server that shares no memory, like one on another machine."""
+    with server.Server(preexec=die_with_the_tests) as started:
+        started.where = list_of([started])
+        yield started
+
+
+@pytest.fixture(scope="module")
 def servers():
     """Four servers."""
     with contextlib.ExitStack() as stack:

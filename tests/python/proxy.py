@@ -60,7 +60,11 @@ class Proxy:
                     client, _ = self._listener.accept()
                 except OSError:
                     return
-                pair = (client, socket.create_connection(self._target))
+                try:
+                    pair = (client, socket.create_connection(self._target))
+                except OSError:  # the server is restarting
+                    client.close()
+                    continue
                 self.connections += 1
                 self._living.add(pair)
                 for source, to in (pair, pair[::-1]):

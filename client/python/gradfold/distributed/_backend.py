@@ -1,0 +1,262 @@
+"""The methods that PyTorch calls. Each checks its arguments, and leaves the rest to a thread."""
+
+import atexit
+import datetime
+import os
+import sys
+from typing import Any, Callable, List, Sequence
+
+import torch
+import torch.distributed as dist
+
+from . import _collectives as collectives
+from . import _private
+from ._collectives import Operation, Tensors, flat
+from ._group import Group
+from ._members import Members, meet
+from ._messages import Messages
+from ._work import Line, Work
+
+_living: List["Backend"] = []
+
+
+def create(name: str, options: Any, own_options: Any) -> Any:
+    """Returns the backend of a new group: PyTorch's own for a part of the ranks of one machine.
+
+    name: for which the program has asked"""
+    is_default = not options.global_ranks_in_group
+    ranks = options.global_ranks_in_group or range(options.group_size)
+    seconds = options.timeout.total_seconds()
+    members = meet(options.store, options.group_rank, ranks, is_default, seconds)
+    if not is_default and len(ranks) < dist.get_world_size() and len(set(members.machines)) == 1:
+        return _private.create_own_backend(name, options, own_options)
+    return Backend(name, members, seconds, is_default)
+
+
+@atexit.register
+def _end_all() -> None:
+    """Many programs do not destroy their groups."""
+    backends = [backend for backend in _living if backend.process == os.getpid()]
+    for backend in backends:
+        backend.begin_end()
+    for backend in reversed(backends):
+        backend.shutdown()
+
+
+def _operation(options: Any, tensors: Tensors) -> Operation:
+    name = options.reduceOp.op.name
+    if name not in ("SUM", "AVG", "PREMUL_SUM"):
+        if any(tensor.is_complex() or tensor.is_sparse for tensor in tensors):
+            raise ValueError(f"cannot reduce complex or sparse tensors with {name}")
+        if name in ("BAND", "BOR", "BXOR") and any(map(torch.is_floating_point, tensors)):
+            raise ValueError(f"cannot reduce floats with {name}")
+    return Operation("SUM", options.reduceOp.factor) if name == "PREMUL_SUM" else Operation(name)
+
+
+def _check(name: str, tensors: Tensors, count: int, like: torch.Tensor, times: int = 1) -> None:
+    """There must be `count` tensors, each with the dtype of `like` and `times` its elements."""
+    if len(tensors) != count:
+        raise ValueError(f"cannot start {name}: it needs {count} tensors, not {len(tensors)}")
+    for tensor in tensors:
+        if tensor.dtype != like.dtype or times and tensor.numel() != times * like.numel():
+            raise ValueError(f"cannot start {name}: a tensor has {tensor.numel()} elements of "
+                             f"{tensor.dtype}, but needs {times * like.numel() or 'any'} of "
+                             f"{like.dtype}")
+
+
+def _only(tensors: Sequence[Any]) -> Any:
+    if len(tensors) != 1:
+        raise ValueError(f"cannot use {len(tensors)} tensors of one rank: start a process for each "
+                         "device")
+    return tensors[0]
+
+
+class Backend(_private.Backend):
+    def __init__(self, name: str, members: Members, seconds: float, is_default: bool):
+        super().__init__(members.me, len(members.ranks))
+        self.process = os.getpid()
+        self._name, self._size = name, len(members.ranks)
+        self._ends_job = is_default and "GRADFOLD_START" not in os.environ
+        self._group = Group(members, seconds, is_shown=is_default)
+        self._line = Line(self._group.tend, self._group.leave)
+        self._messages = Messages(self._group)
+        self._ending: List[Any] = []  # the threads, once they were told to end
+        _living.append(self)
+
+    def getBackendName(self) -> str:
+        return "gradfold"
+
+    def set_timeout(self, timeout: datetime.timedelta) -> None:
+        self._group.seconds = timeout.total_seconds()
+
+    def calls_made(self) -> int:
+        return self._group.calls
+
+    def begin_end(self) -> None:
+        """Calls in progress are completed, unless the program ends because of an exception."""
+        if sys.exc_info()[0] or getattr(sys, "last_value", None):
+            self._group.stop.set()
+        if not self._ending:
+            self._line.close()
+            self._ending = [self._line, *self._messages.close()]
+
+    def shutdown(self) -> None:
+        if self in _living and self.process == os.getpid():
+            _living.remove(self)
+            self.begin_end()
+            for thread in self._ending:
+                thread.join()
+            if self._ends_job:
+                self._group.end_job()
+
+    def abort(self) -> None:
+        self._group.stop.set()
+        self.shutdown()
+
+    def _work(self, title: str, inputs: Tensors, outputs: Tensors) -> Work:
+        return Work(f"{self._name}:{title}", inputs, outputs)
+
+    def _start(self, title: str, inputs: Tensors, outputs: Tensors,
+               body: Callable[[Group], Any]) -> Work:
+        return self._line.submit(self._work(title, inputs, outputs), lambda: body(self._group))
+
+    def _root(self, options: Any) -> int:
+        return self._rank(options.rootRank)
+
+    def _rank(self, rank: int) -> int:
+        if not 0 <= rank < self._size:
+            raise ValueError(f"invalid rank {rank}: the group has {self._size} ranks")
+        return rank
+
+    # -- Reductions -------------------------------------------------------------------------------
+
+    def allreduce(self, tensors: Tensors, options: Any) -> Work:
+        return self.allreduce_coalesced([_only(tensors)], options)
+
+    allreduce_sparse = allreduce
+
+    def allreduce_coalesced(self, tensors: Tensors, options: Any) -> Work:
+        operation = _operation(options, tensors)
+        title = "sparse_all_reduce" if any(one.is_sparse for one in tensors) else "all_reduce"
+        return self._start(title, tensors, tensors, lambda group: [
+            collectives.all_reduce(group, tensor, operation) for tensor in tensors])
+
+    def reduce(self, tensors: Tensors, options: Any) -> Work:
+        arguments = _only(tensors), _operation(options, tensors), self._root(options)
+        return self._start("reduce", tensors, tensors,
+                           lambda group: collectives.reduce(group, *arguments))
+
+    def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], options: Any) -> Work:
+        output, rows, operation = _only(outputs), _only(inputs), _operation(options, outputs)
+        _check("reduce_scatter", rows, self._size, output, times=0)
+        _check("reduce_scatter", [rows[self._group.me]], 1, output)
+        return self._start("reduce_scatter", rows, outputs,
+                           lambda group: collectives.reduce_scatter(group, output, rows, operation))
+
+    def reduce_scatter_single(self, output: torch.Tensor, tensor: torch.Tensor,
+                              options: Any) -> Work:
+        return self.reduce_scatter_single_coalesced([output], [tensor], options)
+
+    def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors,
+                                        options: Any) -> Work:
+        operation = _operation(options, outputs)
+        for output, tensor in zip(outputs, inputs):
+            _check("reduce_scatter", [tensor], 1, output, times=self._size)
+        return self._start("reduce_scatter", inputs, outputs, lambda group: [
+            collectives.reduce_scatter(
+                group, output, flat(tensor).view(self._size, output.numel()).unbind(), operation)
+            for output, tensor in zip(outputs, inputs)])
+
+    # -- Bytes ------------------------------------------------------------------------------------
+
+    def broadcast(self, tensors: Tensors, options: Any) -> Work:
+        arguments = _only(tensors), self._root(options)
+        return self._start("broadcast", tensors, tensors,
+                           lambda group: collectives.broadcast(group, *arguments))
+
+    def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, options: Any) -> Work:
+        return self.allgather_coalesced([[output] for output in _only(outputs)], [_only(inputs)],
+                                        options)
+
+    def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, _: Any) -> Work:
+        """outputs: for each rank, a tensor for each input"""
+        columns = [[row[i] for row in outputs] for i in range(len(inputs))]
+        for column, tensor in zip(columns, inputs):
+            _check("all_gather", column, self._size, tensor, times=0)
+            _check("all_gather", [column[self._group.me]], 1, tensor)
+        return self._start("all_gather", inputs, sum(map(list, outputs), []), lambda group: [
+            collectives.all_gather(group, *pair) for pair in zip(columns, inputs)])
+
+    def all_gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Work:
+        return self.all_gather_single_coalesced([output], [tensor], options)
+
+    def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, _: Any) -> Work:
+        for output, tensor in zip(outputs, inputs):
+            _check("all_gather", [output], 1, tensor, times=self._size)
+        return self._start("all_gather", inputs, outputs, lambda group: [
+            collectives.all_gather_single(group, *pair) for pair in zip(outputs, inputs)])
+
+    def gather(self, outputs: Sequence[Tensors], inputs: Tensors, options: Any) -> Work:
+        tensor, root = _only(inputs), self._root(options)
+        rows = _only(outputs) if root == self._group.me else []
+        _check("gather", rows, self._size if root == self._group.me else 0, tensor)
+        return self._start("gather", inputs, rows,
+                           lambda group: collectives.gather(group, rows, tensor, root))
+
+    def gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Work:
+        if self._root(options) != self._group.me:
+            return self.gather([], [tensor], options)
+        _check("gather", [output], 1, tensor, times=self._size)
+        return self.gather([output.view(self._size, tensor.numel()).unbind()], [tensor], options)
+
+    def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], options: Any) -> Work:
+        output, root = _only(outputs), self._root(options)
+        rows = _only(inputs) if root == self._group.me else []
+        _check("scatter", rows, self._size if root == self._group.me else 0, output)
+        return self._start("scatter", rows, outputs,
+                           lambda group: collectives.scatter(group, output, rows, root))
+
+    def alltoall(self, outputs: Tensors, inputs: Tensors, _: Any) -> Work:
+        for tensors in (outputs, inputs):
+            _check("all_to_all", tensors, self._size, inputs[0], times=0)
+        return self._start("all_to_all", inputs, outputs,
+                           lambda group: collectives.all_to_all(group, outputs, inputs))
+
+    def all_to_all_single(self, output: torch.Tensor, tensor: torch.Tensor,
+                          output_rows: List[int], input_rows: List[int], _: Any) -> Work:
+        outputs, inputs = (whole.data.split(rows or [len(whole) // self._size] * self._size)
+                           for whole, rows in ((output, output_rows), (tensor, input_rows)))
+        for tensors in (outputs, inputs):
+            _check("all_to_all", tensors, self._size, tensor, times=0)
+        return self._start("all_to_all", [tensor], [output],
+                           lambda group: collectives.all_to_all(group, outputs, inputs))
+
+    def barrier(self, options: Any) -> Work:
+        """The options have a negative timeout if the program has given none."""
+        seconds = options.timeout.total_seconds()
+
+        def body(group: Group) -> None:
+            usual, group.seconds = group.seconds, seconds if seconds >= 0 else group.seconds
+            try:
+                collectives.barrier(group)
+            finally:
+                group.seconds = usual
+
+        return self._start("barrier", [], [], body)
+
+    def monitored_barrier(self, options: Any, _wait_all_ranks: bool = False) -> None:
+        self.barrier(options).wait()
+
+    # -- Two ranks --------------------------------------------------------------------------------
+
+    def send(self, tensors: Tensors, target: int, tag: int) -> Work:
+        return self._messages.send(self._work("send", tensors, []), _only(tensors),
+                                   self._rank(target), tag)
+
+    def recv(self, tensors: Tensors, source: int, tag: int) -> Work:
+        return self._messages.receive(self._work("recv", tensors, tensors), _only(tensors),
+                                      self._rank(source), tag)
+
+    def recv_anysource(self, tensors: Tensors, tag: int) -> Work:
+        return self._messages.receive(self._work("recvAnySource", tensors, tensors), _only(tensors),
+                                      None, tag)

@@ -1,0 +1,126 @@
+"""The ranks of a new group tell each other where they are, through the Store of PyTorch.
+
+1. Each rank writes its host and its machine. A machine is what one torchrun has started. Without
+   torchrun, each rank is a machine.
+2. The first rank chooses the job and a random name for the group. If no server is given and all
+   ranks are on its host, it starts a private one.
+3. For the default group, the first rank deletes the parts of earlier starts.
+"""
+
+import contextlib
+import functools
+import json
+import os
+import secrets
+import socket
+import threading
+import time
+from typing import Any, Dict, List, NamedTuple, Optional, Sequence
+
+from .. import errors
+from .._client import Client
+from .._job import Part
+from ..torch._local import choose_server
+from ..torch._patience import POLL
+from ._channel import PREFIX
+from ._waiting import TICK, Failure, Wait
+
+_CONNECT_SECONDS = 30.0
+_default: Dict[str, Any] = {}  # the job and the server of the default group
+
+
+class Members(NamedTuple):
+    """Lists have an entry for each rank of the group.
+
+    ranks:    the numbers in the default group
+    machines: equal for the ranks of one machine
+    is_near:  all ranks and the server are on one machine
+    server:   None: that of the environment"""
+
+    me: int
+    ranks: List[int]
+    hosts: List[str]
+    machines: List[str]
+    name: str
+    job: str
+    server: Optional[str]
+    is_near: bool
+
+    def workers(self) -> List[List[int]]:
+        """The ranks of each worker of the server. Without a link to spare, each rank is one."""
+        found: Dict[Any, List[int]] = {}
+        for rank, machine in enumerate(self.machines):
+            found.setdefault(rank if self.is_near else machine, []).append(rank)
+        return list(found.values())
+
+    def describe(self, *ranks: int) -> str:
+        """Names ranks of one machine."""
+        return f"rank {' or '.join(str(self.ranks[r]) for r in ranks)} on {self.hosts[ranks[0]]}"
+
+    def client(self) -> Client:
+        return _client(self.server or os.environ.get("GRADFOLD_SERVER"), os.getpid())
+
+
+@functools.lru_cache(maxsize=None)
+def _client(address: Optional[str], _process: int) -> Client:
+    """All groups of a process share a connection."""
+    return Client(address, connect_timeout=_CONNECT_SECONDS)
+
+
+def meet(store: Any, me: int, ranks: Sequence[int], is_default: bool, seconds: float) -> Members:
+    """Waits for all ranks of the group. Raises Failure after `seconds`."""
+    # The store may have the keys of an earlier start, or of an earlier group with the same name.
+    start = os.environ.get("GRADFOLD_START") or os.environ.get("TORCHELASTIC_RESTART_COUNT")
+    stem = f"gradfold/{start}/{store.add(f'gradfold/{start}/count/{me}', 1)}/"
+    host, node = socket.gethostname(), os.environ.get("GROUP_RANK")
+    store.set(f"{stem}{me}", json.dumps([host, f"{host}/{node}" if node else str(me)]))
+    wait = Wait(f"rank {ranks[me]} on {host}", "the creation of a process group", seconds,
+                threading.Event())
+
+    def missing() -> str:
+        absent = [rank for i, rank in enumerate(ranks) if not store.check([f"{stem}{i}"])]
+        return "rank " + ", ".join(map(str, absent or ranks[:1]))
+
+    def get(key: Any) -> Any:
+        pause = POLL / 4
+        while not store.check([f"{stem}{key}"]):
+            wait.tick(missing)
+            time.sleep(pause := min(1.2 * pause, TICK))
+        return json.loads(store.get(f"{stem}{key}"))
+
+    if me == 0:
+        hosts, machines = zip(*map(get, range(len(ranks))))
+        try:
+            store.set(f"{stem}all", json.dumps(_choose(hosts, machines, is_default)))
+        except (errors.Error, OSError, ValueError) as error:
+            store.set(f"{stem}all", json.dumps({"error": str(error)}))
+            raise
+    chosen = get("all")
+    if "error" in chosen:
+        raise Failure(f"rank {ranks[0]} cannot create the process group: {chosen['error']}")
+    if is_default:
+        _default.update(job=chosen["job"], server=chosen["server"])
+    return Members(me, list(ranks), **chosen)
+
+
+def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> Dict[str, Any]:
+    name = secrets.token_hex(6)
+    run = os.environ.get("TORCHELASTIC_RUN_ID", "none")  # stays the same after a restart
+    job = os.environ.get("GRADFOLD_JOB") or (f"torch-{name}" if run == "none" else run)
+    server = None
+    if _default and not is_default:
+        job, server = _default["job"], _default["server"]
+    elif not os.environ.get("GRADFOLD_SERVER"):
+        if len(set(hosts)) > 1:
+            raise ValueError("cannot determine the server: this program runs on several machines. "
+                             "Set GRADFOLD_SERVER to the same address on all of them")
+        server = choose_server(None, job, 1)
+    client = _client(server or os.environ.get("GRADFOLD_SERVER"), os.getpid())
+    if is_default:
+        with contextlib.suppress(errors.NotFound):
+            for part in client.parts(job):
+                with contextlib.suppress(errors.NotFound):
+                    if part.startswith(PREFIX):
+                        client.delete_job(Part(job, part))
+    return {"hosts": hosts, "machines": machines, "name": name, "job": job, "server": server,
+            "is_near": len(set(machines)) == 1 and client.ping().shared_memory}

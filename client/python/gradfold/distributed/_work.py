@@ -1,0 +1,128 @@
+"""Calls in progress, and the threads that make them."""
+
+import datetime
+import queue
+import threading
+from typing import Any, Callable, List, Optional, Sequence
+
+import torch
+
+from . import _private
+from ._waiting import TICK, Failure
+
+
+class Work(_private.Work):
+    """title:   of the profiler's event
+    inputs:  the tensors that the call reads; outputs: those that it writes, and its result"""
+
+    def __init__(self, title: str, inputs: Sequence[torch.Tensor], outputs: Sequence[torch.Tensor]):
+        super().__init__()
+        self.source = -1  # the rank from which a message came
+        self.error: Optional[Exception] = None
+        self.tick: Callable[[], None] = lambda: None  # called again and again during wait()
+        self._outputs = list(outputs)
+        self._done = threading.Event()
+        self._finisher: Optional[int] = None  # the thread that runs the callbacks of the future
+        self._inner: Any = torch.futures.Future()
+        # C++ takes set_exception() for a result. Only an exception in then() is an error there.
+        self._future = self._inner.then(lambda inner: inner.value())
+        self._end_event = _private.begin_event(title, inputs)
+        devices = {tensor.device for tensor in (*inputs, *outputs) if tensor.device.type != "cpu"}
+        self._ready = [torch.accelerator.current_stream(one).record_event() for one in devices]
+
+    def run(self, body: Callable[[], Any]) -> None:
+        """Calls body() when the devices have finished what the program has started before."""
+        try:
+            for event in self._ready:
+                event.synchronize()
+            with torch.inference_mode(any(map(torch.is_inference, self._outputs))), torch.no_grad():
+                body()
+        except Exception as error:
+            self.error = error
+
+    def finish(self) -> None:
+        self._end_event()
+        self._finisher = threading.get_ident()
+        if self.error:
+            self._inner.set_exception(self.error)
+        else:
+            self._inner.set_result(self._outputs)
+        self._done.set()
+
+    def wait(self, timeout: Optional[datetime.timedelta] = None) -> bool:
+        if self._finisher != threading.get_ident():
+            if timeout and not self._done.wait(timeout.total_seconds()):
+                raise Failure(f"timed out: the call is not complete after {timeout}")
+            while not self._done.wait(TICK):
+                self.tick()
+        if self.error:
+            raise self.error
+        return True
+
+    def is_completed(self) -> bool:
+        return self._done.is_set()
+
+    def get_future(self) -> Any:
+        return self._future
+
+    def result(self) -> List[torch.Tensor]:
+        return self._outputs
+
+    def source_rank(self) -> int:
+        return self.source
+
+
+class Line:
+    """A thread that makes calls in their order. After an error, all calls fail.
+
+    idle: called again and again while there is no call; end: called last"""
+
+    def __init__(self, idle: Callable[[], None], end: Callable[[], None]):
+        self._idle, self._end = idle, end
+        self._queue: Any = queue.SimpleQueue()
+        self._error: Optional[Exception] = None
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._serve, name="gradfold", daemon=True)
+        self._thread.start()
+
+    def submit(self, work: Work, body: Callable[[], Any]) -> Work:
+        if self._is_closed:
+            raise Failure("cannot use a process group that was destroyed")
+        if threading.current_thread() is self._thread:  # a callback of a future, which may wait
+            self._make(work, body)
+        else:
+            self._queue.put((work, body))
+        return work
+
+    def close(self) -> None:
+        """The thread ends after the calls that it has."""
+        self._is_closed = True
+        self._queue.put(())
+
+    def join(self) -> None:
+        self._thread.join()
+
+    def _serve(self) -> None:
+        while True:
+            try:
+                call = self._queue.get(timeout=TICK)
+            except queue.Empty:
+                self._rest()
+                continue
+            if not call:
+                return self._end()
+            self._make(*call)
+            del call  # and with it the tensors
+
+    def _rest(self) -> None:
+        try:
+            self._idle()
+        except Exception as error:
+            self._error = self._error or error
+
+    def _make(self, work: Work, body: Callable[[], Any]) -> None:
+        work.error = self._error
+        if not work.error:
+            work.run(body)
+        self._error = work.error
+        work.finish()

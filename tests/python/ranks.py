@@ -1,0 +1,112 @@
+"""Runs a function in several ranks of torch.distributed, which are forks of one process.
+
+That process has imported PyTorch and has never computed with it, because no fork is possible after
+a backward pass. It is started once, when it is first needed.
+"""
+
+import ctypes
+import datetime
+import logging
+import multiprocessing
+import os
+import pickle
+import signal
+import socket
+import tempfile
+import traceback
+from pathlib import Path
+
+import pytest
+from conftest import HERE
+from server import SCALE, Server
+
+torch = pytest.importorskip("torch")
+import torch.distributed as dist  # noqa: E402
+
+import gradfold.distributed  # noqa: E402
+
+try:
+    gradfold.distributed.check_pytorch()
+except RuntimeError as refusal:
+    pytest.skip(str(refusal), allow_module_level=True)
+
+SECONDS = 60 * SCALE
+_forks = multiprocessing.get_context("forkserver")
+_forks.set_forkserver_preload(["torch", "torch._dynamo", "torch.distributed.fsdp", "pytest",
+                               "torch.distributed.tensor", "gradfold.distributed._backend"])
+said = []  # the warnings of gradfold in this rank
+
+
+class Restartable(Server):
+    """A server without a state directory that comes back on the same port."""
+
+    def __init__(self, *options):
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            self.where = "{}:{}".format(*probe.getsockname())
+        super().__init__("--state-dir", "off", *options, listen=[self.where],
+                         preexec=_die_with_parent)
+
+    def restart(self):
+        self.kill()
+        os.unlink(self.port_file)
+        self.start()
+
+
+def _die_with_parent():
+    ctypes.CDLL(None).prctl(1, signal.SIGKILL)
+
+
+def _rank(body, rank, folder, environment, backend, seconds):
+    _die_with_parent()
+    os.environ.update(environment)
+    socket.gethostname = lambda: environment["HOST"]
+    torch.set_num_threads(1)
+    logging.getLogger("gradfold").addFilter(lambda record: said.append(record.getMessage()))
+    try:
+        if backend:
+            dist.init_process_group(backend, f"file://{folder}/store", rank=rank,
+                                    world_size=int(environment["WORLD_SIZE"]),
+                                    timeout=datetime.timedelta(seconds=seconds))
+        result = body(rank)
+        if dist.is_initialized():
+            dist.destroy_process_group()
+    except BaseException:
+        result = AssertionError(f"rank {rank}:\n{traceback.format_exc()}")
+    Path(folder, str(rank)).write_bytes(pickle.dumps(result))
+
+
+def run(body, machines, server, job="job", *, backend="gradfold", seconds=SECONDS, meanwhile=None,
+        **variables):
+    """Returns the results of body(rank), with None for a rank that has ended without one.
+
+    machines:  the number of ranks of each machine, whose hosts are host0, host1, ...
+    server:    an address, or one for each machine, or None
+    meanwhile: called again and again while ranks run"""
+    path = os.pathsep.join(os.path.normpath(os.path.join(HERE, folder))
+                           for folder in (".", "../../client/python", "../integration"))
+    places = [(machine, local) for machine, size in enumerate(machines) for local in range(size)]
+    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", path)  # for the process that is forked
+        processes = [_forks.Process(target=_rank, args=(body, rank, folder, {
+            "RANK": str(rank), "WORLD_SIZE": str(len(places)), "GROUP_RANK": str(machine),
+            "LOCAL_RANK": str(local), "LOCAL_WORLD_SIZE": str(machines[machine]),
+            "HOST": f"host{machine}", "GRADFOLD_JOB": job, "GLOO_SOCKET_IFNAME": "lo",
+            "GRADFOLD_SERVER": server[machine] if isinstance(server, list) else server or "",
+            "FOLDER": folder, **variables}, backend, seconds))
+            for rank, (machine, local) in enumerate(places)]
+        try:
+            for process in processes:
+                process.start()
+            for process in processes:
+                while meanwhile and process.is_alive():
+                    meanwhile()
+                process.join(10 * SECONDS)
+        finally:
+            for process in processes:
+                if process.is_alive():
+                    process.kill()
+        files = [Path(folder, str(rank)) for rank in range(len(places))]
+        results = [pickle.loads(file.read_bytes()) if file.exists() else None for file in files]
+    failures = [str(result) for result in results if isinstance(result, AssertionError)]
+    assert not failures, "\n".join(failures)
+    return results
