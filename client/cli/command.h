@@ -10,6 +10,7 @@
 #include "output.h"
 
 #define COMMANDS(X) \
+    X(run)          \
     X(create)       \
     X(describe)     \
     X(close)        \

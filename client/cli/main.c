@@ -16,11 +16,16 @@ struct command {
     const char *about;
     const struct command_option *options;
     enum exit_status (*run)(const struct command_line *line);
+    bool takes_program; /* the words after the first operand are no options of the command */
 };
 
 #define RUN(name) .options = name##_options, .run = name##_command
 
 static const struct command commands[] = {
+    {"run", "run a distributed PyTorch program", "PROGRAM [ARGUMENT]...", "PROGRAM", INT_MAX,
+     "Runs a Python program that was written for torchrun, and starts it again after\n"
+     "failures. Give the same command on each machine. One machine needs no option.",
+     RUN(run), .takes_program = true},
     {"create", "create a job from a JSON file", "FILE", "FILE", 1,
      "Creates the job that FILE describes in JSON; - reads standard input. If the job\n"
      "exists with the same spec, the command succeeds. gradfold-create(1) explains\n"
@@ -83,10 +88,11 @@ static void print_all_help(void)
     printf("\nThe manual page gradfold(1) explains more.\n");
 }
 
-/* Without arguments: the five most used commands. */
+/* Without arguments: the most used commands. */
 static void print_first_steps(void)
 {
     fputs("gradfold controls gradfoldd, which sums the gradients of distributed training.\n\n"
+          "  gradfold run train.py    run a distributed PyTorch program\n"
           "  gradfold status          show jobs and missing workers\n"
           "  gradfold page            show them in a browser, with charts\n"
           "  gradfold token new       make a token for workers on other machines\n"
@@ -123,12 +129,14 @@ static const struct command *find_command(const char *name)
     return NULL;
 }
 
-static enum exit_status run_command(const struct command *command, int argc, char **argv)
+static enum exit_status read_and_run(const struct command *command, int argc, char **argv)
 {
     struct command_line line;
     enum exit_status status = STATUS_DONE;
     print_errors_of(command->name);
-    enum command_line_outcome outcome = command_line_read(&line, command->options, argc, argv);
+    enum command_line_outcome outcome =
+        command->takes_program ? command_line_read_program(&line, command->options, argc, argv)
+                               : command_line_read(&line, command->options, argc, argv);
     if (outcome == COMMAND_LINE_READ && line.n_operands > command->operands_max)
         outcome = command_line_unexpected(&line, command->operands_max);
     if (outcome == COMMAND_LINE_PRINT)
@@ -162,6 +170,6 @@ int main(int argc, char **argv)
     else if (help)
         print_command_help(command);
     else
-        status = run_command(command, argc - 2, argv + 2);
+        status = read_and_run(command, argc - 2, argv + 2);
     return (int)print_finish(status);
 }

@@ -17,7 +17,9 @@
 #define SERVICE_FOLDER "/var/lib/gradfold" /* of the systemd service */
 
 enum {
-    MONTH_S = 30 * 86400
+    MONTH_S = 30 * 86400,
+    SECRETS_WAIT_MS = 3000, /* for a server that was started a moment ago */
+    SECRETS_POLL_MS = 20
 };
 
 static const char *const role_words[] = {"metrics", "reader", "worker", "admin", NULL};
@@ -92,14 +94,25 @@ static const char *path_in(const char *folder, const char *name)
     return path;
 }
 
+/* `gradfoldd & gradfold token new` must work, although the first start makes the secrets. */
+static void wait_for_secrets(const char *folder)
+{
+    for (int ms = 0; ms < SECRETS_WAIT_MS && access(SERVICE_FOLDER, F_OK) != 0 &&
+                     access(path_in(folder, ROOT_TOKEN_FILE), F_OK) != 0;
+         ms += SECRETS_POLL_MS)
+        nanosleep(&(struct timespec){.tv_nsec = SECRETS_POLL_MS * 1000000L}, NULL);
+}
+
 /* Finds the folder of --identity, of this user's server, or of the service. */
 static enum exit_status find_folder(const struct command_line *line,
                                     char folder[static IDENTITY_PATH_MAX])
 {
     const char *given = command_line_text(line, "identity");
-    if (given == NULL && identity_default(folder) &&
-        access(path_in(folder, ROOT_TOKEN_FILE), F_OK) == 0)
-        return STATUS_DONE;
+    if (given == NULL && identity_default(folder)) {
+        wait_for_secrets(folder);
+        if (access(path_in(folder, ROOT_TOKEN_FILE), F_OK) == 0)
+            return STATUS_DONE;
+    }
     if (snprintf(folder, IDENTITY_PATH_MAX, "%s", given != NULL ? given : SERVICE_FOLDER) >=
         IDENTITY_PATH_MAX)
         return print_failure(STATUS_USAGE, "--identity: the path is too long");

@@ -7,6 +7,9 @@
    Other users can reach only its web page, which changes nothing and needs a random key.
 3. The server has a session of its own, because torchrun kills the process groups of its workers. It
    ends when no worker has been connected for a minute.
+
+`gradfold run` has one such server for all trainings of the user. That server keeps its jobs on the
+disk, so that a later command finds the state of a training.
 """
 
 import contextlib
@@ -21,7 +24,7 @@ import tempfile
 import time
 from pathlib import Path
 from socket import AF_UNIX, inet_aton, socket as Socket
-from typing import Iterator, Optional, Set
+from typing import Iterator, Optional, Sequence, Set
 
 from .. import errors
 from .._client import DEFAULT_ADDRESS, Client
@@ -43,8 +46,7 @@ def choose_server(address: Optional[str], training: str, world_size: int) -> Opt
     if is_spread():
         raise ValueError("cannot determine the server: this program runs on several machines. Set "
                          "GRADFOLD_SERVER to the same address on all of them")
-    folders = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
-    program = shutil.which("gradfoldd", path=os.pathsep.join(folders))
+    program = _find_program()
     if program is None or not is_on_one_machine(world_size):
         return check_default(None)
     folder = _private_folder()
@@ -60,6 +62,28 @@ def choose_server(address: Optional[str], training: str, world_size: int) -> Opt
             return None
         _start(program, folder, socket)
     return f"unix:{socket}"
+
+
+def lasting_server() -> str:
+    """Returns the address of the private server of `gradfold run`, and starts it if necessary."""
+    program, folder = _find_program(), _private_folder()
+    if program is None:
+        raise errors.Unreachable("cannot start a private server: gradfoldd is not in PATH. Install "
+                                 "it, or name a server with --server")
+    # Machines may share a home directory, but never a state directory.
+    states = os.path.join(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"),
+                          "gradfold-run", os.uname().nodename)
+    socket = os.path.join(folder, hashlib.sha256(os.fsencode(states)).hexdigest()[:16])
+    with _lock(folder):
+        if not _listens(socket):
+            os.makedirs(states, 0o700, exist_ok=True)
+            _start(program, folder, socket, ["--state-dir", os.path.abspath(states)])
+    return f"unix:{socket}"
+
+
+def _find_program() -> Optional[str]:
+    folders = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
+    return shutil.which("gradfoldd", path=os.pathsep.join(folders))
 
 
 def check_default(address: Optional[str]) -> Optional[str]:
@@ -133,7 +157,8 @@ def _answers(address: str) -> bool:
     return True
 
 
-def _start(program: str, folder: str, socket: str, has_page: bool = True) -> None:
+def _start(program: str, folder: str, socket: str, options: Sequence[str] = (),
+           has_page: bool = True) -> None:
     ports, log = f"{socket}.ports", os.path.join(folder, "log")
     Path(ports).unlink(missing_ok=True)  # a server that was killed has left this file
     key = os.urandom(16).hex()
@@ -141,14 +166,15 @@ def _start(program: str, folder: str, socket: str, has_page: bool = True) -> Non
         before = file.tell()
         server = subprocess.Popen(
             [program, "--listen", "off", "--admin", _PAGE_ADDRESS if has_page else "off",
-             "--unix", socket, "--port-file", ports, "--idle-exit", "1m", "--log-level", "warn"],
+             "--unix", socket, "--port-file", ports, "--idle-exit", "1m", "--log-level", "warn",
+             *options],
             env={**os.environ, "GRADFOLDD_ADMIN_KEY": key},  # all users can read a command line
             stdin=subprocess.DEVNULL, stdout=file, stderr=file, cwd="/", start_new_session=True)
     end = time.monotonic() + _START_SECONDS
     while not os.path.exists(ports):
         has_ended = server.poll() is not None
         if has_ended and has_page:  # perhaps no port is free
-            _start(program, folder, socket, has_page=False)
+            _start(program, folder, socket, options, has_page=False)
             return
         if has_ended or time.monotonic() > end:
             said = Path(log).read_bytes()[before:].decode(errors="replace").strip()

@@ -1,0 +1,126 @@
+"""`gradfold run` continues here, after client/cli/run_command.c has read the options.
+
+Mistakes that need no PyTorch are found first, because its import takes seconds.
+"""
+
+import contextlib
+import hashlib
+import importlib.metadata
+import importlib.util
+import json
+import os
+import re
+import secrets
+import signal
+import socket
+import sys
+from dataclasses import dataclass
+from typing import Any, Callable, List, Optional
+
+from .. import errors
+from .._client import Client
+from ._launchers import Failure, Rendezvous, say
+from ._rules import Machine
+
+_USAGE, _FILE, _UNREACHABLE, _INTERRUPTED = 2, 3, 4, 130  # exit statuses of gradfold(1)
+
+
+@dataclass(frozen=True)
+class Options:
+    server: Optional[str]
+    job: Optional[str]
+    least: int
+    most: int
+    processes: int  # 0: one for each GPU
+    fresh: bool
+    module: bool
+    grace_ms: int
+    timeout_ms: int
+
+
+def _hash(*words: str) -> str:
+    return hashlib.sha256(json.dumps(words).encode()).hexdigest()[:8]
+
+
+def _default_job(program: List[str]) -> str:
+    """A name that the same command gets again in the same folder of this machine."""
+    stem = re.sub(r"[^A-Za-z0-9_]", "-", os.path.basename(program[0]).removesuffix(".py"))
+    return f"{stem[:40].strip('-') or 'run'}-{_hash(socket.gethostname(), os.getcwd(), *program)}"
+
+
+def _connect(address: str, job: str, seconds: float) -> Client:
+    def attempt(timeout: Optional[float]) -> Client:
+        client = Client(address, connect_timeout=timeout, shared_memory=False)
+        client.create_keys(job)
+        return client
+
+    try:
+        with contextlib.suppress(errors.Unreachable):
+            return attempt(min(seconds, 2))
+        say(f"waiting {seconds:g} s for the server at {address}")
+        return attempt(seconds)
+    except errors.Unreachable as error:
+        raise Failure(str(error), _UNREACHABLE) from None
+    except (errors.Unauthenticated, errors.PermissionDenied) as error:
+        raise Failure(f"cannot join job '{job}': {error}. On the server's machine, `gradfold token "
+                      f"new --job {job}` prints the line that sets GRADFOLD_TOKEN") from None
+
+
+def _import_torch() -> None:
+    os.environ.pop("GRADFOLD_START", None)  # this process is no worker
+    import torch  # noqa: F401
+
+    from ..distributed import check_pytorch
+    try:
+        check_pytorch()
+    except RuntimeError as error:
+        raise Failure(str(error)) from None
+    if "gradfold" not in importlib.metadata.entry_points(group="torch.backends").names:
+        raise Failure(f"cannot find the entry points of gradfold in '{sys.executable}': install "
+                      "the package with pip, and do not copy its folder")
+    os.environ.pop("TORCH_DEVICE_BACKEND_AUTOLOAD", None)  # workers need these entry points
+
+
+def _run(options: Options, program: List[str]) -> None:
+    if not options.module and not os.path.exists(program[0]):
+        raise Failure(f"cannot run '{program[0]}': no such file. For a module, use -m", _FILE)
+    if options.most > 1 and not (options.server and options.job):
+        raise Failure("several machines need --server and --job, with the same values on all of "
+                      "them", _USAGE)
+    if importlib.util.find_spec("torch") is None:
+        raise Failure(f"cannot find PyTorch in '{sys.executable}': activate the environment of "
+                      "your program, or run `pip install torch`")
+    job = options.job or _default_job(program)
+    client = _connect(options.server, job, options.timeout_ms / 1000) if options.server else None
+    _import_torch()
+    from ..torch._local import lasting_server
+    from . import _torchrun
+    revive: Callable[[], Any] = lambda: None
+    if client is None:
+        client, revive = _connect(lasting_server(), job, options.timeout_ms / 1000), lasting_server
+    os.environ.update(GRADFOLD_SERVER=client.address, GRADFOLD_JOB=job)
+    me = Machine(id=secrets.token_hex(8), host=socket.gethostname(),
+                 processes=options.processes or _torchrun.count_processes(), least=options.least,
+                 most=options.most, fresh=options.fresh,
+                 command=_hash(os.path.basename(program[0]), *program[1:]))
+    say('torch.distributed uses gradfold, also if the program asks for "nccl" or "gloo"')
+    # Nobody else can continue a job on the private server, so Ctrl-C ends that job, too.
+    with Rendezvous(client, job, me, options.grace_ms / 1000, revive=revive,
+                    always_ends=not options.server) as rendezvous:
+        _torchrun.supervise(rendezvous, me.processes, ["-m"] * options.module + program)
+
+
+def main() -> int:
+    """sys.argv: the options as JSON, the program, and its arguments. Returns the exit status."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, signal.default_int_handler)
+    try:
+        _run(Options(**json.loads(sys.argv[1])), sys.argv[2:])
+    except KeyboardInterrupt:
+        say("stopped by a signal")
+        return _INTERRUPTED
+    except (Failure, errors.Error, OSError) as error:
+        say(str(error))
+        return error.status if isinstance(error, Failure) else 1
+    return 0

@@ -1,0 +1,256 @@
+# Tests _launchers.py, _rules.py.
+"""The rendezvous of `gradfold run` on a real server. Threads play the launchers, without PyTorch."""
+
+import contextlib
+import dataclasses
+import itertools
+import queue
+import threading
+
+import numpy as np
+import pytest
+from server import wait_until
+
+import gradfold
+from gradfold.run import _rules
+from gradfold.run._launchers import Failure, Finished, Rendezvous, store_prefix
+from gradfold.run._rules import Machine, Start, View
+
+LEASE = 1.0
+NEVER = 1e6  # a grace
+ids = itertools.count()
+
+
+class Cable:
+    """A client whose calls fail while the cable is pulled."""
+
+    def __init__(self, client):
+        self._client, self.address, self.is_pulled = client, client.address, False
+
+    def __getattr__(self, name):
+        def call(*arguments, **options):
+            if self.is_pulled:
+                raise gradfold.DeadlineExceeded("no cable")
+            return getattr(self._client, name)(*arguments, **options)
+        return call
+
+
+class Launcher(threading.Thread):
+    """Makes the calls of torchrun. `starts` has (name, rank, machines) of each start."""
+
+    def __init__(self, client, job, host, machines, fresh=False, grace=NEVER, command=""):
+        super().__init__(daemon=True)
+        least, most = machines if isinstance(machines, tuple) else (machines, machines)
+        self.cable, self.said, self.starts, self.end = Cable(client), [], [], None
+        self._orders = queue.SimpleQueue()
+        self.rendezvous = Rendezvous(
+            self.cable, job, Machine(f"id{next(ids)}", host, 1, least, most, fresh, command), grace,
+            lease=LEASE, tell=self.said.append)
+        self.start()
+
+    def run(self):
+        try:
+            with self.rendezvous as mine:
+                while self._one_start(mine):
+                    pass
+            self.end = "finished"
+        except Finished:
+            self.end = "finished"
+        except (Failure, gradfold.Error) as error:
+            self.end = str(error)
+
+    def _one_start(self, mine):
+        mine.next_start()
+        self.starts.append((mine.start.name, mine.rank, len(mine.start.members)))
+        while not mine.must_leave():
+            with contextlib.suppress(queue.Empty):
+                order = self._orders.get(timeout=0.02)
+                if order == "finish":
+                    mine.finish()
+                    return False
+                mine.leave(order, has_failed=True)
+        return True
+
+    def order(self, text):
+        """text: "finish", or how a worker fails"""
+        self._orders.put(text)
+
+    def kill(self):
+        """The launcher ends without a word to the server."""
+        self.cable.is_pulled = True
+        self.rendezvous._error = Failure("killed")
+        self.join()
+
+    def has_said(self, text):
+        return any(text in line for line in self.said)
+
+    def wait_for(self, text):
+        wait_until(lambda: self.has_said(text), f"'{text}'")
+
+    def ending(self):
+        return wait_until(lambda: self.end, "the end of a launcher")
+
+
+@pytest.fixture
+def launch(client, name):
+    made = []
+
+    def one(host, machines, **options):
+        made.append(Launcher(client, name, host, machines, **options))
+        return made[-1]
+
+    yield one
+    for launcher in made:
+        launcher.kill()
+
+
+def ranks_in_start(number, *launchers):
+    """Waits until just these launchers are in the start with this number."""
+    wait_until(lambda: all(one.starts and one.starts[-1][0].startswith(f"{number}-")
+                           for one in launchers), f"start {number}")
+    assert {one.starts[-1][::2] for one in launchers} == {(launchers[0].starts[-1][0],
+                                                           len(launchers))}
+    return [one.starts[-1][1] for one in launchers]
+
+
+def test_machines_keep_their_ranks_and_a_replacement_gets_the_free_one(launch):
+    c = launch("node10", 3)
+    c.wait_for("has 1 of 3 (node10)")
+    a, b = launch("node8", 3), launch("node9", 3)
+    assert ranks_in_start(1, a, b, c) == [0, 1, 2]
+    b.order("rank 1 has failed")
+    assert ranks_in_start(2, a, b, c) == [0, 1, 2]
+    assert c.has_said("rank 1 has failed, so all") and c.has_said("gradfold.torch.steps(")
+    a.kill(), c.kill()
+    b.wait_for("waiting for node8, node10.")
+    new, c = launch("a-spare", 3), launch("node10", 3)
+    assert ranks_in_start(3, new, b, c) == [0, 1, 2]
+    for one in (new, b, c):
+        one.kill()
+    new, b, c = launch("zzz", 3), launch("node9", 3), launch("node10", 3)  # before the leases end
+    assert ranks_in_start(4, new, b, c) == [0, 1, 2]
+
+
+def test_a_pulled_cable_causes_no_restart(launch):
+    a, b = launch("a", 2), launch("b", 2)
+    ranks_in_start(1, a, b)
+    b.cable.is_pulled = True
+    a.wait_for("waiting for b."), b.wait_for("waiting for the server")
+    b.cable.is_pulled = False
+    a.wait_for("all machines answer again"), b.wait_for("all machines answer again")
+    a.order("finish")
+    assert a.ending() == b.ending() == "finished" and len(a.starts) == len(b.starts) == 1
+
+
+def test_a_machine_that_comes_back_after_its_replacement_is_one_too_many(launch):
+    a, b = launch("a", 2), launch("b", 2)
+    ranks_in_start(1, a, b)
+    b.cable.is_pulled = True
+    c = launch("c", 2)
+    assert ranks_in_start(2, a, c) == [0, 1]
+    b.cable.is_pulled = False
+    assert "it has all its machines (a, c)" in b.ending()
+    assert "it has all its machines (a, c)" in launch("a", 2).ending()
+    assert len(a.starts) == 2
+
+
+@pytest.mark.parametrize("options, sentence", [
+    ({"machines": (2, 3)}, "a has --machines 2, and this machine has --machines 2:3"),
+    ({"machines": 2, "fresh": True}, "this machine has --fresh, and a has not")])
+def test_the_later_of_two_machines_that_disagree_is_refused(launch, options, sentence):
+    a = launch("a", 2)
+    a.wait_for("waiting for more machines")
+    assert sentence in launch("b", **options).ending()
+    b = launch("b", 2, command="another")
+    assert ranks_in_start(1, a, b) == [0, 1] and a.has_said("arguments differ on b")
+
+
+def test_the_options_of_a_killed_launcher_do_not_count(launch):
+    a = launch("a", 2)
+    a.wait_for("waiting for more machines")
+    a.kill()
+    assert ranks_in_start(1, launch("a", 1)) == [0]
+
+
+def test_a_training_goes_on_with_fewer_machines_and_takes_them_back(launch):
+    a, b, c = (launch(host, (2, 3)) for host in "abc")
+    ranks_in_start(1, a, b, c)
+    a.kill()
+    b.wait_for("waiting for a. Start the same command there or on another machine, or all go on")
+    b.rendezvous._grace = 0
+    assert ranks_in_start(2, b, c) == [0, 1]
+    b.rendezvous._grace = NEVER
+    c.order("a failure needs no grace")
+    ranks_in_start(3, b, c)
+    a = launch("a", (2, 3))
+    assert ranks_in_start(4, a, b, c) == [0, 1, 2]
+
+
+def test_all_give_up_after_three_failures_without_a_newer_state(launch, client, name):
+    a, b = launch("a", 2), launch("b", 2)
+    for number, step in enumerate([None, 10, 10, 20, 20, 20], 1):
+        ranks_in_start(number, a, b)
+        if step:
+            client.put(name, "state/step", b"%d" % step)
+        (a if number % 2 else b).order(f"failure {number}")
+    assert a.ending() == b.ending() == ("giving up: the program has failed 3 times without "
+                                        "progress. The last time, failure 6")
+    a, b = launch("a", 2), launch("b", 2)
+    assert ranks_in_start(7, a, b) == [0, 1] and b.has_said("a state of step 20")
+
+
+@pytest.mark.parametrize("durations, gives_up", [
+    ([5, 60, 20], True), ([7000, 7100, 6900], True), ([7000, 900, 20000, 5, 3000, 7000], False)])
+def test_long_starts_are_progress_unless_they_fail_after_the_same_time(durations, gives_up):
+    me, start = Machine("id", "a", 1, 1, 1, False, ""), Start("1-x", 1, ["id"], ["a"])
+    for seconds in durations:
+        assert not start.end
+        me = dataclasses.replace(me, left=start.name, failure="failed", seconds=seconds)
+        start = _rules.following(View(me, start, [me]), [me], None, "x")
+    assert bool(start.end) == gives_up
+
+
+def store_a_state(client, job):
+    client.create_job(gradfold.Part(job, "saved"), {"x": np.zeros(1, np.float32)}, 1, helper=True)
+    client.put(job, "state/step", b"7")
+
+
+def test_fresh_deletes_the_state_once_and_never_that_of_a_running_training(launch, client, name):
+    client.create_keys(name)
+    store_a_state(client, name)
+    a, b = launch("a", 2, fresh=True), launch("b", 2, fresh=True)
+    ranks_in_start(1, a, b)
+    assert "saved" not in client.parts(name) and not client.read(name, "state/")[1]
+    store_a_state(client, name)
+    b.kill()
+    b = launch("b", 2, fresh=True)
+    ranks_in_start(2, a, b)
+    assert "saved" in client.parts(name) and b.has_said("--fresh has no effect")
+    assert a.has_said("a state of step 7")
+
+
+def test_fresh_is_not_forgotten_if_machine_0_dies_before_it_has_deleted_the_state():
+    b = Machine("b", "b", 1, 2, 2, False, "", left="1-x")
+    new = Machine("new", "a", 1, 2, 2, False, "")
+    view = View(b, Start("1-x", 1, ["a", "b"], ["a", "b"], fresh=True, must_clear=True), [b, new])
+    start = _rules.following(view, [b, new], 7, "y")
+    assert start.must_clear and start.step is None
+
+
+def test_only_the_start_and_the_state_stay_after_the_end(launch, client, name):
+    a = launch("a", 1)
+    for number, order in enumerate(["a failure", "finish"], 1):
+        ranks_in_start(number, a)
+        assert not client.read(name, "start/")[1]
+        client.put(name, store_prefix(a.starts[-1][0]) + "key", b"")
+        store_a_state(client, name)
+        a.order(order)
+    assert a.ending() == "finished"
+    assert list(client.read(name)[1]) == ["run/arrival", "run/now/start", "state/step"]
+
+
+def test_a_deleted_job_does_not_begin_anew_in_silence(launch, client, name):
+    a = launch("a", 1)
+    ranks_in_start(1, a)
+    client.delete_job(name)
+    assert "it was deleted, or the server has lost its jobs" in a.ending()
