@@ -90,11 +90,26 @@ def test_an_absent_server_and_a_wrong_token_are_named(run, old_pytorch, tmp_path
                 **token), 1)
 
 
+FAILING = """
+import os, signal, sys, time
+start = os.environ["GRADFOLD_START"]
+if os.environ["RANK"] == "0":
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    os.mkdir(start)
+    time.sleep(25)
+    sys.exit("torchrun has waited its own 30 s")
+while not os.path.exists(start):
+    time.sleep(0.01)
+print(start, sys.argv[1:])
+sys.exit(7)
+"""
+
+
 def test_a_program_gets_its_arguments_and_three_tries(run, address, name):
     needs_launcher()
-    text = said(run("import os, sys\nif os.environ['RANK'] == '1':\n"
-                    "    print(os.environ['GRADFOLD_START'], sys.argv[1:]), sys.exit(7)",
-                    "-s", address, "-j", name, "-p", "2", "-m", "train", "--fresh", "$$", "--"), 1)
+    text = said(run(FAILING, "-s", address, "-j", name, "-p", "2", "-m", "train", "--fresh", "$$",
+                    "--", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1"), 1)
+    assert "its own 30 s" not in text
     assert len(set(re.findall(r"^(\S+) \['--fresh', '\$\$', '--'\]$", text, re.M))) == 3, text
     assert re.search("giving up: .* 3 times .* rank 1 on .* ended with exit status 7", text)
     assert text.count("whatever it loads itself") == 2 and "gradfold.torch.steps(" in text
@@ -166,7 +181,8 @@ def test_the_private_server_keeps_the_state_for_a_second_start(run, tmp_path):
     path = str(ports.with_suffix(""))
     os.kill(server_process(path), signal.SIGKILL)  # the launcher starts it again
     with gradfold.connect(f"unix:{path}", connect_timeout=SECONDS) as client:
-        stored = wait_until(lambda: int(client.read(job, "state/step")[1]["state/step"][1]), "a state")
+        stored = wait_until(lambda: int(client.read(job, "state/step")[1]["state/step"][1]),
+                            "a state")
     first.process.terminate()
     assert "start 2" not in said(first, 130)
     stop_servers(tmp_path)

@@ -1,5 +1,5 @@
 # Tests _launchers.py, _rules.py.
-"""The rendezvous of `gradfold run` on a real server. Threads play the launchers, without PyTorch."""
+"""The rendezvous of `gradfold run` on a real server. Threads play the launchers."""
 
 import contextlib
 import dataclasses

@@ -38,3 +38,11 @@ def register(name: str = "gradfold") -> None:
 
 def prepare_worker() -> None:
     """Called during `import torch` in each process that `gradfold run` has started."""
+    try:
+        check_pytorch()
+    except RuntimeError:  # the program has started another Python: `import torch` must not fail
+        return
+    from ..run._key_store import serve_workers
+    register("gloo")
+    register("nccl")
+    serve_workers()

@@ -1,5 +1,7 @@
 """All uses of names that PyTorch does not promise to keep. test_private.py checks each."""
 
+import functools
+import importlib
 from typing import Any, Callable, Dict, Sequence
 
 import torch
@@ -57,3 +59,19 @@ def begin_event(title: str, inputs: Sequence[torch.Tensor]) -> Callable[[], None
         return lambda: None
     handle = _autograd._record_function_with_args_enter(title, *inputs)
     return lambda: _autograd._record_function_with_args_exit(handle)
+
+
+def wrap_rendezvous_handler(scheme: str, handler: Callable[..., Any]) -> None:
+    """PyTorch refuses a second handler for env:// or tcp://.
+
+    handler: takes the original handler, and then the arguments of that one"""
+    handlers = importlib.import_module("torch.distributed.rendezvous")._rendezvous_handlers
+    handlers[scheme] = functools.partial(handler, handlers[scheme])
+
+
+def limit_wait_for_stopped_workers(seconds: int) -> None:
+    """Sets the time from torchrun's SIGTERM to its SIGKILL. After the failure of a worker, torchrun
+    ignores its own option for this time, and waits 30 s for the other workers."""
+    context: Any = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
+    close = context.close
+    context.close = lambda self, death_sig=None, timeout=None: close(self, death_sig, seconds)
