@@ -1,5 +1,5 @@
 # Tests transformers.py, accelerate.py, lightning.py, _loop.py, _accumulation.py.
-"""gradfold.transformers, gradfold.accelerate and gradfold.lightning, with the real libraries.
+"""DiLoCo with Trainer, Accelerate and Lightning, with the real libraries.
 
 The oracle is the same program without gradfold, in one process that has the batches of all."""
 
@@ -184,13 +184,6 @@ def weights(address, name):
 tools = pytest.mark.parametrize("tool", [with_trainer, with_accelerate, with_lightning])
 
 
-@tools
-@pytest.mark.parametrize("layout", [(1, 1), (2, 1)], ids=str)
-def test_machines_train_like_one_process(weights, tool, layout):
-    np.testing.assert_allclose(weights(tool, {}, layout, dies=[0], at=4),
-                               weights(tool, None, layout), atol=1e-5)
-
-
 @pytest.mark.parametrize("first", [True, False])
 def test_accelerate_may_prepare_before_or_after_the_wrapping(weights, first):
     np.testing.assert_allclose(weights(wrapped_by_hand, {"first": first}),
@@ -198,24 +191,8 @@ def test_accelerate_may_prepare_before_or_after_the_wrapping(weights, first):
 
 
 @pytest.mark.parametrize("tool", [with_accelerate, with_lightning])
-def test_a_scaler_skips_the_same_step_everywhere(weights, tool):
-    np.testing.assert_allclose(weights(tool, {}, overflow=2, dies=[1], at=4),
-                               weights(tool, None, overflow=2), atol=1e-5)
+def test_diloco_survives_a_step_that_a_scaler_skips(weights, tool):
     assert np.isfinite(weights(tool, ROUNDS, overflow=2)).all()
-
-
-@tools
-def test_restarts_change_no_bit_with_dropout_and_shuffled_data(weights, tool):
-    right = weights(tool, {}, random=True)
-    for dies, at in ([1], 1), ([0], 6), ([0, 1], 8):
-        assert np.array_equal(weights(tool, {}, random=True, dies=dies, at=at), right), (dies, at)
-
-
-@pytest.mark.parametrize("tool", [with_trainer, with_lightning])
-@pytest.mark.parametrize("dies", [[1], [0, 1]], ids=["the others are ahead", "the job is lost"])
-def test_a_checkpoint_of_the_library_changes_no_bit(weights, tool, dies):
-    found = weights(tool, {}, random=True, saves=True, dies=dies, at=7, moves=len(dies) == 2)
-    assert np.array_equal(found, weights(tool, {}, random=True))
 
 
 @tools
@@ -240,18 +217,18 @@ def test_diloco_continues_from_a_checkpoint_of_the_library(weights, tool, dies):
     np.testing.assert_allclose(found, weights(tool, options, momentum=0), atol=1e-5)
 
 
-@pytest.mark.parametrize("options", [{}, ROUNDS], ids=["every step", "DiLoCo"])
-def test_another_number_of_steps_is_refused(weights, options):
+def test_another_number_of_steps_is_refused(weights):
     with pytest.raises(Failure, match="this worker plans [69] steps, and its job [69]"):
-        weights(with_accelerate, options, epochs=(3, 2))
+        weights(with_accelerate, ROUNDS, epochs=(3, 2))
 
 
-@pytest.mark.parametrize("tool, more", [
-    (with_accelerate, {"layout": (2, 1)}), (with_accelerate, {"generator": True}),
-    (with_lightning, {"generator": True})])
-def test_a_loader_with_its_own_generator_has_the_same_order_after_a_restart(weights, tool, more):
-    assert np.array_equal(weights(tool, {}, random=True, dies=[0], at=4, **more),
-                          weights(tool, {}, random=True, **more))
+@pytest.mark.parametrize("tool, generator", [
+    (with_trainer, False), (with_accelerate, False), (with_accelerate, True),
+    (with_lightning, True)])
+def test_a_restarted_machine_has_the_same_dropout_and_order_of_data(weights, tool, generator):
+    more = {"random": True, "generator": generator, "momentum": 0}
+    np.testing.assert_allclose(weights(tool, ROUNDS, dies=[0], at=5, **more),
+                               weights(tool, ROUNDS, **more), atol=1e-5)
 
 
 def misused(run):
@@ -263,17 +240,21 @@ def misused(run):
         args = transformers.TrainingArguments("out", save_strategy="no",
                                               load_best_model_at_end=True)
         GradfoldCallback(transformers.Trainer(run.model, args), sync_every=2)
+    if run.options == "every step":
+        GradfoldCallback(None)
     accelerator = accelerated(run)
     *prepared, loader = accelerator.prepare(run.model, run.opt, run.schedule, run.loader)
+    machines = int(os.environ["GRADFOLD_WORLD_SIZE"])
     for _ in range(2):
-        for batch in batches(accelerator, loader):
+        for batch in batches(accelerator, loader, **{**ROUNDS, "min_workers": machines}):
             if run.options != "unused":
                 accelerated_step(accelerator, *prepared, batch)
 
 
 @pytest.mark.parametrize("how, layout, said", [
     ("best", (1,), "cannot use load_best_model_at_end"), ("twice", (1,), "pass `epochs`"),
-    ("unused", (1,), "use each batch"), ("sizes", (2, 1), "calls the scheduler 1 times")])
+    ("every step", (1,), "start the program with `gradfold run`"),
+    ("unused", (1,), "use each batch"), ("sizes", (2, 1), "calls the scheduler [12] times")])
 def test_misuse_is_refused(weights, how, layout, said):
     with pytest.raises(Failure, match=f"Error: .*{said}"):
         weights(misused, how, layout)

@@ -6,9 +6,8 @@ import re
 import pytest
 from cluster import run_script, text_of
 
-pytestmark = pytest.mark.skipif(
-    not all(map(importlib.util.find_spec, ("transformers", "accelerate"))),
-    reason="needs the libraries of requirements.txt")
+pytestmark = pytest.mark.skipif(not importlib.util.find_spec("transformers"),
+                                reason="needs the PyTorch of requirements.txt")
 
 MODEL = """
 import os, signal, torch
@@ -27,7 +26,7 @@ class Model(torch.nn.Linear):
 
 model, x = Model(3, 1), torch.ones(3) + place[0]
 """
-LOOPS = {"loop": """
+LOOP = """
 import gradfold.torch
 torch.distributed.init_process_group("gloo")
 ddp = torch.nn.parallel.DistributedDataParallel(model)
@@ -36,15 +35,7 @@ for step in opt.steps(10):
     ddp(x)["loss"].backward()
     opt.step()
     opt.zero_grad()
-""", "trainer": """
-import transformers
-from gradfold.transformers import GradfoldCallback
-args = transformers.TrainingArguments("out", use_cpu=True, max_steps=10, save_strategy="no",
-                                      disable_tqdm=True)
-trainer = transformers.Trainer(model, args, train_dataset=[{"x": x}] * 160)
-trainer.add_callback(GradfoldCallback(trainer))
-trainer.train()
-"""}
+"""
 END = r"""
 os.write(1, f"{place} made {Model.steps} steps and has {model.weight.tolist()}\n".encode())
 torch.distributed.barrier()
@@ -52,12 +43,11 @@ os._exit(0)
 """
 
 
-@pytest.mark.parametrize("loop", LOOPS)
-def test_one_restart_brings_a_machine_back(tmp_path, loop):
+def test_one_restart_brings_a_machine_back(tmp_path):
     [command] = re.findall(r"```sh\n([^`]*--nproc_per_node 8[^`]*)```",
                            text_of("client/python/TOOLS.md"))
     command = command.replace("node 8", "node 2").replace("RANK=0", "RANK=$1")
-    (tmp_path / "with_trainer.py").write_text(MODEL + LOOPS[loop] + END)
+    (tmp_path / "with_loop.py").write_text(MODEL + LOOP + END)
     said = run_script(tmp_path, f"""
         serve ddp
         export GRADFOLD_JOB=ddp GRADFOLD_WORLD_SIZE=2

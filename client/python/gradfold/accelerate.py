@@ -3,8 +3,7 @@
 import math
 from typing import Any, Iterator, List, Mapping, Optional
 
-from .torch._accumulation import accumulates
-from .torch._loop import Agreed, Loop, open_loop
+from .torch._loop import Agreed, Loop, require_rounds
 from .torch._seeds import Shuffles
 
 __all__ = ["batches"]
@@ -12,22 +11,22 @@ __all__ = ["batches"]
 
 def batches(accelerator: Any, loader: Any, *, epochs: int = 1, max_steps: Optional[int] = None,
             step: int = 0, **options: Any) -> Iterator[Any]:
-    """Yields the batches of all epochs, while several machines train one model. Each machine needs
-    its own part of the data.
+    """Yields the batches of all epochs, while several machines train one model with DiLoCo, for
+    slow links. Each machine needs its own part of the data.
 
-        for batch in gradfold.accelerate.batches(accelerator, loader, epochs=3, job="run-7"):
+        for batch in gradfold.accelerate.batches(accelerator, loader, epochs=3, sync_every=50):
             with accelerator.accumulate(model):
                 ...
 
     accelerator: has prepared the loader, the model, its optimizer and the schedulers
     max_steps:   steps of the optimizer, instead of `epochs`
     step:        the steps in a checkpoint that the program has loaded
-    options:     those of gradfold.torch.DistributedOptimizer, which exchanges gradients in every
-                 step. With `sync_every`, those of gradfold.torch.DiLoCo, for slow links.
+    options:     those of gradfold.torch.DiLoCo. Without `sync_every`, TypeError is raised.
 
-    A machine that is started again continues with the step of the others, without a checkpoint.
+    A machine that is started again continues with the round of the others, without a checkpoint.
     Raises ValueError if the machines plan different numbers of steps.
     """
+    require_rounds(options, "gradfold.accelerate.resume(accelerator, loader)")
     trained = {id(p) for optimizer in accelerator._optimizers for group in optimizer.param_groups
                for p in group["params"]}
     models = [model for model in accelerator._models if trained & set(map(id, model.parameters()))]
@@ -80,10 +79,9 @@ def open_prepared(accelerator: Any, optimizer: Any, model: Any, stateful: List[A
     """Joins the job with objects that Accelerate has prepared."""
     if accelerator.distributed_type in ("DEEPSPEED", "MEGATRON_LM", "XLA"):
         raise ValueError(f"gradfold does not support {accelerator.distributed_type.value}: use DDP "
-                         "or FSDP2 inside of a machine")
+                         "or FSDP2 inside of a machine, or `gradfold run`")
     while hasattr(optimizer.optimizer, "gradient_state"):  # prepared twice
         optimizer = optimizer.optimizer
-    loop = open_loop(optimizer.optimizer, model, [*stateful, accelerator.scaler], step, total,
-                     accumulates, options)
+    loop = Loop(optimizer.optimizer, model, [*stateful, accelerator.scaler], step, total, options)
     optimizer.__setstate__({})  # with a GradScaler, Accelerate has kept the old step()
     return loop

@@ -7,7 +7,7 @@ import math
 import sys
 from typing import Any, Optional
 
-from .torch._loop import Loop, open_loop
+from .torch._loop import Loop, require_rounds
 from .torch._seeds import Shuffles
 
 __all__ = ["GradfoldCallback"]
@@ -19,40 +19,38 @@ _Callback: Any = importlib.import_module(
 
 
 class GradfoldCallback(_Callback):  # type: ignore[misc]
-    """Lets the Trainers of several machines train one model. Each needs its own part of the data.
+    """Lets the Trainers of several machines train one model with DiLoCo, for slow links. Each
+    machine needs its own part of the data.
 
-        trainer = Trainer(max_epochs=3, callbacks=[GradfoldCallback(job="run-7")])
+        trainer = Trainer(max_epochs=3, callbacks=[GradfoldCallback(sync_every=50, job="run-7")])
 
-    options: those of gradfold.torch.DistributedOptimizer, which exchanges gradients in every step.
-             With `sync_every`, those of gradfold.torch.DiLoCo, for slow links.
+    options: those of gradfold.torch.DiLoCo. Without `sync_every`, TypeError is raised.
 
-    A machine that is started again continues with the step of the others, without a checkpoint.
+    A machine that is started again continues with the round of the others, without a checkpoint.
     fit() raises ValueError if the machines plan different numbers of steps.
     """
 
     def __init__(self, **options: Any):
+        require_rounds(options, "gradfold.lightning.Resume()")
         self._options, self._shuffles = options, Shuffles()
         self._loop: Optional[Loop] = None
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         if not module.automatic_optimization or trainer.strategy.handles_gradient_accumulation:
             raise ValueError("gradfold needs automatic optimization, with DDP or FSDP2 inside of a "
-                             "machine. Use the optimizers of gradfold.torch in a loop of your own")
+                             "machine. Use `gradfold run`, or DiLoCo in a loop of your own")
         for callback in trainer.callbacks:
-            averages = any("WeightAveraging" in kind.__name__ for kind in type(callback).__mro__)
-            if averages and ("sync_every" in self._options or
-                             getattr(callback, "_model_contains_batch_norm", False)):
-                raise ValueError(f"cannot use {type(callback).__name__} with sync_every or "
-                                 "BatchNorm: each machine would end with another model")
+            if any("WeightAveraging" in kind.__name__ for kind in type(callback).__mro__):
+                raise ValueError(f"cannot use {type(callback).__name__} with sync_every: each "
+                                 "machine would end with another model")
         total = trainer.estimated_stepping_batches
         if not 0 < total < math.inf:
             raise ValueError("cannot count the steps of this training: set max_steps")
         stateful = [*(config.scheduler for config in trainer.lr_scheduler_configs),
                     getattr(trainer.precision_plugin, "scaler", None)]
         self._size, self._batches = trainer.accumulate_grad_batches, trainer.num_training_batches
-        self._loop = open_loop(trainer.optimizers[0], trainer.strategy.model, stateful,
-                               trainer.global_step, int(total), trainer.fit_loop._should_accumulate,
-                               self._options)
+        self._loop = Loop(trainer.optimizers[0], trainer.strategy.model, stateful,
+                          trainer.global_step, int(total), self._options)
         if self._loop.step > 0:
             self._skip(trainer.fit_loop, self._loop.step)
         trainer.should_stop |= self._loop.done
@@ -91,10 +89,6 @@ class GradfoldCallback(_Callback):  # type: ignore[misc]
                                "batches and accumulate_grad_batches equal in all epochs")
         if self._loop and index % self._size == 0:
             self._loop.begin_step()
-
-    def on_before_optimizer_step(self, trainer: Any, module: Any, optimizer: Any) -> None:
-        if self._loop:
-            self._loop.synchronize()
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
         if self._loop and not trainer.fit_loop._should_accumulate():

@@ -5,6 +5,7 @@ import os
 from typing import Any
 
 from .accelerate import open_prepared
+from .torch._loop import require_rounds
 
 __all__ = ["GradfoldCallback"]
 
@@ -13,23 +14,24 @@ _Callback: Any = importlib.import_module("transformers").TrainerCallback
 
 
 class GradfoldCallback(_Callback):  # type: ignore[misc]
-    """Lets the Trainers of several machines train one model. Each needs its own part of the data.
+    """Lets the Trainers of several machines train one model with DiLoCo, for slow links. Each
+    machine needs its own part of the data.
 
-        trainer.add_callback(GradfoldCallback(trainer, job="run-7"))
+        trainer.add_callback(GradfoldCallback(trainer, sync_every=50, job="run-7"))
 
-    options: those of gradfold.torch.DistributedOptimizer, which exchanges gradients in every step.
-             With `sync_every`, those of gradfold.torch.DiLoCo, for slow links.
+    options: those of gradfold.torch.DiLoCo. Without `sync_every`, TypeError is raised.
 
-    A machine that is started again continues with the step of the others, without a checkpoint.
+    A machine that is started again continues with the round of the others, without a checkpoint.
     train() raises ValueError if the machines plan different numbers of steps.
     """
 
     def __init__(self, trainer: Any, **options: Any):
+        require_rounds(options, "gradfold.transformers.resume(trainer)")
         if not hasattr(trainer, "_run_epoch"):
             raise TypeError("cannot skip steps in this Trainer: pip install --upgrade transformers")
         if trainer.args.auto_find_batch_size:
             raise ValueError("cannot use auto_find_batch_size: one machine would begin anew alone")
-        if trainer.args.load_best_model_at_end and "sync_every" in options:
+        if trainer.args.load_best_model_at_end:
             raise ValueError("cannot use load_best_model_at_end with sync_every: each machine "
                              "would end with another model")
         self._trainer, self._options = trainer, options
@@ -41,7 +43,7 @@ class GradfoldCallback(_Callback):  # type: ignore[misc]
                                    self._options)
         self._first = state.global_step = self._loop.step
         trainer._initial_global_step = trainer._globalstep_last_logged = self._first
-        # Callbacks can neither skip batches nor count their tokens.
+        # Callbacks cannot skip batches.
         self._plain = trainer._run_epoch, trainer.get_batch_samples
         trainer._run_epoch, trainer.get_batch_samples = self._run_epoch, self._begin_step
 
@@ -65,13 +67,10 @@ class GradfoldCallback(_Callback):  # type: ignore[misc]
             self._close(complete=True)
 
     def _begin_step(self, *arguments: Any) -> Any:
-        """Reads the batches of a step. If the loss is a mean over tokens, they are the weight."""
+        """Reads the batches of a step."""
         batches, tokens = self._plain[1](*arguments)
-        args = self._trainer.args
-        counted = tokens is not None and (args.average_tokens_across_devices or
-                                          args.world_size == 1)
         if batches:
-            self._loop.begin_step(int(tokens.flatten()[0]) if counted else None)
+            self._loop.begin_step()
         elif 0 < self._first == self._loop.step:
             raise RuntimeError(f"cannot skip the batches of {self._first} steps: give the data set "
                                "a length, or let it repeat itself")

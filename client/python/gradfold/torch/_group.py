@@ -61,7 +61,8 @@ class Group:
     def __init__(self, model: torch.nn.Module):
         parts = list(model.modules())
         if any(type(part).__name__ == "FullyShardedDataParallel" for part in parts):
-            raise TypeError("gradfold does not support FullyShardedDataParallel: use fully_shard()")
+            raise TypeError("gradfold does not support FullyShardedDataParallel in its "
+                            "optimizers: use fully_shard(), or `gradfold run`")
         self._copied = [part for part in parts if isinstance(part, DistributedDataParallel)
                         ] or _wrappers_of(model)
         self.sharded: List[Any] = [part for part in parts if hasattr(part, "unshard")]

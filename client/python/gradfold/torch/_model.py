@@ -43,7 +43,8 @@ class Slot:
 
 def dense(gradient: torch.Tensor) -> torch.Tensor:
     if gradient.is_sparse:
-        raise TypeError("gradfold does not support sparse gradients: use sparse=False")
+        raise TypeError("gradfold does not support sparse gradients in its optimizers: use "
+                        "sparse=False, or DDP under `gradfold run`")
     return gradient
 
 
@@ -156,14 +157,16 @@ class Model:
                 raise ValueError(
                     f"the model tells DDP to ignore {name}, so that each worker trains its own, as "
                     "for experts. gradfold exchanges all trained parameters. If this one may be "
-                    "equal on all workers, delete _ddp_params_and_buffers_to_ignore")
+                    "equal on all workers, delete _ddp_params_and_buffers_to_ignore. Otherwise use "
+                    "DDP under `gradfold run`")
             if is_opaque(parameter):
                 raise TypeError(
                     f"parameter {name}: gradfold cannot exchange a {type(parameter).__name__}. "
                     "Train ordinary tensors, and convert the model after the training, or freeze "
-                    "this parameter, as LoRA does")
+                    "this parameter, as LoRA does. Or use DDP under `gradfold run`")
             if parameter.dtype not in _DTYPES:
-                raise TypeError(f"parameter {name}: gradfold does not support {parameter.dtype}")
+                raise TypeError(f"parameter {name}: gradfold does not support {parameter.dtype} in "
+                                "its optimizers. Use DDP under `gradfold run`")
             node = len(self.nodes)
             self.slots.append(Slot(node, name, parameter))
             self.nodes.append(Node(node_name(name, taken, node), tuple(parameter.shape),

@@ -89,7 +89,8 @@ class DistributedOptimizer(WrappedOptimizer):
     on all workers, `.grad` does not change. Later steps overwrite the memory of `.grad`: use
     clone() to keep a gradient.
 
-    Not supported: LBFGS, sparse gradients, checkpointing with use_reentrant=True.
+    Not supported: LBFGS, sparse gradients, checkpointing with use_reentrant=True, and collectives
+    between workers. For these, write a DDP program and start it with `gradfold run`.
     """
 
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
@@ -111,10 +112,6 @@ class DistributedOptimizer(WrappedOptimizer):
         self._accumulate = 1 if hasattr(self._inner, "gradient_state") and \
             self._inner.gradient_state.num_steps == accumulate else accumulate
         self._weight = 1
-        # A library that runs the loop sets the next three: see _loop.py.
-        self.accumulates: Callable[[], bool] = accumulates
-        self.machine_weight: Optional[int] = None  # replaces the weight of all processes together
-        self.advice = ""         # ends the warning that this worker continues a training
         self._warned = False     # a warning has said that step() exchanges the gradients
         self._passes = 0         # backward passes since the last step
         self._pass: Any = None   # a weak reference to the callback of the current backward pass
@@ -177,7 +174,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
     @property
     def _total_weight(self) -> int:
-        return self.weight * self.group.size if self.machine_weight is None else self.machine_weight
+        return self.weight * self.group.size
 
     # -- During the backward pass -----------------------------------------------------------------
 
@@ -216,7 +213,7 @@ class DistributedOptimizer(WrappedOptimizer):
                 "passes with the same weights add up to one gradient, use accumulate=N. If the "
                 "weights change between them, as in SAM and FGM, call zero_grad() of this "
                 "optimizer between them, and add the gradients yourself, if necessary. Checkpoints "
-                "of activations need use_reentrant=False")
+                "of activations need use_reentrant=False, or DDP under `gradfold run`")
         if not self._is_last_pass:
             return
         if self._exchange.shares_memory:
@@ -237,7 +234,7 @@ class DistributedOptimizer(WrappedOptimizer):
                 self._kept.pop(first.node, None)  # this pass has made it
         self._is_local = not self.group.averages
         self._is_last_pass = (self._passes >= self._accumulate - 1 and not self._is_local and
-                              not self.accumulates())
+                              not accumulates())
         callback = self._on_backward_end
         self._pass = weakref.ref(callback)
         queue = torch.autograd.Variable._execution_engine.queue_callback
@@ -283,8 +280,7 @@ class DistributedOptimizer(WrappedOptimizer):
             advice = "next(data) and hidden states begin anew: choose data by the number of the " \
                 "step" if self._in_steps else "Does the loop of the program begin there, too? " \
                 "opt.steps() does"
-            warn(f"worker {self.rank} continues job '{self._job}' in step {self.round}. "
-                 f"{self.advice or advice}")
+            warn(f"worker {self.rank} continues job '{self._job}' in step {self.round}. {advice}")
         self._training.before_exchange()
         checks = self._checks.row()
         if not self.group.agrees(self._total_weight):
@@ -332,11 +328,8 @@ class DistributedOptimizer(WrappedOptimizer):
     def step(self, closure: Optional[Callable[[], Any]] = None) -> Any:
         """Updates the parameters with the mean gradients. A closure, which computes the gradients
         and returns the loss, is called once. Returns its loss."""
-        return None if ignores_step(self._inner) else self.step_with(self._inner.step, closure)
-
-    def step_with(self, update: Callable[[], Any],
-                  closure: Optional[Callable[[], Any]] = None) -> Any:
-        """Like step(), but calls update() instead of the inner optimizer."""
+        if ignores_step(self._inner):
+            return None
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -353,7 +346,7 @@ class DistributedOptimizer(WrappedOptimizer):
             self.synchronize()
         if not self._has_state:
             self._seeds.begin(self.round, self._dropped, common=self._training.seed)
-            update()
+            self._inner.step()
             self.round += 1
         self._unused, self._dropped, loaded = False, -1, self._has_state
         self._next_round()

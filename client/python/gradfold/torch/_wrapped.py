@@ -28,7 +28,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
         self._inner, self._job, self._scalars = as_one(optimizer), job, Scalars()
         if isinstance(self._inner, torch.optim.LBFGS):
             raise TypeError("cannot use LBFGS: it decides by the loss, and each worker has another "
-                            "one. Use an optimizer that needs only gradients")
+                            "one. Use an optimizer that needs only gradients, or average the loss "
+                            "with all_reduce() in a DDP program under `gradfold run`")
         self._inner.param_groups[0].setdefault(ROUND, 0)
 
     param_groups: Any = property(lambda self: self._inner.param_groups)
