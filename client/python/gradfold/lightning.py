@@ -1,21 +1,158 @@
 """gradfold for PyTorch Lightning. Import `lightning` or `pytorch_lightning` before this module."""
 
+import collections
 import importlib
 import importlib.util
 import itertools
 import math
+import signal
 import sys
-from typing import Any, Optional
+import threading
+from typing import Any, Dict, Optional
 
+from .torch import log
+from .torch._generators import Epoch
+from .torch._keeper import Keeper, check_interval, is_launched
 from .torch._loop import Loop, require_rounds
 from .torch._seeds import Shuffles
 
-__all__ = ["GradfoldCallback"]
+__all__ = ["GradfoldCallback", "Resume"]
 
 # Lightning has two packages, and each accepts only its own callbacks.
 _Callback: Any = importlib.import_module(
     "lightning.pytorch" if "lightning.pytorch" in sys.modules or
     not importlib.util.find_spec("pytorch_lightning") else "pytorch_lightning").Callback
+
+
+class _Checkpoint:
+    """Lightning's own checkpoint, without what other objects of the state or the program have."""
+
+    def __init__(self, trainer: Any):
+        self._trainer, self._connector = trainer, trainer._checkpoint_connector
+
+    def state_dict(self) -> Dict[str, Any]:
+        found = self._connector.dump_checkpoint(weights_only=False)
+        return {key: value for key, value in found.items() if "hyper_parameters" not in key and
+                key not in ("optimizer_states", "lr_schedulers")}
+
+    def load_state_dict(self, found: Dict[str, Any]) -> None:
+        connector, fit_loop = self._connector, self._trainer.fit_loop
+        connector._loaded_checkpoint = dict(found)
+        for part in ("model", "datamodule", "callbacks", "precision_plugin_state", "loops"):
+            getattr(connector, f"restore_{part}")()
+        connector._loaded_checkpoint = {}
+        for loop in (fit_loop, fit_loop.epoch_loop, fit_loop.epoch_loop.val_loop):
+            loop.on_iteration_done()  # Lightning would guess at which moment the state was taken
+
+
+class Resume(_Callback):  # type: ignore[misc]
+    """Lets fit() store its states on the server, and continue with the last one, also in the middle
+    of an epoch. No disk is used. Without `gradfold run`, this callback does nothing.
+
+        trainer = Trainer(max_epochs=3, callbacks=[gradfold.lightning.Resume()])
+
+    every: steps between two states. By default, states take about 3 % of the time.
+
+    After SIGTERM to any rank, all store a state before their next step, and exit with status 143.
+    fit() raises the errors of gradfold.torch.steps(), and TypeError with DeepSpeed or FSDP1.
+    """
+
+    def __init__(self, every: Optional[int] = None):
+        check_interval(every)
+        self._every, self._is_stopped = every, False
+        self._keeper: Optional[Keeper] = None
+
+    def on_train_start(self, trainer: Any, module: Any) -> None:
+        if not is_launched():
+            return
+        self._trainer, self._epoch, fit_loop = trainer, Epoch(), trainer.fit_loop
+        plan = {"should_stop": False}
+        self._keeper = keeper = Keeper(
+            [_Checkpoint(trainer), trainer.strategy.model, *trainer.optimizers,
+             *(config.scheduler for config in trainer.lr_scheduler_configs), self._epoch, plan],
+            _planned_steps(trainer), self._every)
+        self._plan, self._skips = plan, keeper.continues
+        trainer.should_stop |= plan["should_stop"]
+        if self._skips:  # the epoch begins again, and _begin_epoch() then loads all counters
+            for counters in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
+                counters.ready = counters.started = counters.completed
+        loop = fit_loop.epoch_loop
+        self._plain = loop.on_run_start, loop.advance, fit_loop.on_run_end
+        loop.on_run_start, loop.advance, fit_loop.on_run_end = (
+            self._begin_epoch, self._advance, self._end)
+        # Lightning's handler makes a collective at any moment, and lets the program exit with 0.
+        # _advance() makes one collective for each step in the place of Lightning's own.
+        loop._broadcast_sigterm_tensor = lambda: None
+        if threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, self._on_sigterm)
+
+    def _on_sigterm(self, *arguments: Any) -> None:
+        self._is_stopped = True
+        own = self._trainer._signal_connector._original_handlers.get(signal.SIGTERM)
+        if callable(own):  # the program's
+            own(*arguments)
+
+    def _begin_epoch(self, fetcher: Any) -> None:
+        keeper, fit_loop = self._keeper, self._trainer.fit_loop
+        assert keeper
+        loaders = fit_loop._combined_loader.flattened
+        self._epoch.begin(self._trainer.current_epoch, loaders, keeper.is_own)
+        self._plain[0](fetcher)
+        if not self._skips:
+            return
+        self._skips, made = False, self._epoch.made
+        states = fit_loop._combined_loader_states_to_load
+        if len(states) == len(loaders) and keeper.is_own:  # all loaders are stateful
+            fit_loop._combined_loader._load_state_dicts(states)
+            iter(fetcher)
+            fetcher.fetched += made
+        else:
+            skipped: Any = itertools.islice(iter(fetcher.__next__, None), made)
+            collections.deque(skipped, maxlen=0)
+        keeper.load()
+        fit_loop._combined_loader_states_to_load = []
+
+    def _advance(self, fetcher: Any) -> None:
+        """A state belongs to the moment before a step reads its first batch."""
+        trainer, keeper = self._trainer, self._keeper
+        assert keeper
+        self._epoch.made = trainer.fit_loop.epoch_loop.batch_progress.current.completed
+        if self._epoch.made % trainer.accumulate_grad_batches == 0 and not fetcher.done:
+            self._plan["should_stop"] = trainer.should_stop
+            keeper.before_step(trainer.global_step)
+            if any(keeper.ranks.gather(self._is_stopped, bool)):
+                keeper.store(trainer.global_step)
+                raise SystemExit(128 + signal.SIGTERM)
+        self._plain[1](fetcher)
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
+        if self._keeper and outputs and "loss" in outputs and \
+                trainer.global_step % max(trainer.log_every_n_steps, 1) == 0:
+            log(loss=outputs["loss"] * trainer.accumulate_grad_batches)  # Lightning has divided it
+
+    def _end(self) -> None:
+        """The last state is taken before other callbacks end, and perhaps replace the weights."""
+        assert self._keeper
+        self._plan["should_stop"] = self._trainer.should_stop
+        self._keeper.end(self._trainer.global_step)
+        self._close()
+        self._trainer.fit_loop.on_run_end()
+
+    def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
+        self._close()
+
+    def _close(self) -> None:
+        keeper, self._keeper = self._keeper, None
+        if keeper:
+            keeper.close()
+            loop = self._trainer.fit_loop.epoch_loop
+            del loop.on_run_start, loop.advance, loop._broadcast_sigterm_tensor
+            del self._trainer.fit_loop.on_run_end
+
+
+def _planned_steps(trainer: Any) -> Optional[int]:
+    total = trainer.estimated_stepping_batches
+    return int(total) if 0 < total < math.inf else None
 
 
 class GradfoldCallback(_Callback):  # type: ignore[misc]

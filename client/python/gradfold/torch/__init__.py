@@ -9,7 +9,9 @@ from ._checkpoint import load_checkpoint, save_checkpoint
 from ._diloco import DiLoCo
 from ._elastic import ElasticOptimizer
 from ._optimizer import DistributedOptimizer
+from ._steps import log, steps
 
 __all__ = [
-    "DiLoCo", "DistributedOptimizer", "ElasticOptimizer", "load_checkpoint", "save_checkpoint",
+    "DiLoCo", "DistributedOptimizer", "ElasticOptimizer", "load_checkpoint", "log",
+    "save_checkpoint", "steps",
 ]

@@ -49,6 +49,7 @@ class Parts:
     """The parts of a job, or of a fragment of DiLoCo. Only runs and gradients are no helpers."""
 
     def __init__(self, job: str, fragment: int = 0):
+        self._job = job
         self.runs = Series(job, "run", fragment)  # gradients, or the changes of DiLoCo
         self.states = Series(job, "state", fragment)  # versions of the state of the training
         self.surroundings = Series(job, "surroundings", fragment)  # schedulers, frozen weights
@@ -58,3 +59,7 @@ class Parts:
         self.rendezvous = Part(job, "meeting")  # running trainings use this name, so it stays
         self.gradients = Part(job)  # the gradients of ElasticOptimizer
         self.claims = Part(job, "claims")  # which process computes which micro-batch
+
+    def saved(self, loop: int) -> Series:
+        """The states of a loop of a program under `gradfold run`."""
+        return Series(self._job, f"saved{loop}", 0)

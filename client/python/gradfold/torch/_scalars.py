@@ -25,3 +25,6 @@ class Scalars:
         """Returns the mean of each number since the last call."""
         sums, self._sums = self._sums, {}
         return {name: total / n for name, (total, n) in sums.items()}
+
+
+logged = Scalars()  # the numbers of gradfold.torch.log(), for the next push of the backend

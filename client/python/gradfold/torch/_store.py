@@ -188,6 +188,12 @@ class Store:
                 return data.view(np.uint8)[:length]
         return None
 
+    def is_complete(self, version: int) -> bool:
+        """True if readers can get the version."""
+        with contextlib.suppress(errors.NotFound):
+            return _is_complete(self._client.describe(self._versions[version]))
+        return False
+
     def received(self, version: int) -> int:
         """The number of bytes that have arrived at the server."""
         with contextlib.suppress(errors.NotFound):

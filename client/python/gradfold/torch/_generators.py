@@ -1,0 +1,104 @@
+"""The states of random generators. Nothing here seeds a generator, or draws from one."""
+
+import random
+from typing import Any, Dict, Iterable, Mapping
+
+import numpy as np
+import torch
+
+GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+_WORDS = 624  # in the state of NumPy's Mersenne Twister
+
+
+def state_of(generator: Any) -> Any:
+    """generator: one of GENERATORS, or the module numpy.random"""
+    if isinstance(generator, torch.Generator):
+        return generator.get_state()
+    if isinstance(generator, random.Random):
+        return generator.getstate()
+    state = generator.bit_generator.state if isinstance(generator, np.random.Generator) else \
+        generator.get_state(legacy=False)
+    return _with_lists(state)
+
+
+def _with_lists(value: Any) -> Any:
+    """Tensors cannot hold all unsigned integers."""
+    if isinstance(value, dict):
+        return {key: _with_lists(item) for key, item in value.items()}
+    return value.tolist() if isinstance(value, np.ndarray) else value
+
+
+def set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.set_state(state)
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    elif not 0 <= state["state"].get("pos", 0) <= _WORDS or state.get("buffer_pos", 0) < 0:
+        raise ValueError("the position of a generator is outside of its state")
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    else:
+        generator.set_state(state)
+
+
+def _accelerator() -> Any:
+    """The module of the accelerator, such as torch.cuda, if this process uses one."""
+    pytorch: Any = torch  # PyTorch 1 has no torch.accelerator
+    device = pytorch.accelerator.current_accelerator()
+    module = device and pytorch.get_device_module(device)
+    return module if module and getattr(module, "is_initialized", module.is_available)() else None
+
+
+def process_state() -> Dict[str, Any]:
+    """The states of the generators of Python, NumPy, PyTorch and the current device."""
+    accelerator = _accelerator()
+    return {"python": random.getstate(), "numpy": state_of(np.random),
+            "torch": torch.get_rng_state(), "device": accelerator and accelerator.get_rng_state()}
+
+
+def set_process_state(state: Mapping[str, Any]) -> None:
+    random.setstate(state["python"])
+    set_state(np.random, state["numpy"])
+    torch.set_rng_state(state["torch"])
+    if state["device"] is not None and (accelerator := _accelerator()):
+        accelerator.set_rng_state(state["device"])
+
+
+class Epoch:
+    """The place of a library's loop in its data. It is one of the objects of a state.
+
+    A loader draws its order when an epoch begins. So a restarted process gets the same order only
+    with the generators as they were at that moment.
+
+    number: of the epoch;  made: the batches or steps of this epoch that are done"""
+
+    def __init__(self) -> None:
+        self.number = self.made = 0
+        self._began: Dict[str, Any] = {}
+        self._is_loaded = False
+
+    def begin(self, number: int, loaders: Iterable[Any], is_own: bool) -> None:
+        """Called before a loop over the loaders begins. The first call after load_state_dict() puts
+        the generators back. is_own: False if the state is that of another rank"""
+        parts, generators = [(str(i), loader) for i, loader in enumerate(loaders)], {}
+        for path, part in parts:  # the list grows
+            if isinstance(part, GENERATORS):
+                generators[path] = part
+            parts += [(f"{path}.{name}", getattr(part, name))
+                      for name in ("generator", "sampler", "batch_sampler") if hasattr(part, name)]
+        if self._is_loaded and is_own:
+            set_process_state(self._began["process"])
+            for path in generators.keys() & self._began["loaders"].keys():
+                set_state(generators[path], self._began["loaders"][path])
+        self.number, self.made = number, self.made if self._is_loaded else 0
+        self._is_loaded = False
+        self._began = {"process": process_state(),
+                       "loaders": {path: state_of(one) for path, one in generators.items()}}
+
+    def state_dict(self) -> Dict[str, Any]:
+        return {"number": self.number, "made": self.made, "began": self._began}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if not self._began:  # a second load must not undo begin()
+            self.number, self.made = int(state["number"]), int(state["made"])
+            self._began, self._is_loaded = state["began"], True

@@ -1,0 +1,314 @@
+"""The objects that a rank passes to steps(): their state, and which training they belong to.
+
+A state has no frozen parameter that is as it was when the loop began, only its hash. Of a tensor of
+FSDP2, it has the shard of this rank. So taking a state needs no other rank.
+"""
+
+import collections
+import importlib
+import sys
+from typing import Any, Dict, Iterable, List, Mapping, Optional
+
+import torch
+
+from ._generators import GENERATORS, process_state, set_process_state, set_state, state_of
+from ._model import groups_of
+from ._shards import is_opaque, is_sharded, local
+from ._state import hash_of, hash_of_order, hash_of_settings, loading, without_functions
+from ._training import describe_optimizer, load_optimizer
+from ._wrapped import WrappedOptimizer
+
+# The only key of a dictionary that stands for such a tensor in a state
+_FROZEN, _SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse"
+_CONTAINERS = (dict, collections.OrderedDict)
+_CHOSEN = 10**6  # people choose smaller seeds; larger ones come from a clock or from the system
+_SAMPLE = 16  # elements of each parameter that show with which weights a training began
+_HIDDEN = ("FullyShardedDataParallel", "DeepSpeedEngine")
+
+
+def check(things: Iterable[Any]) -> None:
+    """Raises TypeError for an object whose state cannot be stored."""
+    for thing in things:
+        kind = type(thing).__name__
+        if isinstance(thing, WrappedOptimizer):
+            raise TypeError(f"cannot store the state of a {kind}: use its own steps()")
+        if not (thing is None or isinstance(thing, (dict, *GENERATORS)) or
+                hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
+            raise TypeError(
+                f"cannot store the state of a {kind}: pass objects with state_dict() and "
+                "load_state_dict(), random generators, and a dict for the variables of the program")
+
+
+def hashes(tensor: torch.Tensor) -> List[int]:
+    """Hashes of the part of a tensor that this rank has. They are computed on its device."""
+    return [hash_of(local(tensor)), hash_of_order(local(tensor))]
+
+
+def _place(tensor: Any) -> Any:
+    """Is equal for a parameter and its entry in a state_dict()."""
+    tensor = local(tensor)
+    if is_opaque(tensor):
+        return _place(getattr(tensor, tensor.__tensor_flatten__()[0][0]))
+    return tensor.data_ptr(), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
+
+
+def _unwrapped(thing: Any) -> Any:
+    """Libraries leave DDP out when a training goes on with one rank. No wrapper has a state."""
+    if isinstance(thing, torch.nn.parallel.DistributedDataParallel):
+        return _unwrapped(thing.module)
+    if type(thing).__name__ == "OptimizedModule":  # torch.compile()
+        return _unwrapped(next(thing.children()))
+    if type(thing).__name__ == "AcceleratedOptimizer":
+        return _unwrapped(thing.optimizer)
+    return thing
+
+
+def _name(parameter: str) -> str:
+    """The name of a parameter in its own model."""
+    return parameter.partition(".")[2]
+
+
+def _is_divided(optimizer: Any) -> bool:
+    """True for ZeroRedundancyOptimizer, whose `optim` has the state of this rank."""
+    return hasattr(optimizer, "consolidate_state_dict")
+
+
+def _options(optimizer: Any) -> List[Dict[str, Any]]:
+    return [{key: value for key, value in group.items() if key != "params"}
+            for group in optimizer.param_groups]
+
+
+class Objects:
+    """identity: what must be equal in a program that loads the state of these objects
+    wrapped:  the models among them, as the program calls them"""
+
+    def __init__(self, things: Iterable[Any]):
+        things = [thing for thing in things if thing is not None]
+        self.wrapped = [thing for thing in things if isinstance(thing, torch.nn.Module)]
+        self._things = list(map(_unwrapped, things))
+        self._modules = torch.nn.ModuleList(self._of_kind(torch.nn.Module))
+        for part in self._modules.modules():
+            if type(part).__name__ in _HIDDEN:
+                raise TypeError(f"cannot store the state of a {type(part).__name__}: use DDP or "
+                                "fully_shard(), or its own checkpoints on a shared disk")
+        self._optimizers = self._of_kind(torch.optim.Optimizer)
+        parameters = self._parameters()
+        self._frozen = {name: hashes(one) for name, one in parameters.items()
+                        if not one.requires_grad}
+        self.is_sharded = any(map(is_sharded, parameters.values())) or \
+            any(map(_is_divided, self._optimizers))
+        self.identity = {
+            "kinds": [type(thing).__name__ for thing in self._things], "arguments": sys.argv[1:],
+            "parameters": {name: f"{one.dtype} {list(one.shape)}"
+                           for name, one in parameters.items()},
+            "begin": self._begin(parameters)}
+
+    def refuse_running_loaders(self) -> None:
+        """A StatefulDataLoader gives a loaded state only to its next iterator."""
+        if any(getattr(thing, "_iterator", None) is not None for thing in self._things):
+            raise ValueError("cannot load the state of a loader whose iterator exists already: "
+                             "call iter(loader) after steps(), as zip(steps(…), loader) does")
+
+    def _of_kind(self, kind: Any) -> List[Any]:
+        return [thing for thing in self._things if isinstance(thing, kind)]
+
+    def _parameters(self) -> Dict[str, torch.Tensor]:
+        """All parameters, also those that only an optimizer has, such as a learned temperature."""
+        for module in self._modules:
+            module.state_dict()  # FSDP2 puts its shards back in the place of whole parameters
+        found: Dict[str, torch.Tensor] = dict(self._modules.named_parameters())
+        known = set(map(id, found.values()))
+        for i, optimizer in enumerate(self._optimizers):
+            for names, group in zip(groups_of(self._modules, optimizer), optimizer.param_groups):
+                found.update((f"?{i}{name}", one) for name, one in zip(names, group["params"])
+                             if id(one) not in known)
+        return found
+
+    def _begin(self, parameters: Mapping[str, torch.Tensor]) -> Optional[Dict[str, Any]]:
+        """How the training begins. None: a checkpoint or an earlier loop has hidden that."""
+        if any(optimizer.state for optimizer in self._optimizers):
+            return None
+        schedules = [one.state_dict() for one in self._things if hasattr(one, "get_last_lr")]
+        samples = [local(one).detach().flatten()[:_SAMPLE].real.float().cpu()
+                   for one in parameters.values() if one.requires_grad and not is_opaque(one)]
+        return {"settings": hash_of_settings([[*map(_options, self._optimizers)], schedules]),
+                "seed": torch.initial_seed(), "weights": torch.cat([torch.zeros(1), *samples])}
+
+    @loading()
+    def difference(self, theirs: Mapping[str, Any], same_ranks: bool) -> str:
+        """Says why the state with this identity belongs to another training, or returns "".
+
+        same_ranks: False if the number of ranks has changed, and with it perhaps the options"""
+        mine = self.identity
+        if mine["arguments"] != theirs["arguments"]:
+            return f"its program had the arguments {theirs['arguments']}"
+        if mine["kinds"] != theirs["kinds"]:
+            return f"it has the states of other objects: {', '.join(theirs['kinds'])}"
+        for name, _ in sorted(theirs["parameters"].items() ^ mine["parameters"].items()):
+            return f"its model is another one: the parameter {_name(name)} differs"
+        if not same_ranks:
+            return "its state is divided among another number of ranks" if self.is_sharded else ""
+        return self._other_begin(mine["begin"], theirs["begin"])
+
+    @staticmethod
+    def _other_begin(mine: Any, theirs: Any) -> str:
+        if not mine or not theirs:
+            return ""
+        if mine["settings"] != theirs["settings"]:
+            return "it began with other options of the optimizer or of a scheduler"
+        if mine["seed"] != theirs["seed"]:  # a program without a seed has other weights each time
+            is_chosen = max(mine["seed"], theirs["seed"]) < _CHOSEN
+            return f"it began with the seed {theirs['seed']}" if is_chosen else ""
+        if mine["weights"].shape != theirs["weights"].shape or \
+                (mine["weights"] - theirs["weights"]).norm() > 0.01 * mine["weights"].norm():
+            return "it began with other weights"
+        return ""
+
+    # -- Taking a state ---------------------------------------------------------------------------
+
+    def state(self) -> Dict[str, Any]:
+        """Its tensors are no copies. It has the gradients, because steps may accumulate them."""
+        parameters = self._parameters()
+        frozen = {_place(one): name for name, one in parameters.items()
+                  if name in self._frozen and one.numel() and hashes(one) == self._frozen[name]}
+        state: Dict[str, Any] = self._portable({
+            "things": [self._state_of(thing) for thing in self._things],
+            "loose": {name: one for name, one in parameters.items() if name.startswith("?")},
+            "gradients": {name: one.grad for name, one in parameters.items()},
+            "trained": {name: one.requires_grad for name, one in parameters.items()},
+            "modes": {name: part.training for name, part in self._modules.named_modules()},
+            "random": process_state()}, frozen)
+        return {**state, "frozen": {name: self._frozen[name] for name in frozen.values()}}
+
+    def _state_of(self, thing: Any) -> Any:
+        if isinstance(thing, GENERATORS):
+            return state_of(thing)
+        if isinstance(thing, torch.optim.Optimizer):
+            inner = getattr(thing, "optim") if _is_divided(thing) else thing
+            return {**describe_optimizer(self._modules, inner), "options": _options(thing)}
+        return dict(thing) if isinstance(thing, dict) else without_functions(thing.state_dict())
+
+    def _portable(self, value: Any, frozen: Mapping[Any, str]) -> Any:
+        """Replaces frozen parameters, sparse tensors and the tensors of FSDP2."""
+        if type(value) in _CONTAINERS:
+            return type(value)((key, self._portable(item, frozen)) for key, item in value.items())
+        if type(value) in (list, tuple):
+            return type(value)(self._portable(item, frozen) for item in value)
+        if not isinstance(value, torch.Tensor):
+            return value
+        tensor: Any = value
+        if tensor.is_sparse:  # the gradient of an embedding; a dense one would break its optimizer
+            return {_SPARSE: [tensor.coalesce().indices(), tensor.coalesce().values(),
+                              list(tensor.shape)]}
+        if frozen and _place(tensor) in frozen:
+            return {_FROZEN: frozen[_place(tensor)]}
+        if is_sharded(tensor):
+            return {_SHARD: [local(tensor), repr(tensor.device_mesh.mesh.tolist()),
+                             list(map(repr, tensor.placements)), list(tensor.shape),
+                             tensor.stride()]}
+        return tensor
+
+    # -- Loading a state --------------------------------------------------------------------------
+
+    @loading()
+    def other_frozen(self, state: Mapping[str, Any]) -> str:
+        """Like difference(), for the parameters that the state does not contain."""
+        for name, found in state["frozen"].items():
+            if self._frozen.get(name) != found:
+                return (f"its frozen parameter {_name(name)} is another one. Frozen parameters "
+                        "are not stored: load them, or set a seed before you build the model")
+        return ""
+
+    @loading()
+    @torch.no_grad()
+    def load(self, state: Mapping[str, Any], is_own: bool) -> None:
+        """is_own: False for the state of another rank, whose data this rank must not repeat"""
+        parameters = self._parameters()
+        state = _Restorer(parameters).restore(state)
+        for thing, found in zip(self._things, state["things"]):
+            if isinstance(thing, torch.nn.Module):
+                self._load_module(thing, found)
+            elif isinstance(thing, torch.optim.Optimizer):
+                self._load_optimizer(thing, found)
+            elif isinstance(thing, dict):
+                self._load_variables(thing, found)
+            elif hasattr(thing, "load_state_dict") and (is_own or not hasattr(thing, "__iter__")):
+                thing.load_state_dict(found)
+        for name, one in self._parameters().items():
+            if name.startswith("?"):
+                one.copy_(state["loose"][name])
+            gradient = state["gradients"][name]
+            one.requires_grad_(state["trained"][name])
+            one.grad = None if gradient is None else gradient.to(one.device, copy=True)
+        for name, part in self._modules.named_modules():
+            part.training = state["modes"].get(name, part.training)
+        if is_own:
+            self.load_generators(state)
+
+    @loading()
+    def load_generators(self, state: Mapping[str, Any]) -> None:
+        set_process_state(state["random"])
+        for thing, found in zip(self._things, state["things"]):
+            if isinstance(thing, GENERATORS):
+                set_state(thing, found)
+
+    @staticmethod
+    def _load_variables(variables: Dict[Any, Any], found: Mapping[Any, Any]) -> None:
+        devices = {key: one.device for key, one in variables.items() if torch.is_tensor(one)}
+        variables.clear()
+        for key, one in found.items():
+            moves = key in devices and torch.is_tensor(one)
+            variables[key] = one.to(devices[key]) if moves else one
+
+    @staticmethod
+    def _load_module(module: torch.nn.Module, found: Mapping[str, Any]) -> None:
+        for name in sorted(module.state_dict().keys() ^ found.keys()):
+            raise ValueError(f"the program has added or removed {name} during the training. A new "
+                             "start must begin with the changed model")
+        changed: Any = collections.OrderedDict(
+            (name, value) for name, value in found.items()
+            if not isinstance(value, torch.nn.Parameter))  # those are the model's frozen ones
+        changed._metadata = getattr(module.state_dict(), "_metadata", None)
+        module.load_state_dict(changed, strict=False)
+
+    def _load_optimizer(self, optimizer: Any, found: Mapping[str, Any]) -> None:
+        parameters = dict(self._modules.named_parameters())
+        inner = optimizer.optim if _is_divided(optimizer) else optimizer
+        for names in found["groups"][len(inner.param_groups):]:  # added during the training
+            inner.add_param_group({"params": [parameters[name] for name in names]})
+        load_optimizer(self._modules, inner, found)
+        for group, options in zip(optimizer.param_groups if _is_divided(optimizer) else (),
+                                  found["options"]):
+            group.update(options, params=group["params"])
+
+
+class _Restorer:
+    """Undoes Objects._portable(), with the parameters and the meshes of this process."""
+
+    def __init__(self, parameters: Mapping[str, Any]):
+        self._parameters = parameters
+        sharded = [one for one in parameters.values() if is_sharded(one)]
+        self._meshes = {repr(one.device_mesh.mesh.tolist()): one.device_mesh for one in sharded}
+        self._placements = [place for one in sharded for place in one.placements]
+
+    def restore(self, value: Any) -> Any:
+        if type(value) in (list, tuple):
+            return type(value)(map(self.restore, value))
+        if type(value) not in _CONTAINERS:
+            return value
+        if _FROZEN in value:
+            return self._parameters[value[_FROZEN]]
+        if _SHARD in value:
+            return self._sharded(*value[_SHARD])
+        if _SPARSE in value:
+            make: Any = torch.sparse_coo_tensor
+            return make(*value[_SPARSE], check_invariants=True)
+        return type(value)((key, self.restore(item)) for key, item in value.items())
+
+    def _sharded(self, shard: Any, mesh: str, places: List[str], shape: Any, stride: Any) -> Any:
+        tensors = importlib.import_module("torch.distributed.tensor")  # PyTorch 1 has none
+        known = {repr(place): place for place in (
+            *self._placements, tensors.Replicate(), tensors.Partial(),
+            *map(tensors.Shard, range(len(shape))))}
+        return tensors.DTensor.from_local(shard, self._meshes[mesh], [known[one] for one in places],
+                                          shape=torch.Size(shape), stride=stride)

@@ -1,0 +1,167 @@
+"""The states of one loop of a torch.distributed program, on the server.
+
+1. Each rank cuts its state into pieces, one for each tensor, and all ranks learn their hashes.
+2. A piece that several ranks have is sent by the lowest of them, in its shared version. Its other
+   pieces go into its own version, behind a record that tells where each piece is.
+3. When all ranks have sent their versions, rank 0 puts the key of the loop. Only this makes the
+   state count. The put fails if another start of the program has changed the key meanwhile.
+4. Rank 0 deletes all other versions. So the server has two states at most.
+
+The key `state/step` tells `gradfold run` how far the program is.
+"""
+
+import collections
+import hashlib
+import json
+from typing import Any, Callable, Dict, List, NamedTuple, Tuple
+
+import numpy as np
+
+from .. import errors
+from .._client import Client
+from ._parts import Parts
+from ._ranks import Ranks
+from ._servers import draw
+from ._state import Pieces, checked, loading, pieces, size_of, unpack
+from ._store import Store
+
+_SECONDS = 300.0  # without progress until a transfer fails
+_LOOPS, _STEP = "state/loop/", "state/step"
+_RECORD = {"identity": dict, "places": [{0: int, 1: int, 2: int}]}
+
+
+class Entry(NamedTuple):
+    """The value of the key of a loop."""
+
+    step: int
+    is_last: bool  # the loop has ended
+    ranks: int
+    first: int  # rank r has the own version first + 2r, and the shared version first + 2r + 1
+
+
+@loading()
+def _entry(value: Any) -> Entry:
+    return Entry(*checked(json.loads(value), {0: int, 1: bool, 2: int, 3: int}))
+
+
+def _names(data: Pieces) -> List[str]:
+    """A name for each piece, which is equal on ranks with the same bytes, and unique in a state."""
+    seen: Dict[str, int] = collections.Counter()
+    names = []
+    for piece in data:
+        digest = hashlib.sha256(piece.data).hexdigest()[:32]
+        seen[digest] += 1
+        names.append(f"{digest}.{seen[digest]}")
+    return names
+
+
+def _layout(tables: List[Dict[str, int]]) -> Dict[str, List[int]]:
+    """Returns the place of each piece: its version, counted from the first one, its distance from
+    the end of this version, and its size. tables: the names and sizes of the pieces of each rank"""
+    holders = collections.Counter(name for table in tables for name in table)
+    lengths: Dict[int, int] = collections.Counter()
+    places: Dict[str, List[int]] = {}
+    for rank, table in enumerate(tables):
+        for name, size in reversed(table.items()):
+            if name not in places:
+                version = 2 * rank + (holders[name] > 1)
+                lengths[version] += size
+                places[name] = [version, lengths[version], size]
+    return places
+
+
+class Saved:
+    """All ranks make the same calls. `entry` tells of the state that the server had at first.
+
+    loop: the number of the loop in the program"""
+
+    def __init__(self, ranks: Ranks, job: str, loop: int):
+        self._ranks, self._job, self._key = ranks, job, f"{_LOOPS}{loop}"
+        self._client = Client(connect_timeout=_SECONDS, call_timeout=_SECONDS)
+        self._versions = Parts(job).saved(loop)
+        self._store = Store(self._client, self._versions, _SECONDS)
+        self._key_version = self._other_steps = 0
+        value = ranks.gather(self._open() if ranks.rank == 0 else b"", bytes)[0]
+        self.entry = _entry(value) if value else None
+
+    def _open(self) -> bytes:
+        self._client.create_keys(self._job)
+        self._client.put(self._job, _STEP, b"0", if_version=0)
+        found = dict(self._client.read(self._job, _LOOPS)[1])
+        _, value = found.pop(self._key, (0, b""))
+        self._other_steps = sum(_entry(other).step for _, other in found.values())
+        return value or b""
+
+    def close(self) -> None:
+        self._client.close()
+
+    def read(self, rank: int) -> Tuple[Dict[str, Any], Any]:
+        """Returns the identity and the state that a rank has written."""
+        assert self.entry
+        first, versions = self.entry.first, {}
+
+        def version(number: int) -> Any:
+            if number not in versions:
+                versions[number] = self._store.receive(first + number)
+            if versions[number] is None:
+                raise ValueError("the server has lost a part of its state")
+            return versions[number]
+
+        record = unpack(version(2 * rank), _RECORD)
+        parts = [version(number)[len(version(number)) - distance:][:size]
+                 for number, distance, size in record["places"]]
+        if size_of(parts) > size_of(list(versions.values())):
+            raise ValueError("gradfold.torch did not write its state")
+        data = np.concatenate(parts)
+        del parts
+        versions.clear()
+        return record["identity"], unpack(data)
+
+    def write(self, step: int, is_last: bool, identity: Dict[str, Any], data: Pieces) -> str:
+        """Returns why the state could not be stored, or "". The state before it then stays."""
+        ranks, names = self._ranks, _names(data)
+        found = ranks.gather([draw.getrandbits(48), dict(zip(names, (one.size for one in data)))],
+                             {0: int, 1: {str: int}})
+        entry = Entry(step, is_last, ranks.size, found[0][0])
+        places = _layout([table for _, table in found])
+        own = 2 * ranks.rank
+        versions = {own: pieces({"identity": identity, "places": [places[name] for name in names]})}
+        for name, piece in zip(names, data):
+            if places[name][0] in (own, own + 1):
+                versions.setdefault(places[name][0], []).append(piece)
+        complaint = self._lead(self._prepare) or \
+            ranks.transfer(lambda: self._send(entry.first, versions))[1]
+        if complaint:
+            self._lead(self._keep_newest)
+        return complaint or self._lead(lambda: self._commit(entry))
+
+    def _lead(self, work: Callable[[], None]) -> str:
+        """Only rank 0 works. Returns its complaint on all ranks."""
+        return self._ranks.transfer(work if self._ranks.rank == 0 else lambda: None)[1]
+
+    def _prepare(self) -> None:
+        self._client.create_keys(self._job)
+        self._keep_newest()  # an earlier start may have ended while it sent a state
+
+    def _send(self, first: int, versions: Dict[int, Pieces]) -> None:
+        for number, data in versions.items():
+            self._store.send(first + number, data)
+            if not self._store.is_complete(first + number):
+                raise errors.NotFound("a part of the state was deleted while it was sent")
+
+    def _commit(self, entry: Entry) -> None:
+        if not self._client.put(self._job, self._key, json.dumps(entry).encode(),
+                                if_version=self._key_version):
+            raise errors.Conflict("another start of the program has stored a state meanwhile")
+        self._client.put(self._job, _STEP, b"%d" % (self._other_steps + entry.step))
+        self._keep_newest()
+
+    def _keep_newest(self) -> None:
+        """Deletes the versions that the key does not name."""
+        numbers = self._versions.numbers(self._client)
+        found = self._client.read(self._job, self._key, exact=True)[1]
+        self._key_version, value = found.get(self._key, (0, None))
+        newest = _entry(value) if value else Entry(0, False, 0, 0)
+        for number in numbers:
+            if not 0 <= number - newest.first < 2 * newest.ranks:
+                self._versions.delete(self._client, number)

@@ -1,0 +1,276 @@
+# Tests _steps.py, _keeper.py, _saved.py, _objects.py, _generators.py, _replicas.py, _ranks.py.
+"""gradfold.torch.steps(). The oracle is the same program with range(), without a failure."""
+
+import os
+import random
+import re
+import sys
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+import server  # noqa: E402
+from conftest import die_with_the_tests  # noqa: E402
+from machines import Failure, die, weights_of  # noqa: E402
+from starts import assert_same, start  # noqa: E402
+
+import gradfold  # noqa: E402
+from gradfold.torch import steps  # noqa: E402
+from gradfold.torch._keeper import Interval  # noqa: E402
+
+launched = pytest.mark.skipif(torch.__version__ < "2", reason="needs the PyTorch of `gradfold run`")
+dist, nn = torch.distributed, torch.nn
+
+
+def test_without_the_launcher_it_is_a_range():
+    assert steps(3, nn.Linear(1, 1), None, {}) == range(3)
+    with pytest.raises(TypeError, match="cannot store the state of a DataLoader"):
+        steps(3, torch.utils.data.DataLoader([1]))
+
+
+@pytest.mark.parametrize("step_seconds, state_seconds", [(0.01, 2), (1, 0.5), (30, 0.1)])
+def test_states_take_three_percent_of_the_time_and_few_meetings(step_seconds, state_seconds):
+    interval, seconds, meetings, states, total = Interval(0, None), 0.0, 0, 0, 200_000
+    for step in range(1, total):
+        seconds += step_seconds * (100 if step == 1 else 1)  # the first step compiles
+        if step >= interval.meeting:
+            meetings += 1
+            if interval.is_due(step, seconds):
+                states, seconds = states + 1, 0.0
+                interval.after_state(step, 300 if states == 5 else state_seconds)  # a lost server
+    share = states * state_seconds / (total * step_seconds)
+    assert share == pytest.approx(min(0.03, state_seconds / step_seconds), rel=0.15)
+    assert meetings < states + 20
+
+
+def join():
+    if "RANK" in os.environ:
+        dist.init_process_group("gloo")
+    return int(os.environ.get("RANK", 0))
+
+
+class Loader:
+    """Like a StatefulDataLoader: only a new iterator takes the loaded state."""
+
+    def __init__(self, rank):
+        self.next, self._iterator = 100 * rank, None
+
+    def __iter__(self):
+        torch.rand(1)  # as a DataLoader, for the seeds of its workers
+        self._iterator = self._batches(self.next)
+        return self._iterator
+
+    def _batches(self, number):
+        while True:
+            self.next = number = number + 1
+            yield np.sin(number)
+
+    def state_dict(self):
+        return {"next": self.next}
+
+    def load_state_dict(self, state):
+        self.next = state["next"]
+
+
+def everything(again, kind, dies=None):
+    """A training that depends on all that a state has. Returns what it ends with."""
+    rank = join()
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Dropout(0.3), nn.Linear(5, 5),
+                          nn.Linear(5, 3))
+    model[0].requires_grad_(False)
+    last, norm, scale = model[4], model[1], nn.Parameter(torch.ones(()))
+    if kind == "fsdp2":
+        from torch.distributed.fsdp import fully_shard
+        mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+        fully_shard(model[3], mesh=mesh)
+        fully_shard(model, mesh=mesh)
+    else:
+        model = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+    if kind == "zero":
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+        opt = ZeroRedundancyOptimizer([*model.parameters()][2:], torch.optim.AdamW, lr=0.05)
+    else:
+        opt = torch.optim.AdamW([one for one in model.parameters() if one.requires_grad], 0.05)
+    own = torch.optim.SGD([scale], 0.1, 0.9)
+    schedule = torch.optim.lr_scheduler.LambdaLR(opt, lambda step: 1 / (1 + step))
+    torch.manual_seed(rank), random.seed(rank), np.random.seed(rank)
+    noise = [torch.Generator().manual_seed(rank), np.random.default_rng(rank), random.Random(rank)]
+    loader, sums = Loader(rank), {"loss": 0.0}
+    for step, shift in zip(steps(12, model, opt, own, schedule, *noise, loader, sums, every=5),
+                           loader):
+        if step == dies and not again:
+            die()
+        if step == 2:
+            norm.eval()
+        x = torch.randn(6, 4) + torch.rand(4, generator=noise[0]) + shift + (
+            random.gauss(0, 1) + np.random.randn() + noise[1].random() + noise[2].random())
+        loss = (model(x) * scale - 1).square().mean()
+        loss.backward()
+        sums["loss"] += loss.item()
+        if step % 2:  # so the state of step 5 has gradients that no step has used
+            opt.step(), own.step(), schedule.step(), opt.zero_grad(), own.zero_grad()
+    return weights_of(model), scale.item(), sums, torch.rand(1).item(), last.training
+
+
+@launched
+@pytest.mark.parametrize("kind", ["ddp", "zero", "fsdp2"])
+def test_a_new_start_ends_with_the_bits_of_a_plain_range(address, name, kind):
+    right = start(address, None, 2, everything, kind=kind)
+    found = start(address, name, 2, everything, kind=kind, dies=8)
+    assert_same(found, right)
+    assert re.findall("gradfold: (.*)", found.said) == [f"job '{name}' continues in step 5"]
+    ended = start(address, name, 2, everything, kind=kind, dies=11)
+    assert_same(ended, right)
+    assert "has made all 12 steps of this loop before" in ended.said
+    if kind != "ddp":
+        with pytest.raises(Failure, match="divided among another number of ranks"):
+            start(address, name, 3, everything, kind=kind)
+
+
+def simple(again, dies=None, total=6, width=3, frozen=3, rate=0.1, seed=0, base=0, scale=1,
+           arguments=(), drift=0.0, same_data=False, more=None, stops=None):
+    """Each step has the same 6 samples with any number of ranks."""
+    rank, size = join(), int(os.environ.get("WORLD_SIZE", 1))
+    sys.argv[1:] = arguments
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(3, width), nn.Linear(width, 1))
+    model[0].weight.data *= scale
+    model.base = nn.Parameter(torch.full((frozen,), float(base)), requires_grad=False)
+    trained = nn.parallel.DistributedDataParallel(model) if size > 1 else model
+    opt = torch.optim.SGD(model.parameters(), rate, 0.5)
+    for step in steps(total, trained, opt, more, every=2):
+        if step == dies and not again:
+            die()
+        if step == stops:
+            return None
+        x = torch.randn(6, 3, generator=torch.Generator().manual_seed(step))
+        opt.zero_grad()
+        trained(x[0 if same_data else rank::size]).square().mean().backward()
+        opt.step()
+        model[1].weight.data *= 1 + rank * drift
+    return weights_of(model)
+
+
+@launched
+@pytest.mark.parametrize("size", [1, 3])
+def test_ddp_goes_on_with_another_number_of_ranks(address, name, size):
+    start(address, name, 2, simple, stops=5)
+    found = start(address, name, size, simple)
+    assert f"continues in step 4, with {size} ranks instead of 2" in found.said
+    np.testing.assert_allclose(found.results, start(address, None, 1, simple).results * size,
+                               atol=1e-6)
+
+
+@launched
+def test_the_state_of_another_training_is_refused(address, name):
+    start(address, name, 1, simple, stops=3)
+    for other, said in [
+            ({"width": 4}, "the parameter 0.bias differs"), ({"rate": 0.2}, "other options"),
+            ({"base": 1}, "frozen parameter base is another one"), ({"seed": 1}, "the seed 0"),
+            ({"scale": 2}, "other weights"), ({"arguments": ["--fold=2"]}, r"arguments \[\]"),
+            ({"total": 7}, "planned for 6 steps"), ({"more": {}}, "other objects")]:
+        with pytest.raises(Failure, match=f"ValueError: cannot continue job .*{said}.*--fresh"):
+            start(address, name, 1, simple, **other)
+    assert "continues in step 2" in start(address, name, 1, simple).said
+
+
+@launched
+def test_one_state_stays_with_shared_weights_once_and_no_frozen_ones(address, client, name):
+    start(address, name, 3, simple, width=20_000, frozen=1_000_000, rate=1e-5)
+    stored = sum(8 * np.prod(node.shape) for part in client.parts(name) if part.startswith("saved")
+                 for node in client.describe(gradfold.Part(name, part)).nodes)
+    once = 3 * 4 * 5 * 20_000  # weights, momentum and gradients
+    assert once < stored < 1.1 * once
+    assert client.read(name, "state/step")[1]["state/step"][1] == b"6"
+
+
+@launched
+def test_replicas_are_compared(address, name):
+    found = start(address, name, 2, simple, drift=2e-7)
+    assert found.said.count("1.weight differs between ranks by rounding") == 1
+    assert np.array_equal(*found.results)
+    with pytest.raises(Failure, match="after 2 steps, 1.weight of rank 1 differs from that of"):
+        start(address, f"{name}-more", 2, simple, drift=1e-3)
+
+
+@launched
+def test_equal_data_gets_one_warning(address, name):
+    said = start(address, name, 2, simple, same_data=True).said
+    assert said.count("the ranks 0, 1 had the same data") == 1
+
+
+@launched
+def test_a_state_that_cannot_be_stored_ends_no_training(address, name):
+    with server.Server("--memory", "64MiB", preexec=die_with_the_tests) as small:
+        for where, more, why in [("{}:{}".format(*small.address), torch.zeros(20_000_000), "memory"),
+                                 (address, range(3), "cannot save or send a range")]:
+            found = start(where, name, 2, simple, more={"variable": more})
+            assert len(re.findall(f"cannot store the state .*{why}.* goes on", found.said)) == 1
+
+
+def several_loops(again, dies=None):
+    """Two folds of two epochs. The second epoch stops early. Returns the weights after each."""
+    found = []
+    torch.manual_seed(0)
+    for fold in range(2):
+        model = nn.Linear(3, 1)
+        opt = torch.optim.Adam(model.parameters(), 0.1)
+        for epoch in range(2):
+            for step in steps(5, model, opt, every=2):
+                if (fold, epoch, step) == dies and not again:
+                    die()
+                if (epoch, step) == (1, 3):
+                    break
+                model(torch.randn(3)).square().backward()
+                opt.step()
+            found.append(weights_of(model))
+    return found
+
+
+@launched
+def test_the_program_between_loops_sees_what_it_saw_the_first_time(address, name):
+    found = start(address, name, 1, several_loops, dies=(1, 0, 3))
+    assert_same(found, start(address, None, 1, several_loops))
+    assert re.findall(r"made all \d|in step \d", found.said) == ["made all 5", *["in step 2"] * 2]
+
+
+def uneven(again, dies=None):
+    rank = join()
+    torch.manual_seed(0)
+    model = nn.parallel.DistributedDataParallel(nn.Linear(3, 1))
+    opt = torch.optim.SGD(model.parameters(), 0.1)
+    loop = steps(7 - 3 * rank, model, opt, every=1)
+    with model.join():
+        for step in loop:
+            if step == dies and not again:
+                die()
+            opt.zero_grad()
+            model(torch.randn(3) + rank).square().backward()
+            opt.step()
+    return weights_of(model)
+
+
+@launched
+def test_ranks_may_have_different_numbers_of_steps(address, name):
+    found = start(address, name, 2, uneven, dies=6)
+    assert_same(found, start(address, None, 2, uneven))
+    assert "continues in step 3" in found.said
+
+
+def misused(again, how):
+    loader = Loader(0)
+    if how == "loader":
+        iter(loader)
+    for _ in steps(2, loader):
+        steps(2)
+
+
+@launched
+@pytest.mark.parametrize("how, said", [("nested", "inside of another one"),
+                                       ("loader", r"call iter\(loader\) after steps")])
+def test_what_a_new_start_would_get_wrong_is_refused(address, name, how, said):
+    with pytest.raises(Failure, match=said):
+        start(address, name, 1, misused, how=how)
