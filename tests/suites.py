@@ -2,13 +2,14 @@
 
 usage: tests/run [quick|all|PART|PART/SUITE]... [--minutes N] [--no-install]
 
-  (nothing)       the everyday suites: about 15 minutes with two cores, builds included
+  (nothing)       the everyday suites: about 25 minutes with two cores, builds included
   quick           style, unit tests and integration: 5 minutes once the tree is built
   all             everything, more than an hour
   PART            only the suites of a part: PARTS
   PART/SUITE      only this suite, and the build that it needs
   --list          print the chosen suites with their commands, and exit
-  --minutes N     skip the suites that would not end within N minutes after the start
+  --minutes N     skip the suites that would not end within N minutes after the start; the release
+                  build and the sample with PyTorch from PyPI always run
   --no-install    do not install Debian packages
   --build FOLDER  the folder of the build trees (default: build)
 
@@ -46,15 +47,17 @@ IO_THREADS = {"asan": 1, "tsan": 2}
 
 
 class Suite:
-    """seconds: the duration on two idle cores. Two suites run at a time, except with `alone`."""
+    """seconds: the duration on two idle cores. Two suites run at a time, except with `alone`.
+    always: --minutes does not skip the suite"""
 
-    def __init__(self, name, seconds, command, alone=False):
+    def __init__(self, name, seconds, command, alone=False, always=False):
         self.part, _, self.title = name.partition("/")
         self.name, self.seconds, self.command, self.alone = name, seconds, command, alone
+        self.always = always
 
 
 QUICK = [
-    Suite("release/build", 90, BUILD, alone=True),
+    Suite("release/build", 90, BUILD, alone=True, always=True),
     Suite("release/programs", 25, f"{PROGRAMS} -E '^bench$'", alone=True),
     Suite("source/style", 10,
           "tests/tidy/self_test && tests/tidy/run --strict && tests/bugs/run --places"),
@@ -65,6 +68,7 @@ EVERYDAY = QUICK + [
     Suite("release/faults", 15, "tests/faults/run $BUILD --every 100", alone=True),
     Suite("asan/build", 100, BUILD, alone=True),
     Suite("asan/programs", 40, f"{PROGRAMS} -E '^test_sim$'", alone=True),
+    Suite("release/python-from-pypi", 900, "tests/python/pypi $BUILD --sample", always=True),
     Suite("asan/integration", 200, INTEGRATION),
     Suite("release/command-line", 30, "tests/cli/run $BUILD"),
     Suite("release/python", 200, "tests/python/run --short $BUILD"),
@@ -72,6 +76,8 @@ EVERYDAY = QUICK + [
 ]
 # Those that find most come first: a run with --minutes leaves out the last ones.
 ALL = EVERYDAY + [
+    Suite("release/distributed-training", 600,
+          "tests/python/pypi $BUILD -m 'distributed and training'"),
     Suite("source/types", 60, "tests/tidy/types"),
     Suite("release/every-fault", 250, "tests/faults/run $BUILD --full", alone=True),
     Suite("release/programs-at-full-size", 70, FULL_SIZE + PROGRAMS, alone=True),
@@ -118,7 +124,8 @@ ALL = EVERYDAY + [
     Suite("deploy/containers", 120, "tests/deploy/containers $BUILD/debian"),
     Suite("proof/contracts", 400, "tests/proof/run --build $BUILD", alone=True),
     Suite("proof/broken", 200, "tests/proof/breaks --quick --build $BUILD", alone=True),
-    Suite("release/python-from-pypi", 1000, "tests/python/pypi $BUILD --short"),
+    Suite("release/all-python-from-pypi", 1000,
+          "tests/python/pypi $BUILD --short -k 'not distributed'"),
 ]
 PARTS = list(dict.fromkeys(suite.part for suite in ALL))
 
@@ -204,7 +211,7 @@ class Run:
         return pace * sum(s.seconds if s.alone else s.seconds / 2 for s in waiting)
 
     def fits(self, suite):
-        return self.end is None or time.time() + suite.seconds < self.end
+        return suite.always or self.end is None or time.time() + suite.seconds < self.end
 
     def environment(self, suite):
         return {

@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import itertools
 import os
+import re
 import signal
 import sys
 
@@ -74,3 +75,9 @@ def name():
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "training: takes longer than a few seconds")
+    config.addinivalue_line("markers", "distributed: tests the backend or `gradfold run`")
+
+
+def pytest_itemcollected(item):
+    if re.search(r"^(from|import) (network|ranks)\b", item.path.read_text("utf-8"), re.M):
+        item.add_marker("distributed")
