@@ -84,7 +84,8 @@ def test_the_outer_step_takes_the_mean_change_of_all_steps(address, name, client
                   np.zeros(node.shape, gradfold._arrays.NUMPY[node.dtype]))
                  for i, node in enumerate(job.nodes[:-1])]
         still.append((len(still), np.zeros(job.nodes[-1].shape)))
-        client.push(job, None, 1023, 1, still, final=True, weight=12)
+        [number] = client.read(job)[1]
+        client.push(job, None, (int(number) + 1) % 1024, 1, still, final=True, weight=12)
         train(model, inner, 1)
         assert outer.round == 1 and outer.total_steps == 16
         for now, before, local in zip(parameters(model), start, parameters(moved)):

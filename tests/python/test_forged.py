@@ -194,10 +194,10 @@ def test_parts_without_a_number_are_ignored(client, address, name, kind):
     train_small(kind, address, name)
 
 
-@pytest.mark.parametrize("shapes", [[], [()], [(1,)], [(1, 7, 0)]])
-def test_the_part_of_the_rendezvous_must_have_a_table(client, address, name, shapes):
-    client.create_job(Parts(name).rendezvous, [gradfold.Node("", one, "i64") for one in shapes], 1)
-    with pytest.raises(gradfold.ProtocolError, match="did not make its part"):
+@pytest.mark.parametrize("key, size", [("agreement", 0), ("member/1", 8), ("member/1", 801)])
+def test_the_keys_of_the_rendezvous_must_have_their_numbers(client, address, name, key, size):
+    client.put(client.create_job(Parts(name).rendezvous, [], 1), key, bytes(size))
+    with pytest.raises(gradfold.ProtocolError, match="did not make the keys of its part"):
         train_small("DistributedOptimizer", address, name)
 
 

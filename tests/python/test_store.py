@@ -18,7 +18,6 @@ torch = pytest.importorskip("torch")
 import gradfold  # noqa: E402
 from gradfold.torch import DistributedOptimizer, ElasticOptimizer, _run, _store  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
-from gradfold.torch._rendezvous import Member, Rendezvous  # noqa: E402
 from gradfold.torch._state import pack, pieces, unpack  # noqa: E402
 
 LARGE = 1 << 22  # elements
@@ -70,15 +69,6 @@ def test_a_version_is_no_larger_than_its_memory_on_the_server(store, client, nam
     job = client.create_job(Parts(name).states[0], nodes, 1)
     client.push_pull(job, 0, 0, 0, {0: np.array([[8 * LARGE, 0]])}, [0])
     assert peak_bytes(store.read) < LARGE
-
-
-def test_the_table_of_a_rendezvous_is_no_larger_than_the_own_one(client, name):
-    table = gradfold.Node("place", (1, LARGE), "i64", requires_grad=False)
-    client.create_job(Parts(name).rendezvous, [table], 64, quorum=1, grace=0.001)
-    rendezvous = Rendezvous(client, name, 0, 1, 0)
-    with contextlib.closing(rendezvous):
-        assert peak_bytes(rendezvous.watch) < LARGE
-        assert peak_bytes(lambda: rendezvous.poll(Member(False, 0, 0, ""))) < LARGE
 
 
 def test_old_versions_are_deleted(store, client, name):

@@ -1,6 +1,7 @@
 """Pushes and pulls in progress: the result of push_async(), pull_async() and push_pull_async()."""
 
 import contextlib
+import copy
 import ctypes
 import math
 import time
@@ -94,7 +95,8 @@ class Operation(Generic[Result]):
         with self._guard.lock:
             self._collect()
         if self._failure is not None:
-            raise self._failure
+            # A stored traceback would keep the caller's objects alive, until the next collection.
+            raise copy.copy(self._failure)
         return cast(Result, self._result)
 
     def cancel(self) -> None:

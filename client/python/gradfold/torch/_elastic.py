@@ -1,8 +1,8 @@
 """ElasticOptimizer: the same weights for any number of processes.
 
 1. A step has a fixed number of micro-batches. Worker number j of the job is micro-batch j.
-2. A process claims a micro-batch with an empty final push to another part of the job: a second
-   final push for one number is refused. The process pushes the gradient as worker j.
+2. Each micro-batch has a key that tells who has claimed it last, and for which step. A process
+   claims micro-batch j with a conditional put of this key, and pushes the gradient as worker j.
 3. When no number is left, every process pulls the exact means. The means do not depend on who
    computed what.
 4. If the gradient of a claimed micro-batch does not come, another process computes it again. Both
@@ -17,6 +17,7 @@
 
 import math
 import os
+import struct
 import weakref
 import zlib
 from typing import Any, Dict, Iterable, Iterator, List, Optional
@@ -25,6 +26,7 @@ import numpy as np
 import torch
 
 from .. import errors
+from .._keys import Values
 from .._log import warn
 from .._operation import Operation, PushResult
 from ._checks import Checks, read_table, table_node, write_row
@@ -42,6 +44,8 @@ from ._servers import Servers, draw, warn_of_earlier_run
 from ._state import pieces, size_of, unpack
 from ._training import STATE, ROUND, Training
 from ._wrapped import WrappedOptimizer, whole_weight
+
+_CLAIM = struct.Struct("<QQ")  # 1 + the round for which a micro-batch was claimed, and by whom
 
 
 class ElasticOptimizer(WrappedOptimizer):
@@ -105,7 +109,8 @@ class ElasticOptimizer(WrappedOptimizer):
         self._check_node = len(nodes)
         self._means: Dict[int, int] = {}  # the addresses of the last means
         self._kept: Dict[int, torch.Tensor] = {}  # each .grad that the program has made itself
-        self._process = draw.getrandbits(64)  # the sequence number of this process's claims
+        self._process = draw.getrandbits(64)  # names this process in its claims
+        self._known: Values = {}  # the claims, as this process saw them last
         self._push: Optional[Operation[PushResult]] = None
         self._averaged = False  # .grad holds the means of this step
         self._warned = False  # a warning has said that the forward pass changes attributes
@@ -127,7 +132,7 @@ class ElasticOptimizer(WrappedOptimizer):
             self._part, [*nodes, self._place], micro_batches, reduction="mean",
             retain_rounds=2 * state_every + 2, reserve_bytes=SMALL,
             non_finite="propagate" if self._training.scales_gradients else "reject")
-        servers.create(self._claims, [], micro_batches, helper=True)
+        servers.create(self._claims, [], 1, helper=True)
         servers.check_list()  # others may have started at the same time
         self._join()
         self._end = weakref.finalize(self, servers.end_forgotten_job, self._states)
@@ -156,6 +161,7 @@ class ElasticOptimizer(WrappedOptimizer):
         self._training.load(state)
         self._first: int = state["first"]  # the step that is round 0 of the job
         found = self._client.describe(self._part)
+        self._known = self._client.read(self._claims)[1]
         made = found.open_round
         # If the open round takes longer than it should, its claims belong to dead processes.
         *before, age = (one.age for one in found.rounds)
@@ -225,17 +231,33 @@ class ElasticOptimizer(WrappedOptimizer):
         """Computes what no other process has claimed, and waits for the means."""
         for i in range(self._micro_batches):
             j = (self._process + i) % self._micro_batches
-            try:
-                self._ask(self._client.push, self._claims, self._job_round, j, self._process,
-                          final=True)
-            except errors.InvalidArgument:  # another process has claimed this micro-batch
+            if not self._claim(j):
                 continue
-            except errors.StaleRound:  # all micro-batches are claimed
-                break
             if j == 0:
                 self._store_state()
             yield from self._compute(j)
         yield from self._collect()
+
+    def _claim(self, j: int) -> bool:
+        """Returns True if micro-batch j of this step belongs to this process. A read travels with
+        each put, so no micro-batch that is known to be taken costs a trip to the server."""
+        key, mine = str(j), (self._job_round + 1, self._process)
+        while True:
+            version, value = self._known.get(key, (0, None))
+            claim = _CLAIM.unpack(value) if value else (0, 0)
+            if claim[0] > self._job_round:
+                return claim == mine
+            if claim[0] < self._job_round:  # another training has the name of the job now
+                raise errors.FutureRound(f"nobody has claimed the step before step {self.round}")
+            read = self._client.read_async(self._claims, timeout=math.inf)
+            try:
+                won = self._ask(self._client.put, self._claims, key, _CLAIM.pack(*mine),
+                                if_version=version)
+                self._known = self._ask(read.wait)[1]
+            finally:
+                read.cancel()
+            if won:
+                self._known[key] = won, _CLAIM.pack(*mine)
 
     def _clear(self) -> None:
         """A gradient of an earlier step would differ between processes."""

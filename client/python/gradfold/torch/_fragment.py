@@ -23,6 +23,7 @@ change from the rounded weights with which it began, so that nobody pushes a rou
 the encoding takes away from a change is added to the next one. The server does the same with the
 means."""
 
+import contextlib
 import math
 import threading
 import time
@@ -54,6 +55,7 @@ from ._state import Pieces, pieces, size_of, unpack
 from ._training import NONE, SURROUNDINGS, Training
 
 _WORKERS = 1024  # a worker chooses one of so many numbers
+_NUMBER_SECONDS = 3600.0  # a worker keeps its number for so long after a push
 _USUAL_WORKERS = 4  # the server reserves memory for so many pushes, or for those of min_workers
 WIRE = {"f32": "f32", "bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # dtypes of nodes
 _SAMPLE = 4096  # elements of a change that are compared with those of other workers
@@ -206,7 +208,7 @@ class Fragment:
         self._was_refused = False  # the server has had no memory for a push of this worker
         self._stores = False  # it is the turn of this worker to store the state
         self._news: Any = None  # surroundings of another worker that this one has yet to load
-        self._number = draw.randrange(_WORKERS)
+        self._number, self._claim = draw.randrange(_WORKERS), 0  # and the version of its key
         self._began = self._local.read()  # the local weights without the steps since the last push
         self._rest: Union[NDArray[Any], float] = 0.0  # what the encoding took away from a change
         self._first = 0  # the round of the common weights in which the job began
@@ -310,6 +312,8 @@ class Fragment:
             if self.common.round <= (self._first + made if self.origin == mine[1] else 0):
                 break
             self._replace(made, *mine)
+        with contextlib.suppress(errors.NotFound):  # the first push deals with a replaced run
+            self._claim_number()  # now, while the server has the memory for keys
         self._follow(self._first + made)
         self.common = self._newest
         self._joined = self.common.round
@@ -404,6 +408,7 @@ class Fragment:
         sequence = draw.getrandbits(64)
         # The web page needs the weight as a scalar for its means.
         scalars = {**self._scalars.take(), "weight": float(steps)} if self._scalars else {}
+        self._claim_number()
         patience = Patience(self._servers.timeout)
         while True:
             try:
@@ -413,8 +418,6 @@ class Fragment:
                 if counted == 0 and self._options.min_workers > 1:
                     self._end_first_round()
                 return self._first + counted
-            except errors.InvalidArgument:  # another worker has the same number
-                self._number = draw.randrange(_WORKERS)
             except errors.ResourceExhausted as error:  # the next round can have room
                 if patience.is_over:
                     raise
@@ -424,6 +427,16 @@ class Fragment:
                 time.sleep(_REFUSED_SECONDS)
             except errors.NonFinite as error:
                 raise errors.NonFinite(f"this worker has diverged: {error}") from error
+
+    def _claim_number(self) -> None:
+        """Renews the key of this worker's number. Draws another number if the key is taken."""
+        while True:
+            had, self._claim = self._claim, self._client.put(
+                self._part, str(self._number), b"", if_version=self._claim, lease=_NUMBER_SECONDS)
+            if self._claim:
+                return
+            if not had:
+                self._number = draw.randrange(_WORKERS)
 
     def _end_first_round(self) -> None:
         """Ends the first round when as many workers as needed are there. The server would wait for

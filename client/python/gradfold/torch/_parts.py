@@ -57,9 +57,9 @@ class Parts:
         self.left = Series(job, "left", fragment)  # for each run: a barrier before it begins
         self.loaded = Series(job, "loaded", fragment)  # for each run: a barrier after the loading
         self.reservation = Part(job, f"reservation.{fragment}", fragment)  # memory for later parts
-        self.rendezvous = Part(job, "meeting")  # running trainings use this name, so it stays
+        self.rendezvous = Part(job, "meeting")  # keys: the workers that wait for each other
         self.gradients = Part(job)  # the gradients of ElasticOptimizer
-        self.claims = Part(job, "claims")  # which process computes which micro-batch
+        self.claims = Part(job, "claims")  # keys: which process computes which micro-batch
 
     def saved(self, loop: int) -> Series:
         """The states of a loop of a program under `gradfold run`."""

@@ -48,6 +48,7 @@ _PATIENCE = 1.0  # seconds until a worker that waits joins the rendezvous
 _ANSWER_SECONDS = 2.0  # the timeout of the question who is missing
 _PROGRESS_SECONDS = 2.0  # the time between two questions about the progress of other workers
 _STORE_COST = 0.01  # the part of the time that storing states may take
+_MEMBER_BYTES = 1 << 15  # the server's lists for one worker, in the rendezvous and in barriers
 _STATE = {**STATE, "exchanges": int}  # the form of a state, for unpack()
 _open: List["Run"] = []  # the runs of this process
 _loaded: Dict[str, Any] = {}  # states of further jobs that the first run of this process has found
@@ -79,7 +80,7 @@ class Run:
         self._together: List[Run] = []  # runs of one loop: the first one stores the states of all
         self._trains = False  # this process has had the common state
         self._exchanges = 0  # the number of exchanges in all runs of this training
-        self._number, self._place = 0, ""  # Agreement.run and Agreement.place of the current run
+        self._number = self._server = 0  # Agreement.run and Agreement.server of the current run
 
     def join(self) -> None:
         """Waits for the other workers, and loads the newest state."""
@@ -163,7 +164,6 @@ class Run:
 
     def _release(self) -> None:
         self._exchange.cancel()
-        self._rendezvous.close()
         if self in _open:
             _open.remove(self)
             self._together.remove(self)
@@ -245,7 +245,7 @@ class Run:
 
     def _needed(self, state_bytes: int) -> int:
         """The memory for a run or for a state that is sent, and for the rendezvous and barriers."""
-        return self._rendezvous.server_bytes + max(
+        return _MEMBER_BYTES * self._world_size + max(
             run_bytes(self._exchange.nodes, self._world_size), version_bytes(state_bytes))
 
     def _store(self) -> None:
@@ -303,10 +303,11 @@ class Run:
 
     def _check_server(self, error: errors.Error) -> None:
         """Finds out why the server does not have the run: a restart, or another process."""
-        if self._rendezvous.was_replaced(self._place):
+        fate = self._rendezvous.fate(self._server)
+        if fate == "replaced":
             raise errors.NotFound(f"{self._name} was replaced: its run was deleted, or another "
                                   "process was started with its rank") from error
-        if self._rendezvous.was_deleted():
+        if fate == "deleted":
             self._states.withdraw()
             self._reservation.withdraw()
             raise errors.NotFound(f"job '{self._job}' was deleted, so worker {self._rank} "
@@ -324,7 +325,7 @@ class Run:
                 raise RuntimeError(f"{self._name} was replaced while it did not answer")
             self._exchange.cancel()
             earlier = {self._number, *self._rendezvous.runs} - {0, agreement.run}
-            self._number, self._place = agreement.run, agreement.place
+            self._number, self._server = agreement.run, agreement.server
             try:
                 own = self._state_to_send() if agreement.source == self._rank else []
                 new, size = self._pass_barrier(self._parts.left, earlier, size_of(own))
@@ -344,7 +345,6 @@ class Run:
             finally:
                 self._barrier = None
             agreement = new
-        self._rendezvous.watch()
         return caught_up
 
     def _approach(self, barriers: Series) -> Job:
@@ -443,8 +443,7 @@ class Run:
                     self._store_and_end()
                 if patience.waited < delay:
                     continue
-                step = self._exchanges if self._trains else self._training.round
-                found = self._rendezvous.poll(Member(self._trains, step, self._number, self._place))
+                found = self._poll()
                 if found is not None:
                     return found
                 if patience.waited > ask_at:
@@ -458,6 +457,14 @@ class Run:
             return None
         finally:
             self._rendezvous.leave()
+
+    def _poll(self) -> Optional[Agreement]:
+        step = self._exchanges if self._trains else self._training.round
+        try:
+            return self._rendezvous.poll(Member(self._trains, step, self._number, self._server))
+        except errors.NotFound as error:
+            self._check_server(error)
+            return None
 
     def _complaint(self, seconds: float) -> str:
         me = f"{self._name} has waited {seconds:.0f} s for"
