@@ -454,6 +454,7 @@ static bool start_server(void)
 {
     const uint64_t time_ms = p.rig.now_ms;
     struct core_config config = rig_config();
+    config.share_bytes_min = 1;
     config.uses_segments = below(4) == 0;
     rig_init_stored(&p.rig, config, disk_store_new(&p.sizes));
     p.rig.now_ms = time_ms;
@@ -576,6 +577,8 @@ int main(int argc, char **argv)
     int64_t start = now_ms();
     for (; p.losses < losses && p.failure == NULL; seed++)
         play(seed, LOSSES_PER_HISTORY);
+    if (p.failure == NULL && p.losses >= 1000 && p.in_place == 0)
+        p.failure = "no round was folded in place, so the test has missed such rounds";
     double seconds = (double)(now_ms() - start + 1) / 1000;
     if (p.failure != NULL)
         printf("seed %lu: %s\nreplay: test_power --seed %lu --losses 1\n", (unsigned long)p.seed,
