@@ -216,7 +216,7 @@ def memory_rows(bench, chosen, skipped):
     skipped.append("peers in the memory row: MPI and gloo have no server that holds a round")
     workers, size = max(chosen.workers), max(chosen.sizes)
     w = words(workers, size, chosen.rounds)
-    memory = max(8 * size, 16 * MIB)  # six models for tensors: the sums take three
+    memory = max(9 * size, 16 * MIB)  # the job reserves eight models at most
     contestants = [bench.gradfold_round(over, w) for over in chosen.transports]
     contestants += [bench.gradfold_round(over, w, f"--memory {bytes_text(memory)},",
                                          ["--memory", str(memory)])

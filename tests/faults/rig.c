@@ -20,7 +20,7 @@ static void read_options(struct server_options *options)
     options->has_admin = false;
     options->threads = 2;
     options->max_connections = 32;
-    options->staging_bytes = options->result_bytes = options->accumulator_bytes = 64 << 20;
+    options->job_bytes = 256 << 20;
 }
 
 /* An address in 127.0.0.0/8 for this process only. A client may still try to connect to a stopped

@@ -75,9 +75,10 @@ static void small_created(struct rig *rig)
     with(rig, &small);
 }
 
-static void little_staging(struct rig *rig)
+/* A push has 32 KiB. Sums and accumulators take as much as 7 of them, so fewer than 8 fit. */
+static void little_memory(struct rig *rig)
 {
-    rig->options.staging_bytes = 160 << 10;
+    rig->options.job_bytes = 15 * (32 << 10);
 }
 
 /* -- Pulls -- */
@@ -175,12 +176,16 @@ static void close_round(struct rig *rig)
     rig_pull(rig, 0, 0, 0, 3);
 }
 
-/* Pushes three times the size of the staging memory. */
+/* Pushes three times what the job has planned. */
 static void push_much(struct rig *rig)
 {
     for (uint32_t i = 0; i < 12; i++)
         rig_push(rig, 0, 0, i % 4, 1 + i / 4, i >= 8);
     rig_pull(rig, 0, 0, 0, 2);
+    if (rig->strict) {
+        rig_look(rig);
+        must(rig->stats.folds_early > 0);
+    }
 }
 
 static void push_four(struct rig *rig)
@@ -208,8 +213,8 @@ const struct scenario round_scenarios[] = {
     {"pull-expected", NULL, expecting_created, pull_expected, false},
     {"quorum-grace", NULL, quorate_created, quorum, false},
     {"close-round", NULL, small_created, close_round, false},
-    {"early-fold", little_staging, tight_created, push_much, false},
-    {"early-fold-in-order", little_staging, in_order_created, push_much, false},
+    {"early-fold", little_memory, tight_created, push_much, false},
+    {"early-fold-in-order", little_memory, in_order_created, push_much, false},
     {"in-order", NULL, in_order_created, push_four, false},
     {"mean", NULL, mean_created, push_four, false},
     {"many-rounds", NULL, forgetful_created, many_rounds, false},

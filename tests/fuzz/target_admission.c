@@ -1,19 +1,27 @@
 /* The bytes of a header become a decision of the core. tests/support/core_rig.h carries out the
  * core's actions at once.
  *
- * Input: the budgets (1 byte), then records. A record's control byte:
+ * Input: the settings (1 byte), then records. The settings:
+ *
+ *   bits 0-3  the memory, from 2 MiB down
+ *   bits 4-5  the quota of peers 2 and 3: none, a half, a quarter or an eighth of the memory
+ *   bit 6     a job without workers is gone after 100 ms
+ *
+ * A record's control byte:
  *
  *   bits 0-1  the peer
- *   bits 2-4  what happens first: 1 time passes, 2 folds stop or go on, 4 the peer is lost, 5 the
- *             peer's body is completed, 6 the peer's body is dropped
+ *   bits 2-4  what happens first: 1 time passes, 2 folds stop or go on, 3 the oldest job ends,
+ *             4 the peer is lost, 5 the peer's body is completed, 6 the peer's body is dropped
  *   bit 5     only half of the body comes
+ *   bit 7     the time that passes is more than a day
  *
- * An unpacked header must take bounded memory. Strings that reach the core must be UTF-8. Budgets
- * must hold after each step. When all jobs are deleted, all memory must be free. */
+ * An unpacked header must take bounded memory. Strings that reach the core must be UTF-8. The
+ * accounts must be right after each step. When all jobs are deleted, all memory must be free. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
+#include "core/state.h"
 #include "core_rig.h"
 #include "fuzz.h"
 #include "message_strings.h"
@@ -32,15 +40,34 @@ const struct record_format record_format = {1, 1, &gradfold__v1__request__descri
 struct story {
     struct rig rig;
     struct arena arena;
+    struct quota quota;
 };
+
+/* Adds the accounts of the parts up again. */
+static void check_accounts(const struct core *core)
+{
+    uint64_t reserved = 0, lent = 0;
+    for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
+        must(job->reserved_bytes == memory_of_job(job, NULL, NULL));
+        reserved += job->reserved_bytes;
+        for (const struct part *p = NULL; (p = job_next_part(job, p)) != NULL;) {
+            must(p->reserved_bytes == room_bytes(p, &p->room));
+            must(atomic_load(&p->accumulators.bytes_used) <= p->room.accumulators);
+            lent +=
+                left_of(p->sums_bytes, p->room.sums) + left_of(p->staged_bytes, p->room.staging);
+        }
+    }
+    must(core->memory.reserved == reserved);
+    must(reserved <= core->memory.max);
+    must(list_empty(&core->deleted_parts) ? core->memory.lent == lent : core->memory.lent >= lent);
+}
 
 static void check(const struct story *s)
 {
     struct core_stats stats;
     core_stats(s->rig.core, &stats);
-    must(stats.staging_used <= stats.staging_max);
-    must(stats.results_used <= stats.results_max);
-    must(stats.accumulators_used <= stats.accumulators_max);
+    check_accounts(s->rig.core);
+    must(stats.staging_used + stats.results_used + stats.accumulators_used <= stats.memory_max);
     must(stats.pushes_waiting + stats.bodies_receiving <= PEERS);
     must(stats.pushes_discarded <= stats.pushes_accepted);
 }
@@ -102,6 +129,15 @@ static void lose(struct story *s, struct peer *peer)
 
 /* -- Records -- */
 
+static void end_oldest_job(struct story *s, struct peer *peer)
+{
+    const struct job *job = core_next_job(s->rig.core, NULL);
+    char name[LIMIT_NAME + 1];
+    snprintf(name, sizeof name, "%s", job == NULL ? "none" : job->name);
+    step(s,
+         (struct event){.kind = EVENT_DELETE_JOB, .peer = peer, .job = name, .when_needed = true});
+}
+
 static void before(struct story *s, struct peer *peer, const struct input_record *record)
 {
     switch (record->control >> 2 & 7) {
@@ -112,6 +148,9 @@ static void before(struct story *s, struct peer *peer, const struct input_record
     case 2:
         s->rig.hold_folds = !s->rig.hold_folds;
         step(s, (struct event){.kind = EVENT_TICK});
+        break;
+    case 3:
+        end_oldest_job(s, peer);
         break;
     case 4:
         lose(s, peer);
@@ -127,6 +166,15 @@ static void before(struct story *s, struct peer *peer, const struct input_record
     }
 }
 
+/* The reply to a CreateJob of a peer with the quota is in the rig. */
+static void check_quota(const struct story *s, const char *name)
+{
+    const struct job *job = core_find_job(s->rig.core, name);
+    for (size_t i = 0; i < s->rig.n_replies; i++)
+        if (s->rig.replies[i].created && job != NULL && job->n_parts == 1)
+            must(job->reserved_bytes <= s->quota.bytes);
+}
+
 static void ask(struct story *s, struct peer *peer, const Gradfold__V1__Request *message,
                 const struct input_record *record)
 {
@@ -139,7 +187,10 @@ static void ask(struct story *s, struct peer *peer, const Gradfold__V1__Request 
     if (request.event.kind == EVENT_PUSH && peer->intake.state != INTAKE_NONE)
         lose(s, peer); /* one push at a time */
     request.event.peer = peer;
+    peer->quota = peer >= &s->rig.peers[2] ? s->quota : (struct quota){.bytes = 0};
     step(s, request.event);
+    if (request.event.kind == EVENT_CREATE_JOB && peer->quota.bytes > 0)
+        check_quota(s, request.event.spec->job);
     if (request.event.kind == EVENT_PUSH && peer->intake.state == INTAKE_GRANTED) {
         uint64_t room;
         body_room(&peer->intake, &room);
@@ -200,6 +251,7 @@ static void finish(struct story *s)
         lose(s, &s->rig.peers[i]);
     core_stats(s->rig.core, &stats);
     must(stats.staging_used == 0 && stats.results_used == 0 && stats.accumulators_used == 0);
+    must(stats.memory_used == 0 && stats.memory_lent == 0 && s->rig.core->memory.used == 0);
     must(stats.pushes_waiting == 0 && stats.pulls_waiting == 0 && stats.folds_running == 0);
     must(core_idle(s->rig.core));
     rig_free(&s->rig);
@@ -209,13 +261,14 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t n)
 {
     struct span in = {data, n};
     struct input_record record;
-    struct core_config config = rig_config();
-    uint8_t budgets = input_u8(&in);
+    const uint8_t settings = input_u8(&in);
+    const unsigned share = settings >> 4 & 3;
+    struct core_config config =
+        rig_config_of((settings & 1 ? 3u << 19 : 2u << 20) >> (settings >> 1 & 7));
     struct story *s = calloc(1, sizeof *s);
-    config.staging_bytes >>= budgets & 7;
-    config.result_bytes >>= budgets >> 3 & 3;
-    config.accumulator_bytes >>= budgets >> 5;
+    config.job_timeout_ms = settings & 0x40 ? 100 : 0;
     must(s != NULL && rig_init(&s->rig, &config));
+    s->quota.bytes = share == 0 ? 0 : config.memory_bytes >> share;
     arena_init(&s->arena, ARENA_BYTES);
     for (size_t i = 0; i < RECORDS_MAX && record_take(&in, &record_format, &record); i++)
         handle(s, &record);

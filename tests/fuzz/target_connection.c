@@ -253,9 +253,7 @@ static void on_stopped(void *ctx)
 static void scene_begin(struct scene *s)
 {
     s->options = (struct server_options){
-        .staging_bytes = 2 << 10,
-        .result_bytes = 256 << 10,
-        .accumulator_bytes = 32 << 10,
+        .job_bytes = 512 << 10,
         .max_body_bytes = 16 << 10,
         .max_connections = 10,
         .idle_ms = 60000,

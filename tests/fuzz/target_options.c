@@ -55,8 +55,8 @@ static void check_options(const struct server_options *o)
     if (o->has_admin)
         check_address(&o->admin);
     must(memchr(o->port_file, '\0', sizeof o->port_file) != NULL);
-    must(o->staging_bytes >= 1 << 20 && o->result_bytes >= 1 << 20);
-    must(o->accumulator_bytes >= 1 << 20 && o->max_body_bytes >= 1);
+    must(o->job_bytes >= 1 << 20 && o->connection_bytes >= 1 << 20);
+    must(o->job_timeout_ms >= 1 && o->max_body_bytes >= 1);
     must(o->max_connections >= 1 && o->max_connections <= 1000000 && o->threads >= 1);
     must(o->idle_ms >= 1 && o->idle_ms <= 86400000);
     must(o->log_level <= LOG_LEVEL_DEBUG && o->log_format <= LOG_FORMAT_JSON);

@@ -13,6 +13,10 @@ from xxh3 import xxh3_64
 
 numbers = itertools.count(1000)  # tests choose smaller sequences themselves
 
+# A job with this round_bytes folds early. It reserves 8 times its sums: 3 for the sums of rounds,
+# 1 for a push and 4 for accumulators. With less than 9 times, a second push has to wait.
+FOLDS_EARLY = 1 << 32
+
 
 def tensor(node, values=(), dtype=F32, shape=None, data=None):
     """Returns (contribution, bytes). Without `shape`, the tensor is a vector."""
@@ -82,6 +86,8 @@ class ServerCase(unittest.TestCase):
             "pushes_waiting",
             "pulls_waiting",
             "folds_running",
+            "memory_used_bytes",
+            "memory_lent_bytes",
             "staging_used_bytes",
             "results_used_bytes",
             "accumulators_used_bytes",

@@ -7,7 +7,8 @@ from case import ServerCase, push_message, tensor
 from wire import F32, INVALID_ARGUMENT, OK, PREFIX, node
 
 MIB = 1 << 20
-ACCOUNTS = ("memory_used_bytes", "staging_kept_bytes", "jobs_used_bytes")
+ACCOUNTS = ("staging_used_bytes", "results_used_bytes", "accumulators_used_bytes",
+            "memory_kept_bytes")
 
 
 class Accounts(ServerCase):
@@ -70,15 +71,13 @@ class Accounts(ServerCase):
         self.expect_accounted(attack)
 
     def test_lists_of_tensors_whose_body_does_not_come(self):
-        """A repeated push has no staging, like one that waits."""
         job, n = self.vector_job(1), 8000
         self.addCleanup(self.conn.call, "delete_job", job=job)
         message, body = push_message(job, [tensor(0, [1])] * n)
-        self.expect(self.conn.call("push", message, body), OK)
-        before, conn = self.metric("jobs_used_bytes"), self.connect()
+        before, conn = self.metric("staging_used_bytes"), self.connect()
         header = wire.request_header("push", 1, message)
         conn.send_raw(PREFIX.pack(wire.MAGIC, len(header), len(body)) + header)
         self.until_metric("bodies_receiving", 1)
-        self.assertGreater(self.metric("jobs_used_bytes"), before + 16 * n)
+        self.assertGreater(self.metric("staging_used_bytes"), before + 16 * n)
         conn.close()
-        self.until_metric("jobs_used_bytes", before)
+        self.until_metric("staging_used_bytes", before)

@@ -1,15 +1,15 @@
-"""Pushes wait while the memory is full. RESOURCE_EXHAUSTED comes only if a push never fits."""
+"""Pushes wait while their job has no room. They are refused only if they would wait for ever."""
 
 import threading
 import unittest
 
 import wire
-from case import ServerCase, push_message, tensor
+from case import FOLDS_EARLY, ServerCase, push_message, tensor
 from server import wait_until
 from wire import ACCEPTED, F32, NOT_FOUND, OK, RESOURCE_EXHAUSTED, STALE_ROUND, node
 
-MEMORY = 92 << 20  # 69 MiB are for tensors, and the sums of a job take 60 of them
-BIG = (4 << 20) // 4  # elements; the rest has room for one such push, not for two
+MEMORY = 36 << 20  # a job reserves 32 MiB, and nothing is left for a second push
+BIG = (4 << 20) // 4  # elements
 BLOCKED = 0.2
 
 
@@ -30,11 +30,15 @@ class Budget(ServerCase):
     def setUp(self):
         super().setUp()
         self.until_calm()
-        self.job = self.new_job(4)
+        self.job = self.new_job(4, round_bytes=FOLDS_EARLY)
 
     def new_job(self, workers, **fields):
-        nodes = [node(F32, [BIG]), node(F32, [BIG * 3]), node(F32, [BIG])]
-        return self.create(nodes, workers, **fields)
+        return self.create([node(F32, [BIG]), node(F32, [1])], workers, **fields)
+
+    def replace_by_quorum_job(self):
+        """The new job cannot fold early, and has room for one push."""
+        self.expect(self.conn.call("delete_job", job=self.job), OK)
+        self.job = self.new_job(2, quorum=1, retain_rounds=6, round_bytes=4 * BIG)
 
     def send_push(self, tensors, **fields):
         """Sends a push that may get no reply yet. Returns (connection, id, bytes that were not
@@ -57,15 +61,17 @@ class Budget(ServerCase):
         self.assertEqual(set(values[0]), {float(count)})
 
     def test_a_push_that_can_never_fit_is_refused_and_its_body_dropped(self):
-        data = tensor(1, data=bytes(BIG * 12))
-        self.push(self.job, [data], RESOURCE_EXHAUSTED)
+        self.expect(self.push(self.job, big() * 2, RESOURCE_EXHAUSTED), RESOURCE_EXHAUSTED,
+                    "larger than planned", r"needs another \d+ bytes")
         self.expect_alive(self.conn)
         self.accept(self.job, big())
         self.close_check(1)
 
     def test_many_times_the_budget_goes_through_one_after_the_other(self):
+        before = self.metric("folds_early_total")
         for _ in range(8):
             self.accept(self.job, big())
+        self.assertEqual(self.metric("folds_early_total"), before + 7)
         self.close_check(8)
 
     def test_many_at_once_go_through_in_the_end(self):
@@ -129,7 +135,7 @@ class Budget(ServerCase):
         self.expect(holder.wait(held), STALE_ROUND)
         waiter.send_raw(tail)
         self.expect(waiter.wait(id), STALE_ROUND)
-        self.pull_closed(self.job, 0, [2])
+        self.pull_closed(self.job, 0, [1])
 
     def test_a_waiting_push_is_checked_again_job_deleted(self):
         holder, held, rest = self.half_push(self.job, big())
@@ -165,7 +171,7 @@ class Budget(ServerCase):
         self.close_check(1)
 
     def test_nothing_in_progress_can_free_staging(self):
-        self.job = self.new_job(2, quorum=1)
+        self.replace_by_quorum_job()
         self.accept(self.job, big(), worker=0)
         self.push(self.job, big(), RESOURCE_EXHAUSTED, worker=0)
         self.accept(self.job, worker=0, final=True)
@@ -177,7 +183,7 @@ class Budget(ServerCase):
         self.accept(self.job, big(), round=1, final=True)
 
     def test_closing_frees_what_a_worker_that_is_not_final_has_staged(self):
-        self.job = self.new_job(2, quorum=1)
+        self.replace_by_quorum_job()
         self.accept(self.job, big(), worker=1)
         self.push(self.job, big(), RESOURCE_EXHAUSTED, worker=0)
         self.accept(self.job, worker=0, final=True)
@@ -186,10 +192,9 @@ class Budget(ServerCase):
         self.assertEqual(set(self.pull_closed(self.job, 1)[1][0]), {1.0})
 
     def test_deleting_a_job_frees_what_it_has_staged(self):
-        self.job = self.new_job(2, quorum=1)
+        self.replace_by_quorum_job()
         self.accept(self.job, big(), worker=1)
-        self.expect(self.conn.call("delete_job", job=self.job), OK)
-        self.job = self.new_job(2, quorum=1)
+        self.replace_by_quorum_job()
         self.accept(self.job, big(), worker=1)
         self.expect(self.conn.call("delete_job", job=self.job), OK)
 

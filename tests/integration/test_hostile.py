@@ -13,7 +13,7 @@ import time
 import unittest
 
 import wire
-from case import ServerCase, long_pull, push_message, tensor
+from case import FOLDS_EARLY, ServerCase, long_pull, push_message, tensor
 from fuse import StuckFile
 from protobuf import bytes_field
 from server import Server, wait_until
@@ -54,28 +54,29 @@ class HostileTest(ServerCase):
         self.assertLess(self.growth(attack), 64 * MIB)
 
 
-class SmallBudgetTest(ServerCase):
-    OPTIONS = ("--memory", "256MiB")
+class SmallMemoryTest(ServerCase):
+    OPTIONS = ("--memory", "64MiB")
 
     def test_a_job_with_long_lists_is_refused(self):
         spec = self.spec([], world_size=65536, retain_rounds=32)
         reply = self.conn.call("create_job", spec=spec)
-        self.expect(reply, RESOURCE_EXHAUSTED, r"of 16777216 are left \(--memory\)")
+        self.expect(reply, RESOURCE_EXHAUSTED, r"of 62914560 are free \(--memory\)")
         self.expect_alive()
 
 
 class StallTest(ServerCase):
-    """Clients that send or read nearly nothing must not stop the job of another client."""
+    """Clients that send or read nearly nothing must not stop the other workers of a job."""
 
-    OPTIONS = ("--idle-timeout", "1s", "--memory", "25MiB")
-    ELEMENTS = 450000  # 2 MiB with the rounding; after the sums, there is room for 4 of them
+    OPTIONS = ("--idle-timeout", "1s", "--memory", "16MiB")
+    ELEMENTS = 450000  # there is room for one push
 
     def test_senders_of_a_few_bytes_lose_their_connection(self):
-        slow, victim = self.vector_job(self.ELEMENTS), self.vector_job(self.ELEMENTS)
+        job = self.vector_job(self.ELEMENTS, round_bytes=FOLDS_EARLY)
         data = bytes(4 * self.ELEMENTS)
-        senders = [self.half_push(slow, [tensor(0, data=data)], cut=1)[0] for _ in range(5)]
+        senders = [self.half_push(job, [tensor(0, data=data)], cut=1)[0] for _ in range(3)]
+        wait_until(lambda: self.metric("pushes_waiting") > 0, "a sender waits")
         conn = self.connect()
-        message, body = push_message(victim, [tensor(0, data=data)])
+        message, body = push_message(job, [tensor(0, data=data)])
         id = conn.send("push", message, body)
         conn.sock.settimeout(0.1)
         end = time.monotonic() + wire.DEADLINE
@@ -125,7 +126,7 @@ class StarvingTest(ServerCase):
             yield spec.name
 
     def test_empty_jobs_do_not_stop_a_training(self):
-        job = self.vector_job(4, 4)
+        job = self.vector_job(4, 4, round_bytes=4 * 8 * 16)
         for world_size in (4096, 256, 1):
             list(self.create_until_refused([], world_size))
         for round, worker, i in itertools.product(range(5), range(4), range(8)):

@@ -6,11 +6,11 @@ import time
 import unittest
 
 import wire
-from case import ServerCase, tensor
+from case import FOLDS_EARLY, ServerCase, tensor
 from wire import F32, MAGIC, OK, PREFIX, node
 
 IDLE = 1.0
-BIG = (5 << 19) // 4  # elements; besides the sums, 16 MiB have room for one such push, not for two
+BIG = 450000  # elements; 16 MiB have room for one such push, not for two
 
 
 class Idle(ServerCase):
@@ -88,7 +88,7 @@ class Slow(ServerCase):
         self.assertEqual(self.close_and_pull(job), [[3, 4]])
 
     def test_its_staging_goes_to_who_waited_and_waiting_for_the_budget_is_not_idle(self):
-        job = self.create([node(F32, [BIG])], 2)
+        job = self.create([node(F32, [BIG])], 2, round_bytes=FOLDS_EARLY)
         data = [tensor(0, data=b"\0\0\x80\x3f" * BIG)]
         self.until_calm()
         holder, _, _ = self.half_push(job, data)
@@ -96,6 +96,7 @@ class Slow(ServerCase):
         second, held, rest = self.half_push(job, data, cut=1000)
         sender = threading.Thread(target=second.send_raw, args=(rest,))
         sender.start()
+        self.until_metric("pushes_waiting", 1)
         self.assertTrue(holder.ended())
         self.expect(second.wait(held), OK)
         sender.join()

@@ -7,8 +7,7 @@ import struct
 
 from case import ServerCase, push_message, tensor
 from server import Server
-from shared import SharedCase, lying
-from wire import DEADLINE, DEADLINE_EXCEEDED, F32, F64, OK, RESOURCE_EXHAUSTED, new, node
+from wire import DEADLINE, F32, F64, OK, RESOURCE_EXHAUSTED, new, node
 
 MIB = 1 << 20
 WORKERS = 4
@@ -28,8 +27,9 @@ class OtherJobs(ServerCase):
                         final=i == PUSHES - 1)
         self.pull_closed(job, round, [0])
 
-    def test_parts_that_fill_the_memory_for_jobs(self):
-        good, evil = self.create([node(F32, [4])], WORKERS), self.connect()
+    def test_parts_that_fill_the_memory(self):
+        good = self.vector_job(4, WORKERS, round_bytes=WORKERS * PUSHES * 16)
+        evil = self.connect()
         for round in range(3):
             self.make_round(good, round)
         names, made = map(str, itertools.count()), 0
@@ -102,33 +102,19 @@ class Turns(ServerCase):
             self.assertEqual(self.pull_closed(job)[1], [[count] * 1024])
 
 
-class FullStaging(SharedCase):
-    OPTIONS = ("--memory", "64MiB")
-
-    def test_a_push_in_shared_memory_waits_for_a_late_worker(self):
-        """The staging has no room for one push, but the two together need none."""
-        size, late = 4 * MIB + 1, self.connect_local()
-        job = self.vector_job(size, 2, retain_rounds=1)
-        self.buffer(4 * size)
-        self.buffer(4 * size, conn=late)
-        first = self.send_shared(job, [lying(0, 1, 0, [size])], final=True)
-        self.pull(job, wait_ms=300, code=DEADLINE_EXCEEDED)  # longer than IN_PLACE_WAIT_MS
-        self.push_shared(job, [lying(0, 1, 0, [size])], conn=late, worker=1, final=True)
-        self.expect(self.local.wait(first), OK)
-
-
 class Keys(ServerCase):
     OPTIONS = ("--memory", "16MiB")
 
-    def test_the_parts_of_a_job_have_one_share_for_their_keys(self):
+    def test_the_keys_of_a_job_leave_the_room_of_another_one(self):
         good, parts = self.vector_job(), [str(i) for i in range(20)]
         for part in parts:
             self.create([], name="evil", part=part)
         for part in parts:
             while self.conn.call("push", *push_message("evil", part=part)).code == OK:
                 pass
-        for _ in range(500):
-            self.accept(good)
+        for round in range(500):
+            self.accept(good, [tensor(0, [1] * 4)], round=round, final=True)
+            self.pull_closed(good, round)
 
 
 class Descriptors(ServerCase):

@@ -17,7 +17,7 @@ import urllib.request
 
 import exact
 import wire
-from case import push_message, tensor
+from case import FOLDS_EARLY, push_message, tensor
 from server import BIN, Server, wait_until
 from test_process import has_ipv6
 from wire import ACCEPTED, F32, OK, UNAUTHENTICATED
@@ -107,7 +107,7 @@ class SecureServer(Server):
 class Tls(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.server = SecureServer("--memory", "118MiB").start()
+        cls.server = SecureServer("--memory", "112MiB").start()
 
     @classmethod
     def tearDownClass(cls):
@@ -175,16 +175,16 @@ class Tls(unittest.TestCase):
         """The next push has to wait for staging. Its bytes are decrypted already then, and no event
         of the socket tells the server about them."""
         conn = self.secure()
-        size = 3 << 20  # elements: besides the sums, one push fits into the memory, two do not
-        for name in ("first", "second"):
-            spec = wire.new("JobSpec", name=name, nodes=[wire.node(F32, [size])], world_size=1)
-            self.assertEqual(conn.call("create_job", spec=spec).code, OK)
+        size = 3 << 20  # elements: the job has room for one push, and none is left to lend
+        spec = wire.new("JobSpec", name="tight", nodes=[wire.node(F32, [size])], world_size=1,
+                        round_bytes=FOLDS_EARLY)
+        self.assertEqual(conn.call("create_job", spec=spec).code, OK)
+        self.addCleanup(conn.call, "delete_job", job="tight")
         body = bytes(4 * size)
         frames = []
-        for name in ("first", "second"):
-            message, _ = push_message(name, [tensor(0, data=body)], worker=0, final=True)
-            header = wire.request_header("push", 7 + len(frames), message)
-            frames.append(wire.frame(header, body))
+        for id in (7, 8):
+            message, _ = push_message("tight", [tensor(0, data=body)])
+            frames.append(wire.frame(wire.request_header("push", id, message), body))
         end = len(frames[0]) - 100
         conn.sock.sendall(frames[0][:end])
         conn.sock.sendall(frames[0][end:] + frames[1][:2000])
@@ -192,6 +192,7 @@ class Tls(unittest.TestCase):
         for id in (7, 8):
             reply = conn.receive()
             self.assertEqual((reply.id, reply.code), (id, OK))
+        self.assertEqual(self.server.metric("gradfoldd_folds_early_total"), 1)
 
     def test_older_versions_of_tls_are_refused(self):
         context = any_server()

@@ -11,7 +11,10 @@
  *      server stops normally, and sometimes the disk is full for a while.
  *   4. A new core continues from what the disk has. Workers repeat what has no answer.
  *   5. Each pulled sum must have each worker's tensor once. No round may wait for a push that the
- *      disk has lost. */
+ *      disk has lost.
+ *
+ * Each server has another amount of memory, often less than the jobs have reserved. So rounds fold
+ * early. A job must keep the room that it had when a client was answered. */
 #include <errno.h>
 #include <getopt.h>
 #include <stdio.h>
@@ -19,6 +22,7 @@
 #include <string.h>
 
 #include "base/segment.h"
+#include "core/part.h"
 #include "core_rig.h"
 #include "gradfoldd.h"
 #include "sim_disk.h"
@@ -42,7 +46,8 @@ struct lane {
     bool answered; /* the client hears of it when batch `needed` is safe */
     uint64_t needed;
     struct error error;
-    bool wrong; /* the pulled sums */
+    bool wrong;              /* the pulled sums */
+    uint64_t reserved_bytes; /* of the job, at the answer */
     struct mapping mapping;
     float memory[ELEMENTS_MAX]; /* that the worker shares */
 };
@@ -54,6 +59,14 @@ struct power_worker {
     bool pulled_before;
 };
 
+/* What a job says of the size of its rounds. */
+enum plan {
+    PLAN_NONE,
+    PLAN_TOO_SMALL, /* the job must grow */
+    PLAN_LARGE,     /* the job has room for one push, and folds early */
+    PLANS
+};
+
 struct power_job {
     char name[8];
     unsigned generation; /* counts the deletions that clients were told of */
@@ -63,6 +76,8 @@ struct power_job {
     unsigned n_workers;
     bool shares;
     bool carries; /* so the store needs the sums of all rounds */
+    enum plan plan;
+    uint64_t reserved_bytes; /* the most of all answers that clients have heard */
     uint64_t elements[NODES];
     struct power_worker workers[WORKERS];
 };
@@ -79,7 +94,7 @@ static struct power {
         TASK_RAN
     } states[TASKS];
     bool calm, full;
-    uint64_t seed, losses, in_recovery, told, rounds, stops, in_place;
+    uint64_t seed, losses, in_recovery, told, rounds, stops, in_place, early, grown;
     const char *failure;
     char text[400];
 } p;
@@ -135,6 +150,13 @@ static struct power_job *job_of(const struct lane *lane)
     return &p.jobs[at / sizeof *p.jobs];
 }
 
+/* 0: the server has no such job. */
+static uint64_t reserved_by(const struct power_job *job)
+{
+    const struct job *found = core_find_job(p.rig.core, job->name);
+    return found == NULL ? 0 : found->reserved_bytes;
+}
+
 static void take_reply(struct rig *rig, const struct action *action)
 {
     if (action == NULL || action->kind != ACTION_REPLY)
@@ -145,6 +167,7 @@ static void take_reply(struct rig *rig, const struct action *action)
     lane->answered = true;
     lane->needed = p.rig.store->progress->needed;
     lane->error = reply->error;
+    lane->reserved_bytes = reserved_by(job_of(lane));
     memset(lane->memory, 0xff, sizeof lane->memory); /* nobody may read it any more */
     lane->wrong = reply->pull != NULL && reply->error.code == CODE_OK &&
                   !sums_are_right(job_of(lane), reply->pull);
@@ -162,6 +185,7 @@ static void ask(struct lane *lane, struct event event)
 
 static void create_job(struct power_job *job, struct lane *lane)
 {
+    static const uint64_t round_bytes[PLANS] = {[PLAN_TOO_SMALL] = 1, [PLAN_LARGE] = 1 << 18};
     struct node_spec nodes[NODES];
     for (unsigned n = 0; n < NODES; n++)
         nodes[n] = (struct node_spec){.name = "",
@@ -174,7 +198,7 @@ static void create_job(struct power_job *job, struct lane *lane)
                                    .name = "",
                                    .nodes = nodes,
                                    .n_nodes = NODES,
-                                   .round_bytes = job->retain_rounds % 2, /* 1: it must grow */
+                                   .round_bytes = round_bytes[job->plan],
                                    .rules.world_size = job->n_workers,
                                    .rules.reduction = 1,
                                    .rules.accumulation = job->carries ? ACCUMULATION_EXACT
@@ -295,6 +319,8 @@ static void begin_job(struct power_job *job)
     job->n_workers = 1 + (unsigned)below(WORKERS);
     job->shares = below(2) == 0;
     job->carries = below(3) == 0;
+    job->plan = (enum plan)below(PLANS);
+    job->reserved_bytes = 0;
     for (unsigned n = 0; n < NODES; n++) /* sums on the disk end with a block */
         job->elements[n] = lengths[job->shares || job->carries ? 3 + below(3) : below(6)];
     for (unsigned w = 0; w < WORKERS; w++) {
@@ -323,6 +349,12 @@ static void hear(struct power_job *job, struct power_worker *w, unsigned l)
     enum code code = lane->error.code;
     lane->asked = lane->answered = false;
     p.told++;
+    if (code == CODE_OK && lane->reserved_bytes > job->reserved_bytes) {
+        p.grown += job->reserved_bytes > 0;
+        job->reserved_bytes = lane->reserved_bytes;
+    }
+    if (code == CODE_RESOURCE_EXHAUSTED && job->created && job->plan != PLAN_TOO_SMALL)
+        fail("a job that was admitted lacks memory", &lane->error);
     if (code == CODE_UNAVAILABLE || code == CODE_RESOURCE_EXHAUSTED)
         return; /* try again */
     bool deletes = l == PULL && job->created && w == job->workers && all_home(job);
@@ -453,7 +485,8 @@ static void end_server(void)
 static bool start_server(void)
 {
     const uint64_t time_ms = p.rig.now_ms;
-    struct core_config config = rig_config();
+    struct core_config config =
+        rig_config_of(p.calm || below(3) == 0 ? 1 << 20 : 20000 + below(150000));
     config.share_bytes_min = 1;
     config.uses_segments = below(4) == 0;
     rig_init_stored(&p.rig, config, disk_store_new(&p.sizes));
@@ -463,6 +496,9 @@ static bool start_server(void)
     struct error error;
     must(disk_store_open(p.rig.store, &error) == CODE_OK);
     if (store_restore(p.rig.store, p.rig.core, time_ms, &summary, &error) == CODE_OK) {
+        for (const struct power_job *job = p.jobs; job < p.jobs + JOBS; job++)
+            if (reserved_by(job) > 0 && reserved_by(job) < job->reserved_bytes)
+                fail("a job has lost some of its room", NULL);
         rig_step_once(&p.rig, (struct event){.kind = EVENT_TICK});
         return true;
     }
@@ -495,6 +531,7 @@ static void restart(bool stop)
     struct core_stats stats;
     core_stats(p.rig.core, &stats);
     p.in_place += stats.rounds_in_place;
+    p.early += stats.folds_early;
     sim_disk_on_sync(NULL, NULL);
     sim_disk_set_full(p.full = false);
     if (stop)
@@ -577,17 +614,18 @@ int main(int argc, char **argv)
     int64_t start = now_ms();
     for (; p.losses < losses && p.failure == NULL; seed++)
         play(seed, LOSSES_PER_HISTORY);
-    if (p.failure == NULL && p.losses >= 1000 && p.in_place == 0)
-        p.failure = "no round was folded in place, so the test has missed such rounds";
+    if (p.losses >= 1000 && (p.in_place == 0 || p.early == 0 || p.grown == 0))
+        fail("the test has missed folds in place, early folds, or jobs that grow", NULL);
     double seconds = (double)(now_ms() - start + 1) / 1000;
     if (p.failure != NULL)
         printf("seed %lu: %s\nreplay: test_power --seed %lu --losses 1\n", (unsigned long)p.seed,
                p.failure, (unsigned long)p.seed);
     printf("figure: %lu losses of power, %lu of them during a start; %lu stops, %lu answers, %lu "
-           "rounds pulled, %lu folded in place, %.0f losses a second\n",
+           "rounds pulled, %lu folded in place, %lu early folds, %lu larger rooms, %.0f losses a "
+           "second\n",
            (unsigned long)p.losses, (unsigned long)p.in_recovery, (unsigned long)p.stops,
            (unsigned long)p.told, (unsigned long)p.rounds, (unsigned long)p.in_place,
-           (double)p.losses / seconds);
+           (unsigned long)p.early, (unsigned long)p.grown, (double)p.losses / seconds);
     printf("%d passed, %d failed\n", p.failure == NULL, p.failure != NULL);
     return p.failure == NULL ? EXIT_SUCCESS : EXIT_FAILURE;
 }

@@ -8,13 +8,13 @@
 #include "tell.h"
 
 enum {
-    STAGING_BYTES = 128 * 1024
+    MEMORY_BYTES =
+        19 * BIG_BYTES / 2 /* a job that folds early reserves 8 of BIG, and can borrow 1 */
 };
 
 static struct core_config stage_config(bool records)
 {
-    struct core_config config = rig_config();
-    config.staging_bytes = STAGING_BYTES;
+    struct core_config config = rig_config_of(MEMORY_BYTES);
     config.fold_tasks = 1;
     config.records = records;
     return config;

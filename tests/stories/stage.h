@@ -11,7 +11,8 @@ enum {
     W = 0,      /* f32 [4] */
     B = 1,      /* i32 [2] */
     FROZEN = 2, /* f32 [3], without a gradient */
-    BIG = 3,    /* f32 [12,1024]: two of these fill the staging */
+    BIG = 3,    /* f32 [12,1024] */
+    BIG_BYTES = 12 * 1024 * 4,
     STAGE_NODES = 4,
 };
 
@@ -40,7 +41,7 @@ void stage_use_store(struct stage *stage);
 /* Kills the server, and starts one that continues from the records. All connections are lost. */
 void stage_kill(struct stage *stage);
 
-/* Ends everything, and prints what the budgets still contain. */
+/* Ends everything, and prints what is still staged. */
 void stage_close(struct stage *stage);
 
 struct actor *stage_actor(struct stage *stage, const char *name);

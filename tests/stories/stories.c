@@ -80,7 +80,10 @@ static void staging_full_folded_early(struct stage *s)
 {
     struct actor *w0 = stage_actor(s, "worker 0");
     struct actor *w1 = stage_actor(s, "worker 1");
+    s->spec.round_bytes = 10 * BIG_BYTES;
     stage_create(s, w0);
+    stage_tell(s, "The job has reserved room for one push and for accumulators. Its second push "
+                  "borrows memory.");
     stage_push(s, w0, (struct line){.worker = 0, .sequence = 1, .node = BIG, .value = 1});
     stage_push(s, w0, (struct line){.worker = 0, .sequence = 2, .node = BIG, .value = 2});
     s->rig.hold_folds = true;

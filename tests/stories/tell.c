@@ -85,6 +85,9 @@ void tell_action(struct stage *s, const struct action *action)
     case ACTION_STORE:
         tell(s, "store", "<-", "copy the sums of round %" PRIu64, action->copy->round->number);
         break;
+    case ACTION_PART_TAKEN:
+        tell(s, "log", "<-", "%s", action->part->taken_for);
+        break;
     case ACTION_ROUND_CLOSED:
         tell(s, "log", "<-", "round %" PRIu64 " is closed", action->round->number);
         break;

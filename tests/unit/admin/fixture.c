@@ -48,8 +48,7 @@ void fixture_restart(struct fixture *f, const struct admin_limits *limits)
 int set_up(void **state)
 {
     struct fixture *f = test_calloc(1, sizeof *f);
-    struct core_config config = rig_config();
-    config.result_bytes = 64 << 20; /* for jobs of many nodes */
+    struct core_config config = rig_config_of(1 << 30); /* for jobs of many nodes */
     if (uv_loop_init(&f->loop) != 0 || uv_mutex_init(&f->mutex) != 0 || !rig_init(&f->rig, &config))
         return -1;
     fixture_restart(f, NULL);

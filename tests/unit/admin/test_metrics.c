@@ -102,7 +102,7 @@ static void metrics_of_core_and_net_are_present(void **state)
 }
 
 /* Each value of core_stats has the right metric name. */
-static void each_budget_shows_its_own_figures(void **state)
+static void each_figure_of_the_core_has_its_name(void **state)
 {
     struct fixture *f = *state;
     f->rig.hold_folds = true; /* so that staging memory remains in use */
@@ -118,12 +118,12 @@ static void each_budget_shows_its_own_figures(void **state)
         uint64_t value;
     } cases[] = {
         {"gradfoldd_staging_used_bytes", stats.staging_used},
-        {"gradfoldd_staging_kept_bytes", stats.staging_kept},
+        {"gradfoldd_memory_kept_bytes", stats.memory_kept},
         {"gradfoldd_memory_used_bytes", stats.memory_used},
         {"gradfoldd_memory_limit_bytes", stats.memory_max},
         {"gradfoldd_results_used_bytes", stats.results_used},
         {"gradfoldd_accumulators_used_bytes", stats.accumulators_used},
-        {"gradfoldd_jobs_used_bytes", stats.overhead_used},
+        {"gradfoldd_memory_lent_bytes", stats.memory_lent},
         {"gradfoldd_folds_running", stats.folds_running},
         {"gradfoldd_folds_total", stats.folds},
         {"gradfoldd_folds_early_total", stats.folds_early},
@@ -135,9 +135,9 @@ static void each_budget_shows_its_own_figures(void **state)
         {"gradfoldd_contributions_ignored_total", stats.contributions_ignored},
         {"gradfoldd_folds_in_place_total", stats.folds_in_place},
         {"gradfoldd_rounds_in_place_total", stats.rounds_in_place},
-        {"gradfoldd_results_spare_bytes", stats.results_spare},
+        {"gradfoldd_memory_refusals_total", stats.memory_refusals},
         {"gradfoldd_views", stats.views},
-        {"gradfoldd_view_bytes", stats.lent_bytes},
+        {"gradfoldd_view_bytes", stats.view_bytes},
         {"gradfoldd_pushes_waiting_in_place", stats.pushes_waiting_in_place},
         {"gradfoldd_pushes_waiting", stats.pushes_waiting},
         {"gradfoldd_pulls_waiting", stats.pulls_waiting},
@@ -274,7 +274,7 @@ int main(void)
 #define METRICS_TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
         METRICS_TEST(metrics_of_core_and_net_are_present),
-        METRICS_TEST(each_budget_shows_its_own_figures),
+        METRICS_TEST(each_figure_of_the_core_has_its_name),
         METRICS_TEST(metrics_of_the_process_are_present),
         METRICS_TEST(the_format_is_kept),
         METRICS_TEST(the_manual_names_every_metric),

@@ -127,7 +127,7 @@ static void a_made_mapping_can_be_written_but_not_resized(void **state)
 static void clients_can_read_a_segment_but_not_change_it(void **state)
 {
     (void)state;
-    struct segment *s = segment_new(NULL, 7, SIZE - 1);
+    struct segment *s = segment_new(7, SIZE - 1);
     assert_non_null(s);
     assert_int_equal(s->bytes, SIZE);
     s->data[SIZE - 1] = 42;
@@ -143,7 +143,7 @@ static void clients_can_read_a_segment_but_not_change_it(void **state)
     assert_int_equal(fallocate(s->fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, 0, 4096), -1);
     s->data[0] = 43; /* the server can still write */
     assert_int_equal(theirs[0], 43);
-    segment_free(NULL, s);
+    segment_free(s);
     assert_int_equal(theirs[0], 43); /* the client keeps its mapping */
     munmap(theirs, SIZE);
 }

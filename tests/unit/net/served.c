@@ -20,9 +20,7 @@ void served_options(struct served *t)
     machine_detect(&machine);
     assert_int_equal(options_read(sizeof argv / sizeof *argv, argv, &machine, &t->options, error),
                      OPTIONS_RUN);
-    t->options.staging_bytes = 64 << 20;
-    t->options.result_bytes = 64 << 20;
-    t->options.accumulator_bytes = 64 << 20;
+    t->options.job_bytes = 256 << 20;
     signal(SIGPIPE, SIG_IGN);
 }
 

@@ -24,8 +24,7 @@
 #include "wire/encode.h"
 
 enum {
-    ELEMENTS = 400000,
-    STAGING_BYTES = 2 << 20
+    ELEMENTS = 400000
 };
 
 static uv_mutex_t *mutex; /* of the core */
@@ -34,7 +33,7 @@ static int setup(void **state)
 {
     static struct fixture f;
     served_options(&f.served);
-    f.served.options.staging_bytes = STAGING_BYTES; /* one body of ELEMENTS, not two */
+    f.served.options.job_bytes = wire_tight_bytes(ELEMENTS);
     f.served.options.max_body_bytes = UINT64_C(1) << 40;
     f.served.options.max_connections = 3;
     f.served.options.io_threads = 1; /* no other thread takes the core's mutex */
@@ -57,7 +56,7 @@ static void list_jobs(struct wire *w, uint64_t id)
 /* A holds the staging and does not send the end of its body. B waits. */
 static void fill_staging(struct fixture *f)
 {
-    wire_create(&f->a, "j", ELEMENTS, 2);
+    wire_create_tight(&f->a, "j", ELEMENTS);
     wire_push_header(&f->a, "j", ELEMENTS, 0, 1, true);
     wire_write(&f->a, f->floats, 1000);
     served_wait(&f->served, 1, 0, 0);
@@ -118,8 +117,9 @@ static void a_push_that_is_refused_while_it_waits_leaves_its_connection_usable(v
 static void a_push_that_can_never_fit_is_refused(void **state)
 {
     struct fixture *f = *state;
-    wire_create(&f->a, "huge", STAGING_BYTES, 1);
-    wire_push_header(&f->a, "huge", STAGING_BYTES, 0, 1, false);
+    const uint64_t elements = ELEMENTS * 5 / 2; /* the memory holds its sums, but no push */
+    wire_create_planned(&f->a, "huge", elements, 1, 1);
+    wire_push_header(&f->a, "huge", elements, 0, 1, false);
     assert_int_equal(wire_receive(&f->a), CODE_RESOURCE_EXHAUSTED);
 }
 

@@ -19,7 +19,7 @@
 enum {
     LOOPS = 3,
     CLIENTS = 2 * LOOPS,
-    ELEMENTS = 200000, /* 800 kB: staging holds one such body */
+    ELEMENTS = 200000,
 };
 
 struct fixture {
@@ -48,7 +48,7 @@ static int setup_with(void **state, uint64_t max_connections)
     f = (struct fixture){.n_clients = 0};
     served_options(&f.served);
     f.served.options.io_threads = LOOPS;
-    f.served.options.staging_bytes = 1 << 20;
+    f.served.options.job_bytes = wire_tight_bytes(ELEMENTS);
     f.served.options.max_connections = max_connections;
     served_start(&f.served, 1);
     *state = &f;
@@ -164,7 +164,7 @@ static void staging_that_one_loop_frees_is_granted_to_another(void **state)
     struct fixture *f = *state;
     struct wire *a = &f->clients[1];
     struct wire *b = &f->clients[2];
-    wire_create(a, "j", ELEMENTS, 2);
+    wire_create_tight(a, "j", ELEMENTS);
     wire_push_header(a, "j", ELEMENTS, 0, 1, true);
     served_wait(&f->served, 1, 0, 0);
     wire_push_header(b, "j", ELEMENTS, 1, 2, true);

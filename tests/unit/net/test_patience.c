@@ -24,7 +24,7 @@ static int setup_idle(void **state, uint64_t idle_ms)
     served_options(&f.served);
     f.served.options.idle_ms = idle_ms;
     f.served.options.min_rate = 0;
-    f.served.options.staging_bytes = 2 << 20;
+    f.served.options.job_bytes = wire_tight_bytes(ELEMENTS);
     return setup_with(&f, ELEMENTS, state);
 }
 
@@ -64,7 +64,7 @@ static void an_idle_connection_between_frames_stays_open(void **state)
 static void an_incomplete_body_times_out_and_frees_its_staging(void **state)
 {
     struct fixture *f = *state;
-    wire_create(&f->b, "j", ELEMENTS, 2);
+    wire_create_tight(&f->b, "j", ELEMENTS);
     wire_push_header(&f->a, "j", ELEMENTS, 0, 1, true);
     wire_write(&f->a, f->floats, 1000);
     wire_push_header(&f->b, "j", ELEMENTS, 1, 2, true);
@@ -78,7 +78,7 @@ static void a_push_that_waits_for_staging_does_not_time_out(void **state)
 {
     struct fixture *f = *state;
     const char *bytes = (const char *)f->floats;
-    wire_create(&f->b, "j", ELEMENTS, 2);
+    wire_create_tight(&f->b, "j", ELEMENTS);
     wire_push_header(&f->a, "j", ELEMENTS, 0, 1, true);
     served_wait(&f->served, 1, 0, 0);
     wire_push_header(&f->b, "j", ELEMENTS, 1, 2, true);
@@ -158,7 +158,7 @@ static void a_client_that_waits_for_staging_gets_heartbeats(void **state)
 {
     struct fixture *f = *state;
     hello(&f->b);
-    wire_create(&f->b, "j", ELEMENTS, 2);
+    wire_create_tight(&f->b, "j", ELEMENTS);
     wire_push_header(&f->a, "j", ELEMENTS, 0, 1, true);
     served_wait(&f->served, 1, 0, 0);
     wire_push_header(&f->b, "j", ELEMENTS, 1, 2, true);

@@ -141,7 +141,8 @@ void wire_expect_gone(struct wire *w)
 
 /* -- Requests -- */
 
-void wire_create(struct wire *w, const char *job, uint64_t elements, uint32_t world_size)
+void wire_create_planned(struct wire *w, const char *job, uint64_t elements, uint32_t world_size,
+                         uint64_t round_bytes)
 {
     char name[64];
     snprintf(name, sizeof name, "%s", job);
@@ -157,6 +158,8 @@ void wire_create(struct wire *w, const char *job, uint64_t elements, uint32_t wo
     spec.nodes = nodes;
     spec.has_world_size = true;
     spec.world_size = world_size;
+    spec.has_round_bytes = round_bytes > 0;
+    spec.round_bytes = round_bytes;
     Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
     create.spec = &spec;
     wire_request request = GRADFOLD__V1__REQUEST__INIT;
@@ -166,6 +169,22 @@ void wire_create(struct wire *w, const char *job, uint64_t elements, uint32_t wo
     request.create_job = &create;
     assert_int_equal(wire_ask(w, &request), CODE_OK);
     assert_int_equal(w->response->result_case, GRADFOLD__V1__RESPONSE__RESULT_CREATE_JOB);
+}
+
+void wire_create(struct wire *w, const char *job, uint64_t elements, uint32_t world_size)
+{
+    wire_create_planned(w, job, elements, world_size, 0);
+}
+
+void wire_create_tight(struct wire *w, const char *job, uint64_t elements)
+{
+    wire_create_planned(w, job, elements, 2, 100 * elements * sizeof(float));
+}
+
+/* Sums of three rounds, one push, accumulators as large as four, and half a push to spare. */
+uint64_t wire_tight_bytes(uint64_t elements)
+{
+    return elements * sizeof(float) * 17 / 2;
 }
 
 void wire_push_header(struct wire *w, const char *job, uint64_t elements, uint32_t worker,

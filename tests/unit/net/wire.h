@@ -48,6 +48,13 @@ void wire_expect_gone(struct wire *wire);
 /* -- Requests about a job with one f32 vector -- */
 
 void wire_create(struct wire *wire, const char *job, uint64_t elements, uint32_t world_size);
+void wire_create_planned(struct wire *wire, const char *job, uint64_t elements, uint32_t world_size,
+                         uint64_t round_bytes);
+
+/* Creates a job of two workers that folds early. On a server with wire_tight_bytes() for jobs, it
+ * has staging for one push, not for two. */
+void wire_create_tight(struct wire *wire, const char *job, uint64_t elements);
+uint64_t wire_tight_bytes(uint64_t elements);
 
 /* Sends the header of a push to round 0. The sequence is also the request's id. */
 void wire_push_header(struct wire *wire, const char *job, uint64_t elements, uint32_t worker,

@@ -28,7 +28,7 @@ static void defaults_are_reachable_only_from_this_machine(void **state)
     assert_false(o->insecure);
     assert_false(o->local_needs_token);
     assert_string_equal(o->identity, "");
-    assert_in_range(o->tensor_bytes, UINT64_C(5900) << 20, UINT64_C(6) << 30);
+    assert_in_range(o->job_bytes, UINT64_C(6900) << 20, UINT64_C(7) << 30);
     assert_int_equal(o->threads, 6);
     assert_int_equal(o->io_threads, 4);
     assert_null(o->kernels);
@@ -46,8 +46,9 @@ static void defaults_and_bounds_are_those_of_limits_h(void **state)
     assert_int_equal(f.options.max_body_bytes, DEFAULT_MAX_BODY_BYTES);
     assert_int_equal(f.options.max_connections, DEFAULT_MAX_CONNECTIONS);
     assert_int_equal(f.options.idle_ms, DEFAULT_IDLE_MS);
+    assert_int_equal(f.options.job_timeout_ms, DEFAULT_JOB_TIMEOUT_MS);
     assert_int_equal(READ(&f, "--memory=16MiB"), OPTIONS_RUN);
-    assert_int_equal(f.options.tensor_bytes, MEMORY_BYTES_MIN / 4 * 3);
+    assert_int_equal(f.options.job_bytes, MEMORY_BYTES_MIN / 16 * 15);
     assert_int_equal(READ(&f, "--memory=16777215"), OPTIONS_REFUSED);
     assert_int_equal(READ(&f, "--idle-timeout=24h"), OPTIONS_RUN);
     assert_int_equal(f.options.idle_ms, LIMIT_TIME_MS);
@@ -63,8 +64,7 @@ static void clients_cannot_use_all_memory(void **state)
         const struct server_options *o = &f.options;
         f.machine.memory_bytes = memory;
         assert_int_equal(READ(&f, NULL), OPTIONS_RUN);
-        uint64_t total =
-            o->tensor_bytes + o->accumulator_bytes + o->job_bytes + o->connection_bytes;
+        uint64_t total = o->job_bytes + o->connection_bytes;
         assert_in_range(total, memory / 4 * 3, memory / 16 * 15);
     }
 }
@@ -76,7 +76,7 @@ static void odd_machines_get_usable_defaults(void **state)
     fixture_init(&f);
     f.machine = (struct machine){.memory_bytes = 1000, .cpus = 0};
     assert_int_equal(READ(&f, NULL), OPTIONS_RUN);
-    assert_true(f.options.tensor_bytes >= MEMORY_BYTES_MIN / 2);
+    assert_true(f.options.job_bytes >= MEMORY_BYTES_MIN / 2);
     assert_int_equal(f.options.threads, 1);
     assert_int_equal(f.options.io_threads, 1);
     f.machine = (struct machine){.memory_bytes = UINT64_MAX, .cpus = 100000};
@@ -153,7 +153,8 @@ static void every_option_can_be_given(void **state)
                           "--max-connections", "7", "--idle-timeout", "1500ms", "--threads", "3",
                           "--idle-exit=1m", "--local=token", "--identity=/i", "--tls-cert", "c",
                           "--tls-key", "k", "--tls-client-ca=a", "--io-threads", "4", "--kernels",
-                          "avx2", "--log-level", "debug", "--log-format", "json"),
+                          "avx2", "--log-level", "debug", "--log-format", "json",
+                          "--job-timeout=2h"),
                      OPTIONS_RUN);
     const struct server_options *o = &f.options;
     assert_int_equal(o->n_listen, 2);
@@ -169,7 +170,8 @@ static void every_option_can_be_given(void **state)
     assert_string_equal(o->tls_cert, "c");
     assert_string_equal(o->tls_key, "k");
     assert_string_equal(o->tls_client_ca, "a");
-    assert_int_equal(o->tensor_bytes, 48 << 20);
+    assert_int_equal(o->job_bytes, 60 << 20);
+    assert_int_equal(o->job_timeout_ms, 7200000);
     assert_int_equal(o->max_body_bytes, 1 << 30);
     assert_int_equal(o->max_connections, 7);
     assert_int_equal(o->idle_ms, 1500);
@@ -191,6 +193,7 @@ static void every_variable_stands_in_for_its_option(void **state)
                                             "GRADFOLDD_PORT_FILE=ports",
                                             "GRADFOLDD_INSECURE=1",
                                             "GRADFOLDD_MEMORY=64MiB",
+                                            "GRADFOLDD_JOB_TIMEOUT=2h",
                                             "GRADFOLDD_MAX_BODY_BYTES=1G",
                                             "GRADFOLDD_MAX_CONNECTIONS=7",
                                             "GRADFOLDD_IDLE_TIMEOUT=1m",
@@ -215,7 +218,8 @@ static void every_variable_stands_in_for_its_option(void **state)
     assert_int_equal(o->unix_mode, 0606);
     assert_string_equal(o->port_file, "ports");
     assert_true(o->insecure);
-    assert_int_equal(o->tensor_bytes, 48 << 20);
+    assert_int_equal(o->job_bytes, 60 << 20);
+    assert_int_equal(o->job_timeout_ms, 7200000);
     assert_int_equal(o->max_body_bytes, 1 << 30);
     assert_int_equal(o->max_connections, 7);
     assert_int_equal(o->idle_ms, 60000);
