@@ -13,9 +13,9 @@ from xxh3 import xxh3_64
 
 numbers = itertools.count(1000)  # tests choose smaller sequences themselves
 
-# A job with this round_bytes folds early. It reserves 8 times its sums: 3 for the sums of rounds,
-# 1 for a push and 4 for accumulators. With less than 9 times, a second push has to wait.
-FOLDS_EARLY = 1 << 32
+# A job of some MiB with this round_bytes folds early. It reserves 8 times its sums: 3 for rounds,
+# 1 for a push and 4 for accumulators. With less memory than 9 times, a second push has to wait.
+FOLDS_EARLY = 128 << 20
 
 
 def tensor(node, values=(), dtype=F32, shape=None, data=None):

@@ -2,14 +2,12 @@
 """One rule for memory: a job reserves what it needs when it is admitted, or is refused at once."""
 
 import concurrent.futures
-import contextlib
 import itertools
 import os
 import re
 import struct
 import subprocess
 import tempfile
-import threading
 import unittest
 
 import wire
@@ -55,7 +53,7 @@ class MemoryCase(unittest.TestCase):
         return int(re.search(rf"^gradfoldd_{name} (\d+)$", self.server.http("/metrics"), re.M)[1])
 
     def held_by(self, job):
-        return self.metric(f'job_memory_bytes{{name="{job}"}}')
+        return self.metric(f'job_memory_bytes{{job="{job}"}}')
 
     def free_bytes(self):
         return self.metric("memory_limit_bytes") - self.metric("memory_used_bytes")
@@ -172,25 +170,16 @@ class Admitted(MemoryCase):
                         list(pool.map(work, range(workers), conns))
                 self.doCleanups()
 
-    def test_no_round_waits_until_a_reader_has_read_old_sums(self):
-        def read(conn):
-            """Reads a very long reply faster than --min-rate demands."""
-            with contextlib.suppress(OSError, EOFError):
-                while not over.wait(0.05):
-                    conn.read(256 * KIB)
-
-        self.start(16 * MIB)
-        worker, over = self.connect(), threading.Event()
+    def test_a_client_that_does_not_read_old_sums_loses_its_connection(self):
+        self.start(16 * MIB, "--idle-timeout", "1h")
+        worker = self.connect()
         self.ok(self.create(worker, "j", 4 * MIB, retain_rounds=1))
-        for round in range(4):
+        for round in range(3):
             self.play(worker, "j", 4 * MIB, round)
             reader = self.connect()
-            reader.send_raw(long_pull("j", 99, 4000, round, 0))
+            reader.send_raw(long_pull("j", 99, 100, round, 0))  # more than the kernel buffers
             reader.read(wire.PREFIX.size)
-            thread = threading.Thread(target=read, args=(reader,))
-            thread.start()
-            self.addCleanup(thread.join)
-            self.addCleanup(over.set)
+        self.assertGreater(self.metric("connections_timed_out_total"), 0)
 
 
 class Helpers(MemoryCase):

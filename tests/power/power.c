@@ -185,7 +185,8 @@ static void ask(struct lane *lane, struct event event)
 
 static void create_job(struct power_job *job, struct lane *lane)
 {
-    static const uint64_t round_bytes[PLANS] = {[PLAN_TOO_SMALL] = 1, [PLAN_LARGE] = 1 << 18};
+    const uint64_t bytes = (job->elements[0] + job->elements[1] + job->elements[2]) * sizeof(float);
+    const uint64_t round_bytes[PLANS] = {[PLAN_TOO_SMALL] = 1, [PLAN_LARGE] = 10 * bytes};
     struct node_spec nodes[NODES];
     for (unsigned n = 0; n < NODES; n++)
         nodes[n] = (struct node_spec){.name = "",

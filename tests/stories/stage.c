@@ -7,14 +7,9 @@
 
 #include "tell.h"
 
-enum {
-    MEMORY_BYTES =
-        19 * BIG_BYTES / 2 /* a job that folds early reserves 8 of BIG, and can borrow 1 */
-};
-
 static struct core_config stage_config(bool records)
 {
-    struct core_config config = rig_config_of(MEMORY_BYTES);
+    struct core_config config = rig_config();
     config.fold_tasks = 1;
     config.records = records;
     return config;
@@ -51,6 +46,15 @@ void stage_open(struct stage *s, FILE *out)
                                  .n_nodes = STAGE_NODES,
                                  .rules = rig_rules(2)};
     start_core(s, false);
+}
+
+void stage_limit_memory(struct stage *s, uint64_t bytes)
+{
+    struct core_config config = stage_config(false);
+    config.memory_bytes = bytes;
+    rig_free(&s->rig);
+    must(rig_init(&s->rig, &config));
+    s->rig.watch = watch;
 }
 
 void stage_use_store(struct stage *s)

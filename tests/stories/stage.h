@@ -35,6 +35,9 @@ struct stage {
 
 void stage_open(struct stage *stage, FILE *out);
 
+/* Starts again with so much memory for jobs. */
+void stage_limit_memory(struct stage *stage, uint64_t bytes);
+
 /* Starts again with a store, which stage_kill() needs. */
 void stage_use_store(struct stage *stage);
 
