@@ -14,7 +14,6 @@
  *   - A part that carries on what rounding took away also needs the rests of two rounds. */
 #include <inttypes.h>
 #include <string.h>
-#include <sys/param.h>
 
 #include "base/checked.h"
 #include "core/state.h"
@@ -35,7 +34,7 @@ enum {
 static uint64_t capped_product(uint64_t a, uint64_t b)
 {
     uint64_t product;
-    return checked_mul(a, b, &product) ? MIN(product, MEMORY_BYTES_MAX) : MEMORY_BYTES_MAX;
+    return checked_mul(a, b, &product) ? least(product, MEMORY_BYTES_MAX) : MEMORY_BYTES_MAX;
 }
 
 static uint64_t all_sums(const struct part *part)
@@ -64,8 +63,8 @@ static bool is_better_folded_early(const struct part *part, uint64_t pushes_byte
 
 void admission_plan(struct part *part)
 {
-    const uint64_t declared = MIN(part->round_bytes, MEMORY_BYTES_MAX);
-    const uint64_t models = declared / MAX(part->grads_bytes, 1) + 1;
+    const uint64_t declared = least(part->round_bytes, MEMORY_BYTES_MAX);
+    const uint64_t models = declared / most(part->grads_bytes, 1) + 1;
     uint64_t bytes = 0, terms = 0;
     for (const struct node *n = part->tape.nodes; n < part->tape.nodes + part->tape.size; n++) {
         if (!n->requires_grad)
@@ -74,12 +73,12 @@ void admission_plan(struct part *part)
                               : declared > 0  ? models
                                               : part->rules.world_size;
         part->elements += n->elements;
-        bytes = MIN(bytes + capped_product(each, n->bytes), MEMORY_BYTES_MAX);
-        terms = MIN(terms + each, MEMORY_BYTES_MAX);
+        bytes = least(bytes + capped_product(each, n->bytes), MEMORY_BYTES_MAX);
+        terms = least(terms + each, MEMORY_BYTES_MAX);
     }
     const uint64_t workers = part->rules.world_size;
-    const uint64_t pushes = workers + MIN(terms, PLANNED_PUSHES_MAX);
-    const uint64_t keys = MAX(pushes, MIN(workers * KEYS_MIN, PLANNED_PUSHES_MAX));
+    const uint64_t pushes = workers + least(terms, PLANNED_PUSHES_MAX);
+    const uint64_t keys = most(pushes, least(workers * KEYS_MIN, PLANNED_PUSHES_MAX));
     const uint64_t all = (declared > 0 ? declared : bytes) + capped_product(terms, TERM_BYTES) +
                          pushes * sizeof(struct push);
     const bool early = is_better_folded_early(part, all);
@@ -101,9 +100,9 @@ struct room admission_room_for_round(const struct part *part)
     const uint64_t keys = rounds_key_bytes(part, open->keys.count + 1);
     const struct room *has = &part->room;
     return (struct room){.sums =
-                             MAX(has->sums, open->number > 0 ? all_sums(part) : part->needs.sums),
-                         .staging = MAX(has->staging, part->needs.staging),
-                         .accumulators = MAX(has->accumulators, part->needs.accumulators),
+                             most(has->sums, open->number > 0 ? all_sums(part) : part->needs.sums),
+                         .staging = most(has->staging, part->needs.staging),
+                         .accumulators = most(has->accumulators, part->needs.accumulators),
                          .keys = keys > has->keys ? 2 * keys : has->keys,
                          .further = has->further};
 }
@@ -113,15 +112,15 @@ struct room admission_room_for_pushes(const struct part *part, uint64_t open_byt
     struct room room = part->room;
     const bool is_stuck = round_open(part)->stuck;
     if (room.accumulators == 0 && !is_better_folded_early(part, open_bytes + cost))
-        room.staging = MAX(room.staging, open_bytes + cost + open_bytes / 8); /* few steps */
+        room.staging = most(room.staging, open_bytes + cost + open_bytes / 8); /* few steps */
     else if (room.accumulators == 0)
         room.accumulators = all_accumulators(part);
     else if (is_stuck && room.accumulators <= all_accumulators(part) / ACCUMULATOR_ELEMENT_BYTES *
                                                   EXTREME_ELEMENT_BYTES)
         room.accumulators *= 2;
     else if (is_stuck) /* the system has no memory for accumulators */
-        room.staging = MAX(room.staging, open_bytes + cost);
-    room.staging = MAX(room.staging, cost);
+        room.staging = most(room.staging, open_bytes + cost);
+    room.staging = most(room.staging, cost);
     return room;
 }
 
@@ -220,8 +219,8 @@ enum code admission_check(const struct core *core, const struct job *job, const 
 void admission_collect(struct core *core, struct part *part)
 {
     struct memory *memory = &core->memory;
-    if (memory_is_overbooked(memory))
-        memory->need = MAX(memory->need, need_of(part));
+    if (memory_is_overbooked(memory) && memory->need < need_of(part))
+        memory->need = need_of(part);
     if (memory_is_overdrawn(memory) && list_empty(&part->job->creditor))
         list_append(&core->creditors, &part->job->creditor);
 }

@@ -233,8 +233,8 @@ void core_step(struct core *core, const struct event *event, struct update *upda
  * send EVENT_TICK, which continues the folds. Quorums get their whole grace again.
  *
  * The core takes over the memory of sums, and of bodies that are larger than PUSH_INLINE_BYTES. It
- * must come from pool_new_block(). The reservations may exceed the memory. After an error the core can
- * only be freed. CODE_RESOURCE_EXHAUSTED: memory is exhausted. Other codes: the records are not
+ * must come from pool_new_block(). The reservations may exceed the memory. After an error the core
+ * can only be freed. CODE_RESOURCE_EXHAUSTED: memory is exhausted. Other codes: the records are not
  * those of a core. */
 MUST_USE enum code core_restore(struct core *core, const struct record *record, uint64_t now_ms,
                                 struct error *error);

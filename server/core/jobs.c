@@ -3,7 +3,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/param.h>
 #include <xxhash.h>
 
 #include "core/state.h"
@@ -213,7 +212,7 @@ static enum code check_counts(const struct core *core, const struct job *job, st
 
 static struct room with_further(struct room room, const struct event *event)
 {
-    room.further = MAX(room.further, MIN(event->reserve_bytes, MEMORY_BYTES_MAX));
+    room.further = most(room.further, least(event->reserve_bytes, MEMORY_BYTES_MAX));
     return room;
 }
 

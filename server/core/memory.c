@@ -28,10 +28,13 @@ uint64_t memory_of_job(const struct job *job, const struct part *part, const str
     struct job_total total = {0};
     if (part != NULL)
         add_room(&total, part, room);
-    for (const struct part *p = NULL; job != NULL && (p = job_next_part(job, p)) != NULL;)
-        if (p != part)
-            add_room(&total, p, &p->room);
-    return total.own + (total.others > total.further ? total.others : total.further);
+    if (job != NULL)
+        list_each (link, &job->parts) {
+            const struct part *other = list_entry(link, struct part, of_job);
+            if (other != part)
+                add_room(&total, other, &other->room);
+        }
+    return total.own + most(total.others, total.further);
 }
 
 /* What the part uses beyond its room. */
@@ -99,8 +102,7 @@ bool memory_can_lend(struct memory *memory, uint64_t bytes)
 {
     if (memory->lent + bytes <= memory_unreserved(memory))
         return true;
-    if (memory->wanted < bytes)
-        memory->wanted = bytes;
+    memory->wanted = most(memory->wanted, bytes);
     return false;
 }
 

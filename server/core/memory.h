@@ -40,6 +40,16 @@ static inline uint64_t left_of(uint64_t bytes, uint64_t used)
     return used < bytes ? bytes - used : 0;
 }
 
+static inline uint64_t least(uint64_t a, uint64_t b)
+{
+    return a < b ? a : b;
+}
+
+static inline uint64_t most(uint64_t a, uint64_t b)
+{
+    return a > b ? a : b;
+}
+
 /* -- Reservations -- */
 
 /* What the part reserves for itself with this room. */

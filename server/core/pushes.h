@@ -52,7 +52,7 @@ struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_b
 /* What the push takes of the staging. */
 uint64_t push_cost(const struct push *push);
 
-/* Counts the push in the staging, and takes memory for the body. Returns false if memory is exhausted. */
+/* Counts the push in the staging, and takes memory for the body. False: the system has none. */
 bool push_take_staging(struct core *core, struct push *push);
 
 /* Counts the push in the staging. Takes over a large body, and copies a small one. */

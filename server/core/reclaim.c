@@ -8,8 +8,6 @@
  *
  * Of two equal ones, the job that was used last stays. For NEED_OPTIONAL, only jobs that have ended
  * lose parts. */
-#include <sys/param.h>
-
 #include "core/interrupted.h"
 #include "core/state.h"
 
@@ -44,12 +42,12 @@ static struct room used_room(const struct part *part)
     const struct round *open = round_open(part);
     const bool is_at_rest = open->pushes == 0 && part->n_closing == 0 && list_empty(&part->intakes);
     struct room room = {.sums = is_at_rest ? 0 : part->room.sums,
-                        .staging = MIN(part->staged_bytes, part->room.staging),
+                        .staging = least(part->staged_bytes, part->room.staging),
                         .accumulators = is_at_rest ? 0 : part->room.accumulators,
                         .keys = part->room.keys};
     for (const struct round *r = open; is_at_rest && r != NULL; r = round_before(r))
         room.sums += (r->results ? r->results->bytes : 0) + (r->rests ? r->rests->bytes : 0);
-    room.sums = MIN(room.sums, part->room.sums);
+    room.sums = least(room.sums, part->room.sums);
     return room;
 }
 
@@ -85,23 +83,23 @@ static void take_job(struct core *core, struct update *update, struct job *job)
 static bool take_least(struct core *core, struct update *update, enum need need)
 {
     struct part *victim = NULL;
-    enum loss least = LOSS_NONE;
+    enum loss smallest = LOSS_NONE;
     list_each (link, &core->parts) {
         struct part *part = list_entry(link, struct part, link);
         const enum loss loss = next_loss(core, part, need);
-        if (loss < least ||
-            (loss == least && victim && part->job->used_ms < victim->job->used_ms)) {
+        if (loss < smallest ||
+            (loss == smallest && victim && part->job->used_ms < victim->job->used_ms)) {
             victim = part;
-            least = loss;
+            smallest = loss;
         }
     }
-    if (least == LOSS_UNUSED_ROOM)
+    if (smallest == LOSS_UNUSED_ROOM)
         shrink_job(core, victim->job);
-    else if (least == LOSS_UNSTORED_PART || least == LOSS_EXPENDABLE_PART)
+    else if (smallest == LOSS_UNSTORED_PART || smallest == LOSS_EXPENDABLE_PART)
         take_part(core, update, victim, "the part was deleted, because a job needed its memory");
-    else if (least != LOSS_NONE)
+    else if (smallest != LOSS_NONE)
         take_job(core, update, victim->job);
-    return least != LOSS_NONE;
+    return smallest != LOSS_NONE;
 }
 
 /* Of the jobs that are gone: one that has ended, and then the one that was used first. */

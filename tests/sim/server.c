@@ -150,7 +150,7 @@ void server_submit(struct sim *sim, const struct event *event)
     sim->stepping = true;
     while (sim->queue_at < sim->queue_n && !sim->failed && !sim->crashing) {
         struct event next = sim->queue[sim->queue_at++];
-        /* The model decides before a step, so jobs are deleted for their memory in a step of their own. */
+        /* The model decides before a step, so the core deletes jobs in a step of its own. */
         while (reclaim_is_due(sim->rig.core) && next.kind != EVENT_TICK &&
                next.kind != EVENT_PEER_LOST && !sim->failed)
             step(sim, (struct event){.kind = EVENT_TICK});

@@ -73,6 +73,19 @@ struct rig_reply *push_final(struct fixture *f, uint32_t worker)
     return &f->rig.replies[0];
 }
 
+void take_memory(struct fixture *f, uint64_t left_bytes)
+{
+    static const struct node_spec node = {"frozen", DTYPE_F32, shape3, 1, false, 0, false};
+    const struct part_spec spec = {
+        .job = "greedy", .name = "", .nodes = &node, .n_nodes = 1, .rules = rig_rules(1)};
+    struct event event = {
+        .kind = EVENT_CREATE_JOB, .peer = &f->rig.peers[RIG_PEERS - 1], .spec = &spec};
+    rig_step(&f->rig, event);
+    event.reserve_bytes = core_memory_left(f->rig.core) - left_bytes;
+    rig_step(&f->rig, event);
+    assert_code(rig_last(&f->rig), CODE_OK);
+}
+
 struct rig_reply *pull_round(struct fixture *f, uint64_t round)
 {
     struct pull_offer ask = {.job = "job", .has_round = true, .round = round};

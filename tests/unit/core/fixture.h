@@ -37,6 +37,8 @@ struct push_offer *offer_empty(uint32_t worker, uint64_t sequence, bool final);
 struct rig_reply *push_w(struct fixture *f, uint32_t worker, uint64_t sequence, float v,
                          bool final);
 struct rig_reply *push_final(struct fixture *f, uint32_t worker);
+/* The last peer creates the job "greedy", which leaves so many bytes to others. */
+void take_memory(struct fixture *f, uint64_t left_bytes);
 /* Pulls all nodes of a round without waiting. */
 struct rig_reply *pull_round(struct fixture *f, uint64_t round);
 float sum_w(const struct rig_reply *reply);

@@ -184,33 +184,6 @@ static void a_stopping_server_refuses_what_is_tried(void **state)
     assert_true(core_idle(f->rig.core));
 }
 
-/* The staging has no room for a push, so only an in-place fold can close the round. */
-static void workers_that_start_again_after_a_long_wait_close_the_round(void **state)
-{
-    struct fixture *f = *state;
-    f->rig.core->staging.max = 0;
-    offer_final(f, 0, 1);
-    rig_advance(&f->rig, LATE_IN_PLACE * LATE_WORKER_MS);
-    assert_code(reply_of(f, 0), CODE_RESOURCE_EXHAUSTED);
-    offer_final(f, 0, 1);
-    rig_advance(&f->rig, IN_PLACE_WAIT_MS);
-    assert_int_equal(intake(f, 0), INTAKE_WAITING);
-    offer_final(f, 1, 1);
-    assert_float_equal(sum_of(f, 0), 3, 0);
-}
-
-static void a_push_beyond_its_share_waits_in_place(void **state)
-{
-    struct fixture *f = *state;
-    f->rig.peers[0].scope = (struct scope){f->spec.job, 1};
-    offer_final(f, 0, 1);
-    f->rig.core->config.memory_bytes = f->rig.core->reserved_result_bytes + 1;
-    rig_advance(&f->rig, IN_PLACE_WAIT_MS);
-    assert_int_equal(intake(f, 0), INTAKE_WAITING);
-    offer_final(f, 1, 1);
-    assert_float_equal(sum_of(f, 0), 3, 0);
-}
-
 int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, setup_in_place, teardown_in_place)
@@ -227,8 +200,6 @@ int main(void)
         TEST(a_round_that_closes_during_the_fold_refuses_the_pushes),
         TEST(a_stopping_server_refuses_waiting_pushes),
         TEST(a_stopping_server_refuses_what_is_tried),
-        TEST(workers_that_start_again_after_a_long_wait_close_the_round),
-        TEST(a_push_beyond_its_share_waits_in_place),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -227,70 +227,15 @@ static int create_jobs(struct fixture *f, const char *prefix)
     return n;
 }
 
-static void a_token_leaves_jobs_for_others_and_an_ended_job_makes_room(void **state)
+static void the_number_of_jobs_is_limited_and_an_ended_job_makes_room(void **state)
 {
     struct fixture *f = *state;
-    f->rig.peers[0].scope = (struct scope){"a", 1};
-    assert_int_equal(create_jobs(f, "a"), SHARE_OF(LIMIT_JOBS));
-    assert_non_null(strstr(rig_last(&f->rig)->error.message, "the jobs of this token"));
-    f->rig.peers[0].scope.n = 0;
-    assert_int_equal(create_jobs(f, "b"), LIMIT_JOBS - SHARE_OF(LIMIT_JOBS));
+    assert_int_equal(create_jobs(f, "b"), LIMIT_JOBS);
     expect_refusal(f, CODE_RESOURCE_EXHAUSTED, "4096 jobs exist already");
     rig_advance(&f->rig, 1);
     rig_end(&f->rig, 0, "b0");
     assert_code(create(f), CODE_OK);
     assert_null(core_find_job(f->rig.core, "b0"));
-}
-
-/* 240 kB; the results budget has room for three rounds of one such job. */
-static void create_large(struct fixture *f, const char *name)
-{
-    static const uint64_t shape[] = {60000};
-    f->nodes[W].shape = shape;
-    f->spec.job = name;
-    assert_code(create(f), CODE_OK);
-}
-
-/* Pushes to the small node b. */
-static struct rig_reply *push_b(struct fixture *f, const char *job, uint32_t worker)
-{
-    static const uint64_t shape[] = {2};
-    static const int32_t ones[] = {1, 1};
-    static const struct contribution b = {.node = B, .dtype = DTYPE_I32, .shape = shape, .ndim = 1};
-    struct push_offer offer = *offer_empty(worker, 1, true);
-    offer.job = job;
-    offer.contributions = &b;
-    offer.n_contributions = 1;
-    offer.body_bytes = sizeof ones;
-    rig_push(&f->rig, 0, &offer, ones);
-    return rig_last(&f->rig);
-}
-
-static void results_are_reserved_so_that_jobs_do_not_starve_each_other(void **state)
-{
-    struct fixture *f = *state;
-    create_large(f, "job");
-    assert_code(push_b(f, "job", 0), CODE_OK);
-    f->spec.job = "second";
-    expect_refusal(f, CODE_RESOURCE_EXHAUSTED, "are left");
-    rig_delete(&f->rig, 0, "job");
-    assert_code(create(f), CODE_OK);
-}
-
-static void a_job_without_contributions_reserves_no_results(void **state)
-{
-    struct fixture *f = *state;
-    create_large(f, "unused");
-    create_large(f, "used");
-    rig_push(&f->rig, 0, &(struct push_offer){.job = "unused", .weight = 1, .sequence = 1}, NULL);
-    rig_close(&f->rig, 0, "unused", 0);
-    assert_code(push_b(f, "used", 0), CODE_OK);
-    assert_code(push_b(f, "unused", 0), CODE_RESOURCE_EXHAUSTED);
-    assert_string_equal(rig_last(&f->rig)->largest, "used");
-    assert_code(push_b(f, "used", 1), CODE_OK); /* the accepted round closes */
-    struct pull_offer ask = {.job = "used", .has_round = true};
-    rig_pull(&f->rig, 0, &ask);
-    assert_code(rig_last(&f->rig), CODE_OK);
 }
 
 static void deleting_answers_everybody_who_waits_for_the_job(void **state)
@@ -376,9 +321,7 @@ int main(void)
         TEST(the_main_part_has_the_lowest_number_and_is_no_helper),
         TEST(deleting_a_part_leaves_the_others),
         TEST(a_job_has_a_bounded_number_of_parts),
-        TEST(a_token_leaves_jobs_for_others_and_an_ended_job_makes_room),
-        TEST(results_are_reserved_so_that_jobs_do_not_starve_each_other),
-        TEST(a_job_without_contributions_reserves_no_results),
+        TEST(the_number_of_jobs_is_limited_and_an_ended_job_makes_room),
         TEST(deleting_answers_everybody_who_waits_for_the_job),
         TEST(every_reply_names_its_job),
         TEST(a_job_may_go_while_it_is_folded),

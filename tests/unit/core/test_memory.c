@@ -1,78 +1,103 @@
-/* One memory for the sums and the pushes of all jobs. */
+/* Tests admission.c, memory.c, reclaim.c. */
 #include <stdio.h>
 
-#include "base/pool.h"
 #include "fixture.h"
 
 enum {
-    ELEMENTS = 16 * 1024, /* 64 KiB */
-    MEMORY = 1 << 20,     /* fourteen of them may be sums */
+    ELEMENTS = 256 * 1024,
+    MODEL = ELEMENTS * sizeof(float), /* 1 MiB */
+    LISTS_MAX = MODEL / 4,            /* what a job needs beside its tensors */
+    MEMORY = 32 * MODEL,
     WEEK_MS = 7 * 86400 * 1000
 };
 
 static const uint64_t shape[] = {ELEMENTS};
+static struct core_config config;
 
-static int setup_with(void **state, bool has_disk)
+static int setup_memory(void **state)
 {
     if (setup(state) != 0)
         return -1;
     struct fixture *f = *state;
-    struct core_config config = rig_config();
     rig_free(&f->rig);
-    config.records = config.store_copies = has_disk;
-    config.log_bytes = config.disk_bytes = MEMORY;
-    config.memory_bytes = config.staging_bytes = config.result_bytes = MEMORY;
+    config = rig_config_of(MEMORY);
+    config.records = true;
     f->nodes[W].shape = shape;
-    f->spec.rules.world_size = 1;
+    f->spec.rules.retain_rounds = 1;
     if (!rig_init(&f->rig, &config))
         return -1;
     rig_advance(&f->rig, 1); /* no job can end at time 0 */
     return 0;
 }
 
-static int setup_memory(void **state)
-{
-    return setup_with(state, false);
-}
-
-static int setup_disk(void **state)
-{
-    return setup_with(state, true);
-}
-
-static enum code create(struct fixture *f, const char *job, uint32_t retain_rounds)
+/* Peer p creates the part of f->spec in this job. */
+static enum code create(struct fixture *f, int p, const char *job, uint64_t reserve_bytes)
 {
     f->spec.job = job;
-    f->spec.rules.retain_rounds = retain_rounds;
-    rig_create(&f->rig, 0, &f->spec);
-    return rig_last(&f->rig)->error.code;
+    rig_forget(&f->rig);
+    rig_step(&f->rig, (struct event){.kind = EVENT_CREATE_JOB,
+                                     .peer = &f->rig.peers[p],
+                                     .spec = &f->spec,
+                                     .reserve_bytes = reserve_bytes});
+    return f->rig.replies[0].error.code;
 }
 
-static struct push_offer offer_of(const char *job, uint64_t sequence, bool final)
+static struct push_offer offer_of(const char *job, uint32_t worker, uint64_t sequence, bool final)
 {
     static const struct contribution w = {.node = W, .dtype = DTYPE_F32, .shape = shape, .ndim = 1};
     return (struct push_offer){.job = job,
+                               .part = "",
+                               .worker = worker,
                                .sequence = sequence,
                                .weight = 1,
                                .final = final,
                                .contributions = &w,
                                .n_contributions = 1,
-                               .body_bytes = ELEMENTS * sizeof(float)};
+                               .body_bytes = MODEL};
 }
 
-static enum code push(struct fixture *f, const char *job, uint64_t sequence, bool final)
+/* Peer 0 pushes the value to all elements. */
+static enum code push_value(struct fixture *f, struct push_offer offer, float value)
 {
-    static const float ones[ELEMENTS] = {1};
-    struct push_offer offer = offer_of(job, sequence, final);
-    rig_push(&f->rig, 0, &offer, ones);
+    static float body[ELEMENTS];
+    for (size_t i = 0; i < ELEMENTS; i++)
+        body[i] = value;
+    rig_forget(&f->rig);
+    rig_push(&f->rig, 0, &offer, body);
     return rig_last(&f->rig)->error.code;
 }
 
-static bool exists(struct fixture *f, const char *job)
+static enum code push(struct fixture *f, const char *job, uint32_t worker, uint64_t sequence,
+                      bool final)
 {
-    struct pull_offer ask = {.job = job, .has_round = true};
-    rig_pull(&f->rig, 1, &ask);
-    return rig_last(&f->rig)->error.code != CODE_NOT_FOUND;
+    return push_value(f, offer_of(job, worker, sequence, final), 1);
+}
+
+/* Each worker pushes so many times, and the round closes. */
+static void play_round(struct fixture *f, const char *job, unsigned pushes)
+{
+    const uint32_t workers = job_find_part(core_find_job(f->rig.core, job), "")->rules.world_size;
+    const uint64_t closed = f->rig.rounds_closed;
+    for (uint32_t w = 0; w < workers; w++)
+        for (unsigned k = 1; k <= pushes; k++)
+            assert_int_equal(push(f, job, w, k, k == pushes), CODE_OK);
+    assert_int_equal(f->rig.rounds_closed, closed + 1);
+}
+
+static bool exists(const struct fixture *f, const char *job, const char *part)
+{
+    const struct job *found = core_find_job(f->rig.core, job);
+    return found != NULL && job_find_part(found, part) != NULL;
+}
+
+static uint64_t reserved(const struct fixture *f, const char *job)
+{
+    return core_find_job(f->rig.core, job)->reserved_bytes;
+}
+
+static uint64_t left(const struct fixture *f)
+{
+    return core_memory_left(f->rig.core);
 }
 
 static struct core_stats stats(const struct fixture *f)
@@ -82,393 +107,444 @@ static struct core_stats stats(const struct fixture *f)
     return stats;
 }
 
-/* How many pushes the server takes at the same time. */
-static int count_granted(struct fixture *f, const char *job)
+#define assert_models(bytes, models) \
+    assert_in_range(bytes, (models)*MODEL, (models)*MODEL + LISTS_MAX)
+#define assert_said(f, text) assert_non_null(strstr(rig_last(&(f)->rig)->error.message, text))
+
+/* -- Admission -- */
+
+static void a_job_reserves_what_the_formula_says(void **state)
 {
-    int granted = 0;
-    for (int p = 0; p < RIG_PEERS; p++) {
-        struct push_offer offer = offer_of(job, (uint64_t)p, false);
-        rig_offer(&f->rig, p, &offer);
-        granted += f->rig.peers[p].intake.state == INTAKE_GRANTED;
+    static const struct {
+        uint32_t workers, quorum, retain_rounds, expected;
+        uint64_t round_bytes;
+        bool helper;
+        unsigned models;
+    } rows[] = {
+        {1, 0, 1, .models = 2 + 1},
+        {2, 0, 3, .models = 4 + 2},
+        {8, 0, 1, .models = 2 + 1 + 4},
+        {8, 3, 1, .models = 2 + 8},
+        {8, 0, 1, .expected = 2, .models = 2 + 2},
+        {8, 3, 1, .round_bytes = 4 * MODEL, .models = 2 + 4},
+        {1, 0, 1, .round_bytes = MODEL * 9, .models = 2 + 1 + 4},
+        {1, 0, 1, .round_bytes = 100, .helper = true, .models = 1},
+    };
+    struct fixture *f = *state;
+    for (size_t i = 0; i < sizeof rows / sizeof *rows; i++) {
+        f->spec.rules.world_size = rows[i].workers;
+        f->spec.rules.quorum = rows[i].quorum;
+        f->spec.rules.retain_rounds = rows[i].retain_rounds;
+        f->spec.round_bytes = rows[i].round_bytes;
+        f->spec.helper = rows[i].helper;
+        f->nodes[W].expected = rows[i].expected;
+        assert_int_equal(create(f, 0, "job", 0), CODE_OK);
+        assert_models(MEMORY - left(f), rows[i].models);
+        rig_delete(&f->rig, 0, "job");
+        assert_int_equal(left(f), MEMORY);
     }
-    for (int p = 0; p < RIG_PEERS; p++)
-        rig_lose(&f->rig, p);
-    return granted;
 }
 
-static void pushes_may_use_what_the_sums_leave(void **state)
+static void a_job_is_admitted_if_and_only_if_it_fits(void **state)
 {
     struct fixture *f = *state;
-    assert_int_equal(create(f, "job", 1), CODE_OK);
-    const int alone = count_granted(f, "job");
-    assert_in_range(alone, 9, 13);
-    assert_int_equal(create(f, "sums", 7), CODE_OK);
-    assert_int_equal(push(f, "sums", 0, true), CODE_OK);
-    assert_in_range(count_granted(f, "job"), 2, alone - 6);
-    rig_delete(&f->rig, 0, "sums");
-    assert_int_equal(count_granted(f, "job"), alone);
+    char numbers[100];
+    create(f, 0, "job", 0);
+    const uint64_t needs = reserved(f, "job");
+    take_memory(f, needs - 1);
+    assert_int_equal(create(f, 1, "second", 0), CODE_RESOURCE_EXHAUSTED);
+    snprintf(numbers, sizeof numbers, "needs %lu bytes of memory, and %lu of %d are free",
+             (unsigned long)needs, (unsigned long)needs - 1, MEMORY);
+    assert_said(f, numbers);
+    assert_int_equal(stats(f).memory_used, MEMORY - (needs - 1));
+    assert_int_equal(stats(f).memory_refusals, 1);
+    rig_delete(&f->rig, 0, "greedy");
+    take_memory(f, needs);
+    assert_int_equal(create(f, 1, "second", 0), CODE_OK);
 }
 
-static void a_refusal_says_what_is_needed_and_what_is_left(void **state)
+static void numbers_beyond_all_memory_are_refused(void **state)
 {
     struct fixture *f = *state;
-    char text[100];
-    const uint64_t cost = pool_cost(ELEMENTS * sizeof(float) + 2 * sizeof(int32_t));
-    assert_int_equal(create(f, "first", 5), CODE_OK);
-    assert_int_equal(push(f, "first", 0, true), CODE_OK);
-    assert_int_equal(create(f, "second", 7), CODE_RESOURCE_EXHAUSTED);
-    snprintf(text, sizeof text, "need %lu bytes more, and %lu are left", 8 * cost,
-             MEMORY - MEMORY / 8 - 6 * cost);
-    assert_non_null(strstr(rig_last(&f->rig)->error.message, text));
-    assert_string_equal(rig_last(&f->rig)->largest, "first");
+    assert_int_equal(create(f, 0, "job", UINT64_MAX), CODE_RESOURCE_EXHAUSTED);
+    f->spec.rules.quorum = 1;
+    f->spec.round_bytes = UINT64_MAX;
+    assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
+    f->spec.round_bytes = 0;
+    f->spec.rules.world_size = LIMIT_WORLD_SIZE;
+    f->nodes[W].shape = (const uint64_t[]){UINT64_C(1) << 46};
+    assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
 }
 
-static void a_job_that_has_ended_gives_its_memory_to_the_next_one(void **state)
+static void an_admitted_job_makes_its_rounds_on_a_full_server_and_after_a_restart(void **state)
 {
-    static const char *const names[] = {"a", "b", "c", "d", "e"};
     struct fixture *f = *state;
-    for (int i = 0; i < 5; i++) {
-        assert_int_equal(create(f, names[i], 5), CODE_OK);
-        assert_int_equal(push(f, names[i], 0, true), CODE_OK);
-        rig_end(&f->rig, 0, names[i]);
-        assert_int_equal(rig_last(&f->rig)->error.code, CODE_OK);
-        assert_true(exists(f, names[i])); /* for late readers */
+    f->spec.rules.world_size = 8;
+    create(f, 0, "job", 0);
+    take_memory(f, 0);
+    for (int round = 0; round < 4; round++) {
+        play_round(f, "job", 1);
+        if (round == 2)
+            rig_restart(&f->rig, &config);
+        assert_int_equal(left(f), 0);
     }
-    assert_false(exists(f, "a"));
-    assert_int_equal(stats(f).jobs_removed, 4);
-    assert_int_equal(core_memory_left(f->rig.core), MEMORY);
-    assert_int_equal(stats(f).memory_used, 0);
 }
 
-static void an_expendable_part_gives_its_memory_only_to_other_kinds(void **state)
+static void more_pushes_are_a_new_admission_that_survives_a_restart(void **state)
 {
     struct fixture *f = *state;
-    f->spec.expendable = true;
-    assert_int_equal(create(f, "state", 5), CODE_OK);
-    assert_int_equal(push(f, "state", 0, true), CODE_OK);
-    assert_int_equal(create(f, "other-state", 5), CODE_RESOURCE_EXHAUSTED);
-    f->spec.expendable = false;
-    assert_int_equal(create(f, "training", 5), CODE_OK);
-    assert_true(exists(f, "state"));
-    assert_int_equal(push(f, "training", 0, true), CODE_OK);
-    assert_false(exists(f, "state"));
+    create(f, 0, "grown", 0);
+    create(f, 0, "late", 0);
+    play_round(f, "grown", 2);
+    play_round(f, "grown", 1); /* no retained round shows the growth */
+    take_memory(f, 0);
+    rig_restart(&f->rig, &config);
+    play_round(f, "grown", 2);
+    assert_int_equal(push(f, "late", 0, 1, false), CODE_OK);
+    assert_int_equal(push(f, "late", 0, 2, false), CODE_OK);
+    assert_int_equal(push(f, "late", 0, 3, false), CODE_RESOURCE_EXHAUSTED);
+    assert_said(f, "larger than planned: the job needs another");
+    rig_delete(&f->rig, 0, "greedy");
+    play_round(f, "late", 30);
+    assert_in_range(reserved(f, "late"), 0, 12 * MODEL);
 }
 
-static void an_expendable_part_is_deleted_before_a_push_is_refused(void **state)
+static void further_parts_use_the_room_that_a_part_keeps_for_them(void **state)
 {
     struct fixture *f = *state;
-    struct push_offer offer = offer_of("training", 0, true);
-    const struct contribution w = offer.contributions[0];
-    const struct contribution four[] = {w, w, w, w};
-    assert_int_equal(create(f, "training", 1), CODE_OK);
-    f->spec.expendable = true;
-    assert_int_equal(create(f, "state", 7), CODE_OK);
-    assert_int_equal(push(f, "state", 0, true), CODE_OK);
-    assert_int_equal(push(f, "training", 1, false), CODE_OK);
-    assert_true(exists(f, "state"));
-    offer.contributions = four;
-    offer.n_contributions = 4;
-    offer.body_bytes *= 4;
-    rig_offer(&f->rig, 0, &offer);
-    assert_false(exists(f, "state"));
-    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_GRANTED);
-    rig_lose(&f->rig, 0);
+    create(f, 0, "job", MODEL);
+    assert_int_equal(create(f, 0, "job", 5 * MODEL), CODE_OK);
+    assert_int_equal(create(f, 0, "job", 0), CODE_OK);
+    assert_models(reserved(f, "job"), 4 + 5);
+    take_memory(f, 0);
+    rig_restart(&f->rig, &config);
+    f->spec.name = "second";
+    assert_int_equal(create(f, 0, "job", 0), CODE_OK);
+    f->spec.name = "third";
+    assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
 }
 
-static void a_push_makes_an_ended_job_go_on(void **state)
+static void a_helper_gets_room_for_the_round_in_which_its_push_counts(void **state)
 {
+    static const float body[ELEMENTS];
     struct fixture *f = *state;
-    assert_int_equal(create(f, "job", 5), CODE_OK);
-    assert_int_equal(push(f, "job", 0, true), CODE_OK);
-    rig_end(&f->rig, 0, "job");
-    assert_int_equal(push(f, "job", 1, true), CODE_OK);
-    assert_int_equal(create(f, "next", 7), CODE_RESOURCE_EXHAUSTED);
-    assert_true(exists(f, "job"));
-}
-
-static void helpers_do_not_make_an_ended_job_go_on(void **state)
-{
-    struct fixture *f = *state;
-    assert_int_equal(create(f, "job", 5), CODE_OK);
-    assert_int_equal(push(f, "job", 0, true), CODE_OK);
-    rig_end(&f->rig, 0, "job");
-    f->spec.name = "helper";
     f->spec.helper = true;
-    assert_int_equal(create(f, "job", 1), CODE_OK);
+    create(f, 0, "job", 0);
+    struct push_offer late = offer_of("job", 1, 9, true);
+    late.any_round = true;
+    rig_offer(&f->rig, 1, &late);
+    assert_int_equal(push(f, "job", 0, 1, true), CODE_OK);
+    rig_close(&f->rig, 0, "job", 0);
+    take_memory(f, 0);
+    rig_body(&f->rig, 1, body);
+    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED); /* else round 1 would never close */
+}
+
+static void a_quota_limits_the_jobs_of_a_token_together(void **state)
+{
+    struct fixture *f = *state;
+    f->rig.peers[0].quota = (struct quota){.bytes = 9 * MODEL, .job = "a-", .n = 2};
+    assert_int_equal(create(f, 1, "other", 0), CODE_OK);
+    assert_int_equal(create(f, 0, "a-1", 0), CODE_OK);
+    assert_int_equal(create(f, 0, "a-2", 0), CODE_OK);
+    assert_int_equal(create(f, 0, "a-3", 0), CODE_RESOURCE_EXHAUSTED);
+    assert_said(f, "of the token's 9437184 are free");
+    assert_int_equal(create(f, 0, "a-2", MODEL), CODE_RESOURCE_EXHAUSTED);
+    rig_end(&f->rig, 0, "a-1");
+    assert_int_equal(create(f, 0, "a-3", 0), CODE_OK);
+}
+
+static void the_keys_of_very_many_pushes_are_a_new_admission(void **state)
+{
+    struct fixture *f = *state;
+    uint64_t n = 0;
+    create(f, 0, "job", 0);
+    take_memory(f, MODEL);
+    do {
+        rig_forget(&f->rig);
+        rig_push(&f->rig, 0, offer_empty(0, n++, false), NULL);
+    } while (rig_last(&f->rig)->error.code == CODE_OK && n < MODEL);
+    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
+    assert_in_range(n, 1000, MODEL / sizeof(struct key));
+}
+
+static void only_so_many_rounds_are_closing_at_a_time(void **state)
+{
+    struct fixture *f = *state;
+    create(f, 0, "job", 0);
+    f->rig.hold_folds = true;
+    push(f, "job", 0, 1, false);
+    for (uint64_t round = 0; round <= LIMIT_CLOSING_ROUNDS; round++) {
+        rig_forget(&f->rig);
+        rig_close(&f->rig, 0, "job", round);
+        assert_code(rig_last(&f->rig), round < LIMIT_CLOSING_ROUNDS ? CODE_OK : CODE_UNAVAILABLE);
+    }
+    rig_run_folds(&f->rig);
+    assert_int_equal(push(f, "job", 0, 1, false), CODE_OK);
+}
+
+/* -- Loans -- */
+
+/* Job "borrower" has 12 pushes in its staging, and room for one. */
+static void borrow(struct fixture *f, const float values[static 3])
+{
+    f->spec.rules.world_size = 16;
+    create(f, 0, "borrower", 0);
+    for (uint32_t w = 0; w < 12; w++)
+        assert_int_equal(push_value(f, offer_of("borrower", w, 1, true), values[w % 3]), CODE_OK);
+    assert_int_equal(stats(f).folds_early, 0);
+    assert_in_range(stats(f).memory_lent, 10 * MODEL, 12 * MODEL);
+    f->spec.rules.world_size = 2;
+}
+
+static void a_new_job_gets_lent_memory_when_the_borrower_has_folded(void **state)
+{
+    struct fixture *f = *state;
+    borrow(f, (const float[]){1, 1, 1});
+    f->rig.hold_folds = true;
+    assert_int_equal(create(f, 1, "new", 20 * MODEL), CODE_OK);
+    const struct push_offer offer = offer_of("new", 0, 1, true);
+    rig_offer(&f->rig, 1, &offer);
+    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_WAITING);
+    rig_run_folds(&f->rig);
+    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_GRANTED);
+    assert_int_equal(stats(f).memory_lent, 0);
+    assert_in_range(stats(f).memory_kept, 0, MEMORY - stats(f).accumulators_used - MODEL);
+}
+
+static void values_that_differ_much_in_size_fit_the_accumulators(void **state)
+{
+    struct fixture *f = *state;
+    borrow(f, (const float[]){1, 1e-10F, 1e-20F});
+    take_memory(f, 0);
+    for (uint32_t w = 12; w < 16; w++)
+        assert_int_equal(push(f, "borrower", w, 1, true), CODE_OK);
+    assert_int_equal(f->rig.rounds_closed, 1);
+}
+
+static void a_borrower_with_extreme_values_fails_instead_of_the_new_job(void **state)
+{
+    struct fixture *f = *state;
+    borrow(f, (const float[]){1e30F, 1, 1e-30F});
+    assert_int_equal(create(f, 1, "new", left(f) - 4 * MODEL - LISTS_MAX), CODE_OK);
+    assert_false(exists(f, "borrower", ""));
+    play_round(f, "new", 1);
+}
+
+static void extreme_values_get_more_room_or_a_sentence(void **state)
+{
+    struct fixture *f = *state;
+    uint32_t w = 0;
+    f->spec.rules.world_size = 8;
+    create(f, 0, "job", 0);
+    take_memory(f, 0);
+    static const float values[] = {1e30F, 1, 1e-30F};
+    while (push_value(f, offer_of("job", w, 1, true), values[w % 3]) == CODE_OK)
+        assert_true(++w < 8);
+    assert_said(f, "the sums have extreme values: the job needs another");
+    rig_delete(&f->rig, 0, "greedy");
+    for (; w < 8; w++)
+        assert_int_equal(push(f, "job", w, 1, true), CODE_OK);
+    assert_int_equal(f->rig.rounds_closed, 1);
+}
+
+static void unread_sums_borrow_memory_or_stall_only_their_job(void **state)
+{
+    struct fixture *f = *state;
+    struct pull_offer ask = {.job = "unread", .has_round = true};
+    f->spec.rules.world_size = 1;
+    create(f, 0, "unread", 0);
+    create(f, 0, "other", 0);
+    take_memory(f, 2 * MODEL + LISTS_MAX);
+    f->rig.hold_bodies = true;
+    for (; ask.round < 4; ask.round++) {
+        play_round(f, "unread", 1);
+        rig_pull(&f->rig, 1, &ask);
+    }
+    assert_false(core_readers_hurry(f->rig.core));
+    assert_int_equal(push(f, "unread", 0, 1, true), CODE_OK);
+    assert_true(core_readers_hurry(f->rig.core));
+    play_round(f, "other", 1);
+    rig_end_view(&f->rig, 0, EVENT_SENT);
+    assert_int_equal(f->rig.rounds_closed, 6);
+}
+
+static void free_blocks_go_back_to_the_system_after_a_minute(void **state)
+{
+    struct fixture *f = *state;
+    create(f, 0, "job", 0);
+    play_round(f, "job", 1);
+    for (int i = 0; i < 2 && stats(f).memory_kept > 0; i++)
+        rig_advance(&f->rig, f->rig.wake_at_ms - f->rig.now_ms);
+    assert_int_equal(stats(f).memory_kept, 0);
+    assert_in_range(f->rig.now_ms, 0, 2 * POOL_AGE_MS + 1);
+}
+
+/* -- Jobs whose workers are gone -- */
+
+/* Peer 0 makes a job of one worker that has made a round: it uses 1 MiB, and reserves 3. */
+static void make_used_part(struct fixture *f, const char *job, const char *part)
+{
+    struct push_offer offer = offer_of(job, 0, 1, true);
+    f->spec.rules.world_size = 1;
+    f->spec.name = offer.part = part;
+    assert_int_equal(create(f, 0, job, 0), CODE_OK);
+    assert_int_equal(push_value(f, offer, 1), CODE_OK);
     f->spec.name = "";
-    f->spec.helper = false;
-    assert_int_equal(create(f, "next", 7), CODE_OK);
-    assert_int_equal(push(f, "next", 0, true), CODE_OK);
-    assert_false(exists(f, "job"));
+}
+
+static void a_job_keeps_its_memory_while_a_worker_is_connected_and_for_a_time(void **state)
+{
+    struct fixture *f = *state;
+    make_used_part(f, "job", "");
+    f->rig.peers[1].reads_only = true;
+    rig_pull(&f->rig, 1, &(struct pull_offer){.job = "job"});
+    rig_advance(&f->rig, WEEK_MS);
+    rig_lose(&f->rig, 0);
+    assert_int_equal(f->rig.wake_at_ms,
+                     f->rig.now_ms +
+                         (stats(f).memory_kept > 0 ? POOL_AGE_MS : DEFAULT_JOB_TIMEOUT_MS));
+    rig_advance(&f->rig, DEFAULT_JOB_TIMEOUT_MS - 1);
+    assert_models(MEMORY - left(f), 3);
+    rig_advance(&f->rig, 1);
+    assert_int_equal(left(f), MEMORY);
+    assert_true(exists(f, "job", ""));
+}
+
+static void what_hurts_least_is_taken_first_and_the_stored_state_last(void **state)
+{
+    static const char *const order[][2] = {
+        {"silent", "unstored"}, {"ended", ""}, {"running", "optional"}, {"silent", ""}};
+    struct fixture *f = *state;
+    make_used_part(f, "silent", "");
+    f->spec.rules.durability = DURABILITY_MEMORY;
+    make_used_part(f, "silent", "unstored");
+    f->spec.rules.durability = DURABILITY_SERVER;
+    make_used_part(f, "ended", "");
+    rig_end(&f->rig, 0, "ended");
+    make_used_part(f, "running", "");
+    f->spec.expendable = true;
+    make_used_part(f, "running", "optional");
+    f->spec.expendable = false;
+    rig_advance(&f->rig, DEFAULT_JOB_TIMEOUT_MS);
+    assert_models(MEMORY - left(f), 3);
+    assert_int_equal(create(f, 1, "new", left(f)), CODE_RESOURCE_EXHAUSTED); /* takes nothing */
+    size_t taken = 0;
+    for (uint64_t bytes = 1; create(f, 1, "new", bytes) == CODE_OK; bytes += MODEL / 8) {
+        taken += taken < 4 && !exists(f, order[taken][0], order[taken][1]);
+        for (size_t i = taken; i < 4; i++)
+            assert_true(exists(f, order[i][0], order[i][1]));
+        if (taken > 0)
+            assert_in_range(bytes, MEMORY - 14 * MODEL, MEMORY); /* unused room went first */
+    }
+    assert_int_equal(taken, 4);
+    assert_int_equal(stats(f).jobs_removed, 2);
+    play_round(f, "running", 1);
+}
+
+static void a_job_that_comes_back_is_admitted_again_also_after_a_restart(void **state)
+{
+    struct fixture *f = *state;
+    make_used_part(f, "job", "");
+    rig_lose(&f->rig, 0);
+    rig_advance(&f->rig, DEFAULT_JOB_TIMEOUT_MS);
+    take_memory(f, MODEL + LISTS_MAX);
+    rig_restart(&f->rig, &config);
+    assert_models(reserved(f, "job"), 1);
+    assert_int_equal(pull_round(f, 0)->contributions[W], 1);
+    assert_int_equal(push(f, "job", 0, 1, true), CODE_RESOURCE_EXHAUSTED);
+    rig_delete(&f->rig, 0, "greedy");
+    play_round(f, "job", 1);
+    assert_models(reserved(f, "job"), 3);
+}
+
+static void an_ended_job_stays_for_its_other_workers(void **state)
+{
+    struct fixture *f = *state;
+    create(f, 0, "job", 0);
+    create(f, 1, "job", 0);
+    rig_end(&f->rig, 0, "job");
+    assert_models(MEMORY - left(f), 4);
+    create(f, 1, "next", MEMORY - 4 * MODEL - LISTS_MAX); /* the last worker moves on */
+    assert_true(exists(f, "next", ""));
+}
+
+static void only_a_part_that_is_no_helper_lets_an_ended_job_go_on(void **state)
+{
+    struct fixture *f = *state;
+    f->spec.helper = true;
+    make_used_part(f, "job", "state");
+    for (int goes_on = 0; goes_on < 2; goes_on++) {
+        rig_end(&f->rig, 0, "job");
+        f->spec.helper = !goes_on;
+        f->spec.rules.durability = DURABILITY_MEMORY; /* the record is that of another part */
+        make_used_part(f, "job", goes_on ? "" : "barrier");
+        rig_restart(&f->rig, &config);
+        assert_int_equal(left(f) < MEMORY, goes_on);
+    }
+}
+
+static void a_loan_or_an_expendable_part_deletes_only_ended_jobs(void **state)
+{
+    struct fixture *f = *state;
+    make_used_part(f, "silent", "");
+    make_used_part(f, "ended", "");
+    rig_end(&f->rig, 0, "ended");
+    f->spec.rules.world_size = 8;
+    create(f, 0, "job", 0);
+    rig_advance(&f->rig, DEFAULT_JOB_TIMEOUT_MS);
+    take_memory(f, 2 * MODEL + LISTS_MAX);
+    assert_true(exists(f, "ended", ""));
+    play_round(f, "job", 1);
+    assert_false(exists(f, "ended", ""));
+    f->spec.name = "optional";
+    f->spec.rules.world_size = 1;
+    f->spec.helper = f->spec.expendable = true;
+    assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
+    assert_true(exists(f, "silent", ""));
+    f->spec.expendable = false;
+    assert_int_equal(create(f, 0, "job", 0), CODE_OK);
 }
 
 static void an_ended_job_is_deleted_after_a_week(void **state)
 {
     struct fixture *f = *state;
-    assert_int_equal(create(f, "job", 1), CODE_OK);
+    make_used_part(f, "job", "");
     rig_end(&f->rig, 0, "job");
-    rig_advance(&f->rig, WEEK_MS - 1);
-    assert_int_equal(create(f, "early", 1), CODE_OK);
-    assert_true(exists(f, "job"));
-    rig_advance(&f->rig, 2);
-    assert_int_equal(create(f, "late", 1), CODE_OK);
-    assert_false(exists(f, "job"));
-}
-
-/* Otherwise the reply names a round that the same step has freed. */
-static void an_ended_job_is_deleted_before_a_request_is_answered(void **state)
-{
-    struct fixture *f = *state;
-    assert_int_equal(create(f, "job", 5), CODE_OK);
-    assert_int_equal(push(f, "job", 0, true), CODE_OK);
-    rig_end(&f->rig, 0, "job");
-    assert_int_equal(create(f, "next", 7), CODE_OK);
-    struct update update;
-    struct push_offer offer = offer_of("next", 0, false);
-    offer.skip = 1; /* only reserves memory for the sums */
-    rig_decide(&f->rig, (struct event){.kind = EVENT_PUSH, .peer = f->rig.peers, .offer = &offer},
-               &update);
-    assert_int_equal(stats(f).jobs, 2);
-    rig_close(&f->rig, 0, "job", 1);
-    assert_int_equal(rig_last(&f->rig)->error.code, CODE_NOT_FOUND);
-    assert_int_equal(f->rig.rounds_closed, 1);
-}
-
-/* The job "full" has all staging, and waits for its worker 0. A push of another job is offered. */
-static void offer_behind_a_late_worker(struct fixture *f)
-{
-    struct push_offer offer = offer_of("other", 0, true);
-    const struct contribution w = offer.contributions[0];
-    const struct contribution three[] = {w, w, w};
-    assert_int_equal(create(f, "other", 1), CODE_OK);
-    f->spec.rules.world_size = 2;
-    f->spec.rules.quorum = 1;
-    assert_int_equal(create(f, "full", 1), CODE_OK);
-    for (uint64_t i = 0; push(f, "full", i, false) == CODE_OK; i++)
-        ;
-    offer.contributions = three;
-    offer.n_contributions = 3;
-    offer.body_bytes *= 3;
-    rig_offer(&f->rig, 1, &offer);
-    rig_advance(&f->rig, LATE_WORKER_MS - 1);
-    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_WAITING);
-}
-
-static void a_push_waits_for_the_staging_of_a_job_with_a_late_worker(void **state)
-{
-    struct fixture *f = *state;
-    offer_behind_a_late_worker(f);
-    rig_close(&f->rig, 0, "full", 0);
-    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_GRANTED);
-    rig_lose(&f->rig, 1);
-}
-
-static void a_push_is_refused_if_the_late_worker_of_another_job_never_comes(void **state)
-{
-    struct fixture *f = *state;
-    offer_behind_a_late_worker(f);
-    assert_int_equal(f->rig.wake_at_ms, f->rig.now_ms + 1);
-    rig_advance(&f->rig, 1);
-    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_NONE);
-    assert_int_equal(rig_last(&f->rig)->error.code, CODE_RESOURCE_EXHAUSTED);
-}
-
-/* -- The shares of tokens -- */
-
-static void use_token(struct fixture *f, const char *prefix)
-{
-    for (int p = 0; p < RIG_PEERS; p++)
-        f->rig.peers[p].scope = (struct scope){prefix, strlen(prefix)};
-}
-
-static void a_push_beyond_its_share_waits_for_the_late_worker_of_another_job(void **state)
-{
-    struct fixture *f = *state;
-    f->rig.peers[1].scope = (struct scope){"other", sizeof "other"};
-    offer_behind_a_late_worker(f);
-    assert_int_equal(f->rig.wake_at_ms, f->rig.now_ms + 1);
-    rig_close(&f->rig, 0, "full", 0);
-    assert_int_equal(f->rig.peers[1].intake.state, INTAKE_GRANTED);
-    rig_lose(&f->rig, 1);
-}
-
-/* How many pushes of the open round the server accepts. */
-static int count_accepted(struct fixture *f, const char *job)
-{
-    int n = 0;
-    for (; n < 100 && push(f, job, (uint64_t)n, false) == CODE_OK; n++)
-        rig_forget(&f->rig);
-    return n;
-}
-
-static void a_token_gets_two_thirds_of_the_disk_that_others_leave(void **state)
-{
-    struct fixture *f = *state;
-    use_token(f, "x");
-    assert_int_equal(create(f, "x1", 1), CODE_OK);
-    assert_int_equal(create(f, "x2", 1), CODE_OK);
-    assert_int_equal(count_accepted(f, "x1"), 10); /* of 16 */
-    assert_non_null(strstr(rig_last(&f->rig)->error.message, "720896 bytes of the disk"));
-    assert_int_equal(count_accepted(f, "x2"), 0);
-    use_token(f, "y");
-    assert_int_equal(create(f, "y", 1), CODE_OK);
-    assert_int_equal(count_accepted(f, "y"), 4);
-}
-
-static void a_job_keeps_the_room_on_the_disk_that_it_has_needed(void **state)
-{
-    struct fixture *f = *state;
-    use_token(f, "x");
-    assert_int_equal(create(f, "x", 3), CODE_OK);
-    for (int round = 0; round < 5; round++)
-        assert_int_equal(push(f, "x", 0, true), CODE_OK);
-    use_token(f, "");
-    assert_int_equal(create(f, "all", 1), CODE_OK);
-    assert_int_equal(count_accepted(f, "all"), 100);
-    use_token(f, "x");
-    for (int round = 0; round < 5; round++)
-        assert_int_equal(push(f, "x", 0, true), CODE_OK);
-}
-
-static void ended_jobs_give_their_room_on_the_disk(void **state)
-{
-    static const char *const names[] = {"xa", "xb", "xc"};
-    struct fixture *f = *state;
-    use_token(f, "x");
-    for (int i = 0; i < 3; i++) {
-        assert_int_equal(create(f, names[i], 1), CODE_OK);
-        assert_int_equal(count_accepted(f, names[i]), 10);
-        rig_end(&f->rig, 0, names[i]);
-        assert_int_equal(stats(f).jobs, 1);
+    for (int i = 0; i < 2; i++) {
+        rig_advance(&f->rig, i == 0 ? WEEK_MS : 1);
+        create(f, 0, "other", 0);
+        assert_int_equal(exists(f, "job", ""), i == 0);
     }
 }
-
-static void an_ended_job_goes_on_only_within_the_share(void **state)
-{
-    struct fixture *f = *state;
-    use_token(f, "x");
-    assert_int_equal(create(f, "x1", 1), CODE_OK);
-    assert_int_equal(push(f, "x1", 0, true), CODE_OK);
-    rig_end(&f->rig, 0, "x1");
-    assert_int_equal(create(f, "x2", 5), CODE_OK);
-    assert_int_equal(push(f, "x2", 0, true), CODE_OK);
-    assert_int_equal(push(f, "x1", 1, true), CODE_RESOURCE_EXHAUSTED);
-    rig_delete(&f->rig, 0, "x2");
-    assert_int_equal(push(f, "x1", 1, true), CODE_OK);
-}
-
-static void pushes_beyond_a_share_wait_and_delay_no_other_token(void **state)
-{
-    struct fixture *f = *state;
-    const int other = RIG_PEERS - 1;
-    assert_int_equal(create(f, "x", 1), CODE_OK);
-    assert_int_equal(create(f, "y", 1), CODE_OK);
-    use_token(f, "x");
-    f->rig.peers[other].scope.job = f->rig.peers[other - 1].scope.job = "y";
-    for (int p = 0; p < RIG_PEERS; p++) {
-        struct push_offer offer = offer_of(f->rig.peers[p].scope.job, (uint64_t)p, false);
-        if (p == other)
-            rig_lose(&f->rig, other - 1);
-        rig_offer(&f->rig, p, &offer);
-    }
-    assert_int_equal(f->rig.peers[other - 2].intake.state, INTAKE_WAITING);
-    assert_int_equal(f->rig.peers[other].intake.state, INTAKE_GRANTED);
-    for (int p = RIG_PEERS - 1; p >= 0; p--)
-        rig_lose(&f->rig, p);
-}
-
-static void sums_of_a_deleted_job_count_while_a_reply_reads_them(void **state)
-{
-    struct fixture *f = *state;
-    char name[] = "xa";
-    use_token(f, "x");
-    f->rig.hold_bodies = true;
-    for (; create(f, name, 1) == CODE_OK && push(f, name, 0, true) == CODE_OK; name[1]++) {
-        assert_true(exists(f, name));
-        rig_delete(&f->rig, 0, name);
-        rig_forget(&f->rig);
-    }
-    assert_non_null(strstr(rig_last(&f->rig)->error.message, "their share"));
-    use_token(f, "");
-    assert_int_equal(create(f, "y", 1), CODE_OK);
-    assert_int_equal(push(f, "y", 0, true), CODE_OK);
-}
-
-static void expendable_parts_of_others_do_not_reduce_a_share(void **state)
-{
-    struct fixture *f = *state;
-    f->spec.expendable = true;
-    assert_int_equal(create(f, "state", 5), CODE_OK);
-    assert_int_equal(push(f, "state", 0, true), CODE_OK);
-    f->spec.expendable = false;
-    use_token(f, "x");
-    assert_int_equal(create(f, "x", 5), CODE_OK);
-    assert_int_equal(push(f, "x", 0, true), CODE_OK);
-}
-
-static void pushes_of_ended_jobs_do_not_reduce_a_share(void **state)
-{
-    struct fixture *f = *state;
-    use_token(f, "x");
-    f->spec.rules.world_size = 2;
-    f->spec.rules.quorum = 1; /* pushes stay in the staging */
-    for (char name[] = "xa"; name[1] < 'e'; name[1]++) {
-        assert_int_equal(create(f, name, 1), CODE_OK);
-        assert_true(count_accepted(f, name) > 5);
-        rig_end(&f->rig, 0, name);
-    }
-}
-
-/* Otherwise pushes and sums together could take all memory. */
-static void sums_are_reserved_when_the_staging_of_the_token_has_room(void **state)
-{
-    struct fixture *f = *state;
-    use_token(f, "x");
-    assert_int_equal(create(f, "x1", 1), CODE_OK);
-    assert_int_equal(create(f, "x2", 3), CODE_OK);
-    for (int p = 1; p < 8; p++) {
-        struct push_offer offer = offer_of("x1", (uint64_t)p, false);
-        rig_offer(&f->rig, p, &offer);
-    }
-    const uint64_t used = stats(f).memory_used;
-    struct push_offer offer = offer_of("x2", 0, true);
-    rig_offer(&f->rig, 0, &offer);
-    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_WAITING);
-    assert_int_equal(stats(f).memory_used, used);
-    for (int p = 1; p < 8; p++)
-        rig_lose(&f->rig, p);
-    assert_int_equal(f->rig.peers[0].intake.state, INTAKE_GRANTED);
-    assert_true(stats(f).memory_used >= 7 * ELEMENTS * sizeof(float));
-    rig_lose(&f->rig, 0);
-}
-
-#define TEST(f)      cmocka_unit_test_setup_teardown(f, setup_memory, teardown)
-#define DISK_TEST(f) cmocka_unit_test_setup_teardown(f, setup_disk, teardown)
 
 int main(void)
 {
+#define TEST(f) cmocka_unit_test_setup_teardown(f, setup_memory, teardown)
     const struct CMUnitTest tests[] = {
-        TEST(pushes_may_use_what_the_sums_leave),
-        TEST(a_refusal_says_what_is_needed_and_what_is_left),
-        TEST(a_job_that_has_ended_gives_its_memory_to_the_next_one),
-        TEST(an_expendable_part_gives_its_memory_only_to_other_kinds),
-        TEST(an_expendable_part_is_deleted_before_a_push_is_refused),
-        TEST(a_push_makes_an_ended_job_go_on),
-        TEST(helpers_do_not_make_an_ended_job_go_on),
+        TEST(a_job_reserves_what_the_formula_says),
+        TEST(a_job_is_admitted_if_and_only_if_it_fits),
+        TEST(numbers_beyond_all_memory_are_refused),
+        TEST(an_admitted_job_makes_its_rounds_on_a_full_server_and_after_a_restart),
+        TEST(more_pushes_are_a_new_admission_that_survives_a_restart),
+        TEST(further_parts_use_the_room_that_a_part_keeps_for_them),
+        TEST(a_helper_gets_room_for_the_round_in_which_its_push_counts),
+        TEST(a_quota_limits_the_jobs_of_a_token_together),
+        TEST(the_keys_of_very_many_pushes_are_a_new_admission),
+        TEST(only_so_many_rounds_are_closing_at_a_time),
+        TEST(a_new_job_gets_lent_memory_when_the_borrower_has_folded),
+        TEST(values_that_differ_much_in_size_fit_the_accumulators),
+        TEST(a_borrower_with_extreme_values_fails_instead_of_the_new_job),
+        TEST(extreme_values_get_more_room_or_a_sentence),
+        TEST(unread_sums_borrow_memory_or_stall_only_their_job),
+        TEST(free_blocks_go_back_to_the_system_after_a_minute),
+        TEST(a_job_keeps_its_memory_while_a_worker_is_connected_and_for_a_time),
+        TEST(what_hurts_least_is_taken_first_and_the_stored_state_last),
+        TEST(a_job_that_comes_back_is_admitted_again_also_after_a_restart),
+        TEST(an_ended_job_stays_for_its_other_workers),
+        TEST(only_a_part_that_is_no_helper_lets_an_ended_job_go_on),
+        TEST(a_loan_or_an_expendable_part_deletes_only_ended_jobs),
         TEST(an_ended_job_is_deleted_after_a_week),
-        TEST(an_ended_job_is_deleted_before_a_request_is_answered),
-        TEST(a_push_waits_for_the_staging_of_a_job_with_a_late_worker),
-        TEST(a_push_is_refused_if_the_late_worker_of_another_job_never_comes),
-        TEST(a_push_beyond_its_share_waits_for_the_late_worker_of_another_job),
-        DISK_TEST(a_token_gets_two_thirds_of_the_disk_that_others_leave),
-        DISK_TEST(a_job_keeps_the_room_on_the_disk_that_it_has_needed),
-        DISK_TEST(ended_jobs_give_their_room_on_the_disk),
-        TEST(an_ended_job_goes_on_only_within_the_share),
-        TEST(sums_of_a_deleted_job_count_while_a_reply_reads_them),
-        TEST(expendable_parts_of_others_do_not_reduce_a_share),
-        TEST(pushes_of_ended_jobs_do_not_reduce_a_share),
-        TEST(pushes_beyond_a_share_wait_and_delay_no_other_token),
-        TEST(sums_are_reserved_when_the_staging_of_the_token_has_room),
     };
     return cmocka_run_group_tests_name("core: memory", tests, NULL, NULL);
 }

@@ -138,14 +138,13 @@ static void one_seed(struct fixture *f, uint64_t seed)
     rng = seed;
     model = (struct model){.sequence = 0};
     struct core_config config = rig_config();
-    config.staging_bytes = 512 + below(8192);
-    config.accumulator_bytes = below(3) == 0 ? 64 : 1 << 20;
     f->nodes[0] = (struct node_spec){"n", DTYPE_I32, shape, 1, true, 0, false};
     f->spec.n_nodes = 1;
     f->spec.rules.world_size = WORLD;
     assert_true(rig_init(&f->rig, &config));
     rig_create(&f->rig, WORLD, &f->spec);
     assert_code(rig_last(&f->rig), CODE_OK);
+    take_memory(f, below(2) * below(8192));
     for (int i = 0; i < STEPS; i++)
         random_step(f, &model, &open);
     rig_free(&f->rig);

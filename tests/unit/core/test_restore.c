@@ -117,7 +117,7 @@ static void a_round_that_was_closing_is_folded_again(void **state)
     assert_float_equal(sum_w(pull_round(f, 1)), 10, 0);
 }
 
-/* Otherwise the stored states of a training would need twice their share after a restart. */
+/* Otherwise the stored states of a training would need twice their memory after a restart. */
 static void a_helper_with_one_round_reserves_no_more_after_a_restart(void **state)
 {
     struct fixture *f = *state;
@@ -125,9 +125,9 @@ static void a_helper_with_one_round_reserves_no_more_after_a_restart(void **stat
     rig_create(&f->rig, 0, &f->spec);
     push_w(f, 0, 1, 1, true);
     push_w(f, 1, 1, 1, true);
-    const uint64_t before = job_main_part(core_find_job(f->rig.core, "job"))->result_bytes;
+    const uint64_t before = core_find_job(f->rig.core, "job")->reserved_bytes;
     restart(f);
-    assert_int_equal(job_main_part(core_find_job(f->rig.core, "job"))->result_bytes, before);
+    assert_int_equal(core_find_job(f->rig.core, "job")->reserved_bytes, before);
 }
 
 static void a_retained_round_keeps_its_sums_and_keys(void **state)
@@ -248,14 +248,13 @@ static void bodies_stay_until_their_round_is_closed(void **state)
     assert_int_equal(stats.staging_used, 0);
 }
 
-static void smaller_budgets_do_not_lose_what_was_accepted(void **state)
+static void a_smaller_memory_does_not_lose_what_was_accepted(void **state)
 {
     struct fixture *f = *state;
     push_w(f, 0, 1, 1, false);
-    config.staging_bytes = 100;
-    config.result_bytes = 10;
+    config.memory_bytes = 100;
     restart(f);
-    f->spec.job = "another"; /* needs more results than there are */
+    f->spec.job = "another";
     rig_create(&f->rig, 0, &f->spec);
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
     config = rig_config();
@@ -477,7 +476,7 @@ int main(void)
         TEST(a_job_can_be_deleted_in_the_step_that_closes_its_round),
         TEST(a_deleted_job_stays_deleted),
         TEST(bodies_stay_until_their_round_is_closed),
-        TEST(smaller_budgets_do_not_lose_what_was_accepted),
+        TEST(a_smaller_memory_does_not_lose_what_was_accepted),
         cmocka_unit_test_setup_teardown(a_record_refused_for_lack_of_memory_changes_nothing,
                                         setup_with_store, teardown),
         TEST(only_the_end_of_rounds_fits_a_full_store),

@@ -1,41 +1,31 @@
 /* Tests staging.c, interrupted.c. */
 #include <stdlib.h>
 
-#include "base/area.h"
 #include "fixture.h"
 
 enum {
     BIG = 12 * 1024
-}; /* elements of node w: 48 KiB; the staging of 128 KiB holds two */
+}; /* elements of node w: 48 KiB; the job has room for two pushes, and nothing is lent */
 
 static const uint64_t big[] = {BIG};
 static const struct contribution big_w = {.node = W, .dtype = DTYPE_F32, .shape = big, .ndim = 1};
 
-static int setup_with(void **state, uint64_t accumulator_bytes)
+static int setup_small(void **state)
 {
     if (setup(state) != 0)
         return -1;
     struct fixture *f = *state;
     rig_free(&f->rig);
     struct core_config config = rig_config();
-    config.staging_bytes = 128 * 1024;
     config.continue_bytes_min = 1000;
-    config.accumulator_bytes = accumulator_bytes;
     f->nodes[W].shape = big;
     if (!rig_init(&f->rig, &config))
         return -1;
     rig_create(&f->rig, 0, &f->spec);
+    f->spec.job = "other";
+    rig_create(&f->rig, 0, &f->spec);
+    take_memory(f, 0);
     return 0;
-}
-
-static int setup_small(void **state)
-{
-    return setup_with(state, 1 << 20);
-}
-
-static int setup_no_accumulators(void **state)
-{
-    return setup_with(state, 1000);
 }
 
 static struct push_offer offer_big(uint64_t sequence, bool final)
@@ -132,8 +122,6 @@ static void other_jobs_go_on_while_a_push_waits(void **state)
 {
     struct fixture *f = *state;
     struct push_offer o;
-    f->spec.job = "other";
-    rig_create(&f->rig, 0, &f->spec);
     for (int p = 0; p < 3; p++) {
         o = offer_big((uint64_t)p, false);
         rig_offer(&f->rig, p, &o);
@@ -163,7 +151,7 @@ static void a_push_without_a_body_waits_for_nobody(void **state)
     assert_int_equal(intake(f, 2), INTAKE_WAITING);
 }
 
-static void what_can_never_fit_is_refused(void **state)
+static void a_push_that_is_larger_than_the_room_is_refused(void **state)
 {
     struct fixture *f = *state;
     struct contribution c[] = {big_w, big_w, big_w};
@@ -176,68 +164,20 @@ static void what_can_never_fit_is_refused(void **state)
     assert_non_null(strstr(rig_last(&f->rig)->error.message, "--memory"));
 }
 
-static void nothing_hangs_when_nothing_can_free_memory(void **state)
-{
-    struct fixture *f = *state;
-    struct push_offer o;
-    for (uint64_t s = 0; s < 2; s++) {
-        o = offer_big(s, false);
-        rig_push(&f->rig, 0, &o, body(1));
-    }
-    o = offer_big(2, false);
-    rig_forget(&f->rig);
-    rig_offer(&f->rig, 0, &o);
-    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
-    assert_int_equal(intake(f, 0), INTAKE_NONE);
-    rig_close(&f->rig, 0, "job", 0); /* the last fold needs no accumulators */
-    assert_int_equal(pull_round(f, 0)->contributions[W], 2);
-}
-
-static void a_deleted_job_gives_its_staging_to_who_waits(void **state)
-{
-    struct fixture *f = *state;
-    struct push_offer o;
-    for (int p = 0; p < 2; p++) {
-        o = offer_big((uint64_t)p, false);
-        rig_offer(&f->rig, p, &o);
-    }
-    f->spec.job = "other";
-    rig_create(&f->rig, 3, &f->spec);
-    o = offer_big(0, false);
-    o.job = "other";
-    rig_offer(&f->rig, 3, &o);
-    assert_int_equal(intake(f, 3), INTAKE_WAITING);
-    rig_delete(&f->rig, 4, "job");
-    assert_int_equal(intake(f, 3), INTAKE_GRANTED);
-}
-
-static int setup_grace(void **state)
-{
-    if (setup_small(state) != 0)
-        return -1;
-    struct fixture *f = *state;
-    f->spec.job = "graced";
-    f->spec.rules.quorum = 1;
-    f->spec.rules.grace_ms = 100;
-    rig_create(&f->rig, 0, &f->spec);
-    return 0;
-}
-
 static void a_grace_ends_with_its_job_though_a_fold_is_under_way(void **state)
 {
     struct fixture *f = *state;
     struct push_offer o = offer_big(0, true);
-    o.job = "graced";
-    rig_push(&f->rig, 0, &o, body(1)); /* the quorum: the grace begins */
+    rig_delete(&f->rig, 0, "greedy");
+    o.job = f->spec.job = "graced";
+    f->spec.rules.quorum = 1;
+    f->spec.rules.grace_ms = 100;
+    rig_create(&f->rig, 0, &f->spec);
     f->rig.hold_folds = true;
-    for (uint32_t p = 1; p <= 2;
-         p++) { /* the second push finds the staging full, so an early fold starts */
-        o = offer_big(p, false);
-        o.job = "graced";
-        o.worker = 1;
-        rig_push(&f->rig, (int)p, &o, body(1));
+    for (int round = 0; round < 2; round++) { /* round 0 is folded, and round 1 has its quorum */
+        rig_push(&f->rig, 0, &o, body(1));
+        rig_advance(&f->rig, round == 0 ? 100 : 0);
     }
-    assert_int_equal(intake(f, 2), INTAKE_WAITING);
     assert_false(list_empty(&f->rig.folds));
     rig_delete(&f->rig, 3, "graced");
     rig_advance(&f->rig, 100);
@@ -246,35 +186,6 @@ static void a_grace_ends_with_its_job_though_a_fold_is_under_way(void **state)
 }
 
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup_small, teardown)
-
-/* The budget has room, but the state directory is full. */
-static void a_push_that_finds_no_memory_is_refused(void **state)
-{
-    enum {
-        LARGE = 20 * 1024
-    };
-    static const uint64_t large[] = {LARGE};
-    static const struct contribution w = {.node = W, .dtype = DTYPE_F32, .shape = large, .ndim = 1};
-    const struct push_offer offer = {.job = "job",
-                                     .weight = 1,
-                                     .contributions = &w,
-                                     .n_contributions = 1,
-                                     .body_bytes = sizeof(float) * LARGE};
-    struct fixture *f = *state;
-    struct core_config config = rig_config();
-    rig_free(&f->rig);
-    config.area = area_new();
-    f->nodes[W].shape = large;
-    assert_true(rig_init(&f->rig, &config));
-    rig_create(&f->rig, 0, &f->spec);
-    for (int p = 0; p < 2; p++) {
-        rig_offer(&f->rig, p, &offer);
-        assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
-    }
-    rig_free(&f->rig);
-    area_free(config.area);
-    assert_true(rig_init(&f->rig, &(struct core_config){.fold_tasks = 1}));
-}
 
 /* -- Interrupted pushes -- */
 
@@ -377,16 +288,12 @@ int main(void)
         TEST(small_pushes_do_not_overtake_a_waiting_large_one),
         TEST(other_jobs_go_on_while_a_push_waits),
         TEST(a_push_without_a_body_waits_for_nobody),
-        TEST(what_can_never_fit_is_refused),
-        TEST(a_push_that_finds_no_memory_is_refused),
-        TEST(a_deleted_job_gives_its_staging_to_who_waits),
+        TEST(a_push_that_is_larger_than_the_room_is_refused),
         TEST(an_interrupted_push_continues_with_the_rest),
         TEST(another_push_does_not_continue_it),
         TEST(an_interrupted_push_leaves_when_others_need_its_staging),
         TEST(an_interrupted_push_is_forgotten_after_a_minute),
         TEST(the_end_of_a_job_frees_its_interrupted_pushes),
-        cmocka_unit_test_setup_teardown(nothing_hangs_when_nothing_can_free_memory,
-                                        setup_no_accumulators, teardown),
         cmocka_unit_test_setup_teardown(a_grace_ends_with_its_job_though_a_fold_is_under_way,
                                         setup_grace, teardown),
     };

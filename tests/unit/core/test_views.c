@@ -1,14 +1,15 @@
 /* Tests results.c, pulls.c. */
-/* Views. The results budget of these tests is exactly what their jobs reserve. */
+/* Views. In these tests, a quarter of the memory holds the sums of six rounds. */
 #include <sys/mman.h>
 #include <sys/resource.h>
 
-#include "base/pool.h"
 #include "fixture.h"
 
 enum {
     BIG = 20 * 1024, /* elements of node w: 80 KiB, enough for a segment */
     ROUNDS_KEPT = 2,
+    SUMS_BYTES = sizeof(float) * (BIG + 2),
+    VIEWS_MAX = 6,
 };
 
 static const uint64_t big[] = {BIG};
@@ -25,7 +26,8 @@ static int setup_jobs(void **state, unsigned jobs, bool segments)
     config = rig_config();
     config.records = true;
     config.uses_segments = segments;
-    config.result_bytes = jobs * (ROUNDS_KEPT + 1) * pool_cost(sizeof(float) * (BIG + 2));
+    config.memory_bytes = 4 * VIEWS_MAX * SUMS_BYTES;
+    f->spec.round_bytes = SUMS_BYTES;
     f->nodes[W].shape = big;
     f->spec.rules.world_size = 1;
     f->spec.rules.retain_rounds = ROUNDS_KEPT;
@@ -123,7 +125,7 @@ static void a_view_shows_the_sums(void **state)
     assert_false(core_segment_exists(f->rig.core, pull_segment(view)->id + 1));
     assert_int_equal(stats(f).views, 1);
     rig_end_view(&f->rig, 0, EVENT_SENT);
-    assert_int_equal(stats(f).views + stats(f).lent_bytes, 0);
+    assert_int_equal(stats(f).views + stats(f).view_bytes, 0);
 }
 
 static void a_body_is_sent_where_none_was_asked_for_or_can_be_had(void **state)
@@ -181,7 +183,7 @@ static void what_a_view_shows_stays_until_it_is_ended(void **state)
     assert_shows(f->rig.viewed[1], 1);
     rig_end_view(&f->rig, 0, EVENT_SENT);
     assert_int_equal(stats(f).views, 1);
-    assert_true(stats(f).results_used <= stats(f).results_max);
+    assert_int_equal(stats(f).memory_lent, 0);
 }
 
 /* Two jobs. A worker holds views of all rounds of the first job for ever. */
@@ -193,9 +195,8 @@ static void views_that_are_held_stall_nobody(void **state)
         play_round(f, "job", round, (float)round);
         bodies += look(f, "job", round) == NULL;
         play_round(f, "other", round, 1);
-        assert_true(stats(f).lent_bytes <= stats(f).results_max);
     }
-    assert_int_equal(f->rig.n_viewed, 2 * (ROUNDS_KEPT + 1)); /* as much as the budget */
+    assert_int_equal(f->rig.n_viewed, VIEWS_MAX);
     assert_int_equal(bodies, 20 - f->rig.n_viewed);
     for (size_t i = 0; i < f->rig.n_viewed; i++)
         assert_shows(f->rig.viewed[i], (float)i);
@@ -220,7 +221,7 @@ static void a_segment_that_comes_back_after_its_round_is_used_again(void **state
         }
     }
     assert_true(last <= ROUNDS_KEPT + 3);
-    assert_true(stats(f).results_used <= stats(f).results_max);
+    assert_int_equal(stats(f).memory_lent, 0);
 }
 
 static void a_lost_view_is_never_written_again(void **state)
@@ -246,7 +247,7 @@ static void a_lost_view_is_never_written_again(void **state)
     assert_float_equal(*value, 7, 0);
     munmap((void *)(uintptr_t)theirs, bytes);
     assert_false(core_segment_exists(f->rig.core, id));
-    assert_int_equal(stats(f).lent_bytes, 0);
+    assert_int_equal(stats(f).view_bytes, 0);
 }
 
 /* A client that keeps all descriptors and leaves could otherwise take the memory of the machine. */
@@ -261,24 +262,6 @@ static void lost_views_count_as_lent_for_a_while(void **state)
     }
     rig_advance(&f->rig, LOST_VIEW_MS);
     assert_non_null(look(f, "job", round));
-}
-
-static void a_restored_segment_is_never_written_again(void **state)
-{
-    struct fixture *f = *state;
-    play_round(f, "job", 0, 7);
-    uint64_t id = pull_segment(look(f, "job", 0))->id;
-    rig_end_view(&f->rig, 0, EVENT_SENT);
-    rig_restart(&f->rig, &config);
-    const struct pull *view = look(f, "job", 0);
-    assert_int_equal(pull_segment(view)->id, id);
-    assert_shows(view, 7);
-    rig_end_view(&f->rig, 0, EVENT_SENT);
-    for (uint64_t round = 1; round < 10; round++) {
-        play_round(f, "job", round, (float)round);
-        assert_true(pull_segment(look(f, "job", round))->id > id);
-        rig_end_view(&f->rig, 0, EVENT_SENT);
-    }
 }
 
 static void others_may_look_at_what_one_has_lost(void **state)
@@ -296,15 +279,26 @@ static void others_may_look_at_what_one_has_lost(void **state)
     assert_shows(f->rig.viewed[1], 7);
 }
 
+static void a_view_needs_memory_that_nobody_has_reserved(void **state)
+{
+    struct fixture *f = *state;
+    take_memory(f, SUMS_BYTES);
+    for (uint64_t round = 0; round < 6; round++) {
+        play_round(f, "job", round, (float)round);
+        assert_int_equal(look(f, "job", round) != NULL, round == 0);
+    }
+    assert_shows(f->rig.viewed[0], 0);
+}
+
 static void a_view_outlives_its_job(void **state)
 {
     struct fixture *f = *state;
     play_round(f, "job", 0, 7);
     const struct pull *view = look(f, "job", 0);
     rig_delete(&f->rig, 0, "job");
-    assert_int_equal(stats(f).results_used, 0);
-    rig_create(&f->rig, 0, &f->spec); /* the new job needs the whole budget */
-    assert_code(rig_last(&f->rig), CODE_OK);
+    assert_int_equal(stats(f).memory_used, SUMS_BYTES);
+    rig_create(&f->rig, 0, &f->spec);
+    take_memory(f, 0);
     for (uint64_t round = 0; round < 5; round++)
         play_round(f, "job", round, 1);
     assert_shows(view, 7);
@@ -350,8 +344,8 @@ int main(void)
         TEST(a_segment_that_comes_back_after_its_round_is_used_again, setup_one),
         TEST(a_lost_view_is_never_written_again, setup_one),
         TEST(lost_views_count_as_lent_for_a_while, setup_one),
-        TEST(a_restored_segment_is_never_written_again, setup_one),
         TEST(others_may_look_at_what_one_has_lost, setup_one),
+        TEST(a_view_needs_memory_that_nobody_has_reserved, setup_one),
         TEST(a_view_outlives_its_job, setup_one),
         cmocka_unit_test_setup_teardown(without_a_descriptor_rounds_close_all_the_same,
                                         setup_without_descriptors, teardown_descriptors),
