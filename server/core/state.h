@@ -68,7 +68,7 @@ struct core {
     bool store_is_full; /* event.store_is_full of this step */
     bool stopping;
     unsigned closing;        /* number of rounds that are closing */
-    struct core_stats stats; /* core_stats() adds the state of the budgets */
+    struct core_stats stats; /* core_stats() adds the state of the memory */
 };
 
 /* False: no store hears of the part. */

@@ -149,7 +149,7 @@ static void carry_out(struct rig *rig, struct update *update, struct follow_ups 
                 follow_up(f, (struct event){.kind = EVENT_STORED, .copy = action->copy});
             else
                 list_append(&rig->copies, link);
-        } else {
+        } else if (action->kind == ACTION_ROUND_CLOSED) {
             rig->rounds_closed++;
         }
     }

@@ -230,6 +230,8 @@ static int create_jobs(struct fixture *f, const char *prefix)
 static void the_number_of_jobs_is_limited_and_an_ended_job_makes_room(void **state)
 {
     struct fixture *f = *state;
+    rig_free(&f->rig);
+    assert_true(rig_init(&f->rig, &(struct core_config){.fold_tasks = 1}));
     assert_int_equal(create_jobs(f, "b"), LIMIT_JOBS);
     expect_refusal(f, CODE_RESOURCE_EXHAUSTED, "4096 jobs exist already");
     rig_advance(&f->rig, 1);

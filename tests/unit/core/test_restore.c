@@ -220,32 +220,43 @@ static void a_deleted_job_stays_deleted(void **state)
     assert_int_equal(push_w(f, 0, 1, 1, false)->verdict, VERDICT_ACCEPTED);
 }
 
-/* The early sum of a node rests on bodies that a store must still find. */
-static void bodies_stay_until_their_round_is_closed(void **state)
+/* A stored state has room for a few chunks only. */
+static void complete_nodes_need_no_more_staging_at_a_restart_than_before(void **state)
 {
+    enum {
+        CHUNKS = 8,
+        ELEMENTS = 10000
+    };
     struct fixture *f = *state;
-    static const uint64_t shape[] = {1000};
-    static const struct contribution c = {.node = W, .dtype = DTYPE_F32, .shape = shape, .ndim = 1};
-    struct core_stats stats;
-    float body[1000] = {1, 2, 3};
-    f->spec.job = "expects";
-    f->nodes[W].shape = shape;
-    f->nodes[W].expected = 1;
-    rig_create(&f->rig, 0, &f->spec);
-    rig_push(&f->rig, 0,
-             &(struct push_offer){.job = "expects",
-                                  .weight = 1,
-                                  .contributions = &c,
-                                  .n_contributions = 1,
-                                  .body_bytes = sizeof body},
-             body);
-    core_stats(f->rig.core, &stats);
-    assert_int_equal(stats.folds, 1);
-    assert_true(stats.staging_used >= sizeof body);
-    restart(f); /* compares the staging with what it was */
-    rig_close(&f->rig, 0, "expects", 0);
-    core_stats(f->rig.core, &stats);
-    assert_int_equal(stats.staging_used, 0);
+    static const uint64_t shape[] = {ELEMENTS};
+    static const float body[ELEMENTS];
+    static struct node_spec nodes[CHUNKS];
+    for (int i = 0; i < CHUNKS; i++)
+        nodes[i] = (struct node_spec){"", DTYPE_F32, shape, 1, true, 1, false};
+    rig_create(&f->rig, 0,
+               &(struct part_spec){.job = "state",
+                                   .name = "",
+                                   .helper = true,
+                                   .round_bytes = sizeof body,
+                                   .nodes = nodes,
+                                   .n_nodes = CHUNKS,
+                                   .rules = rig_rules(1)});
+    take_memory(f, 0);
+    for (uint64_t i = 0; i < CHUNKS - 1; i++) {
+        const struct contribution c = {.node = i, .dtype = DTYPE_F32, .shape = shape, .ndim = 1};
+        rig_push(&f->rig, 0,
+                 &(struct push_offer){.job = "state",
+                                      .sequence = i,
+                                      .weight = 1,
+                                      .contributions = &c,
+                                      .n_contributions = 1,
+                                      .body_bytes = sizeof body},
+                 body);
+        assert_code(rig_last(&f->rig), CODE_OK);
+    }
+    const uint64_t before = core_find_job(f->rig.core, "state")->reserved_bytes;
+    restart(f);
+    assert_int_equal(core_find_job(f->rig.core, "state")->reserved_bytes, before);
 }
 
 static void a_smaller_memory_does_not_lose_what_was_accepted(void **state)
@@ -270,6 +281,7 @@ static void a_record_refused_for_lack_of_memory_changes_nothing(void **state)
     struct fixture *f = *state;
     f->spec.rules.quorum = 1;
     f->spec.rules.grace_ms = 1000;
+    f->spec.rules.carry = true; /* so the sums are stored */
     rig_create(&f->rig, 0, &f->spec);
     push_w(f, 0, 1, 1, true);
     push_w(f, 1, 1, 2, true);
@@ -475,7 +487,7 @@ int main(void)
         TEST(a_quorum_gets_its_whole_grace_again),
         TEST(a_job_can_be_deleted_in_the_step_that_closes_its_round),
         TEST(a_deleted_job_stays_deleted),
-        TEST(bodies_stay_until_their_round_is_closed),
+        TEST(complete_nodes_need_no_more_staging_at_a_restart_than_before),
         TEST(a_smaller_memory_does_not_lose_what_was_accepted),
         cmocka_unit_test_setup_teardown(a_record_refused_for_lack_of_memory_changes_nothing,
                                         setup_with_store, teardown),

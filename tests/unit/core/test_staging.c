@@ -294,8 +294,7 @@ int main(void)
         TEST(an_interrupted_push_leaves_when_others_need_its_staging),
         TEST(an_interrupted_push_is_forgotten_after_a_minute),
         TEST(the_end_of_a_job_frees_its_interrupted_pushes),
-        cmocka_unit_test_setup_teardown(a_grace_ends_with_its_job_though_a_fold_is_under_way,
-                                        setup_grace, teardown),
+        TEST(a_grace_ends_with_its_job_though_a_fold_is_under_way),
     };
     return cmocka_run_group_tests_name("core: staging", tests, NULL, NULL);
 }

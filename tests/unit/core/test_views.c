@@ -136,6 +136,7 @@ static void a_body_is_sent_where_none_was_asked_for_or_can_be_had(void **state)
     rig_pull(&f->rig, 2, &ask);
     assert_int_equal(f->rig.n_viewed, 0);
     f->spec.job = "small";
+    f->spec.round_bytes = 0;
     f->nodes[W].shape = (const uint64_t[]){4};
     rig_delete(&f->rig, 0, "job");
     rig_create(&f->rig, 0, &f->spec);
