@@ -133,7 +133,7 @@ GF_API gf_code gf_ping_part(gf_client *client, const char *job, const gf_part *p
  * Do not write to a tensor between the submission and the completion of its push. If the push ended
  * without an answer (its deadline, gf_op_free()), the server may still be reading. Writing then can
  * spoil this one push: it may be accepted with old and new values mixed. A push with a checksum is
- * refused in this case. To repeat the push under its key, leave the tensors as they are. */
+ * refused in this case. To repeat the push, leave the tensors as they are. */
 
 typedef struct gf_buffer gf_buffer;
 

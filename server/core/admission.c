@@ -131,7 +131,7 @@ struct room admission_room_for_keys(const struct part *part, uint64_t bytes)
 {
     struct room room = part->room;
     if (bytes > room.values)
-        room.values = MAX(bytes + bytes / 8, KEYS_ROOM_MIN); /* few steps */
+        room.values = most(bytes + bytes / 8, KEYS_ROOM_MIN); /* few steps */
     return room;
 }
 

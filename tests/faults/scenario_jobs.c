@@ -149,6 +149,40 @@ static void delete (struct rig *rig)
     gf_op_free(op);
 }
 
+/* -- Keys -- */
+
+/* A read waits for a lock. The put of the lock must succeed, however often it is repeated. */
+static void put_and_read(struct rig *rig)
+{
+    const gf_read_args read = {.size = sizeof read,
+                               .job = "job",
+                               .wait_ms = rig->timeout_ms,
+                               .timeout_ms = rig->timeout_ms};
+    const gf_put_args put = {.size = sizeof put,
+                             .job = "job",
+                             .key = "lock",
+                             .value = "mine",
+                             .bytes = 4,
+                             .conditional = true,
+                             .lease_ms = 60000,
+                             .timeout_ms = rig->timeout_ms};
+    gf_op *op = NULL;
+    gf_keys *keys = NULL;
+    uint64_t version = 0;
+    rig_check(rig, "submit", gf_read_submit(rig->client[0], &read, &op, &rig->error), GF_OK);
+    const gf_code code = gf_put(rig->client[0], &put, &version, &rig->error);
+    rig_check(rig, "put", code, GF_OK);
+    if (code == GF_OK && version == 0)
+        rig_fail(rig, "the put has happened twice");
+    if (code == GF_OK && op != NULL)
+        rig_check(rig, "read", gf_op_wait(op, &rig->error), GF_OK);
+    if (code == GF_OK && op != NULL && gf_op_read_result(op, &keys) &&
+        (keys->n == 0 ? rig->strict : keys->list[0].version != version))
+        rig_fail(rig, "the read has not seen the put");
+    gf_keys_free(keys);
+    gf_op_free(op);
+}
+
 const struct scenario job_scenarios[] = {
     {"start", NULL, NULL, start, true},
     {"start-admin", with_admin, NULL, start, true},
@@ -164,5 +198,6 @@ const struct scenario job_scenarios[] = {
     {"describe-many-nodes", NULL, many_created, describe, false},
     {"list", NULL, twenty_created, list, false},
     {"delete", NULL, created, delete, false},
+    {"put-and-read", NULL, created, put_and_read, false},
 };
 const size_t n_job_scenarios = sizeof job_scenarios / sizeof *job_scenarios;

@@ -52,6 +52,7 @@ static void check_accounts(const struct core *core)
         reserved += job->reserved_bytes;
         for (const struct part *p = NULL; (p = job_next_part(job, p)) != NULL;) {
             must(p->reserved_bytes == room_bytes(p, &p->room));
+            must(key_table_bytes(&p->key_table) <= p->room.values);
             must(atomic_load(&p->accumulators.bytes_used) <= p->room.accumulators);
             lent +=
                 left_of(p->sums_bytes, p->room.sums) + left_of(p->staged_bytes, p->room.staging);

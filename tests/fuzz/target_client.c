@@ -261,9 +261,31 @@ static gf_code call_delete(gf_client *client, gf_error *error)
     return gf_job_delete(client, "digits", NULL, CALL_MS, error);
 }
 
+static gf_code call_put(gf_client *client, gf_error *error)
+{
+    const gf_put_args args = {
+        .size = sizeof args, .job = "digits", .key = "a", .timeout_ms = CALL_MS};
+    uint64_t version;
+    return gf_put(client, &args, &version, error);
+}
+
+static gf_code call_read(gf_client *client, gf_error *error)
+{
+    const gf_read_args args = {.size = sizeof args, .job = "digits", .timeout_ms = CALL_MS};
+    gf_keys *keys = NULL;
+    gf_code code = gf_read(client, &args, &keys, error);
+    for (size_t i = 0; code == GF_OK && i < keys->n; i++) {
+        const gf_key *key = &keys->list[i];
+        must(strlen(key->key) < UINT32_MAX);
+        must(key->value == NULL ? key->bytes == 0 : ((const char *)key->value)[key->bytes] == '\0');
+    }
+    gf_keys_free(keys);
+    return code;
+}
+
 static gf_code (*const calls[])(gf_client *client, gf_error *error) = {
-    call_ping, call_create, call_describe, call_list, call_push,        call_pull,
-    call_both, call_close,  call_delete,   call_view, call_push_buffer,
+    call_ping,  call_create, call_describe, call_list,        call_push, call_pull, call_both,
+    call_close, call_delete, call_view,     call_push_buffer, call_put,  call_read,
 };
 
 static void run(gf_client *client, size_t which)

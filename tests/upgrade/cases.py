@@ -193,8 +193,22 @@ class Parts:
         expect(client.pull(Part("parts", "main", 1))["w"], ramp(SMALL, 3))
 
 
+class Keys:
+    """Versions depend on the clock, so this case names none."""
+
+    def before(self, client):
+        client.create_keys("keys")
+        for key in ("kept", "deleted"):
+            client.put("keys", key, key.encode(), if_version=0, lease=3600)
+        client.put("keys", "del", None)
+
+    def after(self, client):
+        assert [value for _, value in client.read("keys")[1].values()] == [b"kept"]
+        assert not client.put("keys", "kept", b"", if_version=0)
+
+
 CASES = {case.__name__: case for case in
-         (Rounds, LargeRounds, SharedRounds, Rules, Weights, Carry, Compact, Parts)}
+         (Rounds, LargeRounds, SharedRounds, Rules, Weights, Carry, Compact, Parts, Keys)}
 
 
 def main(half, address, *names):

@@ -31,6 +31,7 @@ VARIABLE = {
     "HelloResult": {"server_version", "max_header_bytes", "max_body_bytes", "memory_left",
                     "unix_path", "ticket", "proof", "survives", "heartbeat_ms", "started_us"},
     "RoundStatus": {"age_ms", "state"}, "Pull": {"wait_ms"}, "PullResult": {"origin"},
+    "Put": {"writer"}, "PutResult": {"version"}, "ReadResult": {"version"}, "KeyValue": {"version"},
 }
 
 Frame = collections.namedtuple("Frame", "message body")
