@@ -64,7 +64,7 @@ static void stop_waiting(struct core *core, struct waiting_read *read)
     read->reply.peer->n_reads--;
 }
 
-static void answer_read(struct core *core, struct update *update, struct waiting_read *read)
+static void answer_waiting_read(struct core *core, struct update *update, struct waiting_read *read)
 {
     stop_waiting(core, read);
     list_append(&core->key_state.answered, &read->link);
@@ -80,7 +80,7 @@ static void wake_reads(struct core *core, struct update *update, struct key_tabl
         const struct key_range own = key_table_find(table, read->reply.chosen);
         if ((own.begin > changed.begin ? own.begin : changed.begin) <
             (own.end < changed.end ? own.end : changed.end))
-            answer_read(core, update, read);
+            answer_waiting_read(core, update, read);
     }
 }
 
@@ -140,7 +140,7 @@ void key_refuse_reads(struct core *core, struct update *update, struct part *par
     list_each (link, &part->key_table.reads) {
         struct waiting_read *read = list_entry(link, struct waiting_read, link);
         error_set(&read->reply.error, code, "cannot read keys: %s", why);
-        answer_read(core, update, read);
+        answer_waiting_read(core, update, read);
     }
 }
 
@@ -270,7 +270,7 @@ static bool is_renewal(const struct key_value *old, const struct key_value *new)
 }
 
 /* Steps 3 and 4 of a put with a value. range: the old value of the key, or its place. */
-static enum code set_value(struct core *core, const struct event *event, struct update *update,
+static enum code put_value(struct core *core, const struct event *event, struct update *update,
                            struct key_value value, struct key_range range, struct reply *reply)
 {
     struct key_table *table = &reply->part->key_table;
@@ -323,7 +323,7 @@ static enum code decide_put(struct core *core, const struct event *event, struct
     if (!offer->has_value) {
         change.deleted = (struct key_choice){offer->key, offer->exact};
         delete_keys(core, update, table, change.deleted);
-    } else if (set_value(core, event, update, value, range, reply) == CODE_OK) {
+    } else if (put_value(core, event, update, value, range, reply) == CODE_OK) {
         change.values = &table->values[range.begin];
         change.n_values = 1;
     } else {
@@ -394,7 +394,7 @@ void key_tick(struct core *core, struct update *update, uint64_t now_ms)
     struct heap_node *first;
     uint64_t at_ms;
     while ((first = heap_first(&state->read_deadlines)) != NULL && first->key <= now_ms)
-        answer_read(core, update, list_entry(first, struct waiting_read, deadline));
+        answer_waiting_read(core, update, list_entry(first, struct waiting_read, deadline));
     const struct kept_value *kept = first_lease(core, &at_ms);
     if (at_ms > now_ms)
         return;
@@ -403,7 +403,8 @@ void key_tick(struct core *core, struct update *update, uint64_t now_ms)
         state->leases_wait_ms = now_ms + FULL_STORE_RETRY_MS;
         return;
     }
-    const struct key_choice chosen = {strcpy(state->expired, kept->value.key), true};
+    memcpy(state->expired, kept->value.key, strlen(kept->value.key) + 1);
+    const struct key_choice chosen = {state->expired, true};
     delete_keys(core, update, table, chosen);
     record_change(core, table, (struct key_change){.deleted = chosen});
 }

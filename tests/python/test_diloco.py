@@ -192,6 +192,13 @@ def test_a_worker_that_returns_does_not_wait_at_another_fragment(address, name):
     assert all(map(torch.equal, *run_workers(2, work)))
 
 
+def test_workers_that_draw_the_same_number_get_different_ones(address, name, client, monkeypatch):
+    drawn = iter([5, 5, 5, 6])
+    monkeypatch.setattr(gradfold.torch._fragment.draw, "randrange", lambda _: next(drawn))
+    with wrap(address, name, linear())[1], wrap(address, name, linear())[1]:
+        assert list(client.read(client.describe(name))[1]) == ["5", "6"]
+
+
 def test_steps_during_an_exchange_are_kept(address, name, client):
     """The round cannot close before a second worker has pushed."""
     model, alone = linear(), linear()

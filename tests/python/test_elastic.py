@@ -101,6 +101,31 @@ def test_a_step_that_somebody_closes_has_the_mean_of_what_was_there(address, nam
     assert "only 1 of 3 micro-batches" in caplog.text
 
 
+def test_claims_cost_one_trip_each_and_one_to_find_that_none_is_left(address, name, monkeypatch):
+    puts, put = [], gradfold.Client.put
+    monkeypatch.setattr(gradfold.Client, "put", lambda *a, **k: puts.append(a) or put(*a, **k))
+    first, second = linear(), linear()
+    with wrap(address, name, first, micro_batches=5) as fast, \
+            wrap(address, name, second, micro_batches=5) as slow:
+        for step in range(3):
+            for model, opt, computed in ((first, fast, 5), (second, slow, 0)):
+                assert len(list(_backward(model, opt))) == computed
+                opt.step()
+            assert len(puts) == 6 * (step + 1)
+
+
+def test_a_process_claims_nothing_in_a_new_training_under_its_name(address, name, client):
+    model, other = linear(), linear()
+    with wrap(address, name, model) as old:
+        train(model, old, 2)
+        old._states.finish()
+        client.delete_job(name)
+        with wrap(address, name, other):
+            with pytest.raises(gradfold.NotFound, match="has lost job"):
+                train(model, old, 3)
+            assert not client.read(Parts(name).claims)[1]
+
+
 def test_a_gradient_of_an_earlier_step_is_not_used_again(address, name):
     model = linear()
     unused = torch.nn.Parameter(torch.ones(1))

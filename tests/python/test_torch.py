@@ -401,6 +401,18 @@ def test_non_finite_gradients(address, name):
         opt.close()
 
 
+def test_a_worker_between_two_runs_does_not_bring_a_deleted_job_back(address, name, client):
+    model = linear()
+    with wrap(address, name, model) as opt:
+        with pytest.raises(gradfold.NonFinite):
+            (loss_of(model, batch(0)) * float("inf")).backward()
+        client.delete_job(name)
+        opt.zero_grad()
+        with pytest.raises(gradfold.NotFound, match=f"job '{name}' was deleted"):
+            loss_of(model, batch(0)).backward()
+    assert name not in client.jobs()
+
+
 def test_a_step_is_repeated_after_a_gradient_was_refused(address, name):
     """Worker 1 drops a batch whose gradients overflow, and uses another one."""
     def work(rank):
