@@ -43,9 +43,20 @@ struct story {
     struct quota quota;
 };
 
-/* Adds the accounts of the parts up again. */
-static void check_accounts(const struct core *core)
+/* What a deleted part still uses counts as lent. */
+static bool may_use_deleted_parts(const struct rig *rig)
 {
+    for (size_t i = 0; i < PEERS; i++)
+        if (rig->peers[i].intake.state == INTAKE_REFUSED)
+            return true;
+    return !list_empty(&rig->folds) || !list_empty(&rig->core->deleted_parts) ||
+           !list_empty(&rig->core->retired_rounds);
+}
+
+/* Adds the accounts of the parts up again. */
+static void check_accounts(const struct rig *rig)
+{
+    const struct core *core = rig->core;
     uint64_t reserved = 0, lent = 0;
     for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
         must(job->reserved_bytes == memory_of_job(job, NULL, NULL));
@@ -59,14 +70,14 @@ static void check_accounts(const struct core *core)
     }
     must(core->memory.reserved == reserved);
     must(reserved <= core->memory.max);
-    must(list_empty(&core->deleted_parts) ? core->memory.lent == lent : core->memory.lent >= lent);
+    must(may_use_deleted_parts(rig) ? core->memory.lent >= lent : core->memory.lent == lent);
 }
 
 static void check(const struct story *s)
 {
     struct core_stats stats;
     core_stats(s->rig.core, &stats);
-    check_accounts(s->rig.core);
+    check_accounts(&s->rig);
     must(stats.staging_used + stats.results_used + stats.accumulators_used <= stats.memory_max);
     must(stats.pushes_waiting + stats.bodies_receiving <= PEERS);
     must(stats.pushes_discarded <= stats.pushes_accepted);
