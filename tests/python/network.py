@@ -175,7 +175,7 @@ class Network:
 
     def __init__(self, folder, machines, start_server=True):
         needs_launcher()
-        if subprocess.run("unshare --net --uts ip link add a type veth peer name b", shell=True,
+        if subprocess.run("unshare --net --uts ip link add type veth", shell=True,
                           check=False, capture_output=True).returncode:
             pytest.skip("needs root and iproute2 to make networks")
         self.folder, self.held, self.program, self.variables = folder, folder / "held", "", {}

@@ -190,5 +190,5 @@ def test_the_private_server_keeps_the_state_for_a_second_start(run, tmp_path):
     text = said(run(STEPS, "train.py"), 0)
     steps = list(map(int, re.findall(r"^step (\d)", text, re.M)))
     assert steps[0] >= stored and f"has a state of step {steps[0]}," in text, text
-    assert re.findall(r"^step (\d)", said(run(STEPS, "--fresh", "train.py"), 0), re.M) == \
-        list("0123")
+    text = said(run(STEPS, "--fresh", "train.py"), 0)
+    assert re.findall(r"^step (\d)", text, re.M) == list("0123") and "http://127.0.0.1:" in text

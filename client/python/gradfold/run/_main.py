@@ -97,7 +97,8 @@ def _run(options: Options, program: List[str]) -> None:
     from . import _torchrun
     revive: Callable[[], Any] = lambda: None
     if client is None:
-        client, revive = _connect(lasting_server(), job, options.timeout_ms / 1000), lasting_server
+        client = _connect(lasting_server(is_first_use=True), job, options.timeout_ms / 1000)
+        revive = lasting_server
     os.environ.update(GRADFOLD_SERVER=client.address, GRADFOLD_JOB=job)
     me = Machine(id=secrets.token_hex(8), host=socket.gethostname(),
                  processes=options.processes or _torchrun.count_processes(), least=options.least,

@@ -98,7 +98,9 @@ def supervise(rendezvous: Rendezvous, processes: int, program: List[str]) -> Non
     if processes > 1:
         os.environ.setdefault("OMP_NUM_THREADS", "1")
     if "LOGLEVEL" not in os.environ:  # torchrun's variable
-        logging.disable(logging.ERROR)
+        for name in list(logging.root.manager.loggerDict):
+            if name.startswith("torch.distributed."):
+                logging.getLogger(name).setLevel(logging.CRITICAL)
     _private.limit_wait_for_stopped_workers(
         int(os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", _STOP_SECONDS)))
     handler = _Handler(rendezvous)

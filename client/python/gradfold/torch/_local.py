@@ -64,8 +64,10 @@ def choose_server(address: Optional[str], training: str, world_size: int) -> Opt
     return f"unix:{socket}"
 
 
-def lasting_server() -> str:
-    """Returns the address of the private server of `gradfold run`, and starts it if necessary."""
+def lasting_server(is_first_use: bool = False) -> str:
+    """Returns the address of the private server of `gradfold run`, and starts it if necessary.
+
+    is_first_use: True names the web page also of a server that is running"""
     program, folder = _find_program(), _private_folder()
     if program is None:
         raise errors.Unreachable("cannot start a private server: gradfoldd is not in PATH. Install "
@@ -78,6 +80,8 @@ def lasting_server() -> str:
         if not _listens(socket):
             os.makedirs(states, 0o700, exist_ok=True)
             _start(program, folder, socket, ["--state-dir", os.path.abspath(states)])
+        elif is_first_use and os.path.exists(f"{socket}.hint"):
+            warn(Path(f"{socket}.hint").read_text("utf-8"))
     return f"unix:{socket}"
 
 
@@ -182,6 +186,8 @@ def _start(program: str, folder: str, socket: str, options: Sequence[str] = (),
         time.sleep(0.01)
     server.returncode = 0  # else Popen would warn that the server outlives this process
     addresses = dict(line.split(" ", 1) for line in Path(ports).read_text("utf-8").splitlines())
-    warn("this training has a server of its own, for your workers on this machine. " + (
+    hint = "this training has a server of its own, for your workers on this machine. " + (
         f"Watch the training at http://{addresses['admin']}/{key}/" if has_page else
-        f"The server has no web page: '{log}' tells why"))
+        f"The server has no web page: '{log}' tells why")
+    Path(f"{socket}.hint").write_text(hint, "utf-8")
+    warn(hint)
