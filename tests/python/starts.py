@@ -1,4 +1,4 @@
-"""Starts of a program with the variables of `gradfold run`. The ranks are forks, and use gloo."""
+"""Starts of a program with the variables of `gradfold run`. Each rank is a fork and a machine."""
 
 import contextlib
 import os
@@ -10,14 +10,27 @@ import numpy as np
 from machines import Machine
 from server import SCALE
 
+import gradfold.distributed
+
+
+def _rank(program, **options):
+    if "RANK" in os.environ:
+        os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", GROUP_RANK=os.environ["RANK"],
+                          GROUP_WORLD_SIZE=os.environ["WORLD_SIZE"])
+    if "GRADFOLD_JOB" in os.environ:
+        os.environ["GRADFOLD_START"] = os.getenv("MASTER_PORT", "1")
+        gradfold.distributed.register("gloo")
+    return program(**options)
+
 
 def start(address, job, size, work, **options):
     """Calls work(again=RESTARTED, **options) on `size` ranks, and again after die(). Returns the
-    `results` of the ranks and all that they have `said`. job: None for no `gradfold run`"""
-    variables = {"GRADFOLD_SERVER": address, "GRADFOLD_JOB": job, "GRADFOLD_START": 1}
+    `results` of the ranks and all that they have `said`. job: None for gloo"""
+    variables = {"GRADFOLD_SERVER": address, "GRADFOLD_JOB": job}
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-"))
-        machine = Machine(folder, size, variables if job else {}, work, options)
+        machine = Machine(folder, size, variables if job else {}, _rank,
+                          {"program": work, **options})
         stack.callback(machine.stop)
         end = time.monotonic() + 120 * SCALE
         while not machine.is_done():

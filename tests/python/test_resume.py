@@ -1,120 +1,27 @@
 # Tests transformers.py, accelerate.py, lightning.py.
 """The lines for Trainer, Accelerate and Lightning under `gradfold run`.
 
-The oracle is the same program without a failure, and without the launcher's variables."""
+The oracle is the same program without a failure, and with gloo. Sums of two ranks have equal bits."""
 
 import importlib.util
 import os
 import re
 import signal
+import time
 
 import pytest
 
 torch = pytest.importorskip("torch")
 
 from machines import Failure, die, weights_of  # noqa: E402
+from network import SECONDS, Network  # noqa: E402
+from resumed import Model, samples, with_accelerate, with_lightning, with_trainer  # noqa: E402
+from server import wait_until  # noqa: E402
 from starts import assert_same, start  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     not all(map(importlib.util.find_spec, ("transformers", "pytorch_lightning"))),
     reason="needs the libraries of requirements.txt")
-# Each of two ranks has 5 batches in an epoch. So an epoch has 3 steps, and the last has one batch.
-SAMPLES, BATCH, ACCUMULATE, EPOCHS = 20, 2, 2, 3
-
-
-class Model(torch.nn.Module):
-    """fail: is called with the number of batches that this process has trained on"""
-
-    def __init__(self, fail):
-        super().__init__()
-        torch.manual_seed(0)
-        self.body = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.3),
-                                        torch.nn.Linear(8, 8), torch.nn.Linear(8, 1))
-        self.body[0].requires_grad_(False)
-        self.fail, self.batches = fail, 0
-
-    def forward(self, x, labels):
-        if self.training:
-            self.fail(self.batches)
-            self.batches += 1
-        return {"loss": (self.body(x)[:, 0] - labels).square().mean()}
-
-
-def samples():
-    rows = torch.randn(SAMPLES, 4, generator=torch.Generator().manual_seed(1))
-    return [{"x": x, "labels": x.sum()} for x in rows]
-
-
-def with_trainer(model, every, own_checkpoints=False):
-    import transformers
-
-    import gradfold.transformers
-    args = transformers.TrainingArguments(
-        "out", use_cpu=True, per_device_train_batch_size=BATCH, num_train_epochs=EPOCHS,
-        gradient_accumulation_steps=ACCUMULATE, learning_rate=0.05, disable_tqdm=True,
-        logging_steps=3, eval_strategy="steps", eval_steps=2, save_steps=2,
-        save_strategy="steps" if own_checkpoints else "no")
-    trainer = transformers.Trainer(model, args, train_dataset=samples(), eval_dataset=samples()[:4])
-    gradfold.transformers.resume(trainer, every)
-    loss = trainer.train(own_checkpoints and os.path.isdir("out/checkpoint-2")).training_loss
-    return loss, [row.get("loss", row.get("eval_loss")) for row in trainer.state.log_history[:7]]
-
-
-def with_accelerate(model, every):
-    import accelerate
-
-    import gradfold.accelerate
-    accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=ACCUMULATE)
-    opt = torch.optim.AdamW(model.parameters(), 0.05)
-    model, opt, schedule, loader = accelerator.prepare(
-        model, opt, torch.optim.lr_scheduler.ExponentialLR(opt, 0.9),
-        torch.utils.data.DataLoader(samples(), BATCH, shuffle=True))
-    sums = {"loss": 0.0}
-    for batch in gradfold.accelerate.resume(accelerator, loader, sums, epochs=EPOCHS, every=every):
-        with accelerator.accumulate(model):
-            accelerator.backward(loss := model(**batch)["loss"])
-            opt.step(), schedule.step(), opt.zero_grad()
-        sums["loss"] += loss.item()
-    return sums, next(iter(loader))["labels"].tolist()
-
-
-def with_lightning(model, every):
-    import pytorch_lightning as lightning
-
-    import gradfold.lightning
-
-    class Module(lightning.LightningModule):
-        def __init__(self):
-            super().__init__()
-            self.model, self.losses = model, []
-
-        def training_step(self, batch, _):
-            return self.model(**batch)["loss"]
-
-        def validation_step(self, batch, _):
-            self.log("loss", loss := self.model(**batch)["loss"], sync_dist=True)
-            self.losses.append(loss.item())
-
-        def configure_optimizers(self):
-            opt = torch.optim.AdamW(self.parameters(), 0.05)
-            return [opt], [torch.optim.lr_scheduler.ExponentialLR(opt, 0.5)]
-
-        def on_save_checkpoint(self, checkpoint):
-            checkpoint["losses"] = self.losses
-
-        def on_load_checkpoint(self, checkpoint):
-            self.losses = list(checkpoint["losses"])
-
-    stopping, module = lightning.callbacks.EarlyStopping("loss", min_delta=9, patience=2), Module()
-    trainer = lightning.Trainer(
-        accelerator="cpu", strategy="ddp", devices=int(os.environ["LOCAL_WORLD_SIZE"]),
-        num_nodes=int(os.environ["GROUP_WORLD_SIZE"]), max_epochs=EPOCHS + 1, logger=False,
-        accumulate_grad_batches=ACCUMULATE, enable_checkpointing=False, enable_progress_bar=False,
-        enable_model_summary=False, callbacks=[stopping, gradfold.lightning.Resume(every)])
-    trainer.fit(module, torch.utils.data.DataLoader(samples(), BATCH, shuffle=True),
-                torch.utils.data.DataLoader(samples()[:4], BATCH))
-    assert trainer.current_epoch == EPOCHS
-    return trainer.global_step, module.losses
 
 
 def train(again, tool, every=None, dies=None, stops=None, **options):
@@ -154,3 +61,60 @@ def test_lightning_stores_a_state_when_its_ranks_get_sigterm_in_different_steps(
     found = start(address, name, 2, train, tool=with_lightning)
     assert_same(found, start(address, None, 2, train, tool=with_lightning))
     assert "continues in step 4" in found.said
+
+
+def in_a_shared_folder(again):
+    import transformers
+
+    class SlowDisk(transformers.Trainer):
+        def save_model(self, *arguments, **keywords):
+            super().save_model(*arguments, **keywords)
+            if self.args.process_index == 1:
+                time.sleep(0.2)
+
+    args = transformers.TrainingArguments(
+        "out", use_cpu=True, max_steps=6, learning_rate=0.05, eval_strategy="steps", eval_steps=2,
+        save_steps=2, save_total_limit=1, load_best_model_at_end=True, disable_tqdm=True)
+    model = Model(lambda _: None)
+    opposite = [{**one, "labels": -9 * one["labels"]} for one in samples()]  # its loss grows
+    SlowDisk(model, args, train_dataset=samples(), eval_dataset=opposite).train()
+    torch.distributed.barrier()
+    return weights_of(model), os.listdir("out")
+
+
+def test_machines_with_a_shared_folder_end_with_the_best_model(address, name):
+    found = start(address, name, 2, in_a_shared_folder)
+    assert_same(found, start(address, None, 2, in_a_shared_folder))
+    assert found.results[1][1] == ["checkpoint-2"]
+
+
+@pytest.mark.training
+@pytest.mark.parametrize("tool", ["fsdp2", "trainer", "accelerate", "lightning"])
+def test_a_killed_worker_and_a_lost_machine_change_no_bit(tmp_path, tool):
+    program = f"""
+import held, resumed
+resumed.with_{tool}(model := resumed.Model(held.before), every=2)
+held.result(model.parameters())
+"""
+    with Network(tmp_path, machines=3) as network:
+        first, second, third = network.machines
+        network.run("undisturbed", program)
+        network.finish()
+        right = network.results()
+
+        def machine_0_is_lost():
+            first.vanish()
+            second.wait_for("waiting for host0")
+            first.start()
+
+        network.hold(5, 7)  # batches of one process
+        network.run("disturbed", program)
+        for starts, batch, disturb in (1, 5, second.kill_worker), (2, 7, machine_0_is_lost):
+            network.wait_until_held(batch)
+            disturb()
+            wait_until(lambda known=starts: len(third.starts()) > known, "a start", SECONDS)
+            network.release(batch)
+        network.finish()
+        assert network.results() == right and len(right) == 3
+        steps = re.findall(r"continues in step (\d+)", third.output())
+        assert steps == (["4", "10"] if tool == "fsdp2" else ["2", "6"])

@@ -1,6 +1,8 @@
 # Tests _steps.py, _keeper.py, _saved.py, _objects.py, _generators.py, _replicas.py, _ranks.py.
 """gradfold.torch.steps(). The oracle is the same program with range(), without a failure."""
 
+import contextlib
+import json
 import os
 import random
 import re
@@ -17,7 +19,7 @@ from machines import Failure, die, weights_of  # noqa: E402
 from starts import assert_same, start  # noqa: E402
 
 import gradfold  # noqa: E402
-from gradfold.torch import steps  # noqa: E402
+from gradfold.torch import log, steps  # noqa: E402
 from gradfold.torch._keeper import Interval  # noqa: E402
 
 launched = pytest.mark.skipif(torch.__version__ < "2", reason="needs the PyTorch of `gradfold run`")
@@ -150,6 +152,7 @@ def simple(again, dies=None, total=6, width=3, frozen=3, rate=0.1, seed=0, base=
         opt.zero_grad()
         trained(x[0 if same_data else rank::size]).square().mean().backward()
         opt.step()
+        log(step=torch.tensor(step), rank=rank)
         model[1].weight.data *= 1 + rank * drift
     return weights_of(model)
 
@@ -197,6 +200,14 @@ def test_replicas_are_compared(address, name):
 
 
 @launched
+def test_logged_numbers_reach_the_page(running, address, name):
+    start(address, name, 2, simple)
+    rounds = json.loads(running.http(f"/v1/jobs/{name}/rounds"))["rounds"]
+    found = [worker["scalars"] for one in rounds for worker in one["workers"] if worker["scalars"]]
+    assert {"step": 5, "rank": 0} in found and {"step": 5, "rank": 1} in found
+
+
+@launched
 def test_equal_data_gets_one_warning(address, name):
     said = start(address, name, 2, simple, same_data=True).said
     assert said.count("the ranks 0, 1 had the same data") == 1
@@ -204,11 +215,31 @@ def test_equal_data_gets_one_warning(address, name):
 
 @launched
 def test_a_state_that_cannot_be_stored_ends_no_training(address, name):
-    with server.Server("--memory", "64MiB", preexec=die_with_the_tests) as small:
-        for where, more, why in [("{}:{}".format(*small.address), torch.zeros(20_000_000), "memory"),
-                                 (address, range(3), "cannot save or send a range")]:
-            found = start(where, name, 2, simple, more={"variable": more})
+    with server.Server("--memory", "16MiB", preexec=die_with_the_tests) as small:
+        for where, more, why in [
+                ("{}:{}".format(*small.address), torch.zeros(5_000_000), "memory"),
+                (address, range(3), "cannot save or send a range")]:
+            found = start(where, name, 1, simple, more={"variable": more})
             assert len(re.findall(f"cannot store the state .*{why}.* goes on", found.said)) == 1
+
+
+def crowded(again):
+    """Another job takes all free memory after the first state."""
+    variables = {"large": torch.zeros(2_000_000)}
+    with gradfold.connect() as client:
+        for step in steps(3, variables, every=1):
+            variables["large"] += 1
+            for size in [1 << power for power in range(24, 10, -1)] * 2 if step == 1 else ():
+                with contextlib.suppress(gradfold.ResourceExhausted):
+                    client.create_job(f"other-{random.random()}", [], 1, reserve_bytes=4 * size)
+        return client.ping().memory_left
+
+
+@launched
+def test_another_job_cannot_take_the_memory_of_the_next_state(name):
+    with server.Server("--memory", "128MiB", preexec=die_with_the_tests) as small:
+        found = start("{}:{}".format(*small.address), name, 1, crowded)
+    assert found.results[0] < 8_000_000 and "cannot store" not in found.said
 
 
 def several_loops(again, dies=None):

@@ -33,6 +33,7 @@ from .._client import Client
 from .._job import Node, Part
 from .._operation import Operation, wait_any
 from ..torch._patience import POLL
+from ..torch._scalars import logged
 from ..torch._servers import NO_ANSWER
 from ._layout import Cut, Kind, nodes_of, rounds_of
 from ._waiting import CALL_SECONDS, TICK, Failure, Wait
@@ -59,6 +60,7 @@ class _Round(NamedTuple):
     push: Mapping[int, NDArray[Any]]
     pull: Mapping[int, NDArray[Any]]
     weight: int = 1
+    scalars: Mapping[str, float] = {}  # for the web page
 
 
 class Channel:
@@ -95,7 +97,8 @@ class Channel:
         lengths:        bytes of each piece
         sent, received: {number of a piece: its bytes}; a piece may be summed in place"""
         digest = int.from_bytes(hashlib.sha256(call.encode()).digest()[:5], "little")
-        first = [_Round(_CALLS, {0: np.array([digest])}, {0: np.empty(1, np.int64)})]
+        first = [_Round(_CALLS, {0: np.array([digest])}, {0: np.empty(1, np.int64)},
+                        scalars=logged.take() if self._is_shown else {})]
         for cuts in rounds_of(kind, self._lanes, tuple(lengths)) if any(lengths) else []:
             self._move(first, kind, cuts, sent or {}, received or {}, weight, wait)
             first = []
@@ -147,7 +150,7 @@ class Channel:
                 self._create(one.kind, wait)
                 operations.append(self._client.push_pull_async(
                     self._part(one.kind), self._open[one.kind], self._worker, 0, one.push, one.pull,
-                    weight=one.weight, timeout=math.inf))
+                    weight=one.weight, scalars=one.scalars, timeout=math.inf))
             for one, operation in zip(rounds, operations):
                 self._await(operation, self._part(one.kind), self._open[one.kind], wait)
                 self._open[one.kind] += 1
@@ -187,7 +190,8 @@ class Channel:
                 self._client.create_job(
                     self._part(kind), nodes, len(self._names), retain_rounds=1, durability="memory",
                     reduction="mean" if kind.reduction == "mean" else "sum", non_finite="propagate",
-                    helper=not (self._is_shown and kind == _CALLS), timeout=CALL_SECONDS)
+                    helper=not (self._is_shown and kind == _CALLS), timeout=CALL_SECONDS,
+                    reserve_bytes=1)  # so that the part does not use the memory kept for states
                 self._open[kind] = 0
             except NO_ANSWER:
                 wait.tick(lambda: f"the server {self._client.address}")

@@ -21,7 +21,7 @@ from typing import Any, Dict, Iterable, Optional
 from ._objects import Objects
 from ._ranks import Ranks
 from ._replicas import Inputs, Replicas
-from ._saved import Saved
+from ._saved import Entry, Saved
 from ._state import Pieces, pieces
 
 _SHARE = 0.03  # of the time of a training that states may take
@@ -95,8 +95,8 @@ class Keeper:
         if loop == 0:
             self._objects.refuse_running_loaders()
         self._saved = Saved(ranks, self._job, loop)
-        self.step, self.has_ended, self.ranks_before, _ = self._saved.entry or (
-            0, False, ranks.size, 0)
+        entry = self._saved.entry or Entry(0, False, ranks.size, 0, 0)
+        self.step, self.has_ended, self.ranks_before = entry.step, entry.is_last, entry.ranks
         self.continues = self._saved.entry is not None and not self.has_ended
         self.is_own = ranks.rank < self.ranks_before
         self._loaded = self._read(total) if self._saved.entry else None

@@ -56,8 +56,6 @@ def _unwrapped(thing: Any) -> Any:
     """Libraries leave DDP out when a training goes on with one rank. No wrapper has a state."""
     if isinstance(thing, torch.nn.parallel.DistributedDataParallel):
         return _unwrapped(thing.module)
-    if type(thing).__name__ == "OptimizedModule":  # torch.compile()
-        return _unwrapped(next(thing.children()))
     if type(thing).__name__ == "AcceleratedOptimizer":
         return _unwrapped(thing.optimizer)
     return thing
@@ -262,14 +260,15 @@ class Objects:
 
     @staticmethod
     def _load_module(module: torch.nn.Module, found: Mapping[str, Any]) -> None:
-        for name in sorted(module.state_dict().keys() ^ found.keys()):
+        state = module.state_dict()  # it also has the versions of the layers
+        for name in sorted(state.keys() ^ found.keys()):
             raise ValueError(f"the program has added or removed {name} during the training. A new "
                              "start must begin with the changed model")
-        changed: Any = collections.OrderedDict(
-            (name, value) for name, value in found.items()
-            if not isinstance(value, torch.nn.Parameter))  # those are the model's frozen ones
-        changed._metadata = getattr(module.state_dict(), "_metadata", None)
-        module.load_state_dict(changed, strict=False)
+        for name, value in found.items():
+            state[name] = value
+            if isinstance(value, torch.nn.Parameter):  # a frozen one of this model
+                del state[name]
+        module.load_state_dict(state, strict=False)
 
     def _load_optimizer(self, optimizer: Any, found: Mapping[str, Any]) -> None:
         parameters = dict(self._modules.named_parameters())

@@ -1,11 +1,10 @@
 """Finds ranks of DDP whose weights have drifted apart, and ranks that train on equal data."""
 
 import zlib
-from typing import Any, Dict, List
+from typing import Any, Dict, List, Mapping
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_flatten
 
 from ._objects import hashes
 from ._ranks import Ranks
@@ -20,6 +19,15 @@ def _replicated(module: torch.nn.Module, size: int) -> List[Any]:
     """The parts of a model that DDP keeps equal on all ranks."""
     return [part for part in module.modules() if isinstance(part, DistributedDataParallel) and
             getattr(part, "process_group").size() == size]
+
+
+def _hashes_in(value: Any) -> List[int]:
+    """The hashes of all ordinary tensors in a batch."""
+    if isinstance(value, (list, tuple, Mapping)):
+        items = value.values() if isinstance(value, Mapping) else value
+        return [number for item in items for number in _hashes_in(item)]
+    is_plain = isinstance(value, torch.Tensor) and value.layout == torch.strided
+    return hashes(value) if is_plain and not is_opaque(value) else []
 
 
 class Replicas:
@@ -91,8 +99,7 @@ class Inputs:
         if getattr(torch, "compiler").is_compiling() or not module.training or \
                 not torch.is_grad_enabled():
             return
-        found = [hashes(one) for one in tree_flatten(inputs)[0] if isinstance(one, torch.Tensor)
-                 and one.layout == torch.strided and not is_opaque(one)]
+        found = _hashes_in(inputs)
         self._seen.append(zlib.crc32(repr(found).encode()) if found else 0)
         if len(self._seen) == _PASSES:
             self.close()

@@ -5,12 +5,14 @@
    pieces go into its own version, behind a record that tells where each piece is.
 3. When all ranks have sent their versions, rank 0 puts the key of the loop. Only this makes the
    state count. The put fails if another start of the program has changed the key meanwhile.
-4. Rank 0 deletes all other versions. So the server has two states at most.
+4. Rank 0 deletes all other versions. So the server has two states at most, and rank 0 reserves
+   the memory for both.
 
 The key `state/step` tells `gradfold run` how far the program is.
 """
 
 import collections
+import contextlib
 import hashlib
 import json
 from typing import Any, Callable, Dict, List, NamedTuple, Tuple
@@ -21,6 +23,7 @@ from .. import errors
 from .._client import Client
 from ._parts import Parts
 from ._ranks import Ranks
+from ._reservation import SMALL, Reservation, version_bytes
 from ._servers import draw
 from ._state import Pieces, checked, loading, pieces, size_of, unpack
 from ._store import Store
@@ -37,11 +40,12 @@ class Entry(NamedTuple):
     is_last: bool  # the loop has ended
     ranks: int
     first: int  # rank r has the own version first + 2r, and the shared version first + 2r + 1
+    memory: int  # bytes that the versions need on the server
 
 
 @loading()
 def _entry(value: Any) -> Entry:
-    return Entry(*checked(json.loads(value), {0: int, 1: bool, 2: int, 3: int}))
+    return Entry(*checked(json.loads(value), {0: int, 1: bool, 2: int, 3: int, 4: int}))
 
 
 def _names(data: Pieces) -> List[str]:
@@ -70,6 +74,12 @@ def _layout(tables: List[Dict[str, int]]) -> Dict[str, List[int]]:
     return places
 
 
+def _memory(places: Dict[str, List[int]]) -> int:
+    """The bytes that a state needs on the server, with room for its records."""
+    lengths = {version: distance for version, distance, _ in places.values()}
+    return sum(version_bytes(length + SMALL) for length in lengths.values())
+
+
 class Saved:
     """All ranks make the same calls. `entry` tells of the state that the server had at first.
 
@@ -80,7 +90,8 @@ class Saved:
         self._client = Client(connect_timeout=_SECONDS, call_timeout=_SECONDS)
         self._versions = Parts(job).saved(loop)
         self._store = Store(self._client, self._versions, _SECONDS)
-        self._key_version = self._other_steps = 0
+        self._key_version = 0
+        self._others: List[Entry] = []  # of the other loops; only rank 0 knows them
         value = ranks.gather(self._open() if ranks.rank == 0 else b"", bytes)[0]
         self.entry = _entry(value) if value else None
 
@@ -89,7 +100,7 @@ class Saved:
         self._client.put(self._job, _STEP, b"0", if_version=0)
         found = dict(self._client.read(self._job, _LOOPS)[1])
         _, value = found.pop(self._key, (0, b""))
-        self._other_steps = sum(_entry(other).step for _, other in found.values())
+        self._others = [_entry(other) for _, other in found.values()]
         return value or b""
 
     def close(self) -> None:
@@ -122,14 +133,14 @@ class Saved:
         ranks, names = self._ranks, _names(data)
         found = ranks.gather([draw.getrandbits(48), dict(zip(names, (one.size for one in data)))],
                              {0: int, 1: {str: int}})
-        entry = Entry(step, is_last, ranks.size, found[0][0])
         places = _layout([table for _, table in found])
+        entry = Entry(step, is_last, ranks.size, found[0][0], _memory(places))
         own = 2 * ranks.rank
         versions = {own: pieces({"identity": identity, "places": [places[name] for name in names]})}
         for name, piece in zip(names, data):
             if places[name][0] in (own, own + 1):
                 versions.setdefault(places[name][0], []).append(piece)
-        complaint = self._lead(self._prepare) or \
+        complaint = self._lead(lambda: self._prepare(entry)) or \
             ranks.transfer(lambda: self._send(entry.first, versions))[1]
         if complaint:
             self._lead(self._keep_newest)
@@ -139,9 +150,12 @@ class Saved:
         """Only rank 0 works. Returns its complaint on all ranks."""
         return self._ranks.transfer(work if self._ranks.rank == 0 else lambda: None)[1]
 
-    def _prepare(self) -> None:
+    def _prepare(self, entry: Entry) -> None:
         self._client.create_keys(self._job)
         self._keep_newest()  # an earlier start may have ended while it sent a state
+        with contextlib.suppress(errors.ResourceExhausted):  # this state may fit nevertheless
+            Reservation(self._client, Parts(self._job).reservation).require(
+                2 * entry.memory + sum(other.memory for other in self._others))
 
     def _send(self, first: int, versions: Dict[int, Pieces]) -> None:
         for number, data in versions.items():
@@ -153,7 +167,8 @@ class Saved:
         if not self._client.put(self._job, self._key, json.dumps(entry).encode(),
                                 if_version=self._key_version):
             raise errors.Conflict("another start of the program has stored a state meanwhile")
-        self._client.put(self._job, _STEP, b"%d" % (self._other_steps + entry.step))
+        steps = sum(one.step for one in (*self._others, entry))
+        self._client.put(self._job, _STEP, b"%d" % steps)
         self._keep_newest()
 
     def _keep_newest(self) -> None:
@@ -161,7 +176,7 @@ class Saved:
         numbers = self._versions.numbers(self._client)
         found = self._client.read(self._job, self._key, exact=True)[1]
         self._key_version, value = found.get(self._key, (0, None))
-        newest = _entry(value) if value else Entry(0, False, 0, 0)
+        newest = _entry(value) if value else Entry(0, False, 0, 0, 0)
         for number in numbers:
             if not 0 <= number - newest.first < 2 * newest.ranks:
                 self._versions.delete(self._client, number)

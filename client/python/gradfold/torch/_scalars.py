@@ -1,6 +1,7 @@
 """Numbers that people watch during a training, such as the loss."""
 
 import re
+import threading
 from typing import Dict, Tuple
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,31}")
@@ -12,18 +13,21 @@ class Scalars:
     def __init__(self, most: int = 8):
         self._most = most  # the largest number of names; a push can carry 8
         self._sums: Dict[str, Tuple[float, int]] = {}  # the sum and the count of each name
+        self._lock = threading.Lock()  # the backend takes the numbers in its own thread
 
     def add(self, scalars: Dict[str, float]) -> None:
         if len({*self._sums, *scalars}) > self._most or not all(map(_NAME.fullmatch, scalars)):
             raise ValueError(f"log() takes up to {self._most} numbers. A name has 1 to 31 of the "
                              "characters A-Z a-z 0-9 . _ -")
-        for name, value in scalars.items():
-            total, n = self._sums.get(name, (0.0, 0))
-            self._sums[name] = total + float(value), n + 1
+        for name, value in [(name, float(value)) for name, value in scalars.items()]:
+            with self._lock:
+                total, n = self._sums.get(name, (0.0, 0))
+                self._sums[name] = total + value, n + 1
 
     def take(self) -> Dict[str, float]:
         """Returns the mean of each number since the last call."""
-        sums, self._sums = self._sums, {}
+        with self._lock:
+            sums, self._sums = self._sums, {}
         return {name: total / n for name, (total, n) in sums.items()}
 
 
