@@ -124,7 +124,7 @@ def test_machines_keep_their_ranks_and_a_replacement_gets_the_free_one(launch):
     a.kill(), c.kill()
     b.wait_for("waiting for node8, node10.")
     new, c = launch("a-spare", 3), launch("node10", 3)
-    assert ranks_in_start(3, new, b, c) == [0, 1, 2]
+    assert ranks_in_start(3, new, b, c) == [0, 1, 2] and not new.has_said("go on without")
     for one in (new, b, c):
         one.kill()
     new, b, c = launch("zzz", 3), launch("node9", 3), launch("node10", 3)  # before the leases end
@@ -226,7 +226,7 @@ def test_fresh_deletes_the_state_once_and_never_that_of_a_running_training(launc
     b = launch("b", 2, fresh=True)
     ranks_in_start(2, a, b)
     assert "saved" in client.parts(name) and b.has_said("--fresh has no effect")
-    assert a.has_said("a state of step 7")
+    assert b.has_said("a state of step 7") and not b.has_said("--fresh begins anew")
 
 
 def test_fresh_is_not_forgotten_if_machine_0_dies_before_it_has_deleted_the_state():

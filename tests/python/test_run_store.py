@@ -48,6 +48,16 @@ def test_no_addition_is_lost_and_get_waits(make):
         assert waiting.result() == b"\0\xff"
 
 
+def test_torchrun_can_be_taken_out_of_a_wait(make, client, name):
+    from gradfold.run._key_store import Store
+
+    def meanwhile():
+        raise GeneratorExit
+
+    with pytest.raises(GeneratorExit):
+        Store(client, name, "start/1/", meanwhile).multi_get(["absent"])
+
+
 def test_a_timeout_names_the_key(make):
     import torch.distributed as dist
     with pytest.raises(dist.DistStoreError, match="no process has set the key 'prefix/absent'"):

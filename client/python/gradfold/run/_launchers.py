@@ -185,12 +185,14 @@ class Rendezvous:
             self._tell(status or "all machines answer again")
 
     def _waiting_for(self, view: View) -> str:
+        if len(view.present) >= self._me.most:
+            return ""
         if view.missing:
             fewer = f", or all go on without it after {self._grace:g} s" * (
                 len(view.present) >= self._me.least)
             return (f"waiting for {', '.join(view.missing)}. Start the same command there or on "
                     f"another machine{fewer}")
-        if len(view.present) < self._me.most and not view.members:
+        if not view.members:
             return (f"waiting for more machines: job '{self.job}' has {len(view.present)} of "
                     f"{self._me.most} ({', '.join(one.host for one in view.present)})")
         return ""
@@ -205,8 +207,10 @@ class Rendezvous:
             _rules.reason_to_leave(view, self._is_grace_over())
         if reason:
             self.leave(reason)
-        elif view.missing or len(view.members) == len(view.start.members):
-            self._report(self._waiting_for(view))
+        elif len(view.members) == len(view.start.members):
+            self._report("")
+        elif status := self._waiting_for(view):
+            self._report(status)
         return bool(reason)
 
     def leave(self, reason: str, has_failed: bool = False) -> None:
@@ -266,7 +270,7 @@ class Rendezvous:
             self._tell("the training begins anew, because of --fresh")
         elif start.step:
             self._tell(f"the job has a state of step {start.step}, from which the program "
-                       "continues" + ". --fresh begins anew" * (not self.start.name))
+                       "continues" + ". --fresh begins anew" * (not start.goes_on))
         elif start.is_restart and start.step is None:
             self._tell("the job has no state, so the program begins with whatever it loads itself. "
                        f"With this line it would continue: {_LINE}")
@@ -277,7 +281,7 @@ class Rendezvous:
         """Returns False if the present start is no longer the newest one."""
         while True:
             found: Any = self.client.read(self.job, _START, exact=True, timeout=math.inf)[1]
-            version, value = found[_START]
+            version, value = found.get(_START, (0, b"{}"))
             start = _decode(Start, value)
             if start.name != self.start.name:
                 return False

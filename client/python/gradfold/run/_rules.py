@@ -44,6 +44,7 @@ class Start:
     hosts: Any = ()  # that had each place last
     processes: int = 0  # of all members
     is_restart: bool = False  # the start before this one was interrupted
+    goes_on: bool = False  # a member of the start before this one is a member again
     fresh: bool = False  # the job begins anew with this start
     must_clear: bool = False  # machine 0 has not yet deleted the state for --fresh
     step: Optional[int] = None  # of the stored state; None: the program stores no states
@@ -170,7 +171,7 @@ def following(view: View, chosen: List[Machine], step: Optional[int], unique: st
         ids=[one and one.id for one in places],
         hosts=[one.host if one else last.hosts[at] for at, one in enumerate(places)],
         processes=sum(one.processes for one in chosen),
-        is_restart=bool(last.name) and last.end != FINISHED and not fresh,
+        is_restart=bool(last.name) and last.end != FINISHED and not fresh, goes_on=goes_on,
         fresh=fresh, must_clear=fresh, step=None if fresh else step, failures=failures,
         seconds=seconds)
 

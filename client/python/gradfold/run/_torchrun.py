@@ -113,16 +113,26 @@ def supervise(rendezvous: Rendezvous, processes: int, program: List[str]) -> Non
         config.signals_to_handle = "SIGTERM,SIGINT,SIGQUIT"
     arguments = ["-I", "-S", "-c", _DIE_WITH_LAUNCHER, str(os.getpid()), sys.executable, "-u",
                  *(word.replace("$", "$$") for word in program)]  # torchrun expands ${local_rank}
-    while True:
-        try:
-            elastic_launch(config, sys.executable)(*arguments)
-            rendezvous.finish()
-            return
-        except ChildFailedError as error:
-            rendezvous.leave(_describe(error), has_failed=True)
-        except _Again:
+    try:
+        while not _launch(rendezvous, config, arguments):
             pass
-        except Finished:
-            return
-        except SignalException:
-            raise KeyboardInterrupt from None
+    except SignalException:
+        raise KeyboardInterrupt from None
+    finally:  # torchrun has set its own handlers
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, signal.default_int_handler)
+
+
+def _launch(rendezvous: Rendezvous, config: Any, arguments: List[str]) -> bool:
+    """Calls torchrun once. Returns True if the program has ended well on all machines."""
+    try:
+        elastic_launch(config, sys.executable)(*arguments)
+    except ChildFailedError as error:
+        rendezvous.leave(_describe(error), has_failed=True)
+        return False
+    except _Again:
+        return False
+    except Finished:
+        return True
+    rendezvous.finish()
+    return True
