@@ -13,7 +13,6 @@ gradfold_layer(core
         jobs.c
         key_requests.c
         key_table.c
-        keys.c
         memory.c
         offer.c
         pulls.c
@@ -21,6 +20,7 @@ gradfold_layer(core
         record.c
         pushes.c
         push_check.c
+        push_keys.c
         removal.c
         reply.c
         restore.c

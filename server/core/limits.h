@@ -89,7 +89,7 @@ enum {
 
 /* -- One round -- */
 
-#define LIMIT_KEYS_PER_ROUND         (UINT32_C(1) << 22) /* accepted pushes */
+#define LIMIT_PUSHES_PER_ROUND       (UINT32_C(1) << 22) /* accepted pushes */
 #define LIMIT_CONTRIBUTIONS_PER_NODE UINT32_MAX
 enum {
     IN_PLACE_WAIT_MS = 100 /* a push that could be folded in place waits this long for the others */

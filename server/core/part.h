@@ -15,7 +15,7 @@
 /* The last final push that a worker has sent to a retired round. */
 struct retired_push {
     uint64_t next_round; /* 1 + the round of the push; 0: there is no such push */
-    struct key key;
+    struct push_key key;
 };
 
 /* What a user starts and names. It exists as long as it has parts. */

@@ -27,7 +27,7 @@
 
 #include "base/list.h"
 #include "core/key_table.h"
-#include "core/keys.h"
+#include "core/push_keys.h"
 
 struct part_spec;
 struct term;
@@ -110,7 +110,7 @@ struct record {
         struct room room;             /* ROOM */
         struct key_change keys;       /* KEYS */
         struct {
-            struct key key;           /* worker, sequence, ignored and print */
+            struct push_key key;      /* worker, sequence, ignored and print */
             const struct term *terms; /* core/slots.h: offset, node and dtype */
             uint32_t n_terms;         /* 0: no fold needs the body any more */
             unsigned char *body;      /* the tensors, of key.print.body_bytes; NULL: n_terms is 0 */

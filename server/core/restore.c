@@ -85,7 +85,7 @@ static enum code restore_room(struct core *core, struct part *part, struct room 
 static enum code restore_push(struct core *core, const struct record *record, struct round *round,
                               uint64_t now_ms, struct error *error)
 {
-    const struct key *key = &record->push.key;
+    const struct push_key *key = &record->push.key;
     uint32_t n_terms = record->push.n_terms;
     if (round->state != ROUND_OPEN)
         return contradiction(error, "a push follows the end of its round");
@@ -99,7 +99,7 @@ static enum code restore_push(struct core *core, const struct record *record, st
     for (uint32_t i = 0; i < n_terms; i++)
         if (record->push.terms[i].node >= round->part->tape.size)
             return contradiction(error, "a push has a contribution to a node that does not exist");
-    if (!keys_reserve(&round->keys, 1))
+    if (!push_keys_reserve(&round->keys, 1))
         return no_memory(error);
     struct push *push = push_new(&like, n_terms, n_terms == 0 ? 0 : key->print.body_bytes);
     if (push == NULL)
@@ -122,7 +122,7 @@ static enum code restore_push(struct core *core, const struct record *record, st
 /* The push matters only if its worker repeats it. */
 static void restore_retired_push(struct part *part, const struct record *record)
 {
-    const struct key *key = &record->push.key;
+    const struct push_key *key = &record->push.key;
     part->retired_pushes[key->worker] =
         (struct retired_push){.next_round = record->round + 1, .key = *key};
 }
@@ -228,10 +228,10 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
 
 /* To search each key before it is inserted would take a quarter of a restart with many pushes: the
  * processor would wait for the memory each time. Here it reads ahead. */
-static bool keys_differ(const struct keys *keys)
+static bool keys_differ(const struct push_keys *keys)
 {
     for (uint32_t i = 0; i < keys->count; i++) {
-        const struct key *key = &keys->table[i];
+        const struct push_key *key = &keys->table[i];
         for (int32_t at = key->older; at > 0; at = keys->table[at - 1].older)
             if (keys->table[at - 1].worker == key->worker &&
                 keys->table[at - 1].sequence == key->sequence)

@@ -10,8 +10,8 @@
 
 #include "base/heap.h"
 #include "core/core.h"
-#include "core/keys.h"
 #include "core/part.h"
+#include "core/push_keys.h"
 #include "core/results.h"
 #include "core/slots.h"
 
@@ -31,7 +31,7 @@ struct round {
     uint32_t n_final;
     struct traces *traces;
     struct heap_node grace; /* when the round starts to close */
-    struct keys keys;       /* the keys of the accepted pushes */
+    struct push_keys keys;  /* the keys of the accepted pushes */
 
     struct slot *slots;    /* one for each node; NULL: the round is closed */
     struct list staged;    /* struct push.link: accepted pushes that have staging */
@@ -91,9 +91,9 @@ void round_due(struct core *core, struct round *round);
  * stays open and tries again soon. */
 bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms);
 
-/* Counts an accepted push, and returns its key, which must be new. keys_reserve() has made room
- * for the key. */
-const struct key *round_count_push(struct round *round, const struct push *push);
+/* Counts an accepted push, and returns its push key, which must be new. push_keys_reserve() has
+ * made room for it. */
+const struct push_key *round_count_push(struct round *round, const struct push *push);
 
 /* Stages a counted push, or holds it until its worker is final. Frees a push without terms. The
  * final push of the last worker starts to close the round. */

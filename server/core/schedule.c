@@ -37,7 +37,7 @@ static void remember_final_pushes(struct part *part, const struct round *round)
 {
     uint32_t left = round->n_final; /* they are among the newest keys */
     for (uint32_t i = round->keys.count; i > 0 && left > 0; i--) {
-        const struct key *key = &round->keys.table[i - 1];
+        const struct push_key *key = &round->keys.table[i - 1];
         if (!key->print.final)
             continue;
         part->retired_pushes[key->worker] =

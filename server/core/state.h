@@ -107,7 +107,7 @@ void reply_send(struct core *core, struct update *update, struct action *action,
 /* Answers a push that does not count. repeated: the key of the same push, sent earlier. NULL: the
  * push is refused with reply->error. */
 void reply_not_counted(struct core *core, struct update *update, struct reply *reply,
-                       uint32_t worker, uint64_t round, const struct key *repeated);
+                       uint32_t worker, uint64_t round, const struct push_key *repeated);
 
 /* -- record.c -- */
 
@@ -175,7 +175,7 @@ enum code push_refuse_key(const struct push *push, struct error *error);
 /* Checks the round, the key and the worker of a push. Sets *repeated if the same push was accepted
  * before, else *round. Before the push is sampled, its tensors are not compared. */
 enum code push_check_round(const struct part *part, const struct push *push, struct round **round,
-                           const struct key **repeated, struct error *error);
+                           const struct push_key **repeated, struct error *error);
 
 /* Counts one more contribution to the node in slot.offered, and checks that the node has room for
  * it and for its weight. */

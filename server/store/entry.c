@@ -166,7 +166,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
 
 static void put_push(struct entry_room *room, const struct record *record)
 {
-    const struct key *key = &record->push.key;
+    const struct push_key *key = &record->push.key;
     uint32_t n_terms = record->push.n_terms;
     uint64_t body_bytes = n_terms == 0 ? 0 : key->print.body_bytes;
     const struct stored_body *stored = n_terms == 0 ? NULL : record->push.stored;
@@ -450,16 +450,16 @@ static const char *read_push(struct entry_rest *rest, struct arena *scratch, str
         push == NULL ? NULL : get_array(rest, push->n_terms, sizeof *from);
     if (from == NULL || push->n_terms > UINT32_MAX)
         return too_short;
-    record->push.key =
-        (struct key){.sequence = push->sequence,
-                     .worker = push->worker,
-                     .ignored = push->ignored,
-                     .print = {.contributions = {push->contributions[0], push->contributions[1]},
-                               .body_bytes = push->body_bytes,
-                               .checksum = push->checksum,
-                               .has_checksum = push->has_checksum != 0,
-                               .final = push->final != 0,
-                               .weight = (uint32_t)push->weight}};
+    record->push.key = (struct push_key){
+        .sequence = push->sequence,
+        .worker = push->worker,
+        .ignored = push->ignored,
+        .print = {.contributions = {push->contributions[0], push->contributions[1]},
+                  .body_bytes = push->body_bytes,
+                  .checksum = push->checksum,
+                  .has_checksum = push->has_checksum != 0,
+                  .final = push->final != 0,
+                  .weight = (uint32_t)push->weight}};
     record->push.n_terms = (uint32_t)push->n_terms;
     if (push->n_terms == 0)
         return NULL;

@@ -1,5 +1,5 @@
-foreach(noun any_round hostile jobs keys memory pull push quorum restore round staging random traces
-        views)
+foreach(noun any_round hostile jobs memory pull push push_keys quorum restore round staging
+        random traces views)
     gradfold_test(test_core_${noun} SOURCES test_${noun}.c fixture.c LINKS core_rig)
 endforeach()
 target_link_options(test_core_hostile PRIVATE -Wl,--wrap=strcmp)

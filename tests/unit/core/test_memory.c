@@ -265,7 +265,7 @@ static void the_keys_of_very_many_pushes_are_a_new_admission(void **state)
         rig_push(&f->rig, 0, offer_empty(0, n++, false), NULL);
     } while (rig_last(&f->rig)->error.code == CODE_OK && n < MODEL);
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
-    assert_in_range(n, 1000, MODEL / sizeof(struct key));
+    assert_in_range(n, 1000, MODEL / sizeof(struct push_key));
 }
 
 static void only_so_many_rounds_are_closing_at_a_time(void **state)

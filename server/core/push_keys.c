@@ -1,7 +1,7 @@
 /* Comments that begin with an @ sign are for the prover; the contracts are in
- * tests/proof/contracts/keys.acsl. */
+ * tests/proof/contracts/push_keys.acsl. */
 
-#include "core/keys.h"
+#include "core/push_keys.h"
 
 #include <stdlib.h>
 
@@ -42,7 +42,7 @@ bool key_print_equal(const struct key_print *a, const struct key_print *b)
            a->final == b->final && a->weight == b->weight;
 }
 
-struct key *keys_find(const struct keys *keys, uint32_t worker, uint64_t sequence)
+struct push_key *push_keys_find(const struct push_keys *keys, uint32_t worker, uint64_t sequence)
 {
     if (keys->count == 0)
         return NULL;
@@ -55,7 +55,7 @@ struct key *keys_find(const struct keys *keys, uint32_t worker, uint64_t sequenc
       @ loop assigns at;
       @ loop variant at; */
     while (at > 0) {
-        struct key *k = &keys->table[at - 1];
+        struct push_key *k = &keys->table[at - 1];
         if (k->worker == worker && k->sequence == sequence)
             return k;
         /*@ assert \forall integer i; k->older <= i < at - 1 ==>
@@ -67,7 +67,7 @@ struct key *keys_find(const struct keys *keys, uint32_t worker, uint64_t sequenc
 }
 
 /* Makes key i the newest one of its bucket. */
-static void link_key(struct key *table, int32_t *newest, uint64_t seed, uint32_t n_buckets,
+static void link_key(struct push_key *table, int32_t *newest, uint64_t seed, uint32_t n_buckets,
                      uint32_t i)
 {
     uint32_t b = bucket_at(table[i].worker, table[i].sequence, seed, n_buckets);
@@ -85,7 +85,7 @@ static void link_key(struct key *table, int32_t *newest, uint64_t seed, uint32_t
 }
 
 /* Links the first n keys to their buckets, which must be empty. */
-static void link_all(struct key *table, int32_t *newest, uint64_t seed, uint32_t n_buckets,
+static void link_all(struct push_key *table, int32_t *newest, uint64_t seed, uint32_t n_buckets,
                      uint32_t n)
 {
     /*@ loop invariant 0 <= i <= n;
@@ -99,12 +99,12 @@ static void link_all(struct key *table, int32_t *newest, uint64_t seed, uint32_t
 
 /* Makes room for n keys, in n empty buckets. Returns false, with nothing changed, when memory is
  * lacking. */
-static bool keys_grow(struct keys *keys, uint32_t n)
+static bool keys_grow(struct push_keys *keys, uint32_t n)
 {
     int32_t *newest = calloc(n, sizeof *newest);
     if (newest == NULL)
         return false;
-    struct key *table = realloc(keys->table, n * sizeof *table);
+    struct push_key *table = realloc(keys->table, n * sizeof *table);
     if (table == NULL) {
         free(newest);
         return false;
@@ -116,7 +116,7 @@ static bool keys_grow(struct keys *keys, uint32_t n)
     return true;
 }
 
-bool keys_reserve(struct keys *keys, uint32_t n)
+bool push_keys_reserve(struct push_keys *keys, uint32_t n)
 {
     uint64_t count = (uint64_t)keys->count + n;
     if (count <= keys->n_buckets)
@@ -136,7 +136,7 @@ bool keys_reserve(struct keys *keys, uint32_t n)
 }
 
 /* Stores a key behind the n keys of the table. */
-static void append_key(struct key *table, int32_t *newest, uint64_t seed, uint32_t n_buckets,
+static void append_key(struct push_key *table, int32_t *newest, uint64_t seed, uint32_t n_buckets,
                        uint32_t n, uint32_t worker, uint64_t sequence)
 {
     table[n].worker = worker;
@@ -148,7 +148,7 @@ static void append_key(struct key *table, int32_t *newest, uint64_t seed, uint32
     link_key(table, newest, seed, n_buckets, n);
 }
 
-struct key *keys_insert(struct keys *keys, uint32_t worker, uint64_t sequence)
+struct push_key *push_keys_insert(struct push_keys *keys, uint32_t worker, uint64_t sequence)
 {
     uint32_t n = keys->count++;
     /*@ assert \forall integer i; 0 <= i < n ==>
@@ -161,9 +161,9 @@ struct key *keys_insert(struct keys *keys, uint32_t worker, uint64_t sequence)
     return &keys->table[n];
 }
 
-void keys_free(struct keys *keys)
+void push_keys_free(struct push_keys *keys)
 {
     free(keys->table);
     free(keys->newest);
-    *keys = (struct keys){0};
+    *keys = (struct push_keys){0};
 }
