@@ -111,7 +111,8 @@ class Status(Case):
         job = self.create([node("a", "f32", [1])], world_size=12)
         for worker in (0, 3, 7):
             self.push(job, worker=worker)
-        self.assertRegex(self.output("status"), rf"{job} +1 +4 B +[\d.]+ KiB +0 +3/12 .* 1-2,4-6,8-11\n")
+        self.assertRegex(self.output("status"),
+                         rf"{job} +1 +4 B +[\d.]+ KiB +0 +3/12 .* 1-2,4-6,8-11\n")
         told = self.json("status", job)
         self.assertEqual([j["name"] for j in told["jobs"]], [job])
         self.assertEqual(told["jobs"][0]["rounds"][-1]["missing_workers"],
