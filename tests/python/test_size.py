@@ -177,7 +177,7 @@ def test_a_state_that_does_not_fit_is_foretold_and_refused_in_all_workers(name, 
     def work(rank):
         model, opt = join(server, name, rank)
         step_until(model, opt, 1)
-        opt.state[model[0]]["large"] = torch.zeros(4 * MIB)
+        opt.state[model[0]]["large"] = torch.zeros(6 * MIB)
         step_until(model, opt, 2)
         if rank == 1:
             opt.close(complete=False)
@@ -185,7 +185,7 @@ def test_a_state_that_does_not_fit_is_foretold_and_refused_in_all_workers(name, 
             join(server, name, 1) if rank == 1 else step_until(model, opt, 3)
         opt.close(complete=False)
 
-    with Server("--memory", "24MiB", preexec=die_with_the_tests) as server:
+    with Server("--memory", "28MiB", preexec=die_with_the_tests) as server:
         run_workers(2, work)
     assert caplog.text.count("may lack the memory to start a worker") == 1
 
@@ -228,7 +228,8 @@ def test_a_version_that_a_killed_process_has_left_makes_room_for_the_next(name):
 
 @pytest.mark.parametrize("nodes, elements, dtype, workers", [
     (1, 1 << 24, "f32", 2), (1, 1 << 24, "bf16", 64), (3000, 1, "f32", 1), (3000, 100, "f64", 64),
-    (128, 1000, "f32", 32), (3000, 1000, "bf16", 8), (1000, 1, "f32", 1024)])
+    (128, 1000, "f32", 32), (3000, 1000, "bf16", 8), (1000, 1, "f32", 1024),
+    (1, 60_000, "f32", 256)])
 def test_the_server_needs_no_more_for_a_run_than_was_reserved(client, name, nodes, elements, dtype,
                                                               workers):
     run = [gradfold.Node(f"{i:0200}", (elements,), dtype, expected=workers) for i in range(nodes)]

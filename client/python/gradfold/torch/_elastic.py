@@ -36,7 +36,7 @@ from ._local import choose_server
 from ._model import Model, claim, dense, host_array, put_mean
 from ._parts import Parts
 from ._patience import completes
-from ._reservation import SMALL, Reservation, version_bytes
+from ._reservation import Reservation, version_bytes
 from ._seeds import seed_everything
 from ._servers import Servers, draw, warn_of_earlier_run
 from ._state import pieces, size_of, unpack
@@ -122,12 +122,12 @@ class ElasticOptimizer(WrappedOptimizer):
         self._bucket = Bucket(self._client, self._model.slots, [*self._buffers.nodes, self._place])
         servers.check_size(self._bucket.nbytes)
         # Pulls use this description, so that the nodes of this process decide the sizes.
-        # With reserve_bytes, the sums do not count against the reservation for states.
+        # With reserve_bytes, a part does not count against the reservation for states.
         self._created = servers.create(
             self._part, [*nodes, self._place], micro_batches, reduction="mean",
-            retain_rounds=2 * state_every + 2, reserve_bytes=SMALL,
+            retain_rounds=2 * state_every + 2, reserve_bytes=1,
             non_finite="propagate" if self._training.scales_gradients else "reject")
-        servers.create(self._claims, [], micro_batches, helper=True)
+        servers.create(self._claims, [], micro_batches, helper=True, reserve_bytes=1)
         servers.check_list()  # others may have started at the same time
         self._join()
         self._end = weakref.finalize(self, servers.end_forgotten_job, self._states)

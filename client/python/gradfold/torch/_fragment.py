@@ -46,7 +46,7 @@ from ._model import Slot, tensor_of
 from ._parts import Parts
 from ._patience import POLL, Patience
 from ._positions import Positions
-from ._reservation import SMALL, Reservation, version_bytes
+from ._reservation import Reservation, version_bytes
 from ._scalars import Scalars
 from ._servers import CALL_SECONDS, Servers, draw
 from ._shards import shard_like, whole
@@ -325,7 +325,7 @@ class Fragment:
         return self._servers.create(
             self._part, self._nodes, _WORKERS, quorum=options.min_workers, reduction="mean",
             carry=True, grace=options.grace, retain_rounds=2 * options.state_every + 1,
-            round_bytes=max(options.min_workers, _USUAL_WORKERS) * self.nbytes, reserve_bytes=SMALL)
+            round_bytes=max(options.min_workers, _USUAL_WORKERS) * self.nbytes, reserve_bytes=1)
 
     def reserve(self) -> None:
         """Reserves memory for two versions of the state and of the surroundings: the newest one

@@ -24,11 +24,13 @@ from .._client import Client
 from .._job import Job, Node
 from .._operation import Operation, PullResult
 from ._parts import Parts
+from ._reservation import key_bytes
 from ._servers import CALL_SECONDS, NO_ANSWER, draw
 
 _SECONDS = 1.0  # how long a round waits for more members
 _DELETED = "the job was deleted"  # the server's message to pulls that wait during the deletion
 _ALIVE_SECONDS = 10.0  # a run that has made no step for so long counts as dead
+_RETAINED = 8  # closed rounds that slow members can still read
 _MEMBER_BYTES = 1 << 15  # the server's lists for one worker, here and in the barriers of its runs
 # The columns of the table. _COUNT: processes with this rank. _BUSY: another run may be in progress.
 _COUNT, _TRAINS, _STEP, _MODEL, _RUN, _BUSY, _DRAW, _COLUMNS = range(8)
@@ -65,7 +67,10 @@ class Rendezvous:
         self._client, self._job, self._rank, self._world_size = client, job, rank, world_size
         self._model, self._part, self._runs = model, Parts(job).rendezvous, Parts(job).runs
         self._round_bytes = 2 * world_size**2 * _COLUMNS * 8  # two tables for each rank
-        self.server_bytes = self._round_bytes + world_size * _MEMBER_BYTES  # to be reserved
+        self._numbers = 4 * world_size + 64  # a member draws one of so many worker numbers
+        # What the job must reserve for the rendezvous, and for the barriers of its runs.
+        self.server_bytes = (self._round_bytes + world_size * _MEMBER_BYTES +
+                             key_bytes(1, self._numbers, _RETAINED))
         self._sent = Parts(job).sent
         self._seen: Dict[int, int] = {}  # the open round of each run when it was first seen
         self._pull: Optional[Operation[PullResult]] = None
@@ -162,8 +167,8 @@ class Rendezvous:
             node = Node(f"place-{draw.getrandbits(64):x}", (self._world_size, _COLUMNS), "i64")
             try:
                 job = self._client.create_job(
-                    self._part, [node], 4 * self._world_size + 64, quorum=1, grace=_SECONDS,
-                    retain_rounds=8, helper=True, durability="memory",
+                    self._part, [node], self._numbers, quorum=1, grace=_SECONDS,
+                    retain_rounds=_RETAINED, helper=True, durability="memory",
                     round_bytes=self._round_bytes, timeout=CALL_SECONDS)
             except errors.InvalidArgument as error:
                 raise ValueError(f"cannot use the job name '{self._job}': {error}") from error

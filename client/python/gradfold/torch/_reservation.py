@@ -17,12 +17,16 @@ from .._job import Node, Part
 from .._log import warn
 from ._store import CHUNK, UNDER_WAY
 
-SMALL = 1 << 20  # bytes for the small parts of a job, such as the rendezvous and claims
+SMALL = 1 << 20  # bytes for small differences, such as between two versions of a state
 # Upper bounds for the server's lists, in bytes
 _NODE = 2 << 10
-_PUSH = 1 << 10
+_KEY = 192  # for a push, in each round that the server has
 _TENSOR = 128  # for a tensor of a push
-_PUSHES_MAX = 4096  # the server plans a push for each tensor, but at most so many in a round
+
+
+def key_bytes(nodes: int, world_size: int, retain_rounds: int) -> int:
+    """The memory for the keys of a part's pushes. The server plans at most 4096 in a round."""
+    return _KEY * (retain_rounds + 4) * (world_size + min(world_size * max(nodes, 16), 4096))
 
 
 def run_bytes(nodes: Sequence[Node], world_size: int) -> int:
@@ -31,8 +35,8 @@ def run_bytes(nodes: Sequence[Node], world_size: int) -> int:
     elements = sum(math.prod(node.shape) for node in nodes)
     accumulators = 16 * elements + elements // 32  # with the lists of their blocks
     pushes = min(world_size * (size + _TENSOR * len(nodes)), size + accumulators)
-    lists = _NODE * len(nodes) + _PUSH * (world_size + min(world_size * len(nodes), _PUSHES_MAX))
-    return 2 * size + pushes + lists
+    extra = min(accumulators, 1 << 20)  # a small part gets accumulators in any case
+    return 2 * size + pushes + extra + _NODE * len(nodes) + key_bytes(len(nodes), world_size, 1)
 
 
 def version_bytes(size: int) -> int:

@@ -36,7 +36,7 @@ from ._launcher import restart_advice
 from ._parts import Parts, Series
 from ._patience import POLL, Patience, completes
 from ._rendezvous import Agreement, Member, Rendezvous
-from ._reservation import SMALL, Reservation, run_bytes, version_bytes
+from ._reservation import Reservation, run_bytes, version_bytes
 from ._servers import CALL_SECONDS, Servers, draw
 from ._state import Pieces, checked, pieces, size_of, unpack
 from ._stop import stop_signal
@@ -292,7 +292,7 @@ class Run:
             with contextlib.suppress(errors.Error):
                 states.finish()
                 # With reserve_bytes, this state does not count against the reservation for runs.
-                states.expendable, states.reserve_bytes = False, SMALL
+                states.expendable, states.reserve_bytes = False, 1
                 states.write(*self._all_pieces())
         stop_signal.end()
 
