@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 from conftest import HERE
-from server import SCALE, Server
+from server import SCALE, Server, wait_until
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -29,6 +29,8 @@ try:
     gradfold.distributed.check_pytorch()
 except RuntimeError as refusal:
     pytest.skip(str(refusal), allow_module_level=True)
+
+from gradfold.distributed import _channel  # noqa: E402
 
 SECONDS = 60 * SCALE
 _forks = multiprocessing.get_context("forkserver")
@@ -46,10 +48,22 @@ class Restartable(Server):
         super().__init__("--state-dir", "off", *options, listen=[self.where],
                          preexec=_die_with_parent)
 
-    def restart(self):
+    def restart(self, meanwhile=lambda: None):
         self.kill()
         os.unlink(self.port_file)
+        meanwhile()
         self.start()
+
+
+def join(backend, name="store", seconds=SECONDS):
+    """Creates the default group in a rank. name: another one for each time"""
+    dist.init_process_group(backend, f"file://{os.environ['FOLDER']}/{name}",
+                            rank=int(os.environ["RANK"]), world_size=int(os.environ["WORLD_SIZE"]),
+                            timeout=datetime.timedelta(seconds=seconds))
+
+
+def await_file(path):
+    wait_until(path.exists, f"the file {path.name}", SECONDS)
 
 
 def _die_with_parent():
@@ -61,12 +75,11 @@ def _rank(body, rank, folder, environment, backend, seconds):
     os.environ.update(environment)
     socket.gethostname = lambda: environment["HOST"]
     torch.set_num_threads(1)
+    _channel._LEAVING_SECONDS *= SCALE
     logging.getLogger("gradfold").addFilter(lambda record: said.append(record.getMessage()))
     try:
         if backend:
-            dist.init_process_group(backend, f"file://{folder}/store", rank=rank,
-                                    world_size=int(environment["WORLD_SIZE"]),
-                                    timeout=datetime.timedelta(seconds=seconds))
+            join(backend, seconds=seconds)
         result = body(rank)
         if dist.is_initialized():
             dist.destroy_process_group()

@@ -6,7 +6,7 @@ Programs need not import this package. PyTorch finds it through entry points.
 import re
 from typing import Any
 
-OLDEST_PYTORCH = (2, 16)
+OLDEST_PYTORCH = (2, 14)
 
 
 def check_pytorch() -> None:

@@ -171,7 +171,8 @@ class Group:
         self.calls += 1
         wait = self.wait(f"collective {self.calls}, {call[:_CALL_CHARACTERS]}")
         if self.me != self._leader:
-            return self._follow(call, pieces, dtype, mine, wait)
+            with self._failing(wait):
+                return self._follow(call, pieces, dtype, mine, wait)
 
         def given(i: int) -> Iterator[torch.Tensor]:
             if self.me in pieces[i].sources:
@@ -221,6 +222,7 @@ class Group:
                 calls[absent.pop(link)] = link.read(wait).decode()
                 link.write(b"", wait)
             if absent:
+                self.tend()  # the absent rank may wait for a machine that needs help
                 wait.tick(lambda: " and ".join(link.other for link in absent))
         if len(set(calls.values())) > 1:
             with contextlib.suppress(Mismatch):  # which the other machines get, too

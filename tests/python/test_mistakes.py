@@ -1,0 +1,137 @@
+# Tests _group.py, _channel.py, _waiting.py, _members.py.
+"""Ranks that make different calls, that are missing, or that lack a result after a restart."""
+
+import datetime
+import functools
+import re
+import time
+
+import pytest
+import ranks
+from proxy import Proxy
+from ranks import dist, torch
+
+from gradfold.torch import _patience
+
+
+def error_of(call, *arguments, **keywords):
+    with pytest.raises(dist.DistBackendError) as raised:
+        call(*arguments, **keywords)
+    return str(raised.value)
+
+
+def different_calls(rank):
+    """Each mistake has a group of its own. Rank 2 is alone on its machine."""
+    one = torch.ones(4)
+    errors = [
+        error_of(dist.all_reduce, one.half() if rank == 2 else one.bfloat16(),
+                 group=dist.new_group()),
+        error_of(dist.all_reduce, one[:3] if rank == 1 else one, group=dist.new_group()),
+        error_of(dist.broadcast, one, rank // 2, group=dist.new_group()),
+        error_of(dist.all_to_all, list(torch.ones(3, 4)), [one[:4 - rank // 2]] * 3,
+                 group=dist.new_group()),
+        error_of(dist.barrier) if rank == 0 else error_of(dist.all_reduce, one)]
+    assert error_of(dist.barrier) == errors[-1]
+    return errors
+
+
+def test_different_calls_are_named_on_all_ranks(far, name):
+    begin = "the ranks make different calls in collective 1: "
+    assert ranks.run(different_calls, [2, 1], far.where, name) == 3 * [[
+        f"{begin}all_reduce(bfloat16[4], SUM) by rank 0 on host0, rank 1 on host0; "
+        "all_reduce(float16[4], SUM) by rank 2 on host1",
+        f"{begin}all_reduce(float32[4], SUM) by rank 0 on host0, rank 2 on host1; "
+        "all_reduce(float32[3], SUM) by rank 1 on host0",
+        f"{begin}broadcast(float32[4], root 0) by rank 0 on host0, rank 1 on host0; "
+        "broadcast(float32[4], root 1) by rank 2 on host1",
+        "cannot finish all_to_all(float32): rank 2 on host1 sends 12 bytes to rank 0 on host0, "
+        "which expects 16",
+        f"{begin}barrier() by rank 0 on host0; all_reduce(float32[4], SUM) by rank 1 on host0, "
+        "rank 2 on host1"]]
+
+
+def fewer_steps(early, rank):
+    dist.barrier()
+    return None if rank == early else error_of(dist.all_reduce, torch.ones(1))
+
+
+@pytest.mark.parametrize("early, named", [(2, ["rank 2 on host1"] * 2),
+                                          (1, ["rank 1 on host0", "rank 0 or 1 on host0"]),
+                                          (0, ["rank 0 on host0", "rank 0 or 1 on host0"])])
+def test_a_rank_that_ends_early_is_named_without_a_timeout(far, name, early, named):
+    errors = ranks.run(functools.partial(fewer_steps, early), [2, 1], far.where, name)
+    for error, who in zip(filter(None, errors), named, strict=True):
+        assert f"cannot finish collective 2, all_reduce(float32[1], SUM): {who} has ended" in error
+
+
+def be_late(folder, late, rank):
+    dist.barrier()
+    if rank == late:
+        for other in {0, 1, 2} - {late}:
+            ranks.await_file(folder / str(other))
+        return None
+    _patience.FIRST_REPORT = 0.1
+    error = error_of(dist.barrier, timeout=datetime.timedelta(seconds=2))
+    (folder / str(rank)).touch()
+    for other in {0, 1, 2} - {late}:
+        ranks.await_file(folder / str(other))
+    return error
+
+
+@pytest.mark.parametrize("late, named", [(2, ["rank 2 on host1"] * 2),
+                                         (1, ["rank 1 on host0", "rank 0 or 1 on host0"]),
+                                         (0, ["rank 0 on host0", "rank 0 or 1 on host0"])])
+def test_a_missing_rank_is_named_at_the_timeout(far, name, tmp_path, late, named):
+    errors = ranks.run(functools.partial(be_late, tmp_path, late), [2, 1], far.where, name)
+    for error, who in zip(filter(None, errors), named, strict=True):
+        assert re.fullmatch(rf"timed out: rank . on host. has waited \d+ s for {who} in "
+                            r"collective 2, barrier\(\)", error)
+
+
+def never_come(rank):
+    return None if rank == 1 else error_of(ranks.join, "gradfold", seconds=1)
+
+
+def test_a_rank_that_never_comes_is_named(far, name):
+    error, _ = ranks.run(never_come, [1, 1], far.where, name, backend=None)
+    assert error.endswith("s for rank 1 in the creation of a process group")
+
+
+def test_several_hosts_need_a_server():
+    with pytest.raises(AssertionError, match="(?s)Set GRADFOLD_SERVER.*Set GRADFOLD_SERVER"):
+        ranks.run(print, [1, 1], None)
+
+
+def lose_a_result(folder, leaves, rank):
+    dist.all_reduce(torch.ones(1000))
+    (folder / f"ready{rank}").touch()
+    ranks.await_file(folder / "go")
+    total = torch.full((1000,), rank + 1.0)
+    dist.all_reduce(total)
+    (folder / f"got{rank}").touch()
+    if rank == 0:
+        ranks.await_file(folder / ("killed" if leaves else "got1"))
+    if not leaves:
+        dist.all_reduce(total)
+    return total.unique().tolist()
+
+
+@pytest.mark.parametrize("leaves", [False, True], ids=["is busy", "leaves"])
+def test_a_result_that_one_machine_lacks_after_a_restart_is_made_again(tmp_path, leaves):
+    """The other machine has the result, and its program makes no further call until then."""
+    with ranks.Restartable() as server, Proxy(server.address) as proxy:
+        def disturb():
+            if (tmp_path / "go").exists():
+                return time.sleep(0.05)
+            for rank in range(2):
+                ranks.await_file(tmp_path / f"ready{rank}")
+            with proxy.answers_stopped():
+                (tmp_path / "go").touch()
+                ranks.await_file(tmp_path / "got0")
+                proxy.forget()
+                server.restart((tmp_path / "killed").touch)
+                proxy.cut_all()
+
+        results = ranks.run(functools.partial(lose_a_result, tmp_path, leaves), [1, 1],
+                            [server.where, proxy.address], meanwhile=disturb)
+    assert results == [[3.0 if leaves else 6.0]] * 2
