@@ -18,9 +18,30 @@
 
 #include "admin/http.h"
 
+enum {
+    NOTICE_BYTES = 1000 /* a longer notice is cut */
+};
+
 static uint64_t sums_bytes(const struct round *round)
 {
     return round->results == NULL ? 0 : round->results->bytes;
+}
+
+/* Clients tell people what goes wrong in the key "notice" of the part "keys". */
+static void write_notice(struct text *out, const struct job *job)
+{
+    const struct part *part = job_find_part(job, "keys");
+    if (part == NULL)
+        return;
+    const struct key_range found =
+        key_table_find(&part->key_table, (struct key_choice){"notice", true});
+    if (found.begin == found.end)
+        return;
+    const struct key_value *value = part->key_table.values[found.begin];
+    char notice[NOTICE_BYTES + 1] = "";
+    if (value->bytes > 0)
+        memcpy(notice, value->data, value->bytes < NOTICE_BYTES ? value->bytes : NOTICE_BYTES);
+    text_string(out, "notice", notice);
 }
 
 /* Writes the members that the list of jobs and the description of one job share. */
@@ -43,6 +64,8 @@ static void write_part(struct text *out, const struct core *core, const struct p
     text_number(out, "job_memory_bytes", core_memory_held(core, part->job));
     text_number(out, "staged_bytes", staged_bytes);
     text_number(out, "result_bytes", result_bytes);
+    if (!part->deleted)
+        write_notice(out, part->job);
     if (!part->restored)
         return;
     text_number(out, "restored_round", part->restored_round);

@@ -223,6 +223,7 @@ class JobView {
       news = await get(`v1/jobs/${encodeURIComponent(this.name)}/rounds?after=${this.last}`);
       this.drawEvents(this.take(news));
     } while (news.more);
+    setText(part(this.view, "notice"), job?.notice ?? "");
     part(this.view, "rest").hidden = (!job || job.helper) && this.rounds.length === 0;
     if (job)
       await this.drawJob();

@@ -132,6 +132,14 @@ class Page(unittest.TestCase):
         for text in ("finished\n", "digits\nrunning", "idle\nno push yet"):
             self.until_text(text, ".jobs")
 
+    def test_a_notice_is_shown_as_text(self):
+        self.client.create_keys("noticed")
+        self.client.put("noticed", "notice", b"rank 2 on <b>beta</b> is missing" + b"." * 2000)
+        self.open("noticed", text="rank 2 on <b>beta</b> is missing")
+        self.assertEqual(len(self.browser.text("[data-is=notice]")), 1000)
+        self.client.delete_job("noticed")
+        self.leave()
+
     def test_finished_job_does_not_look_stuck(self):
         self.open("finished", text="finished")
         self.until_text("ago")

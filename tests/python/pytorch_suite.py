@@ -65,7 +65,7 @@ def verdict_of(name):
         if (folder / "skipped").exists():
             return "skipped", ""
         errors = [line for rank in failed for line in re.findall(
-            r"^[\w.]*(?:Error|Failure)\b.*", (folder / f"log{rank}").read_text(), re.MULTILINE)[-1:]]
+            r"(?m)^[\w.]*(?:Error|Failure)\b.*", (folder / f"log{rank}").read_text())[-1:]]
         return "failed" if failed else "passed", " | ".join(line[:200] for line in errors)
 
 

@@ -42,8 +42,9 @@ def special_numbers(rank):
 
 
 def sparse(rank):
-    rows = torch.sparse_coo_tensor([[rank, 4, 4][:3 * rank], [1, 0, 0][:3 * rank]],
-                                   torch.ones(min(3, 3 * rank), 2), (5, 2, 2), check_invariants=True)
+    n = 3 if rank else 0
+    rows = torch.sparse_coo_tensor([[rank, 4, 4][:n], [1, 0, 0][:n]], torch.ones(n, 2), (5, 2, 2),
+                                   check_invariants=True)
     dist.all_reduce(rows)
     assert rows.indices().tolist() == [[1, 2, 4], [1, 1, 0]]
     assert rows.values().tolist() == [[1, 1], [1, 1], [4, 4]]

@@ -3,6 +3,7 @@
 
 import datetime
 import functools
+import json
 import re
 import time
 
@@ -18,6 +19,12 @@ def error_of(call, *arguments, **keywords):
     with pytest.raises(dist.DistBackendError) as raised:
         call(*arguments, **keywords)
     return str(raised.value)
+
+
+def page_of(server, name):
+    """What the web page gets about the job."""
+    jobs = json.loads(server.http("/v1/jobs"))["jobs"]
+    return next((job for job in jobs if job["name"] == name), {})
 
 
 def different_calls(rank):
@@ -48,6 +55,7 @@ def test_different_calls_are_named_on_all_ranks(far, name):
         "which expects 16",
         f"{begin}barrier() by rank 0 on host0; all_reduce(float32[4], SUM) by rank 1 on host0, "
         "rank 2 on host1"]]
+    assert page_of(far, name)["notice"].startswith(f"{begin}all_reduce(bfloat16[4], SUM) by rank 0")
 
 
 def fewer_steps(early, rank):
@@ -70,7 +78,6 @@ def be_late(folder, late, rank):
         for other in {0, 1, 2} - {late}:
             ranks.await_file(folder / str(other))
         return None
-    _patience.FIRST_REPORT = 0.1
     error = error_of(dist.barrier, timeout=datetime.timedelta(seconds=2))
     (folder / str(rank)).touch()
     for other in {0, 1, 2} - {late}:
@@ -86,6 +93,29 @@ def test_a_missing_rank_is_named_at_the_timeout(far, name, tmp_path, late, named
     for error, who in zip(filter(None, errors), named, strict=True):
         assert re.fullmatch(rf"timed out: rank . on host. has waited \d+ s for {who} in "
                             r"collective 2, barrier\(\)", error)
+
+
+def come_late(folder, rank):
+    _patience.FIRST_REPORT = 0.1 if rank == 0 else 1e6
+    dist.barrier()
+    if rank == 1:
+        ranks.await_file(folder / "seen")
+    dist.all_reduce(torch.ones(1))
+    return ranks.said
+
+
+def test_the_page_and_a_warning_name_a_late_rank_until_it_comes(far, name, tmp_path):
+    late = r"rank 0 on host0 has waited \d+ s for rank 1 on host1 in collective 2, all_reduce\("
+
+    def look():
+        job = page_of(far, name)
+        if re.match(late, job.get("notice", "")) and job.get("missing_workers") == [1]:
+            (tmp_path / "seen").touch()
+        time.sleep(0.05)
+
+    said, _ = ranks.run(functools.partial(come_late, tmp_path), [1, 1], far.where, name,
+                        meanwhile=look)
+    assert re.search(late, said[-1]) and "notice" not in page_of(far, name)
 
 
 def never_come(rank):

@@ -18,7 +18,7 @@ STEPS = 4
 
 def new_model():
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(7, 33), nn.Tanh(), nn.Linear(33, 20), nn.Tanh(), nn.Linear(20, 2))
+    return nn.Sequential(nn.Linear(7, 33), nn.Tanh(), nn.Linear(33, 9), nn.Tanh(), nn.Linear(9, 2))
 
 
 def loss_of(model, step, share):

@@ -29,13 +29,14 @@ from numpy.typing import NDArray
 
 from .. import errors
 from .._arrays import NUMPY
-from .._client import Client
+from .._buckets import Memory, Rounds
+from .._client import AnyJob, Client
 from .._job import Node, Part
-from .._operation import Operation, wait_any
+from .._operation import Operation
 from ..torch._patience import POLL
 from ..torch._scalars import logged
 from ..torch._servers import NO_ANSWER
-from ._layout import Cut, Kind, nodes_of, rounds_of
+from ._layout import BLOCK_BYTES, Cut, Kind, node_bytes, nodes_of, rounds_of
 from ._waiting import CALL_SECONDS, TICK, Failure, Wait
 
 PREFIX = "c10d."  # of the names of all parts
@@ -77,7 +78,8 @@ class Channel:
         self._lanes, self._is_shown = lanes, is_shown
         self._meeting = Part(job, f"{PREFIX}{name}.meeting")
         self._stem, self._suffix = f"{PREFIX}{name}", ""
-        self._open: Dict[Kind, int] = {}  # the open round of each part that this worker has used
+        self._parts: Dict[Kind, Rounds] = {}  # those that this worker has used since the meeting
+        self._memory = Memory(client)
         self._steps = 0
         self._last: List[_Round] = []
         self._row: Optional[List[int]] = None  # for the meeting to which this worker is going
@@ -109,9 +111,10 @@ class Channel:
               received: Mapping[int, Bytes], weight: int, wait: Wait) -> None:
         dtype = NUMPY[kind.dtype]
         push, pull, ends = {}, {}, []
+        room = self._room(kind, sum(cut.end - cut.begin for cut in cuts if cut.piece in sent))
         for piece, begin, end, node in cuts:
             if piece in sent:
-                data, copy = sent[piece][begin:end], np.empty(end - begin, np.uint8)
+                data, copy, room = sent[piece][begin:end], room[:end - begin], room[end - begin:]
                 copy[:data.size], copy[data.size:] = data, 0
                 push[node] = copy.view(dtype)
             if piece in received:
@@ -123,6 +126,13 @@ class Channel:
         self._step([*first, _Round(kind, push, pull or _anything(kind), weight)], wait)
         for place, padded in ends:
             place[:] = padded[:place.size]
+
+    def _room(self, kind: Kind, nbytes: int) -> Bytes:
+        """Memory for the pushes of a step. They are copies, because they must outlive the call."""
+        if kind.block_bytes < BLOCK_BYTES or not nbytes:
+            return np.empty(nbytes, np.uint8)
+        largest = sum(node_bytes(kind._replace(dtype="f16"), self._lanes))  # it has the most nodes
+        return self._memory.take(largest // 4 + 1).view(np.uint8)
 
     def _step(self, rounds: List[_Round], wait: Wait) -> None:
         while True:
@@ -144,16 +154,12 @@ class Channel:
 
     def _run(self, rounds: List[_Round], wait: Wait) -> bool:
         """Makes one step. Returns False if the calls differ."""
-        operations = []
         try:
             for one in rounds:
-                self._create(one.kind, wait)
-                operations.append(self._client.push_pull_async(
-                    self._part(one.kind), self._open[one.kind], self._worker, 0, one.push, one.pull,
-                    weight=one.weight, scalars=one.scalars, timeout=math.inf))
-            for one, operation in zip(rounds, operations):
-                self._await(operation, self._part(one.kind), self._open[one.kind], wait)
-                self._open[one.kind] += 1
+                self._create(one.kind, wait).send(0, one.push, one.pull, weight=one.weight,
+                                                  scalars=one.scalars)
+            for one in rounds:
+                self._await(self._parts[one.kind], wait)
                 if one.kind == _CALLS and one.pull[0][0] != one.push[0][0] * len(self._names):
                     return False
             return True
@@ -161,47 +167,47 @@ class Channel:
             self._call_meeting()
             raise _Lost from None
         finally:
-            for operation in operations:
-                operation.cancel()
+            for part in self._parts.values():
+                part.cancel()
 
-    def _await(self, operation: Operation[Any], part: Part, number: int, wait: Wait) -> None:
+    def _await(self, part: Rounds, wait: Wait) -> None:
         assert self._watch
-        while not operation.done:
+        while not part.wait(TICK, *[self._watch] * (not self._watch.done)):
             if self._watch.done:  # but a closed round needs no meeting
                 with contextlib.suppress(*NO_ANSWER):
-                    if self._client.describe(part, CALL_SECONDS).open_round <= number:
+                    if part.newest(CALL_SECONDS).round <= part.round:
                         raise _Lost
-            with contextlib.suppress(TimeoutError):
-                wait_any([operation] if self._watch.done else [operation, self._watch], TICK)
-            if not operation.done:
-                wait.tick(lambda: self._missing(part, number))
-        operation.wait()
+            wait.tick(lambda: self._missing(part.part, part.round))
+        part.results()
+        part.next()
 
     # -- Parts ------------------------------------------------------------------------------------
 
-    def _part(self, kind: Kind) -> Part:
-        return Part(self._meeting.job, f"{self._stem}.{self._suffix}.{kind.name}")
-
-    def _create(self, kind: Kind, wait: Wait) -> None:
-        while kind not in self._open:
+    def _create(self, kind: Kind, wait: Wait) -> Rounds:
+        while kind not in self._parts:
             nodes = [Node("calls", (1,), "i64", auxiliary=True)] if kind == _CALLS else nodes_of(
                 kind, self._lanes)
+            made = Rounds(
+                self._client, nodes, self._worker, len(self._names), non_finite="propagate",
+                reduction="mean" if kind.reduction == "mean" else "sum",
+                helper=not (self._is_shown and kind == _CALLS),
+                round_bytes=sum(node_bytes(kind, self._lanes)) if kind.reduction == "move" else 0)
             try:
-                self._client.create_job(
-                    self._part(kind), nodes, len(self._names), retain_rounds=1, durability="memory",
-                    reduction="mean" if kind.reduction == "mean" else "sum", non_finite="propagate",
-                    helper=not (self._is_shown and kind == _CALLS), timeout=CALL_SECONDS,
-                    reserve_bytes=1)  # so that the part does not use the memory kept for states
-                self._open[kind] = 0
+                made.begin(self._part(kind), CALL_SECONDS)
+                self._parts[kind] = made
             except NO_ANSWER:
                 wait.tick(lambda: f"the server {self._client.address}")
                 time.sleep(POLL)
+        return self._parts[kind]
+
+    def _part(self, kind: Kind) -> Part:
+        return Part(self._meeting.job, f"{self._stem}.{self._suffix}.{kind.name}")
 
     def _delete(self, part: Part) -> None:
         with contextlib.suppress(errors.NotFound):
             self._client.delete_job(part, CALL_SECONDS)
 
-    def _missing(self, part: Part, number: int) -> str:
+    def _missing(self, part: AnyJob, number: int) -> str:
         with contextlib.suppress(errors.Error):
             latest = self._client.describe(part, CALL_SECONDS).rounds[-1]
             absent = set(range(len(self._names))) - {self._worker, *latest.final_workers}
@@ -289,16 +295,16 @@ class Channel:
         self._row = None
         self._left = np.flatnonzero((leaves != 0) & (steps == steps.min())).tolist()
         if self._left and self._is_shown:
-            self._open.pop(_CALLS, None)  # the web page keeps showing the job
+            self._parts.pop(_CALLS, None)  # the web page keeps showing the job
         with contextlib.suppress(*NO_ANSWER, *_GONE):
-            for kind in self._open:
+            for kind in self._parts:
                 self._delete(self._part(kind))
             if self._left:  # the last worker that has read the table deletes it
                 self._client.push(self._meeting, 1, self._worker, 0, final=True,
                                   timeout=CALL_SECONDS)
                 if self._client.describe(self._meeting, CALL_SECONDS).open_round > 1:
                     self._delete(self._meeting)
-        self._open, self._suffix = {}, hashlib.sha256(table.tobytes()).hexdigest()[:12]
+        self._parts, self._suffix = {}, hashlib.sha256(table.tobytes()).hexdigest()[:12]
         if not self._left:
             self._is_ahead = bool(self._steps > steps.min())
             self._watch = self._client.pull_async(self._meeting, 1, {0: np.empty_like(table)},

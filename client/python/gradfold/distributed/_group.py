@@ -75,7 +75,9 @@ class Group:
                     self.seconds if seconds is None else seconds, self.stop, self.show)
 
     def show(self, text: Optional[str]) -> None:
-        """Puts a text on the web page of the job, or removes it."""
+        """Puts a warning on the web page of the job, or removes it."""
+        with contextlib.suppress(errors.Error):
+            self.members.show(text)
 
     def tend(self) -> None:
         """Must be called often while the group has no work."""
@@ -93,8 +95,8 @@ class Group:
     # other arguments but the contents of tensors. ------------------------------------------------
 
     def move(self, call: str, pieces: Sequence[Piece], mine: Mapping[int, torch.Tensor]) -> Pieces:
-        """Each piece has at most one source, and consists of bytes. Takes and returns {number of a piece:
-        uint8 tensor}. The result may have the given tensors."""
+        """Each piece has at most one source, and consists of bytes. Takes and returns {number of a
+        piece: uint8 tensor}. The result may have the given tensors."""
 
         def between(given: Given, wait: Wait) -> Pieces:
             here = {i: tensor for i in range(len(pieces)) for tensor in given(i)}
@@ -254,10 +256,12 @@ class Group:
         except Exception as error:
             text = str(error) if isinstance(error, Failure) else (
                 f"{wait.who} cannot finish {wait.call}: {error}")
-            if not self.stop.is_set():
-                self.show(text)
             for link in self._links.values():
                 link.fail(text)
+            if not self.stop.is_set():
+                wait.progress()  # which removes the warning of this rank
+                with contextlib.suppress(errors.Error):
+                    self.members.show(text, if_version=0)  # the first error is the cause
             if isinstance(error, Failure):
                 raise
             raise Failure(text) from error

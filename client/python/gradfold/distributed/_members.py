@@ -4,7 +4,7 @@
    torchrun, each rank is a machine.
 2. The first rank chooses the job and a random name for the group. If no server is given and all
    ranks are on its host, it starts a private one.
-3. For the default group, the first rank deletes the parts of earlier starts.
+3. For the default group, the first rank deletes the parts and the notice of earlier starts.
 """
 
 import contextlib
@@ -23,9 +23,10 @@ from .._job import Part
 from ..torch._local import choose_server
 from ..torch._patience import POLL
 from ._channel import PREFIX
-from ._waiting import TICK, Failure, Wait
+from ._waiting import CALL_SECONDS, TICK, Failure, Wait
 
 _CONNECT_SECONDS = 30.0
+_NOTICE = "notice"  # the key that the web page shows
 _default: Dict[str, Any] = {}  # the job and the server of the default group
 
 
@@ -56,6 +57,13 @@ class Members(NamedTuple):
     def describe(self, *ranks: int) -> str:
         """Names ranks of one machine."""
         return f"rank {' or '.join(str(self.ranks[r]) for r in ranks)} on {self.hosts[ranks[0]]}"
+
+    def show(self, text: Optional[str], if_version: Optional[int] = None) -> None:
+        """Sets or removes the text that the web page shows for the job."""
+        if text:
+            self.client().create_keys(self.job, timeout=CALL_SECONDS)
+        self.client().put(self.job, _NOTICE, text.encode() if text else None, exact=not text,
+                          if_version=if_version, timeout=CALL_SECONDS)
 
     def client(self) -> Client:
         return _client(self.server or os.environ.get("GRADFOLD_SERVER"), os.getpid())
@@ -122,5 +130,6 @@ def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> 
                 with contextlib.suppress(errors.NotFound):
                     if part.startswith(PREFIX):
                         client.delete_job(Part(job, part))
+            client.put(job, _NOTICE, None, exact=True)
     return {"hosts": hosts, "machines": machines, "name": name, "job": job, "server": server,
             "is_near": len(set(machines)) == 1 and client.ping().shared_memory}

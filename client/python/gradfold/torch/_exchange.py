@@ -13,10 +13,7 @@ Otherwise parameters are grouped into buckets. Each bucket is one push and one p
 during the backward pass.
 """
 
-import math
 import operator
-import sys
-import time
 from typing import Any, Dict, List, Mapping, NamedTuple, Optional, Sequence, Set, Tuple
 
 import numpy as np
@@ -24,12 +21,12 @@ import torch
 from numpy.typing import NDArray
 
 from .._arrays import Repeated, outline
-from .._client import AnyJob, Client
+from .._buckets import Memory, Rounds
+from .._client import Client
 from .._job import Node, Part
-from .._operation import Operation, PullResult
+from .._operation import PullResult
 from ._checks import Table, read_table, table_node, write_row
 from ._model import Slot, dense, host_array, tensor_of
-from ._patience import completes
 from ._servers import CALL_SECONDS
 from ._training import Training
 
@@ -38,13 +35,6 @@ _SMALL = 1 << 17  # bytes; all smaller gradients together stay in the cache
 _LARGE = (32 << 20) - (64 << 10)  # bytes; DEFAULT_MMAP_THRESHOLD_MAX in mallopt(3), and a bit less
 _VERSION = operator.attrgetter("_version")
 _DTYPES = {"i32": torch.int32, "f64": torch.float64}  # the dtypes of nodes that are no parameters
-
-
-def _references(memory: List[Any], i: int) -> int:
-    return sys.getrefcount(memory[i])
-
-
-_UNUSED = _references([object()], 0)  # references to an object that only a list holds
 
 
 class Bucket:
@@ -58,8 +48,7 @@ class Bucket:
         self.slots = [*slots, *(
             Slot(i, node.name, torch.empty(node.shape, dtype=_DTYPES[node.dtype], device="meta"))
             for i, node in enumerate(others, len(slots)))]
-        self._client = client
-        self._memory: List[NDArray[Any]] = []
+        self.memory = Memory(client)
 
     @property
     def nbytes(self) -> int:
@@ -71,28 +60,10 @@ class Bucket:
         program has kept."""
         sizes = [-(-slot.nbytes // _CACHE_LINE) * _CACHE_LINE for slot in self.slots]
         offsets = np.cumsum([0, *sizes])
-        words = self._free_memory(int(offsets[-1]) // 4)
+        words = self.memory.take(int(offsets[-1]) // 4)
         memory = torch.from_numpy(words).view(torch.uint8)
         return {slot.node: memory[offset:offset + slot.nbytes].view(slot.tensor.dtype).view(
             slot.tensor.shape) for slot, offset in zip(self.slots, offsets)}
-
-    @property
-    def is_stale(self) -> bool:
-        """True if the server cannot read the last tensors where they lie."""
-        return not self._memory or self._client.is_stale(self._memory[-1])
-
-    def abandon(self) -> None:
-        """No new tensors use the memory of earlier ones."""
-        self._memory.clear()
-
-    def _free_memory(self, size: int) -> NDArray[Any]:
-        """Returns a buffer of so many words. Tensors in a buffer hold a reference to it."""
-        self._memory = [words for words in self._memory if not self._client.is_stale(words)]
-        for i in range(len(self._memory)):
-            if _references(self._memory, i) == _UNUSED:
-                return self._memory[i]
-        self._memory.append(self._client.buffer(size, "i32"))
-        return self._memory[-1]
 
 
 def buckets_of(client: Client, slots: List[Slot], bucket_bytes: int) -> List[Bucket]:
@@ -130,9 +101,8 @@ class Exchange:
         self._check_node = len(training.model.nodes) + len(training.buffers.nodes)
         self._place = table_node(world_size, 3)  # further columns: gradients, buffers, weight
         self.nodes = [*training.model.nodes, *training.buffers.nodes, self._place]
-        self._non_finite = "propagate" if training.scales_gradients else "reject"
-        self._part: AnyJob = ""
-        self._round = 0
+        self._rounds = Rounds(client, self.nodes, rank, world_size, reduction="mean",
+                              non_finite="propagate" if training.scales_gradients else "reject")
         self.buckets = buckets_of(client, training.model.slots, bucket_bytes)
         self.bucket_of = {slot.node: i for i, bucket in enumerate(self.buckets)
                           for slot in bucket.slots}
@@ -150,18 +120,14 @@ class Exchange:
         self._view: Optional[PullResult] = None  # small means, which are kept until the next push
         self._is_written = False  # the program has written to the means of the last step
         self._is_read = False  # the server may still read `_shared`, as a push was cancelled
-        self._sent: Dict[int, Operation[Any]] = {}
         self._gradients = 0  # the number of gradients that this worker has sent in this round
-        self._final: Optional[Operation[Any]] = None
+        self._final = len(self.buckets)  # the number of the final push
         self.means: Dict[int, torch.Tensor] = {}
 
     def begin(self, part: Part) -> None:
         """Cancels all operations, and continues with round 0 of another part."""
         self.cancel()
-        self._part = self._client.create_job(
-            part, self.nodes, self._world_size, reduction="mean", retain_rounds=1,
-            non_finite=self._non_finite, durability="memory")  # a lost step is repeated
-        self._round = 0
+        self._rounds.begin(part)
         server = self._client.ping()
         self.shares_memory = server.shared_memory and self._all.nbytes <= server.max_body_bytes
         self.early = {slot.node for slot in self._slots
@@ -170,16 +136,16 @@ class Exchange:
     @property
     def started(self) -> bool:
         """True if anything of this round was sent."""
-        return bool(self._sent) or self._final is not None
+        return self._rounds.started
 
     def is_sent(self, bucket: int) -> bool:
-        return bucket in self._sent
+        return self._rounds.is_sent(bucket)
 
     def forget(self) -> None:
         """The next gradients are other ones."""
         self._placed.clear()
         if self._is_read:
-            self._all.abandon()
+            self._all.memory.abandon()
             self._is_read = False
 
     def take(self, slot: Slot, kept: bool) -> None:
@@ -194,7 +160,7 @@ class Exchange:
 
     def _share(self, tensors: Mapping[int, torch.Tensor]) -> None:
         """Copies tensors into shared memory."""
-        if not self._placed and (not self._shared or self._all.is_stale):
+        if not self._placed and (not self._shared or self._all.memory.is_stale):
             self._shared, self._pushed = self._all.targets(), Repeated()
         for node, tensor in tensors.items():
             self._shared[node].copy_(dense(tensor))
@@ -208,15 +174,13 @@ class Exchange:
         means = self.buckets[bucket].targets()
         into = {node: host_array(mean) for node, mean in means.items()}
         self._gradients += len(arrays)
-        self._sent[bucket] = self._client.push_pull_async(
-            self._part, self._round, self._rank, bucket, arrays, into, final=False,
-            weight=weight or 1, timeout=math.inf)
+        self._rounds.send(bucket, arrays, into, final=False, weight=weight or 1)
         self.means.update(means)
 
     def send_all(self, tensors: Mapping[int, torch.Tensor], weight: int, checks: Sequence[int],
                  scalars: Mapping[str, float]) -> None:
         """Sends the buckets that were not sent yet, and the final push."""
-        if self._final is not None:
+        if self.is_sent(self._final):
             return
         for bucket in range(0 if self.shares_memory else len(self.buckets)):
             if not self.is_sent(bucket):
@@ -230,9 +194,8 @@ class Exchange:
             rest = self._share_all(left, rest)
         into: Any = self._outlines if self.shares_memory else {
             self._check_node: np.empty_like(table), **self._buffers.targets()}
-        self._final = self._client.push_pull_async(
-            self._part, self._round, self._rank, len(self.buckets), rest, into, final=True,
-            scalars=scalars, weight=weight or 1, view=self.shares_memory, timeout=math.inf)
+        self._rounds.send(self._final, rest, into, final=True, scalars=scalars, weight=weight or 1,
+                          view=self.shares_memory)
         # The end of the old view follows the push at once, so the server is woken only once.
         self._view = None
 
@@ -248,16 +211,12 @@ class Exchange:
 
     def wait(self, seconds: float) -> bool:
         """Waits until all operations are complete or have failed. Returns False after `seconds`."""
-        end = time.monotonic() + seconds
-        return all(completes(one, max(0.0, end - time.monotonic())) for one in self._operations())
-
-    def _operations(self) -> List[Operation[Any]]:
-        return [*self._sent.values(), *filter(None, [self._final])]
+        return self._rounds.wait(seconds)
 
     def results(self) -> Optional[Results]:
         """Takes over the buffers of worker 0. Returns None if the server has refused a gradient of
         another worker, or if somebody has closed the round without a worker."""
-        pulled = [operation.wait()[1] for operation in self._operations()]
+        pulled = self._rounds.results()
         last = pulled[-1]
         table = read_table(last[self._check_node])
         if len(table) < self._world_size:
@@ -273,7 +232,7 @@ class Exchange:
         if self.shares_memory:
             self._show_means(last)
         self._buffers.take_result(last, buffers[0], lambda nodes: self._client.pull(
-            self._part, self._round, nodes))
+            self._rounds.part, self._rounds.round, nodes))
         return Results(weights, sum(weight), table)
 
     def _show_means(self, pulled: PullResult) -> None:
@@ -292,30 +251,27 @@ class Exchange:
 
     def progress(self) -> Tuple[int, int]:
         """Changes while other workers send something."""
-        latest = self._client.describe(self._part, CALL_SECONDS).rounds[-1]
+        latest = self._rounds.newest(CALL_SECONDS)
         return latest.pushes, latest.bytes
 
     def final_workers(self) -> Optional[List[int]]:
         """The workers that have sent all of this round. None: the round is not open."""
-        latest = self._client.describe(self._part, CALL_SECONDS).rounds[-1]
-        return list(latest.final_workers) if latest.round == self._round else None
+        latest = self._rounds.newest(CALL_SECONDS)
+        return list(latest.final_workers) if latest.round == self._rounds.round else None
 
     def next_round(self) -> None:
         self._is_written = self._means_version() != self._version
         self.cancel()
-        self._round += 1
+        self._rounds.next()
 
     @property
     def first_round(self) -> bool:
-        return self._round == 0
+        return self._rounds.round == 0
 
     def cancel(self) -> None:
         """Cancels all operations."""
-        if self._final is not None and not self._final.done:
+        if self._rounds.is_under_way(self._final):
             self._is_read = True
-        for operation in self._operations():
-            operation.cancel()
-        self._sent.clear()
+        self._rounds.cancel()
         self.means = {}
         self._gradients = 0
-        self._final = None

@@ -564,7 +564,7 @@ class Fragment:
                 if not self._is_replaced():
                     raise
         except Exception as failure:  # the thread of the training raises it
-            self._bucket.abandon()  # the server may still read a push that has no verdict
+            self._bucket.memory.abandon()  # the server may still read a push that has no verdict
             self._failure = failure
 
     def _lateness(self, counted: int) -> float:
