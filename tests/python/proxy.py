@@ -2,7 +2,8 @@
 
 cut:      it closes a connection after so many bytes of either side, when these have arrived
 forget(): connections that exist now go on to accept bytes, and deliver none
-forgets:  it calls forget() once, after so many bytes"""
+forgets:  it calls forget() once, after so many bytes
+is_deaf:  while True, it delivers no bytes of the server"""
 
 import math
 import socket
@@ -15,6 +16,7 @@ class Proxy:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = "{}:{}".format(*self._listener.getsockname())
         self.bytes = self.connections = 0
+        self.is_deaf = False
         self._living, self._forgotten = set(), set()
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -66,7 +68,8 @@ class Proxy:
                     if self.bytes >= self._forgets:
                         self._forgets = math.inf
                         self.forget()
-                    if pair in self._forgotten or sent >= self._cut:
+                    if pair in self._forgotten or sent >= self._cut or \
+                            self.is_deaf and source is pair[1]:
                         continue
                     sent += len(data)
                     self.bytes += len(data)

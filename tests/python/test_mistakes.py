@@ -155,12 +155,12 @@ def test_a_result_that_one_machine_lacks_after_a_restart_is_made_again(tmp_path,
                 return time.sleep(0.05)
             for rank in range(2):
                 ranks.await_file(tmp_path / f"ready{rank}")
-            with proxy.answers_stopped():
-                (tmp_path / "go").touch()
-                ranks.await_file(tmp_path / "got0")
-                proxy.forget()
-                server.restart((tmp_path / "killed").touch)
-                proxy.cut_all()
+            proxy.is_deaf = True
+            (tmp_path / "go").touch()
+            ranks.await_file(tmp_path / "got0")
+            server.restart((tmp_path / "killed").touch)
+            proxy.is_deaf = False
+            proxy.cut_all()  # a connection may have lost the answer to its first request
 
         results = ranks.run(functools.partial(lose_a_result, tmp_path, leaves), [1, 1],
                             [server.where, proxy.address], meanwhile=disturb)

@@ -191,6 +191,7 @@ class Channel:
                 self._client, nodes, self._worker, len(self._names), non_finite="propagate",
                 reduction="mean" if kind.reduction == "mean" else "sum",
                 helper=not (self._is_shown and kind == _CALLS),
+                reserve_bytes=1,  # so that the part does not use the memory kept for states
                 round_bytes=sum(node_bytes(kind, self._lanes)) if kind.reduction == "move" else 0)
             try:
                 made.begin(self._part(kind), CALL_SECONDS)

@@ -1,15 +1,47 @@
 """All uses of names that PyTorch does not promise to keep. test_private.py checks each."""
 
+import contextlib
 import functools
 import importlib
+import threading
+import weakref
 from typing import Any, Callable, Dict, Sequence
 
 import torch
 import torch.distributed as dist
 from torch._C import _autograd, _distributed_c10d
 
-Work: Any = _distributed_c10d.Work
 _replaced: Dict[str, Any] = {}  # PyTorch's own backends, by their names
+_asked = threading.local()  # .work: refers to the last Work whose future this thread has asked for
+
+
+class Work(_distributed_c10d.Work):  # type: ignore[misc,unused-ignore]
+    """The base of calls in progress. `future` is set by the subclass."""
+
+    future: Any
+
+    def get_future(self) -> Any:
+        _asked.work = weakref.ref(self)
+        return self.future
+
+
+def _forward(name: str, to: str) -> None:
+    """Before 2.16, PyTorch wraps each Work in one that passes on only wait() and get_future(). So
+    is_completed() would never be true. The call of get_future() finds the Work inside."""
+    original = getattr(_distributed_c10d.Work, name)
+
+    def method(wrapper: Any) -> Any:
+        _asked.work = None
+        with contextlib.suppress(RuntimeError):  # some backends have no futures
+            wrapper.get_future()
+        return original(wrapper) if _asked.work is None else getattr(_asked.work(), to)()
+
+    setattr(_distributed_c10d.Work, name, method)
+
+
+if torch.__version__ < (2, 16):  # type: ignore[operator,unused-ignore]
+    for _name in ("is_completed", "result", "source_rank", "_source_rank"):
+        _forward(_name, _name.lstrip("_"))
 
 
 class Backend(_distributed_c10d.Backend):  # type: ignore[misc,unused-ignore]

@@ -25,7 +25,7 @@ class Work(_private.Work):
         self._finisher: Optional[int] = None  # the thread that runs the callbacks of the future
         self._inner: Any = torch.futures.Future()
         # C++ takes set_exception() for a result. Only an exception in then() is an error there.
-        self._future = self._inner.then(lambda inner: inner.value())
+        self.future = self._inner.then(lambda inner: inner.value())
         self._end_event = _private.begin_event(title, inputs)
         devices = {tensor.device for tensor in (*inputs, *outputs) if tensor.device.type != "cpu"}
         self._ready = [torch.accelerator.current_stream(one).record_event() for one in devices]
@@ -61,9 +61,6 @@ class Work(_private.Work):
 
     def is_completed(self) -> bool:
         return self._done.is_set()
-
-    def get_future(self) -> Any:
-        return self._future
 
     def result(self) -> List[torch.Tensor]:
         return self._outputs

@@ -1,0 +1,75 @@
+# Tests _private.py.
+"""PyTorch still has the private names that the backend uses, and they do what the backend needs."""
+
+import importlib
+import re
+from pathlib import Path
+
+import pytest
+import ranks
+from ranks import dist, torch
+
+import gradfold.distributed
+from gradfold.distributed import _private
+
+
+def replaced(rank):
+    gradfold.distributed.register("gloo")
+    ranks.join("gloo")
+    groups = [dist.group.WORLD, dist.new_group([0, 1])]
+    if rank == 2:
+        groups.pop()
+    for group in groups:
+        work = dist.all_reduce(total := torch.ones(1), group=group, async_op=True)
+        assert work.wait() and work.is_completed() and total == group.size()
+    assert groups[0]._get_sequence_number_for_group() == 1
+    return [group._get_backend(torch.device("cpu")).name() for group in groups]
+
+
+def test_a_replaced_backend_still_serves_the_groups_of_one_machine(far, name):
+    assert ranks.run(replaced, [2, 1], far.where, name, backend=None) == [
+        ["gradfold", "gloo"], ["gradfold", "gloo"], ["gradfold"]]
+
+
+def test_an_event_of_the_profiler_has_its_title_and_shapes():
+    with torch.autograd.profiler.profile(record_shapes=True) as profile:
+        _private.begin_event("title", [torch.empty(2, 3)])()
+    assert [event.input_shapes for event in profile.function_events if event.name == "title"] == [
+        [[2, 3]]]
+
+
+def test_the_handler_of_an_address_can_be_wrapped(monkeypatch):
+    handlers = importlib.import_module("torch.distributed.rendezvous")._rendezvous_handlers
+    original = handlers["env"]
+    monkeypatch.setitem(handlers, "env", original)
+    _private.wrap_rendezvous_handler("env", lambda inner, url, **_: (inner, url))
+    assert dist.rendezvous("env://") == (original, "env://")
+
+
+def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
+    context = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
+    monkeypatch.setattr(context, "close", context.close)
+    _private.limit_wait_for_stopped_workers(7)
+    closed = {}
+
+    class Workers:
+        filtered_stdout = filtered_stderr = None
+        _tail_logs = ()
+        _close = staticmethod(closed.update)
+
+    context.close(Workers())
+    assert closed["timeout"] == 7
+
+
+def test_no_other_file_of_the_backend_or_the_launcher_has_a_private_name():
+    package = Path(gradfold.__file__).parent
+    assert [path.name for folder in ("distributed", "run")
+            for path in (package / folder).glob("*.py")
+            if re.search(r"\b(torch|dist)(\.\w+)*(\.| import )_[a-zA-Z]",
+                         path.read_text().replace("..torch", ""))] == ["_private.py"]
+
+
+def test_an_older_pytorch_is_refused(monkeypatch):
+    monkeypatch.setattr(torch, "__version__", "2.13.1+cu130")
+    with pytest.raises(RuntimeError, match="PyTorch 2.13.1.* needs 2.14 or newer"):
+        gradfold.distributed.register()
