@@ -237,15 +237,17 @@ def test_fresh_is_not_forgotten_if_machine_0_dies_before_it_has_deleted_the_stat
     assert start.must_clear and start.step is None
 
 
-def test_only_the_start_and_the_state_stay_after_the_end(launch, client, name):
+def test_only_the_start_and_the_state_stay_after_the_end(launch, client, name, running):
+    client.create_job(name, {"x": np.zeros(1, np.float32)}, 1)  # the page shows no helpers
     a = launch("a", 1)
     for number, order in enumerate(["a failure", "finish"], 1):
         ranks_in_start(number, a)
         assert not client.read(name, "start/")[1]
         client.put(name, store_prefix(a.starts[-1][0]) + "key", b"")
         store_a_state(client, name)
+        assert '"finished"' not in running.http(f"/v1/jobs/{name}")
         a.order(order)
-    assert a.ending() == "finished"
+    assert a.ending() == "finished" and '"finished"' in running.http(f"/v1/jobs/{name}")
     assert list(client.read(name)[1]) == ["run/arrival", "run/now/start", "state/step"]
 
 

@@ -1,5 +1,8 @@
 """The Store of torch.distributed, on keys of the server. So no machine listens on a port."""
 
+# The types are checked against Debian's PyTorch, which is too old for this file.
+# mypy: disable-error-code="attr-defined, misc, name-defined, no-any-return"
+
 import itertools
 import math
 import os

@@ -13,7 +13,7 @@
 import itertools
 import re
 from dataclasses import dataclass, replace
-from typing import Any, List, Optional
+from typing import Any, Callable, List, Optional
 
 FINISHED = "finished"
 FAILURES_MAX = 3  # in a row, without progress
@@ -181,8 +181,10 @@ def _places(last: Start, chosen: List[Machine]) -> List[Optional[Machine]]:
     places: List[Optional[Machine]] = [None] * max(len(last.ids), len(chosen))
     rest = sorted(chosen, key=lambda one: (re.sub(r"\d+", lambda n: n[0].zfill(9), one.host),
                                            one.arrived))
-    for fits in (lambda one, at: one.id in last.ids[at:at + 1],
-                 lambda one, at: one.host in last.hosts[at:at + 1], lambda one, at: True):
+    rules: List[Callable[[Machine, int], bool]] = [
+        lambda one, at: one.id in last.ids[at:at + 1],
+        lambda one, at: one.host in last.hosts[at:at + 1], lambda one, at: True]
+    for fits in rules:
         for at, one in itertools.product(range(len(places)), list(rest)):
             if places[at] is None and fits(one, at) and one in rest:
                 places[at] = one
