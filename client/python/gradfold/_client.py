@@ -206,8 +206,10 @@ class Client:
     def ping(self, timeout: Optional[float] = None, part: Optional[Part] = None) -> ServerInfo:
         """Checks that all servers answer. part: asks only the server that has it, or would."""
         info = gf_server_info()
-        call = (lib.gf_ping,) if part is None else (lib.gf_ping_part, *_place(part))
-        self._call(*call, timeout=timeout, results=[info])
+        if part is None:
+            self._call(lib.gf_ping, timeout=timeout, results=[info])
+        else:
+            self._call(lib.gf_ping_part, *_place(part), timeout=timeout, results=[info])
         return ServerInfo(info.version.decode(errors="replace"), info.max_header_bytes,
                           info.max_body_bytes, info.shared_memory, info.servers, info.memory_left,
                           info.started_us)
@@ -492,7 +494,7 @@ class Client:
         if not hasattr(writer, "number"):
             writer.number, writer.sequence = int.from_bytes(os.urandom(8), "little"), 0
         writer.sequence += 1
-        data = value if value is None or isinstance(value, bytes) else memoryview(value).tobytes()
+        data = None if value is None else memoryview(value).tobytes()
         arguments = gf_put_args(
             ctypes.sizeof(gf_put_args), **_place_of_keys(job), key=key_bytes(key), value=data,
             bytes=len(data or b""), exact=exact, conditional=if_version is not None,
