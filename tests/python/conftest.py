@@ -75,9 +75,9 @@ def name():
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "training: takes longer than a few seconds")
-    config.addinivalue_line("markers", "distributed: tests the backend or `gradfold run`")
+    config.addinivalue_line("markers", "distributed: tests what only a current PyTorch can run")
 
 
 def pytest_itemcollected(item):
-    if re.search(r"^(from|import) (network|ranks)\b", item.path.read_text("utf-8"), re.M):
+    if re.search(r"^(from|import) (network|ranks|starts)\b", item.path.read_text("utf-8"), re.M):
         item.add_marker("distributed")
