@@ -1,7 +1,7 @@
 # Tests transformers.py, accelerate.py, lightning.py.
 """The lines for Trainer, Accelerate and Lightning under `gradfold run`.
 
-The oracle is the same program without a failure, and with gloo. Sums of two ranks have equal bits."""
+The oracle is the same program with gloo, without a failure. Sums of two ranks have equal bits."""
 
 import importlib.util
 import os

@@ -173,11 +173,28 @@ def test_the_state_of_another_training_is_refused(address, name):
     for other, said in [
             ({"width": 4}, "the parameter 0.bias differs"), ({"rate": 0.2}, "other options"),
             ({"base": 1}, "frozen parameter base is another one"), ({"seed": 1}, "the seed 0"),
-            ({"scale": 2}, "other weights"), ({"arguments": ["--fold=2"]}, r"arguments \[\]"),
+            ({"arguments": ["--fold=2"]}, r"arguments \[\]"),
             ({"total": 7}, "planned for 6 steps"), ({"more": {}}, "other objects")]:
         with pytest.raises(Failure, match=f"ValueError: cannot continue job .*{said}.*--fresh"):
             start(address, name, 1, simple, **other)
-    assert "continues in step 2" in start(address, name, 1, simple).said
+    said = start(address, name, 1, simple, scale=2).said
+    assert "continues in step 2" in said and "began with other weights" in said
+
+
+def without_seed(again):
+    """As Trainer with PEFT: a frozen head has random weights, and the seed comes after them."""
+    torch.seed()
+    model = nn.Sequential(nn.Embedding.from_pretrained(torch.ones(500, 2)),
+                          nn.Linear(2, 1).requires_grad_(False), nn.Linear(1, 1))
+    torch.manual_seed(0)
+    for _ in steps(1, model):
+        pass
+    return weights_of(model)
+
+
+@launched
+def test_a_model_that_is_built_without_a_seed_continues(address, name):
+    assert_same(*(start(address, name, 1, without_seed) for _ in range(2)))
 
 
 @launched

@@ -1,5 +1,6 @@
 """gradfold for training loops with the package `accelerate`."""
 
+import contextlib
 import math
 from typing import Any, Iterator, List, Mapping, Optional
 
@@ -37,9 +38,12 @@ def resume(accelerator: Any, loader: Any, *stateful: Any, epochs: int = 1,
     epoch, counter = Epoch(), {"batches": 0}  # the counter is that of accumulate()
     epoch.number = loader.iteration
     end = math.inf if max_steps is not None else epoch.number + epochs
+    total = max_steps
+    with contextlib.suppress(TypeError):  # a stream has no length
+        total = total or epochs * math.ceil(len(loader) / accelerator.gradient_accumulation_steps)
     keeper = Keeper([*accelerator._models, *accelerator._optimizers, *accelerator._schedulers,
                      accelerator.scaler, *accelerator._custom_objects, *stateful, epoch, counter],
-                    max_steps, every) if is_launched() else None
+                    total, every) if is_launched() else None
     step, is_own = (keeper.step, keeper.is_own) if keeper else (0, True)
     if keeper and step > 0:
         accelerator.step = counter["batches"]

@@ -107,6 +107,7 @@ class _Resume(_Callback):  # type: ignore[misc]
         if self._skips and keeper.ranks_before != keeper.ranks.size:
             epoch.number, epoch.made = divmod(keeper.step, arguments["num_update_steps_per_epoch"])
         if self._skips:
+            epoch.made *= not trainer.args.ignore_data_skip
             self._own = epoch.number, epoch.made * accumulates
         trainer.control.should_training_stop |= keeper.has_ended
         if keeper.has_ended or arguments["epoch"] < self._own[0]:

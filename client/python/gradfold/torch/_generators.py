@@ -43,8 +43,8 @@ def set_state(generator: Any, state: Any) -> None:
 
 def _accelerator() -> Any:
     """The module of the accelerator, such as torch.cuda, if this process uses one."""
-    pytorch: Any = torch  # PyTorch 1 has no torch.accelerator
-    device = pytorch.accelerator.current_accelerator()
+    pytorch: Any = torch  # older versions have no torch.accelerator
+    device = hasattr(torch, "accelerator") and pytorch.accelerator.current_accelerator()
     module = device and pytorch.get_device_module(device)
     return module if module and getattr(module, "is_initialized", module.is_available)() else None
 

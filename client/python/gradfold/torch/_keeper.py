@@ -130,6 +130,10 @@ class Keeper:
             ranks.say(f"job '{self._job}' continues in step {self.step}" + (
                 "" if same_ranks else f", with {ranks.size} ranks instead of {self.ranks_before}. "
                 "The learning rate stays, and some data may be repeated or left out"))
+        if objects.has_other_weights(identity):
+            ranks.say(f"job '{self._job}' began with other weights than this start has made, and "
+                      "its state replaces them. That is right for a model that is built without a "
+                      "seed. If this is another training, use `gradfold run --fresh`")
         return state
 
     def load(self) -> None:

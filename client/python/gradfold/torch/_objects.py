@@ -23,6 +23,7 @@ _FROZEN, _SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse
 _CONTAINERS = (dict, collections.OrderedDict)
 _CHOSEN = 10**6  # people choose smaller seeds; larger ones come from a clock or from the system
 _SAMPLE = 16  # elements of each parameter that show with which weights a training began
+_HEAD_BYTES = 1 << 22
 _HIDDEN = ("FullyShardedDataParallel", "DeepSpeedEngine")
 
 
@@ -66,6 +67,19 @@ def _name(parameter: str) -> str:
     return parameter.partition(".")[2]
 
 
+def _compared(parameters: Mapping[str, torch.Tensor]) -> Dict[str, torch.Tensor]:
+    """The frozen parameters that a state leaves out. It keeps a hundredth, from the model's end:
+    PEFT freezes a copy of a new head, whose random weights are others in each start."""
+    frozen = {name: one for name, one in parameters.items() if not one.requires_grad}
+    sizes = {name: one.numel() * one.element_size() for name, one in frozen.items()}
+    room = min(_HEAD_BYTES, sum(sizes.values()) // 100)
+    for name, size in reversed(sizes.items()):
+        if size <= room and frozen[name].is_floating_point() and not is_opaque(frozen[name]):
+            room -= size
+            del frozen[name]
+    return frozen
+
+
 def _is_divided(optimizer: Any) -> bool:
     """True for ZeroRedundancyOptimizer, whose `optim` has the state of this rank."""
     return hasattr(optimizer, "consolidate_state_dict")
@@ -91,11 +105,10 @@ class Objects:
                                 "fully_shard(), or its own checkpoints on a shared disk")
         self._optimizers = self._of_kind(torch.optim.Optimizer)
         parameters = self._parameters()
-        self._frozen = {name: hashes(one) for name, one in parameters.items()
-                        if not one.requires_grad}
+        self._frozen = {name: hashes(one) for name, one in _compared(parameters).items()}
         self.is_sharded = any(map(is_sharded, parameters.values())) or \
             any(map(_is_divided, self._optimizers))
-        self.identity = {
+        self.identity: Dict[str, Any] = {
             "kinds": [type(thing).__name__ for thing in self._things], "arguments": sys.argv[1:],
             "parameters": {name: f"{one.dtype} {list(one.shape)}"
                            for name, one in parameters.items()},
@@ -128,7 +141,8 @@ class Objects:
             return None
         schedules = [one.state_dict() for one in self._things if hasattr(one, "get_last_lr")]
         samples = [local(one).detach().flatten()[:_SAMPLE].real.float().cpu()
-                   for one in parameters.values() if one.requires_grad and not is_opaque(one)]
+                   for name, one in parameters.items()
+                   if name not in self._frozen and not is_opaque(one)]
         return {"settings": hash_of_settings([[*map(_options, self._optimizers)], schedules]),
                 "seed": torch.initial_seed(), "weights": torch.cat([torch.zeros(1), *samples])}
 
@@ -154,13 +168,18 @@ class Objects:
             return ""
         if mine["settings"] != theirs["settings"]:
             return "it began with other options of the optimizer or of a scheduler"
-        if mine["seed"] != theirs["seed"]:  # a program without a seed has other weights each time
-            is_chosen = max(mine["seed"], theirs["seed"]) < _CHOSEN
-            return f"it began with the seed {theirs['seed']}" if is_chosen else ""
-        if mine["weights"].shape != theirs["weights"].shape or \
-                (mine["weights"] - theirs["weights"]).norm() > 0.01 * mine["weights"].norm():
-            return "it began with other weights"
+        if mine["seed"] != theirs["seed"] and max(mine["seed"], theirs["seed"]) < _CHOSEN:
+            return f"it began with the seed {theirs['seed']}"
         return ""
+
+    @loading()
+    def has_other_weights(self, theirs: Mapping[str, Any]) -> bool:
+        """True if the training with this identity began with other weights. That is no reason to
+        refuse it: many programs build their model before they set a seed."""
+        if not self.identity["begin"] or not theirs["begin"]:
+            return False
+        mine, other = self.identity["begin"]["weights"], theirs["begin"]["weights"]
+        return bool(mine.shape != other.shape or (mine - other).norm() > 1e-3 * mine.norm())
 
     # -- Taking a state ---------------------------------------------------------------------------
 
@@ -252,10 +271,11 @@ class Objects:
 
     @staticmethod
     def _load_variables(variables: Dict[Any, Any], found: Mapping[Any, Any]) -> None:
-        devices = {key: one.device for key, one in variables.items() if torch.is_tensor(one)}
+        devices = {key: one.device for key, one in variables.items()
+                   if isinstance(one, torch.Tensor)}
         variables.clear()
         for key, one in found.items():
-            moves = key in devices and torch.is_tensor(one)
+            moves = key in devices and isinstance(one, torch.Tensor)
             variables[key] = one.to(devices[key]) if moves else one
 
     @staticmethod

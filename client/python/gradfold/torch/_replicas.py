@@ -117,7 +117,7 @@ class Inputs:
         ranks: Dict[Any, List[str]] = {}
         for rank, row in enumerate(rows if self._is_compared else ()):
             ranks.setdefault(tuple(row) if all(row) else rank, []).append(str(rank))
-        equal = max(ranks.values(), key=len, default=[])
+        equal: List[str] = max(ranks.values(), key=len, default=[])
         if len(equal) > 1:
             self._ranks.say(f"the ranks {', '.join(equal)} had the same data in their first "
                             f"{_PASSES} batches. Each rank should have its own part of the data: "

@@ -109,7 +109,8 @@ class Saved:
     def read(self, rank: int) -> Tuple[Dict[str, Any], Any]:
         """Returns the identity and the state that a rank has written."""
         assert self.entry
-        first, versions = self.entry.first, {}
+        first = self.entry.first
+        versions: Dict[int, Any] = {}
 
         def version(number: int) -> Any:
             if number not in versions:

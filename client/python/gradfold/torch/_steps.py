@@ -51,7 +51,8 @@ def _loop(keeper: Keeper, total: int) -> Iterator[int]:
 
 def log(**scalars: Any) -> None:
     """Shows numbers on the server's web page, under `gradfold run`: `log(loss=loss)`. They travel
-    with the next collective. Raises ValueError for more than 8 names."""
+    with the next collective. A tensor must have one element, and the call waits for its device.
+    Raises ValueError for more than 8 names."""
     if is_launched():
         logged.add({name: value.item() if hasattr(value, "item") else value
                     for name, value in scalars.items()})
