@@ -1,4 +1,4 @@
-# Tests _backend.py, _messages.py, _members.py, _work.py, __init__.py, _gradfold_autoload.py.
+# Tests _backend.py, _messages.py, _members.py, _work.py, _gradfold_autoload.py.
 """What the backend offers beside the dense collectives, and what it keeps on the server."""
 
 import functools

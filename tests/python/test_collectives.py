@@ -1,4 +1,4 @@
-# Tests _backend.py, _channel.py, _collectives.py, _group.py, _layout.py, _link.py, _numbers.py.
+# Tests _buckets.py, _channel.py, distributed/_group.py, _layout.py, _link.py, _numbers.py.
 """Generated collectives against exact fractions, also while the server and the network fail."""
 
 import functools

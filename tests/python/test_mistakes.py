@@ -1,4 +1,4 @@
-# Tests _group.py, _channel.py, _waiting.py, _members.py.
+# Tests distributed/_group.py, _channel.py, _waiting.py, _members.py.
 """Ranks that make different calls, that are missing, or that lack a result after a restart."""
 
 import datetime

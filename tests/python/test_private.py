@@ -1,5 +1,5 @@
 # Tests _private.py.
-"""PyTorch still has the private names that the backend uses, and they do what the backend needs."""
+"""PyTorch still has the private names that the package uses, and they do what the package needs."""
 
 import importlib
 import re
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import ranks
 from ranks import dist, torch
+from torch.nn.parallel import DistributedDataParallel
 
 import gradfold.distributed
 from gradfold.distributed import _private
@@ -29,6 +30,33 @@ def replaced(rank):
 def test_a_replaced_backend_still_serves_the_groups_of_one_machine(far, name):
     assert ranks.run(replaced, [2, 1], far.where, name, backend=None) == [
         ["gradfold", "gloo"], ["gradfold", "gloo"], ["gradfold"]]
+
+
+def test_the_insides_of_tensors_and_modules():
+    model = torch.nn.Sequential(inner := torch.nn.BatchNorm1d(2))
+    inner.register_buffer("cache", torch.ones(1), persistent=False)
+    assert list(_private.own_modules(model).values()) == [inner]
+    assert not _private.own_parameters(model) and not _private.own_buffers(model)
+    assert _private.own_parameters(inner)["bias"] is inner.bias
+    assert _private.own_buffers(inner)["cache"] is inner.cache
+    assert _private.unsaved_buffers(inner) == {"cache"}
+    assert _private.version_of(inner.cache) < _private.version_of(inner.cache.add_(1))
+    assert _private.leaves_of([1, {"a": (2, 3)}]) == [1, 2, 3]
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["0.bias"])
+    assert list(_private.ignored_by_ddp(model)) == ["0.bias"]
+
+
+def compile_and_backward(_):
+    model, order = torch.nn.Linear(1, 1), []
+    output = model(torch.ones(1))
+    output.register_hook(lambda _: _private.after_backward(lambda: order.append("end")))
+    model.bias.register_hook(lambda _: order.append("gradient"))
+    output.backward()
+    return order, _private.uncompiled(torch.compile(model, backend="eager")) is model
+
+
+def test_the_end_of_a_backward_pass_and_the_model_in_a_compiled_one():
+    assert ranks.run(compile_and_backward, [1], None, backend=None) == [(["gradient", "end"], True)]
 
 
 def test_an_event_of_the_profiler_has_its_title_and_shapes():
@@ -61,12 +89,10 @@ def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
     assert closed["timeout"] == 7
 
 
-def test_no_other_file_of_the_backend_or_the_launcher_has_a_private_name():
-    package = Path(gradfold.__file__).parent
-    assert [path.name for folder in ("distributed", "run")
-            for path in (package / folder).glob("*.py")
-            if re.search(r"\b(torch|dist)(\.\w+)*(\.| import )_[a-zA-Z]",
-                         path.read_text().replace("..torch", ""))] == ["_private.py"]
+def test_no_other_file_has_a_private_name_of_a_module_of_pytorch():
+    assert [path.name for path in Path(gradfold.__file__).parent.glob("**/*.py")
+            if re.search(r"(?<![.\w])(torch|dist)(\.\w+)*(\.| import )_[a-zA-Z]",
+                         path.read_text("utf-8"))] == ["_private.py"]
 
 
 def test_an_older_pytorch_is_refused(monkeypatch):

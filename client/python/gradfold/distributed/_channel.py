@@ -233,6 +233,9 @@ class Channel:
         of `wait` if the server does not answer."""
         end = time.monotonic() + _LEAVING_SECONDS
         with contextlib.suppress(Failure, errors.Error):
+            if self._row and not self._suffix:  # the others have never come
+                self._row = None
+                self._delete(self._meeting)
             while (self._watch or self._row) and time.monotonic() < end:
                 if self._watch and not self._is_ahead:
                     self._call_meeting(leaves=True)

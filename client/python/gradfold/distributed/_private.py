@@ -1,21 +1,59 @@
-"""All uses of names that PyTorch does not promise to keep. test_private.py checks each."""
+"""All uses of names that PyTorch does not promise to keep. test_private.py checks each.
+
+The optimizers use this file, too. So it can be imported with PyTorch 1.13.
+"""
 
 import contextlib
 import functools
 import importlib
+import operator
 import threading
 import weakref
-from typing import Any, Callable, Dict, Sequence
+from typing import Any, Callable, Dict, List, Sequence
 
 import torch
 import torch.distributed as dist
 from torch._C import _autograd, _distributed_c10d
+from torch.utils._pytree import tree_flatten
 
+# -- Tensors and modules --------------------------------------------------------------------------
+
+version_of = operator.attrgetter("_version")  # of a tensor: changes with each ordinary write
+# Of a module, without those of its submodules. These are the module's own containers.
+own_buffers = operator.attrgetter("_buffers")
+own_parameters = operator.attrgetter("_parameters")
+own_modules = operator.attrgetter("_modules")
+unsaved_buffers = operator.attrgetter("_non_persistent_buffers_set")  # their names
+
+
+def uncompiled(model: torch.nn.Module) -> Any:
+    return getattr(model, "_orig_mod", model)
+
+
+def ignored_by_ddp(model: torch.nn.Module) -> Any:
+    """The names of the parameters and buffers that each rank has for itself."""
+    return getattr(model, "_ddp_params_and_buffers_to_ignore", ())
+
+
+def leaves_of(nested: Any) -> List[Any]:
+    """What lists, tuples and dictionaries contain, at any depth."""
+    return tree_flatten(nested)[0]
+
+
+def after_backward(callback: Callable[[], None]) -> None:
+    """Calls the function at the end of the running backward pass."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+# -- The backend and the launcher -----------------------------------------------------------------
+
+_Work: Any = getattr(_distributed_c10d, "Work", object)
+_Backend: Any = getattr(_distributed_c10d, "Backend", object)
 _replaced: Dict[str, Any] = {}  # PyTorch's own backends, by their names
 _asked = threading.local()  # .work: refers to the last Work whose future this thread has asked for
 
 
-class Work(_distributed_c10d.Work):  # type: ignore[misc,unused-ignore]
+class Work(_Work):  # type: ignore[misc]
     """The base of calls in progress. `future` is set by the subclass."""
 
     future: Any
@@ -25,10 +63,11 @@ class Work(_distributed_c10d.Work):  # type: ignore[misc,unused-ignore]
         return self.future
 
 
+@functools.lru_cache(maxsize=None)  # once for each name
 def _forward(name: str, to: str) -> None:
     """Before 2.16, PyTorch wraps each Work in one that passes on only wait() and get_future(). So
     is_completed() would never be true. The call of get_future() finds the Work inside."""
-    original = getattr(_distributed_c10d.Work, name)
+    original = getattr(_Work, name)
 
     def method(wrapper: Any) -> Any:
         _asked.work = None
@@ -36,15 +75,10 @@ def _forward(name: str, to: str) -> None:
             wrapper.get_future()
         return original(wrapper) if _asked.work is None else getattr(_asked.work(), to)()
 
-    setattr(_distributed_c10d.Work, name, method)
+    setattr(_Work, name, method)
 
 
-if torch.__version__ < (2, 16):  # type: ignore[operator,unused-ignore]
-    for _name in ("is_completed", "result", "source_rank", "_source_rank"):
-        _forward(_name, _name.lstrip("_"))
-
-
-class Backend(_distributed_c10d.Backend):  # type: ignore[misc,unused-ignore]
+class Backend(_Backend):  # type: ignore[misc]
     """The base of backends. A subclass of ProcessGroup would fail in functional collectives."""
 
     def calls_made(self) -> int:
@@ -68,6 +102,10 @@ def _own_backend(name: str) -> Any:
 
 def register_backend(name: str, create: Callable[[Any, Any], Any], devices: Sequence[str]) -> None:
     """create: takes the options of the group, and those that the program gives to the backend"""
+    version: Any = torch.__version__  # which can be compared with numbers
+    if version < (2, 16):
+        for method in ("is_completed", "result", "source_rank", "_source_rank"):
+            _forward(method, method.lstrip("_"))
     if name != "gradfold":
         _own_backend(name)
     dist.Backend.register_backend(name, create, extended_api=True, devices=list(devices))

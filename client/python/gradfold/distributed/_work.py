@@ -27,8 +27,9 @@ class Work(_private.Work):
         # C++ takes set_exception() for a result. Only an exception in then() is an error there.
         self.future = self._inner.then(lambda inner: inner.value())
         self._end_event = _private.begin_event(title, inputs)
-        devices = {tensor.device for tensor in (*inputs, *outputs) if tensor.device.type != "cpu"}
-        self._ready = [torch.accelerator.current_stream(one).record_event() for one in devices]
+        self._devices = {one.device for one in (*inputs, *outputs) if one.device.type != "cpu"}
+        self._ready = [torch.accelerator.current_stream(device).record_event()
+                       for device in self._devices]
 
     def run(self, body: Callable[[], Any]) -> None:
         """Calls body() when the devices have finished what the program has started before."""
@@ -37,6 +38,8 @@ class Work(_private.Work):
                 event.synchronize()
             with torch.inference_mode(any(map(torch.is_inference, self._outputs))), torch.no_grad():
                 body()
+            for device in self._devices:  # the program may read the outputs in any stream
+                torch.accelerator.current_stream(device).synchronize()
         except Exception as error:
             self.error = error
 

@@ -19,6 +19,9 @@ import numpy as np
 import torch
 
 from .._log import warn
+from ..distributed._private import (
+    own_buffers, own_modules, own_parameters, unsaved_buffers, version_of
+)
 from ._state import pack, unpack
 
 _INTERNAL = frozenset(vars(torch.nn.Module()))
@@ -62,7 +65,7 @@ def _bits(value: Any) -> bytes:
     """Returns something that changes with the content of a list, an array and so on."""
     if isinstance(value, torch.Tensor):
         if value.device.type != "cpu":  # a copy from a GPU would take too long
-            return repr((value.data_ptr(), value._version)).encode()
+            return repr((value.data_ptr(), version_of(value))).encode()
         value = value.numpy() if value.dtype != torch.bfloat16 else value.float().numpy()
     try:
         return marshal.dumps(value, 2)
@@ -114,9 +117,9 @@ def _is_private(part: torch.nn.Module, key: str) -> bool:
 def _may_load(part: torch.nn.Module, key: str) -> bool:
     """Another process may set only data of the program: no method, module, weight or buffer."""
     old = inspect.getattr_static(part, key, None)
-    return key in part._non_persistent_buffers_set or not (
-        _is_private(part, key) or key in part._modules or key in part._parameters or
-        key in part._buffers or inspect.isfunction(old) or inspect.isdatadescriptor(old))
+    return key in unsaved_buffers(part) or not (
+        _is_private(part, key) or key in own_modules(part) or key in own_parameters(part) or
+        key in own_buffers(part) or inspect.isfunction(old) or inspect.isdatadescriptor(old))
 
 
 def _places_of(name: str, part: torch.nn.Module) -> List[Place]:
@@ -125,7 +128,7 @@ def _places_of(name: str, part: torch.nn.Module) -> List[Place]:
         return []
     own = [key for key in vars(part) if not _is_private(part, key)]
     return [*((vars(part), key, name) for key in own),
-            *((part._buffers, key, name) for key in part._non_persistent_buffers_set)]
+            *((own_buffers(part), key, name) for key in unsaved_buffers(part))]
 
 
 def _sample(value: Any) -> Any:
@@ -133,7 +136,7 @@ def _sample(value: Any) -> Any:
     if isinstance(value, np.ndarray):
         return value[tuple(slice(None, None, size // 8 + 1) for size in value.shape)].tobytes()
     if isinstance(value, torch.Tensor):
-        return value.data_ptr(), value._version
+        return value.data_ptr(), version_of(value)
     return len(value) if hasattr(value, "__len__") else value
 
 

@@ -18,6 +18,7 @@ from typing import Any, Dict, List, Sequence, Set, Tuple
 import numpy as np
 import torch
 
+from ..distributed._private import version_of
 from ._shards import is_opaque, local
 from ._state import integers
 
@@ -71,7 +72,7 @@ class Begin:
         self._count += 1
 
     def _mark(self) -> List[Tuple[int, int]]:
-        return [(tensor.data_ptr(), tensor._version) for tensor in self._tensors]
+        return [(tensor.data_ptr(), version_of(tensor)) for tensor in self._tensors]
 
     def _sample(self, i: int) -> torch.Tensor:
         return integers(local(self._tensors[i]).detach().flatten()[:_SAMPLE])

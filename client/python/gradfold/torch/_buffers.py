@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from .._job import Node
 from .._log import warn
 from .._operation import PullResult
+from ..distributed._private import own_buffers, unsaved_buffers, version_of
 from ._model import Model, node_name
 from ._state import bytes_of
 
@@ -34,7 +35,7 @@ _SEARCH_STEPS = 64  # later, the steps between two searches for new buffers
 def _places(model: Model) -> Iterator[Tuple[str, torch.nn.Module, str]]:
     """Yields the name, the module and the key of each buffer."""
     for prefix, module in model.module.named_modules():
-        for key, buffer in module._buffers.items():
+        for key, buffer in own_buffers(module).items():
             if buffer is not None:
                 yield f"{prefix}.{key}".lstrip("."), module, key
 
@@ -52,17 +53,17 @@ class _Buffer:
 
     @property
     def now(self) -> Any:
-        return self._module._buffers[self._key]
+        return own_buffers(self._module)[self._key]
 
     @property
     def is_cache(self) -> bool:
         """A buffer that is not saved may be made anew at any time."""
-        return self._key in self._module._non_persistent_buffers_set
+        return self._key in unsaved_buffers(self._module)
 
     def mark(self) -> List[Tuple[int, int]]:
         """Changes with each ordinary write to a buffer of this module, but not with writes to
         `buffer.data`. BatchNorm writes one of its buffers in the ordinary way, and hides others."""
-        return [(id(buffer), buffer._version) for buffer in self._module._buffers.values()
+        return [(id(buffer), version_of(buffer)) for buffer in own_buffers(self._module).values()
                 if buffer is not None]
 
     def has_changed(self, due: bool) -> bool:
@@ -141,7 +142,7 @@ class Buffers:
             return []
         self._count, known = count, self.state()
         return [name for name, module, key in _places(self._model)
-                if name not in known and key not in module._non_persistent_buffers_set]
+                if name not in known and key not in unsaved_buffers(module)]
 
     def targets(self) -> Dict[int, NDArray[Any]]:
         """Returns arrays for the buffers that were pushed in the last step, because they will

@@ -13,7 +13,6 @@ Otherwise parameters are grouped into buckets. Each bucket is one push and one p
 during the backward pass.
 """
 
-import operator
 from typing import Any, Dict, List, Mapping, NamedTuple, Optional, Sequence, Set, Tuple
 
 import numpy as np
@@ -25,6 +24,7 @@ from .._buckets import Memory, Rounds
 from .._client import Client
 from .._job import Node, Part
 from .._operation import PullResult
+from ..distributed._private import version_of
 from ._checks import Table, read_table, table_node, write_row
 from ._model import Slot, dense, host_array, tensor_of
 from ._servers import CALL_SECONDS
@@ -33,7 +33,6 @@ from ._training import Training
 _CACHE_LINE = 64  # bytes
 _SMALL = 1 << 17  # bytes; all smaller gradients together stay in the cache
 _LARGE = (32 << 20) - (64 << 10)  # bytes; DEFAULT_MMAP_THRESHOLD_MAX in mallopt(3), and a bit less
-_VERSION = operator.attrgetter("_version")
 _DTYPES = {"i32": torch.int32, "f64": torch.float64}  # the dtypes of nodes that are no parameters
 
 
@@ -247,7 +246,7 @@ class Exchange:
 
     def _means_version(self) -> int:
         """Changes with each ordinary write to a mean."""
-        return sum(map(_VERSION, self.means.values()))
+        return sum(map(version_of, self.means.values()))
 
     def progress(self) -> Tuple[int, int]:
         """Changes while other workers send something."""

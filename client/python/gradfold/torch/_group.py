@@ -19,6 +19,8 @@ from typing import Any, Callable, List, Optional, TypeVar, cast
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from ..distributed._private import uncompiled
+
 from ._shards import is_sharded
 from ._state import pack, unpack
 
@@ -68,7 +70,7 @@ class Group:
         self.sharded: List[Any] = [part for part in parts if hasattr(part, "unshard")]
         self.wraps = bool(self._copied or self.sharded)
         self.reshard()
-        compiled = getattr(model, "_orig_mod", model)
+        compiled = uncompiled(model)
         self.module = compiled.module if isinstance(compiled, DistributedDataParallel) else model
         ranks = self._ranks()
         self.size, self.leads, self._leader = len(ranks), True, ranks[0]

@@ -14,6 +14,9 @@ from numpy.typing import NDArray
 
 from .._job import Node
 from .._log import warn
+from ..distributed._private import (
+    ignored_by_ddp, own_buffers, own_modules, own_parameters, version_of
+)
 from ._attributes import Attributes
 from ._group import Group, everywhere
 from ._shards import is_opaque, is_sharded, shard_like, whole
@@ -143,7 +146,7 @@ class Model:
         self._note_parts()
         self.attributes = Attributes(module)
         taken: Set[str] = set()
-        own = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+        own = ignored_by_ddp(module)
         for name, parameter in module.named_parameters():
             if parameter.is_meta:
                 raise ValueError(
@@ -185,10 +188,10 @@ class Model:
         """Notes which objects the model consists of. They are kept, so that no id is used again."""
         self._known = {id(parameter) for parameter in self.module.parameters()}
         self._contents: List[Any] = [contents for part in self.module.modules()
-                                     for contents in (part._parameters, part._modules)]
+                                     for contents in (own_parameters(part), own_modules(part))]
         self._parts = self._parts_now()
         self._ids = list(map(id, self._parts))
-        self.buffers = [part._buffers for part in self.module.modules()]
+        self.buffers = [own_buffers(part) for part in self.module.modules()]
 
     def _parts_now(self) -> List[Any]:
         return [part for contents in self._contents for part in contents.values()]
@@ -235,8 +238,8 @@ class Model:
         """Numbers that change with each write to a trained parameter.
 
         frozen: True to include the frozen parameters"""
-        return [slot.tensor._version for slot in self.slots] + \
-            [parameter._version for parameter in self.frozen.values() if frozen]
+        return [version_of(slot.tensor) for slot in self.slots] + \
+            [version_of(parameter) for parameter in self.frozen.values() if frozen]
 
     def refuse_changes(self, versions: List[int]) -> None:
         """Raises an error if a parameter was written since versions(frozen=True)."""

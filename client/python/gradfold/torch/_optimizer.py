@@ -5,10 +5,10 @@ import zlib
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Set, Tuple, cast
 
 import torch
-from torch.utils._pytree import tree_flatten
 
 from .. import errors
 from .._log import warn
+from ..distributed._private import after_backward, leaves_of
 from ._accumulation import accumulates, ignores_step
 from ._checks import Checks
 from ._exchange import Exchange
@@ -195,7 +195,7 @@ class DistributedOptimizer(WrappedOptimizer):
         slot = self._model.slots[0]
 
         def watch(_module: Any, _inputs: Any, outputs: Any) -> None:
-            for output in tree_flatten(outputs)[0] if on_gradient() else ():
+            for output in leaves_of(outputs) if on_gradient() else ():
                 if isinstance(output, torch.Tensor) and output.requires_grad:
                     cast(Any, output).register_hook(lambda _: on_gradient()(slot))
 
@@ -237,8 +237,7 @@ class DistributedOptimizer(WrappedOptimizer):
                               not accumulates())
         callback = self._on_backward_end
         self._pass = weakref.ref(callback)
-        queue = torch.autograd.Variable._execution_engine.queue_callback
-        queue(lambda: queue(callback))  # after the callbacks of DDP and FSDP2
+        after_backward(lambda: after_backward(callback))  # after the callbacks of DDP and FSDP2
 
     def _drop_gradients(self) -> None:
         """Forgets the gradients of a failed pass, also those that were sent."""
