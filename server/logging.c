@@ -35,6 +35,13 @@ void logging_state(const struct server *s, const struct store_summary *summary, 
                  LOG_UINT("jobs", summary->jobs), LOG_UINT("pushes", summary->pushes),
                  LOG_UINT("push_bytes", summary->push_bytes),
                  LOG_UINT("log_bytes", summary->log_bytes), LOG_UINT("ms", ms));
+    if (core_memory_used(s->core) > s->options->job_bytes)
+        log_warn(
+            s->log, LOG_GROUP_SERVER,
+            "the restored jobs have reserved more than --memory allows, and can use it: delete "
+            "a job, or start the server with more memory",
+            LOG_UINT("reserved_bytes", core_memory_used(s->core)),
+            LOG_UINT("job_bytes", s->options->job_bytes));
     if (s->store->in_memory)
         log_warn(s->log, LOG_GROUP_SERVER,
                  "the state directory is in memory: its files need memory in addition to --memory, "

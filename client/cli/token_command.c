@@ -179,6 +179,10 @@ static enum code make_token(const struct command_line *line, const char *from, c
     const time_t end = now + (given ? (time_t)(command_line_number(line, "for") / 1000) : MONTH_S);
     if (token_parse(from, &token, error) != CODE_OK)
         return error->code;
+    if (command_line_text(line, "memory") != NULL && command_line_text(line, "job") == NULL &&
+        token.rights.job_bytes == 0)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "--memory needs the jobs that it limits, such as --job 'alice-*'");
     const uint64_t from_end = token.rights.until_s;
     const bool ends_first = from_end > (uint64_t)now && from_end <= (uint64_t)end;
     if (role == NULL)

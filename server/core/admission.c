@@ -175,6 +175,12 @@ static uint64_t available(const struct core *core, enum need need)
     return left_of(core->memory.max, held_by_all(core, &all_jobs, need) + core->memory.pinned);
 }
 
+uint64_t core_memory_used(const struct core *core)
+{
+    const struct quota all_jobs = {.n = 0};
+    return held_by_all(core, &all_jobs, NEED_ADMISSION) + core->memory.pinned;
+}
+
 uint64_t core_memory_left(const struct core *core)
 {
     return available(core, NEED_ADMISSION);
@@ -197,22 +203,23 @@ enum code admission_check(const struct core *core, const struct job *job, const 
     const uint64_t has = job == NULL ? 0 : job->reserved_bytes;
     const uint64_t more = left_of(memory_of_job(job, part, room), has);
     const char *needs = job == NULL ? "the job needs" : "the job needs another";
+    const uint64_t mib = (more + (1 << 20) - 1) >> 20;
     if (more == 0)
         return CODE_OK;
     const uint64_t allowed =
         quota->bytes == 0 ? more : left_of(quota->bytes, held_by_all(core, quota, need_of(part)));
     const uint64_t free_bytes = available(core, need_of(part));
-    reply->lacks_memory = more > allowed || more > free_bytes;
+    reply->lack = more > allowed ? LACK_OF_QUOTA : more > free_bytes ? LACK_OF_MEMORY : LACK_NONE;
     if (more > allowed)
         return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
-                         "%s %" PRIu64 " bytes of memory, and %" PRIu64 " of the token's %" PRIu64
-                         " are free (gradfold token new --memory)",
-                         needs, more, allowed, quota->bytes);
+                         "%s %" PRIu64 " bytes (%" PRIu64 " MiB) of memory, and %" PRIu64
+                         " of the token's %" PRIu64 " are free (gradfold token new --memory)",
+                         needs, more, mib, allowed, quota->bytes);
     if (more > free_bytes)
         return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
-                         "%s %" PRIu64 " bytes of memory, and %" PRIu64 " of %" PRIu64
-                         " are free (--memory)",
-                         needs, more, free_bytes, core->memory.max);
+                         "%s %" PRIu64 " bytes (%" PRIu64 " MiB) of memory, and %" PRIu64
+                         " of %" PRIu64 " are free (--memory)",
+                         needs, more, mib, free_bytes, core->memory.max);
     return CODE_OK;
 }
 
@@ -245,5 +252,7 @@ enum code admission_continue(struct core *core, struct part *part, struct reply 
         return error_set(&reply->error, CODE_UNAVAILABLE, "%d rounds of the job are still closing",
                          LIMIT_CLOSING_ROUNDS);
     const struct room room = admission_room_for_round(part);
-    return admission_grow(core, part, &room, reply);
+    if (admission_grow(core, part, &room, reply) != CODE_OK && room.keys > part->room.keys)
+        error_prefix(&reply->error, "the round has more pushes than planned: ");
+    return reply->error.code;
 }

@@ -58,6 +58,12 @@ enum event_kind {
 
 /* -- Actions -- */
 
+enum lack {
+    LACK_NONE,
+    LACK_OF_MEMORY, /* other jobs hold too much of --memory */
+    LACK_OF_QUOTA,  /* the jobs of the token hold too much of its quota */
+};
+
 /* The fields that name a kind of request are valid for this kind, and only without an error. */
 struct reply {
     struct peer *peer; /* is still connected */
@@ -65,7 +71,7 @@ struct reply {
     enum event_kind request;
     uint64_t now_ms;            /* time of the event, from which the ages of rounds are computed */
     bool unrecorded;            /* the part has no records, so the reply waits for no store */
-    bool lacks_memory;          /* the error should be followed by the jobs that hold the memory */
+    enum lack lack;             /* with an error; net/ then adds who holds the memory */
     struct part *part;          /* the part that the request names; NULL: there is none */
     bool created;               /* CREATE_JOB: the part is new */
     const struct round *closed; /* CLOSE_ROUND: the round, which is closing or closed */
@@ -150,10 +156,10 @@ struct quota {
 /* Part of the connection's own structure. Call peer_init() first. */
 struct peer {
     struct intake intake;
-    struct job *job;    /* referenced: the job whose worker the client is; NULL: none */
-    struct quota quota; /* of the client's token */
-    bool reads_only;    /* the client's token does not allow pushes */
-    struct list pulls;  /* struct pull.peer_link: the pulls that wait */
+    struct job *jobs[LIMIT_USED_JOBS]; /* referenced: whose worker it is, the newest first */
+    struct quota quota;                /* of the client's token */
+    bool reads_only;                   /* the client's token does not allow pushes */
+    struct list pulls;                 /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
     char host[LIMIT_HOST + 1]; /* the name that the client gives for its host */
@@ -249,9 +255,11 @@ void fold_task_run(struct fold_task *task);
 /* True if a stopping server may end: no fold and no round that closes. */
 bool core_idle(const struct core *core);
 
-/* True if a round or a new job waits for memory that slow readers may hold. Connections whose
- * replies make no progress should be closed soon. */
+/* True if a round or a new job waits for memory that readers may hold: see pull_is_overdue(). */
 bool core_readers_hurry(const struct core *core);
+
+/* The bytes that a new job cannot get. After a restart with less memory, they can exceed it. */
+uint64_t core_memory_used(const struct core *core);
 
 /* The bytes that a new job can reserve. */
 uint64_t core_memory_left(const struct core *core);

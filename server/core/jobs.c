@@ -52,27 +52,57 @@ struct part *parts_find(const struct core *core, const char *job, const char *na
     return found == NULL ? NULL : name == NULL ? job_main_part(found) : job_find_part(found, name);
 }
 
+/* Why the server has deleted the part. name NULL: any part of the job. NULL: it has not, or has
+ * forgotten that. */
+static const char *why_lost(const struct core *core, const char *job, const char *name)
+{
+    for (unsigned i = 1; i <= REMEMBERED_LOSSES; i++) {
+        const struct lost_part *lost = &core->losses[(core->n_losses - i) % REMEMBERED_LOSSES];
+        if (lost->why != NULL && strcmp(lost->job, job) == 0 &&
+            (name == NULL || strcmp(lost->name, name) == 0))
+            return lost->why;
+    }
+    return NULL;
+}
+
+/* A new job has nothing to do with an earlier one of its name. */
+static void forget_losses(struct core *core, const char *job)
+{
+    for (unsigned i = 0; i < REMEMBERED_LOSSES; i++)
+        if (strcmp(core->losses[i].job, job) == 0)
+            core->losses[i].why = NULL;
+}
+
 struct part *parts_need(const struct core *core, const char *job, const char *name,
                         struct reply *reply)
 {
     reply->part = parts_find(core, job, name);
-    if (reply->part != NULL)
+    if (reply->part != NULL) {
         reply->unrecorded = reply->part->rules.durability == DURABILITY_MEMORY;
-    else if (core_find_job(core, job) == NULL)
-        error_set(&reply->error, CODE_NOT_FOUND, "there is no job '%.255s'", job);
-    else
+        return reply->part;
+    }
+    const bool has_job = core_find_job(core, job) != NULL;
+    const char *why = why_lost(core, job, has_job ? name : NULL);
+    if (why != NULL)
+        error_set(&reply->error, CODE_NOT_FOUND, "cannot find job '%.100s': %s", job, why);
+    else if (has_job)
         error_set(&reply->error, CODE_NOT_FOUND, "job '%.200s' has no part '%.200s'", job, name);
-    return reply->part;
+    else
+        error_set(&reply->error, CODE_NOT_FOUND, "there is no job '%.255s'", job);
+    return NULL;
 }
 
 /* -- Workers -- */
 
-void job_leave(struct core *core, struct peer *peer)
+void job_leave(struct core *core, struct peer *peer, struct job *job)
 {
-    struct job *job = peer->job;
-    if (job == NULL)
+    size_t i = 0;
+    while (i < LIMIT_USED_JOBS && peer->jobs[i] != job)
+        i++;
+    if (job == NULL || i == LIMIT_USED_JOBS)
         return;
-    peer->job = NULL;
+    for (; i < LIMIT_USED_JOBS; i++)
+        peer->jobs[i] = i + 1 < LIMIT_USED_JOBS ? peer->jobs[i + 1] : NULL;
     job->n_workers--;
     job->used_ms = core->now_ms;
     job_watch(core, job);
@@ -85,12 +115,22 @@ void job_use(struct core *core, struct peer *peer, struct job *job)
         return;
     job->used_ms = core->now_ms;
     job->is_shrunk = false;
-    if (peer->job == job)
+    if (peer->jobs[0] == job)
         return;
-    job_leave(core, peer);
-    peer->job = job;
-    job->n_workers++;
     job->refs++;
+    job_leave(core, peer, job);
+    job_leave(core, peer, peer->jobs[LIMIT_USED_JOBS - 1]);
+    memmove(peer->jobs + 1, peer->jobs, (LIMIT_USED_JOBS - 1) * sizeof *peer->jobs);
+    peer->jobs[0] = job;
+    job->n_workers++;
+}
+
+/* A client that starts a new job may need the memory of those that have ended. */
+static void leave_ended_jobs(struct core *core, struct peer *peer)
+{
+    for (size_t i = LIMIT_USED_JOBS; i-- > 0;)
+        if (peer->jobs[i] != NULL && peer->jobs[i]->ended_ms != 0)
+            job_leave(core, peer, peer->jobs[i]);
 }
 
 void job_watch(struct core *core, const struct job *job)
@@ -145,6 +185,7 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
         list_append(&core->jobs, &job->link);
         list_append(job_bucket(core, job->name), &job->bucket);
         core->stats.jobs++;
+        forget_losses(core, job->name);
     }
     list_append(&job->parts, &part->of_job);
     part->job = job;
@@ -265,7 +306,7 @@ void jobs_create(struct core *core, const struct event *event, struct reply *rep
     struct job *job = core_find_job(core, spec->job);
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
     if (job == NULL)
-        job_leave(core, event->peer); /* the new job may need the memory of the last one */
+        leave_ended_jobs(core, event->peer);
     else
         job_use(core, event->peer, job);
     if (event->draft->part == NULL)

@@ -109,6 +109,7 @@ enum {
 enum {
     LIMIT_WAITING_PULLS = 1024,
     LIMIT_WAITING_PULL_NODES = 1 << 20, /* of all waiting pulls together */
+    LIMIT_USED_JOBS = 8, /* a connection is a worker of the last jobs that it has used */
     LIMIT_BUFFERS = 256,
     LIMIT_VIEWS = 64,
 };

@@ -24,7 +24,7 @@ struct job {
     struct list bucket; /* core.job_buckets, by name */
     struct list parts;  /* struct part.of_job, oldest first; empty: the job was deleted */
     unsigned n_parts;
-    unsigned n_workers;        /* number of peers whose `job` this is */
+    unsigned n_workers;        /* number of peers that have the job in their `jobs` */
     unsigned refs;             /* number of its parts, deleted ones included, and of its workers */
     uint64_t used_ms;          /* when a worker last made a request, or left */
     uint64_t ended_ms;         /* when the job ended; 0: the job goes on */

@@ -33,6 +33,11 @@ const struct segment *pull_segment(const struct pull *pull)
     return pull->view && pull->results != NULL ? pull->results->segment : NULL;
 }
 
+bool pull_is_overdue(const struct core *core, const struct pull *pull)
+{
+    return results_are_overdue(core, pull->results);
+}
+
 /* A restarted server can use the id of a part again, but creates or restores it at another time. */
 uint64_t pull_origin(const struct pull *pull)
 {

@@ -62,3 +62,6 @@ void pull_expire(struct core *core, struct update *update, uint64_t now_ms);
 
 /* Frees a waiting or answered pull. view_lost: the client may read the segment for ever. */
 void pull_end(struct core *core, struct pull *pull, bool view_lost);
+
+/* True if the reply reads the sums of a retired round, whose memory a fold or a new job needs. */
+bool pull_is_overdue(const struct core *core, const struct pull *pull);

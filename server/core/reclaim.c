@@ -8,6 +8,8 @@
  *
  * Of two equal ones, the job that was used last stays. For NEED_OPTIONAL, only jobs that have ended
  * lose parts. */
+#include <string.h>
+
 #include "core/interrupted.h"
 #include "core/state.h"
 
@@ -66,7 +68,10 @@ static void shrink_job(struct core *core, struct job *job)
 static void take_part(struct core *core, struct update *update, struct part *part, const char *why)
 {
     remove_part_in_use(core, update, part, why);
-    part->taken_for = why;
+    struct lost_part *lost = &core->losses[core->n_losses++ % REMEMBERED_LOSSES];
+    memcpy(lost->job, part->job->name, sizeof lost->job);
+    memcpy(lost->name, part->name, strlen(part->name) + 1);
+    lost->why = part->taken_for = why;
     part->taken = (struct action){.kind = ACTION_PART_TAKEN, .part = part};
     list_append(&update->actions, &part->taken.link);
     core->stats.jobs_removed += part->job->n_parts == 0;
@@ -75,8 +80,9 @@ static void take_part(struct core *core, struct update *update, struct part *par
 static void take_job(struct core *core, struct update *update, struct job *job)
 {
     list_each (link, &job->parts)
-        take_part(core, update, list_entry(link, struct part, of_job),
-                  "the job was deleted, because its workers were gone");
+        take_part(
+            core, update, list_entry(link, struct part, of_job),
+            "the job was deleted to free its memory, after its workers were gone (--job-timeout)");
 }
 
 /* Returns false if nobody has anything to give. */
@@ -129,9 +135,10 @@ void reclaim_memory(struct core *core, struct update *update)
     memory->need = NEED_NONE;
     memory->wanted = 0;
     if (core->defaulter != NULL && memory_is_overdrawn(memory))
-        take_part(core, update, core->defaulter,
-                  "the job was deleted: its sums have extreme values, and need memory that another "
-                  "job has reserved (--memory)");
+        take_part(
+            core, update, core->defaulter,
+            "the part was deleted: its sums have extreme values, and need memory that another "
+            "job has reserved (--memory)");
     core->defaulter = NULL;
     if (core->has_too_many_jobs && oldest_gone_job(core) != NULL)
         take_job(core, update, oldest_gone_job(core));

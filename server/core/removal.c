@@ -55,8 +55,7 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     if (named == NULL)
         return;
     if (event->when_needed) {
-        if (event->peer->job == named->job)
-            job_leave(core, event->peer);
+        job_leave(core, event->peer, named->job);
         job_end(core, named->job);
         return;
     }
@@ -70,7 +69,8 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
 {
     interrupted_keep(core, peer, now_ms);
-    job_leave(core, peer);
+    while (peer->jobs[0] != NULL)
+        job_leave(core, peer, peer->jobs[0]);
     list_each (link, &peer->pulls)
         pull_end(core, list_entry(link, struct pull, peer_link), false);
 }

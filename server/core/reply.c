@@ -73,7 +73,7 @@ void reply_send(struct core *core, struct update *update, struct action *action,
                 struct reply *reply)
 {
     core->stats.replies[reply->error.code]++;
-    core->stats.memory_refusals += reply->lacks_memory;
+    core->stats.memory_refusals += reply->lack != LACK_NONE;
     if (reply->error.code != CODE_OK)
         core_count_refusal(core, reply->job_name, reply->error.code);
     action->kind = ACTION_REPLY;

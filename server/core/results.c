@@ -119,6 +119,7 @@ struct results *results_new(struct core *core, struct part *part)
     list_remove(&r->link);
     memset(r->nodes, 0, part->tape.size * sizeof *r->nodes);
     r->refs = 1;
+    r->retired = false;
     return r;
 }
 
@@ -168,6 +169,26 @@ void results_free_spare(struct core *core, struct part *part)
 bool core_readers_hurry(const struct core *core)
 {
     return !list_empty(&core->due_rounds) || !list_empty(&core->creditors);
+}
+
+void results_retire(struct core *core, struct results *results)
+{
+    if (results != NULL)
+        results->retired = true;
+    results_unref(core, results);
+}
+
+bool results_are_overdue(const struct core *core, const struct results *results)
+{
+    if (results == NULL || !results->retired || results->views > 0)
+        return false;
+    const struct part *part = results->part;
+    if (!list_empty(&core->creditors) && !memory_fits_room(part, USE_SUMS, 0))
+        return true;
+    list_each (link, &core->due_rounds) /* these rounds have found no memory */
+        if (list_entry(link, struct round, due)->part == part)
+            return true;
+    return false;
 }
 
 bool results_begin_view(struct core *core, struct results *results)

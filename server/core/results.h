@@ -23,6 +23,7 @@ struct results {
     struct node_sum *nodes;
     unsigned refs;
     unsigned views;
+    bool retired;   /* the round is gone, and only replies still read the sums */
     bool view_lost; /* a view was lost: its client may read the segment for ever */
 };
 
@@ -39,6 +40,12 @@ struct results *results_restore(struct core *core, struct part *part, const stru
 /* NULL is allowed in both. */
 void results_ref(struct results *results);
 void results_unref(struct core *core, struct results *results);
+
+/* The round is retired or deleted, and gives up its reference. NULL is allowed. */
+void results_retire(struct core *core, struct results *results);
+
+/* True if only replies keep the results, and a fold or a new job waits for their memory. */
+bool results_are_overdue(const struct core *core, const struct results *results);
 
 /* Returns false if the results are no segment, or if there is no memory for a view. NULL is
  * allowed. */

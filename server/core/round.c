@@ -149,7 +149,7 @@ void round_free(struct core *core, struct round *round)
     if (round->state == ROUND_CLOSING)
         end_closing(core, round);
     keys_free(&round->keys);
-    results_unref(core, round->results);
+    results_retire(core, round->results);
     results_unref(core, round->rests);
     heap_remove(&core->graces, &round->grace);
     list_remove(&round->due);

@@ -23,7 +23,15 @@
 enum {
     JOB_BUCKETS = 1024,
     SEGMENT_BUCKETS = 64,
+    REMEMBERED_LOSSES = 32,
     RETRY_MS = 10 /* after memory was exhausted */
+};
+
+/* A part that the server has deleted for its memory. Its workers may come back and ask. */
+struct lost_part {
+    char job[LIMIT_NAME + 1];
+    char name[LIMIT_NAME + 1];
+    const char *why; /* static storage; NULL: the entry is not in use */
 };
 
 struct core {
@@ -35,9 +43,11 @@ struct core {
     struct list creditors;  /* struct job.creditor: jobs whose room is still lent to others */
     struct part *defaulter; /* cannot give its loan back, and the next step deletes it; or NULL */
     bool has_too_many_jobs; /* the next step deletes a job that is gone: see LIMIT_JOBS */
-    uint64_t gone_at_ms;    /* when the next job may be gone: see job_is_gone() */
-    uint64_t age_at_ms;     /* when the pool next frees its unused blocks: see POOL_AGE_MS */
-    uint64_t lost_bytes;    /* sums whose views were lost: see LOST_VIEW_MS */
+    struct lost_part losses[REMEMBERED_LOSSES]; /* a ring */
+    unsigned n_losses;
+    uint64_t gone_at_ms; /* when the next job may be gone: see job_is_gone() */
+    uint64_t age_at_ms;  /* when the pool next frees its unused blocks: see POOL_AGE_MS */
+    uint64_t lost_bytes; /* sums whose views were lost: see LOST_VIEW_MS */
     uint64_t lost_until_ms;
     uint64_t kept_record_bytes;            /* room in a store for the end of parts and rounds */
     struct list segments[SEGMENT_BUCKETS]; /* struct segment.link, by number */
@@ -299,9 +309,11 @@ struct round *jobs_close_round(struct core *core, const struct event *event, str
 MUST_USE enum code parts_add(struct core *core, const char *job, struct part *part, uint64_t id,
                              uint64_t round, uint64_t now_ms, struct error *error);
 
-/* The peer is a worker of this job from now on, and of no other one, unless it only reads. */
+/* The peer is a worker of the job from now on, unless it only reads. */
 void job_use(struct core *core, struct peer *peer, struct job *job);
-void job_leave(struct core *core, struct peer *peer);
+
+/* Does nothing if the peer is no worker of the job. NULL is allowed. */
+void job_leave(struct core *core, struct peer *peer, struct job *job);
 
 /* A client says that the job has ended. */
 void job_end(struct core *core, struct job *job);

@@ -562,13 +562,13 @@ static bool keeps_headers_from_others(const struct connection *c)
 }
 
 /* Notes that the connection must close if a request or a response stands still or is too slow. */
-static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
+static void check_progress(struct connection *c, uint64_t now_ms)
 {
     const struct net_config *config = &c->net->config;
     const bool waits =
         c->state == CONNECTION_OPEN && is_in_frame(c) && (c->socket.wanted & UV_READABLE);
     const bool sends = !sender_idle(&c->sender) && !sender_held(&c->sender);
-    const bool in_hurry = (hurry && c->sender.queue.pulls > 0) || keeps_headers_from_others(c);
+    const bool in_hurry = c->overdue_ms > 0 || keeps_headers_from_others(c);
     const uint64_t idle_ms = config->idle_ms;
     const uint64_t send_ms = in_hurry && HURRY_MS < idle_ms ? HURRY_MS : idle_ms;
     const uint64_t rate = config->min_rate;
@@ -583,6 +583,11 @@ static void check_progress(struct connection *c, uint64_t now_ms, bool hurry)
     else if (sender_stalled(&c->sender, now_ms, send_ms) ||
              (waits && now_ms - c->read_ms >= idle_ms))
         error_set(&error, CODE_DEADLINE_EXCEEDED, "no progress for %" PRIu64 " ms", idle_ms);
+    else if (c->overdue_ms > 0 && now_ms - c->overdue_ms >= idle_ms)
+        error_set(&error, CODE_DEADLINE_EXCEEDED,
+                  "it still reads a retired round, whose memory a job has needed for %" PRIu64
+                  " ms",
+                  idle_ms);
     else
         return;
     counter_add(&config->counters->connections_timed_out, 1);
@@ -601,11 +606,11 @@ static void check_bodies(struct connection *c)
 }
 
 /* The checks only note what they find. The next turn acts on it. */
-void connection_sweep(struct connection *c, uint64_t now_ms, bool hurry)
+void connection_sweep(struct connection *c, uint64_t now_ms)
 {
     if (c->state == CONNECTION_CLOSED)
         return;
-    check_progress(c, now_ms, hurry);
+    check_progress(c, now_ms);
     check_bodies(c);
     heartbeat_sweep(c, now_ms);
     handshake_sweep(c, now_ms);

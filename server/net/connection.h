@@ -135,6 +135,7 @@ struct connection {
     /* Writing. */
     struct sender sender;
     struct pace sending;
+    uint64_t overdue_ms;     /* since when others wait for the memory of a reply; 0: nobody waits */
     struct pace silence;     /* since when nothing was sent; see heartbeat.c */
     bool takes_heartbeats;   /* the client has asked for heartbeats */
     struct sharing *sharing; /* NULL on TCP */
@@ -213,8 +214,8 @@ void connection_reject(struct connection *connection, const struct error *error)
 /* Ends the connection after its queued responses, because the server stops. */
 void connection_farewell(struct connection *connection);
 
-/* Ends the connection if it made too little progress. hurry: see core_readers_hurry(). */
-void connection_sweep(struct connection *connection, uint64_t now_ms, bool hurry);
+/* Ends the connection if it made too little progress. */
+void connection_sweep(struct connection *connection, uint64_t now_ms);
 
 /* -- authorize.c -- */
 

@@ -90,14 +90,21 @@ static void net_on_sweep(uv_timer_t *timer)
     listeners_resume(net);
     net->fds_pause -= net->fds_pause > 0;
     uv_mutex_lock(net->config.mutex);
-    bool hurry = core_readers_hurry(net->config.core);
+    const bool hurry = core_readers_hurry(net->config.core);
+    list_each (link, &net->connections) {
+        struct connection *c = list_entry(link, struct connection, link);
+        if (!hurry || !sender_is_overdue(&c->sender, net->config.core))
+            c->overdue_ms = 0;
+        else if (c->overdue_ms == 0)
+            c->overdue_ms = now_ms;
+    }
     uv_mutex_unlock(net->config.mutex);
     counter_add(&net->config.counters->sweeps, 1);
     list_each (link, &net->connections) {
         struct connection *c = list_entry(link, struct connection, link);
         if (late)
             c->must_close = true;
-        connection_sweep(c, now_ms, hurry);
+        connection_sweep(c, now_ms);
     }
 }
 

@@ -292,11 +292,11 @@ static const struct job *largest_holder(const struct connection *c, const struct
 }
 
 /* Adds to the error who holds the memory, as far as the message has room. */
-static void name_holders(const struct connection *c, struct error *error)
+static void name_holders(const struct connection *c, enum lack lack, struct error *error)
 {
     enum {
         NAMED_MAX = 3,
-        END_BYTES = 90 /* of the message, for what follows the names */
+        END_BYTES = 110 /* of the message, for what follows the names */
     };
     const struct core *core = c->net->config.core;
     const struct job *job = NULL;
@@ -314,24 +314,23 @@ static void name_holders(const struct connection *c, struct error *error)
         *error = longer;
         others -= core_memory_held(core, job);
     }
-    if (others > 0) {
+    if (others > 0 && lack == LACK_OF_MEMORY) {
         error_set(&longer, error->code, "%s; other jobs hold %" PRIu64, error->message, others);
         *error = longer;
     }
-    if (named > 0) {
-        error_set(&longer, error->code, "%s. 'gradfold delete JOB' frees the memory of a job",
-                  error->message);
-        *error = longer;
-    }
+    error_set(&longer, error->code, "%s. %s %s", error->message,
+              named > 0 ? "Free memory with 'gradfold delete JOB', or use a" : "Use a",
+              lack == LACK_OF_QUOTA ? "token with more" : "server with more");
+    *error = longer;
 }
 
 static enum code queue_refusal(struct connection *c, struct send_queue *queue,
                                const struct reply *reply, struct error *error)
 {
-    if (!reply->lacks_memory)
+    if (reply->lack == LACK_NONE)
         return queue_reply(c, queue, reply, NULL, error);
     struct reply named = *reply;
-    name_holders(c, &named.error);
+    name_holders(c, reply->lack, &named.error);
     return queue_reply(c, queue, &named, NULL, error);
 }
 

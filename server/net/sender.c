@@ -25,6 +25,7 @@
 #include <unistd.h>
 
 #include "core/limits.h"
+#include "core/pulls.h"
 #include "net/pieces.h"
 #include "proto/frame.h"
 
@@ -344,6 +345,16 @@ bool sender_full(struct sender *s)
 bool sender_stalled(const struct sender *s, uint64_t now_ms, uint64_t idle_ms)
 {
     return s->moved_ms > 0 && now_ms - s->moved_ms >= idle_ms;
+}
+
+bool sender_is_overdue(const struct sender *s, const struct core *core)
+{
+    list_each (link, &s->queue.parcels) {
+        const struct pull *pull = list_entry(link, struct parcel, link)->pull;
+        if (pull && pull_is_overdue(core, pull))
+            return true;
+    }
+    return false;
 }
 
 void sender_drop(struct sender *s)

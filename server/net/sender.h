@@ -12,6 +12,7 @@
 #include "gradfold.pb-c.h"
 #include "proto/transport.h"
 
+struct core;
 struct pull;
 
 /* Frames in the order in which they are sent. */
@@ -83,6 +84,9 @@ bool sender_full(struct sender *sender);
 
 /* Are there frames that the client does not take, and no byte was sent for idle_ms? */
 bool sender_stalled(const struct sender *sender, uint64_t now_ms, uint64_t idle_ms);
+
+/* Is pull_is_overdue() true for an unsent pull? Needs the core's mutex. */
+bool sender_is_overdue(const struct sender *sender, const struct core *core);
 
 /* Drops all frames. sender_take_done() then returns their pulls. */
 void sender_drop(struct sender *sender);

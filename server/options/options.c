@@ -94,8 +94,8 @@ const struct command_option options_table[] = {
      .kind = OPTION_BYTES,
      .min = MEMORY_BYTES_MIN,
      .max = MEMORY_BYTES_MAX,
-     .help = "memory that jobs can reserve; a job that does not fit is refused\n"
-             "[default: nine tenths of the memory]",
+     .help = "memory of the server; jobs can reserve 15/16 of it, and a job that does\n"
+             "not fit is refused [default: nine tenths of the memory]",
      .variable = "GRADFOLDD_MEMORY"},
     {.name = "job-timeout",
      .value = "TIME",

@@ -2,6 +2,7 @@
 """One rule for memory: a job reserves what it needs when it is admitted, or is refused at once."""
 
 import concurrent.futures
+import contextlib
 import itertools
 import os
 import re
@@ -65,7 +66,7 @@ class MemoryCase(unittest.TestCase):
     def refused(self, reply):
         """Returns the bytes that the job needs, and those that are free."""
         self.assertEqual(reply.code, RESOURCE_EXHAUSTED, reply)
-        found = re.search(r"needs (?:another )?(\d+) bytes of memory, and (\d+) of", reply.message)
+        found = re.search(r"needs (?:another )?(\d+) bytes .* and (\d+) of", reply.message)
         self.assertTrue(found, reply)
         return int(found[1]), int(found[2])
 
@@ -180,6 +181,23 @@ class Admitted(MemoryCase):
             reader.send_raw(long_pull("j", 99, 100, round, 0))  # more than the kernel buffers
             reader.read(wire.PREFIX.size)
         self.assertGreater(self.metric("connections_timed_out_total"), 0)
+
+    def test_a_client_that_reads_old_sums_without_end_loses_its_connection(self):
+        self.start(16 * MIB, "--idle-timeout", f"{2 * wire.SCALE:.0f}s", "--min-rate", "0")
+        worker, reader = self.connect(), self.connect()
+        self.ok(self.create(worker, "j", 4 * MIB, retain_rounds=1))
+        self.play(worker, "j", 4 * MIB, 0)
+        reader.send_raw(long_pull("j", 99, 60000, 0, 0))
+        reader.read(wire.PREFIX.size)
+        self.play(worker, "j", 4 * MIB, 1)
+        self.ok(self.push(worker, "j", 4 * MIB, round=2, final=True))
+
+        def has_closed():
+            with contextlib.suppress(OSError):
+                reader.sock.recv(MIB)
+            return worker.call("pull", job="j", round=2).code == OK
+
+        wait_until(has_closed, "the round")
 
 
 class Helpers(MemoryCase):

@@ -1,4 +1,4 @@
-"""While one job does its worst, the others go on."""
+"""What one job does changes nothing for the others."""
 
 import itertools
 import os
@@ -72,10 +72,10 @@ class OtherJobs(ServerCase):
         self.pull_closed(good, 1, [0])
 
 
-class Turns(ServerCase):
+class SlowFolds(ServerCase):
     OPTIONS = ("--memory", "512MiB", "--threads", "2")
 
-    def test_folds_that_take_turns_give_the_right_sums(self):
+    def test_slow_folds_of_several_jobs_give_the_right_sums(self):
         """The large values cancel each other, and make the folds slow."""
         count, jobs = MIB // 4, {}
         for value in range(1, 5):

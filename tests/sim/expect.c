@@ -131,7 +131,7 @@ static bool push_may_be_refused(struct sim *sim, const struct request *r, const 
 {
     switch (reply->error.code) {
     case CODE_RESOURCE_EXHAUSTED:
-        return reply->lacks_memory && !is_honest(r);
+        return reply->lack != LACK_NONE && !is_honest(r);
     case CODE_NOT_FOUND:
         return r->admitted != NULL && r->admitted->just_deleted;
     case CODE_UNAVAILABLE:
@@ -146,7 +146,7 @@ static bool accepted_is_right(struct sim *sim, const struct request *r, const st
 {
     const struct counted *counted = model_count(r->admitted, r->message, r->round, sim->now_ms);
     sim->accepted++;
-    sim->tight += is_honest(r) && sim->stats.memory_used == sim->stats.memory_max;
+    sim->tight += is_honest(r) && sim->stats.memory_used >= sim->stats.memory_max;
     return reply->verdict == VERDICT_ACCEPTED && reply->round == r->round &&
            reply->ignored == counted->ignored;
 }

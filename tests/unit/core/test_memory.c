@@ -153,7 +153,7 @@ static void a_job_is_admitted_if_and_only_if_it_fits(void **state)
     const uint64_t needs = reserved(f, "job");
     take_memory(f, needs - 1);
     assert_int_equal(create(f, 1, "second", 0), CODE_RESOURCE_EXHAUSTED);
-    snprintf(numbers, sizeof numbers, "needs %lu bytes of memory, and %lu of %d are free",
+    snprintf(numbers, sizeof numbers, "needs %lu bytes (5 MiB) of memory, and %lu of %d are free",
              (unsigned long)needs, (unsigned long)needs - 1, MEMORY);
     assert_said(f, numbers);
     assert_int_equal(stats(f).memory_used, MEMORY - (needs - 1));
@@ -327,7 +327,8 @@ static void a_borrower_with_extreme_values_fails_instead_of_the_new_job(void **s
     struct fixture *f = *state;
     borrow(f, (const float[]){1e30F, 1, 1e-30F});
     assert_int_equal(create(f, 1, "new", left(f) - 4 * MODEL - LISTS_MAX), CODE_OK);
-    assert_false(exists(f, "borrower", ""));
+    assert_int_equal(push(f, "borrower", 12, 1, true), CODE_NOT_FOUND);
+    assert_said(f, "its sums have extreme values");
     play_round(f, "new", 1);
 }
 
@@ -363,7 +364,8 @@ static void unread_sums_borrow_memory_or_stall_only_their_job(void **state)
     }
     assert_false(core_readers_hurry(f->rig.core));
     assert_int_equal(push(f, "unread", 0, 1, true), CODE_OK);
-    assert_true(core_readers_hurry(f->rig.core));
+    assert_true(pull_is_overdue(f->rig.core, f->rig.viewed[0]));
+    assert_false(pull_is_overdue(f->rig.core, f->rig.viewed[3]));
     play_round(f, "other", 1);
     rig_end_view(&f->rig, 0, EVENT_SENT);
     assert_int_equal(f->rig.rounds_closed, 6);
@@ -397,6 +399,10 @@ static void a_job_keeps_its_memory_while_a_worker_is_connected_and_for_a_time(vo
 {
     struct fixture *f = *state;
     make_used_part(f, "job", "");
+    create(f, 0, "deleted", 0); /* the connection goes on with another job */
+    rig_delete(&f->rig, 0, "deleted");
+    rig_advance(&f->rig, WEEK_MS);
+    assert_models(MEMORY - left(f), 3);
     f->rig.peers[1].reads_only = true;
     rig_pull(&f->rig, 1, &(struct pull_offer){.job = "job"});
     rig_advance(&f->rig, WEEK_MS);
@@ -426,6 +432,8 @@ static void what_hurts_least_is_taken_first_and_the_stored_state_last(void **sta
     f->spec.expendable = true;
     make_used_part(f, "running", "optional");
     f->spec.expendable = false;
+    rig_lose(&f->rig, 0);
+    create(f, 0, "running", 0);
     rig_advance(&f->rig, DEFAULT_JOB_TIMEOUT_MS);
     assert_models(MEMORY - left(f), 3);
     assert_int_equal(create(f, 1, "new", left(f)), CODE_RESOURCE_EXHAUSTED); /* takes nothing */
@@ -439,6 +447,8 @@ static void what_hurts_least_is_taken_first_and_the_stored_state_last(void **sta
     }
     assert_int_equal(taken, 4);
     assert_int_equal(stats(f).jobs_removed, 2);
+    assert_int_equal(push(f, "silent", 0, 1, true), CODE_NOT_FOUND);
+    assert_said(f, "after its workers were gone");
     play_round(f, "running", 1);
 }
 
@@ -490,6 +500,7 @@ static void a_loan_or_an_expendable_part_deletes_only_ended_jobs(void **state)
     make_used_part(f, "silent", "");
     make_used_part(f, "ended", "");
     rig_end(&f->rig, 0, "ended");
+    rig_lose(&f->rig, 0);
     f->spec.rules.world_size = 8;
     create(f, 0, "job", 0);
     rig_advance(&f->rig, DEFAULT_JOB_TIMEOUT_MS);
