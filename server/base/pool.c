@@ -1,5 +1,6 @@
 #include "base/pool.h"
 
+#include <malloc.h>
 #include <stddef.h>
 #include <stdlib.h>
 #include <string.h>
@@ -134,6 +135,12 @@ void pool_trim(struct pool *pool, uint64_t kept_max)
 {
     free_kept(pool, pool->idle, kept_max);
     free_kept(pool, pool->recent, kept_max);
+}
+
+void pool_trim_heap(struct pool *pool)
+{
+    pool_trim(pool, 0);
+    malloc_trim(0);
 }
 
 void pool_age(struct pool *pool)

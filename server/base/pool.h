@@ -36,5 +36,8 @@ void pool_free_block(void *block, uint64_t bytes);
 /* Frees kept blocks until at most kept_max bytes are kept. */
 void pool_trim(struct pool *pool, uint64_t kept_max);
 
+/* Frees all kept blocks, and makes malloc() give its free memory back to the system. */
+void pool_trim_heap(struct pool *pool);
+
 /* Frees the kept blocks that nobody has used since the last call. */
 void pool_age(struct pool *pool);

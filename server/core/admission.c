@@ -4,7 +4,7 @@
  *
  *     (retain_rounds + 1) × S     for the sums of its closed rounds, and of the one that closes
  *   + min(P, S + 16 × E)          for all pushes of a round, or for one push and accumulators
- *   + its lists                   for nodes, rounds and the keys of pushes
+ *   + its lists                   for nodes, rounds, push keys, and what a store keeps of them
  *
  * Exceptions:
  *   - With a quorum, a push counts only if its worker becomes final. So it cannot be folded early,
@@ -21,7 +21,8 @@
 enum {
     /* An exact sum of floats has 8 bytes, and 8 more if its terms differ much in size. */
     ACCUMULATOR_ELEMENT_BYTES = 16,
-    EXTREME_ELEMENT_BYTES = 512,  /* no sum of any values needs more: see fold/wide.h */
+    EXTREME_ELEMENT_BYTES = 512, /* no sum of any values needs more: see fold/wide.h */
+    WIDE_BLOCK_BYTES = FOLD_BLOCK * EXTREME_ELEMENT_BYTES, /* the first step of such growth */
     ACCUMULATOR_NODE_BYTES = 768, /* an accumulator without its elements, and its padding */
     TERM_BYTES = sizeof(struct term) + sizeof(float), /* with a scale for a few elements */
     SMALL_ACCUMULATORS_BYTES = 1 << 20,
@@ -84,7 +85,7 @@ void admission_plan(struct part *part)
     const bool early = is_better_folded_early(part, all);
     const bool is_small = all_accumulators(part) <= SMALL_ACCUMULATORS_BYTES && !part->helper &&
                           part->rules.quorum == workers && declared == 0;
-    part->list_bytes += rounds_list_bytes(part);
+    part->list_bytes += rounds_list_bytes(part, terms);
     part->needs =
         (struct room){.sums = part->helper ? part->grads_bytes + part->rests_bytes : all_sums(part),
                       .staging = early ? one_push(part) : all,
@@ -117,7 +118,8 @@ struct room admission_room_for_pushes(const struct part *part, uint64_t open_byt
         room.accumulators = all_accumulators(part);
     else if (is_stuck && room.accumulators <= all_accumulators(part) / ACCUMULATOR_ELEMENT_BYTES *
                                                   EXTREME_ELEMENT_BYTES)
-        room.accumulators *= 2;
+        room.accumulators +=
+            most(left_of(room.accumulators, all_accumulators(part)), WIDE_BLOCK_BYTES);
     else if (is_stuck) /* the system has no memory for accumulators */
         room.staging = most(room.staging, open_bytes + cost);
     room.staging = most(room.staging, cost);

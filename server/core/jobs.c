@@ -326,8 +326,6 @@ void parts_remove(struct core *core, struct part *part)
     struct job *job = part->job;
     list_remove(&part->link);
     list_remove(&part->of_job);
-    if (core->defaulter == part)
-        core->defaulter = NULL;
     memory_release(&core->memory, part);
     core->kept_record_bytes -= record_room_kept(part);
     if (--job->n_parts > 0)

@@ -1,5 +1,9 @@
 #include "core/memory.h"
 
+enum {
+    HEAP_TRIM_BYTES = 1 << 20 /* less free memory may stay with malloc() */
+};
+
 /* -- Reservations -- */
 
 uint64_t room_bytes(const struct part *part, const struct room *room)
@@ -50,7 +54,9 @@ static void set_room(struct memory *memory, struct part *part, const struct room
 {
     struct job *job = part->job;
     /* Nobody counts lists and accumulators while they grow, so all of their room is in use. */
-    memory->used -= part->reserved_bytes - part->room.sums - part->room.staging;
+    const uint64_t uncounted = part->reserved_bytes - part->room.sums - part->room.staging;
+    memory->used -= uncounted;
+    memory->freed += left_of(uncounted, own - room->sums - room->staging);
     memory->lent -= lent_to(part);
     if (part->expendable)
         job->expendable_bytes += own - part->reserved_bytes;
@@ -118,12 +124,16 @@ void memory_use(struct memory *memory, struct part *part, enum use use, uint64_t
 {
     add_use(memory, part, use, bytes);
     memory->used += bytes;
+    if (bytes <= POOL_SMALL_BYTES)
+        memory->freed = left_of(memory->freed, bytes);
 }
 
 void memory_end_use(struct memory *memory, struct part *part, enum use use, uint64_t bytes)
 {
     add_use(memory, part, use, -bytes);
     memory->used -= bytes;
+    if (bytes <= POOL_SMALL_BYTES)
+        memory->freed += bytes;
 }
 
 void memory_pin(struct memory *memory, struct part *part, uint64_t bytes)
@@ -142,7 +152,11 @@ void memory_unpin(struct memory *memory, struct part *part, uint64_t bytes)
 
 void memory_trim(struct memory *memory)
 {
-    pool_trim(&memory->pool, left_of(memory->max, memory->used));
+    if (memory->freed >= HEAP_TRIM_BYTES && memory->used + memory->freed > memory->max) {
+        pool_trim_heap(&memory->pool);
+        memory->freed = 0;
+    }
+    pool_trim(&memory->pool, left_of(memory->max, memory->used + memory->freed));
 }
 
 void *memory_take_block(struct memory *memory, uint64_t bytes)

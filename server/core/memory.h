@@ -30,6 +30,7 @@ struct memory {
     uint64_t pinned;   /* sums that views show */
     uint64_t lent;     /* what parts use beyond their room */
     uint64_t used;     /* tensors that exist, and the room for lists and accumulators */
+    uint64_t freed;    /* of small blocks, lists and accumulators: malloc() may still have it */
     struct pool pool;  /* keeps free blocks, within what `used` leaves */
     enum need need;    /* of new reservations that exceed `max`, until the next step */
     uint64_t wanted;   /* the largest loan that was refused since the last step */
@@ -95,8 +96,8 @@ void memory_end_use(struct memory *memory, struct part *part, enum use use, uint
 void memory_pin(struct memory *memory, struct part *part, uint64_t bytes);
 void memory_unpin(struct memory *memory, struct part *part, uint64_t bytes);
 
-/* Frees the blocks that the pool keeps beyond the memory. Call it after memory_use(), before memory
- * is allocated outside the pool. */
+/* Frees what the pool and malloc() keep beyond the memory. Call it after memory_use(), before
+ * memory is allocated outside the pool. */
 void memory_trim(struct memory *memory);
 
 /* Returns a block of the pool for bytes that memory_use() has counted. NULL: the system has no

@@ -134,12 +134,6 @@ void reclaim_memory(struct core *core, struct update *update)
         ;
     memory->need = NEED_NONE;
     memory->wanted = 0;
-    if (core->defaulter != NULL && memory_is_overdrawn(memory))
-        take_part(
-            core, update, core->defaulter,
-            "the part was deleted: its sums have extreme values, and need memory that another "
-            "job has reserved (--memory)");
-    core->defaulter = NULL;
     if (core->has_too_many_jobs && oldest_gone_job(core) != NULL)
         take_job(core, update, oldest_gone_job(core));
     core->has_too_many_jobs = false;

@@ -33,6 +33,7 @@ struct term;
 enum {
     PUSH_INLINE_BYTES = 1024,       /* larger bodies have memory of their own */
     RECORD_OWN_BYTES = 128,         /* a record needs no more, without its lists and tensors */
+    RECORD_TERM_BYTES = 16,         /* each tensor in the list of a push */
     RECORD_TENSOR_BYTES = 64 * 1024 /* a store may copy smaller tensors, and needs room for them */
 };
 

@@ -56,8 +56,7 @@ static enum code restore_part(struct core *core, const struct record *record, ui
 static void fit_pushes(struct core *core, struct round *round, uint64_t now_ms)
 {
     struct part *part = round->part;
-    while (round->state == ROUND_OPEN && round->staged_bytes > part->room.staging &&
-           memory_is_overdrawn(&core->memory)) {
+    while (round->staged_bytes > part->room.staging && memory_is_overdrawn(&core->memory)) {
         const uint64_t before = round->staged_bytes;
         schedule_restored_push(core, round, now_ms);
         if (round->staged_bytes < before)
@@ -113,7 +112,6 @@ static enum code restore_push(struct core *core, const struct record *record, st
     push_restore_staging(core, push, record->push.body);
     round_count_push(round, push);
     round_take_push(core, round, push, now_ms);
-    fit_pushes(core, round, now_ms);
     return CODE_OK;
 }
 
@@ -213,6 +211,9 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
 {
     core->now_ms = now_ms;
     enum code code = restore(core, record, now_ms, error);
+    if (code == CODE_OK && core->memory.lent > 0 && memory_is_overdrawn(&core->memory))
+        list_each (link, &core->parts)
+            fit_pushes(core, round_open(list_entry(link, struct part, link)), now_ms);
     if (code == CODE_OK)
         note_restored(part_of(core, record->part));
     list_init(&core->records); /* a store has them already */

@@ -37,15 +37,23 @@ static uint64_t unclosed_bytes(const struct part *part)
            (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0);
 }
 
-uint64_t rounds_list_bytes(const struct part *part)
+/* A store has its log in memory, with records that are over, and twice while it is renewed. */
+static uint64_t log_bytes(const struct part *part, uint64_t record_bytes)
 {
-    return (part->rules.retain_rounds + UNCLOSED) * kept_bytes(part) +
+    return part->rules.durability == DURABILITY_SERVER ? 3 * record_bytes : 0;
+}
+
+uint64_t rounds_list_bytes(const struct part *part, uint64_t terms)
+{
+    const uint64_t records = least(terms, UINT32_MAX) * RECORD_TERM_BYTES;
+    return (part->rules.retain_rounds + UNCLOSED) * (kept_bytes(part) + log_bytes(part, records)) +
            UNCLOSED * unclosed_bytes(part);
 }
 
 uint64_t rounds_key_bytes(const struct part *part, uint64_t pushes)
 {
-    return (part->rules.retain_rounds + UNCLOSED) * pushes * KEY_BYTES;
+    return (part->rules.retain_rounds + UNCLOSED) * pushes *
+           (KEY_BYTES + log_bytes(part, RECORD_OWN_BYTES));
 }
 
 static void free_unclosed(struct round *round)

@@ -57,9 +57,9 @@ struct round {
     struct record carried;   /* RECORD_RESTS */
 };
 
-/* What the rounds that exist at a time need: without tensors and keys, and for the keys of so many
- * pushes in each round. */
-uint64_t rounds_list_bytes(const struct part *part);
+/* What the rounds that exist at a time need apart from tensors: for so many contributions in each
+ * round, and for the keys of so many pushes. Both include the log of a store. */
+uint64_t rounds_list_bytes(const struct part *part, uint64_t terms);
 uint64_t rounds_key_bytes(const struct part *part, uint64_t pushes);
 
 /* Adds an open round to the part. NULL: no memory. */

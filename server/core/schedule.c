@@ -282,9 +282,9 @@ void schedule_restored_push(struct core *core, struct round *round, uint64_t now
 {
     struct update *update = &core->restoring;
     list_init(&update->actions);
-    if (round->state == ROUND_OPEN && may_read_out_complete(round))
+    if (may_read_out_complete(round))
         (void)serve_round(core, update, round, now_ms);
-    else if (round->state == ROUND_OPEN)
+    else
         schedule_early(core, update, round->part);
     run_folds(core, update, now_ms);
 }

@@ -13,7 +13,7 @@
  *
  * What can go wrong:
  *   5   sums of extreme values need larger accumulators     as 3, and else 6
- *       the same, while a creditor waits                    the next step deletes the part */
+ *       the same, and the loan stays: no room is left       the pushes of creditors are refused */
 #include "core/interrupted.h"
 #include "core/state.h"
 
@@ -66,8 +66,13 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
     const struct push *push = peer->intake.push;
     struct part *part = push->part;
     const uint64_t cost = push_cost(push);
-    if (!needs_no_staging(push) && !list_empty(&part->job->creditor))
-        return false;
+    if (!needs_no_staging(push) && !list_empty(&part->job->creditor)) {
+        if (core->has_stuck_loan)
+            intake_refuse(core, update, peer, CODE_RESOURCE_EXHAUSTED,
+                          "the memory of the job is still lent to a round whose sums have extreme "
+                          "values (--memory)");
+        return core->has_stuck_loan;
+    }
     if (needs_no_staging(push) || memory_fits_room(part, USE_STAGING, cost) ||
         (can_repay(part, cost) && memory_can_lend(&core->memory, cost))) {
         grant_staging(core, update, peer);
@@ -93,7 +98,8 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
     return true;
 }
 
-/* Makes the part give back the staging that it has borrowed. */
+/* Makes the part give back the staging that it has borrowed. Larger accumulators for a few extreme
+ * values may exceed the memory a little. */
 static void recall_loan(struct core *core, struct update *update, struct part *part)
 {
     while (!memory_fits_room(part, USE_STAGING, 0) && interrupted_end_first(core, part))
@@ -101,22 +107,30 @@ static void recall_loan(struct core *core, struct update *update, struct part *p
     while (!memory_fits_room(part, USE_STAGING, 0) && !schedule_early(core, update, part)) {
         const struct room room = admission_room_for_pushes(part, part->staged_bytes, 0);
         const uint64_t more = room_bytes(part, &room) - part->reserved_bytes;
-        if (round_open(part)->stuck && more > memory_unreserved(&core->memory)) {
-            core->defaulter = part;
+        struct memory *memory = &core->memory;
+        const bool is_gone = job_is_gone(core, part->job);
+        if (round_open(part)->stuck && !is_gone &&
+            memory->reserved + memory->pinned + more > memory->max + memory->max / 32) {
+            core->has_stuck_loan = true;
             return;
         }
         admission_set_room(core, part, &room);
+        if (is_gone && memory_is_overbooked(memory)) {
+            memory->need = NEED_ADMISSION;
+            return;
+        }
     }
 }
 
 static void recall_loans(struct core *core, struct update *update)
 {
+    core->has_stuck_loan = false;
     list_each (link, &core->parts)
         if (memory_is_overdrawn(&core->memory))
             recall_loan(core, update, list_entry(link, struct part, link));
     if (memory_is_overdrawn(&core->memory))
         return;
-    core->defaulter = NULL;
+    core->has_stuck_loan = false;
     list_each (link, &core->creditors)
         list_remove(link);
 }

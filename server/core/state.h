@@ -41,7 +41,7 @@ struct core {
 
     struct memory memory;
     struct list creditors;  /* struct job.creditor: jobs whose room is still lent to others */
-    struct part *defaulter; /* cannot give its loan back, and the next step deletes it; or NULL */
+    bool has_stuck_loan;    /* creditors would wait for ever */
     bool has_too_many_jobs; /* the next step deletes a job that is gone: see LIMIT_JOBS */
     struct lost_part losses[REMEMBERED_LOSSES]; /* a ring */
     unsigned n_losses;
@@ -264,8 +264,8 @@ bool schedule_early(struct core *core, struct update *update, struct part *part)
 void schedule_folded(struct core *core, const struct event *event, struct update *update);
 void schedule_stored(struct core *core, const struct event *event, struct update *update);
 
-/* Folds before the first step. The restored pushes of the round exceed its staging: folds what can
- * be folded. */
+/* Folds before the first step. The restored pushes of the open round exceed its staging: folds
+ * what can be folded. */
 void schedule_restored_push(struct core *core, struct round *round, uint64_t now_ms);
 
 /* The round was closed: closes it again. If memory is lacking, a later step does that. */
@@ -347,7 +347,7 @@ void remove_all_requests(struct core *core, struct update *update);
 
 static inline bool reclaim_is_due(const struct core *core)
 {
-    return core->memory.need != NEED_NONE || core->defaulter != NULL || core->has_too_many_jobs;
+    return core->memory.need != NEED_NONE || core->has_too_many_jobs;
 }
 
 /* Takes from others what the last step has promised to a part. */

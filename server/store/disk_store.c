@@ -49,17 +49,19 @@ enum {
     SCATTER = 2 /* the file of bodies may be so much longer than the bodies */
 };
 
-/* The copy of the log is memory outside of --memory, and exists twice while it is renewed. */
+/* The copy of the log is in memory. Jobs reserve that for their lists, so these always fit. Small
+ * bodies and records that are over come on top. */
 struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
 {
+    const uint64_t bodies = MIN(MAX(memory_bytes / 32, 8 << 20), 128 << 20);
     return (struct disk_store_sizes){
         .body_min = POOL_SMALL_BYTES + 1,
-        .log_bodies_max = 128 << 20,
+        .log_bodies_max = bodies,
         .piece = 1 << 20,
         .block = DISK_BLOCK,
         .ahead = 1 << 20,
-        .renew = 64 << 20,
-        .log_max = MIN(MAX(memory_bytes / 20, 256 << 20), STATE_LOG_BYTES_MAX / 2)};
+        .renew = bodies / 2,
+        .log_max = MIN(memory_bytes / 3 * 2 + 2 * bodies, STATE_LOG_BYTES_MAX / 2)};
 }
 
 /* A range of the file `tensors`: a body, or the sums or rests of a round. */

@@ -376,6 +376,21 @@ class Loans(MemoryCase):
         if not has_sanitizer(binary()):
             self.assertLess(self.peak_bytes() - before, memory)
 
+    def test_large_pushes_get_the_memory_of_small_ones(self):
+        memory, small = 128 * MIB, 48 * KIB
+        self.start(memory)
+        before, conn = self.peak_bytes(), self.connect()
+        self.ok(self.create(conn, "small", small, round_bytes=100 * MIB, durability=2))
+        for _ in range(2000):
+            self.ok(self.push(conn, "small", small))
+        self.ok(self.create(conn, "later", 4))  # its lists lie behind the bodies in the heap
+        self.ok(conn.call("delete_job", job="small"))
+        self.ok(self.create(conn, "large", 19 * MIB, 3))
+        for round in range(4):
+            self.play(conn, "large", 19 * MIB, round, 3)
+        if not has_sanitizer(binary()):
+            self.assertLess(self.peak_bytes() - before, memory)
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -44,24 +44,14 @@ static void check_job(struct sim *sim, struct model_job *job)
         sim_fail(sim, "%s keeps %" PRIu64 " rounds, not %" PRIu64, job->plan->name, kept, should);
 }
 
-static bool has_extreme_values(const struct sim *sim)
-{
-    for (unsigned i = 0; i < sim->plan.n_jobs; i++)
-        if (!plan_has_plain_values(&sim->plan.jobs[i]))
-            return true;
-    return false;
-}
-
-/* A push without a body always gets staging. A restart folds in other groups than the earlier core,
- * and extreme values can then need larger accumulators. */
+/* A push without a body always gets staging. Extreme values can need a little more. */
 static void check_memory(struct sim *sim, const struct core_stats *s)
 {
     const struct core *core = sim->rig.core;
     const struct memory *m = &core->memory;
     const uint64_t max = m->max + s->bodies_receiving * sizeof(struct push);
-    const bool is_settled =
-        list_empty(&core->creditors) && !reclaim_is_due(core) &&
-        !(sim->crashes > 0 && memory_is_overbooked(m) && has_extreme_values(sim));
+    const bool is_settled = list_empty(&core->creditors) && !reclaim_is_due(core) &&
+                            !(memory_is_overbooked(m) && plan_has_extreme_values(&sim->plan));
     const uint64_t tensors = s->staging_used + s->results_used + s->accumulators_used;
     sim->recalls += !list_empty(&core->creditors);
     if (is_settled && m->reserved + m->pinned + m->lent > max)

@@ -131,7 +131,7 @@ static bool push_may_be_refused(struct sim *sim, const struct request *r, const 
 {
     switch (reply->error.code) {
     case CODE_RESOURCE_EXHAUSTED:
-        return reply->lack != LACK_NONE && !is_honest(r);
+        return reply->lack != LACK_NONE ? !is_honest(r) : plan_has_extreme_values(&sim->plan);
     case CODE_NOT_FOUND:
         return r->admitted != NULL && r->admitted->just_deleted;
     case CODE_UNAVAILABLE:
@@ -251,7 +251,7 @@ void expect_taken(struct sim *sim, const struct part *part)
 {
     struct model_job *job = model_find(&sim->model, part->job->name);
     sim_say(sim, "server: %s", part->taken_for);
-    if (!is_silent(sim, job) && plan_has_plain_values(job->plan))
+    if (!is_silent(sim, job))
         sim_fail(sim, "%s is deleted while it is in use", job->plan->name);
     sim->jobs_taken++;
     delete_job(sim, job);

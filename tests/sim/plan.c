@@ -130,6 +130,14 @@ bool plan_has_plain_values(const struct plan_job *job)
     return job->small_integers || (!job->weighted && job->values <= VALUES_SPREAD_24);
 }
 
+bool plan_has_extreme_values(const struct plan *plan)
+{
+    for (unsigned i = 0; i < plan->n_jobs; i++)
+        if (!plan_has_plain_values(&plan->jobs[i]))
+            return true;
+    return false;
+}
+
 /* Plenty, or what some of the jobs reserve, with nothing or little to lend. */
 static void make_memory(struct plan *plan, struct random *r)
 {

@@ -66,4 +66,6 @@ uint64_t plan_needed_bytes(const struct plan_job *job);
 /* True if the job's sums fit two doubles each. */
 bool plan_has_plain_values(const struct plan_job *job);
 
+bool plan_has_extreme_values(const struct plan *plan);
+
 void plan_make(struct plan *plan, struct random *random);

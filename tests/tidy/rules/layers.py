@@ -48,9 +48,9 @@ PURE_HEADERS = {
 SYSTEM_ONLY = {
     "include/gradfold": {"stdbool.h", "stddef.h", "stdint.h"},
     # memory and files
-    "server/base": PURE_HEADERS | {"dirent.h", "fcntl.h", "grp.h", "linux/magic.h", "pwd.h",
-                                   "sys/mman.h", "sys/stat.h", "sys/statvfs.h", "sys/vfs.h",
-                                   "unistd.h"},
+    "server/base": PURE_HEADERS | {"dirent.h", "fcntl.h", "grp.h", "linux/magic.h", "malloc.h",
+                                   "pwd.h", "sys/mman.h", "sys/stat.h", "sys/statvfs.h",
+                                   "sys/vfs.h", "unistd.h"},
     "server/fold": PURE_HEADERS | {"immintrin.h", "cpuid.h"},
     "server/core": PURE_HEADERS | {"xxhash.h"},
     # sockets, but no event loop

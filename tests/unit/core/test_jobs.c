@@ -200,10 +200,17 @@ static void deleting_a_part_leaves_the_others(void **state)
     assert_null(core_find_job(f->rig.core, "job"));
 }
 
+static void unlimit_memory(struct fixture *f)
+{
+    rig_free(&f->rig);
+    assert_true(rig_init(&f->rig, &(struct core_config){.fold_tasks = 1}));
+}
+
 static void a_job_has_a_bounded_number_of_parts(void **state)
 {
     struct fixture *f = *state;
     char name[16];
+    unlimit_memory(f);
     f->spec.name = name;
     for (int i = 0; i < LIMIT_PARTS; i++) {
         snprintf(name, sizeof name, "%d", i);
@@ -230,8 +237,7 @@ static int create_jobs(struct fixture *f, const char *prefix)
 static void the_number_of_jobs_is_limited_and_an_ended_job_makes_room(void **state)
 {
     struct fixture *f = *state;
-    rig_free(&f->rig);
-    assert_true(rig_init(&f->rig, &(struct core_config){.fold_tasks = 1}));
+    unlimit_memory(f);
     assert_int_equal(create_jobs(f, "b"), LIMIT_JOBS);
     expect_refusal(f, CODE_RESOURCE_EXHAUSTED, "4096 jobs exist already");
     rig_advance(&f->rig, 1);

@@ -6,7 +6,7 @@
 enum {
     ELEMENTS = 256 * 1024,
     MODEL = ELEMENTS * sizeof(float), /* 1 MiB */
-    LISTS_MAX = MODEL / 4,            /* what a job needs beside its tensors */
+    LISTS_MAX = MODEL / 2,            /* what a job needs beside its tensors */
     MEMORY = 32 * MODEL,
     WEEK_MS = 7 * 86400 * 1000
 };
@@ -265,7 +265,7 @@ static void the_keys_of_very_many_pushes_are_a_new_admission(void **state)
         rig_push(&f->rig, 0, offer_empty(0, n++, false), NULL);
     } while (rig_last(&f->rig)->error.code == CODE_OK && n < MODEL);
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
-    assert_in_range(n, 1000, MODEL / sizeof(struct key));
+    assert_in_range(n, 200, MODEL / sizeof(struct key));
 }
 
 static void only_so_many_rounds_are_closing_at_a_time(void **state)
@@ -322,14 +322,63 @@ static void values_that_differ_much_in_size_fit_the_accumulators(void **state)
     assert_int_equal(f->rig.rounds_closed, 1);
 }
 
-static void a_borrower_with_extreme_values_fails_instead_of_the_new_job(void **state)
+static void a_loan_that_extreme_values_keep_loses_nothing(void **state)
 {
     struct fixture *f = *state;
     borrow(f, (const float[]){1e30F, 1, 1e-30F});
     assert_int_equal(create(f, 1, "new", left(f) - 4 * MODEL - LISTS_MAX), CODE_OK);
-    assert_int_equal(push(f, "borrower", 12, 1, true), CODE_NOT_FOUND);
-    assert_said(f, "its sums have extreme values");
+    assert_int_equal(push(f, "new", 0, 1, true), CODE_RESOURCE_EXHAUSTED);
+    assert_said(f, "still lent to a round whose sums have extreme values");
+    rig_close(&f->rig, 0, "borrower", 0);
+    rig_pull(&f->rig, 0, &(struct pull_offer){.job = "borrower"});
+    assert_int_equal(rig_last(&f->rig)->contributions[W], 12);
     play_round(f, "new", 1);
+}
+
+static void one_extreme_value_does_not_keep_a_loan(void **state)
+{
+    static const uint64_t half[] = {ELEMENTS / 2};
+    static const struct contribution w = {.node = W, .dtype = DTYPE_F64, .shape = half, .ndim = 1};
+    static double body[ELEMENTS / 2];
+    struct fixture *f = *state;
+    f->nodes[W] = (struct node_spec){"w", DTYPE_F64, w.shape, 1, true, 0, false};
+    f->spec.rules.world_size = 16;
+    create(f, 0, "job", 0);
+    for (uint32_t worker = 0; worker < 16; worker++) {
+        struct push_offer offer = offer_of("job", worker, 1, true);
+        offer.contributions = &w;
+        body[0] = worker == 1 ? 1e-25 / 3 : 1.0 / (3 + worker);
+        if (worker == 12)
+            take_memory(f, 0);
+        rig_push(&f->rig, 0, &offer, body);
+        assert_code(rig_last(&f->rig), CODE_OK);
+    }
+    assert_int_equal(f->rig.rounds_closed, 1);
+}
+
+static void a_restart_recalls_a_loan_before_a_later_job_fills_its_room(void **state)
+{
+    struct fixture *f = *state;
+    borrow(f, (const float[]){1, 1, 1});
+    take_memory(f, 0);
+    rig_kill(&f->rig);
+    assert_int_equal(rig_revive(&f->rig, &config, NULL), CODE_OK);
+    assert_int_equal(stats(f).memory_lent, 0);
+}
+
+static void the_log_of_many_retained_tensors_is_reserved(void **state)
+{
+    static struct node_spec nodes[10000];
+    struct fixture *f = *state;
+    for (size_t i = 0; i < 10000; i++)
+        nodes[i] = (struct node_spec){"", DTYPE_F32, NULL, 0, true, 0, false};
+    f->spec.nodes = nodes;
+    f->spec.n_nodes = 10000;
+    f->spec.rules = rig_rules(64);
+    f->spec.rules.retain_rounds = 8;
+    assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
+    f->spec.rules.durability = DURABILITY_MEMORY;
+    assert_int_equal(create(f, 0, "job", 0), CODE_OK);
 }
 
 static void extreme_values_get_more_room_or_a_sentence(void **state)
@@ -545,7 +594,10 @@ int main(void)
         TEST(only_so_many_rounds_are_closing_at_a_time),
         TEST(a_new_job_gets_lent_memory_when_the_borrower_has_folded),
         TEST(values_that_differ_much_in_size_fit_the_accumulators),
-        TEST(a_borrower_with_extreme_values_fails_instead_of_the_new_job),
+        TEST(a_loan_that_extreme_values_keep_loses_nothing),
+        TEST(one_extreme_value_does_not_keep_a_loan),
+        TEST(a_restart_recalls_a_loan_before_a_later_job_fills_its_room),
+        TEST(the_log_of_many_retained_tensors_is_reserved),
         TEST(extreme_values_get_more_room_or_a_sentence),
         TEST(unread_sums_borrow_memory_or_stall_only_their_job),
         TEST(free_blocks_go_back_to_the_system_after_a_minute),

@@ -41,7 +41,7 @@ def run_bytes(nodes: Sequence[Node], world_size: int) -> int:
 
 def version_bytes(size: int) -> int:
     """The memory of a version of a Store that has so many bytes."""
-    return size + min(size, UNDER_WAY * CHUNK) + 2 * _NODE * (size // CHUNK)
+    return size + min(size, UNDER_WAY * CHUNK) + 4 * _NODE * (size // CHUNK)
 
 
 class Reservation:
