@@ -19,6 +19,7 @@ from torch.distributed import _functional_collectives
 
 import gradfold
 
+PACKAGE = os.path.join(HERE, "../../client/python")
 SUM, AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
 
 
@@ -155,6 +156,25 @@ def test_a_job_takes_little_memory_and_gives_it_back(far, name):
     assert (job["state"], job["helper"], job["world_size"]) == ("finished", False, 2)
 
 
+# These tests want the name or the words of gloo.
+ONLY_FOR_GLOO = {"test_barrier_timeout_full_group", "test_ddp_logging_data_cpu",
+                 "test_monitored_barrier_gloo", "test_monitored_barrier_gloo_rank_0_timeout",
+                 "test_monitored_barrier_gloo_subgroup"}
+
+
+@pytest.mark.training
+def test_the_tests_of_pytorch_pass(far):
+    pytest.importorskip("expecttest")
+    lines = subprocess.run(
+        [sys.executable, os.path.join(HERE, "pytorch_suite.py")], stdout=subprocess.PIPE, text=True,
+        check=True, env={**os.environ, "GRADFOLD_SERVER": far.where, "PYTHONPATH": PACKAGE}
+    ).stdout.splitlines()
+    print(f"figure: PyTorch's tests for backends: {lines[-1]}")
+    assert [line for line in lines
+            if line.startswith("failed") and line.split()[1] not in ONLY_FOR_GLOO] == []
+    assert int(lines[-1].split()[0]) >= 80
+
+
 PROGRAM = """
 import sys
 import torch
@@ -177,7 +197,7 @@ def test_plain_torchrun_needs_no_import_and_no_server(tmp_path):
                 capture_output=True, text=True, check=False, timeout=5 * ranks.SECONDS,
                 env={**os.environ, "GRADFOLD_SERVER": "", "TMPDIR": short, "XDG_STATE_HOME": short,
                      "PATH": f"{BIN[0]}:{os.environ['PATH']}",
-                     "PYTHONPATH": os.path.join(HERE, "../../client/python")})
+                     "PYTHONPATH": PACKAGE})
         finally:
             stop_servers(Path(short))
     assert done.returncode == 0 and done.stdout == "the sum is 1.0\n" * 3, done.stderr

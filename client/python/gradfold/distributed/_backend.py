@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from . import _collectives as collectives
 from . import _private
-from ._collectives import Operation, Tensors, flat
+from ._collectives import Operation, Tensors
 from ._group import Group
 from ._members import Members, meet
 from ._messages import Messages
@@ -116,9 +116,15 @@ class Backend(_private.Backend):
     def _work(self, title: str, inputs: Tensors, outputs: Tensors) -> Work:
         return Work(f"{self._name}:{title}", inputs, outputs)
 
-    def _start(self, title: str, inputs: Tensors, outputs: Tensors,
-               body: Callable[[Group], Any]) -> Work:
-        return self._line.submit(self._work(title, inputs, outputs), lambda: body(self._group))
+    def _start(self, title: str, inputs: Tensors, outputs: Tensors, collective: Callable[..., None],
+               *calls: Sequence[Any]) -> Work:
+        """calls: the arguments that follow the group, for each call of the collective"""
+
+        def body() -> None:
+            for arguments in calls:
+                collective(self._group, *arguments)
+
+        return self._line.submit(self._work(title, inputs, outputs), body)
 
     def _root(self, options: Any) -> int:
         return self._rank(options.rootRank)
@@ -138,20 +144,19 @@ class Backend(_private.Backend):
     def allreduce_coalesced(self, tensors: Tensors, options: Any) -> Work:
         operation = _operation(options, tensors)
         title = "sparse_all_reduce" if any(one.is_sparse for one in tensors) else "all_reduce"
-        return self._start(title, tensors, tensors, lambda group: [
-            collectives.all_reduce(group, tensor, operation) for tensor in tensors])
+        return self._start(title, tensors, tensors, collectives.all_reduce,
+                           *((tensor, operation) for tensor in tensors))
 
     def reduce(self, tensors: Tensors, options: Any) -> Work:
         arguments = _only(tensors), _operation(options, tensors), self._root(options)
-        return self._start("reduce", tensors, tensors,
-                           lambda group: collectives.reduce(group, *arguments))
+        return self._start("reduce", tensors, tensors, collectives.reduce, arguments)
 
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], options: Any) -> Work:
         output, rows, operation = _only(outputs), _only(inputs), _operation(options, outputs)
         _check("reduce_scatter", rows, self._size, output, times=0)
         _check("reduce_scatter", [rows[self._group.me]], 1, output)
-        return self._start("reduce_scatter", rows, outputs,
-                           lambda group: collectives.reduce_scatter(group, output, rows, operation))
+        return self._start("reduce_scatter", rows, outputs, collectives.reduce_scatter,
+                           (output, rows, operation))
 
     def reduce_scatter_single(self, output: torch.Tensor, tensor: torch.Tensor,
                               options: Any) -> Work:
@@ -162,17 +167,14 @@ class Backend(_private.Backend):
         operation = _operation(options, outputs)
         for output, tensor in zip(outputs, inputs):
             _check("reduce_scatter", [tensor], 1, output, times=self._size)
-        return self._start("reduce_scatter", inputs, outputs, lambda group: [
-            collectives.reduce_scatter(
-                group, output, flat(tensor).view(self._size, output.numel()).unbind(), operation)
-            for output, tensor in zip(outputs, inputs)])
+        return self._start("reduce_scatter", inputs, outputs, collectives.reduce_scatter_single,
+                           *((*pair, operation) for pair in zip(outputs, inputs)))
 
     # -- Bytes ------------------------------------------------------------------------------------
 
     def broadcast(self, tensors: Tensors, options: Any) -> Work:
         arguments = _only(tensors), self._root(options)
-        return self._start("broadcast", tensors, tensors,
-                           lambda group: collectives.broadcast(group, *arguments))
+        return self._start("broadcast", tensors, tensors, collectives.broadcast, arguments)
 
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, options: Any) -> Work:
         return self.allgather_coalesced([[output] for output in _only(outputs)], [_only(inputs)],
@@ -184,8 +186,8 @@ class Backend(_private.Backend):
         for column, tensor in zip(columns, inputs):
             _check("all_gather", column, self._size, tensor, times=0)
             _check("all_gather", [column[self._group.me]], 1, tensor)
-        return self._start("all_gather", inputs, sum(map(list, outputs), []), lambda group: [
-            collectives.all_gather(group, *pair) for pair in zip(columns, inputs)])
+        return self._start("all_gather", inputs, [one for row in outputs for one in row],
+                           collectives.all_gather, *zip(columns, inputs))
 
     def all_gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Work:
         return self.all_gather_single_coalesced([output], [tensor], options)
@@ -193,15 +195,14 @@ class Backend(_private.Backend):
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, _: Any) -> Work:
         for output, tensor in zip(outputs, inputs):
             _check("all_gather", [output], 1, tensor, times=self._size)
-        return self._start("all_gather", inputs, outputs, lambda group: [
-            collectives.all_gather_single(group, *pair) for pair in zip(outputs, inputs)])
+        return self._start("all_gather", inputs, outputs, collectives.all_gather_single,
+                           *zip(outputs, inputs))
 
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, options: Any) -> Work:
         tensor, root = _only(inputs), self._root(options)
         rows = _only(outputs) if root == self._group.me else []
         _check("gather", rows, self._size if root == self._group.me else 0, tensor)
-        return self._start("gather", inputs, rows,
-                           lambda group: collectives.gather(group, rows, tensor, root))
+        return self._start("gather", inputs, rows, collectives.gather, (rows, tensor, root))
 
     def gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Work:
         if self._root(options) != self._group.me:
@@ -213,14 +214,12 @@ class Backend(_private.Backend):
         output, root = _only(outputs), self._root(options)
         rows = _only(inputs) if root == self._group.me else []
         _check("scatter", rows, self._size if root == self._group.me else 0, output)
-        return self._start("scatter", rows, outputs,
-                           lambda group: collectives.scatter(group, output, rows, root))
+        return self._start("scatter", rows, outputs, collectives.scatter, (output, rows, root))
 
     def alltoall(self, outputs: Tensors, inputs: Tensors, _: Any) -> Work:
         for tensors in (outputs, inputs):
             _check("all_to_all", tensors, self._size, inputs[0], times=0)
-        return self._start("all_to_all", inputs, outputs,
-                           lambda group: collectives.all_to_all(group, outputs, inputs))
+        return self._start("all_to_all", inputs, outputs, collectives.all_to_all, (outputs, inputs))
 
     def all_to_all_single(self, output: torch.Tensor, tensor: torch.Tensor,
                           output_rows: List[int], input_rows: List[int], _: Any) -> Work:
@@ -228,21 +227,14 @@ class Backend(_private.Backend):
                            for whole, rows in ((output, output_rows), (tensor, input_rows)))
         for tensors in (outputs, inputs):
             _check("all_to_all", tensors, self._size, tensor, times=0)
-        return self._start("all_to_all", [tensor], [output],
-                           lambda group: collectives.all_to_all(group, outputs, inputs))
+        return self._start("all_to_all", [tensor], [output], collectives.all_to_all,
+                           (outputs, inputs))
 
     def barrier(self, options: Any) -> Work:
         """The options have a negative timeout if the program has given none."""
         seconds = options.timeout.total_seconds()
-
-        def body(group: Group) -> None:
-            usual, group.seconds = group.seconds, seconds if seconds >= 0 else group.seconds
-            try:
-                collectives.barrier(group)
-            finally:
-                group.seconds = usual
-
-        return self._start("barrier", [], [], body)
+        return self._start("barrier", [], [], collectives.barrier,
+                           (seconds if seconds >= 0 else None,))
 
     def monitored_barrier(self, options: Any, _wait_all_ranks: bool = False) -> None:
         self.barrier(options).wait()

@@ -5,7 +5,7 @@ outputs may share memory. Ranks are numbered within the group.
 """
 
 import hashlib
-from typing import Any, NamedTuple, Sequence
+from typing import Any, NamedTuple, Optional, Sequence
 
 import torch
 
@@ -84,6 +84,12 @@ def reduce_scatter(group: Group, output: torch.Tensor, inputs: Tensors,
             [[rank] for rank in group.all], output)
 
 
+def reduce_scatter_single(group: Group, output: torch.Tensor, tensor: torch.Tensor,
+                          operation: Operation) -> None:
+    rows = flat(tensor).view(len(group.all), output.numel()).unbind()
+    reduce_scatter(group, output, rows, operation)
+
+
 def _all_reduce_sparse(group: Group, tensor: torch.Tensor, operation: Operation) -> None:
     """The ranks gather their indices, and sum the rows that any of them has."""
     own = tensor.detach().cpu().coalesce()
@@ -121,8 +127,13 @@ def _gather_numbers(group: Group, call: str, numbers: Sequence[int]) -> Any:
             for row in _gather_bytes(group, call, mine, [mine.nbytes] * len(group.all))]
 
 
-def barrier(group: Group) -> None:
-    group.move("barrier()", [], {})
+def barrier(group: Group, seconds: Optional[float]) -> None:
+    """seconds: another timeout than that of the group"""
+    usual, group.seconds = group.seconds, group.seconds if seconds is None else seconds
+    try:
+        group.move("barrier()", [], {})
+    finally:
+        group.seconds = usual
 
 
 def broadcast(group: Group, tensor: torch.Tensor, root: int) -> None:

@@ -41,7 +41,8 @@ class Piece(NamedTuple):
 
 def bytes_of(tensor: torch.Tensor) -> Bytes:
     """The memory of a flat tensor."""
-    return tensor.view(torch.uint8).numpy() if tensor.numel() else np.empty(0, np.uint8)
+    data: Bytes = tensor.view(torch.uint8).numpy() if tensor.numel() else np.empty(0, np.uint8)
+    return data
 
 
 def host_empty(length: int, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
@@ -70,9 +71,8 @@ class Group:
             rank: Link(f"{members.name}-{max(rank, self.me)}", leads, members.describe(rank), wait)
             for rank in (self._local[1:] if leads else [self._leader])}
 
-    def wait(self, call: str, seconds: Optional[float] = None) -> Wait:
-        return Wait(self.members.describe(self.me), call,
-                    self.seconds if seconds is None else seconds, self.stop, self.show)
+    def wait(self, call: str) -> Wait:
+        return Wait(self.members.describe(self.me), call, self.seconds, self.stop, self.show)
 
     def show(self, text: Optional[str]) -> None:
         """Puts a warning on the web page of the job, or removes it."""
@@ -204,7 +204,7 @@ class Group:
             link.write(call.encode(), wait)
         link.read(wait)  # the leader has come. From now on, it has the timeout and the warnings
         wait.progress()
-        wait = self.wait(wait.call, math.inf)
+        wait = Wait(wait.who, wait.call, math.inf, self.stop)
         wait.is_quiet = True
         link.read(wait)  # the calls of this machine are equal
         with contextlib.suppress(Failure):

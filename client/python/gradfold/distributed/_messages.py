@@ -37,9 +37,9 @@ class _Route:
     def carry(self, data: Bytes, wait: Wait) -> None:
         """The sender sends the bytes, and the receiver fills them."""
         if not self._is_local:
-            pieces = ({0: data}, {}) if self._sends else ({}, {0: data})
             self._channel.exchange("send", wait, kind_for("bytes", "i64", "move", data.size),
-                                   [data.size], *pieces)
+                                   [data.size], sent={0: data} if self._sends else None,
+                                   received=None if self._sends else {0: data})
             return
         self._link = self._link or Link(self._name, self._sends, self._other, wait)
         if self._sends:
@@ -97,7 +97,8 @@ class Messages:
 
     def receive(self, work: Work, tensor: torch.Tensor, source: Optional[int], tag: int) -> Work:
         """The timeout begins when the program waits, because a recv() may be started early."""
-        group, waits = self._group, []
+        group = self._group
+        waits: List[Wait] = []
 
         def tick() -> None:
             waits[:] = waits or [group.wait(f"recv({tensor.nbytes} bytes, tag {tag})")]
@@ -111,7 +112,8 @@ class Messages:
                                                          name="gradfold", daemon=True)
                 self._receivers[rank].start()
             self._changed.notify_all()
-        self._deliver()
+            if self._kept or self._errors:  # the program must not wait for its device here
+                threading.Thread(target=self._deliver, name="gradfold").start()
         return work
 
     def close(self) -> List[Any]:

@@ -73,7 +73,8 @@ def _forward(name: str, to: str) -> None:
         _asked.work = None
         with contextlib.suppress(RuntimeError):  # some backends have no futures
             wrapper.get_future()
-        return original(wrapper) if _asked.work is None else getattr(_asked.work(), to)()
+        found: Any = _asked.work
+        return getattr(found(), to)() if found else original(wrapper)
 
     setattr(_Work, name, method)
 
@@ -127,7 +128,8 @@ def begin_event(title: str, inputs: Sequence[torch.Tensor]) -> Callable[[], None
     """Begins an event of the profiler. Returns a function that ends it, in any thread."""
     if not _autograd._profiler_enabled():
         return lambda: None
-    handle = _autograd._record_function_with_args_enter(title, *inputs)
+    begin: Any = _autograd._record_function_with_args_enter
+    handle = begin(title, *inputs)
     return lambda: _autograd._record_function_with_args_exit(handle)
 
 
