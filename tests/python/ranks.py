@@ -99,7 +99,7 @@ def run(body, machines, server, job="job", *, backend="gradfold", seconds=SECOND
                            for folder in (".", "../../client/python", "../integration"))
     places = [(machine, local) for machine, size in enumerate(machines) for local in range(size)]
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", path)  # for the process that is forked
+        patch.setenv("PYTHONPATH", path, prepend=os.pathsep)  # for the process that is forked
         processes = [_forks.Process(target=_rank, args=(body, rank, folder, {
             "RANK": str(rank), "WORLD_SIZE": str(len(places)), "GROUP_RANK": str(machine),
             "LOCAL_RANK": str(local), "LOCAL_WORLD_SIZE": str(machines[machine]),

@@ -19,7 +19,8 @@ from torch.distributed import _functional_collectives
 
 import gradfold
 
-PACKAGE = os.path.join(HERE, "../../client/python")
+PATH = os.pathsep.join(filter(None, [os.path.join(HERE, "../../client/python"),
+                                     os.environ.get("PYTHONPATH")]))
 SUM, AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
 
 
@@ -167,7 +168,7 @@ def test_the_tests_of_pytorch_pass(far):
     pytest.importorskip("expecttest")
     lines = subprocess.run(
         [sys.executable, os.path.join(HERE, "pytorch_suite.py")], stdout=subprocess.PIPE, text=True,
-        check=True, env={**os.environ, "GRADFOLD_SERVER": far.where, "PYTHONPATH": PACKAGE}
+        check=True, env={**os.environ, "GRADFOLD_SERVER": far.where, "PYTHONPATH": PATH}
     ).stdout.splitlines()
     print(f"figure: PyTorch's tests for backends: {lines[-1]}")
     assert [line for line in lines
@@ -197,7 +198,7 @@ def test_plain_torchrun_needs_no_import_and_no_server(tmp_path):
                 capture_output=True, text=True, check=False, timeout=5 * ranks.SECONDS,
                 env={**os.environ, "GRADFOLD_SERVER": "", "TMPDIR": short, "XDG_STATE_HOME": short,
                      "PATH": f"{BIN[0]}:{os.environ['PATH']}",
-                     "PYTHONPATH": PACKAGE})
+                     "PYTHONPATH": PATH})
         finally:
             stop_servers(Path(short))
     assert done.returncode == 0 and done.stdout == "the sum is 1.0\n" * 3, done.stderr
