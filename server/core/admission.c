@@ -4,7 +4,7 @@
  *
  *     (retain_rounds + 1) × S     for the sums of its closed rounds, and of the one that closes
  *   + min(P, S + 16 × E)          for all pushes of a round, or for one push and accumulators
- *   + its lists                   for nodes, rounds and the keys of pushes
+ *   + its lists                   for nodes, rounds, push keys, and what a store keeps of them
  *
  * Exceptions:
  *   - With a quorum, a push counts only if its worker becomes final. So it cannot be folded early,
@@ -22,7 +22,8 @@
 enum {
     /* An exact sum of floats has 8 bytes, and 8 more if its terms differ much in size. */
     ACCUMULATOR_ELEMENT_BYTES = 16,
-    EXTREME_ELEMENT_BYTES = 512,  /* no sum of any values needs more: see fold/wide.h */
+    EXTREME_ELEMENT_BYTES = 512, /* no sum of any values needs more: see fold/wide.h */
+    WIDE_BLOCK_BYTES = FOLD_BLOCK * EXTREME_ELEMENT_BYTES, /* the first step of such growth */
     ACCUMULATOR_NODE_BYTES = 768, /* an accumulator without its elements, and its padding */
     TERM_BYTES = sizeof(struct term) + sizeof(float), /* with a scale for a few elements */
     SMALL_ACCUMULATORS_BYTES = 1 << 20,
@@ -86,7 +87,7 @@ void admission_plan(struct part *part)
     const bool early = is_better_folded_early(part, all);
     const bool is_small = all_accumulators(part) <= SMALL_ACCUMULATORS_BYTES && !part->helper &&
                           part->rules.quorum == workers && declared == 0;
-    part->list_bytes += rounds_list_bytes(part);
+    part->list_bytes += rounds_list_bytes(part, terms);
     part->needs =
         (struct room){.sums = part->helper ? part->grads_bytes + part->rests_bytes : all_sums(part),
                       .staging = early ? one_push(part) : all,
@@ -120,7 +121,8 @@ struct room admission_room_for_pushes(const struct part *part, uint64_t open_byt
         room.accumulators = all_accumulators(part);
     else if (is_stuck && room.accumulators <= all_accumulators(part) / ACCUMULATOR_ELEMENT_BYTES *
                                                   EXTREME_ELEMENT_BYTES)
-        room.accumulators *= 2;
+        room.accumulators +=
+            most(left_of(room.accumulators, all_accumulators(part)), WIDE_BLOCK_BYTES);
     else if (is_stuck) /* the system has no memory for accumulators */
         room.staging = most(room.staging, open_bytes + cost);
     room.staging = most(room.staging, cost);
@@ -186,6 +188,12 @@ static uint64_t available(const struct core *core, enum need need)
     return left_of(core->memory.max, held_by_all(core, &all_jobs, need) + core->memory.pinned);
 }
 
+uint64_t core_memory_used(const struct core *core)
+{
+    const struct quota all_jobs = {.n = 0};
+    return held_by_all(core, &all_jobs, NEED_ADMISSION) + core->memory.pinned;
+}
+
 uint64_t core_memory_left(const struct core *core)
 {
     return available(core, NEED_ADMISSION);
@@ -208,22 +216,23 @@ enum code admission_check(const struct core *core, const struct job *job, const 
     const uint64_t has = job == NULL ? 0 : job->reserved_bytes;
     const uint64_t more = left_of(memory_of_job(job, part, room), has);
     const char *needs = job == NULL ? "the job needs" : "the job needs another";
+    const uint64_t mib = (more + (1 << 20) - 1) >> 20;
     if (more == 0)
         return CODE_OK;
     const uint64_t allowed =
         quota->bytes == 0 ? more : left_of(quota->bytes, held_by_all(core, quota, need_of(part)));
     const uint64_t free_bytes = available(core, need_of(part));
-    reply->lacks_memory = more > allowed || more > free_bytes;
+    reply->lack = more > allowed ? LACK_OF_QUOTA : more > free_bytes ? LACK_OF_MEMORY : LACK_NONE;
     if (more > allowed)
         return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
-                         "%s %" PRIu64 " bytes of memory, and %" PRIu64 " of the token's %" PRIu64
-                         " are free (gradfold token new --memory)",
-                         needs, more, allowed, quota->bytes);
+                         "%s %" PRIu64 " bytes (%" PRIu64 " MiB) of memory, and %" PRIu64
+                         " of the token's %" PRIu64 " are free (gradfold token new --memory)",
+                         needs, more, mib, allowed, quota->bytes);
     if (more > free_bytes)
         return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
-                         "%s %" PRIu64 " bytes of memory, and %" PRIu64 " of %" PRIu64
-                         " are free (--memory)",
-                         needs, more, free_bytes, core->memory.max);
+                         "%s %" PRIu64 " bytes (%" PRIu64 " MiB) of memory, and %" PRIu64
+                         " of %" PRIu64 " are free (--memory)",
+                         needs, more, mib, free_bytes, core->memory.max);
     return CODE_OK;
 }
 
@@ -256,5 +265,7 @@ enum code admission_continue(struct core *core, struct part *part, struct reply 
         return error_set(&reply->error, CODE_UNAVAILABLE, "%d rounds of the job are still closing",
                          LIMIT_CLOSING_ROUNDS);
     const struct room room = admission_room_for_round(part);
-    return admission_grow(core, part, &room, reply);
+    if (admission_grow(core, part, &room, reply) != CODE_OK && room.keys > part->room.keys)
+        error_prefix(&reply->error, "the round has more pushes than planned: ");
+    return reply->error.code;
 }
