@@ -29,6 +29,8 @@ enum {
     SMALL_ACCUMULATORS_BYTES = 1 << 20,
     PLANNED_PUSHES_MAX = 4096, /* besides one of each worker; more pushes in a round are growth */
     KEYS_ROOM_MIN = 64 << 10,  /* most users of keys never need a second admission */
+    /* A store has the records of keys in memory: up to twice the keys, and a new generation. */
+    STORED_KEYS_FACTOR = 5,
 };
 
 /* -- The formula -- */
@@ -132,6 +134,8 @@ struct room admission_room_for_pushes(const struct part *part, uint64_t open_byt
 struct room admission_room_for_keys(const struct part *part, uint64_t bytes)
 {
     struct room room = part->room;
+    if (part->rules.durability == DURABILITY_SERVER)
+        bytes *= STORED_KEYS_FACTOR;
     if (bytes > room.values)
         room.values = most(bytes + bytes / 8, KEYS_ROOM_MIN); /* few steps */
     return room;

@@ -22,14 +22,18 @@ def found(reply):
     return {one.key: (one.version, one.value) for one in reply.result.keys}
 
 
+def state_dir(case):
+    folder = tempfile.TemporaryDirectory(prefix="gradfold-")
+    case.addClassCleanup(folder.cleanup)
+    return "--state-dir", os.path.join(folder.name, "state")
+
+
 class Keys(ServerCase):
     """The server has a state directory."""
 
     @classmethod
     def setUpClass(cls):
-        folder = tempfile.TemporaryDirectory(prefix="gradfold-")
-        cls.addClassCleanup(folder.cleanup)
-        cls.OPTIONS = ("--state-dir", os.path.join(folder.name, "state"), "--io-threads", "2")
+        cls.OPTIONS = ("--io-threads", "2", *state_dir(cls))
         super().setUpClass()
 
     def setUp(self):
@@ -121,12 +125,17 @@ class Keys(ServerCase):
 
 
 class Memory(ServerCase):
-    OPTIONS = ("--memory", "16MiB", "--job-timeout", "1s")
+    """The keys that fill the memory must fit the log, however often they are put."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.OPTIONS = ("--memory", "48MiB", "--job-timeout", "1s", *state_dir(cls))
+        super().setUpClass()
 
     def fill(self, job):
         """Puts values until one is refused. Returns their number."""
         for count in range(100):
-            reply = self.conn.call("put", put_message(job, str(count), bytes(2**19)))
+            reply = self.conn.call("put", put_message(job, str(count), bytes(2**18)))
             if reply.code != OK:
                 self.expect(reply, wire.RESOURCE_EXHAUSTED, "the job needs another", "--memory")
                 return count
@@ -142,7 +151,8 @@ class Memory(ServerCase):
         self.expect(self.conn.call("put", put_message(job, "", None)), OK)
         other, reader = self.connect(), self.connect()
         self.expect(self.create_large(other), wire.RESOURCE_EXHAUSTED)
-        self.assertEqual(self.fill(job), count)
+        for _ in range(8):
+            self.assertEqual(self.fill(job), count)
         self.expect(reader.call("read", job=job, prefix="none"), OK)
         self.conn.close()
         time.sleep(1.2)  # longer than --job-timeout

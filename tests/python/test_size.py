@@ -161,7 +161,7 @@ def test_the_small_parts_of_a_training_fit_their_reservation(client, name, worke
     client.put(parts.rendezvous, "agreement", bytes(32 + 8 * workers))
     for number in range(4):  # the two barriers of this run, and those of the run before
         client.create_job(parts.left[number], [gradfold.Node("", (), "i64")], workers,
-                          retain_rounds=1, helper=True)
+                          retain_rounds=1, helper=True, durability="memory")
     assert len(client.parts(name)) == 6 and client.ping().memory_left == left
 
 

@@ -123,8 +123,8 @@ static void write_log(void)
 /* key_version: stands for the clock. */
 static void start(uint64_t now_ms, uint64_t key_version)
 {
-    struct disk_store_sizes sizes = disk_store_sizes_for(0);
-    struct core_config config = rig_config_of(256 << 20);
+    struct disk_store_sizes sizes = disk_store_sizes_for(1 << 30);
+    struct core_config config = rig_config_of(1 << 30);
     struct store_summary summary;
     struct error error;
     sizes.renew = 64 << 10;

@@ -128,7 +128,7 @@ class ElasticOptimizer(WrappedOptimizer):
         servers.check_size(self._bucket.nbytes)
         # Pulls use this description, so that the nodes of this process decide the sizes.
         # With reserve_bytes, the sums do not count against the reservation for states.
-        claim_bytes = (1 << 17) + 256 * micro_batches  # keys reserve nothing before they are put
+        claim_bytes = (1 << 17) + 1024 * micro_batches  # keys reserve nothing before they are put
         self._created = servers.create(
             self._part, [*nodes, self._place], micro_batches, reduction="mean",
             retain_rounds=2 * state_every + 2, reserve_bytes=claim_bytes,
