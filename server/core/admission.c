@@ -85,12 +85,12 @@ void admission_plan(struct part *part)
     const bool early = is_better_folded_early(part, all);
     const bool is_small = all_accumulators(part) <= SMALL_ACCUMULATORS_BYTES && !part->helper &&
                           part->rules.quorum == workers && declared == 0;
-    part->list_bytes += rounds_list_bytes(part, terms);
+    part->list_bytes += rounds_list_bytes(part);
     part->needs =
         (struct room){.sums = part->helper ? part->grads_bytes + part->rests_bytes : all_sums(part),
                       .staging = early ? one_push(part) : all,
                       .accumulators = early || is_small ? all_accumulators(part) : 0,
-                      .keys = rounds_key_bytes(part, keys + KEYS_MIN)};
+                      .keys = rounds_push_bytes(part, keys + KEYS_MIN, least(terms, UINT32_MAX))};
 }
 
 /* -- Larger rooms -- */
@@ -98,7 +98,7 @@ void admission_plan(struct part *part)
 struct room admission_room_for_round(const struct part *part)
 {
     const struct round *open = round_open(part);
-    const uint64_t keys = rounds_key_bytes(part, open->keys.count + 1);
+    const uint64_t keys = rounds_push_bytes(part, open->keys.count + 1, open->terms);
     const struct room *has = &part->room;
     return (struct room){.sums =
                              most(has->sums, open->number > 0 ? all_sums(part) : part->needs.sums),

@@ -65,8 +65,7 @@ static const char *why_lost(const struct core *core, const char *job, const char
     return NULL;
 }
 
-/* A new job has nothing to do with an earlier one of its name. */
-static void forget_losses(struct core *core, const char *job)
+void job_forget_losses(struct core *core, const char *job)
 {
     for (unsigned i = 0; i < REMEMBERED_LOSSES; i++)
         if (strcmp(core->losses[i].job, job) == 0)
@@ -185,7 +184,7 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
         list_append(&core->jobs, &job->link);
         list_append(job_bucket(core, job->name), &job->bucket);
         core->stats.jobs++;
-        forget_losses(core, job->name);
+        job_forget_losses(core, job->name);
     }
     list_append(&job->parts, &part->of_job);
     part->job = job;

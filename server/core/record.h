@@ -70,7 +70,7 @@ struct room {
     uint64_t sums;         /* for the sums of its rounds */
     uint64_t staging;      /* for the bodies of its pushes */
     uint64_t accumulators; /* for early folds; 0: the staging holds all pushes of a round */
-    uint64_t keys;         /* for the keys of the pushes of its rounds */
+    uint64_t keys;         /* for the keys and the records of the pushes of its rounds */
     uint64_t further;      /* for other parts of the job */
 };
 

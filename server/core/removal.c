@@ -59,6 +59,8 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
         job_end(core, named->job);
         return;
     }
+    if (event->part == NULL)
+        job_forget_losses(core, named->job->name);
     list_each (link, &named->job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
         if (event->part == NULL || part == named)

@@ -211,7 +211,9 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
 {
     core->now_ms = now_ms;
     enum code code = restore(core, record, now_ms, error);
-    if (code == CODE_OK && core->memory.lent > 0 && memory_is_overdrawn(&core->memory))
+    const bool rests_follow = record->kind == RECORD_SUMS; /* the next round needs them */
+    if (code == CODE_OK && !rests_follow && core->memory.lent > 0 &&
+        memory_is_overdrawn(&core->memory))
         list_each (link, &core->parts)
             fit_pushes(core, round_open(list_entry(link, struct part, link)), now_ms);
     if (code == CODE_OK)

@@ -37,23 +37,18 @@ static uint64_t unclosed_bytes(const struct part *part)
            (has_quorum_rule(part) ? part->rules.world_size * sizeof(struct list) : 0);
 }
 
-/* A store has its log in memory, with records that are over, and twice while it is renewed. */
-static uint64_t log_bytes(const struct part *part, uint64_t record_bytes)
+uint64_t rounds_list_bytes(const struct part *part)
 {
-    return part->rules.durability == DURABILITY_SERVER ? 3 * record_bytes : 0;
-}
-
-uint64_t rounds_list_bytes(const struct part *part, uint64_t terms)
-{
-    const uint64_t records = least(terms, UINT32_MAX) * RECORD_TERM_BYTES;
-    return (part->rules.retain_rounds + UNCLOSED) * (kept_bytes(part) + log_bytes(part, records)) +
+    return (part->rules.retain_rounds + UNCLOSED) * kept_bytes(part) +
            UNCLOSED * unclosed_bytes(part);
 }
 
-uint64_t rounds_key_bytes(const struct part *part, uint64_t pushes)
+/* A store has its log in memory, with records that are over, and twice while it is renewed. */
+uint64_t rounds_push_bytes(const struct part *part, uint64_t pushes, uint64_t terms)
 {
-    return (part->rules.retain_rounds + UNCLOSED) * pushes *
-           (KEY_BYTES + log_bytes(part, RECORD_OWN_BYTES));
+    const uint64_t records = pushes * RECORD_OWN_BYTES + terms * RECORD_TERM_BYTES;
+    const uint64_t log = part->rules.durability == DURABILITY_SERVER ? 3 * records : 0;
+    return (part->rules.retain_rounds + UNCLOSED) * (pushes * KEY_BYTES + log);
 }
 
 static void free_unclosed(struct round *round)
@@ -338,6 +333,7 @@ const struct key *round_count_push(struct round *round, const struct push *push)
     key->ignored = push->ignored;
     round->pushed[push->worker / 64] |= UINT64_C(1) << (push->worker % 64);
     round->pushes++;
+    round->terms += push->n_terms;
     round->bytes += push->print.body_bytes;
     slots_accept(round->slots, push->terms, push->n_terms);
     for (uint32_t i = 0; i < push->n_terms; i++)

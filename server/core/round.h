@@ -24,6 +24,7 @@ struct round {
     uint64_t closing_ms;
     uint64_t closed_ms;
     uint64_t pushes; /* number of accepted pushes */
+    uint64_t terms;  /* number of contributions in these pushes */
     uint64_t bytes;  /* size of the bodies of all accepted pushes */
 
     uint64_t *final;  /* one bit for each worker that is final */
@@ -57,10 +58,10 @@ struct round {
     struct record carried;   /* RECORD_RESTS */
 };
 
-/* What the rounds that exist at a time need apart from tensors: for so many contributions in each
- * round, and for the keys of so many pushes. Both include the log of a store. */
-uint64_t rounds_list_bytes(const struct part *part, uint64_t terms);
-uint64_t rounds_key_bytes(const struct part *part, uint64_t pushes);
+/* What the rounds that exist at a time need apart from tensors: by themselves, and for so many
+ * pushes with so many contributions in each round. The latter includes the log of a store. */
+uint64_t rounds_list_bytes(const struct part *part);
+uint64_t rounds_push_bytes(const struct part *part, uint64_t pushes, uint64_t terms);
 
 /* Adds an open round to the part. NULL: no memory. */
 struct round *round_new(struct core *core, struct part *part, uint64_t number, uint64_t now_ms);

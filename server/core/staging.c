@@ -124,7 +124,6 @@ static void recall_loan(struct core *core, struct update *update, struct part *p
 
 static void recall_loans(struct core *core, struct update *update)
 {
-    core->has_stuck_loan = false;
     list_each (link, &core->parts)
         if (memory_is_overdrawn(&core->memory))
             recall_loan(core, update, list_entry(link, struct part, link));
@@ -152,6 +151,7 @@ void staging_grant(struct core *core, struct update *update)
 {
     bool has_recalled;
     do {
+        core->has_stuck_loan = false;
         if (!list_empty(&core->creditors))
             recall_loans(core, update);
         has_recalled = !list_empty(&core->creditors);

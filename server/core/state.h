@@ -300,6 +300,9 @@ struct part *parts_find(const struct core *core, const char *job, const char *na
 struct part *parts_need(const struct core *core, const char *job, const char *name,
                         struct reply *reply);
 
+/* Errors no longer tell that the server has deleted a part of the job: it is new, or deleted. */
+void job_forget_losses(struct core *core, const char *job);
+
 void jobs_create(struct core *core, const struct event *event, struct reply *reply);
 
 /* Returns a round that is closing or closed. NULL: see reply->error. */

@@ -49,8 +49,8 @@ enum {
     SCATTER = 2 /* the file of bodies may be so much longer than the bodies */
 };
 
-/* The copy of the log is in memory. Jobs reserve that for their lists, so these always fit. Small
- * bodies and records that are over come on top. */
+/* The copy of the log is in memory. Jobs reserve that for their lists, so these fit, up to 2 GiB.
+ * Small bodies and records that are over come on top. */
 struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
 {
     const uint64_t bodies = MIN(MAX(memory_bytes / 32, 8 << 20), 128 << 20);

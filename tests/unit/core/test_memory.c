@@ -366,6 +366,41 @@ static void a_restart_recalls_a_loan_before_a_later_job_fills_its_room(void **st
     assert_int_equal(stats(f).memory_lent, 0);
 }
 
+/* Round 1 is complete while round 0 closes. 256 + 1 is no bf16, so round 1 must get the 1. */
+static void a_restart_with_less_memory_carries_on_what_rounding_took_away(void **state)
+{
+    enum {
+        ONE = 0x3f80,
+        TWO = 0x4000,
+        TWO_TO_THE_8 = 0x4380
+    };
+    static const struct contribution w = {
+        .node = W, .dtype = DTYPE_BF16, .shape = shape, .ndim = 1};
+    static uint16_t body[ELEMENTS];
+    struct fixture *f = *state;
+    f->nodes[W] = (struct node_spec){"w", DTYPE_BF16, shape, 1, true, 16, false};
+    f->spec.rules = rig_rules(16);
+    f->spec.rules.carry = true;
+    create(f, 0, "job", 0);
+    f->rig.hold_folds = true;
+    for (uint32_t i = 0; i < 32; i++) {
+        struct push_offer offer = offer_of("job", i % 16, 1, i < 16);
+        offer.contributions = &w;
+        offer.body_bytes = sizeof body;
+        body[0] = i == 0 ? TWO_TO_THE_8 : i == 1 || i == 16 ? ONE : 0;
+        rig_push(&f->rig, 0, &offer, body);
+    }
+    f->rig.hold_folds = false;
+    rig_run_folds(&f->rig);
+    config.memory_bytes = 8 * MODEL;
+    rig_restart(&f->rig, &config);
+    rig_close(&f->rig, 0, "job", 1);
+    f->rig.hold_bodies = true;
+    rig_pull(&f->rig, 0, &(struct pull_offer){.job = "job", .has_round = true, .round = 1});
+    memcpy(body, f->rig.viewed[0]->results->data, sizeof *body);
+    assert_int_equal(body[0], TWO);
+}
+
 static void the_log_of_many_retained_tensors_is_reserved(void **state)
 {
     static struct node_spec nodes[10000];
@@ -375,10 +410,27 @@ static void the_log_of_many_retained_tensors_is_reserved(void **state)
     f->spec.nodes = nodes;
     f->spec.n_nodes = 10000;
     f->spec.rules = rig_rules(64);
-    f->spec.rules.retain_rounds = 8;
+    f->spec.rules.retain_rounds = 1;
     assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
-    f->spec.rules.durability = DURABILITY_MEMORY;
+    f->spec.rules.world_size = 1;
     assert_int_equal(create(f, 0, "job", 0), CODE_OK);
+    static struct contribution all[10000];
+    static const float body[10000];
+    uint64_t n = 0;
+    for (size_t i = 0; i < 10000; i++)
+        all[i] = (struct contribution){.node = i, .dtype = DTYPE_F32};
+    do {
+        rig_forget(&f->rig);
+        rig_push(&f->rig, 0,
+                 &(struct push_offer){.job = "job",
+                                      .sequence = n++,
+                                      .weight = 1,
+                                      .contributions = all,
+                                      .n_contributions = 10000,
+                                      .body_bytes = sizeof body},
+                 body);
+    } while (rig_last(&f->rig)->error.code == CODE_OK && n < 30);
+    assert_said(f, "more pushes than planned");
 }
 
 static void extreme_values_get_more_room_or_a_sentence(void **state)
@@ -597,6 +649,7 @@ int main(void)
         TEST(a_loan_that_extreme_values_keep_loses_nothing),
         TEST(one_extreme_value_does_not_keep_a_loan),
         TEST(a_restart_recalls_a_loan_before_a_later_job_fills_its_room),
+        TEST(a_restart_with_less_memory_carries_on_what_rounding_took_away),
         TEST(the_log_of_many_retained_tensors_is_reserved),
         TEST(extreme_values_get_more_room_or_a_sentence),
         TEST(unread_sums_borrow_memory_or_stall_only_their_job),
