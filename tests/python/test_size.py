@@ -238,6 +238,6 @@ def test_the_server_needs_no_more_for_a_run_than_was_reserved(client, name, node
     _reservation.Reservation(client, Parts(name).reservation).require(
         _reservation.run_bytes(run, workers))
     left = client.ping().memory_left
-    client.create_job(Parts(name).runs[1], run, workers, retain_rounds=1)
+    client.create_job(Parts(name).runs[1], run, workers, retain_rounds=1, durability="memory")
     assert client.ping().memory_left == left
     client.delete_job(name)
