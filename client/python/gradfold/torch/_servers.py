@@ -113,6 +113,7 @@ class Servers:
             states.finish(_EXIT_SECONDS)
             with contextlib.suppress(errors.Error, RuntimeError):
                 self.client.end_job(self.job, _EXIT_SECONDS)
+                self.close()  # a connected client would keep the memory of the job
 
 
 def warn_of_earlier_run(job: Job, made: int, unit: str) -> None:
