@@ -107,7 +107,8 @@ def early_stopping(rank):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), lr=0.3)
 
-    model, data = Module(), [batch(step, rank) for step in range(3)]
+    model = Module()
+    data = torch.utils.data.DataLoader([batch(step, 0) for step in range(6)], batch_size=None)
     trainer = lightning.Trainer(
         accelerator="cpu", strategy="ddp", num_nodes=2, devices=1, max_epochs=30, logger=False,
         plugins=[TorchElasticEnvironment()], enable_checkpointing=False, enable_progress_bar=False,
@@ -118,7 +119,8 @@ def early_stopping(rank):
 
 
 def image_model(rank):
-    import timm
+    import timm.optim
+    import timm.utils
     model = DistributedDataParallel(timm.create_model("test_resnet", num_classes=3))
     opt = timm.optim.create_optimizer_v2(model, "lamb", lr=0.01)
     for step in range(3):
@@ -134,15 +136,17 @@ def language_model(kind, config):
     """Returns a folder with a tiny model and its tokenizer."""
     import tokenizers
     import transformers
-    folder = f"{os.environ['FOLDER']}/{kind}{os.environ['RANK']}"
+    folder = f"{os.environ['FOLDER']}/{kind}"
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(dict(map(reversed, enumerate(WORDS))),
                                                              "<pad>"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
-    transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>",
-                                         eos_token="<eos>").save_pretrained(folder)
+    if dist.get_rank() == 0:
+        transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>",
+                                             eos_token="<eos>").save_pretrained(folder)
     getattr(transformers, kind)(getattr(transformers, config)(
         vocab_size=len(WORDS), hidden_size=8, intermediate_size=8, num_hidden_layers=1,
         num_attention_heads=2, pad_token_id=0, eos_token_id=1)).save_pretrained(folder)
+    dist.barrier()  # only rank 0 writes
     return folder
 
 

@@ -82,6 +82,10 @@ def _forward(name: str, to: str) -> None:
 class Backend(_Backend):  # type: ignore[misc]
     """The base of backends. A subclass of ProcessGroup would fail in functional collectives."""
 
+    # In PyTorch 2.14, the inherited properties call themselves without end.
+    supports_coalescing = supports_reconfigure = supports_shrinking = False
+    supports_splitting = supports_time_estimate = supports_window = False
+
     def calls_made(self) -> int:
         raise NotImplementedError
 
