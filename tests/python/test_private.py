@@ -3,6 +3,7 @@
 
 import importlib
 import re
+import warnings
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,19 @@ def replaced(rank):
 def test_a_replaced_backend_still_serves_the_groups_of_one_machine(far, name):
     assert ranks.run(replaced, [2, 1], far.where, name, backend=None) == [
         ["gradfold", "gloo"], ["gradfold", "gloo"], ["gradfold"]]
+
+
+def compiled(_):
+    model = torch.compile(DistributedDataParallel(torch.nn.BatchNorm1d(2)), backend="eager")
+    with warnings.catch_warnings(record=True) as caught:
+        for _ in range(2):
+            model(torch.randn(3, 2)).sum().backward()
+    return [str(one.message) for one in caught if "Dynamo" in str(one.message)]
+
+
+def test_the_compiler_does_not_trace_the_backend(far, name):
+    """The forward pass of DDP broadcasts buffers."""
+    assert ranks.run(compiled, [1, 1], far.where, name) == [[], []]
 
 
 def test_the_insides_of_tensors_and_modules():

@@ -252,3 +252,6 @@ class Backend(_private.Backend):
     def recv_anysource(self, tensors: Tensors, tag: int) -> Work:
         return self._messages.receive(self._work("recvAnySource", tensors, tensors), _only(tensors),
                                       None, tag)
+
+
+_private.hide_from_compiler(Backend, Work)

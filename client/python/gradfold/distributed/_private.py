@@ -6,6 +6,7 @@ The optimizers use this file, too. So it can be imported with PyTorch 1.13.
 import contextlib
 import functools
 import importlib
+import inspect
 import operator
 import threading
 import weakref
@@ -94,6 +95,16 @@ class Backend(_Backend):  # type: ignore[misc]
 
     def _get_sequence_number_for_group(self) -> int:
         return self.calls_made()
+
+
+def hide_from_compiler(*classes: type) -> None:
+    """torch.compile() would trace the methods of these classes, and what they call. The public way
+    to prevent that, torch.compiler.disable(), imports the compiler, which takes seconds."""
+    frames = torch._C._dynamo.eval_frame
+    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    for owner in classes:
+        for _, method in inspect.getmembers(owner, inspect.isfunction):
+            frames.set_code_exec_strategy(method.__code__, skip)
 
 
 def _own_backend(name: str) -> Any:
