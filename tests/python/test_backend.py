@@ -167,7 +167,7 @@ ONLY_FOR_GLOO = {"test_barrier_timeout_full_group", "test_ddp_logging_data_cpu",
 def test_the_tests_of_pytorch_pass(far):
     pytest.importorskip("expecttest")
     lines = subprocess.run(
-        [sys.executable, os.path.join(HERE, "pytorch_suite.py")], stdout=subprocess.PIPE, text=True,
+        [sys.executable, os.path.join(HERE, "pytorch_suite.py")], capture_output=True, text=True,
         check=True, env={**os.environ, "GRADFOLD_SERVER": far.where, "PYTHONPATH": PATH}
     ).stdout.splitlines()
     print(f"figure: PyTorch's tests for backends: {lines[-1]}")
