@@ -81,7 +81,7 @@ static void staging_full_folded_early(struct stage *s)
     struct actor *w0 = stage_actor(s, "worker 0");
     struct actor *w1 = stage_actor(s, "worker 1");
     s->spec.round_bytes = 10 * BIG_BYTES;
-    stage_limit_memory(s, 10 * BIG_BYTES); /* the job reserves a little more than 8 times BIG */
+    stage_limit_memory(s, 12 * BIG_BYTES); /* the job reserves a little more than 10 times BIG */
     stage_create(s, w0);
     stage_tell(s, "The job has reserved room for one push and for accumulators. Its second push "
                   "borrows memory.");
