@@ -76,7 +76,8 @@ class Tokens(Case):
         self.assertIn(",job=a*,memory=8589934592,", wide)
         self.assertIn("\nmemory  8.0 GiB for jobs a* together\n", self.show(wide))
         self.assertIn(" GiB for job a\n", self.show(self.new("-j", "a", "-m", "1G")))
-        self.assertIn(" GiB for all jobs together\n", self.show(self.new("-m", "1G")))
+        self.assertIn(" GiB for all jobs together\n",
+                      self.show(self.new("--job", "*", "-m", "1G")))
         self.assertNotIn("memory", self.show(self.new()))
         for options, size in (((), "8.0"), (("--memory", "2GiB"), "2.0")):
             narrower = self.output("token", "new", "-q", "-j", "ab", *options, GRADFOLD_TOKEN=wide)

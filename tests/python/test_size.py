@@ -191,7 +191,7 @@ def test_a_state_that_does_not_fit_is_foretold_and_refused_in_all_workers(name, 
 
 
 @pytest.mark.parametrize("kind", ["ElasticOptimizer", "DiLoCo"])
-@pytest.mark.parametrize("memory, fits", [("96MiB", True), ("52MiB", False)])
+@pytest.mark.parametrize("memory, fits", [("96MiB", True), ("64MiB", False)])
 def test_states_are_stored_on_a_full_server_if_they_were_reserved(name, caplog, kind, memory, fits):
     model = model_of(MIB)
 
