@@ -47,7 +47,7 @@ def test_one_restart_brings_a_machine_back(tmp_path):
     [command] = re.findall(r"```sh\n([^`]*--nproc_per_node 8[^`]*)```",
                            text_of("client/python/TOOLS.md"))
     command = command.replace("node 8", "node 2").replace("RANK=0", "RANK=$1")
-    (tmp_path / "with_loop.py").write_text(MODEL + LOOP + END)
+    (tmp_path / "with_trainer.py").write_text(MODEL + LOOP + END)
     said = run_script(tmp_path, f"""
         serve ddp
         export GRADFOLD_JOB=ddp GRADFOLD_WORLD_SIZE=2
