@@ -9,6 +9,7 @@ import os
 import re
 import runpy
 import sys
+import threading
 import types
 
 import numpy as np
@@ -150,6 +151,9 @@ def train(machine, again, tool, layout, options, random=False, dies=(), at=0, sa
 
     def on_gradient(gradient):
         if machine in dies and schedule.last_epoch == at and not again:
+            for thread in threading.enumerate():  # or the scheduler of the last round may be lost
+                if thread.name.endswith("(_store)"):
+                    thread.join()
             die()
         return gradient * torch.inf if (machine, schedule.last_epoch) == (0, overflow) else None
 
