@@ -166,8 +166,10 @@ void logging_reply(struct server *s, const struct reply *reply)
         logging_verdict(s, reply);
     else if (reply->request == EVENT_CREATE_JOB && reply->created)
         logging_created(s, reply->part);
+    else if (reply->request == EVENT_DELETE_JOB && !reply->part->deleted)
+        logging_change(s, reply, "job ended");
     else if (reply->request == EVENT_DELETE_JOB)
-        logging_change(s, reply, reply->part->deleted ? "job deleted" : "job ended");
+        logging_change(s, reply, reply->part->job->n_parts > 0 ? "part deleted" : "job deleted");
     else if (reply->request == EVENT_CLOSE_ROUND)
         logging_change(s, reply, "round closed on request");
 }
