@@ -12,6 +12,7 @@ import ranks
 from proxy import Proxy
 from ranks import dist, torch
 
+from gradfold.distributed import _group
 from gradfold.torch import _patience
 
 
@@ -93,6 +94,44 @@ def test_a_missing_rank_is_named_at_the_timeout(far, name, tmp_path, late, named
     for error, who in zip(filter(None, errors), named, strict=True):
         assert re.fullmatch(rf"timed out: rank . on host. has waited \d+ s for {who} in "
                             r"collective 2, barrier\(\)", error)
+
+
+def receive_again(folder, rank):
+    if rank == 1:
+        ranks.await_file(folder / "over")
+        dist.send(torch.ones(1), 0)
+        return ranks.await_file(folder / "got")
+    old, new = torch.zeros(1), torch.zeros(1)
+    assert "timed out" in error_of(dist.irecv(old, 1).wait, datetime.timedelta(seconds=0.1))
+    work = dist.irecv(new, 1)
+    (folder / "over").touch()
+    work.wait()
+    (folder / "got").touch()
+    return old.item(), new.item()
+
+
+def test_a_recv_that_has_timed_out_takes_no_message(far, name, tmp_path):
+    got, _ = ranks.run(functools.partial(receive_again, tmp_path), [1, 1], far.where, name)
+    assert got == (0, 1)
+
+
+def hang_as_leader(folder, rank):
+    dist.barrier()
+    if rank == 0:
+        _group.Group._sum = lambda *_: ranks.await_file(folder / "over") or 1 / 0
+        _group.Group._move = _group.Group._sum
+        (folder / "ready").touch()
+        return error_of(dist.barrier)
+    _group.CALL_SECONDS = 1.0
+    ranks.await_file(folder / "ready")
+    error = error_of(dist.barrier, timeout=datetime.timedelta(seconds=ranks.SCALE))
+    (folder / "over").touch()
+    return error
+
+
+def test_a_leader_that_hangs_within_a_collective_is_named(far, name, tmp_path):
+    _, error = ranks.run(functools.partial(hang_as_leader, tmp_path), [2], far.where, name)
+    assert re.match(r"timed out: rank 1 on host0 has waited \d+ s for rank 0 on host0", error)
 
 
 def come_late(folder, rank):

@@ -1,4 +1,4 @@
-# Tests transformers.py, accelerate.py, lightning.py.
+# Tests transformers.py, accelerate.py, lightning.py, _ranks.py.
 """The lines for Trainer, Accelerate and Lightning under `gradfold run`.
 
 The oracle is the same program with gloo, without a failure. Sums of two ranks have equal bits."""
@@ -61,6 +61,21 @@ def test_lightning_stores_a_state_when_its_ranks_get_sigterm_in_different_steps(
     found = start(address, name, 2, train, tool=with_lightning)
     assert_same(found, start(address, None, 2, train, tool=with_lightning))
     assert "continues in step 4" in found.said
+
+
+def with_a_limit(again, max_steps, stops):
+    import accelerate
+
+    import gradfold.accelerate
+    accelerator = accelerate.Accelerator(cpu=True)
+    loader = accelerator.prepare(torch.utils.data.DataLoader(range(20), 2))
+    batches = gradfold.accelerate.resume(accelerator, loader, max_steps=max_steps, every=2)
+    return len(list(zip(range(stops), batches)))
+
+
+def test_accelerate_makes_no_step_if_the_state_lies_beyond_its_last_one(address, name):
+    assert start(address, name, 1, with_a_limit, max_steps=6, stops=5).results == [5]
+    assert start(address, name, 2, with_a_limit, max_steps=3, stops=5).results == [0, 0]
 
 
 def in_a_shared_folder(again):

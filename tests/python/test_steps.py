@@ -1,4 +1,4 @@
-# Tests _steps.py, _keeper.py, _saved.py, _objects.py, _generators.py, _replicas.py, _ranks.py.
+# Tests _steps.py, _keeper.py, _saved.py, _objects.py, _variables.py, _generators.py, _replicas.py.
 """gradfold.torch.steps(). The oracle is the same program with range(), without a failure."""
 
 import contextlib
@@ -133,7 +133,8 @@ def test_a_new_start_ends_with_the_bits_of_a_plain_range(address, name, kind):
 
 
 def simple(again, dies=None, total=6, width=3, frozen=3, rate=0.1, seed=0, base=0, scale=1,
-           arguments=(), drift=0.0, same_data=False, more=None, stops=None):
+           arguments=(), drift=0.0, same_data=False, more=None, stops=None, momentum=0.5,
+           adagrad=False):
     """Each step has the same 6 samples with any number of ranks."""
     rank, size = join(), int(os.environ.get("WORLD_SIZE", 1))
     sys.argv[1:] = arguments
@@ -142,7 +143,8 @@ def simple(again, dies=None, total=6, width=3, frozen=3, rate=0.1, seed=0, base=
     model[0].weight.data *= scale
     model.base = nn.Parameter(torch.full((frozen,), float(base)), requires_grad=False)
     trained = nn.parallel.DistributedDataParallel(model) if size > 1 else model
-    opt = torch.optim.SGD(model.parameters(), rate, 0.5)
+    opt = torch.optim.Adagrad(model.parameters(), rate) if adagrad else \
+        torch.optim.SGD(model.parameters(), rate, momentum)
     for step in steps(total, trained, opt, more, every=2):
         if step == dies and not again:
             die()
@@ -179,6 +181,66 @@ def test_the_state_of_another_training_is_refused(address, name):
             start(address, name, 1, simple, **other)
     said = start(address, name, 1, simple, scale=2).said
     assert "continues in step 2" in said and "began with other weights" in said
+
+
+@launched
+def test_an_optimizer_that_begins_with_a_state_hides_no_other_training(address, name):
+    start(address, name, 1, simple, stops=3, adagrad=True)
+    with pytest.raises(Failure, match="other options"):
+        start(address, name, 1, simple, rate=0.2, adagrad=True)
+
+
+@launched
+def test_another_number_of_ranks_may_change_only_what_depends_on_it(address, client, name):
+    start(address, name, 2, simple, stops=5)
+    for other, said in ({"seed": 1}, "the seed 0"), ({"momentum": 0.9}, "other options"):
+        with pytest.raises(Failure, match=said):
+            start(address, name, 1, simple, **other)
+    assert "continues in step 4" in start(address, name, 1, simple, rate=0.05, total=3).said
+    assert client.read(name, "state/step")[1]["state/step"][1] == b"4"
+
+
+def with_variables(again, dies=None):
+    torch.manual_seed(0)
+    model, scale = nn.Linear(2, 1), nn.Parameter(torch.ones(()))
+    model.register_buffer("count", torch.zeros(()), persistent=False)
+    model.register_buffer("cache", torch.zeros(1), persistent=False)
+    mean, zero, losses = torch.zeros(1, 2), torch.zeros(()), []
+    variables = {"scale": scale, "deep": [{"mean": mean}], "losses": losses, "sum": zero,
+                 "best": model.state_dict()}
+    opt = torch.optim.SGD([*model.parameters(), scale], 0.1)
+    for step in steps(6, model, opt, variables, every=2):
+        if step == dies and not again:
+            die()
+        if step == 1:
+            variables["best"] = {key: one.clone() for key, one in model.state_dict().items()}
+        opt.zero_grad()
+        (loss := (model(torch.ones(2)) * variables["scale"] - 3).square().sum()).backward()
+        opt.step()
+        mean.lerp_(model.weight.detach(), 0.1), losses.append(loss.item()), model.count.add_(1)
+        variables["sum"] = variables["sum"] + loss.detach()
+        model.cache = torch.cat([model.cache, model.count[None]])
+    return losses, [one.tolist() for one in (scale, mean, zero, variables["sum"], *model.buffers(),
+                                             variables["best"]["weight"], model.weight)]
+
+
+@launched
+def test_variables_with_two_names_and_non_persistent_buffers_continue(address, name):
+    found = start(address, name, 1, with_variables, dies=5)
+    assert_same(found, start(address, None, 1, with_variables))
+    assert "continues in step 4" in found.said
+
+
+def resized(again):
+    join()
+    summed, sent, stored = torch.ones(4), torch.ones(4), torch.ones(4)
+    dist.all_reduce(summed), dist.broadcast(sent, 0), list(steps(1, {"stored": stored}))
+    return [len(one.resize_(100)) for one in (summed, sent, stored)]
+
+
+@launched
+def test_tensors_can_be_resized_after_collectives_and_states(address, name):
+    assert start(address, name, 2, resized).results == [[100] * 3] * 2
 
 
 def without_seed(again):

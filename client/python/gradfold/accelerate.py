@@ -38,6 +38,7 @@ def resume(accelerator: Any, loader: Any, *stateful: Any, epochs: int = 1,
     epoch, counter = Epoch(), {"batches": 0}  # the counter is that of accumulate()
     epoch.number = loader.iteration
     end = math.inf if max_steps is not None else epoch.number + epochs
+    last = math.inf if max_steps is None else max_steps  # a state of fewer ranks may lie beyond it
     total = max_steps
     with contextlib.suppress(TypeError):  # a stream has no length
         total = total or epochs * math.ceil(len(loader) / accelerator.gradient_accumulation_steps)
@@ -50,7 +51,7 @@ def resume(accelerator: Any, loader: Any, *stateful: Any, epochs: int = 1,
         epoch.made = epoch.made * keeper.ranks_before // keeper.ranks.size
     number, begins_step = epoch.number, True
     try:
-        while number < end and step != max_steps and not (keeper and keeper.has_ended):
+        while number < end and step < last and not (keeper and keeper.has_ended):
             for batch in _rest_of_epoch(accelerator, loader, epoch, number, is_own):
                 if keeper and begins_step:
                     counter["batches"] = accelerator.step
@@ -58,7 +59,7 @@ def resume(accelerator: Any, loader: Any, *stateful: Any, epochs: int = 1,
                 yield batch
                 epoch.made, begins_step = epoch.made + 1, accelerator.sync_gradients
                 step += begins_step
-                if step == max_steps:
+                if step >= last:
                     break
             if epoch.made == 0 and end == math.inf:
                 raise RuntimeError(f"cannot make {max_steps} steps: the loader has no batches")

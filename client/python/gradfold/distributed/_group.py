@@ -9,7 +9,6 @@ A machine is one worker of the server. Its first rank is its leader:
 
 import contextlib
 import json
-import math
 import threading
 from typing import Any, Callable, Dict, Iterator, List, Mapping, NamedTuple, Optional, Sequence
 
@@ -17,6 +16,7 @@ import numpy as np
 import torch
 
 from .. import errors
+from ..torch._state import memory_of
 from . import _numbers
 from ._channel import Bytes, Channel, Mismatch
 from ._layout import kind_for
@@ -41,7 +41,7 @@ class Piece(NamedTuple):
 
 def bytes_of(tensor: torch.Tensor) -> Bytes:
     """The memory of a flat tensor."""
-    data: Bytes = tensor.view(torch.uint8).numpy() if tensor.numel() else np.empty(0, np.uint8)
+    data: Bytes = memory_of(tensor) if tensor.numel() else np.empty(0, np.uint8)
     return data
 
 
@@ -202,9 +202,9 @@ class Group:
         link = self._links[self._leader]
         with contextlib.suppress(Failure):  # the leader may have left the reason
             link.write(call.encode(), wait)
-        link.read(wait)  # the leader has come. From now on, it has the timeout and the warnings
+        link.read(wait)  # the leader has come. From now on, it warns, and its timeout ends first
         wait.progress()
-        wait = Wait(wait.who, wait.call, math.inf, self.stop)
+        wait = Wait(wait.who, wait.call, 2 * wait.seconds + CALL_SECONDS, self.stop)
         wait.is_quiet = True
         link.read(wait)  # the calls of this machine are equal
         with contextlib.suppress(Failure):

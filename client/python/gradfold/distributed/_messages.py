@@ -104,7 +104,17 @@ class Messages:
             waits[:] = waits or [group.wait(f"recv({tensor.nbytes} bytes, tag {tag})")]
             waits[0].tick(lambda: "any rank" if source is None else group.members.describe(source))
 
-        work.tick = tick
+        def give_up(error: Failure) -> bool:
+            """The next message is for the next recv(), unless this one has just got it."""
+            with self._changed:
+                is_open = any(wish.work is work for wish in self._wishes)
+                self._wishes = [wish for wish in self._wishes if wish.work is not work]
+            if is_open:
+                work.error = error
+                work.finish()
+            return True
+
+        work.tick, work.give_up = tick, give_up
         with self._changed:
             self._wishes.append(_Wish(source, tag, tensor, work))
             for rank in self._sources(source) - self._receivers.keys() - {group.me}:

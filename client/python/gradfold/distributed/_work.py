@@ -20,6 +20,7 @@ class Work(_private.Work):
         self.source = -1  # the rank from which a message came
         self.error: Optional[Exception] = None
         self.tick: Callable[[], None] = lambda: None  # called again and again during wait()
+        self.give_up: Callable[[Failure], bool] = lambda error: False  # True: the call will end
         self._outputs = list(outputs)
         self._done = threading.Event()
         self._finisher: Optional[int] = None  # the thread that runs the callbacks of the future
@@ -54,10 +55,15 @@ class Work(_private.Work):
 
     def wait(self, timeout: Optional[datetime.timedelta] = None) -> bool:
         if self._finisher != threading.get_ident():
-            if timeout and not self._done.wait(timeout.total_seconds()):
-                raise Failure(f"timed out: the call is not complete after {timeout}")
-            while not self._done.wait(TICK):
-                self.tick()
+            try:
+                if timeout and not self._done.wait(timeout.total_seconds()):
+                    raise Failure(f"timed out: the call is not complete after {timeout}")
+                while not self._done.wait(TICK):
+                    self.tick()
+            except Failure as error:
+                if not self.give_up(error):
+                    raise
+                self._done.wait()
         if self.error:
             raise self.error
         return True

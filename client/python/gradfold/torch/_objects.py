@@ -14,8 +14,9 @@ import torch
 from ._generators import GENERATORS, process_state, set_process_state, set_state, state_of
 from ._model import groups_of
 from ._shards import is_opaque, is_sharded, local
-from ._state import hash_of, hash_of_order, hash_of_settings, loading, without_functions
+from ._state import hash_of_settings, loading, without_functions
 from ._training import describe_optimizer, load_optimizer
+from ._variables import Buffers, Variables, hashes
 from ._wrapped import WrappedOptimizer
 
 # The only key of a dictionary that stands for such a tensor in a state
@@ -23,6 +24,7 @@ _FROZEN, _SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse
 _CONTAINERS = (dict, collections.OrderedDict)
 _CHOSEN = 10**6  # people choose smaller seeds; larger ones come from a clock or from the system
 _SAMPLE = 16  # elements of each parameter that show with which weights a training began
+_SCALED = ("lr", "weight_decay", "step")  # in names of options that may follow the number of ranks
 _HEAD_BYTES = 1 << 22
 _HIDDEN = ("FullyShardedDataParallel", "DeepSpeedEngine")
 
@@ -38,11 +40,6 @@ def check(things: Iterable[Any]) -> None:
             raise TypeError(
                 f"cannot store the state of a {kind}: pass objects with state_dict() and "
                 "load_state_dict(), random generators, and a dict for the variables of the program")
-
-
-def hashes(tensor: torch.Tensor) -> List[int]:
-    """Hashes of the part of a tensor that this rank has. They are computed on its device."""
-    return [hash_of(local(tensor)), hash_of_order(local(tensor))]
 
 
 def _place(tensor: Any) -> Any:
@@ -90,6 +87,12 @@ def _options(optimizer: Any) -> List[Dict[str, Any]]:
             for group in optimizer.param_groups]
 
 
+def _has_stepped(optimizer: Any) -> bool:
+    """Adagrad has a state before its first step."""
+    return any(not isinstance(state, dict) or state and torch.as_tensor(state.get("step", 1)).any()
+               for state in optimizer.state.values())
+
+
 class Objects:
     """identity: what must be equal in a program that loads the state of these objects
     wrapped:  the models among them, as the program calls them"""
@@ -104,6 +107,8 @@ class Objects:
                 raise TypeError(f"cannot store the state of a {type(part).__name__}: use DDP or "
                                 "fully_shard(), or its own checkpoints on a shared disk")
         self._optimizers = self._of_kind(torch.optim.Optimizer)
+        self._variables = {id(one): Variables(one) for one in self._of_kind(dict)}
+        self._buffers = [Buffers(module) for module in self._modules]
         parameters = self._parameters()
         self._frozen = {name: hashes(one) for name, one in _compared(parameters).items()}
         self.is_sharded = any(map(is_sharded, parameters.values())) or \
@@ -137,20 +142,25 @@ class Objects:
 
     def _begin(self, parameters: Mapping[str, torch.Tensor]) -> Optional[Dict[str, Any]]:
         """How the training begins. None: a checkpoint or an earlier loop has hidden that."""
-        if any(optimizer.state for optimizer in self._optimizers):
+        if any(map(_has_stepped, self._optimizers)):
             return None
         schedules = [one.state_dict() for one in self._things if hasattr(one, "get_last_lr")]
         samples = [local(one).detach().flatten()[:_SAMPLE].real.float().cpu()
                    for name, one in parameters.items()
                    if name not in self._frozen and not is_opaque(one)]
-        return {"settings": hash_of_settings([[*map(_options, self._optimizers)], schedules]),
+        options = [group for optimizer in self._optimizers for group in _options(optimizer)]
+        unscaled = [item for group in options for item in group.items()
+                    if not any(word in str(item[0]) for word in _SCALED)]
+        return {"settings": hash_of_settings([options, schedules]),
+                "unscaled": hash_of_settings(unscaled),
                 "seed": torch.initial_seed(), "weights": torch.cat([torch.zeros(1), *samples])}
 
     @loading()
-    def difference(self, theirs: Mapping[str, Any], same_ranks: bool) -> str:
+    def difference(self, theirs: Mapping[str, Any], same_ranks: bool, rank: int) -> str:
         """Says why the state with this identity belongs to another training, or returns "".
 
-        same_ranks: False if the number of ranks has changed, and with it perhaps the options"""
+        same_ranks: False if the number of ranks has changed, and with it perhaps the learning
+                    rate, the schedules, and the seeds of all ranks but the first"""
         mine = self.identity
         if mine["arguments"] != theirs["arguments"]:
             return f"its program had the arguments {theirs['arguments']}"
@@ -158,15 +168,17 @@ class Objects:
             return f"it has the states of other objects: {', '.join(theirs['kinds'])}"
         for name, _ in sorted(theirs["parameters"].items() ^ mine["parameters"].items()):
             return f"its model is another one: the parameter {_name(name)} differs"
-        if not same_ranks:
-            return "its state is divided among another number of ranks" if self.is_sharded else ""
-        return self._other_begin(mine["begin"], theirs["begin"])
+        if same_ranks:
+            return self._other_begin(mine["begin"], theirs["begin"], "settings")
+        if self.is_sharded:
+            return "its state is divided among another number of ranks"
+        return self._other_begin(mine["begin"], theirs["begin"], "unscaled") if rank == 0 else ""
 
     @staticmethod
-    def _other_begin(mine: Any, theirs: Any) -> str:
+    def _other_begin(mine: Any, theirs: Any, options: str) -> str:
         if not mine or not theirs:
             return ""
-        if mine["settings"] != theirs["settings"]:
+        if mine[options] != theirs[options]:
             return "it began with other options of the optimizer or of a scheduler"
         if mine["seed"] != theirs["seed"] and max(mine["seed"], theirs["seed"]) < _CHOSEN:
             return f"it began with the seed {theirs['seed']}"
@@ -190,6 +202,7 @@ class Objects:
                   if name in self._frozen and one.numel() and hashes(one) == self._frozen[name]}
         state: Dict[str, Any] = self._portable({
             "things": [self._state_of(thing) for thing in self._things],
+            "buffers": [buffers.state() for buffers in self._buffers],
             "loose": {name: one for name, one in parameters.items() if name.startswith("?")},
             "gradients": {name: one.grad for name, one in parameters.items()},
             "trained": {name: one.requires_grad for name, one in parameters.items()},
@@ -203,7 +216,9 @@ class Objects:
         if isinstance(thing, torch.optim.Optimizer):
             inner = getattr(thing, "optim") if _is_divided(thing) else thing
             return {**describe_optimizer(self._modules, inner), "options": _options(thing)}
-        return dict(thing) if isinstance(thing, dict) else without_functions(thing.state_dict())
+        if isinstance(thing, dict):
+            return self._variables[id(thing)].state()
+        return without_functions(thing.state_dict())
 
     def _portable(self, value: Any, frozen: Mapping[Any, str]) -> Any:
         """Replaces frozen parameters, sparse tensors and the tensors of FSDP2."""
@@ -248,9 +263,11 @@ class Objects:
             elif isinstance(thing, torch.optim.Optimizer):
                 self._load_optimizer(thing, found)
             elif isinstance(thing, dict):
-                self._load_variables(thing, found)
+                self._variables[id(thing)].load(found)
             elif hasattr(thing, "load_state_dict") and (is_own or not hasattr(thing, "__iter__")):
                 thing.load_state_dict(found)
+        for buffers, found in zip(self._buffers, state["buffers"]):
+            buffers.load(found)
         for name, one in self._parameters().items():
             if name.startswith("?"):
                 one.copy_(state["loose"][name])
@@ -268,15 +285,6 @@ class Objects:
         for thing, found in zip(self._things, state["things"]):
             if isinstance(thing, GENERATORS):
                 set_state(thing, found)
-
-    @staticmethod
-    def _load_variables(variables: Dict[Any, Any], found: Mapping[Any, Any]) -> None:
-        devices = {key: one.device for key, one in variables.items()
-                   if isinstance(one, torch.Tensor)}
-        variables.clear()
-        for key, one in found.items():
-            moves = key in devices and isinstance(one, torch.Tensor)
-            variables[key] = one.to(devices[key]) if moves else one
 
     @staticmethod
     def _load_module(module: torch.nn.Module, found: Mapping[str, Any]) -> None:

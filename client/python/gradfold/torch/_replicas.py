@@ -6,9 +6,9 @@ from typing import Any, Dict, List, Mapping
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ._objects import hashes
 from ._ranks import Ranks
 from ._shards import is_opaque, is_sharded
+from ._variables import hashes
 
 _PASSES = 4  # so many forward passes with equal inputs are no coincidence
 _ROUNDINGS = 8  # units in the last place by which a step may move replicas apart

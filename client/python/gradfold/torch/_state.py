@@ -19,6 +19,7 @@ import itertools
 import json
 import math
 import sys
+import types
 import zlib
 from typing import Any, Callable, Dict, Iterator, List
 
@@ -146,7 +147,18 @@ def bytes_of(tensor: torch.Tensor) -> NDArray[Any]:
     """The bytes of a tensor in row-major order, without a copy if it lies so in host memory."""
     flat = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
     flat = flat.as_strided([flat.numel()], [1])  # reshape() keeps the stride of a single element
-    return np.asarray(flat.view(torch.uint8).numpy())
+    return memory_of(flat)
+
+
+def memory_of(flat: torch.Tensor) -> NDArray[Any]:
+    """The bytes of a flat tensor in host memory, as a writable array that keeps the tensor alive.
+    After numpy(), the program could never resize its tensor again."""
+    data = flat.view(torch.uint8)
+    if type(data) is not torch.Tensor or data.device.type != "cpu" or not data.data_ptr():
+        return np.asarray(data.numpy())  # it is empty, or PyTorch says what is wrong
+    return np.asarray(types.SimpleNamespace(tensor=data, __array_interface__={
+        "version": 3, "typestr": "|u1", "data": (data.data_ptr(), False),
+        "shape": tuple(data.shape), "strides": data.stride()}))
 
 
 def hash_of(tensor: Any) -> int:

@@ -44,7 +44,7 @@ def _loop(keeper: Keeper, total: int) -> Iterator[int]:
         for step in () if keeper.has_ended else range(keeper.step, total):
             keeper.before_step(step)
             yield step
-        keeper.end(total)
+        keeper.end(max(total, keeper.step))  # more ranks may plan fewer steps than were made
     finally:
         keeper.close()
 
