@@ -85,9 +85,9 @@ def test_an_absent_server_and_a_wrong_token_are_named(run, old_pytorch, tmp_path
                 preexec=die_with_the_tests) as server:
         other = gradfold.narrow((tmp_path / "identity/root.token").read_text("ascii"), job="other")
         for token in ({}, {"GRADFOLD_TOKEN": other}):
-            assert "`gradfold token new --job mine`" in said(run(
-                "", "-s", "{}:{}".format(*server.address), "-j", "mine", "train.py", **old_pytorch,
-                **token), 1)
+            text = said(run("", "-s", "{}:{}".format(*server.address), "-j", "mine", "train.py",
+                            **old_pytorch, **token), 1)
+            assert re.findall("token new.{11}", text) == ["token new --job mine"], text
 
 
 FAILING = """
@@ -190,5 +190,8 @@ def test_the_private_server_keeps_the_state_for_a_second_start(run, tmp_path):
     text = said(run(STEPS, "train.py"), 0)
     steps = list(map(int, re.findall(r"^step (\d)", text, re.M)))
     assert steps[0] >= stored and f"has a state of step {steps[0]}," in text, text
+    other = run(STEPS.replace("Linear(1, 1)", "Linear(2, 1)"), "train.py")
+    assert other.status() == 1 and other.output().count("gradfold run: start ") == 1
+    assert "giving up: cannot continue job" in other.output().splitlines()[-1]
     text = said(run(STEPS, "--fresh", "train.py"), 0)
     assert re.findall(r"^step (\d)", text, re.M) == list("0123") and "http://127.0.0.1:" in text

@@ -122,7 +122,7 @@ def test_machines_keep_their_ranks_and_a_replacement_gets_the_free_one(launch):
     assert ranks_in_start(2, a, b, c) == [0, 1, 2]
     assert c.has_said("rank 1 has failed, so all") and c.has_said("gradfold.torch.steps(")
     a.kill(), c.kill()
-    b.wait_for("waiting for node8, node10.")
+    b.wait_for("machines 0, 2 were lost: waiting for node8, node10.")
     new, c = launch("a-spare", 3), launch("node10", 3)
     assert ranks_in_start(3, new, b, c) == [0, 1, 2] and not new.has_said("go on without")
     for one in (new, b, c):
@@ -135,7 +135,7 @@ def test_a_pulled_cable_causes_no_restart(launch):
     a, b = launch("a", 2), launch("b", 2)
     ranks_in_start(1, a, b)
     b.cable.is_pulled = True
-    a.wait_for("waiting for b."), b.wait_for("waiting for the server")
+    a.wait_for("machine 1 was lost: waiting for b."), b.wait_for("waiting for the server")
     b.cable.is_pulled = False
     a.wait_for("all machines answer again"), b.wait_for("all machines answer again")
     a.order("finish")
@@ -186,17 +186,31 @@ def test_a_training_goes_on_with_fewer_machines_and_takes_them_back(launch):
     assert ranks_in_start(4, a, b, c) == [0, 1, 2]
 
 
-def test_all_give_up_after_three_failures_without_a_newer_state(launch, client, name):
+def test_all_give_up_after_three_failures_without_a_newer_state(launch, client, name, running):
+    client.create_job(name, {"x": np.zeros(1, np.float32)}, 1)  # the page shows no helpers
     a, b = launch("a", 2), launch("b", 2)
-    for number, step in enumerate([None, 10, 10, 20, 20, 20], 1):
+    for number, step in enumerate([None, 10, 10, 20, 21, 22], 1):
         ranks_in_start(number, a, b)
         if step:
             client.put(name, "state/step", b"%d" % step)
         (a if number % 2 else b).order(f"failure {number}")
     assert a.ending() == b.ending() == ("giving up: the program has failed 3 times without "
                                         "progress. The last time, failure 6")
+    assert not a.has_said("start again") and '"finished"' not in running.http(f"/v1/jobs/{name}")
     a, b = launch("a", 2), launch("b", 2)
-    assert ranks_in_start(7, a, b) == [0, 1] and b.has_said("a state of step 20")
+    assert ranks_in_start(7, a, b) == [0, 1] and b.has_said("a state of step 22")
+
+
+def test_all_give_up_at_once_if_the_program_refuses_the_state(launch, client, name):
+    a, b = launch("a", 2), launch("b", 2)
+    ranks_in_start(1, a, b)
+    client.put(name, store_prefix(a.starts[-1][0]) + "refusal", b"it is of another model")
+    b.order("a failure")
+    assert a.ending() == b.ending() == "giving up: it is of another model"
+    a, b = launch("a", 2), launch("b", 2)
+    ranks_in_start(2, a, b)
+    b.order("a failure")
+    ranks_in_start(3, a, b)
 
 
 @pytest.mark.parametrize("durations, gives_up", [
@@ -251,8 +265,17 @@ def test_only_the_start_and_the_state_stay_after_the_end(launch, client, name, r
     assert list(client.read(name)[1]) == ["run/arrival", "run/now/start", "state/step"]
 
 
-def test_a_deleted_job_does_not_begin_anew_in_silence(launch, client, name):
+@pytest.mark.parametrize("is_made_again", [False, True])
+def test_a_lost_job_does_not_begin_anew_in_silence(launch, client, name, is_made_again):
     a = launch("a", 1)
     ranks_in_start(1, a)
+    client.put(name, "state/step", b"7")
+    wait_until(lambda: a.rendezvous._step, "the news of the state")
+    a.cable.is_pulled = True
+    a.wait_for("waiting for the server")
     client.delete_job(name)
-    assert "it was deleted, or the server has lost its jobs" in a.ending()
+    if is_made_again:
+        client.create_keys(name)  # as a worker does
+    a.cable.is_pulled = False
+    assert f"no longer has job '{name}', which had a state of step 7" in a.ending()
+    assert len(a.starts) == 1

@@ -21,6 +21,9 @@ from starts import assert_same, start  # noqa: E402
 import gradfold  # noqa: E402
 from gradfold.torch import log, steps  # noqa: E402
 from gradfold.torch._keeper import Interval  # noqa: E402
+from gradfold.torch._ranks import Ranks  # noqa: E402
+from gradfold.torch._saved import Saved  # noqa: E402
+from gradfold.torch._state import pieces  # noqa: E402
 
 launched = pytest.mark.skipif(torch.__version__ < "2", reason="needs the PyTorch of `gradfold run`")
 dist, nn = torch.distributed, torch.nn
@@ -179,6 +182,27 @@ def test_the_state_of_another_training_is_refused(address, name):
             start(address, name, 1, simple, **other)
     said = start(address, name, 1, simple, scale=2).said
     assert "continues in step 2" in said and "began with other weights" in said
+
+
+def overtaken(again):
+    """Returns which writes of an old and a new start fail, and the step that a third one finds."""
+    def opened():
+        return Saved(Ranks(), os.environ["GRADFOLD_JOB"], 0)
+
+    def write(saved, step):
+        return saved.write(step, False, {}, pieces(step))
+
+    old = opened()
+    complaints = [write(old, 1)]
+    new = opened()
+    complaints += [write(old, 2), write(new, 3), write(old, 4)]
+    return [bool(one) for one in complaints], opened().read(0)[1]
+
+
+@launched
+def test_an_old_start_cannot_replace_the_state_of_a_new_one(address, name):
+    [(failed, step)] = start(address, name, 1, overtaken).results
+    assert failed == [False, True, False, True] and step == 3
 
 
 def without_seed(again):

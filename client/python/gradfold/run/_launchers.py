@@ -2,11 +2,12 @@
 
 The keys of a job:
 
-    run/arrival       its versions number the machines in the order of arrival
-    run/now/start     the newest `Start`
-    run/now/lease/ID  a `Machine`, for as long as its launcher renews the lease
-    start/NAME/       the Store of one start
-    state/step        the step of the stored state, from `gradfold.torch.steps()`
+    run/arrival         its versions number the machines in the order of arrival
+    run/now/start       the newest `Start`
+    run/now/lease/ID    a `Machine`, for as long as its launcher renews the lease
+    start/NAME/         the Store of one start
+    start/NAME/refusal  why the program has not taken the state in this start
+    state/step          the step of the stored state, from `gradfold.torch.steps()`
 
 A thread renews the lease and reads the keys. All decisions are made in the main thread.
 """
@@ -31,7 +32,7 @@ from ._rules import FINISHED, Machine, Start, View
 
 LEASE_SECONDS = 5.0
 _ARRIVAL, _NOW, _START, _LEASES = "run/arrival", "run/now/", "run/now/start", "run/now/lease/"
-_STORES, _STEP = "start/", "state/step"
+_STORES, _REFUSAL, _STEP = "start/", "refusal", "state/step"
 _NO_ANSWER = (errors.DeadlineExceeded, errors.Unavailable, errors.Unreachable,
               errors.ResourceExhausted)
 _KEYS_PART = "keys"
@@ -78,7 +79,7 @@ class Rendezvous:
 
     grace:       seconds to wait for more machines than the least number
     revive:      is called again and again while the server does not answer
-    always_ends: True ends the job on the server also if the training is interrupted"""
+    always_ends: True ends the job on the server also if the training has not finished"""
 
     def __init__(self, client: Client, job: str, me: Machine, grace: float, *,
                  revive: Callable[[], Any] = lambda: None, always_ends: bool = False,
@@ -88,6 +89,7 @@ class Rendezvous:
         self._lease, self._tell = lease, tell
         self._always_ends, self._has_ended = always_ends, False
         self._view: Optional[View] = None  # None: the server does not answer
+        self._step: Optional[int] = None  # of the last state that this machine has heard of
         self._error: Optional[Exception] = None
         self._changed, self._gone = threading.Event(), threading.Event()
         self._writing, self._version = threading.Lock(), 0  # of the key with the lease
@@ -134,9 +136,11 @@ class Rendezvous:
         while not self._gone.is_set() and not self._error:
             try:
                 self._publish(sees=sees)
+                step = self._stored_step()
                 version, found = self.client.read(self.job, _NOW, after_version=version,
                                                   wait=self._lease / 5, timeout=self._lease)
                 sees = max([sees, *(one.arrived for one in self._see(found).leases)])
+                self._step = step
             except _NO_ANSWER as error:
                 if self._view and not self._gone.is_set():
                     self._tell(f"waiting for the server at {self.client.address}: {error}")
@@ -153,6 +157,8 @@ class Rendezvous:
         version, value = found.pop(_START, (0, b"{}"))
         view = View(self._me, _decode(Start, value),
                     [_decode(Machine, value) for _, value in found.values()], version)
+        if self.start.name and view.start.origin != self.start.origin:
+            raise errors.NotFound("the job was made again")  # as workers do when they connect
         if not self._view or [m.id for m in view.leases] != [m.id for m in self._view.leases]:
             self._stable_since = time.monotonic()
         self._view = view
@@ -163,14 +169,16 @@ class Rendezvous:
     def _look(self) -> Optional[View]:
         """Returns the newest view, or None while the server does not answer."""
         if isinstance(self._error, errors.NotFound):
-            raise Failure(f"cannot continue job '{self.job}': it was deleted, or the server has "
-                          "lost its jobs. Start the command again on all machines")
+            state = f", which had a state of step {self._step}" * bool(self._step)
+            raise Failure(f"the server no longer has job '{self.job}'{state}. Unless the job was "
+                          "deleted, start the server with its old --state-dir. Then give the "
+                          "command again on all machines; without the old job, it begins anew")
         if self._error:
             raise self._error
         view = self._view
         if view and view.start.end and view.has(self._me):
-            self._has_ended = True
             if view.start.end == FINISHED:
+                self._has_ended = True
                 raise Finished
             raise Failure(f"giving up: {view.start.end}")
         return view and dataclasses.replace(view, me=self._me)
@@ -190,8 +198,10 @@ class Rendezvous:
         if view.missing:
             fewer = f", or all go on without it after {self._grace:g} s" * (
                 len(view.present) >= self._me.least)
-            return (f"waiting for {', '.join(view.missing)}. Start the same command there or on "
-                    f"another machine{fewer}")
+            lost = ("machine {} was" if len(view.missing) == 1 else "machines {} were").format(
+                ", ".join(map(str, view.missing)))
+            return (f"{lost} lost: waiting for {', '.join(view.missing.values())}. Start the same "
+                    f"command there or on another machine{fewer}")
         if not view.members:
             return (f"waiting for more machines: job '{self.job}' has {len(view.present)} of "
                     f"{self._me.most} ({', '.join(one.host for one in view.present)})")
@@ -216,7 +226,7 @@ class Rendezvous:
     def leave(self, reason: str, has_failed: bool = False) -> None:
         """Tells the other machines that the present start cannot go on."""
         if self._me.left != self.start.name:
-            self._tell(f"{reason}, so all processes start again")
+            self._tell(f"{reason}, so all processes stop")
             with contextlib.suppress(errors.Error):  # the thread tries again
                 self._publish(left=self.start.name, failure=reason * has_failed,
                               seconds=time.monotonic() - self._began)
@@ -248,12 +258,18 @@ class Rendezvous:
                 self._report(status)
         elif any(one.id == self._me.id for one in chosen):
             with contextlib.suppress(*_NO_ANSWER, errors.NotFound):
-                start = _rules.following(view, chosen, self._stored_step(), secrets.token_hex(4))
+                refused = self._text(store_prefix(view.start.name) + _REFUSAL)
+                start = _rules.following(view, chosen, self._stored_step(), secrets.token_hex(4),
+                                         refused)
                 self.client.put(self.job, _START, _encode(start), if_version=view.version)
 
+    def _text(self, key: str) -> str:
+        found: Any = self.client.read(self.job, key, exact=True, timeout=self._lease)[1]
+        return str(found[key][1], "utf-8", "replace") if found else ""
+
     def _stored_step(self) -> Optional[int]:
-        found: Any = self.client.read(self.job, _STEP, exact=True)[1]
-        return int(found[_STEP][1]) if found else None
+        text = self._text(_STEP)
+        return int(text) if text else None
 
     def _announce(self, view: View) -> None:
         start = view.start
@@ -269,8 +285,8 @@ class Rendezvous:
         if start.fresh:
             self._tell("the training begins anew, because of --fresh")
         elif start.step:
-            self._tell(f"the job has a state of step {start.step}, from which the program "
-                       "continues" + ". --fresh begins anew" * (not start.goes_on))
+            self._tell(f"the job has a state of step {start.step}, from which the program tries "
+                       "to continue" + ". --fresh begins anew" * (not start.goes_on))
         elif start.is_restart and start.step is None:
             self._tell("the job has no state, so the program begins with whatever it loads itself. "
                        f"With this line it would continue: {_LINE}")

@@ -62,8 +62,10 @@ def _connect(address: str, job: str, seconds: float) -> Client:
     except errors.Unreachable as error:
         raise Failure(str(error), _UNREACHABLE) from None
     except (errors.Unauthenticated, errors.PermissionDenied) as error:
-        raise Failure(f"cannot join job '{job}': {error}. On the server's machine, `gradfold token "
-                      f"new --job {job}` prints the line that sets GRADFOLD_TOKEN") from None
+        text = str(error).replace("token new --job NAME", f"token new --job {job}")
+        advice = (f". On the server's machine, 'gradfold token new --job {job}' prints the line "
+                  "that sets GRADFOLD_TOKEN") * ("token new" not in text)
+        raise Failure(f"cannot join job '{job}': {text}{advice}") from None
 
 
 def _import_torch() -> None:

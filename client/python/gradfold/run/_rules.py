@@ -7,13 +7,14 @@
    A missing member alone causes no restart, because its network may come back.
 4. A killed launcher keeps its lease for some seconds. So a machine counts as alive only when it has
    confirmed the newest arrival, in `sees`.
-5. A start has an `end` when the program has finished, or has failed again and again.
+5. A start has an `end` when the program has finished, has failed again and again, or has
+   refused the state.
 """
 
 import itertools
 import re
 from dataclasses import dataclass, replace
-from typing import Any, Callable, List, Optional
+from typing import Any, Callable, Dict, List, Optional
 
 FINISHED = "finished"
 FAILURES_MAX = 3  # in a row, without progress
@@ -51,6 +52,7 @@ class Start:
     failures: int = 0  # in a row before this start, without progress
     seconds: float = 0.0  # how long the workers ran before the last failure
     end: str = ""  # FINISHED, or why the launchers give up
+    origin: str = ""  # the name of the first start; a job that is made again gets another one
 
     @property
     def members(self) -> List[str]:
@@ -78,12 +80,13 @@ class View:
         return [one for one in self.present if self.has(one)]
 
     @property
-    def missing(self) -> List[str]:
-        """The hosts of members that have no lease, unless the host has a new launcher."""
+    def missing(self) -> Dict[int, str]:
+        """The numbers and hosts of members without a lease, unless the host has a new launcher."""
         ids = [one.id for one in self.leases]
         new = [one.host for one in self.present if not self.has(one)]
-        return [host for one, host in zip(self.start.ids, self.start.hosts)
-                if one and one not in ids and host not in new and not self.start.end]
+        return {self.start.members.index(one): host
+                for one, host in zip(self.start.ids, self.start.hosts)
+                if one and one not in ids and host not in new and not self.start.end}
 
     def has(self, machine: Machine) -> bool:
         return machine.id in self.start.ids
@@ -133,7 +136,7 @@ def reason_to_leave(view: View, is_grace_over: bool) -> str:
     if new and there < view.me.most and there + len(new) >= view.me.least:
         return f"{new[0].host} has come"
     if view.me.least <= there < len(view.start.members) and is_grace_over:
-        return f"{', '.join(view.missing)} did not come back"
+        return f"{', '.join(view.missing.values())} did not come back"
     return f"{left[0].host} has stopped its processes" if left else ""
 
 
@@ -147,15 +150,19 @@ def gathered(view: View, is_grace_over: bool) -> List[Machine]:
     return chosen if len(chosen) >= (view.me.least if is_grace_over else enough) else []
 
 
-def following(view: View, chosen: List[Machine], step: Optional[int], unique: str) -> Start:
+def following(view: View, chosen: List[Machine], step: Optional[int], unique: str,
+              refused: str = "") -> Start:
     """Returns the start after that of the view, or that start with an end.
 
-    step: of the state that is stored now;  unique: a random text"""
+    step: of the state that is stored now;  unique: a random text
+    refused: why the program has not taken the state in the start of the view"""
     last, goes_on = view.start, bool(view.members)
     failures, seconds = (last.failures, last.seconds) if goes_on else (0, 0.0)
-    if (step or 0) > (last.step or 0):
+    if (step or 0) > (last.step or 0) + 1:  # every start stores a state after its first step
         failures = 0
     failed = [one for one in view.members if one.failure]
+    if failed and refused:
+        return replace(last, end=refused)
     if failed and len(view.members) == len(last.members):  # else a lost machine is the cause
         before, seconds = seconds, failed[0].seconds
         # A mistake in a program that begins anew comes again after the same time.
@@ -166,8 +173,9 @@ def following(view: View, chosen: List[Machine], step: Optional[int], unique: st
                                      f"The last time, {failed[0].failure}")
     fresh = last.must_clear or not goes_on and view.me.fresh
     places = _places(last if not fresh else Start(), chosen)
+    name = f"{last.number + 1}-{unique}"
     return Start(
-        name=f"{last.number + 1}-{unique}", number=last.number + 1,
+        name=name, number=last.number + 1, origin=last.origin or name,
         ids=[one and one.id for one in places],
         hosts=[one.host if one else last.hosts[at] for at, one in enumerate(places)],
         processes=sum(one.processes for one in chosen),

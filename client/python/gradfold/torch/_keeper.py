@@ -113,16 +113,19 @@ class Keeper:
     def _read(self, total: Optional[int]) -> Dict[str, Any]:
         ranks, objects = self.ranks, self._objects
         same_ranks = ranks.size == self.ranks_before
-        found, complaint = ranks.transfer(
+        found, unread = ranks.transfer(
             lambda: self._saved.read(min(ranks.rank, self.ranks_before - 1)))
         identity, state = found or ({}, {})
-        complaint = complaint or objects.difference(identity, same_ranks) or \
+        complaint = unread or objects.difference(identity, same_ranks) or \
             objects.other_frozen(state)
         if not complaint and same_ranks and identity.get("total") != total:
             complaint = f"it was planned for {identity.get('total')} steps, not {total}"
         if complaint := ranks.first_complaint(complaint):
-            raise ValueError(f"cannot continue job '{self._job}' in step {self.step}: {complaint}. "
-                             "To begin anew, use `gradfold run --fresh`, or another job name")
+            refusal = (f"cannot continue job '{self._job}' in step {self.step}: {complaint}. "
+                       "To begin anew, use `gradfold run --fresh`, or another job name")
+            if not unread:  # a transfer may succeed in the next start
+                self._saved.refuse(refusal)
+            raise ValueError(refusal)
         if self.has_ended:
             ranks.say(f"job '{self._job}' has made all {self.step} steps of this loop before. The "
                       "program goes on with their result; `gradfold run --fresh` begins anew")

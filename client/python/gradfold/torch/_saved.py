@@ -4,17 +4,20 @@
 2. A piece that several ranks have is sent by the lowest of them, in its shared version. Its other
    pieces go into its own version, behind a record that tells where each piece is.
 3. When all ranks have sent their versions, rank 0 puts the key of the loop. Only this makes the
-   state count. The put fails if another start of the program has changed the key meanwhile.
+   state count. Each start takes the key over when it opens it, and older starts can then no longer
+   change it.
 4. Rank 0 deletes all other versions. So the server has two states at most, and rank 0 reserves
    the memory for both.
 
-The key `state/step` tells `gradfold run` how far the program is.
+The key `state/step` tells `gradfold run` how far the program is. The key `start/NAME/refusal` tells
+it that another start would be of no use.
 """
 
 import collections
 import contextlib
 import hashlib
 import json
+import os
 from typing import Any, Callable, Dict, List, NamedTuple, Tuple
 
 import numpy as np
@@ -30,6 +33,7 @@ from ._store import Store
 
 _SECONDS = 300.0  # without progress until a transfer fails
 _LOOPS, _STEP = "state/loop/", "state/step"
+_TAKEN = "another start of the program has taken the job over"
 _RECORD = {"identity": dict, "places": [{0: int, 1: int, 2: int}]}
 
 
@@ -91,6 +95,7 @@ class Saved:
         self._versions = Parts(job).saved(loop)
         self._store = Store(self._client, self._versions, _SECONDS)
         self._key_version = 0
+        self._unanswered = b""  # the value of a put that may have happened nevertheless
         self._others: List[Entry] = []  # of the other loops; only rank 0 knows them
         value = ranks.gather(self._open() if ranks.rank == 0 else b"", bytes)[0]
         self.entry = _entry(value) if value else None
@@ -98,10 +103,23 @@ class Saved:
     def _open(self) -> bytes:
         self._client.create_keys(self._job)
         self._client.put(self._job, _STEP, b"0", if_version=0)
-        found = dict(self._client.read(self._job, _LOOPS)[1])
-        _, value = found.pop(self._key, (0, b""))
-        self._others = [_entry(other) for _, other in found.values()]
-        return value or b""
+        while True:
+            found = dict(self._client.read(self._job, _LOOPS)[1])
+            version, value = found.pop(self._key, (0, b""))
+            self._others = [_entry(other) for _, other in found.values() if other]
+            if self._put(value or b"", version):
+                return value or b""
+
+    def _put(self, value: bytes, version: int) -> bool:
+        self._unanswered = value
+        version = self._client.put(self._job, self._key, value, if_version=version)
+        self._key_version, self._unanswered = version or self._key_version, b""
+        return bool(version)
+
+    def refuse(self, why: str) -> None:
+        """Makes `gradfold run` give up if the program fails in this start."""
+        key = f"start/{os.environ['GRADFOLD_START']}/refusal"
+        self._lead(lambda: self._client.put(self._job, key, why.encode(errors="replace")))
 
     def close(self) -> None:
         self._client.close()
@@ -147,12 +165,11 @@ class Saved:
             self._lead(self._keep_newest)
         return complaint or self._lead(lambda: self._commit(entry))
 
-    def _lead(self, work: Callable[[], None]) -> str:
+    def _lead(self, work: Callable[[], Any]) -> str:
         """Only rank 0 works. Returns its complaint on all ranks."""
         return self._ranks.transfer(work if self._ranks.rank == 0 else lambda: None)[1]
 
     def _prepare(self, entry: Entry) -> None:
-        self._client.create_keys(self._job)
         self._keep_newest()  # an earlier start may have ended while it sent a state
         with contextlib.suppress(errors.ResourceExhausted):  # this state may fit nevertheless
             Reservation(self._client, Parts(self._job).reservation).require(
@@ -165,9 +182,8 @@ class Saved:
                 raise errors.NotFound("a part of the state was deleted while it was sent")
 
     def _commit(self, entry: Entry) -> None:
-        if not self._client.put(self._job, self._key, json.dumps(entry).encode(),
-                                if_version=self._key_version):
-            raise errors.Conflict("another start of the program has stored a state meanwhile")
+        if not self._put(json.dumps(entry).encode(), self._key_version):
+            raise errors.Conflict(_TAKEN)
         steps = sum(one.step for one in (*self._others, entry))
         self._client.put(self._job, _STEP, b"%d" % steps)
         self._keep_newest()
@@ -176,7 +192,11 @@ class Saved:
         """Deletes the versions that the key does not name."""
         numbers = self._versions.numbers(self._client)
         found = self._client.read(self._job, self._key, exact=True)[1]
-        self._key_version, value = found.get(self._key, (0, None))
+        version, value = found.get(self._key, (0, None))
+        if value and value == self._unanswered:
+            self._key_version, self._unanswered = version, b""
+        if version != self._key_version:
+            raise errors.Conflict(_TAKEN)
         newest = _entry(value) if value else Entry(0, False, 0, 0, 0)
         for number in numbers:
             if not 0 <= number - newest.first < 2 * newest.ranks:
