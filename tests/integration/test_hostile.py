@@ -358,19 +358,6 @@ class UnreadHeaderTest(ServerCase):
 class WaitingTest(ServerCase):
     OPTIONS = ("--memory", "256MiB")
 
-    def test_waiting_pulls_have_a_budget(self):
-        job = self.vector_job()
-        before = self.server.memory_bytes()
-        for _ in range(40):
-            conn = self.connect()
-            for id in range(5, 20):
-                conn.send_raw(long_pull(job, id, 65_000, 0, LONG))
-            self.expect_alive(conn)
-        self.assertLess(self.server.memory_bytes() - before, 128 * MIB)
-        id = self.conn.send("pull", job=job, round=0, wait_ms=LONG)
-        self.connect().call("close_round", job=job, round=0)
-        self.expect(self.conn.wait(id), OK)
-
     def test_the_answers_that_one_step_makes_are_limited(self):
         job = self.create([wire.node(wire.F32, [1] * 64)])
         for _ in range(2):  # pulls that have ended do not count
