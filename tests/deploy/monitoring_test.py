@@ -246,9 +246,12 @@ class Faults(unittest.TestCase):
             conn.close()
 
     def fill_memory(self, server):
-        """A worker stops in the middle of a push, and another one waits for its memory."""
+        """A job reserves nearly all memory, with room for one push, so a second job is refused. A
+        worker stops in the middle of its push, and another one waits for that room."""
         elements = 13 << 18
-        first = server.create("large", elements, retain_rounds=3)
+        first = server.create("large", elements, retain_rounds=4, round_bytes=4 * elements)
+        spec = new("JobSpec", name="second", nodes=[node(F32, [elements])], world_size=2)
+        self.assertNotEqual(first.call("create_job", spec=spec).code, OK)
         for worker, conn in enumerate((first, SecureConnection(server))):
             self.addCleanup(conn.close)
             message, _ = push_message("large", [tensor(0, shape=[elements])], worker=worker)
