@@ -195,11 +195,11 @@ def test_an_optimizer_that_begins_with_a_state_hides_no_other_training(address, 
 
 @launched
 def test_another_number_of_ranks_may_change_only_what_depends_on_it(address, client, name):
-    start(address, name, 2, simple, stops=5)
-    for other, said in ({"seed": 1}, "the seed 0"), ({"momentum": 0.9}, "other options"):
+    start(address, name, 2, simple, stops=5, seed=14)
+    for other, said in ({"seed": 1}, "the seed 14"), ({"momentum": 0.9}, "other options"):
         with pytest.raises(Failure, match=said):
             start(address, name, 1, simple, **other)
-    assert "continues in step 4" in start(address, name, 1, simple, rate=0.05, total=3).said
+    assert "continues in step 4" in start(address, name, 1, simple, rate=0.05, total=3, seed=7).said
     assert client.read(name, "state/step")[1]["state/step"][1] == b"4"
 
 
@@ -227,10 +227,30 @@ def with_variables(again, dies=None):
                                              variables["best"]["weight"], model.weight)]
 
 
+def with_replaced_buffers(again, dies=None):
+    """Two buffers begin as one tensor, one as the weight, and one is a cache with a size."""
+    torch.manual_seed(0)
+    model, zero = nn.Linear(2, 1), torch.zeros(2)
+    for key, first in (("one", zero), ("two", zero), ("before", model.weight.detach()),
+                       ("cache", torch.ones(1))):
+        model.register_buffer(key, first, persistent=False)
+    model.cached, variables = 1, {"grid": torch.ones(1).expand(2)}
+    for step in steps(6, model, variables, every=2):
+        if step == dies and not again:
+            die()
+        model.one, model.two, size = model.one + 1, model.two + 2, 3 if step == 3 else 1
+        model.before = model.weight.detach().clone()
+        if size != model.cached:
+            model.cache, model.cached = torch.ones(size), size
+        model.weight.data += model.cache.sum() * variables["grid"]
+    return [one.tolist() for one in (*model.buffers(), model.weight)]
+
+
 @launched
-def test_variables_with_two_names_and_non_persistent_buffers_continue(address, name):
-    found = start(address, name, 1, with_variables, dies=5)
-    assert_same(found, start(address, None, 1, with_variables))
+@pytest.mark.parametrize("program", [with_variables, with_replaced_buffers])
+def test_variables_with_two_names_and_non_persistent_buffers_continue(address, name, program):
+    found = start(address, name, 1, program, dies=5)
+    assert_same(found, start(address, None, 1, program))
     assert "continues in step 4" in found.said
 
 

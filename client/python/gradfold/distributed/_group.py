@@ -202,7 +202,7 @@ class Group:
         link = self._links[self._leader]
         with contextlib.suppress(Failure):  # the leader may have left the reason
             link.write(call.encode(), wait)
-        link.read(wait)  # the leader has come. From now on, it warns, and its timeout ends first
+        link.read(wait)  # the leader has come. It warns, and notices first if others are late
         wait.progress()
         wait = Wait(wait.who, wait.call, 2 * wait.seconds + CALL_SECONDS, self.stop)
         wait.is_quiet = True

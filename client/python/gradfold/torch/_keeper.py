@@ -116,7 +116,7 @@ class Keeper:
         found, unread = ranks.transfer(
             lambda: self._saved.read(min(ranks.rank, self.ranks_before - 1)))
         identity, state = found or ({}, {})
-        complaint = unread or objects.difference(identity, same_ranks, ranks.rank) or \
+        complaint = unread or objects.difference(identity, ranks, self.ranks_before) or \
             objects.other_frozen(state)
         if not complaint and same_ranks and identity.get("total") != total:
             complaint = f"it was planned for {identity.get('total')} steps, not {total}"

@@ -7,12 +7,14 @@ FSDP2, it has the shard of this rank. So taking a state needs no other rank.
 import collections
 import importlib
 import sys
+from fractions import Fraction
 from typing import Any, Dict, Iterable, List, Mapping, Optional
 
 import torch
 
 from ._generators import GENERATORS, process_state, set_process_state, set_state, state_of
 from ._model import groups_of
+from ._ranks import Ranks
 from ._shards import is_opaque, is_sharded, local
 from ._state import hash_of_settings, loading, without_functions
 from ._training import describe_optimizer, load_optimizer
@@ -156,11 +158,11 @@ class Objects:
                 "seed": torch.initial_seed(), "weights": torch.cat([torch.zeros(1), *samples])}
 
     @loading()
-    def difference(self, theirs: Mapping[str, Any], same_ranks: bool, rank: int) -> str:
+    def difference(self, theirs: Mapping[str, Any], ranks: Ranks, ranks_before: int) -> str:
         """Says why the state with this identity belongs to another training, or returns "".
 
-        same_ranks: False if the number of ranks has changed, and with it perhaps the learning
-                    rate, the schedules, and the seeds of all ranks but the first"""
+        With another number of ranks, the learning rate and the schedules may differ. So may the
+        seeds, but that of the first rank only in proportion, as in `seed * size + rank`."""
         mine = self.identity
         if mine["arguments"] != theirs["arguments"]:
             return f"its program had the arguments {theirs['arguments']}"
@@ -168,19 +170,23 @@ class Objects:
             return f"it has the states of other objects: {', '.join(theirs['kinds'])}"
         for name, _ in sorted(theirs["parameters"].items() ^ mine["parameters"].items()):
             return f"its model is another one: the parameter {_name(name)} differs"
-        if same_ranks:
-            return self._other_begin(mine["begin"], theirs["begin"], "settings")
+        if ranks.size == ranks_before:
+            return self._other_begin(mine["begin"], theirs["begin"], "settings", Fraction(1))
         if self.is_sharded:
             return "its state is divided among another number of ranks"
-        return self._other_begin(mine["begin"], theirs["begin"], "unscaled") if rank == 0 else ""
+        if ranks.rank != 0:
+            return ""
+        return self._other_begin(mine["begin"], theirs["begin"], "unscaled",
+                                 Fraction(ranks.size, ranks_before))
 
     @staticmethod
-    def _other_begin(mine: Any, theirs: Any, options: str) -> str:
+    def _other_begin(mine: Any, theirs: Any, options: str, growth: Fraction) -> str:
         if not mine or not theirs:
             return ""
         if mine[options] != theirs[options]:
             return "it began with other options of the optimizer or of a scheduler"
-        if mine["seed"] != theirs["seed"] and max(mine["seed"], theirs["seed"]) < _CHOSEN:
+        if mine["seed"] not in (theirs["seed"], theirs["seed"] * growth) and \
+                max(mine["seed"], theirs["seed"]) < _CHOSEN:
             return f"it began with the seed {theirs['seed']}"
         return ""
 

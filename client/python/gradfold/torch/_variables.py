@@ -1,6 +1,7 @@
 """The variables of a loop that no state_dict() has: those of a dict, and non-persistent buffers."""
 
-from typing import Any, Dict, Iterator, List, Mapping, Optional
+import weakref
+from typing import Any, Dict, Iterator, List, Mapping
 
 import numpy as np
 import torch
@@ -16,10 +17,16 @@ def hashes(tensor: torch.Tensor) -> List[int]:
     return [hash_of(local(tensor)), hash_of_order(local(tensor))]
 
 
+def _is_expanded(tensor: torch.Tensor) -> bool:
+    """True if several elements have one place in memory."""
+    return tensor.layout == torch.strided and \
+        any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape))
+
+
 def _fits(old: Any, new: Any) -> bool:
     """True if the tensor `old` can take the values of `new`."""
     return isinstance(old, torch.Tensor) and isinstance(new, torch.Tensor) and \
-        not old.is_inference() and is_sharded(old) == is_sharded(new) and \
+        not (old.is_inference() or _is_expanded(old)) and is_sharded(old) == is_sharded(new) and \
         (old.shape, old.dtype, old.layout) == (new.shape, new.dtype, new.layout)
 
 
@@ -90,12 +97,23 @@ class Variables:
         return first
 
 
+def _numbers(module: torch.nn.Module) -> Dict[str, Any]:
+    """The plain attributes of a module that are single numbers."""
+    return {key: value for key, value in vars(module).items()
+            if type(value) in (bool, int, float) or type(value) is torch.Tensor and not value.dim()}
+
+
 class Buffers:
-    """The non-persistent buffers of a model. A state has those that the loop has changed."""
+    """The non-persistent buffers of a model. A state has those that the loop has changed.
+
+    As in Variables, loading fills only a buffer that the loop has not replaced. A replaced one may
+    be a cache whose size is a plain attribute. So the changed numbers of its module go with it."""
 
     def __init__(self, model: torch.nn.Module):
         self._model = model
-        self._first = {name: hashes(one) for name, one in self._buffers().items()}
+        self._first = {name: (weakref.ref(one), hashes(one))
+                       for name, one in self._buffers().items()}
+        self._first_numbers = {path: _numbers(part) for path, part in model.named_modules()}
 
     def _buffers(self) -> Dict[str, torch.Tensor]:
         persistent = self._model.state_dict()
@@ -103,20 +121,34 @@ class Buffers:
                 if name not in persistent and one.layout == torch.strided and
                 not (one.is_meta or one.is_quantized or is_opaque(one))}
 
-    def state(self) -> Dict[str, torch.Tensor]:
-        return {name: one for name, one in self._buffers().items()
-                if hashes(one) != self._first.get(name)}
+    def _changed_numbers(self, path: str) -> Dict[str, Any]:
+        first = self._first_numbers.get(path, {})
+        return {key: value for key, value in _numbers(self._model.get_submodule(path)).items()
+                if value is not first.get(key)}
 
-    def load(self, state: Mapping[str, torch.Tensor]) -> None:
-        for name, value in state.items():
+    def state(self) -> Dict[str, Any]:
+        filled, replaced = {}, {}
+        for name, one in self._buffers().items():
+            if name not in self._first or self._first[name][0]() is not one:
+                replaced[name] = one
+            elif hashes(one) != self._first[name][1]:
+                filled[name] = one
+        paths = sorted({name.rpartition(".")[0] for name in replaced})
+        return {"filled": filled, "replaced": replaced,
+                "numbers": {path: self._changed_numbers(path) for path in paths}}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        for name, value in {**state["filled"], **state["replaced"]}.items():
             path, _, key = name.rpartition(".")
             part = self._model.get_submodule(path)
-            old: Optional[torch.Tensor] = getattr(part, key, None)
-            if old is not None and _fits(old, value):
+            old: Any = getattr(part, key, None)
+            if name in state["filled"] and _fits(old, value):
                 old.copy_(value)
                 continue
             near = next(self._model.parameters(), value) if old is None else old
-            if hasattr(part, key):  # such as a cache that has grown
+            if hasattr(part, key):
                 setattr(part, key, value.to(near.device, copy=True))
             else:
                 part.register_buffer(key, value.to(near.device, copy=True), persistent=False)
+        for path, numbers in state["numbers"].items():
+            vars(self._model.get_submodule(path)).update(numbers)
