@@ -82,7 +82,8 @@ class Tokens(Case):
         for options, size in (((), "8.0"), (("--memory", "2GiB"), "2.0")):
             narrower = self.output("token", "new", "-q", "-j", "ab", *options, GRADFOLD_TOKEN=wide)
             self.assertIn(f"{size} GiB for jobs a* together", self.show(narrower))
-        self.assertIn("--job", self.error("token", "new", "--memory", "1GiB", status=USAGE))
+        self.assertIn("--job", self.error("token", "new", "--identity", self.server.identity,
+                                          "--memory", "1GiB", status=USAGE))
         said = self.error("token", "new", "--memory", "9GiB", status=USAGE, GRADFOLD_TOKEN=wide)
         self.assertIn("has 'memory=8589934592'; it does not allow 'memory=9663676416'", said)
 

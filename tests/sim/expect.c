@@ -55,8 +55,6 @@ static void before_close(struct sim *sim, struct request *r, struct model_job *j
         sim->verdict.code = CODE_INVALID_ARGUMENT;
     else if (round == NULL)
         sim->verdict.code = r->close.round < job->n_rounds ? CODE_NOT_FOUND : CODE_FUTURE_ROUND;
-    else if (round->state == MODEL_OPEN)
-        model_start_closing(job, round);
     sim->verdict_due = true;
 }
 
@@ -183,7 +181,8 @@ static bool push_is_right(struct sim *sim, struct request *r, const struct reply
            reply->ignored == sim->verdict.ignored;
 }
 
-/* A new job may be refused only if it does not fit. One that exists only if it was gone. */
+/* A new job may be refused only if it does not fit. One that exists, or its next round, only if the
+ * job was gone or has needed more than it said. */
 static bool job_may_be_refused(struct sim *sim, const struct request *r)
 {
     if (r->kind != EVENT_CREATE_JOB || !sim->verdict.repeated)
@@ -207,8 +206,11 @@ static bool other_is_right(struct sim *sim, struct request *r, const struct repl
         return true;
     if (r->kind == EVENT_CREATE_JOB)
         return reply->created == sim->verdict.repeated;
-    if (r->kind == EVENT_CLOSE_ROUND)
+    if (r->kind == EVENT_CLOSE_ROUND) {
+        if (model_open(r->admitted) == model_round(r->admitted, r->close.round))
+            model_start_closing(r->admitted, model_open(r->admitted));
         return reply->closed->number == r->close.round;
+    }
     if (r->kind == EVENT_DESCRIBE_JOB)
         r->reply_round = round_open(reply->part)->number;
     return true;

@@ -102,6 +102,8 @@ void shared_item(struct sim *sim, struct request *r)
     struct sharing *s = r->sharing;
     if (s->answered)
         return;
+    if (r->message->sendings > 1 && r->message->offer.body_bytes > REPEATED_BYTES)
+        s->moods = 0; /* the server keeps no copy from which the model could tell the verdict */
     if (s->rubbish)
         make_amends(r);
     else if (r->offered && s->moods-- > 0)
