@@ -9,8 +9,12 @@ gradfold_layer(lib
         op.c
         pull.c
         push.c
+        quantize.c
         spec.c
         transfer.c
         view.c
     LINKS environment link
 )
+
+# The rule for rounding has one result: no fused operations. -O3 makes vector instructions.
+set_source_files_properties(quantize.c PROPERTIES COMPILE_OPTIONS "-O3;-ffp-contract=off")

@@ -330,6 +330,19 @@ GF_API gf_code gf_read(gf_client *client, const gf_read_args *args, gf_keys **ke
                        gf_error *error);
 GF_API void gf_keys_free(gf_keys *keys); /* NULL is allowed */
 
+/* -- Few bits -------------------------------------------------------------------------------------
+ *
+ * These functions need no server. They return false, and do nothing, unless dtype is GF_BF16,
+ * GF_I8_BLOCK or GF_I4_BLOCK. All memory is borrowed for the call, and must not overlap. */
+
+/* Rounds n values as the server rounds sums. array: room for a tensor of n elements of the dtype.
+ * rest: NULL, or n numbers that are added to the values first. They are then replaced by what the
+ * rounding has taken away, or by 0 if that is not finite. */
+GF_API bool gf_quantize(gf_dtype dtype, const float *values, size_t n, float *rest, void *array);
+
+/* Writes the n values of a tensor of the dtype. */
+GF_API bool gf_dequantize(gf_dtype dtype, const void *array, size_t n, float *values);
+
 /* -- Asynchronous calls: submit, compute, wait --------------------------------------------------
  *
  * Submitting does not wait for the network. On success *op is the caller's until gf_op_free().

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from ._blocks import FORMATS, Quantized
 from ._guard import Guard, Owned
 from ._library import (
-    NEWEST_ROUND, NO_TIMEOUT, OPEN_ROUND, gf_gradient, gf_part, gf_pull_args, gf_push_args,
+    CODES, NEWEST_ROUND, NO_TIMEOUT, OPEN_ROUND, gf_gradient, gf_part, gf_pull_args, gf_push_args,
     gf_scalar, gf_tensor, lib
 )
 
@@ -24,7 +24,6 @@ NO_SCALARS: Scalars = {}
 WEIGHT_MAX = 2**24
 Into = Union[None, Mapping[Any, Array], Iterable[Key]]
 
-CODES = {"f32": 1, "f64": 2, "f16": 3, "bf16": 4, "i32": 5, "i64": 6, "i8_block": 7, "i4_block": 8}
 NAMES = {code: name for name, code in CODES.items()}
 NUMPY: Dict[str, Any] = {  # NumPy has no bfloat16: uint16 holds its bits
     "f32": np.dtype(np.float32), "f64": np.dtype(np.float64), "f16": np.dtype(np.float16),

@@ -6,6 +6,8 @@ from typing import Any, Optional, Tuple
 import numpy as np
 from numpy.typing import NDArray
 
+from ._library import CODES, lib
+
 FORMATS = {"i8_block": (2048, 8), "i4_block": (128, 4)}  # elements of a block, bits of a code
 
 
@@ -79,13 +81,6 @@ class Quantized:
         return f"<gradfold.Quantized, {self.dtype}, shape {self.shape}>"
 
 
-def _rows(flat: NDArray[Any], block: int) -> NDArray[Any]:
-    """A copy in float32, with a row for each block. Zeros fill the last row."""
-    rows = np.zeros((-(-flat.size // block), block), np.float32)
-    rows.reshape(-1)[:flat.size] = flat
-    return rows
-
-
 def quantize(array: Any, out: Optional[Quantized] = None, dtype: Optional[str] = None) -> Quantized:
     """Rounds an array by the rule that the server uses for sums. The error of an element is at most
     1/254 ("i8_block") or 1/14 ("i4_block") of the largest magnitude in its block.
@@ -99,20 +94,22 @@ def quantize(array: Any, out: Optional[Quantized] = None, dtype: Optional[str] =
         raise ValueError(f"out has the shape {out.shape}, the array {array.shape}")
     if dtype not in (None, out.dtype):
         raise ValueError(f"out has the dtype {out.dtype}, not {dtype}")
-    limit = np.float32(2 ** (out._bits - 1) - 1)
-    rows = _rows(array.reshape(-1), out._block)
-    scales = np.abs(rows).max(axis=1) / limit
-    scales[~np.isfinite(scales)] = np.nan
-    usable = scales > 0  # neither 0 nor NaN
-    rows[~usable] = 0
-    rows /= np.where(usable, scales, 1)[:, None]
-    np.clip(np.rint(rows, out=rows), -limit, limit, out=rows)
-    out.scales[:], out.codes = scales, rows.reshape(-1)[:out.size]
+    values, memory = np.ascontiguousarray(array), _memory_of(out)
+    if not memory.flags.writeable:
+        raise ValueError("out is read-only")
+    lib.gf_quantize(CODES[out.dtype], values.ctypes.data, out.size, None, memory.ctypes.data)
     return out
 
 
 def dequantize(array: Quantized) -> NDArray[Any]:
     """Returns the values of a quantized array as float32."""
-    rows = _rows(array.codes, array._block)
-    rows *= array.scales[:, None]
-    return rows.reshape(-1)[:array.size].reshape(array.shape)
+    values = np.empty(array.shape, np.float32)
+    lib.gf_dequantize(CODES[array.dtype], _memory_of(array).ctypes.data, array.size,
+                      values.ctypes.data)
+    return values
+
+
+def _memory_of(array: Quantized) -> NDArray[Any]:
+    if not array.memory.flags.c_contiguous:
+        raise ValueError("the memory of the quantized array is not contiguous")
+    return array.memory

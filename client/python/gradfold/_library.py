@@ -17,6 +17,7 @@ from ._version import VERSION
 SONAME = "libgradfold.so.0"
 NEWEST_ROUND = OPEN_ROUND = 2**64 - 1
 NO_TIMEOUT = 2**32 - 1
+CODES = {"f32": 1, "f64": 2, "f16": 3, "bf16": 4, "i32": 5, "i64": 6, "i8_block": 7, "i4_block": 8}
 ROUND_STATES = {1: "open", 2: "closing", 3: "closed"}
 
 
@@ -230,6 +231,8 @@ FUNCTIONS = {
     "gf_code_retryable": (c_bool, (_code,)),
     "gf_connect": (_code, (c_char_p, POINTER(gf_options), _out, _error)),
     "gf_token_narrow": (_code, (c_char_p, c_char_p, c_char_p, c_size_t, _error)),
+    "gf_quantize": (c_bool, (c_int, c_void_p, c_size_t, c_void_p, c_void_p)),
+    "gf_dequantize": (c_bool, (c_int, c_void_p, c_size_t, c_void_p)),
     "gf_close": (None, (_handle,)),
     "gf_ping": (_code, (_handle, c_uint32, POINTER(gf_server_info), _error)),
     "gf_ping_part": (

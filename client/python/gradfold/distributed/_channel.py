@@ -1,8 +1,9 @@
-"""Sums and moves bytes between the workers of one group, through the server.
+"""Sums and moves bytes between the workers of one group, through the servers.
 
 1. A collective consists of steps. A step is one round of a part: see _layout. The first step also
    has a round of the part "calls", which sums a hash of the call. So different calls are noticed,
-   and the web page has one round for each collective.
+   and the web page has one round for each collective. Large steps are spread over the summing
+   servers, with a part on each. All other parts are on the main server.
 2. All parts are in memory only, so that no step waits for a disk. The library repeats requests
    after a lost connection. But a restarted server has lost the parts, perhaps when only some
    workers had the result of a step.
@@ -15,6 +16,8 @@
    lost or deleted, and then the worker comes to a new meeting, also if its program is busy.
 6. A worker that leaves calls a meeting, too. So it stays until all have the last result, and the
    others know at once that no further collective can succeed.
+7. A mean with few bits depends on what the lost part had carried, so it cannot be made again. In
+   step 4, the first worker that is ahead sends its result instead.
 """
 
 import contextlib
@@ -22,28 +25,31 @@ import hashlib
 import math
 import os
 import time
-from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Sequence
+from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Sequence, Tuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from .. import errors
-from .._arrays import NUMPY
-from .._buckets import Memory, Rounds
-from .._client import AnyJob, Client
-from .._job import Node, Part
+from .._arrays import NUMPY, outline
+from .._buckets import Arrays, Memory, Piece, Rounds, Server, cut, piece_bytes, place
+from .._client import Client
+from .._job import Node, Part, Round
 from .._operation import Operation
+from .._window import Window
+from .._wire import DTYPES, Rounded
 from ..torch._patience import POLL
 from ..torch._scalars import logged
 from ..torch._servers import NO_ANSWER
-from ._layout import BLOCK_BYTES, Cut, Kind, node_bytes, nodes_of, rounds_of
+from ._layout import Cut, Kind, Layout, node_bytes, nodes_of, rounds_of
 from ._waiting import CALL_SECONDS, TICK, Failure, Wait
 
 PREFIX = "c10d."  # of the names of all parts
-_CALLS = Kind("calls", "i64", "sum", 0)
+_CALLS = Kind("calls", "i64", "sum", True)
 _GONE = (errors.NotFound, errors.FutureRound)  # the part is lost, or was created anew since
 _MEETING_SECONDS = 2.0  # after this time, a worker pushes its row again
 _LEAVING_SECONDS = 3.0  # how long a worker that leaves waits for the others
+_IDLE_CALLS = 16  # with these, and four for each bucket, an unused bucket is forgotten
 
 Bytes = NDArray[np.uint8]
 
@@ -56,36 +62,53 @@ class _Lost(Exception):
     """The workers must meet."""
 
 
+class Bucket(NamedTuple):
+    """Gradients that travel with few bits. name: the same in each step, and on all workers"""
+
+    name: str
+    wire: str
+
+
 class _Round(NamedTuple):
     kind: Kind
-    push: Mapping[int, NDArray[Any]]
-    pull: Mapping[int, NDArray[Any]]
+    push: Arrays
+    pull: Arrays
     weight: int = 1
     scalars: Mapping[str, float] = {}  # for the web page
+    nodes: Sequence[Node] = ()  # by default those of _layout
+    result: Optional[NDArray[np.int32]] = None  # the memory of `pull`, if the sums are carried
 
 
 class Channel:
     """One thread at a time may use a channel. It must call tend() often while it has no work.
 
+    client:   of the main server
     name:     the same on all workers, and never used before in the job
     names:    of the workers, for messages
-    lanes:    see node_bytes()
-    is_shown: the web page shows the collectives of this channel"""
+    lanes:    see Layout
+    is_shown: the web page shows the collectives of this channel
+    servers:  for large steps; by default the main server
+    is_near:  all workers share memory with the server"""
 
     def __init__(self, client: Client, job: str, name: str, worker: int, names: Sequence[str],
-                 lanes: int, is_shown: bool = False):
+                 lanes: int, is_shown: bool = False, servers: Sequence[Server] = (),
+                 is_near: bool = False):
         self._client, self._worker, self._names = client, worker, names
-        self._lanes, self._is_shown = lanes, is_shown
+        self._is_shown, self._is_near = is_shown, is_near
+        self._servers = servers or [Server(client)]
+        self._layout, self._window = Layout(lanes, len(self._servers)), Window()
         self._meeting = Part(job, f"{PREFIX}{name}.meeting")
         self._stem, self._suffix = f"{PREFIX}{name}", ""
         self._parts: Dict[Kind, Rounds] = {}  # those that this worker has used since the meeting
         self._memory = Memory(client)
+        self._buckets: Dict[Kind, Tuple[Rounded, List[Node], int]] = {}  # with the last call
+        self._averages = 0  # calls of average()
         self._steps = 0
         self._last: List[_Round] = []
         self._row: Optional[List[int]] = None  # for the meeting to which this worker is going
         self._deletes = False  # the part of the last meeting may still exist
         self._watch: Optional[Operation[Any]] = None
-        self._is_ahead = False  # others need the pushes of the last step
+        self._ahead: List[int] = []  # the workers that have made the step that is repeated now
         self._left: List[int] = []  # the workers that have left
 
     # -- Collectives ------------------------------------------------------------------------------
@@ -98,47 +121,77 @@ class Channel:
         call:           must be equal on all workers, and must determine `kind` and `lengths`
         lengths:        bytes of each piece
         sent, received: {number of a piece: its bytes}; a piece may be summed in place"""
-        digest = int.from_bytes(hashlib.sha256(call.encode()).digest()[:5], "little")
-        first = [_Round(_CALLS, {0: np.array([digest])}, {0: np.empty(1, np.int64)},
-                        scalars=logged.take() if self._is_shown else {})]
-        for cuts in rounds_of(kind, self._lanes, tuple(lengths)) if any(lengths) else []:
+        first = [self._round_of(call)]
+        for cuts in rounds_of(kind, self._layout, tuple(lengths)) if any(lengths) else []:
             self._move(first, kind, cuts, sent or {}, received or {}, weight, wait)
             first = []
         if first:
             self._step(first, wait)
 
+    def average(self, call: str, wait: Wait, bucket: Bucket, gradient: NDArray[np.float32],
+                weight: int) -> None:
+        """Replaces a gradient by the mean of all workers, with few bits. Raises as exchange()."""
+        dtype = DTYPES[bucket.wire]
+        kind = Kind(bucket.name, dtype, "mean", is_small=False)
+        self._averages += 1
+        if kind not in self._buckets:
+            lengths = cut(gradient.size, dtype,
+                          piece_bytes(outline(gradient.shape, dtype).nbytes, len(self._servers)))
+            self._buckets[kind] = Rounded(lengths, dtype), [
+                Node("", (length,), dtype, expected=len(self._names), auxiliary=True)
+                for length in reversed(lengths)], 0
+        rounded, nodes, _ = self._buckets[kind]
+        self._buckets[kind] = rounded, nodes, self._averages
+        rounded.encode(gradient)
+        order = range(len(nodes) - 1, -1, -1)
+        self._step([self._round_of(call), _Round(
+            kind, dict(zip(order, rounded.sent)), dict(zip(order, rounded.received)), weight,
+            nodes=nodes, result=rounded.result)], wait)
+        rounded.decode(gradient)
+        oldest = self._averages - _IDLE_CALLS - 4 * len(self._buckets)
+        for unused in [one for one, (*_, used) in self._buckets.items() if used < oldest]:
+            del self._buckets[unused]
+            self._forget(unused)
+
+    def _round_of(self, call: str) -> _Round:
+        digest = int.from_bytes(hashlib.sha256(call.encode()).digest()[:5], "little")
+        return _Round(_CALLS, {0: np.array([digest])}, {0: np.empty(1, np.int64)},
+                      scalars=logged.take() if self._is_shown else {},
+                      nodes=[Node("calls", (1,), "i64", auxiliary=True)])
+
     def _move(self, first: List[_Round], kind: Kind, cuts: List[Cut], sent: Mapping[int, Bytes],
               received: Mapping[int, Bytes], weight: int, wait: Wait) -> None:
         dtype = NUMPY[kind.dtype]
         push, pull, ends = {}, {}, []
-        room = self._room(kind, sum(cut.end - cut.begin for cut in cuts if cut.piece in sent))
+        room = self._room(kind, sum(end - begin for piece, begin, end, _ in cuts if piece in sent))
         for piece, begin, end, node in cuts:
             if piece in sent:
                 data, copy, room = sent[piece][begin:end], room[:end - begin], room[end - begin:]
                 copy[:data.size], copy[data.size:] = data, 0
                 push[node] = copy.view(dtype)
             if piece in received:
-                place = received[piece][begin:end]
-                if place.size < end - begin:
-                    ends.append((place, np.empty(end - begin, np.uint8)))
-                    place = ends[-1][1]
-                pull[node] = place.view(dtype)
-        self._step([*first, _Round(kind, push, pull or _anything(kind), weight)], wait)
-        for place, padded in ends:
-            place[:] = padded[:place.size]
+                target = received[piece][begin:end]
+                if target.size < end - begin:
+                    ends.append((target, np.empty(end - begin, np.uint8)))
+                    target = ends[-1][1]
+                pull[node] = target.view(dtype)
+        self._step([*first, _Round(kind, push, pull, weight)], wait)
+        for target, padded in ends:
+            target[:] = padded[:target.size]
 
     def _room(self, kind: Kind, nbytes: int) -> Bytes:
         """Memory for the pushes of a step. They are copies, because they must outlive the call."""
-        if kind.block_bytes < BLOCK_BYTES or not nbytes:
+        if kind.is_small or not nbytes:
             return np.empty(nbytes, np.uint8)
-        largest = sum(node_bytes(kind._replace(dtype="f16"), self._lanes))  # it has the most nodes
+        largest = sum(node_bytes(kind._replace(dtype="f16"), self._layout))  # has the most nodes
         return self._memory.take(largest // 4 + 1).view(np.uint8)
 
     def _step(self, rounds: List[_Round], wait: Wait) -> None:
         while True:
             with contextlib.suppress(_Lost):
                 while not self._catch_up(wait):
-                    wait.tick(lambda: self._missing(self._meeting, 0))
+                    wait.tick(lambda: self._missing(
+                        lambda: self._client.describe(self._meeting, CALL_SECONDS).rounds[-1:], 0))
                 if self._left:
                     raise Failure(
                         f"{wait.who} cannot finish {wait.call}: {self._list(self._left)} has ended "
@@ -146,7 +199,7 @@ class Channel:
                 is_same = self._run(rounds, wait)
                 break
         self._steps += 1
-        self._last = [one._replace(pull=one.pull if one.kind == _CALLS else _anything(one.kind))
+        self._last = [one._replace(pull=one.pull if one.kind == _CALLS else {})
                       for one in (rounds if is_same else rounds[:1])]
         wait.progress()
         if not is_same:
@@ -154,66 +207,117 @@ class Channel:
 
     def _run(self, rounds: List[_Round], wait: Wait) -> bool:
         """Makes one step. Returns False if the calls differ."""
+        rounds = [self._handover(one) if self._ahead else one for one in rounds]
         try:
             for one in rounds:
-                self._create(one.kind, wait).send(0, one.push, one.pull, weight=one.weight,
-                                                  scalars=one.scalars)
+                self._send(one, self._create(one, wait))
             for one in rounds:
-                self._await(self._parts[one.kind], wait)
-                if one.kind == _CALLS and one.pull[0][0] != one.push[0][0] * len(self._names):
+                self._receive(one, self._parts[one.kind], wait)
+                if one.kind == _CALLS and _number(one.pull) != _number(one.push) * len(self._names):
                     return False
+            self._ahead = []
             return True
         except (_Lost, errors.Unavailable, *_GONE):
             self._call_meeting()
             raise _Lost from None
         finally:
-            for part in self._parts.values():
-                part.cancel()
+            for one in rounds:
+                if one.kind in self._parts:
+                    self._parts[one.kind].cancel()
 
-    def _await(self, part: Rounds, wait: Wait) -> None:
+    def _handover(self, one: _Round) -> _Round:
+        """See step 7."""
+        if one.result is None:
+            return one
+        return _Round(Kind(f"{one.kind.name}.result", "i32", "move", is_small=True),
+                      {0: one.result} if self._worker == self._ahead[0] else {},
+                      {} if self._worker in self._ahead else {0: one.result},
+                      nodes=[Node("", one.result.shape, "i32", auxiliary=True)])
+
+    def _is_streamed(self, one: _Round) -> bool:
+        """True: the sums of the first nodes arrive while the last ones are pushed."""
+        return one.result is not None or not (
+            one.kind.is_small or one.kind.reduction == "move" or self._is_near)
+
+    def _is_viewed(self, one: _Round) -> bool:
+        """True: the sums are copied from memory of the server, not through a socket."""
+        return self._is_near and not one.kind.is_small and not self._is_streamed(one)
+
+    def _send(self, one: _Round, part: Rounds) -> None:
+        if self._is_streamed(one):
+            part.send((Piece(node, array, one.pull.get(node)) for node, array in one.push.items()),
+                      one.weight)
+            part.finish({}, {})
+        else:
+            part.finish(one.push, one.pull, weight=one.weight, scalars=one.scalars,
+                        view=self._is_viewed(one))
+
+    def _receive(self, one: _Round, part: Rounds, wait: Wait) -> None:
         assert self._watch
-        while not part.wait(TICK, *[self._watch] * (not self._watch.done)):
+        while not part.wait(TICK):
             if self._watch.done:  # but a closed round needs no meeting
                 with contextlib.suppress(*NO_ANSWER):
-                    if part.newest(CALL_SECONDS).round <= part.round:
+                    if any(found.round <= part.round for found in part.newest(CALL_SECONDS)):
                         raise _Lost
-            wait.tick(lambda: self._missing(part.part, part.round))
-        part.results()
+            if part.is_moving:
+                wait.progress()
+            wait.tick(lambda: self._missing(lambda: part.newest(CALL_SECONDS), part.round))
+        sums = part.results()
+        if self._is_streamed(one) and any(sums.contributions[node] != len(self._names)
+                                          for node in one.pull):
+            raise _Lost  # a restarted server has lost the first pushes of a worker
+        for node, target in one.pull.items() if self._is_viewed(one) else ():
+            np.copyto(target, sums.arrays[node])  # type: ignore[arg-type]
         part.next()
 
     # -- Parts ------------------------------------------------------------------------------------
 
-    def _create(self, kind: Kind, wait: Wait) -> Rounds:
+    def _create(self, one: _Round, wait: Wait) -> Rounds:
+        kind, workers = one.kind, len(self._names)
         while kind not in self._parts:
-            nodes = [Node("calls", (1,), "i64", auxiliary=True)] if kind == _CALLS else nodes_of(
-                kind, self._lanes)
+            nodes = one.nodes or nodes_of(kind, self._layout, workers * self._is_streamed(one))
+            servers = [Server(self._client)] if kind.is_small else self._servers
             made = Rounds(
-                self._client, nodes, self._worker, len(self._names), non_finite="propagate",
+                servers, nodes, self._worker, workers,
+                place(nodes, reversed(range(len(nodes))), servers), self._window,
+                pushed_once=kind.reduction == "move", non_finite="propagate",
                 reduction="mean" if kind.reduction == "mean" else "sum",
-                helper=not (self._is_shown and kind == _CALLS),
-                reserve_bytes=1,  # so that the part does not use the memory kept for states
-                round_bytes=sum(node_bytes(kind, self._lanes)) if kind.reduction == "move" else 0)
+                carry=one.result is not None, helper=not (self._is_shown and kind == _CALLS),
+                reserve_bytes=1)  # so that the part does not use the memory kept for states
             try:
-                made.begin(self._part(kind), CALL_SECONDS)
+                made.begin(lambda number: Part(
+                    self._meeting.job, f"{self._stem}.{self._suffix}.{kind.name}", number),
+                    CALL_SECONDS)
                 self._parts[kind] = made
             except NO_ANSWER:
-                wait.tick(lambda: f"the server {self._client.address}")
+                wait.tick(self._silent)
                 time.sleep(POLL)
         return self._parts[kind]
 
-    def _part(self, kind: Kind) -> Part:
-        return Part(self._meeting.job, f"{self._stem}.{self._suffix}.{kind.name}")
+    def _forget(self, kind: Kind) -> None:
+        with contextlib.suppress(*NO_ANSWER):
+            if kind in self._parts:
+                self._parts.pop(kind).delete(CALL_SECONDS)
 
     def _delete(self, part: Part) -> None:
         with contextlib.suppress(errors.NotFound):
             self._client.delete_job(part, CALL_SECONDS)
 
-    def _missing(self, part: AnyJob, number: int) -> str:
+    def _missing(self, newest: Callable[[], Sequence[Round]], number: int) -> str:
+        """newest: asks the servers for their open rounds; number: the round of this worker"""
         with contextlib.suppress(errors.Error):
-            latest = self._client.describe(part, CALL_SECONDS).rounds[-1]
-            absent = set(range(len(self._names))) - {self._worker, *latest.final_workers}
-            if latest.round == number and absent:
+            finals = [{self._worker, *one.final_workers} for one in newest() if one.round == number]
+            if finals and (absent := set(range(len(self._names))) - set.intersection(*finals)):
                 return self._list(sorted(absent))
+        return self._silent()
+
+    def _silent(self) -> str:
+        """Names a server that does not answer."""
+        for server in self._servers:
+            try:
+                server.client.ping(1.0, Part(self._meeting.job, "", server.number))
+            except errors.Error:
+                return f"the server {server.client.address}"
         return f"the server {self._client.address}"
 
     def _list(self, workers: Sequence[int]) -> str:
@@ -221,6 +325,11 @@ class Channel:
         return " and ".join(self._names[worker] for worker in workers[:8]) + more
 
     # -- Meetings ---------------------------------------------------------------------------------
+
+    @property
+    def _is_ahead(self) -> bool:
+        """True if others need the last step of this worker."""
+        return self._worker in self._ahead
 
     def tend(self, wait: Callable[[], Wait]) -> None:
         """Helps the other workers after a loss. Returns within seconds if they are not there."""
@@ -256,7 +365,7 @@ class Channel:
         self._deletes = self._watch is not None
         if self._watch:
             self._watch.cancel()
-        self._watch, self._is_ahead = None, False
+        self._watch, self._ahead = None, []
         self._row = [self._steps, leaves, int.from_bytes(os.urandom(7), "little")]
 
     def _catch_up(self, wait: Wait) -> bool:
@@ -274,7 +383,7 @@ class Channel:
             self._begin(table)
         if self._is_ahead:
             self._run(self._last, wait)
-            self._is_ahead = False
+            self._ahead = []
         return True
 
     def _meet(self) -> NDArray[np.int64]:
@@ -301,8 +410,8 @@ class Channel:
         if self._left and self._is_shown:
             self._parts.pop(_CALLS, None)  # the web page keeps showing the job
         with contextlib.suppress(*NO_ANSWER, *_GONE):
-            for kind in self._parts:
-                self._delete(self._part(kind))
+            for part in self._parts.values():
+                part.delete(CALL_SECONDS)
             if self._left:  # the last worker that has read the table deletes it
                 self._client.push(self._meeting, 1, self._worker, 0, final=True,
                                   timeout=CALL_SECONDS)
@@ -310,11 +419,10 @@ class Channel:
                     self._delete(self._meeting)
         self._parts, self._suffix = {}, hashlib.sha256(table.tobytes()).hexdigest()[:12]
         if not self._left:
-            self._is_ahead = bool(self._steps > steps.min())
+            self._ahead = np.flatnonzero(steps > steps.min()).tolist()
             self._watch = self._client.pull_async(self._meeting, 1, {0: np.empty_like(table)},
                                                   timeout=math.inf)
 
 
-def _anything(kind: Kind) -> Dict[int, NDArray[Any]]:
-    """The smallest pull. A worker that needs no sum must still wait for the end of the round."""
-    return {0: np.empty(1, NUMPY[kind.dtype])}
+def _number(arrays: Any) -> int:
+    return int(arrays[0][0])

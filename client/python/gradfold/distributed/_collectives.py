@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Optional, Sequence
 
 import torch
 
+from ._channel import Bucket
 from ._group import Group, Piece, bytes_of, typed
 from ._waiting import Failure
 
@@ -71,6 +72,10 @@ def all_reduce(group: Group, tensor: torch.Tensor, operation: Operation) -> None
     else:
         _reduce(group, _call("all_reduce", [tensor], operation.name), operation, [tensor],
                 [group.all], tensor)
+
+
+def average(group: Group, tensor: torch.Tensor, bucket: Bucket) -> None:
+    write(tensor, group.average(_call("all_reduce", [tensor], *bucket), bucket, flat(tensor)))
 
 
 def reduce(group: Group, tensor: torch.Tensor, operation: Operation, root: int) -> None:

@@ -18,10 +18,11 @@ import torch
 from .. import errors
 from ..torch._state import memory_of
 from . import _numbers
-from ._channel import Bytes, Channel, Mismatch
+from ._channel import Bucket, Bytes, Channel, Mismatch
 from ._layout import kind_for
 from ._link import Link, readable
 from ._members import Members
+from ._spread import summing_servers
 from ._waiting import CALL_SECONDS, Failure, Wait
 
 _CALL_CHARACTERS = 200  # of a call in the message about different calls
@@ -63,9 +64,11 @@ class Group:
         self._worker = self._worker_of[self.me]
         self._local = workers[self._worker]
         self._leader = self._local[0]
+        sums = self.me == self._leader and len(workers) > 1
         self._channel = Channel(
             members.client(), members.job, members.name, self._worker,
-            [members.describe(*ranks) for ranks in workers], len(self.all), is_shown)
+            [members.describe(*ranks) for ranks in workers], len(self.all), is_shown,
+            summing_servers(members.client()) if sums else (), members.is_near)
         leads, wait = self.me == self._leader, self.wait("the creation of a process group")
         self._links = {
             rank: Link(f"{members.name}-{max(rank, self.me)}", leads, members.describe(rank), wait)
@@ -109,12 +112,31 @@ class Group:
     def reduce(self, call: str, operation: str, tensors: Sequence[torch.Tensor],
                targets: Sequence[Sequence[int]]) -> Pieces:
         """Reduces each tensor over all ranks. Returns {number of a tensor: result} for the tensors
-        that have this rank among their targets. operation: "SUM", "AVG", "MAX", ..."""
+        that have this rank among their targets. A single tensor may be reduced in place.
+
+        operation: "SUM", "AVG", "MAX", ..."""
         dtype = tensors[0].dtype
         pieces = [Piece(self.all, to, tensor.numel()) for tensor, to in zip(tensors, targets)]
         way = self._combine if operation in _numbers.OTHER_OPERATIONS else self._sum
         return self._run(call, pieces, dtype, dict(enumerate(tensors)),
                          lambda given, wait: way(call, operation, pieces, dtype, given, wait))
+
+    def average(self, call: str, bucket: Bucket, tensor: torch.Tensor) -> torch.Tensor:
+        """Returns the mean of gradients, which travel between machines with few bits. The result
+        may be the given tensor."""
+
+        def between(given: Given, wait: Wait) -> Pieces:
+            count = len(self._local)
+            mean = _numbers.sum_of_machine(given(0), count, is_mean=True)
+            if self._workers == 1:
+                self._channel.exchange(call, wait)
+            else:
+                mean = mean.float()
+                self._channel.average(call, wait, bucket, mean.numpy(), count)
+            return {0: mean.to(tensor.dtype)}
+
+        return self._run(call, [Piece(self.all, self.all, tensor.numel())], tensor.dtype,
+                         {0: tensor}, between)[0]
 
     # -- Between machines -------------------------------------------------------------------------
 
@@ -142,7 +164,8 @@ class Group:
             self._channel.exchange(call, wait)
             sums = own
         else:
-            sums = {i: torch.empty_like(own[i]) for i in own if self._is_wanted(pieces[i])}
+            sums = {i: own[i] if len(own) == 1 else torch.empty_like(own[i])
+                    for i in own if self._is_wanted(pieces[i])}
             lengths, name = [own[i].nbytes for i in own], _numbers.name_of(own[0].dtype)
             kind = kind_for(name, name, "mean" if is_mean else "sum", sum(lengths))
             self._channel.exchange(call, wait, kind, lengths, _arrays(own), _arrays(sums),

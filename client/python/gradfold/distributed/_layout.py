@@ -1,6 +1,6 @@
 """Lays pieces of any length on the nodes of a part, whose shapes are fixed.
 
-A part has 16 large nodes, and some nodes of each smaller power of two. A piece takes large nodes,
+A part has some large nodes, and some nodes of each smaller power of two. A piece takes large nodes,
 and then one node for each binary digit of the rest. So nothing is padded, and a worker can pull one
 piece without the others. What does not fit into one round goes into the next.
 
@@ -13,11 +13,12 @@ import functools
 from typing import Dict, List, NamedTuple, Tuple
 
 from .._arrays import NUMPY
+from .._buckets import PIECE_BYTES
 from .._job import Node
 
-BLOCKS = 16  # the number of nodes of the largest size
-SMALL_BLOCK_BYTES = 4 << 10
-BLOCK_BYTES = 256 << 10
+SMALL_BYTES = 64 << 10  # of a small collective
+ROUND_BYTES = 4 << 20  # of the large nodes on one server
+_BLOCKS = 16  # the number of large nodes, unless they are spread over several servers
 
 
 class Kind(NamedTuple):
@@ -27,7 +28,14 @@ class Kind(NamedTuple):
     name: str
     dtype: str
     reduction: str
-    block_bytes: int
+    is_small: bool
+
+
+class Layout(NamedTuple):
+    """lanes: how many short pieces fit into a round; servers: for collectives that are not small"""
+
+    lanes: int
+    servers: int = 1
 
 
 class Cut(NamedTuple):
@@ -41,38 +49,40 @@ class Cut(NamedTuple):
 
 def kind_for(name: str, dtype: str, reduction: str, nbytes: int) -> Kind:
     """Chooses the part for a collective of so many bytes."""
-    if nbytes <= BLOCKS * SMALL_BLOCK_BYTES:
-        return Kind(f"{name}.{reduction}.small", dtype, reduction, SMALL_BLOCK_BYTES)
-    return Kind(f"{name}.{reduction}", dtype, reduction, BLOCK_BYTES)
+    is_small = nbytes <= SMALL_BYTES
+    return Kind(f"{name}.{reduction}{'.small' * is_small}", dtype, reduction, is_small)
 
 
-def node_bytes(kind: Kind, lanes: int) -> List[int]:
-    """The size of each node, the smallest first. lanes: how many short pieces fit into a round"""
+def node_bytes(kind: Kind, layout: Layout) -> List[int]:
+    """The size of each node, the smallest first."""
+    total = SMALL_BYTES if kind.is_small else ROUND_BYTES * layout.servers
+    large = total // _BLOCKS if kind.is_small or layout.servers == 1 else PIECE_BYTES
     sizes, size = [], NUMPY[kind.dtype].itemsize
-    while size < kind.block_bytes:
-        sizes += [size] * min(lanes, 2 * kind.block_bytes // size)
+    while size < large:
+        sizes += [size] * min(layout.lanes, 2 * large // size)
         size *= 2
-    return sizes + [kind.block_bytes] * BLOCKS
+    return sizes + [large] * (total // large)
 
 
-def nodes_of(kind: Kind, lanes: int) -> List[Node]:
+def nodes_of(kind: Kind, layout: Layout, expected: int) -> List[Node]:
     itemsize = NUMPY[kind.dtype].itemsize
-    return [Node("", (size // itemsize,), kind.dtype, auxiliary=True)
-            for size in node_bytes(kind, lanes)]
+    return [Node("", (size // itemsize,), kind.dtype, expected=expected, auxiliary=True)
+            for size in node_bytes(kind, layout)]
 
 
 @functools.lru_cache(maxsize=256)
-def rounds_of(kind: Kind, lanes: int, lengths: Tuple[int, ...]) -> List[List[Cut]]:
+def rounds_of(kind: Kind, layout: Layout, lengths: Tuple[int, ...]) -> List[List[Cut]]:
     """Cuts pieces of so many bytes. The pieces take turns, so that all their senders are busy. A
-    cut can end behind its piece, if the length is no multiple of the size of an element."""
-    itemsize, sizes = NUMPY[kind.dtype].itemsize, node_bytes(kind, lanes)
+    cut can end behind its piece, if the length is no multiple of the size of an element. The cuts
+    of a round begin with the last node."""
+    itemsize, sizes = NUMPY[kind.dtype].itemsize, node_bytes(kind, layout)
     waiting: Dict[int, collections.deque[Tuple[int, int]]] = {
         size: collections.deque() for size in reversed(sizes)}  # (piece, begin) for each size
 
     def queue(piece: int, begin: int) -> None:
         rest = -(-lengths[piece] // itemsize) * itemsize - begin
         if rest:
-            waiting[min(1 << rest.bit_length() - 1, kind.block_bytes)].append((piece, begin))
+            waiting[min(1 << rest.bit_length() - 1, sizes[-1])].append((piece, begin))
 
     for piece in range(len(lengths)):
         queue(piece, 0)

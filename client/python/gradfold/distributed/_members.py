@@ -8,7 +8,6 @@
 """
 
 import contextlib
-import functools
 import json
 import os
 import secrets
@@ -18,14 +17,15 @@ import time
 from typing import Any, Dict, List, NamedTuple, Optional, Sequence
 
 from .. import errors
+from .._buckets import Server
 from .._client import Client
 from .._job import Part
 from ..torch._local import choose_server
 from ..torch._patience import POLL
 from ._channel import PREFIX
+from ._spread import client_of, summing_servers
 from ._waiting import CALL_SECONDS, TICK, Failure, Wait
 
-_CONNECT_SECONDS = 30.0
 _NOTICE = "notice"  # the key that the web page shows
 _default: Dict[str, Any] = {}  # the job and the server of the default group
 
@@ -66,13 +66,7 @@ class Members(NamedTuple):
                           if_version=if_version, timeout=CALL_SECONDS)
 
     def client(self) -> Client:
-        return _client(self.server or os.environ.get("GRADFOLD_SERVER"), os.getpid())
-
-
-@functools.lru_cache(maxsize=None)
-def _client(address: Optional[str], _process: int) -> Client:
-    """All groups of a process share a connection."""
-    return Client(address, connect_timeout=_CONNECT_SECONDS)
+        return client_of(self.server or os.environ.get("GRADFOLD_SERVER"))
 
 
 def meet(store: Any, me: int, ranks: Sequence[int], is_default: bool, seconds: float) -> Members:
@@ -123,13 +117,20 @@ def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> 
             raise ValueError("cannot determine the server: this program runs on several machines. "
                              "Set GRADFOLD_SERVER to the same address on all of them")
         server = choose_server(None, job, 1)
-    client = _client(server or os.environ.get("GRADFOLD_SERVER"), os.getpid())
+    client = client_of(server or os.environ.get("GRADFOLD_SERVER"))
+    servers = summing_servers(client)
     if is_default:
+        for one in {Server(client), *servers}:
+            _delete_parts(one, job)
         with contextlib.suppress(errors.NotFound):
-            for part in client.parts(job):
-                with contextlib.suppress(errors.NotFound):
-                    if part.startswith(PREFIX):
-                        client.delete_job(Part(job, part))
             client.put(job, _NOTICE, None, exact=True)
     return {"hosts": hosts, "machines": machines, "name": name, "job": job, "server": server,
-            "is_near": len(set(machines)) == 1 and client.ping().shared_memory}
+            "is_near": len(set(machines)) == len(servers) == 1 and client.ping().shared_memory}
+
+
+def _delete_parts(server: Server, job: str) -> None:
+    with contextlib.suppress(errors.NotFound):
+        for part in server.client.parts(Part(job, "", server.number)):
+            with contextlib.suppress(errors.NotFound):
+                if part.startswith(PREFIX):
+                    server.client.delete_job(Part(job, part, server.number))

@@ -139,6 +139,17 @@ def create_own_backend(name: str, options: Any, own_options: Any) -> Any:
     return plugin.creator_fn(options.store, options.group_rank, options.group_size, options.timeout)
 
 
+def backend_of(process_group: Any) -> Any:
+    """The backend for tensors on the CPU, or None."""
+    with contextlib.suppress(RuntimeError):
+        return process_group._get_backend(torch.device("cpu"))
+
+
+def add_communication_hook(ddp: Any, hook: Callable[[None, Any], Any]) -> None:
+    """The public method would make the hook a part of each copy and pickle of the model."""
+    _distributed_c10d._register_comm_hook(ddp.reducer, None, hook)
+
+
 def begin_event(title: str, inputs: Sequence[torch.Tensor]) -> Callable[[], None]:
     """Begins an event of the profiler. Returns a function that ends it, in any thread."""
     if not _autograd._profiler_enabled():

@@ -9,24 +9,28 @@ If the server shares memory with this process:
 4. If the program writes to the means, as gradient clipping does, the system copies each page, which
    is slow. So the means of the next step are copied into the buffer, and `.grad` shows them there.
 
-Otherwise parameters are grouped into buckets. Each bucket is one push and one pull, which begins
-during the backward pass.
+Otherwise parameters are grouped into buckets, which are sent during the backward pass. With several
+servers or with few bits, large gradients are cut into pieces. The first piece has the number of its
+parameter. The nodes of the other pieces come last.
 """
 
-from typing import Any, Dict, List, Mapping, NamedTuple, Optional, Sequence, Set, Tuple
+from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Sequence, Set, Tuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from .. import errors
 from .._arrays import Repeated, outline
-from .._buckets import Memory, Rounds
+from .._buckets import Interrupted, Memory, Piece, Rounds, Server, place
 from .._client import Client
 from .._job import Node, Part
+from .._log import warn
 from .._operation import PullResult
 from ..distributed._private import version_of
 from ._checks import Table, read_table, table_node, write_row
 from ._model import Slot, dense, host_array, tensor_of
+from ._pieces import Pieces
 from ._servers import CALL_SECONDS
 from ._training import Training
 
@@ -82,30 +86,37 @@ class Results(NamedTuple):
     """weights: {node: weight of the gradients in its mean}; weight: that of all workers; table: a
     row of checks for each worker"""
 
-    weights: Dict[int, int]
+    weights: Dict[Any, int]
     weight: int
     table: Table
 
 
 class Exchange:
     """The pushes and pulls of this worker. The last push of a round is final: it has this worker's
-    row of the check node, the buffers of worker 0, and all gradients that were not sent before.
-    Its pull is complete when the round is closed. Pulls of buckets are complete earlier: when all
-    workers have pushed them."""
+    row of the check node, the buffers of worker 0, and the gradients in shared memory.
 
-    def __init__(self, client: Client, rank: int, world_size: int, training: Training,
-                 bucket_bytes: int):
+    servers: how many the client has"""
+
+    def __init__(self, client: Client, servers: int, rank: int, world_size: int,
+                 training: Training, bucket_bytes: int, wire: str):
         self._client, self._rank, self._world_size = client, rank, world_size
         self._slots, self._buffers = training.model.slots, training.buffers
         self._check_node = len(training.model.nodes) + len(training.buffers.nodes)
         self._place = table_node(world_size, 3)  # further columns: gradients, buffers, weight
-        self.nodes = [*training.model.nodes, *training.buffers.nodes, self._place]
-        self._rounds = Rounds(client, self.nodes, rank, world_size, reduction="mean",
-                              non_finite="propagate" if training.scales_gradients else "reject")
+        whole = [*training.model.nodes, *training.buffers.nodes, self._place]
+        self._pieces = Pieces(self._slots, whole, servers, wire)
+        self.nodes = self._pieces.nodes
+        all_servers = [Server(client, number) for number in range(servers)]
+        self._rounds = Rounds(
+            all_servers, self.nodes, rank, world_size,
+            place(self.nodes, self._pieces.order, all_servers), reduction="mean",
+            carry=wire != "exact",
+            non_finite="propagate" if training.scales_gradients else "reject")
+        self.nodes_of_servers = [share.nodes for share in self._rounds.shares]
         self.buckets = buckets_of(client, training.model.slots, bucket_bytes)
         self.bucket_of = {slot.node: i for i, bucket in enumerate(self.buckets)
                           for slot in bucket.slots}
-        self._all = Bucket(client, self._slots, self.nodes[len(self._slots):])
+        self._all = Bucket(client, self._slots, whole[len(self._slots):])
         # glibc gives free memory back to the system, and gets new one for the next gradient, until
         # the program has freed a block of this size. The system would need longer than the copies.
         torch.empty(_LARGE, dtype=torch.uint8)
@@ -114,21 +125,22 @@ class Exchange:
         self._shared: Dict[int, torch.Tensor] = {}  # a place for each tensor of a push
         self._placed: Set[int] = set()  # nodes whose tensors of this round are in `_shared`
         self._pushed = Repeated()  # the arrays of the last push, which lie in `_shared`
-        self._outlines = Repeated(enumerate(outline(node.shape, node.dtype) for node in self.nodes))
+        self._outlines = Repeated(enumerate(outline(node.shape, node.dtype) for node in whole))
         self._version = 0  # _means_version() when the program got the means
         self._view: Optional[PullResult] = None  # small means, which are kept until the next push
         self._is_written = False  # the program has written to the means of the last step
         self._is_read = False  # the server may still read `_shared`, as a push was cancelled
-        self._gradients = 0  # the number of gradients that this worker has sent in this round
-        self._final = len(self.buckets)  # the number of the final push
+        self._gradients = 0  # the number of pieces that this worker has sent in this round
+        self._sent: Set[int] = set()  # buckets
         self.means: Dict[int, torch.Tensor] = {}
 
-    def begin(self, part: Part) -> None:
-        """Cancels all operations, and continues with round 0 of another part."""
+    def begin(self, part_of: Callable[[int], Part]) -> None:
+        """Cancels all operations, and continues with round 0 of another part on each server."""
         self.cancel()
-        self._rounds.begin(part)
+        self._rounds.begin(part_of)
         server = self._client.ping()
-        self.shares_memory = server.shared_memory and self._all.nbytes <= server.max_body_bytes
+        self.shares_memory = server.shared_memory and self._pieces.are_whole and \
+            self._all.nbytes <= server.max_body_bytes
         self.early = {slot.node for slot in self._slots
                       if not self.shares_memory or slot.nbytes >= _SMALL}
 
@@ -138,7 +150,11 @@ class Exchange:
         return self._rounds.started
 
     def is_sent(self, bucket: int) -> bool:
-        return self._rounds.is_sent(bucket)
+        return bucket in self._sent
+
+    def advance(self) -> None:
+        """Sends further pieces if sums have come. Does not wait."""
+        self._rounds.advance()
 
     def forget(self) -> None:
         """The next gradients are other ones."""
@@ -168,18 +184,19 @@ class Exchange:
     def send(self, bucket: int, tensors: Mapping[int, torch.Tensor], weight: int) -> None:
         """Starts to push the tensors of a bucket and to pull their means. The tensors must not
         change until the round is complete. With a weight of 0, they do not count."""
-        arrays = {slot.node: host_array(tensors[slot.node]) for slot in self.buckets[bucket].slots
-                  if weight != 0 and slot.node in tensors}
         means = self.buckets[bucket].targets()
-        into = {node: host_array(mean) for node, mean in means.items()}
-        self._gradients += len(arrays)
-        self._rounds.send(bucket, arrays, into, final=False, weight=weight or 1)
+        pieces: List[Piece] = []
+        for node, mean in means.items():
+            pieces += self._pieces.of(node, tensors.get(node) if weight != 0 else None, mean)
+        self._gradients += sum(piece.push is not None for piece in pieces)
         self.means.update(means)
+        self._sent.add(bucket)
+        self._rounds.send(pieces, weight or 1)
 
     def send_all(self, tensors: Mapping[int, torch.Tensor], weight: int, checks: Sequence[int],
                  scalars: Mapping[str, float]) -> None:
         """Sends the buckets that were not sent yet, and the final push."""
-        if self.is_sent(self._final):
+        if self._rounds.is_finished:
             return
         for bucket in range(0 if self.shares_memory else len(self.buckets)):
             if not self.is_sent(bucket):
@@ -193,8 +210,8 @@ class Exchange:
             rest = self._share_all(left, rest)
         into: Any = self._outlines if self.shares_memory else {
             self._check_node: np.empty_like(table), **self._buffers.targets()}
-        self._rounds.send(self._final, rest, into, final=True, scalars=scalars, weight=weight or 1,
-                          view=self.shares_memory)
+        self._rounds.finish(rest, into, scalars=scalars, weight=weight or 1,
+                            view=self.shares_memory)
         # The end of the old view follows the push at once, so the server is woken only once.
         self._view = None
 
@@ -214,25 +231,29 @@ class Exchange:
 
     def results(self) -> Optional[Results]:
         """Takes over the buffers of worker 0. Returns None if the server has refused a gradient of
-        another worker, or if somebody has closed the round without a worker."""
-        pulled = self._rounds.results()
-        last = pulled[-1]
-        table = read_table(last[self._check_node])
+        another worker, if somebody has closed the round without a worker, or if a further server
+        has lost the round."""
+        try:
+            pulled = self._rounds.results()
+        except Interrupted:
+            return None
+        except (errors.NotFound, errors.FutureRound):
+            restarted = self._rounds.restarted() if len(self.nodes_of_servers) > 1 else []
+            if not restarted or 0 in restarted:
+                raise
+            warn(f"one of the servers {self._client.address} was restarted: the step is repeated")
+            return None
+        table = read_table(pulled[self._check_node])
         if len(table) < self._world_size:
             return None
         *_, gradients, buffers, weight = zip(*table)
-        weights: Dict[Any, int] = {}
-        counts: Dict[Any, int] = {}
-        for means in pulled:
-            weights.update(means.weights)
-            counts.update(means.contributions)
-        if sum(gradients) != sum(map(counts.__getitem__, self.bucket_of)):
+        if sum(gradients) != sum(pulled.contributions.get(node, -1) for node in self._pieces.order):
             return None
         if self.shares_memory:
-            self._show_means(last)
-        self._buffers.take_result(last, buffers[0], lambda nodes: self._client.pull(
-            self._rounds.part, self._rounds.round, nodes))
-        return Results(weights, sum(weight), table)
+            self._show_means(pulled)
+        self._pieces.decode(self.means)
+        self._buffers.take_result(pulled, buffers[0], self._rounds.pull)
+        return Results(pulled.weights, sum(weight), table)
 
     def _show_means(self, pulled: PullResult) -> None:
         self.means = {slot.node: tensor_of(pulled.arrays[slot.node], slot.tensor.dtype)
@@ -251,12 +272,13 @@ class Exchange:
     def progress(self) -> Tuple[int, int]:
         """Changes while other workers send something."""
         latest = self._rounds.newest(CALL_SECONDS)
-        return latest.pushes, latest.bytes
+        return sum(one.pushes for one in latest), sum(one.bytes for one in latest)
 
     def final_workers(self) -> Optional[List[int]]:
         """The workers that have sent all of this round. None: the round is not open."""
-        latest = self._rounds.newest(CALL_SECONDS)
-        return list(latest.final_workers) if latest.round == self._rounds.round else None
+        finals = [set(one.final_workers) for one in self._rounds.newest(CALL_SECONDS)
+                  if one.round == self._rounds.round]
+        return sorted(set.intersection(*finals)) if finals else None
 
     def next_round(self) -> None:
         self._is_written = self._means_version() != self._version
@@ -269,8 +291,9 @@ class Exchange:
 
     def cancel(self) -> None:
         """Cancels all operations."""
-        if self._rounds.is_under_way(self._final):
+        if self._rounds.is_under_way:
             self._is_read = True
         self._rounds.cancel()
         self.means = {}
         self._gradients = 0
+        self._sent.clear()

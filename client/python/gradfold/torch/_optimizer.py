@@ -7,7 +7,9 @@ from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Set,
 import torch
 
 from .. import errors
+from .._job import Part
 from .._log import warn
+from .._wire import chosen_wire
 from ..distributed._private import after_backward, leaves_of
 from ._accumulation import accumulates, ignores_step
 from ._checks import Checks
@@ -37,7 +39,8 @@ class DistributedOptimizer(WrappedOptimizer):
     model:        must be the same on all workers, and on its device already. With DDP or FSDP2,
                   all processes of the model are one worker.
     address:      address of gradfoldd; by default $GRADFOLD_SERVER, or 127.0.0.1:7433. If no server
-                  answers there and all workers are on this machine, the first worker starts one
+                  answers there and all workers are on this machine, the first worker starts one.
+                  A list of servers shares each step: best is one on each machine
     rank, world_size: number of this worker, and of all workers; by default $GRADFOLD_RANK and
                   $GRADFOLD_WORLD_SIZE, or from torchrun, Slurm, Ray, SkyPilot or Kubeflow
     job:          a name that all workers use; by default $GRADFOLD_JOB, or from the launcher
@@ -48,6 +51,8 @@ class DistributedOptimizer(WrappedOptimizer):
     timeout:      seconds without progress that a worker waits for other workers
     bucket_bytes: small gradients are sent together, up to this size, if the server is on another
                   machine
+    wire:         "exact", or fewer bits for each element of a gradient: "bf16", "int8" or "int4".
+                  That is another training, with about the same loss. By default $GRADFOLD_WIRE
     connect:      further options of gradfold.Client
 
     **Start.** All workers load the weights, the optimizer state and the schedulers of one worker:
@@ -97,7 +102,8 @@ class DistributedOptimizer(WrappedOptimizer):
                  address: Optional[str] = None, *,
                  rank: Optional[int] = None, world_size: Optional[int] = None,
                  job: Optional[str] = None, accumulate: int = 1, stateful: Iterable[Any] = (),
-                 timeout: float = 300.0, bucket_bytes: int = 1 << 20, **connect: Any):
+                 timeout: float = 300.0, bucket_bytes: int = 1 << 20, wire: Optional[str] = None,
+                 **connect: Any):
         self.group = Group(model).add(self)
         rank, world_size, job = place_of(rank, world_size, job, self.group.size)
         if not self.group.agrees(rank):
@@ -106,6 +112,7 @@ class DistributedOptimizer(WrappedOptimizer):
         super().__init__(optimizer, job)
         if accumulate < 1:
             raise ValueError(f"accumulate is {accumulate}, but must be at least 1")
+        self._wire = chosen_wire(wire)
         claim(model, self)
         self.rank, self.world_size = rank, world_size
         # Accelerate counts the passes itself, and makes fewer at the end of an epoch.
@@ -144,10 +151,12 @@ class DistributedOptimizer(WrappedOptimizer):
         self._servers = Servers(address, job, timeout, connect, stores=rank == 0)
         self._client = self._servers.client
         self._servers.check_list()
-        self._exchange = Exchange(self._client, rank, world_size, self._training, bucket_bytes)
+        servers = self._servers.ask(self._client.ping, part=Part(job)).servers
+        self._exchange = Exchange(self._client, servers, rank, world_size, self._training,
+                                  bucket_bytes, self._wire)
         self._servers.check_size(max(bucket.nbytes for bucket in self._exchange.buckets))
         self._ready: List[Set[int]] = [set() for _ in self._exchange.buckets]
-        alike = (PROCEDURE, self._exchange.nodes, bucket_bytes,
+        alike = (PROCEDURE, self._exchange.nodes_of_servers, bucket_bytes,
                  [(name, p.shape) for name, p in self._model.frozen.items()])
         self._run = Run(self._servers, rank, world_size, zlib.crc32(repr(alike).encode()),
                         self._training, self._exchange)
@@ -223,6 +232,8 @@ class DistributedOptimizer(WrappedOptimizer):
         complete = len(self._ready[bucket]) == len(self._exchange.buckets[bucket].slots)
         if complete and self._run.active:
             self._exchange.send(bucket, self._gradients(), self._total_weight)
+        else:
+            self._exchange.advance()
 
     def _begin_pass(self, first: Slot) -> None:
         """Called at the first gradient of a pass. PyTorch deletes the callback of a failed pass."""

@@ -73,6 +73,8 @@ class Run:
         self._sent = Store(self._client, self._parts.sent, servers.timeout, self._beat, "memory")
         self._states = servers.store(self._parts.states)
         self._states.expendable = True
+        self._spread = [Parts(self._job, number)  # the parts on each server
+                        for number in range(len(exchange.nodes_of_servers))]
         self._reservation = Reservation(self._client, self._parts.reservation)
         self._has_reserved = False  # the reservation includes the state of the optimizer
         self._barrier: Optional[Job] = None  # the barrier that this worker passes next
@@ -129,7 +131,8 @@ class Run:
     def next_round(self) -> None:
         """Begins the next round, after the means were used or dropped."""
         if self._exchange.first_round and self._rank == 0:  # earlier runs are over
-            self._parts.runs.clear(self._client, but=self._number)
+            for parts in self._spread:
+                parts.runs.clear(self._client, but=self._number)
             self._parts.sent.clear(self._client, but=self._number)
             self._parts.left.clear(self._client)
             self._parts.loaded.clear(self._client)
@@ -246,7 +249,14 @@ class Run:
     def _needed(self, state_bytes: int) -> int:
         """The memory for a run or for a state that is sent, and for the rendezvous and barriers."""
         return _MEMBER_BYTES * self._world_size + max(
-            run_bytes(self._exchange.nodes, self._world_size), version_bytes(state_bytes))
+            run_bytes(self._exchange.nodes_of_servers[0], self._world_size),
+            version_bytes(state_bytes))
+
+    def _require(self, state_bytes: int) -> None:
+        """Reserves the memory on all servers. Only the first one gets states."""
+        self._reservation.require(self._needed(state_bytes))
+        for parts, nodes in list(zip(self._spread, self._exchange.nodes_of_servers))[1:]:
+            Reservation(self._client, parts.reservation).require(run_bytes(nodes, self._world_size))
 
     def _store(self) -> None:
         """Stores the states before a step, if this costs little time."""
@@ -330,7 +340,7 @@ class Run:
                 own = self._state_to_send() if agreement.source == self._rank else []
                 new, size = self._pass_barrier(self._parts.left, earlier, size_of(own))
                 if new is None:  # all workers ask for the same, so that a refusal ends them all
-                    self._reservation.require(self._needed(size))
+                    self._require(size)
                     new = self._share_state(agreement, behind, own)
                 del own
                 if new is None:
@@ -338,7 +348,7 @@ class Run:
                     new, _ = self._pass_barrier(self._parts.loaded)
                 if new is None:
                     self._parts.sent.delete(self._client, self._number)
-                    self._exchange.begin(self._parts.runs[self._number])
+                    self._exchange.begin(lambda server: self._spread[server].runs[self._number])
             except BaseException:  # a repeated step must not push to the earlier run
                 self.leave()
                 raise
@@ -369,7 +379,8 @@ class Run:
                 with contextlib.suppress(errors.Error):
                     barrier.wait()
                     for run in unused:
-                        self._parts.runs.delete(self._client, run)
+                        for parts in self._spread:
+                            parts.runs.delete(self._client, run)
                         self._parts.sent.delete(self._client, run)
             return agreement, int(total)
         finally:
