@@ -13,6 +13,8 @@ enum {
     MACHINES_MAX = 4096
 };
 
+static const char *const wire_words[] = {"exact", "bf16", "int8", "int4", NULL};
+
 const struct command_option run_options[] = {
     {.name = "server",
      .letter = 's',
@@ -42,6 +44,19 @@ const struct command_option run_options[] = {
      .max = 1024,
      .help = "number of processes on this machine\n"
              "[default: one for each GPU, or one without a GPU]"},
+    {.name = "wire",
+     .value = "TYPE",
+     .kind = OPTION_WORD,
+     .words = wire_words,
+     .default_text = "exact",
+     .help = "how DDP's gradients travel between machines: exact, or rounded to\n"
+             "bf16, int8 or int4; the same on all machines"},
+    {.name = "listen",
+     .value = "ADDRESS",
+     .kind = OPTION_TEXT,
+     .help = "HOST, HOST:PORT or :PORT where the other machines reach the server that\n"
+             "this machine starts; off: no machine sums a share of the gradients\n"
+             "[default: the address that reaches --server, and a free port]"},
     {.name = "fresh", .kind = OPTION_SWITCH, .help = "delete the job's state, and begin anew"},
     {.name = "module",
      .letter = 'm',
@@ -112,12 +127,13 @@ static const char *find_python(char path[static PATH_MAX])
 static char *options_as_json(const struct command_line *line, uint64_t least, uint64_t most)
 {
     json_t *options = json_pack(
-        "{ss? ss? sI sI sI sb sb sI sI}", "server", command_line_text(line, "server"), "job",
+        "{ss? ss? sI sI sI sb sb sI sI ss ss?}", "server", command_line_text(line, "server"), "job",
         command_line_text(line, "job"), "least", (json_int_t)least, "most", (json_int_t)most,
         "processes", (json_int_t)command_line_number(line, "processes"), "fresh",
         command_line_on(line, "fresh"), "module", command_line_on(line, "module"), "grace_ms",
         (json_int_t)command_line_number(line, "grace"), "timeout_ms",
-        (json_int_t)command_line_number(line, "timeout"));
+        (json_int_t)command_line_number(line, "timeout"), "wire", command_line_text(line, "wire"),
+        "listen", command_line_text(line, "listen"));
     char *text = json_dumps(options, JSON_COMPACT | JSON_ENSURE_ASCII);
     json_decref(options);
     return text;
@@ -148,7 +164,7 @@ enum exit_status run_command(const struct command_line *line)
                                            "as 2:4");
     char *options = options_as_json(line, least, most);
     if (options == NULL)
-        return print_failure(STATUS_USAGE, "--server and --job must be texts in UTF-8");
+        return print_failure(STATUS_USAGE, "--server, --job and --listen must be texts in UTF-8");
     const enum exit_status status = become_python(line, options);
     free(options);
     return status;

@@ -17,6 +17,7 @@ function(bench_program name)
 endfunction()
 
 bench_program(raw_round SOURCES socket.c)
+bench_program(slow_switch)
 bench_program(gradfold_round LINKS gradfold_static)
 bench_program(small_library SOURCES small.c LINKS gradfold_static)
 bench_program(small_frames SOURCES small.c frames.c echo.c socket.c

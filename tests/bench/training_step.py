@@ -1,12 +1,17 @@
 #!/usr/bin/python3
 """Measures a step of a transformer with AdamW, with one process for each worker.
 
-usage: training_step.py exchange=none|ddp|gradfold workers=N parameters=small|medium|large steps=N
-                        [address=ADDRESS] [library=PATH]
+usage: training_step.py exchange=none|ddp|ddp16|gradfold parameters=small|medium|large steps=N
+                        [workers=N] [address=ADDRESS] [library=PATH] [job=NAME] [wire=WIRE]
 
-Prints the median time of a step, and the largest memory of worker 0. library: libgradfold.
+With `workers`, starts so many workers on this machine, and worker 0 prints its report. Without it,
+this process is one worker with the variables of torchrun, and each worker prints its report.
+
+A report has the median time of a step, the largest memory, and the bytes that eth0 sends in a step.
+ddp16: DDP with PyTorch's float16 hook. library: libgradfold.
 """
 
+import hashlib
 import json
 import os
 import resource
@@ -31,46 +36,69 @@ def model_of(torch, width, layers):
         torch.nn.Linear(width, 256))
 
 
-def work(bench, rank, store):
-    os.environ.update(GLOO_SOCKET_IFNAME="lo", GRADFOLD_LIBRARY=bench.get("library", ""))
+def sent_bytes():
+    with open("/proc/net/dev", encoding="ascii") as file:
+        return sum(int(line.split()[9]) for line in file if line.split()[0] == "eth0:")
+
+
+def work(bench, rank, workers, rendezvous):
+    """Returns the report. rendezvous: arguments of init_process_group()"""
     import torch                        # pylint: disable=import-outside-toplevel
     torch.set_num_threads(1)
     width, layers, length, texts = SIZES[bench["parameters"]]
-    workers = int(bench["workers"])
     model = trained = model_of(torch, width, layers)
     opt = torch.optim.AdamW(model.parameters(), 1e-4)
-    if bench["exchange"] == "ddp":
-        torch.distributed.init_process_group("gloo", init_method=f"file://{store}", rank=rank,
-                                             world_size=workers)
-        trained = torch.nn.parallel.DistributedDataParallel(model)
-    elif bench["exchange"] == "gradfold":
+    if bench["exchange"] == "gradfold":
         sys.path.insert(0, os.path.join(HERE, "..", "..", "client", "python"))
         import gradfold.torch           # pylint: disable=import-outside-toplevel
-        opt = gradfold.torch.DistributedOptimizer(opt, model, bench["address"], rank=rank,
-                                                  world_size=workers, job="training")
+        opt = gradfold.torch.DistributedOptimizer(
+            opt, model, bench.get("address"), rank=rank, world_size=workers,
+            job=bench.get("job", "training"), **{"wire": bench["wire"]} if "wire" in bench else {})
+    elif bench["exchange"] != "none":
+        torch.distributed.init_process_group("gloo", **rendezvous)
+        trained = torch.nn.parallel.DistributedDataParallel(model)
+    elif not rendezvous:  # machines that share processors must compute at the same time
+        torch.distributed.init_process_group("gloo")
+        torch.distributed.barrier()
+    if bench["exchange"] == "ddp16":
+        from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+        trained.register_comm_hook(None, default_hooks.fp16_compress_hook)
     torch.manual_seed(rank)
     x = torch.randint(0, 256, (texts, length + 1))
-    times = []
+    times, sent = [], []
     for _ in range(WARM_UP + int(bench["steps"])):
+        sent.append(sent_bytes())
         began = time.perf_counter()
         opt.zero_grad(set_to_none=True)
         torch.nn.functional.cross_entropy(trained(x[:, :-1]).flatten(0, 1),
                                           x[:, 1:].flatten()).backward()
         opt.step()
         times.append(time.perf_counter() - began)
-    if rank == 0:
-        print(json.dumps({"step_ms": 1e3 * statistics.median(times[WARM_UP:]), "peak_mib":
-                          resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024}), flush=True)
-    if bench["exchange"] == "ddp":
+    report = {"rank": rank, "step_ms": 1e3 * statistics.median(times[WARM_UP:]),
+              "peak_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
+              "sent_bytes": (sent_bytes() - sent[WARM_UP]) / int(bench["steps"])}
+    weights = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
+    if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
+    return {**report, "parameters": weights.size, "weights": hashlib.sha256(weights).hexdigest(),
+            "torch": torch.__version__}
 
 
 def main():
     bench = dict(word.split("=", 1) for word in sys.argv[1:] if "=" in word)
-    if not {"exchange", "workers", "parameters", "steps"} <= bench.keys():
+    if not {"exchange", "parameters", "steps"} <= bench.keys():
         sys.exit(__doc__)
+    if "workers" not in bench:
+        print(json.dumps(work(bench, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), {})))
+        return 0
     if "rank" in bench:
-        return work(bench, int(bench["rank"]), bench["store"])
+        os.environ.update(GLOO_SOCKET_IFNAME="lo", GRADFOLD_LIBRARY=bench.get("library", ""))
+        rank, workers = int(bench["rank"]), int(bench["workers"])
+        report = work(bench, rank, workers, {"init_method": f"file://{bench['store']}",
+                                             "rank": rank, "world_size": workers})
+        if rank == 0:
+            print(json.dumps(report))
+        return 0
     with tempfile.TemporaryDirectory(prefix="gradfold-bench-") as folder:
         workers = [subprocess.Popen([sys.executable, *sys.argv, f"rank={rank}",
                                      f"store={folder}/store"])

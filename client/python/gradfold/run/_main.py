@@ -36,6 +36,8 @@ class Options:
     module: bool
     grace_ms: int
     timeout_ms: int
+    wire: str = "exact"
+    listen: Optional[str] = None
 
 
 def _hash(*words: str) -> str:
@@ -101,10 +103,10 @@ def _run(options: Options, program: List[str]) -> None:
     if client is None:
         client = _connect(lasting_server(is_first_use=True), job, options.timeout_ms / 1000)
         revive = lasting_server
-    os.environ.update(GRADFOLD_SERVER=client.address, GRADFOLD_JOB=job)
+    os.environ.update(GRADFOLD_SERVER=client.address, GRADFOLD_JOB=job, GRADFOLD_WIRE=options.wire)
     me = Machine(id=secrets.token_hex(8), host=socket.gethostname(),
                  processes=options.processes or _torchrun.count_processes(), least=options.least,
-                 most=options.most, fresh=options.fresh,
+                 most=options.most, fresh=options.fresh, wire=options.wire,
                  command=_hash(os.path.basename(program[0]), *program[1:]))
     say('torch.distributed uses gradfold, also if the program asks for "nccl" or "gloo"')
     # Nobody else can continue a job on the private server, so Ctrl-C ends that job, too.

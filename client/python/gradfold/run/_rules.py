@@ -30,6 +30,7 @@ class Machine:
     most: int
     fresh: bool  # --fresh, until the first start of this machine
     command: str  # a hash of the program's name and arguments
+    wire: str = "exact"  # --wire
     arrived: int = 0  # a number that rises with each arrival at the job
     sees: int = 0  # the highest `arrived` that this machine has seen
     left: str = ""  # the name of the last start whose workers this machine has stopped
@@ -99,6 +100,9 @@ class View:
         if (other.least, other.most) != (self.me.least, self.me.most):
             return (f"{other.host} has --machines {_count(other)}, and this machine has --machines "
                     f"{_count(self.me)}")
+        if other.wire != self.me.wire:
+            return (f"{other.host} has --wire {other.wire}, and this machine has --wire "
+                    f"{self.me.wire}")
         if other.fresh != self.me.fresh and not self.members:
             return (f"{other.host} has --fresh, and this machine has not" if other.fresh else
                     f"this machine has --fresh, and {other.host} has not")

@@ -1,0 +1,70 @@
+"""Machines on one switch, made of network namespaces. Needs root.
+
+All processes end with this process, and their networks with them."""
+
+import contextlib
+import os
+import subprocess
+
+from process import end_group, end_with_parent
+
+_FIRST_PORT = 16  # the index of the switch's interface for machine 0
+
+
+def address(machine):
+    return f"198.18.0.{machine + 1}"
+
+
+def _hardware_address(machine):
+    """slow_switch reads the index of its interface from the last byte."""
+    return f"02:00:00:00:00:{_FIRST_PORT + machine:02x}"
+
+
+def start(stack, command, **options):
+    """Starts a process that ends with the ExitStack. options: of Popen"""
+    process = subprocess.Popen(command, start_new_session=True, preexec_fn=end_with_parent,
+                               **{"stdin": subprocess.DEVNULL, **options})
+    stack.callback(end_group, process)
+    return process
+
+
+class Host:
+    """A network and a host name. A sleeping process keeps them."""
+
+    def __init__(self, stack, name):
+        keeper = start(stack, ["unshare", "--net", "--uts", "sh", "-c",
+                               f"hostname {name}; ip link set lo up; echo; exec sleep 1d"],
+                       stdout=subprocess.PIPE)
+        with keeper.stdout:
+            if not keeper.stdout.readline():
+                raise PermissionError("cannot make a network namespace: run this as root")
+        self.pid = keeper.pid
+        self.enter = ["nsenter", "--target", str(self.pid), "--net", "--uts"]
+
+    def shell(self, *lines):
+        subprocess.run([*self.enter, "sh", "-ec", "\n".join(lines)], check=True)
+
+
+@contextlib.contextmanager
+def machines(mbits, round_trip_ms, binaries):
+    """Yields a Host for each link. mbits: the rate of each link, in each direction"""
+    with contextlib.ExitStack() as stack:
+        switch = Host(stack, "switch")
+        hosts = [Host(stack, f"host{number}") for number in range(len(mbits))]
+        if round_trip_ms:
+            start(stack, [*switch.enter, os.path.join(binaries, "bench", "slow_switch"),
+                          f"delay-us={round(500 * round_trip_ms)}"])
+        else:
+            switch.shell("ip link add name lan up type bridge")
+        for number, (host, mbit) in enumerate(zip(hosts, mbits)):
+            limit = f"root tbf rate {mbit}mbit burst 64kb latency 20ms"
+            switch.shell(
+                f"ip link add name port{number} index {_FIRST_PORT + number} up "
+                f"{'' if round_trip_ms else 'master lan'} type veth peer name eth0 "
+                f"address {_hardware_address(number)} netns {host.pid}",
+                f"tc qdisc add dev port{number} {limit}")
+            host.shell(f"ip address add {address(number)}/24 dev eth0", "ip link set eth0 up",
+                       f"tc qdisc add dev eth0 {limit}",
+                       *(f"ip neighbour add {address(other)} lladdr {_hardware_address(other)} "
+                         "dev eth0" for other in range(len(hosts)) if other != number))
+        yield hosts
