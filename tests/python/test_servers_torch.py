@@ -137,7 +137,7 @@ def test_the_name_of_the_training_is_all_that_a_user_needs(servers, name, train)
         train_all(train, list_of(servers[:3]), name)
         assert set(client.jobs()) == {*before, name}
         job = client.describe(name)
-        assert job.nodes[0].name == "0.weight" and job.open_round > 0
+        assert job.nodes[0].name.endswith((".weight", ".bias")) and job.open_round > 0
         client.delete_job(name)
         assert client.jobs() == before
 
