@@ -20,7 +20,6 @@ raises NotFound, and the caller repeats the round in new parts.
 import collections
 import contextlib
 import math
-import os
 import sys
 import time
 from typing import Any, Callable, Deque, Dict, Iterable, List, Mapping, NamedTuple, Optional
@@ -35,9 +34,9 @@ from ._job import Job, Node, Part, Round
 from ._operation import Operation, PullResult, wait_any
 from ._window import Window
 
-PIECE_BYTES = int(os.environ.get("T_PIECE", 32)) << 10
+PIECE_BYTES = 32 << 10
 _PIECES = 512  # on one server; a larger model has larger pieces
-_STRIPES = int(os.environ.get("T_STRIPES", 4))  # that fit into the window
+_STRIPES = 6  # that fit into the window
 _ALIGNMENT = 2048  # elements; pieces begin with a block of quantization
 _ASK_SECONDS = 1.0  # without a sum, after which the servers are asked whether they were restarted
 

@@ -6,12 +6,11 @@ during a round trip and a short queue. Below the rate of the links, each measure
 """
 
 import math
-import os
 from typing import Dict, Optional
 
-SMALLEST = int(os.environ.get("T_MIN", 256)) << 10  # bytes
-_QUEUE_SECONDS = float(os.environ.get("T_Q", 0.025))
-_ROUND_TRIPS = float(os.environ.get("T_R", 1.25))
+SMALLEST = 128 << 10  # bytes
+_QUEUE_SECONDS = 0.03
+_ROUND_TRIPS = 1.5  # more than one, so that the window grows on long links, too
 _STALL_SECONDS = 0.2
 
 
@@ -19,10 +18,11 @@ class Window:
     """All times are in seconds."""
 
     def __init__(self) -> None:
-        self.bytes = SMALLEST
+        self.bytes = 2 * SMALLEST
         self._round_trips: Dict[int, float] = {}  # the shortest one to each server
         self._since: Optional[float] = None  # the last arrival, if the window was full then
-        self._carried, self._during = 0, 0.0
+        self._carried, self._during = 0, 0.0  # since the last change of the window
+        self._rate = math.inf  # bytes in a second
 
     def see_round_trip(self, server: int, seconds: float) -> None:
         self._round_trips[server] = min(seconds, self._round_trips.get(server, math.inf))
@@ -34,7 +34,7 @@ class Window:
     @property
     def patience(self) -> float:
         """After this time without a sum, the links are idle: another worker is late."""
-        return _STALL_SECONDS + 4 * self._round_trip
+        return _STALL_SECONDS + 4 * self._round_trip + self.bytes / self._rate
 
     def see_arrival(self, nbytes: int, now: float, is_full: bool) -> None:
         """The sums of so many pushed bytes have come. is_full: more bytes wait for the window"""
@@ -44,8 +44,9 @@ class Window:
         self._since = now if is_full else None
         delay = _QUEUE_SECONDS + _ROUND_TRIPS * self._round_trip
         if self._during >= 2 * delay:
-            fitting = self._carried / self._during * delay
-            self.bytes = int(max(SMALLEST, 0.8 * self.bytes, min(fitting, 2 * self.bytes)))
+            self._rate = max(1, self._carried) / self._during
+            self.bytes = int(max(SMALLEST, 0.8 * self.bytes,
+                                 min(self._rate * delay, 2 * self.bytes)))
             self._carried, self._during = 0, 0.0
 
     def pause(self) -> None:
