@@ -6,6 +6,7 @@ import itertools
 import os
 import re
 import signal
+import socket
 import sys
 
 import pytest
@@ -26,6 +27,22 @@ PR_SET_PDEATHSIG = 1
 def die_with_the_tests():
     """Runs in a new process. The kernel kills the process if the tests crash."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+class Restartable(server.Server):
+    """A server without a state directory that comes back on the same port."""
+
+    def __init__(self, *options):
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            self.where = "{}:{}".format(*probe.getsockname())
+        super().__init__("--state-dir", "off", *options, listen=[self.where],
+                         preexec=die_with_the_tests)
+
+    def restart(self, meanwhile=lambda: None):
+        self.kill()
+        os.unlink(self.port_file)
+        meanwhile()
+        self.start()
 
 
 @pytest.fixture(scope="module")

@@ -17,8 +17,8 @@ import traceback
 from pathlib import Path
 
 import pytest
-from conftest import HERE
-from server import SCALE, Server, wait_until
+from conftest import HERE, Restartable  # noqa: F401
+from server import SCALE, wait_until
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -37,22 +37,6 @@ _forks = multiprocessing.get_context("forkserver")
 _forks.set_forkserver_preload(["torch", "torch._dynamo", "torch.distributed.fsdp", "pytest",
                                "torch.distributed.tensor", "gradfold.distributed._backend"])
 said = []  # the warnings of gradfold in this rank
-
-
-class Restartable(Server):
-    """A server without a state directory that comes back on the same port."""
-
-    def __init__(self, *options):
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.where = "{}:{}".format(*probe.getsockname())
-        super().__init__("--state-dir", "off", *options, listen=[self.where],
-                         preexec=_die_with_parent)
-
-    def restart(self, meanwhile=lambda: None):
-        self.kill()
-        os.unlink(self.port_file)
-        meanwhile()
-        self.start()
 
 
 def join(backend, name="store", seconds=SECONDS):
