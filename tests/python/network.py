@@ -1,5 +1,7 @@
 """Machines with `gradfold run` that reach only the server, with TLS and a worker's token.
 
+After network.connect_machines(), they also reach each other.
+
 Each machine has its own network, host name and folder. A test disturbs a training like this:
 
     with Network(tmp_path, machines=3) as network:
@@ -97,6 +99,15 @@ class Command:
         """The process ids of the children of the command."""
         children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children")
         return [int(word) for word in children.read_text("ascii").split()]
+
+    def servers(self):
+        """The process ids of the servers that threads of the command have started."""
+        found = []
+        for children in Path(f"/proc/{self.process.pid}/task").glob("*/children"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                found += [int(pid) for pid in children.read_text("ascii").split()
+                          if Path(f"/proc/{pid}/comm").read_text("ascii") == "gradfoldd\n"]
+        return found
 
     def kill(self):
         """Kills only the command. Its workers must die with it."""
@@ -203,6 +214,12 @@ class Network:
                              "--memory", "1GiB", "--unix", "off", "--port-file", ports],
                             self.server.folder, environment(self.server.folder))
         wait_until(ports.exists, "the server's port file")
+
+    def connect_machines(self):
+        """The server's host becomes a router."""
+        self.server.shell("echo 1 > /proc/sys/net/ipv4/ip_forward")
+        for number, machine in enumerate(self.machines):
+            machine.shell(f"ip route add default via 10.9.{number + 1}.1")
 
     def run(self, job, program, *arguments, machines=None, processes=None, options=()):
         """Starts a training on all machines, and forgets the output of earlier ones.

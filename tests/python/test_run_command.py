@@ -44,6 +44,8 @@ def said(command, status):
     ("", 2, "PROGRAM is missing"),
     ("--machines 3:2 train.py", 2, "--machines needs a number"),
     ("--machines 2 --job a train.py", 2, "several machines need --server and --job"),
+    ("--wire int2 train.py", 2, "int4"),
+    ("--listen host:port train.py", 2, "--listen needs HOST"),
     ("tarin.py", 3, "cannot run 'tarin.py': no such file")])
 def test_a_wrong_command_gets_one_sentence(run, words, status, sentence):
     assert sentence in said(run("", *words.split()), status)

@@ -38,14 +38,15 @@ class Cable:
 class Launcher(threading.Thread):
     """Makes the calls of torchrun. `starts` has (name, rank, machines) of each start."""
 
-    def __init__(self, client, job, host, machines, fresh=False, grace=NEVER, command=""):
+    def __init__(self, client, job, host, machines, fresh=False, grace=NEVER, command="",
+                 wire="exact"):
         super().__init__(daemon=True)
         least, most = machines if isinstance(machines, tuple) else (machines, machines)
         self.cable, self.said, self.starts, self.end = Cable(client), [], [], None
         self._orders = queue.SimpleQueue()
         self.rendezvous = Rendezvous(
-            self.cable, job, Machine(f"id{next(ids)}", host, 1, least, most, fresh, command), grace,
-            lease=LEASE, tell=self.said.append)
+            self.cable, job, Machine(f"id{next(ids)}", host, 1, least, most, fresh, command, wire),
+            grace, lease=LEASE, tell=self.said.append)
         self.start()
 
     def run(self):
@@ -156,6 +157,7 @@ def test_a_machine_that_comes_back_after_its_replacement_is_one_too_many(launch)
 
 @pytest.mark.parametrize("options, sentence", [
     ({"machines": (2, 3)}, "a has --machines 2, and this machine has --machines 2:3"),
+    ({"machines": 2, "wire": "int8"}, "a has --wire exact, and this machine has --wire int8"),
     ({"machines": 2, "fresh": True}, "this machine has --fresh, and a has not")])
 def test_the_later_of_two_machines_that_disagree_is_refused(launch, options, sentence):
     a = launch("a", 2)

@@ -1,7 +1,8 @@
-"""DDP with `steps()` on machines that reach only the server ends with the undisturbed bits."""
+"""DDP with `steps()` on disturbed machines ends with the undisturbed bits."""
 
 import os
 import re
+import signal
 import subprocess
 
 import pytest
@@ -83,6 +84,10 @@ def test_every_disturbance_is_a_pause(tmp_path):
                 machine.wait_for("waiting for the server")
             network.start_server()
 
+        def server_of_a_machine_is_killed():
+            os.kill(*second.servers(), signal.SIGKILL)
+            second.wait_for("the server of this machine was killed")
+
         def cable_is_pulled():
             second.cable("down")
             first.wait_for("waiting for host1")
@@ -91,8 +96,9 @@ def test_every_disturbance_is_a_pause(tmp_path):
 
         restarts = {10: worker_is_killed, 22: machine_0_vanishes, 34: another_host_replaces_it,
                     46: only_a_launcher_is_killed, 58: all_machines_are_killed}
-        pauses = {65: server_is_killed, 70: cable_is_pulled}
+        pauses = {65: server_is_killed, 70: cable_is_pulled, 75: server_of_a_machine_is_killed}
         plan = {**restarts, **pauses, "end": last_rank_is_killed_after_the_others_have_ended}
+        network.connect_machines()  # now each machine sums a share, which changes no bit
         network.hold(*plan)
         network.run("disturbed", PROGRAM, processes=[1, 2, 1])
         for step, disturb in plan.items():

@@ -6,6 +6,7 @@ The keys of a job:
     run/now/start       the newest `Start`
     run/now/lease/ID    a `Machine`, for as long as its launcher renews the lease
     start/NAME/         the Store of one start
+    start/NAME/spread/  what the launchers exchange in `_spread`
     start/NAME/refusal  why the program has not taken the state in this start
     state/step          the step of the stored state, from `gradfold.torch.steps()`
 
@@ -59,6 +60,10 @@ class Failure(Exception):
 
 class Finished(BaseException):
     """The program has ended well on all machines. torchrun would swallow an Exception."""
+
+
+class Left(BaseException):
+    """Ends a wait, because this machine has left the start. torchrun would swallow an Exception."""
 
 
 def _encode(thing: Any) -> bytes:
@@ -248,6 +253,21 @@ class Rendezvous:
             self._publish(fresh=False)
         if self.rank == 0:
             self._clear()
+
+    def exchange(self, name: str, value: Any) -> List[Any]:
+        """Returns the values of all members of the start, in the order of their ranks. Raises Left
+        if must_leave() becomes True first. value: anything that JSON can hold"""
+        prefix, version = f"{store_prefix(self.start.name)}{name}/", None
+        self.client.put(self.job, prefix + self._me.id, json.dumps(value).encode(),
+                        timeout=math.inf)
+        while True:
+            found: Any
+            version, found = self.client.read(self.job, prefix, after_version=version,
+                                              wait=self._lease / 10, timeout=math.inf)
+            if all(prefix + one in found for one in self.start.members):
+                return [json.loads(found[prefix + one][1]) for one in self.start.members]
+            if self.must_leave():
+                raise Left
 
     def _gather(self, view: View) -> None:
         if not view.has(self._me) and (why := _rules.refusal(view)):

@@ -19,8 +19,10 @@ from typing import Any, Callable, List, Optional
 
 from .. import errors
 from .._client import Client
+from . import _addresses
 from ._launchers import Failure, Rendezvous, say
 from ._rules import Machine
+from ._spread import Spread
 
 _USAGE, _FILE, _UNREACHABLE, _INTERRUPTED = 2, 3, 4, 130  # exit statuses of gradfold(1)
 
@@ -91,13 +93,18 @@ def _run(options: Options, program: List[str]) -> None:
     if options.most > 1 and not (options.server and options.job):
         raise Failure("several machines need --server and --job, with the same values on all of "
                       "them", _USAGE)
+    try:
+        _addresses.split(options.listen or "")
+    except ValueError:
+        raise Failure("--listen needs HOST, HOST:PORT, :PORT or off, and brackets around an IPv6 "
+                      "address", _USAGE) from None
     if importlib.util.find_spec("torch") is None:
         raise Failure(f"cannot find PyTorch in '{sys.executable}': activate the environment of "
                       "your program, or run `pip install torch`")
     job = options.job or _default_job(program)
     client = _connect(options.server, job, options.timeout_ms / 1000) if options.server else None
     _import_torch()
-    from ..torch._local import lasting_server
+    from ..torch._local import find_program, lasting_server
     from . import _torchrun
     revive: Callable[[], Any] = lambda: None
     if client is None:
@@ -111,8 +118,9 @@ def _run(options: Options, program: List[str]) -> None:
     say('torch.distributed uses gradfold, also if the program asks for "nccl" or "gloo"')
     # Nobody else can continue a job on the private server, so Ctrl-C ends that job, too.
     with Rendezvous(client, job, me, options.grace_ms / 1000, revive=revive,
-                    always_ends=not options.server) as rendezvous:
-        _torchrun.supervise(rendezvous, me.processes, ["-m"] * options.module + program)
+                    always_ends=not options.server) as rendezvous, \
+            contextlib.closing(Spread(rendezvous, options.listen or "", find_program())) as spread:
+        _torchrun.supervise(rendezvous, spread, me.processes, ["-m"] * options.module + program)
 
 
 def main() -> int:

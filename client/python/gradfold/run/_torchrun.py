@@ -27,29 +27,25 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 from ..distributed import _private
-from ._launchers import Finished, Rendezvous, store_prefix
+from ._launchers import Finished, Left, Rendezvous, store_prefix
 from ._key_store import Store
+from ._machine_server import dying_with_launcher
+from ._spread import VARIABLE, Spread
 
 _STOP_SECONDS = 5  # from SIGTERM to SIGKILL. Lightning catches SIGTERM, and waits for dead ranks
 
-# Runs before each worker. The kernel then kills the worker if its launcher is killed.
-_DIE_WITH_LAUNCHER = """import ctypes, os, sys
-ctypes.CDLL(None).prctl(1, 9)
-if os.getppid() == int(sys.argv[1]): os.execv(sys.argv[2], sys.argv[2:])"""
-
-
-class _Again(BaseException):
-    """Ends a wait of torchrun in the Store. torchrun would swallow an Exception."""
-
 
 class _Handler(elastic.RendezvousHandler):
-    def __init__(self, rendezvous: Rendezvous):
-        self._rendezvous = rendezvous
+    def __init__(self, rendezvous: Rendezvous, spread: Spread):
+        self._rendezvous, self._spread = rendezvous, spread
 
     def next_rendezvous(self) -> elastic.RendezvousInfo:
         mine = self._rendezvous
         mine.next_start()
         os.environ["GRADFOLD_START"] = mine.start.name  # workers inherit the environment
+        os.environ.pop(VARIABLE, None)
+        if servers := self._spread.decide():
+            os.environ[VARIABLE] = servers
         store = Store(mine.client, mine.job, f"{store_prefix(mine.start.name)}torchrun/",
                       self._check)
         with socket.socket() as probe:  # for libraries that open MASTER_PORT themselves
@@ -59,7 +55,7 @@ class _Handler(elastic.RendezvousHandler):
 
     def _check(self) -> None:
         if self._rendezvous.must_leave():
-            raise _Again
+            raise Left
 
     def num_nodes_waiting(self) -> int:
         return int(self._rendezvous.must_leave())
@@ -93,7 +89,7 @@ def _describe(error: ChildFailedError) -> str:
     return f"rank {rank} on {socket.gethostname()} {how}"
 
 
-def supervise(rendezvous: Rendezvous, processes: int, program: List[str]) -> None:
+def supervise(rendezvous: Rendezvous, spread: Spread, processes: int, program: List[str]) -> None:
     """Runs the program until it has ended well on all machines. A signal raises KeyboardInterrupt.
 
     program: the arguments of Python"""
@@ -106,7 +102,7 @@ def supervise(rendezvous: Rendezvous, processes: int, program: List[str]) -> Non
                 logging.getLogger(name).setLevel(logging.CRITICAL)
     _private.limit_wait_for_stopped_workers(
         int(os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", _STOP_SECONDS)))
-    handler = _Handler(rendezvous)
+    handler = _Handler(rendezvous, spread)
     elastic.rendezvous_handler_registry.register("gradfold", lambda _: handler)
     config: Any = LaunchConfig(
         min_nodes=1, max_nodes=1,  # only the handler would read these
@@ -114,8 +110,8 @@ def supervise(rendezvous: Rendezvous, processes: int, program: List[str]) -> Non
         logs_specs=DefaultLogsSpecs(os.devnull))
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup
         config.signals_to_handle = "SIGTERM,SIGINT,SIGQUIT"
-    arguments = ["-I", "-S", "-c", _DIE_WITH_LAUNCHER, str(os.getpid()), sys.executable, "-u",
-                 *(word.replace("$", "$$") for word in program)]  # torchrun expands ${local_rank}
+    arguments = dying_with_launcher(  # torchrun expands ${local_rank}
+        sys.executable, "-u", *(word.replace("$", "$$") for word in program))
     try:
         while not _launch(rendezvous, config, arguments):
             pass
@@ -133,7 +129,7 @@ def _launch(rendezvous: Rendezvous, config: Any, arguments: List[str]) -> bool:
     except ChildFailedError as error:
         rendezvous.leave(_describe(error), has_failed=True)
         return False
-    except _Again:
+    except Left:
         return False
     except Finished:
         return True

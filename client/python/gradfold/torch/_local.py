@@ -46,7 +46,7 @@ def choose_server(address: Optional[str], training: str, world_size: int) -> Opt
     if is_spread():
         raise ValueError("cannot determine the server: this program runs on several machines. Set "
                          "GRADFOLD_SERVER to the same address on all of them")
-    program = _find_program()
+    program = find_program()
     if program is None or not is_on_one_machine(world_size):
         return check_default(None)
     folder = _private_folder()
@@ -68,7 +68,7 @@ def lasting_server(is_first_use: bool = False) -> str:
     """Returns the address of the private server of `gradfold run`, and starts it if necessary.
 
     is_first_use: True names the web page also of a server that is running"""
-    program, folder = _find_program(), _private_folder()
+    program, folder = find_program(), _private_folder()
     if program is None:
         raise errors.Unreachable("cannot start a private server: gradfoldd is not in PATH. Install "
                                  "it, or name a server with --server")
@@ -85,7 +85,7 @@ def lasting_server(is_first_use: bool = False) -> str:
     return f"unix:{socket}"
 
 
-def _find_program() -> Optional[str]:
+def find_program() -> Optional[str]:
     folders = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
     return shutil.which("gradfoldd", path=os.pathsep.join(folders))
 

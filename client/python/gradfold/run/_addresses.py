@@ -1,0 +1,78 @@
+"""Finds out where the servers of --server are, and which address this machine has towards them."""
+
+import contextlib
+import ipaddress
+import re
+import socket
+from typing import List, NamedTuple, Tuple
+from urllib.parse import urlsplit
+
+LOOPBACK = "127.0.0.1"
+
+
+class Route(NamedTuple):
+    """From this machine to a server. The addresses are numeric; "": loopback, or unknown."""
+
+    source: str = ""
+    destination: str = ""
+    is_here: bool = False  # the server is on this machine
+
+
+def servers_of(text: str) -> List[str]:
+    """Returns the addresses of a list that Client has accepted, such as "a,node{08..10}:7433"."""
+    if "," in text:
+        return [one for part in text.split(",") for one in servers_of(part)]
+    found = re.search(r"\{(\d+)\.\.(\d+)\}", text)
+    if not found:
+        return [text.strip()]
+    return [one for number in range(int(found[1]), int(found[2]) + 1) for one in
+            servers_of(text.replace(found[0], str(number).zfill(len(found[1])), 1))]
+
+
+def split(address: str) -> Tuple[str, int]:
+    """Returns the host or "", and the port or 0. Raises ValueError."""
+    parts = urlsplit(f"//{address}")
+    if parts.netloc != address:
+        raise ValueError(address)
+    return parts.hostname or "", parts.port or 0
+
+
+def bracketed(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
+
+
+def is_own(host: str) -> bool:
+    """Returns True if the host is a numeric address of this machine."""
+    with contextlib.suppress(OSError, ValueError):
+        family = socket.AF_INET6 if ipaddress.ip_address(host).version == 6 else socket.AF_INET
+        with socket.socket(family) as probe:
+            probe.bind((host, 0))
+            return True
+    return False
+
+
+def route_to(server: str) -> Route:
+    """Sends no packet to the server. If a name has several addresses, IPv4 comes first."""
+    if server.startswith("unix:/"):
+        return Route(is_here=True)
+    try:
+        found = socket.getaddrinfo(split(server)[0], 1, type=socket.SOCK_DGRAM)
+    except (OSError, ValueError):
+        return Route()
+    for family, kind, _, _, address in sorted(found, key=lambda one: one[0] != socket.AF_INET):
+        with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+            probe.connect(address)
+            source, destination = probe.getsockname()[0], probe.getpeername()[0]
+            if ipaddress.ip_address(destination).is_loopback:
+                return Route(is_here=True)
+            return Route(source, destination, is_own(destination))
+    return Route()
+
+
+def host_of(mine: List[Route], everybody: List[List[Route]]) -> str:
+    """Returns the address with which a machine reaches the servers. If it reaches them only through
+    loopback, returns the address at which another machine reaches them."""
+    sources = [route.source for route in mine]
+    seen = [theirs.destination for routes in everybody for route, theirs in zip(mine, routes)
+            if route.is_here]
+    return next(filter(None, sources + seen), LOOPBACK)
