@@ -104,11 +104,10 @@ struct scaled_block {
 static struct scaled_block scaled_block_at(enum dtype dtype, size_t elements, size_t first)
 {
     const size_t most = dtype_scale_elements(dtype);
-    return (struct scaled_block){
-        .n = elements - first < most ? elements - first : most,
-        .scale_offset = (size_t)dtype_scales_bytes(dtype, first),
-        .codes_offset =
-            (size_t)(dtype_scales_bytes(dtype, elements) + dtype_elements_bytes(dtype, first))};
+    return (struct scaled_block){.n = elements - first < most ? elements - first : most,
+                                 .scale_offset = (size_t)dtype_scales_bytes(dtype, first),
+                                 .codes_offset = (size_t)(dtype_scales_bytes(dtype, elements) +
+                                                          dtype_elements_bytes(dtype, first))};
 }
 
 static void array_round(enum dtype dtype, struct scaled_block b, const float *values,

@@ -1,4 +1,4 @@
-# Tests _spread.py, _machine_server.py, _addresses.py, _sealing.py.
+# Tests run/_spread.py, _machine_server.py, _addresses.py, _sealing.py.
 """The servers that `gradfold run` starts on its machines. At first, threads play the launchers."""
 
 import contextlib

@@ -35,7 +35,7 @@ class Members(NamedTuple):
 
     ranks:    the numbers in the default group
     machines: equal for the ranks of one machine
-    is_near:  all ranks and the server are on one machine
+    is_near:  all ranks and the only server are on one host, and share memory
     server:   None: that of the environment"""
 
     me: int
@@ -50,8 +50,9 @@ class Members(NamedTuple):
     def workers(self) -> List[List[int]]:
         """The ranks of each worker of the server. Without a link to spare, each rank is one."""
         found: Dict[Any, List[int]] = {}
+        is_alone = self.is_near and len(set(self.machines)) == 1
         for rank, machine in enumerate(self.machines):
-            found.setdefault(rank if self.is_near else machine, []).append(rank)
+            found.setdefault(rank if is_alone else machine, []).append(rank)
         return list(found.values())
 
     def describe(self, *ranks: int) -> str:
@@ -125,7 +126,7 @@ def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> 
         with contextlib.suppress(errors.NotFound):
             client.put(job, _NOTICE, None, exact=True)
     return {"hosts": hosts, "machines": machines, "name": name, "job": job, "server": server,
-            "is_near": len(set(machines)) == len(servers) == 1 and client.ping().shared_memory}
+            "is_near": len(set(hosts)) == len(servers) == 1 and client.ping().shared_memory}
 
 
 def _delete_parts(server: Server, job: str) -> None:
