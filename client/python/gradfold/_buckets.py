@@ -277,9 +277,11 @@ class Rounds:
 
     def _start(self, share: _Share, push: Arrays, into: Arrays, **options: Any) -> Operation[Any]:
         head = share.part, self.round, self._worker, len(self._sent)
-        operation: Operation[Any] = (
-            share.client.push_pull_async(*head, push, into, timeout=math.inf, **options) if into
-            else share.client.push_async(*head, push, timeout=math.inf, **options))
+        operation: Operation[Any]
+        if into:
+            operation = share.client.push_pull_async(*head, push, into, timeout=math.inf, **options)
+        else:
+            operation = share.client.push_async(*head, push, timeout=math.inf, **options)
         self._sent.append((share, operation))
         return operation
 
@@ -384,8 +386,9 @@ class Rounds:
         for _, operation in self._sent:
             operation.cancel()
         self._sent, self._unpushed = [], {}
-        for queue in (self._waiting, self._in_window, self._outside):
-            queue.clear()
+        self._waiting.clear()
+        self._in_window.clear()
+        self._outside.clear()
         self._last = self._failure = None
         self._last_sum = -math.inf
         self.is_finished, self._stalls = False, 0

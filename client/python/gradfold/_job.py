@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from typing import Any, Dict, Iterable, Iterator, Mapping, Optional, Tuple, Union
 
 from . import errors
-from ._arrays import CODES, NAMES, Array, Place, dtype_name, shape_array, unsigned
-from ._library import ROUND_STATES, gf_node, gf_round, lib
+from ._arrays import NAMES, Array, Place, dtype_name, shape_array, unsigned
+from ._library import CODES, ROUND_STATES, gf_node, gf_round, lib
 
 
 @dataclass(frozen=True)

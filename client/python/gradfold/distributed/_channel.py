@@ -96,7 +96,7 @@ class Channel:
         self._client, self._worker, self._names = client, worker, names
         self._is_shown, self._is_near = is_shown, is_near
         self._servers = servers or [Server(client)]
-        self._layout, self._window = Layout(lanes, len(self._servers)), Window()
+        self._layout, self._window = Layout(lanes, len(self._servers), is_near), Window()
         self._meeting = Part(job, f"{PREFIX}{name}.meeting")
         self._stem, self._suffix = f"{PREFIX}{name}", ""
         self._parts: Dict[Kind, Rounds] = {}  # those that this worker has used since the meeting
@@ -306,8 +306,9 @@ class Channel:
     def _missing(self, newest: Callable[[], Sequence[Round]], number: int) -> str:
         """newest: asks the servers for their open rounds; number: the round of this worker"""
         with contextlib.suppress(errors.Error):
-            finals = [{self._worker, *one.final_workers} for one in newest() if one.round == number]
-            if finals and (absent := set(range(len(self._names))) - set.intersection(*finals)):
+            others = set(range(len(self._names))) - {self._worker}
+            if absent := {worker for one in newest() if one.round == number
+                          for worker in others.difference(one.final_workers)}:
                 return self._list(sorted(absent))
         return self._silent()
 

@@ -18,6 +18,7 @@ from .._job import Node
 
 SMALL_BYTES = 64 << 10  # of a small collective
 ROUND_BYTES = 4 << 20  # of the large nodes on one server
+NEAR_ROUND_BYTES = 32 << 20  # in shared memory, where each round costs more than its bytes
 _BLOCKS = 16  # the number of large nodes, unless they are spread over several servers
 
 
@@ -32,10 +33,13 @@ class Kind(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """lanes: how many short pieces fit into a round; servers: for collectives that are not small"""
+    """lanes:   how many short pieces fit into a round
+    servers: for collectives that are not small
+    is_near: all workers share memory with the server"""
 
     lanes: int
-    servers: int = 1
+    servers: int
+    is_near: bool
 
 
 class Cut(NamedTuple):
@@ -55,7 +59,8 @@ def kind_for(name: str, dtype: str, reduction: str, nbytes: int) -> Kind:
 
 def node_bytes(kind: Kind, layout: Layout) -> List[int]:
     """The size of each node, the smallest first."""
-    total = SMALL_BYTES if kind.is_small else ROUND_BYTES * layout.servers
+    total = (SMALL_BYTES if kind.is_small else
+             NEAR_ROUND_BYTES if layout.is_near else ROUND_BYTES * layout.servers)
     large = total // _BLOCKS if kind.is_small or layout.servers == 1 else PIECE_BYTES
     sizes, size = [], NUMPY[kind.dtype].itemsize
     while size < large:

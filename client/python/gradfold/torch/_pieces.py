@@ -26,7 +26,7 @@ class Pieces:
         if not self.are_whole:
             self._cut(slots, servers, wire)
         self.order = [node for slot in reversed(slots)
-                      for node, _ in self._cuts.get(slot.node, [(slot.node, None)])]
+                      for node, _ in self._cuts.get(slot.node, [(slot.node, slice(None))])]
 
     def _cut(self, slots: Sequence[Slot], servers: int, wire: str) -> None:
         rounds = [saves_bytes(wire, slot.tensor.element_size()) for slot in slots]
