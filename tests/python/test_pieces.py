@@ -173,6 +173,33 @@ def test_few_bits_stay_near_the_exact_training(servers, name, exact, wire, dtype
     assert error / 20 < (found - exact).abs().max() < error
 
 
+def with_a_bad_batch(address, job, rank, has_nan):
+    """Returns the largest element of the means after the bad batch."""
+    model, largest = torch.nn.ParameterList([torch.zeros(9000)]), []
+    with gt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.0), model, address, job=job,
+                                 rank=rank, world_size=2, wire="int4", timeout=30 * SCALE) as opt:
+        for step in range(6):
+            gradient = torch.rand(9000)
+            bad = gradient * 1e12
+            bad[0] = torch.nan if has_nan else 0
+            opt.zero_grad()
+            try:
+                (model[0] * (bad if (rank, step) == (1, 2) else gradient)).sum().backward()
+            except gradfold.NonFinite:
+                opt.zero_grad()
+                (model[0] * gradient).sum().backward()
+            largest.append(model[0].grad.abs().max().item())
+            opt.step()
+    return max(largest[3:])
+
+
+@pytest.mark.parametrize("has_nan", [False, True])
+def test_a_refused_or_clipped_batch_does_not_reach_later_steps(far, name, has_nan):
+    with concurrent.futures.ThreadPoolExecutor(2) as pool:
+        assert max(pool.map(lambda rank: with_a_bad_batch(far.where, name, rank, has_nan),
+                            range(2))) < 1.3
+
+
 def test_an_unknown_wire_is_refused(address):
     with pytest.raises(ValueError, match="choose exact, bf16, int8, int4"):
         train(address, "job", 0, "int3", torch.float32, None)

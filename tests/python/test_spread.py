@@ -1,9 +1,11 @@
-# Tests _hook.py, distributed/_spread.py.
+# Tests _carried.py, _hook.py, distributed/_spread.py.
 """The backend on several servers, and DDP with few bits."""
 
 import contextlib
+import copy
 import functools
 import json
+import math
 import os
 import random
 import time
@@ -128,6 +130,28 @@ def test_ddp_loses_no_small_element_and_rounds_only_gradients(servers, name, wir
     # Workers and server keep half a step each, once. DDP's new buckets may lose that once more.
     assert (mean - exact / 2).abs().max() < 2.5 * step / steps + 1e-5
     assert mean[1::64].mean() > 0.5 * exact[1::64].mean() / 2
+
+
+def with_a_bad_batch(rank):
+    """Returns the largest element of each mean. The model is a copy."""
+    model, largest = copy.deepcopy(DDP(Given(9000))), []
+    for step in range(8):
+        gradient = gradient_of(rank, 9000)
+        if (rank, step) == (1, 4):
+            gradient *= 1e12
+            gradient[0] = torch.inf
+        model.zero_grad()
+        model(gradient).backward()
+        largest.append(model.module.weight.grad.abs().max().item())
+    assert model.module.weight.grad[1::64].abs().max() == 0  # the copy rounds, too
+    with pytest.raises(RuntimeError, match="divide_by_initial_world_size"), model.join(False):
+        model(gradient).backward()
+    return largest
+
+
+def test_a_skipped_batch_does_not_reach_later_steps(far, name):
+    largest, _ = ranks.run(with_a_bad_batch, [1, 1], far.where, name, GRADFOLD_WIRE="int4")
+    assert math.isnan(largest.pop(4)) and max(largest) < 1.2
 
 
 def two_kinds_of_gradients(rank):

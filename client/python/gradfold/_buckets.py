@@ -23,7 +23,7 @@ import math
 import sys
 import time
 from typing import Any, Callable, Deque, Dict, Iterable, List, Mapping, NamedTuple, Optional
-from typing import Sequence, Tuple
+from typing import Sequence, Set, Tuple
 
 from numpy.typing import NDArray
 
@@ -177,6 +177,8 @@ class Rounds:
         self._last_sum = self._asked = -math.inf
         self._quiet_since = 0.0  # the last sum, or the first push after a pause
         self._failure: Optional[errors.Error] = None
+        self._restarted: List[int] = []  # the servers that _ask() has found
+        self.has_window = True  # False is faster if workers push to different nodes
         self.is_finished = False  # finish() was called in this round
         self.round = 0
 
@@ -242,7 +244,7 @@ class Rounds:
                 self._see_sum()
                 self._window.see_arrival(self._in_window.popleft().nbytes, self._quiet_since,
                                          is_full=bool(self._waiting))
-            room = (self._window.bytes << self._stalls) - sum(s.nbytes for s in self._in_window)
+            room = self._limit - sum(stripe.nbytes for stripe in self._in_window)
             while self._waiting and room > 0:
                 room -= self._send_stripe()
             if self._last and not self._waiting:
@@ -252,11 +254,15 @@ class Rounds:
             self._failure = Interrupted("the round was interrupted")
             raise
 
+    @property
+    def _limit(self) -> int:
+        return self._window.bytes << self._stalls if self.has_window else sys.maxsize
+
     def _send_stripe(self) -> int:
         """Returns the pushed bytes."""
         arrays: Dict[int, Any] = collections.defaultdict(lambda: ({}, {}))
         nbytes = 0
-        while self._waiting and nbytes < (self._window.bytes << self._stalls) // _STRIPES:
+        while self._waiting and nbytes < self._limit // _STRIPES:
             node, push, into = self._waiting[0]
             assert push is not None
             if 0 < nbytes > self._most_bytes - push.nbytes:
@@ -337,18 +343,13 @@ class Rounds:
         part anew, no operation fails, and the round never closes."""
         now = time.monotonic()
         if len(self.shares) > 1 and now > max(self._quiet_since, self._asked) + _ASK_SECONDS:
-            if self.restarted():
+            for share in self.shares:
+                with contextlib.suppress(errors.Error):
+                    server = share.client.ping(_ASK_SECONDS, share.part.part)
+                    self._restarted += [share.number] * (server.started_us != share.started_us)
+            if self._restarted:
                 self._failure = errors.NotFound("a server was restarted, and has lost the round")
             self._asked = time.monotonic()
-
-    def restarted(self) -> List[int]:
-        """The numbers of the servers that answer, and were started after begin()."""
-        found = []
-        for share in self.shares:
-            with contextlib.suppress(errors.Error):
-                if share.client.ping(_ASK_SECONDS, share.part.part).started_us != share.started_us:
-                    found.append(share.number)
-        return found
 
     # -- Results ----------------------------------------------------------------------------------
 
@@ -358,6 +359,17 @@ class Rounds:
             raise self._failure.with_traceback(None)
         results = [(share, operation.wait()) for share, operation in self._sent]
         return self._joined([(share, both[1]) for share, both in results if type(both) is tuple])
+
+    def lost_by(self) -> Set[int]:
+        """The numbers of the servers that no longer have this round."""
+        numbers = set(self._restarted)
+        for share, operation in self._sent:
+            with contextlib.suppress(errors.Error, TimeoutError):
+                try:
+                    operation.wait(0)
+                except (errors.NotFound, errors.FutureRound):
+                    numbers.add(share.number)
+        return numbers
 
     def pull(self, nodes: Iterable[int]) -> PullResult:
         """Pulls further sums of the round, from the first server."""
@@ -385,7 +397,7 @@ class Rounds:
         """Forgets the buckets of this round. The servers may have accepted them."""
         for _, operation in self._sent:
             operation.cancel()
-        self._sent, self._unpushed = [], {}
+        self._sent, self._unpushed, self._restarted = [], {}, []
         self._waiting.clear()
         self._in_window.clear()
         self._outside.clear()

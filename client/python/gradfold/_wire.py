@@ -4,10 +4,13 @@ A worker rounds its gradient, and the server rounds the exact mean of these. Eac
 rounded away, and adds it in the next step. So a small element beside a large one arrives later, but
 is not lost. This is error feedback: Seide et al., "1-bit stochastic gradient descent" (2014), and
 for both ways Tang et al., "DoubleSqueeze" (arXiv 1905.05957).
+
+A program skips or clips the gradient of a bad batch. But its rests would reach the next steps, and
+could be far larger than their gradients. So all rests are dropped after a spike.
 """
 
 import os
-from typing import Any, List, Optional, Sequence
+from typing import Any, Iterable, List, Optional, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +20,8 @@ from ._blocks import FORMATS, Quantized
 from ._library import CODES, lib
 
 DTYPES = {"bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # of the nodes, for each wire
+_SPIKE = 16  # times the usual magnitude. The rests of a smaller one are no larger than a gradient
+_FADING = 0.9  # of the usual magnitude, in each step
 
 
 def chosen_wire(wire: Optional[str] = None) -> str:
@@ -30,6 +35,27 @@ def chosen_wire(wire: Optional[str] = None) -> str:
 def saves_bytes(wire: str, itemsize: int) -> bool:
     """False if elements of so many bytes travel as they are."""
     return wire != "exact" and (wire != "bf16" or itemsize > 2)
+
+
+class Spikes:
+    """Follows the largest magnitude of the means. Equal means give equal answers on all workers."""
+
+    def __init__(self) -> None:
+        self._usual = 0.0
+
+    def see(self, means: Iterable[NDArray[np.float32]]) -> bool:
+        """Returns True if the means of this step have a spike."""
+        largest = max(map(_largest_finite, means), default=0.0)
+        is_spike = largest > _SPIKE * self._usual > 0
+        self._usual = 2 * self._usual if is_spike else max(largest, _FADING * self._usual)
+        return is_spike
+
+
+def _largest_finite(values: NDArray[np.float32]) -> float:
+    """What is not finite leaves no rest."""
+    ends = np.array([values.min(initial=0), values.max(initial=0)])
+    finite = ends if np.isfinite(ends).all() else values[np.isfinite(values)]
+    return float(np.abs(finite).max(initial=0))
 
 
 class Rounded:
@@ -66,6 +92,9 @@ class Rounded:
         values, result = self._address(mean), self.result.ctypes.data
         for first, n, word in self._pieces:
             lib.gf_dequantize(CODES[self._dtype], result + 4 * word, n, values + 4 * first)
+
+    def drop_rests(self) -> None:
+        self._rest.fill(0)
 
     def _address(self, array: NDArray[np.float32]) -> int:
         assert array.dtype == np.float32 and array.size == self._rest.size

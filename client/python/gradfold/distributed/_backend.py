@@ -2,6 +2,7 @@
 
 import atexit
 import datetime
+import itertools
 import os
 import sys
 from typing import Any, Callable, List, Optional, Sequence
@@ -12,10 +13,10 @@ import torch.distributed as dist
 from .._wire import chosen_wire
 from . import _collectives as collectives
 from . import _private
-from ._channel import Bucket
+from ._carried import Bucket
 from ._collectives import Operation, Tensors
 from ._group import Group
-from ._hook import Hook, watch_ddp
+from ._hook import watch_ddp
 from ._members import Members, meet
 from ._messages import Messages
 from ._work import Line, Work
@@ -31,19 +32,11 @@ def create(name: str, options: Any, own_options: Any) -> Any:
     ranks = options.global_ranks_in_group or range(options.group_size)
     seconds = options.timeout.total_seconds()
     if chosen_wire() != "exact":
-        watch_ddp(_hook_for)
+        watch_ddp()
     members = meet(options.store, options.group_rank, ranks, is_default, seconds)
     if not is_default and len(ranks) < dist.get_world_size() and len(set(members.machines)) == 1:
         return _private.create_own_backend(name, options, own_options)
     return Backend(name, members, seconds, is_default)
-
-
-def _hook_for(process_group: Any) -> Optional[Hook]:
-    backend = _private.backend_of(process_group)
-    if not isinstance(backend, Backend) or chosen_wire() == "exact":
-        return None
-    backend.models += 1
-    return Hook(backend.average, chosen_wire(), backend.models)
 
 
 @atexit.register
@@ -88,7 +81,7 @@ class Backend(_private.Backend):
     def __init__(self, name: str, members: Members, seconds: float, is_default: bool):
         super().__init__(members.me, len(members.ranks))
         self.process = os.getpid()
-        self.models = 0  # that have a Hook
+        self.models = itertools.count(1)  # numbers for those that get a hook
         self._name, self._size = name, len(members.ranks)
         self._ends_job = is_default and "GRADFOLD_START" not in os.environ
         self._group = Group(members, seconds, is_shown=is_default)

@@ -25,22 +25,22 @@ import hashlib
 import math
 import os
 import time
-from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Sequence, Tuple
+from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
 from .. import errors
-from .._arrays import NUMPY, outline
-from .._buckets import Arrays, Memory, Piece, Rounds, Server, cut, piece_bytes, place
+from .._arrays import NUMPY
+from .._buckets import Arrays, Memory, Piece, Rounds, Server, place
 from .._client import Client
 from .._job import Node, Part, Round
 from .._operation import Operation
 from .._window import Window
-from .._wire import DTYPES, Rounded
 from ..torch._patience import POLL
 from ..torch._scalars import logged
 from ..torch._servers import NO_ANSWER
+from ._carried import Bucket, Buckets
 from ._layout import Cut, Kind, Layout, node_bytes, nodes_of, rounds_of
 from ._waiting import CALL_SECONDS, TICK, Failure, Wait
 
@@ -49,7 +49,6 @@ _CALLS = Kind("calls", "i64", "sum", True)
 _GONE = (errors.NotFound, errors.FutureRound)  # the part is lost, or was created anew since
 _MEETING_SECONDS = 2.0  # after this time, a worker pushes its row again
 _LEAVING_SECONDS = 3.0  # how long a worker that leaves waits for the others
-_IDLE_CALLS = 16  # with these, and four for each bucket, an unused bucket is forgotten
 
 Bytes = NDArray[np.uint8]
 
@@ -60,13 +59,6 @@ class Mismatch(Exception):
 
 class _Lost(Exception):
     """The workers must meet."""
-
-
-class Bucket(NamedTuple):
-    """Gradients that travel with few bits. name: the same in each step, and on all workers"""
-
-    name: str
-    wire: str
 
 
 class _Round(NamedTuple):
@@ -88,21 +80,20 @@ class Channel:
     lanes:    see Layout
     is_shown: the web page shows the collectives of this channel
     servers:  for large steps; by default the main server
-    is_near:  all workers share memory with the server"""
+    is_near:  all workers share memory with the servers"""
 
     def __init__(self, client: Client, job: str, name: str, worker: int, names: Sequence[str],
                  lanes: int, is_shown: bool = False, servers: Sequence[Server] = (),
                  is_near: bool = False):
         self._client, self._worker, self._names = client, worker, names
-        self._is_shown, self._is_near = is_shown, is_near
         self._servers = servers or [Server(client)]
-        self._layout, self._window = Layout(lanes, len(self._servers), is_near), Window()
+        self._is_shown, self._is_near = is_shown, is_near and len(self._servers) == 1
+        self._layout, self._window = Layout(lanes, len(self._servers), self._is_near), Window()
         self._meeting = Part(job, f"{PREFIX}{name}.meeting")
         self._stem, self._suffix = f"{PREFIX}{name}", ""
         self._parts: Dict[Kind, Rounds] = {}  # those that this worker has used since the meeting
         self._memory = Memory(client)
-        self._buckets: Dict[Kind, Tuple[Rounded, List[Node], int]] = {}  # with the last call
-        self._averages = 0  # calls of average()
+        self._buckets = Buckets(len(self._servers), len(names))
         self._steps = 0
         self._last: List[_Round] = []
         self._row: Optional[List[int]] = None  # for the meeting to which this worker is going
@@ -131,27 +122,16 @@ class Channel:
     def average(self, call: str, wait: Wait, bucket: Bucket, gradient: NDArray[np.float32],
                 weight: int) -> None:
         """Replaces a gradient by the mean of all workers, with few bits. Raises as exchange()."""
-        dtype = DTYPES[bucket.wire]
-        kind = Kind(bucket.name, dtype, "mean", is_small=False)
-        self._averages += 1
-        if kind not in self._buckets:
-            lengths = cut(gradient.size, dtype,
-                          piece_bytes(outline(gradient.shape, dtype).nbytes, len(self._servers)))
-            self._buckets[kind] = Rounded(lengths, dtype), [
-                Node("", (length,), dtype, expected=len(self._names), auxiliary=True)
-                for length in reversed(lengths)], 0
-        rounded, nodes, _ = self._buckets[kind]
-        self._buckets[kind] = rounded, nodes, self._averages
+        carried, unused = self._buckets.use(bucket, gradient.size)
+        rounded, order = carried.rounded, range(len(carried.nodes) - 1, -1, -1)
         rounded.encode(gradient)
-        order = range(len(nodes) - 1, -1, -1)
         self._step([self._round_of(call), _Round(
-            kind, dict(zip(order, rounded.sent)), dict(zip(order, rounded.received)), weight,
-            nodes=nodes, result=rounded.result)], wait)
+            carried.kind, dict(zip(order, rounded.sent)), dict(zip(order, rounded.received)),
+            weight, nodes=carried.nodes, result=rounded.result)], wait)
         rounded.decode(gradient)
-        oldest = self._averages - _IDLE_CALLS - 4 * len(self._buckets)
-        for unused in [one for one, (*_, used) in self._buckets.items() if used < oldest]:
-            del self._buckets[unused]
-            self._forget(unused)
+        carried.is_spoiled = carried.spikes.see([gradient])
+        for kind in unused:  # only now have all workers left these parts
+            self._forget(kind)
 
     def _round_of(self, call: str) -> _Round:
         digest = int.from_bytes(hashlib.sha256(call.encode()).digest()[:5], "little")

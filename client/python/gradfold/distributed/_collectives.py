@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Optional, Sequence
 
 import torch
 
-from ._channel import Bucket
+from ._carried import Bucket
 from ._group import Group, Piece, bytes_of, typed
 from ._waiting import Failure
 
@@ -75,7 +75,8 @@ def all_reduce(group: Group, tensor: torch.Tensor, operation: Operation) -> None
 
 
 def average(group: Group, tensor: torch.Tensor, bucket: Bucket) -> None:
-    write(tensor, group.average(_call("all_reduce", [tensor], *bucket), bucket, flat(tensor)))
+    call = _call("all_reduce", [tensor], f"{bucket.name}.{bucket.version}", bucket.wire)
+    write(tensor, group.average(call, bucket, flat(tensor)))
 
 
 def reduce(group: Group, tensor: torch.Tensor, operation: Operation, root: int) -> None:

@@ -18,7 +18,8 @@ import torch
 from .. import errors
 from ..torch._state import memory_of
 from . import _numbers
-from ._channel import Bucket, Bytes, Channel, Mismatch
+from ._carried import Bucket
+from ._channel import Bytes, Channel, Mismatch
 from ._layout import kind_for
 from ._link import Link, readable
 from ._members import Members

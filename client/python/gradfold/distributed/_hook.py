@@ -5,60 +5,73 @@ Only DDP knows which of its collectives carry gradients. All others stay exact.
 
 import functools
 import itertools
-from typing import Any, Callable, Dict, List, Optional, Tuple
+import weakref
+from typing import Any, Callable, Dict, List, Tuple
 
-import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from .._wire import saves_bytes
+from .._wire import chosen_wire, saves_bytes
 from . import _private
-from ._channel import Bucket
-
-# Starts to replace a tensor by its mean, and returns the Work. Without a bucket, it is exact.
-Average = Callable[[torch.Tensor, Optional[Bucket]], Any]
+from ._carried import Bucket
 
 
-class Hook:
-    """The hook of one model. number: of this model among those of its process group"""
+class _Hook:
+    """The hook of one model. backend: has average(), and counts its `models`"""
 
-    def __init__(self, average: Average, wire: str, number: int):
-        self._average, self._wire, self._number = average, wire, number
+    def __init__(self, ddp: Any, backend: Any):
+        self._ddp, self._wire = weakref.proxy(ddp), chosen_wire()
+        self._number = next(backend.models)
         self._buckets: Dict[int, Tuple[List[int], Bucket]] = {}  # with the ids of the parameters
-        self._count = itertools.count()
+        self._versions = itertools.count()
 
     def __call__(self, _state: None, bucket: Any) -> Any:
+        if _private.divides_by_active_ranks(self._ddp):
+            raise RuntimeError("cannot use --wire with join(divide_by_initial_world_size=False): "
+                               "remove one of them")
         gradients = bucket.buffer()
         rounds = gradients.is_floating_point() and not gradients.is_sparse and saves_bytes(
             self._wire, gradients.element_size())
-        work = self._average(gradients, self._name(bucket) if rounds else None)
+        work = _private.backend_of(self._ddp.process_group).average(
+            gradients, self._name(bucket) if rounds else None)
         return work.get_future().then(lambda future: future.value()[0])
 
     def _name(self, bucket: Any) -> Bucket:
         """DDP orders its buckets anew after the first step. The rests must not follow the place."""
-        ids = list(map(id, bucket.parameters()))
-        if self._buckets.get(bucket.index(), [None])[0] != ids:
-            self._buckets[bucket.index()] = ids, Bucket(
-                f"model{self._number}.bucket{next(self._count)}", self._wire)
-        return self._buckets[bucket.index()][1]
+        ids, index = list(map(id, bucket.parameters())), bucket.index()
+        if self._buckets.get(index, [None])[0] != ids:
+            self._buckets[index] = ids, Bucket(f"model{self._number}.bucket{index}",
+                                               next(self._versions), self._wire)
+        return self._buckets[index][1]
+
+
+def _needs_hook(ddp: Any) -> bool:
+    return chosen_wire() != "exact" and hasattr(_private.backend_of(ddp.process_group), "average")
+
+
+def _adding_hook(method: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(method)
+    def wrapper(ddp: Any, *arguments: Any, **keywords: Any) -> None:
+        method(ddp, *arguments, **keywords)
+        if _needs_hook(ddp):
+            _private.add_communication_hook(ddp, _Hook(ddp, _private.backend_of(ddp.process_group)))
+
+    return wrapper
+
+
+def _refusing(method: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(method)
+    def wrapper(ddp: Any, *arguments: Any, **keywords: Any) -> None:
+        if _needs_hook(ddp):
+            raise RuntimeError("cannot register a communication hook: the option --wire needs that "
+                               "of gradfold. Remove the option, or the program's hook")
+        method(ddp, *arguments, **keywords)
+
+    return wrapper
 
 
 @functools.lru_cache(maxsize=None)  # once
-def watch_ddp(hook_for: Callable[[Any], Optional[Hook]]) -> None:
-    """hook_for: takes the process group of a new DDP. None: the group needs no hook"""
-    create, register = DistributedDataParallel.__init__, DistributedDataParallel.register_comm_hook
-
-    @functools.wraps(create)
-    def create_with_hook(self: Any, *arguments: Any, **keywords: Any) -> None:
-        create(self, *arguments, **keywords)
-        if hook := hook_for(self.process_group):
-            _private.add_communication_hook(self, hook)
-
-    @functools.wraps(register)
-    def refuse_second_hook(self: Any, *arguments: Any, **keywords: Any) -> None:
-        if hook_for(self.process_group):
-            raise RuntimeError("cannot register a communication hook: the option --wire needs that "
-                               "of gradfold. Remove the option, or the program's hook")
-        register(self, *arguments, **keywords)
-
-    setattr(DistributedDataParallel, "__init__", create_with_hook)
-    setattr(DistributedDataParallel, "register_comm_hook", refuse_second_hook)
+def watch_ddp() -> None:
+    """From now on, each new DDP on this backend gets the hook, and so does each copy."""
+    for name, wrap in (("__init__", _adding_hook), ("__setstate__", _adding_hook),
+                       ("register_comm_hook", _refusing)):
+        setattr(DistributedDataParallel, name, wrap(getattr(DistributedDataParallel, name)))

@@ -35,7 +35,7 @@ class Members(NamedTuple):
 
     ranks:    the numbers in the default group
     machines: equal for the ranks of one machine
-    is_near:  all ranks and the only server are on one host, and share memory
+    is_near:  all ranks and the servers are on one host, and share memory
     server:   None: that of the environment"""
 
     me: int
@@ -119,14 +119,13 @@ def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> 
                              "Set GRADFOLD_SERVER to the same address on all of them")
         server = choose_server(None, job, 1)
     client = client_of(server or os.environ.get("GRADFOLD_SERVER"))
-    servers = summing_servers(client)
     if is_default:
-        for one in {Server(client), *servers}:
+        for one in {Server(client), *summing_servers(client)}:
             _delete_parts(one, job)
         with contextlib.suppress(errors.NotFound):
             client.put(job, _NOTICE, None, exact=True)
     return {"hosts": hosts, "machines": machines, "name": name, "job": job, "server": server,
-            "is_near": len(set(hosts)) == len(servers) == 1 and client.ping().shared_memory}
+            "is_near": len(set(hosts)) == 1 and client.ping().shared_memory}
 
 
 def _delete_parts(server: Server, job: str) -> None:

@@ -145,6 +145,11 @@ def backend_of(process_group: Any) -> Any:
         return process_group._get_backend(torch.device("cpu"))
 
 
+def divides_by_active_ranks(ddp: Any) -> bool:
+    """True within join(divide_by_initial_world_size=False)."""
+    return bool(ddp._join_config.enable) and not getattr(ddp, "_divide_by_initial_world_size", True)
+
+
 def add_communication_hook(ddp: Any, hook: Callable[[None, Any], Any]) -> None:
     """The public method would make the hook a part of each copy and pickle of the model."""
     _distributed_c10d._register_comm_hook(ddp.reducer, None, hook)

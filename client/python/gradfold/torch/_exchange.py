@@ -121,6 +121,8 @@ class Exchange:
         # the program has freed a block of this size. The system would need longer than the copies.
         torch.empty(_LARGE, dtype=torch.uint8)
         self.shares_memory = False
+        self.carries = wire != "exact"
+        self.is_spoiled = False  # workers and servers carry the rests of a spike, until begin()
         self.early: Set[int] = set()  # nodes whose gradients are copied or sent when they are made
         self._shared: Dict[int, torch.Tensor] = {}  # a place for each tensor of a push
         self._placed: Set[int] = set()  # nodes whose tensors of this round are in `_shared`
@@ -138,6 +140,8 @@ class Exchange:
         """Cancels all operations, and continues with round 0 of another part on each server."""
         self.cancel()
         self._rounds.begin(part_of)
+        self._pieces.drop_rests()
+        self.is_spoiled = False
         server = self._client.ping()
         self.shares_memory = server.shared_memory and self._pieces.are_whole and \
             self._all.nbytes <= server.max_body_bytes
@@ -238,8 +242,7 @@ class Exchange:
         except Interrupted:
             return None
         except (errors.NotFound, errors.FutureRound):
-            restarted = self._rounds.restarted() if len(self.nodes_of_servers) > 1 else []
-            if not restarted or 0 in restarted:
+            if 0 in self._rounds.lost_by():
                 raise
             warn(f"one of the servers {self._client.address} was restarted: the step is repeated")
             return None
@@ -247,11 +250,13 @@ class Exchange:
         if len(table) < self._world_size:
             return None
         *_, gradients, buffers, weight = zip(*table)
-        if sum(gradients) != sum(pulled.contributions.get(node, -1) for node in self._pieces.order):
+        counts = [pulled.contributions[node] for node in self._pieces.order]
+        if sum(gradients) != sum(counts):
             return None
+        self._rounds.has_window = set(counts) <= {0, self._world_size}
         if self.shares_memory:
             self._show_means(pulled)
-        self._pieces.decode(self.means)
+        self.is_spoiled = self._pieces.decode(self.means)
         self._buffers.take_result(pulled, buffers[0], self._rounds.pull)
         return Results(pulled.weights, sum(weight), table)
 

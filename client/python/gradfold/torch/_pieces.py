@@ -1,14 +1,14 @@
 """The gradients of DistributedOptimizer as pieces, which travel exactly or with few bits."""
 
 import dataclasses
-from typing import Dict, List, Mapping, Optional, Sequence, Tuple
+from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple
 
 import torch
 
 from .._arrays import outline
 from .._buckets import Piece, cut, piece_bytes
 from .._job import Node
-from .._wire import DTYPES, Rounded, saves_bytes
+from .._wire import DTYPES, Rounded, Spikes, saves_bytes
 from ._model import Slot, dense, host_array, node_name
 
 
@@ -23,6 +23,7 @@ class Pieces:
         self.nodes, self.are_whole = list(whole), servers == 1 and wire == "exact"
         self._cuts: Dict[int, List[Tuple[int, slice]]] = {}  # for each slot: nodes, elements
         self._rounded: Dict[int, Rounded] = {}
+        self._spikes = Spikes()
         if not self.are_whole:
             self._cut(slots, servers, wire)
         self.order = [node for slot in reversed(slots)
@@ -64,10 +65,19 @@ class Pieces:
         return [Piece(node, None if values is None else values[part], target[part])
                 for node, part in cuts]
 
-    def decode(self, means: Mapping[int, torch.Tensor]) -> None:
-        """Writes the means that have come with few bits."""
-        for slot, rounded in self._rounded.items():
-            wide = means[slot].float()
-            rounded.decode(wide.numpy())
-            if wide is not means[slot]:
-                means[slot].copy_(wide)
+    def decode(self, means: Mapping[int, torch.Tensor]) -> bool:
+        """Writes the means that have come with few bits. Returns True if they have a spike."""
+        return self._spikes.see(self._decode(rounded, means[slot])
+                                for slot, rounded in self._rounded.items())
+
+    @staticmethod
+    def _decode(rounded: Rounded, mean: torch.Tensor) -> Any:
+        wide = mean.float()
+        rounded.decode(wide.numpy())
+        if wide is not mean:
+            mean.copy_(wide)
+        return wide.numpy()
+
+    def drop_rests(self) -> None:
+        for rounded in self._rounded.values():
+            rounded.drop_rests()

@@ -29,7 +29,7 @@ def _push_key_bytes(nodes: int, world_size: int, retain_rounds: int) -> int:
     return _KEY * (retain_rounds + 4) * (world_size + min(world_size * max(nodes, 16), 4096))
 
 
-def run_bytes(nodes: Sequence[Node], world_size: int) -> int:
+def run_bytes(nodes: Sequence[Node], world_size: int, carries: bool = False) -> int:
     """The memory of a part that retains one round, and gets all nodes from each worker."""
     size = sum(outline(node.shape, node.dtype).nbytes for node in nodes)
     elements = sum(math.prod(node.shape) for node in nodes)
@@ -37,7 +37,7 @@ def run_bytes(nodes: Sequence[Node], world_size: int) -> int:
     pushes = min(world_size * (size + _TENSOR * len(nodes)), size + accumulators)
     extra = min(accumulators, 1 << 20)  # a small part gets accumulators in any case
     lists = _NODE * len(nodes) + _push_key_bytes(len(nodes), world_size, 1)
-    return 2 * size + pushes + extra + lists
+    return 2 * (size + 4 * elements * carries) + pushes + extra + lists
 
 
 def version_bytes(size: int) -> int:

@@ -75,7 +75,7 @@ class Run:
         self._states.expendable = True
         self._spread = [Parts(self._job, number)  # the parts on each server
                         for number in range(len(exchange.nodes_of_servers))]
-        self._reservation = Reservation(self._client, self._parts.reservation)
+        self._reservations = [Reservation(self._client, one.reservation) for one in self._spread]
         self._has_reserved = False  # the reservation includes the state of the optimizer
         self._barrier: Optional[Job] = None  # the barrier that this worker passes next
         self._next_state = 0.0  # the time at which the next state is stored; infinite: never
@@ -139,6 +139,8 @@ class Run:
         self._exchange.next_round()
         self._exchanges += 1
         self._training.passes += 1
+        if self._exchange.is_spoiled:  # a new run carries nothing
+            self.leave()
 
     @property
     def active(self) -> bool:
@@ -243,20 +245,23 @@ class Run:
         if self._rank == 0 and self._world_size > 1 and self._training.stepped and \
                 not self._has_reserved:
             self._has_reserved = True
-            self._reservation.wish(self._needed(size_of(self._pieces())),
-                                   f"start a worker of job '{self._job}' again")
+            self._reservations[0].wish(self._needed(size_of(self._pieces())),
+                                       f"start a worker of job '{self._job}' again")
 
     def _needed(self, state_bytes: int) -> int:
         """The memory for a run or for a state that is sent, and for the rendezvous and barriers."""
         return _MEMBER_BYTES * self._world_size + max(
-            run_bytes(self._exchange.nodes_of_servers[0], self._world_size),
-            version_bytes(state_bytes))
+            self._run_bytes(0), version_bytes(state_bytes))
+
+    def _run_bytes(self, server: int) -> int:
+        return run_bytes(self._exchange.nodes_of_servers[server], self._world_size,
+                         self._exchange.carries)
 
     def _require(self, state_bytes: int) -> None:
         """Reserves the memory on all servers. Only the first one gets states."""
-        self._reservation.require(self._needed(state_bytes))
-        for parts, nodes in list(zip(self._spread, self._exchange.nodes_of_servers))[1:]:
-            Reservation(self._client, parts.reservation).require(run_bytes(nodes, self._world_size))
+        self._reservations[0].require(self._needed(state_bytes))
+        for server, reservation in enumerate(self._reservations[1:], 1):
+            reservation.require(self._run_bytes(server))
 
     def _store(self) -> None:
         """Stores the states before a step, if this costs little time."""
@@ -319,7 +324,8 @@ class Run:
                                   "process was started with its rank") from error
         if fate == "deleted":
             self._states.withdraw()
-            self._reservation.withdraw()
+            for reservation in self._reservations:
+                reservation.withdraw()
             raise errors.NotFound(f"job '{self._job}' was deleted, so worker {self._rank} "
                                   "stops") from error
         warn(f"the server was restarted and has lost job '{self._job}': worker {self._rank} looks "
