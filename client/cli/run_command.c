@@ -48,9 +48,10 @@ const struct command_option run_options[] = {
      .value = "TYPE",
      .kind = OPTION_WORD,
      .words = wire_words,
+     .variable = "GRADFOLD_WIRE",
      .default_text = "exact",
-     .help = "how DDP's gradients travel between machines: exact, or rounded to\n"
-             "bf16, int8 or int4; the same on all machines"},
+     .help = "how DDP's gradients travel to the servers and back: exact, or rounded\n"
+             "to bf16, int8 or int4; the same on all machines"},
     {.name = "listen",
      .value = "ADDRESS",
      .kind = OPTION_TEXT,

@@ -158,14 +158,10 @@ const char *rights_text(const struct rights *rights, char text[static RIGHTS_TEX
 static const char *verb_text(enum verb verb)
 {
     static const char *const texts[] = {
-        [VERB_METRICS] = "read metrics",
-        [VERB_READ] = "read jobs",
-        [VERB_SHARE] = "share memory",
-        [VERB_CREATE] = "create jobs",
-        [VERB_PUT] = "put keys",
-        [VERB_PUSH] = "push",
-        [VERB_PART] = "end parts of a job",
-        [VERB_CLOSE] = "close rounds",
+        [VERB_METRICS] = "read metrics",    [VERB_READ] = "read jobs",
+        [VERB_SHARE] = "share memory",      [VERB_CREATE] = "create jobs",
+        [VERB_KEYS] = "use keys",           [VERB_PUSH] = "push",
+        [VERB_PART] = "end parts of a job", [VERB_CLOSE] = "close rounds",
         [VERB_DELETE] = "delete jobs",
     };
     return texts[verb];

@@ -23,10 +23,10 @@ enum role { /* each role includes the ones before it */
 
 enum verb {
     VERB_METRICS, /* read /metrics */
-    VERB_READ,    /* describe and list jobs, pull sums, read keys */
+    VERB_READ,    /* describe and list jobs, pull sums */
     VERB_SHARE,   /* memory: a view that a client loses costs memory of the server */
     VERB_CREATE,
-    VERB_PUT, /* put and delete keys */
+    VERB_KEYS, /* put, delete and read keys, which may be secrets of the workers */
     VERB_PUSH,
     VERB_PART,  /* delete a named part of a job, or close its rounds: gradfold.torch does that */
     VERB_CLOSE, /* close rounds of the main part */

@@ -78,9 +78,9 @@ static struct access access_of(const struct event *event)
     case EVENT_PULL:
         return (struct access){VERB_READ, event->ask->job, 0};
     case EVENT_PUT:
-        return (struct access){VERB_PUT, event->put->job, 0};
+        return (struct access){VERB_KEYS, event->put->job, 0};
     case EVENT_READ:
-        return (struct access){VERB_READ, event->read->job, 0};
+        return (struct access){VERB_KEYS, event->read->job, 0};
     default:
         must(event->kind == EVENT_CLOSE_ROUND);
         return (struct access){is_named(event->close->part) ? VERB_PART : VERB_CLOSE,

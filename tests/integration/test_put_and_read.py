@@ -165,7 +165,7 @@ class Rights(TokenCase):
     def test_workers_put_readers_read_and_nobody_sees_another_job(self):
         for rules, put, read in [
             (("role=worker", "job=a", "worker=3"), OK, OK),
-            (("role=reader", "job=a"), PERMISSION_DENIED, OK),
+            (("role=reader", "job=a"), PERMISSION_DENIED, PERMISSION_DENIED),
             (("role=metrics",), PERMISSION_DENIED, PERMISSION_DENIED),
             (("role=admin", "job=b"), PERMISSION_DENIED, PERMISSION_DENIED),
         ]:

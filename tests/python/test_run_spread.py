@@ -1,4 +1,4 @@
-# Tests run/_spread.py, _machine_server.py, _addresses.py, _sealing.py.
+# Tests run/_spread.py, _machine_server.py, _addresses.py.
 """The servers that `gradfold run` starts on its machines. At first, threads play the launchers."""
 
 import contextlib
@@ -18,7 +18,6 @@ import gradfold
 from gradfold.run._addresses import Route, host_of, route_to, servers_of
 from gradfold.run._launchers import Left, Rendezvous
 from gradfold.run._rules import Machine
-from gradfold.run._sealing import Seal
 from gradfold.run._spread import Spread
 
 
@@ -81,14 +80,6 @@ def test_a_token_is_for_one_job_and_one_start_and_is_in_no_key(launch, client, n
     a.spread.close()
     with pytest.raises(gradfold.Unreachable):
         connect(b.entries[0], connect_timeout=0.1)
-
-
-def test_only_the_receiver_opens_a_sealed_text():
-    sender, receiver, other = Seal(), Seal(), Seal()
-    text = "a token of some length"
-    sealed = sender.seal(text, receiver.public)
-    assert receiver.open(sealed, sender.public) == text != other.open(sealed, sender.public)
-    assert receiver.seal(text, sender.public) != sealed
 
 
 @pytest.mark.parametrize("listen, reason", [("off", "has --listen off"),

@@ -36,7 +36,7 @@ static void each_role_includes_the_ones_before(void **state)
         enum role least;
     } needs[] = {{VERB_METRICS, ROLE_METRICS}, {VERB_READ, ROLE_READER},  {VERB_SHARE, ROLE_WORKER},
                  {VERB_CREATE, ROLE_WORKER},   {VERB_PUSH, ROLE_WORKER},  {VERB_PART, ROLE_WORKER},
-                 {VERB_CLOSE, ROLE_ADMIN},     {VERB_DELETE, ROLE_ADMIN}, {VERB_PUT, ROLE_WORKER}};
+                 {VERB_CLOSE, ROLE_ADMIN},     {VERB_DELETE, ROLE_ADMIN}, {VERB_KEYS, ROLE_WORKER}};
     for (size_t i = 0; i < sizeof needs / sizeof *needs; i++) {
         for (enum role role = ROLE_METRICS; role <= ROLE_ADMIN; role++) {
             struct rights rights = some(role, "digits", false, 0, UINT32_MAX);

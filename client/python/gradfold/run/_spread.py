@@ -3,8 +3,8 @@
 In each step, all launchers exchange a value through the keys of the start. So they decide alike. If
 one of them names an obstacle, all stop their servers, and the gradients go through --server.
 
-1. Each launcher tells its routes to the servers of --server, and its public number for `_sealing`.
-2. Each starts a server. It tells the address, and the token, sealed for each launcher.
+1. Each launcher tells its routes to the servers of --server.
+2. Each starts a server. It tells the address and the token. Only workers of the job can read keys.
 3. Each connects to all these servers, and tells which one it cannot reach.
 
 The workers get the result in GRADFOLD_SPREAD, as a list in JSON. An entry has the "address" of a
@@ -25,7 +25,6 @@ from . import _addresses
 from ._addresses import LOOPBACK, Route, bracketed
 from ._launchers import Rendezvous, say
 from ._machine_server import MachineServer
-from ._sealing import Seal
 
 VARIABLE = "GRADFOLD_SPREAD"
 OFF = "off"
@@ -88,9 +87,9 @@ class Spread:
         return ""
 
     def _agree(self) -> List[Dict[str, Any]]:
-        rank, seal = self._rendezvous.rank, Seal()
+        rank = self._rendezvous.rank
         listed = _addresses.servers_of(self._rendezvous.client.address)
-        machines = self._exchange("routes", self._obstacle(), public=seal.public,
+        machines = self._exchange("routes", self._obstacle(),
                                   routes=[_addresses.route_to(one) for one in listed])
         routes = [[Route(*route) for route in one["routes"]] for one in machines]
 
@@ -102,14 +101,12 @@ class Spread:
             self._server = server = MachineServer(
                 self._program, bracketed(host) if is_own else everywhere, port,
                 self._rendezvous.job, self._tell)
-            offer = {"address": f"{bracketed(host)}:{server.port}",
-                     "tokens": [seal.seal(server.token, one["public"]) for one in machines]}
+            offer = {"address": f"{bracketed(host)}:{server.port}", "token": server.token}
         except OSError as error:
             obstacle = f"cannot start a server: {error}"
         offers = self._exchange("servers", obstacle, **offer)
         entries: List[Dict[str, Any]] = [
-            {"address": one["address"], "machine": number,
-             "token": seal.open(one["tokens"][rank], machines[number]["public"])}
+            {"address": one["address"], "machine": number, "token": one["token"]}
             for number, one in enumerate(offers)]
         if not is_own:
             entries[rank]["address"] = f"{LOOPBACK}:{server.port}"
@@ -120,7 +117,9 @@ class Spread:
             entries[rank]["address"] = f"unix:{server.unix}"
         spare = [address for address, *towards in zip(listed, *routes)
                  if len(listed) > 1 and not any(route.is_here for route in towards)]
-        self._tell(f"each machine sums a share of the gradients, this one with a server at "
+        self._tell(f"the spare servers sum all gradients: {', '.join(spare)}"
+                   if len(spare) >= len(entries) else
+                   f"each machine sums a share of the gradients, this one with a server at "
                    f"{offer['address']}" + f". Spare servers: {', '.join(spare)}" * bool(spare))
         return entries + [{"address": one, "machine": None, "token": None} for one in spare]
 
