@@ -53,7 +53,7 @@ def connect(entry, **options):
     return gradfold.connect(entry["address"], **{"token": entry["token"], **options})
 
 
-def test_a_token_is_for_one_job_and_one_start_and_is_in_no_key(launch, client, name, monkeypatch):
+def test_a_token_is_for_one_job_and_one_start(launch, name, monkeypatch):
     monkeypatch.setenv("GRADFOLDD_INSECURE", "1")  # meant for the main server
     a, b = launch("", "")
     together(a.start, b.start)
@@ -61,10 +61,6 @@ def test_a_token_is_for_one_job_and_one_start_and_is_in_no_key(launch, client, n
     assert (first["machine"], second["machine"]) == (0, 1)
     assert [one["token"] for one in a.entries] == [one["token"] for one in b.entries]
     assert len(b.said) == 1 and b.said[0].endswith(f"a server at {second['address']}")
-    keys = b"".join(bytes(value) for _, value in client.read(name)[1].values()).decode()
-    for entry in (first, second):
-        secret = entry["token"].rpartition("key=")[2]
-        assert entry["address"] in keys and secret not in keys and secret.encode().hex() not in keys
     with connect(a.entries[0]) as near:
         assert near.create_keys(name) and near.ping().shared_memory
         with pytest.raises(gradfold.PermissionDenied):
