@@ -137,6 +137,7 @@ static void end(struct sim *sim)
         wire_cut(sim, w);
     for (unsigned i = 0; i < sim->n_workers; i++)
         sim->workers[i].phase = WORKER_HOME;
+    sim->n_workers = 0; /* else they would begin a deleted job again */
     play(sim);
     for (unsigned j = 0; j < sim->plan.n_jobs && sim->plan.deletes && !sim->failed; j++) {
         if (sim->stopping || core_find_job(sim->rig.core, sim->plan.jobs[j].name) == NULL)
