@@ -79,5 +79,6 @@ def pytest_configure(config):
 
 
 def pytest_itemcollected(item):
-    if re.search(r"^(from|import) (network|ranks|starts)\b", item.path.read_text("utf-8"), re.M):
+    text = item.path.read_text("utf-8")
+    if re.search(r"^(from|import) (network|ranks|simulated|starts)\b", text, re.M):
         item.add_marker("distributed")

@@ -70,6 +70,17 @@ def _die_with_parent():
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)
 
 
+def fork(target, *arguments):
+    """Returns a multiprocessing.Process that has begun to call target(*arguments)."""
+    path = os.pathsep.join(os.path.normpath(os.path.join(HERE, folder))
+                           for folder in (".", "../../client/python", "../integration"))
+    process = _forks.Process(target=target, args=arguments)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", path, prepend=os.pathsep)  # for the process that is forked
+        process.start()
+    return process
+
+
 def _rank(body, rank, folder, environment, backend, seconds):
     _die_with_parent()
     os.environ.update(environment)
@@ -95,21 +106,16 @@ def run(body, machines, server, job="job", *, backend="gradfold", seconds=SECOND
     machines:  the number of ranks of each machine, whose hosts are host0, host1, ...
     server:    an address, or one for each machine, or None
     meanwhile: called again and again while ranks run"""
-    path = os.pathsep.join(os.path.normpath(os.path.join(HERE, folder))
-                           for folder in (".", "../../client/python", "../integration"))
     places = [(machine, local) for machine, size in enumerate(machines) for local in range(size)]
-    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", path, prepend=os.pathsep)  # for the process that is forked
-        processes = [_forks.Process(target=_rank, args=(body, rank, folder, {
+    with tempfile.TemporaryDirectory() as folder:
+        processes = [fork(_rank, body, rank, folder, {
             "RANK": str(rank), "WORLD_SIZE": str(len(places)), "GROUP_RANK": str(machine),
             "LOCAL_RANK": str(local), "LOCAL_WORLD_SIZE": str(machines[machine]),
             "HOST": f"host{machine}", "GRADFOLD_JOB": job, "GLOO_SOCKET_IFNAME": "lo",
             "GRADFOLD_SERVER": server[machine] if isinstance(server, list) else server or "",
-            "FOLDER": folder, **variables}, backend, seconds))
+            "FOLDER": folder, **variables}, backend, seconds)
             for rank, (machine, local) in enumerate(places)]
         try:
-            for process in processes:
-                process.start()
             for process in processes:
                 while meanwhile and process.is_alive():
                     meanwhile()
