@@ -1,0 +1,30 @@
+"""Copies between the simulated accelerator and the host."""
+
+import simulated
+from simulated import DEVICE, torch
+
+from gradfold.torch import _copies
+
+
+def there_and_back():
+    device = torch.device(DEVICE, 0)
+    hosts = _copies.host_empty((3, 999), torch.float32, device)
+    freed, changed = torch.zeros(999).to(device), torch.zeros(999).to(device)
+    back = torch.empty(3, 999, device=device)
+    with torch.simgpu.counting() as count:
+        _copies.to_host([(hosts[0], freed.add_(1))])
+        del freed
+        torch.empty(999, device=device)  # would get the freed memory
+        copy = _copies.to_host([(hosts[1], changed.add_(2)), (hosts[2], torch.full((999,), 3.0))])
+        copy.precede()
+        changed.zero_()
+        _copies.started([device]).wait()
+        copy.wait()
+        seen = hosts.mean(1).tolist()
+        _copies.to_device([(back, hosts)]).wait()
+        hosts.zero_()
+    return seen, back.mean(1).tolist(), count.waits, count.pageable_bytes
+
+
+def test_copies_wait_only_when_asked_and_have_no_race():
+    assert simulated.call(there_and_back) == ([1, 2, 3], [1, 2, 3], 3, 0)
