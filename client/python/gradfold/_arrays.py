@@ -3,7 +3,7 @@
 import ctypes
 import functools
 import math
-from typing import Any, Callable, Dict, Iterable, Mapping, Optional, Tuple, Union
+from typing import Any, Callable, Dict, Iterable, Mapping, Optional, Tuple, Union, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -49,6 +49,18 @@ def dtype_name(dtype: Any) -> str:
         raise TypeError(f"gradfold does not support dtype {found}; it supports "
                         f"{', '.join(CODES)} (bf16 as uint16, blocks by gradfold.quantize())")
     return name
+
+
+def own_bfloat16(dtypes: Iterable[Any]) -> Any:
+    """Returns the bfloat16 of another package if it is among the dtypes, else None."""
+    others = (np.dtype(dtype) for dtype in set(dtypes) if not isinstance(dtype, str))
+    return next((one for one in others if one not in _OF_NUMPY and one.name == "bfloat16"), None)
+
+
+def with_bfloat16(array: Array, bfloat16: Any) -> Array:
+    """Shows the bits in a uint16 array as numbers. bfloat16: a result of own_bfloat16()"""
+    has_bits = bfloat16 is not None and isinstance(array, np.ndarray) and array.dtype == np.uint16
+    return cast(Any, array).view(bfloat16) if has_bits else array
 
 
 def unsigned(what: str, value: int, bits: int) -> int:
@@ -172,13 +184,14 @@ class Lent:
 
 
 def lent_array(owner: Owned, address: int, shape: Tuple[int, ...], dtype: str,
-               readonly: bool) -> Array:
-    """An array in memory of the library."""
+               readonly: bool, like: Any = None) -> Array:
+    """An array in memory of the library. like: a dtype of NumPy with the same bits as `dtype`"""
     if dtype in FORMATS:
         bytes_ = (Quantized.bytes_of(shape, dtype),)
         memory = np.asarray(Lent(owner, address, bytes_, "|u1", readonly))
         return Quantized(shape, memory, dtype)
-    return np.asarray(Lent(owner, address, shape, _TYPESTRS[dtype], readonly))
+    array = np.asarray(Lent(owner, address, shape, _TYPESTRS[dtype], readonly))
+    return with_bfloat16(array, own_bfloat16([like])) if dtype == "bf16" else array
 
 
 def view_arrays(guard: Guard, view: int, arrays: Dict[Key, Array], entries: Any,
@@ -188,5 +201,6 @@ def view_arrays(guard: Guard, view: int, arrays: Dict[Key, Array], entries: Any,
 
     entries: the fields of each gf_gradient"""
     owner = Owned(guard, ctypes.c_void_p(view), lib.gf_view_free)
-    return {key: lent_array(owner, data, array.shape, NAMES[dtype], readonly or contributions == 0)
+    return {key: lent_array(owner, data, array.shape, NAMES[dtype], readonly or contributions == 0,
+                            array.dtype)
             for (key, array), (_, dtype, data, _, contributions, _) in zip(arrays.items(), entries)}

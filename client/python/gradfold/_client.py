@@ -148,6 +148,7 @@ class Client:
         self._guard = Guard()
         self._call_timeout_ms = milliseconds(call_timeout)
         self._jobs: Dict[Part, Job] = {}
+        self._bfloat16: Dict[bytes, Any] = {}  # for each job, the program's dtype instead of uint16
         self._writer = threading.local()  # a writer of keys makes one put at a time
         texts = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
         options = gf_options(size=ctypes.sizeof(gf_options), call_timeout_ms=self._call_timeout_ms,
@@ -253,6 +254,7 @@ class Client:
         """
         nodes = _job.nodes_of(nodes)
         job, part = _place(Part(name) if isinstance(name, str) else name)
+        self._note_dtypes(job, (node._bfloat16 for node in nodes))
         spec = lib.gf_spec_new(job, unsigned("world_size", world_size, 32))
         if not spec:
             raise errors.NoMemory("cannot create a spec: out of memory")
@@ -373,7 +375,8 @@ class Client:
         round: None selects the newest closed round, or round 0 if no round is closed yet
         into:  {name or id of a node: array for its sum}; or a list of names and ids; or None for
                all nodes. The arrays must be C-contiguous and have the dtype and size of their
-               nodes.
+               nodes. New arrays for "bf16" are uint16 with the bits. They have the bfloat16 of
+               ml_dtypes (JAX) if this client has used it in create_job() or a push of the job.
         wait:  False raises DeadlineExceeded at once if the sums are not complete
 
         Raises NotFound if the server no longer keeps the round, and FutureRound if the round is not
@@ -396,9 +399,8 @@ class Client:
                    checksum: bool = False, scalars: Scalars = NO_SCALARS, weight: int = 1,
                    timeout: Optional[float] = None) -> Operation[PushResult]:
         """Starts a push and returns at once. `.wait()` returns the result."""
-        return Operation(self._guard, push_arguments(
-            _place(job), self._id_of(job), round, worker, sequence, tensors, final, checksum,
-            timeout, scalars, weight))
+        return Operation(self._guard, self._push(job, round, worker, sequence, tensors, final,
+                                                 checksum, timeout, scalars, weight))
 
     def pull_async(self, job: AnyJob, round: Optional[int] = None, into: Into = None, *,
                    wait: bool = True, view: bool = False,
@@ -417,8 +419,8 @@ class Client:
 
         view: True returns the sums as pull_view() does, for the nodes in `into`. The program may
               change them: other processes do not see that."""
-        push = push_arguments(_place(job), self._id_of(job), round, worker, sequence, tensors,
-                              final, checksum, timeout, scalars, weight)
+        push = self._push(job, round, worker, sequence, tensors, final, checksum, timeout, scalars,
+                          weight)
         return Operation(self._guard, push, self._pull(job, round, into, True, view, timeout))
 
     @contextlib.contextmanager
@@ -443,7 +445,7 @@ class Client:
         """Returns an array of zeros that a server on the same machine can read directly. A push is
         not copied if all its arrays are such arrays or parts of them."""
         shape = tuple(shape) if isinstance(shape, Iterable) else (shape,)
-        dtype = _arrays.dtype_name(dtype)
+        like, dtype = dtype, _arrays.dtype_name(dtype)
         nbytes = _arrays.outline(shape, dtype).nbytes
         if nbytes == 0:
             return _arrays.empty(shape, dtype)
@@ -451,7 +453,7 @@ class Client:
         with self._guard as handle:
             errors.checked(lib.gf_buffer_new, handle, unsigned("bytes", nbytes, 64), owner.handle)
         address = lib.gf_buffer_data(owner.handle)
-        return _arrays.lent_array(owner, address, shape, dtype, readonly=False)
+        return _arrays.lent_array(owner, address, shape, dtype, readonly=False, like=like)
 
     def is_stale(self, array: Any) -> bool:
         """Returns True if a new array of `buffer()` would be faster than this one: the connection
@@ -545,6 +547,20 @@ class Client:
         return lambda key: (self._job(job).id(key) if isinstance(key, str)
                             else unsigned("node", key, 64))
 
+    def _note_dtypes(self, job: bytes, dtypes: Iterable[Any]) -> None:
+        """A program that has a bfloat16, as that of JAX, would take uint16 for integers."""
+        if (found := _arrays.own_bfloat16(dtypes)) is not None:
+            self._bfloat16[job] = found
+
+    def _push(self, job: AnyJob, *arguments: Any) -> Any:
+        """arguments: of push_arguments(), from the round on"""
+        place = _place(job)
+        push = push_arguments(place, self._id_of(job), *arguments)
+        tensors, pairs = push.keep
+        if not isinstance(tensors, _arrays.Repeated):
+            self._note_dtypes(place[0], (array.dtype for _, array in pairs))
+        return push
+
     def _pull(self, job: AnyJob, round: Optional[int], into: Into, wait: bool, view: bool,
               timeout: Optional[float]) -> Any:
         """The arguments of a pull into the given arrays or into new ones. A view needs neither."""
@@ -560,6 +576,8 @@ class Client:
             keys = [node.name or i for i, node in enumerate(known.nodes)] if into is None else into
             arrays = {key: make(node.shape, node.dtype)
                       for key in keys for node in [known.node(key)]}
+            if (bfloat16 := self._bfloat16.get(known.name.encode())) is not None:
+                arrays = {key: _arrays.with_bfloat16(one, bfloat16) for key, one in arrays.items()}
         return pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout, view)
 
     @staticmethod

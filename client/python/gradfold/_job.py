@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Dict, Iterable, Iterator, Mapping, Optional, Tuple, Union
 
 from . import errors
-from ._arrays import CODES, NAMES, Array, Place, dtype_name, shape_array, unsigned
+from ._arrays import CODES, NAMES, Array, Place, dtype_name, own_bfloat16, shape_array, unsigned
 from ._library import ROUND_STATES, gf_node, gf_round, lib
 
 
@@ -43,10 +43,14 @@ class Node:
     requires_grad: bool = True
     expected: int = 0
     auxiliary: bool = field(default=False, compare=False)  # always False after describe()
+    _bfloat16: Any = field(default=None, init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "shape", tuple(int(n) for n in self.shape))
-        object.__setattr__(self, "dtype", dtype_name(self.dtype))
+        given = self.dtype
+        object.__setattr__(self, "dtype", dtype_name(given))
+        if self.dtype == "bf16":
+            object.__setattr__(self, "_bfloat16", own_bfloat16([given]))
         if any(n < 0 for n in self.shape):
             raise ValueError(f"node {self.name!r}: the shape {self.shape} has a negative dimension")
 

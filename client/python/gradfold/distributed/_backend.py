@@ -9,10 +9,12 @@ from typing import Any, Callable, List, Sequence
 import torch
 import torch.distributed as dist
 
+from ..torch._devices import RECORDING, check_device
 from . import _collectives as collectives
 from . import _private
 from ._collectives import Operation, Tensors
 from ._group import Group
+from ._interrupt import interrupt
 from ._members import Members, meet
 from ._messages import Messages
 from ._work import Line, Work
@@ -24,6 +26,8 @@ def create(name: str, options: Any, own_options: Any) -> Any:
     """Returns the backend of a new group: PyTorch's own for a part of the ranks of one machine.
 
     name: for which the program has asked"""
+    for device in RECORDING:
+        _private.refuse_collectives(device, check_device)
     is_default = not options.global_ranks_in_group
     ranks = options.global_ranks_in_group or range(options.group_size)
     seconds = options.timeout.total_seconds()
@@ -82,6 +86,7 @@ class Backend(_private.Backend):
         self._messages = Messages(self._group)
         self._ending: List[Any] = []  # the threads, once they were told to end
         _living.append(self)
+        interrupt.watch()
 
     def getBackendName(self) -> str:
         return "gradfold"

@@ -10,12 +10,14 @@ import inspect
 import operator
 import threading
 import weakref
-from typing import Any, Callable, Dict, List, Sequence
+from typing import Any, Callable, Dict, List, Sequence, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 from torch._C import _autograd, _distributed_c10d
 from torch.utils._pytree import tree_flatten
+
+Function = TypeVar("Function", bound=Callable[..., Any])
 
 # -- Tensors and modules --------------------------------------------------------------------------
 
@@ -39,6 +41,28 @@ def ignored_by_ddp(model: torch.nn.Module) -> Any:
 def leaves_of(nested: Any) -> List[Any]:
     """What lists, tuples and dictionaries contain, at any depth."""
     return tree_flatten(nested)[0]
+
+
+def hooks_after_gradient(parameter: torch.Tensor) -> int:
+    """The number of hooks from register_post_accumulate_grad_hook()."""
+    return len(getattr(parameter, "_post_accumulate_grad_hooks", None) or ())
+
+
+def not_compiled(function: Function) -> Function:
+    """Keeps torch.compile() out of a function or a generator, and out of all that it calls. Unlike
+    torch.compiler.disable(), this imports the compiler only at the first call."""
+    disable: Any = getattr(torch, "_disable_dynamo", lambda function: function)
+    if not inspect.isgeneratorfunction(function):
+        return cast(Function, disable(function))
+    advance, end = disable(lambda *arguments: next(*arguments)), object()
+
+    @functools.wraps(function)
+    def generate(*arguments: Any, **keywords: Any) -> Any:
+        with contextlib.closing(function(*arguments, **keywords)) as items:
+            while (item := advance(items, end)) is not end:
+                yield item
+
+    return cast(Function, disable(generate))
 
 
 def after_backward(callback: Callable[[], None]) -> None:
@@ -105,6 +129,19 @@ def hide_from_compiler(*classes: type) -> None:
     for owner in classes:
         for _, method in inspect.getmembers(owner, inspect.isfunction):
             frames.set_code_exec_strategy(method.__code__, skip)
+
+
+@functools.lru_cache(maxsize=None)  # the kernels exist for as long as the result
+def refuse_collectives(device: str, refuse: Callable[[torch.device], None]) -> Any:
+    """Calls refuse() in place of each collective that a type of device has no kernel for. PyTorch
+    would give the backend a copy in host memory, and copy it back before the result is there."""
+    dispatch_key: Any = torch._C._dispatch_key_for_device(device)
+    library = cast(Any, torch.library).Library("c10d", "IMPL")
+    for name in torch._C._dispatch_get_all_op_names():
+        if name.startswith("c10d::") and \
+                not torch._C._dispatch_has_kernel_for_dispatch_key(name, dispatch_key):
+            library.impl(name, lambda *_, **__: refuse(torch.device(device)), dispatch_key)
+    return library
 
 
 def _own_backend(name: str) -> Any:

@@ -7,6 +7,7 @@ import torch.distributed as dist
 
 from .._log import warn
 from ..torch._patience import Patience
+from ._interrupt import interrupt
 
 TICK = 0.2  # seconds after which a waiting thread checks its timeout
 CALL_SECONDS = 5.0  # the timeout of a call to the server that is repeated
@@ -34,6 +35,8 @@ class Wait:
         """Warns from time to time. Raises Failure if the time is over. missing: names the others"""
         if self._stop.is_set():
             raise Failure(f"{self.who} has stopped {self.call}: its process group was destroyed")
+        if interrupt.is_stuck:
+            raise Failure(f"{self.who} has stopped {self.call} because of Ctrl-C")
         is_over = self._patience.is_over
         if is_over or not self.is_quiet and self._patience.start_report():
             text = (f"{self.who} has waited {self._patience.waited:.0f} s for {missing()} in "

@@ -6,14 +6,19 @@ values at the beginning, so a rank or another number that stays is not sent. Nor
 weights and other objects. A number beside an object that the module has replaced may be the size of
 this object, such as a large mask. The new process makes its own mask, so such a number is not sent,
 unless it is a float.
+
+A tensor on a device is copied there, because reading it would wait for the device. Its copies are
+compared only when a state is needed.
 """
 
 import collections
+import copy
+import functools
 import inspect
 import itertools
 import marshal
 import math
-from typing import Any, Dict, List, Mapping, Optional, Tuple
+from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Set, Tuple
 
 import numpy as np
 import torch
@@ -22,7 +27,9 @@ from .._log import warn
 from ..distributed._private import (
     own_buffers, own_modules, own_parameters, unsaved_buffers, version_of
 )
-from ._state import pack, unpack
+from ._devices import device_of, placed, tensors_in
+from ._state import integers, pack, unpack
+from ._variables import fits
 
 _INTERNAL = frozenset(vars(torch.nn.Module()))
 _PLAIN = (bool, int, float, str, type(None))
@@ -32,6 +39,16 @@ _ITEM = 64  # bytes that a number in a list counts
 
 Place = Tuple[Dict[str, Any], str, str]  # a dictionary of a module, its key, the name of the module
 Values = Tuple[List[Place], List[Any]]
+
+
+class _Change(NamedTuple):
+    """An attribute whose value may differ from its first one."""
+
+    key: str
+    part: str  # the name of the module
+    now: Any
+    first: Any
+    number: Optional[int]  # of the object, if the program has replaced the first one
 
 
 def _is_plain(value: Any) -> bool:
@@ -61,16 +78,40 @@ def _size(value: Any) -> float:
     return size
 
 
-def _bits(value: Any) -> bytes:
-    """Returns something that changes with the content of a list, an array and so on."""
-    if isinstance(value, torch.Tensor):
-        if value.device.type != "cpu":  # a copy from a GPU would take too long
-            return repr((value.data_ptr(), version_of(value))).encode()
+class _Copy:
+    """A copy of a value that has tensors on a device. Making it does not wait for the device."""
+
+    def __init__(self, value: Any):
+        clones = {id(tensor): tensor.clone() for tensor in tensors_in(value)}
+        self.value = copy.deepcopy(value, clones)
+
+    @functools.cached_property
+    def bits(self) -> bytes:
+        """Waits for the device."""
+        return pack(self.value).tobytes()
+
+    def differs(self, other: "_Copy") -> Any:
+        """Returns True, or a tensor on the device that says whether the values differ."""
+        forms = [pack(copy.deepcopy(one.value, {
+            id(tensor): [tensor.dtype, tensor.shape, tensor.device]
+            for tensor in tensors_in(one.value)})).tobytes() for one in (self, other)]
+        if forms[0] != forms[1]:
+            return True
+        pairs = list(zip(tensors_in(self.value), tensors_in(other.value)))
+        device = next(mine.device for mine, _ in pairs if mine.device.type != "cpu")
+        return torch.stack([(integers(mine) != integers(theirs)).any().to(device, non_blocking=True)
+                            for mine, theirs in pairs]).any()
+
+
+def _bits(value: Any) -> Any:
+    """Returns bytes that change with the content of a list, an array and so on, or a _Copy."""
+    if isinstance(value, torch.Tensor) and value.device.type == "cpu":
         value = value.numpy() if value.dtype != torch.bfloat16 else value.float().numpy()
     try:
         return marshal.dumps(value, 2)
     except ValueError:  # a tensor in a list, for example
-        return pack(value).tobytes()
+        on_device = any(tensor.device.type != "cpu" for tensor in tensors_in(value))
+        return _Copy(value) if on_device else pack(value).tobytes()
 
 
 def _bits_of_all(values: List[Any]) -> Optional[bytes]:
@@ -81,25 +122,23 @@ def _bits_of_all(values: List[Any]) -> Optional[bytes]:
         return None
 
 
-def _replace(old: Any, new: Any, device: torch.device) -> Any:
+def _replace(old: Any, new: Any) -> Any:
     """Returns the new value. If possible, this is the old object with the new content, because
     other modules may use the same one."""
     if isinstance(new, torch.Tensor):
-        if isinstance(old, torch.Tensor) and (old.shape, old.dtype) == (new.shape, new.dtype):
-            return old.copy_(new)
-        return new.to(old.device if isinstance(old, torch.Tensor) else device)
+        return old.copy_(new) if fits(old, new) else new
     if not isinstance(old, type(new)):
         old = None
     if isinstance(new, np.ndarray) and old is not None and old.flags.writeable and \
             (old.shape, old.dtype) == (new.shape, new.dtype):
         old[...] = new
     elif isinstance(new, dict):
-        pairs = {key: _replace((old or {}).get(key), item, device) for key, item in new.items()}
+        pairs = {key: _replace((old or {}).get(key), item) for key, item in new.items()}
         old = new if old is None else old
         old.clear()
         old.update(pairs)
     elif type(new) in (list, collections.deque):
-        items = [_replace(was, item, device) for was, item in
+        items = [_replace(was, item) for was, item in
                  zip(itertools.chain(old or (), itertools.repeat(None)), new)]
         old = new if old is None else old
         old.clear()
@@ -141,19 +180,28 @@ def _sample(value: Any) -> Any:
 
 
 def _is_known(value: Any) -> bool:
-    return type(value) is bytes or _is_plain(value)
+    return type(value) in (bytes, _Copy) or _is_plain(value)
 
 
 def _differ(old: Any, new: Any) -> bool:
+    """Waits for the device if both values are copies."""
+    if isinstance(old, _Copy) and isinstance(new, _Copy):
+        return old is not new and old.bits != new.bits
     return old is not new and not (_is_known(old) and _is_known(new) and old == new)
 
 
 class Attributes:
     """The attributes of all modules of a model. Numbers, texts and unknown objects stand for
-    themselves, and lists, arrays and so on for their bits, because they can change in place."""
+    themselves, and lists, arrays and so on for their bits, because they can change in place.
 
-    def __init__(self, module: torch.nn.Module):
-        self._module = module
+    private: False to leave out names that begin with "_" """
+
+    def __init__(self, module: torch.nn.Module, private: bool = True):
+        self._module, self._private = module, private
+        self._objects: List[Any] = []
+        self._replaced: Set[Tuple[str, str]] = set()  # keys and modules that have had a new object
+        self._flags: Dict[str, torch.Tensor] = {}  # on the device: a forward pass has changed this
+        self._passes = 0  # calls of tell_changes()
         self._places: List[Place] = []
         self._first: List[Any] = []
         self._large: Dict[int, Any] = {}  # a sample of each value that is too large to be sent
@@ -166,6 +214,8 @@ class Attributes:
         first = {(id(place), key): value
                  for (place, key, _), value in zip(self._places, self._first)}
         begins = not self._places
+        self._replaced.update((key, name) for (place, key, name), old in
+                              zip(self._places, self._objects) if place.get(key) is not old)
         parts = list(self._module.named_modules())
         self._vars = [vars(part) for _, part in parts]
         self._count = sum(map(len, self._vars))
@@ -192,7 +242,9 @@ class Attributes:
                 self._sizes[i] = size
                 self._room -= size
         elif size < math.inf:
-            self._large.setdefault(i, _sample(value))
+            # A new tensor often has the address of the one that it replaces.
+            is_new = i in self._large and isinstance(value, torch.Tensor)
+            self._large[i] = None if is_new else self._large.get(i, _sample(value))
 
     def now(self) -> Values:
         """The present values, for tell_changes()."""
@@ -200,25 +252,48 @@ class Attributes:
             self.find()
         before, self._objects = self._objects, [place.get(key) for place, key, _ in self._places]
         changed = [i for i, (old, new) in enumerate(zip(before, self._objects)) if old is not new]
+        self._replaced.update(self._places[i][1:] for i in changed)
         bits = _bits_of_all([self._objects[i] for i in self._sizes])
         if bits is None or bits != self._bits:
-            changed += [i for i in self._sizes if before[i] is self._objects[i] and
-                        self._values[i] != _bits(self._objects[i])]
+            changed += [i for i in self._sizes if before[i] is self._objects[i] and (
+                type(self._values[i]) is _Copy or self._values[i] != _bits(self._objects[i]))]
         self._bits = bits
         for i in changed:
             self._look(i)
         return self._places, list(self._values)
 
-    def changed(self) -> Dict[str, Any]:
-        """Returns what the program has changed, with lists, arrays and so on as bytes."""
+    def keep(self) -> Callable[[], Dict[str, Any]]:
+        """Returns a function that tells what the program has changed until now, for load(). Only
+        this function waits for the device. Lists, arrays and so on are bytes in its result. If the
+        program has replaced the first object, its bytes come with a number for the new object."""
         places, values = self.now()
         found = [(i, now, first) for i, (now, first) in enumerate(zip(values, self._first))
-                 if now is not first and _differ(now, first)]
-        replaced = {places[i][2] for i, *both in found if not all(map(_is_known, both))}
+                 if now is not first and (type(now) is _Copy or _differ(now, first))]
+        unknown = {places[i][2] for i, *both in found if not all(map(_is_known, both))}
         self._tell_large()
-        return {"{2}.{1}".format(*places[i]): now if _is_plain(now) else pack(self._objects[i])
-                for i, now, _ in found
-                if _is_known(now) and (places[i][2] not in replaced or type(now) in (float, bytes))}
+        numbers: Dict[int, int] = {}  # modules may share an object
+        kept = [_Change(*places[i][1:], pack(self._objects[i]) if type(now) is bytes else now,
+                        first, numbers.setdefault(id(self._objects[i]), i)
+                        if places[i][1:] in self._replaced else None)
+                for i, now, first in found if _is_known(now)]
+        return functools.partial(self._describe, kept, unknown)
+
+    def _describe(self, kept: List[_Change], unknown: Set[str]) -> Dict[str, Any]:
+        """unknown: the modules in which the program has replaced an object that is not sent"""
+        kept = [one for one in kept if type(one.now) is not _Copy or _differ(one.now, one.first)]
+        hidden = [one for one in kept if one.key.startswith("_") and not self._private]
+        unknown = unknown | {one.part for one in hidden if not _is_plain(one.now)}
+        values = {}
+        for key, part, now, _, number in kept:
+            if key.startswith("_") and not self._private:
+                continue
+            if type(now) is _Copy:
+                now = np.frombuffer(now.bits, np.uint8).copy()
+            if not _is_plain(now):
+                values[f"{part}.{key}"] = now if number is None else (now, number)
+            elif type(now) is float or part not in unknown:
+                values[f"{part}.{key}"] = now
+        return values
 
     def _tell_large(self) -> None:
         """Warns once of a large array or list that changes."""
@@ -230,24 +305,54 @@ class Attributes:
                      "process. If results depend on it, make it a buffer")
 
     def load(self, found: Mapping[str, Any]) -> None:
-        """Takes over the result of changed() of another process."""
+        """Takes over what keep() has found in another process. An object that the program has
+        replaced there is not filled here: it may be a constant, or belong to other modules, too."""
         parts = dict(self._module.named_modules())
-        device = next(self._module.parameters()).device
+        device = device_of(self._module)
+        objects: Dict[int, Any] = {}
         for name, value in found.items():
             part, _, key = name.rpartition(".")
             if part in parts and _may_load(parts[part], key):
-                if isinstance(value, np.ndarray):
-                    value = _replace(vars(parts[part]).get(key), unpack(value), device)
+                old = vars(parts[part]).get(key)
+                if isinstance(value, tuple):
+                    if value[1] not in objects:
+                        objects[value[1]] = placed(unpack(value[0]), old, device)
+                    value = objects[value[1]]
+                elif isinstance(value, np.ndarray):
+                    value = _replace(old, placed(unpack(value), old, device))
                 setattr(parts[part], key, value)
 
     def tell_changes(self, before: Values) -> bool:
         """Warns if a forward pass has changed an attribute since now(). Returns True if it has."""
         places, values = self.now()
-        for (_, key, name), old, new in zip(places, before[1], values):
-            tensors = isinstance(old, torch.Tensor) or isinstance(new, torch.Tensor)
-            if places is before[0] and (tensors or _is_known(new)) and _differ(old, new):
-                warn(f"the forward pass changes the attribute {f'{name}.{key}'.lstrip('.')}, which "
-                     "processes do not share. If results depend on it, the weights depend on who "
-                     "computes which micro-batch: make it a buffer, or keep it constant")
-                return True
+        changed = []
+        for (_, key, part), old, new in zip(places if places is before[0] else (), before[1],
+                                            values):
+            if old is new:
+                continue
+            name = f"{part}.{key}".lstrip(".")
+            if isinstance(old, _Copy) and isinstance(new, _Copy):
+                differs = old.differs(new)
+            else:
+                tensors = isinstance(old, torch.Tensor) or isinstance(new, torch.Tensor)
+                differs = (tensors or _is_known(new)) and _differ(old, new)
+            if isinstance(differs, torch.Tensor):
+                self._flags[name] = differs | self._flags.get(name, False)
+            elif differs:
+                changed.append(name)
+        for name in (changed or self._flagged())[:1]:
+            warn(f"the forward pass changes the attribute {name}, which processes do not share. If "
+                 "results depend on it, the weights depend on who computes which micro-batch: make "
+                 "it a buffer, or keep it constant")
+            return True
         return False
+
+    def _flagged(self) -> List[str]:
+        """The attributes on a device that have changed. Waits for the device in the calls 1, 2, 4,
+        8 and so on, and returns [] in the others."""
+        self._passes += 1
+        flags = list(self._flags.values())
+        if not flags or self._passes & (self._passes - 1):
+            return []
+        found = torch.stack([flag.to(flags[0].device) for flag in flags]).tolist()
+        return list(itertools.compress(self._flags, found))

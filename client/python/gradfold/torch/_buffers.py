@@ -29,7 +29,6 @@ from ._state import bytes_of
 
 _WORD = 4  # bytes in an element of a node
 _WATCHED_STEPS = 2  # in these first steps, each buffer is compared with its copy
-_SEARCH_STEPS = 64  # later, the steps between two searches for new buffers
 
 
 def _places(model: Model) -> Iterator[Tuple[str, torch.nn.Module, str]]:
@@ -68,7 +67,10 @@ class _Buffer:
 
     def has_changed(self, due: bool) -> bool:
         """Compares the buffer if it is due, if it was written, or if it has ever changed."""
-        now, common = self.now, self.common
+        now = self.now
+        if now is not None and now.device != self.common.device:  # the program has moved the model
+            self.common = self.common.to(now.device)
+        common = self.common
         if now is None or now.shape != common.shape or now.dtype != common.dtype:
             if self.is_cache:
                 return False
@@ -164,11 +166,11 @@ class Buffers:
             one.common.copy_(data.view(one.common.dtype).view(one.common.shape))
             one.moves = True
         self.restore()
-        if self._steps < _WATCHED_STEPS or self._steps % _SEARCH_STEPS == 0:
-            for name in self._new()[:1]:
-                warn(f"the buffer {name} was made after this training began, so processes do not "
-                     "share it. If its values depend on the data, call the model once before you "
-                     "create the gradfold optimizer")
+        for name in self._new()[-1:]:
+            warn(f"the buffer {name} was made after this training began, so processes do not "
+                 "share it. If its values depend on the data, call the model once before you "
+                 "create the gradfold optimizer. For masks of pruning, call prune.identity() "
+                 "before that")
         self._steps += 1
 
     def restore(self) -> None:

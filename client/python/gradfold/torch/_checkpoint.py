@@ -8,6 +8,7 @@ from typing import Any, Dict, Optional
 import numpy as np
 import torch
 
+from ._devices import device_of, load_state, placed
 from ._joined import OneOrMore, as_one
 from ._state import pieces, unpack, without_functions
 from ._training import describe_optimizer, load_optimizer, round_of
@@ -26,17 +27,19 @@ def save_checkpoint(path: str, model: torch.nn.Module, optimizer: OneOrMore, **m
     more = {key: without_functions(value) for key, value in more.items()}
     content = {"model": model.state_dict(),
                "optimizer": describe_optimizer(model, as_one(optimizer)), **more}
+    data = pieces(content)
     temporary = f"{path}.{os.urandom(8).hex()}.new"  # several workers may save to one path
     with open(temporary, "wb") as file:
         file.write(_HEAD)
-        file.writelines(piece.data for piece in pieces(content))
+        file.writelines(piece.data for piece in data)
     os.replace(temporary, path)
 
 
 def load_checkpoint(path: str, model: torch.nn.Module,
                     optimizer: OneOrMore) -> Optional[Dict[str, Any]]:
     """Restores the model and the plain optimizer, before it is wrapped. Returns the further values
-    and "round", the number of steps so far, or None if there is no such file."""
+    and "round", the number of steps so far, or None if there is no such file. Tensors that were
+    saved from a device come back on the device of the model."""
     if isinstance(optimizer, WrappedOptimizer):
         raise TypeError(f"cannot load '{path}' now: load the checkpoint before you make the "
                         f"{type(optimizer).__name__}. The other workers may be ahead of the file")
@@ -50,8 +53,10 @@ def load_checkpoint(path: str, model: torch.nn.Module,
     except (TypeError, ValueError) as error:
         raise ValueError(f"cannot load '{path}': the file is damaged, or save_checkpoint() did not "
                          "write it") from error
-    model.load_state_dict(content["model"])
+    device = device_of(model)
+    load_state(model, content["model"], device)
     optimizer = as_one(optimizer)
     load_optimizer(model, optimizer, content["optimizer"])
     return {"round": round_of(optimizer),
-            **{key: value for key, value in content.items() if key not in _PARTS}}
+            **{key: placed(value, None, device) for key, value in content.items()
+               if key not in _PARTS}}

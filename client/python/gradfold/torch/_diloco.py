@@ -8,7 +8,9 @@ import torch
 
 from .. import errors
 from .._log import warn
+from ..distributed._private import not_compiled
 from ._accumulation import ignores_step
+from ._devices import device_of, placed
 from ._fragment import WIRE, Fragment, LocalWeights, Options
 from ._group import Group, everywhere, has_peers
 from ._joined import OneOrMore, as_one, replace_step
@@ -201,6 +203,7 @@ class DiLoCo:
                 "would be lost. Create the DiLoCo with the optimizer that makes the steps, and let "
                 "other libraries such as accelerate prepare that one before")
 
+    @not_compiled
     def between_steps(self) -> None:
         """Sends and loads the states of schedulers, which have just made their step."""
         self._lead(self._between_steps)
@@ -220,6 +223,7 @@ class DiLoCo:
         if self._training.stateful:
             check_options(self._optimizer, surroundings["groups"])
             for group, settings in zip(self._optimizer.param_groups, surroundings["groups"]):
+                settings = placed(settings, group, device_of(self._model.module))
                 group.update(settings, params=group["params"])
 
     def log(self, **scalars: float) -> None:
@@ -227,6 +231,7 @@ class DiLoCo:
         `log(loss=loss.item())`. The mean since the last exchange is sent with the next one."""
         self._scalars.add(scalars)
 
+    @not_compiled
     def after_step(self) -> None:
         """Counts a step. The optimizer's step() calls this method."""
         self._model.check()
@@ -303,6 +308,7 @@ class DiLoCo:
             fragment.begin_in_round(number)
 
     @property
+    @not_compiled
     def done(self) -> bool:
         """True after `rounds` rounds."""
         if self.is_open:

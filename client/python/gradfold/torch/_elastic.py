@@ -29,6 +29,7 @@ from .. import errors
 from .._keys import Values
 from .._log import warn
 from .._operation import Operation, PushResult
+from ..distributed._private import not_compiled
 from ._checks import Checks, read_table, table_node, write_row
 from ._exchange import Bucket
 from ._group import Group
@@ -174,21 +175,23 @@ class ElasticOptimizer(WrappedOptimizer):
         """Stores the state before a step. The schedulers have made their last step at this time."""
         if self._training.stepped and not self._has_reserved:  # the optimizer has made its state
             self._has_reserved = True
-            size = size_of(pieces(self._training.state(first=self._first)))
+            size = size_of(self._training.packed(self._training.state(first=self._first)))
             # The newest state stays while the next one is written.
             self._reservation.wish(2 * version_bytes(size),
                                    f"store the states of job '{self._job}'")
         if self._job_round > 0 and self._job_round % self._state_every == 0 and \
                 self._training.is_exact():
             self._states.finish()
-            self._states.store(self._job_round, pieces(self._training.state(first=self._first)),
-                               min(self._patience, self._servers.timeout))
+            if data := self._training.packed(self._training.state(first=self._first)):
+                self._states.store(self._job_round, data,
+                                   min(self._patience, self._servers.timeout))
 
     @property
     def _job_round(self) -> int:
         """The round of the current step. Rounds begin with 0, steps may begin with a checkpoint."""
         return self.round - self._first
 
+    @not_compiled
     def steps(self, total: int) -> Iterator[int]:
         """Yields the steps that are left until the training has made `total` steps."""
         self._end.detach()  # a process may leave early, while others go on
@@ -205,6 +208,7 @@ class ElasticOptimizer(WrappedOptimizer):
 
     # -- A step -----------------------------------------------------------------------------------
 
+    @not_compiled
     def mine(self) -> Iterator[int]:
         """Yields the micro-batches that this process has to compute: call backward() for each.
         After the last one, `.grad` holds the mean of all micro-batches of the step."""
@@ -372,6 +376,7 @@ class ElasticOptimizer(WrappedOptimizer):
                 return sorted(set(range(self._micro_batches)) - set(found.final_workers))
         return []
 
+    @not_compiled
     def step(self, closure: Any = None) -> Any:
         """Updates the parameters with the mean gradients."""
         if closure is not None:

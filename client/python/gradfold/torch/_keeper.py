@@ -18,6 +18,7 @@ import time
 import weakref
 from typing import Any, Dict, Iterable, Optional
 
+from ..distributed._private import not_compiled
 from ._objects import Objects
 from ._ranks import Ranks
 from ._replicas import Inputs, Replicas
@@ -144,6 +145,7 @@ class Keeper:
         if self._loaded:
             self._objects.load(self._loaded, self.is_own)
 
+    @not_compiled
     def before_step(self, step: int) -> None:
         """Called at the moment of a step with which a new start can continue."""
         self._end_loading()
@@ -167,8 +169,8 @@ class Keeper:
         complaint = ""
         try:
             data = pieces(self._objects.state())
-        except (TypeError, MemoryError) as error:
-            complaint = str(error) or "this machine has too little memory"
+        except Exception as error:  # also of a state_dict() of the program
+            complaint = str(error) or type(error).__name__
         complaint = self.ranks.first_complaint(complaint) or \
             self._saved.write(step, is_last, self._identity, data)
         if complaint and not self._has_failed:
@@ -179,6 +181,7 @@ class Keeper:
         self._interval.after_state(step, self._longest(began))
         self._trains_since = time.monotonic()
 
+    @not_compiled
     def end(self, step: int) -> None:
         """Called when the loop has ended on all ranks."""
         self._end_loading()

@@ -12,6 +12,8 @@ from typing import Any, Dict, Iterable, List, Mapping, Optional
 
 import torch
 
+from ._attributes import Attributes
+from ._devices import check_device, device_of, is_extra, load_state, placed
 from ._generators import GENERATORS, process_state, set_process_state, set_state, state_of
 from ._model import groups_of
 from ._ranks import Ranks
@@ -111,7 +113,12 @@ class Objects:
         self._optimizers = self._of_kind(torch.optim.Optimizer)
         self._variables = {id(one): Variables(one) for one in self._of_kind(dict)}
         self._buffers = [Buffers(module) for module in self._modules]
+        # Libraries have addresses and other facts of their process in private attributes.
+        self._attributes = Attributes(self._modules, private=False)
+        self._names = set(self._modules.state_dict())
         parameters = self._parameters()
+        for parameter in parameters.values():
+            check_device(parameter.device)
         self._frozen = {name: hashes(one) for name, one in _compared(parameters).items()}
         self.is_sharded = any(map(is_sharded, parameters.values())) or \
             any(map(_is_divided, self._optimizers))
@@ -203,12 +210,17 @@ class Objects:
 
     def state(self) -> Dict[str, Any]:
         """Its tensors are no copies. It has the gradients, because steps may accumulate them."""
+        for name in sorted(self._names ^ self._modules.state_dict().keys()):
+            raise ValueError(f"the loop has added or removed {_name(name)}, so a new start could "
+                             "not load it. Change the model before the loop, as with "
+                             "prune.identity()")
         parameters = self._parameters()
         frozen = {_place(one): name for name, one in parameters.items()
                   if name in self._frozen and one.numel() and hashes(one) == self._frozen[name]}
         state: Dict[str, Any] = self._portable({
             "things": [self._state_of(thing) for thing in self._things],
             "buffers": [buffers.state() for buffers in self._buffers],
+            "attributes": self._attributes.keep()(),
             "loose": {name: one for name, one in parameters.items() if name.startswith("?")},
             "gradients": {name: one.grad for name, one in parameters.items()},
             "trained": {name: one.requires_grad for name, one in parameters.items()},
@@ -262,18 +274,19 @@ class Objects:
     def load(self, state: Mapping[str, Any], is_own: bool) -> None:
         """is_own: False for the state of another rank, whose data this rank must not repeat"""
         parameters = self._parameters()
-        state = _Restorer(parameters).restore(state)
+        state, device = _Restorer(parameters).restore(state), device_of(self._modules)
         for thing, found in zip(self._things, state["things"]):
             if isinstance(thing, torch.nn.Module):
-                self._load_module(thing, found)
+                self._load_module(thing, found, device)
             elif isinstance(thing, torch.optim.Optimizer):
                 self._load_optimizer(thing, found)
             elif isinstance(thing, dict):
-                self._variables[id(thing)].load(found)
+                self._variables[id(thing)].load(found, device)
             elif hasattr(thing, "load_state_dict") and (is_own or not hasattr(thing, "__iter__")):
-                thing.load_state_dict(found)
+                load_state(thing, found, device)
         for buffers, found in zip(self._buffers, state["buffers"]):
             buffers.load(found)
+        self._attributes.load(state["attributes"])
         for name, one in self._parameters().items():
             if name.startswith("?"):
                 one.copy_(state["loose"][name])
@@ -293,13 +306,14 @@ class Objects:
                 set_state(thing, found)
 
     @staticmethod
-    def _load_module(module: torch.nn.Module, found: Mapping[str, Any]) -> None:
+    def _load_module(module: torch.nn.Module, found: Mapping[str, Any],
+                     device: torch.device) -> None:
         state = module.state_dict()  # it also has the versions of the layers
         for name in sorted(state.keys() ^ found.keys()):
             raise ValueError(f"the program has added or removed {name} during the training. A new "
                              "start must begin with the changed model")
         for name, value in found.items():
-            state[name] = value
+            state[name] = placed(value, state[name], device) if is_extra(name) else value
             if isinstance(value, torch.nn.Parameter):  # a frozen one of this model
                 del state[name]
         module.load_state_dict(state, strict=False)

@@ -1,5 +1,6 @@
 """DistributedOptimizer: an optimizer that uses the mean gradients of all workers."""
 
+import functools
 import weakref
 import zlib
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Set, Tuple, cast
@@ -8,7 +9,7 @@ import torch
 
 from .. import errors
 from .._log import warn
-from ..distributed._private import after_backward, leaves_of
+from ..distributed._private import after_backward, hooks_after_gradient, leaves_of, not_compiled
 from ._accumulation import accumulates, ignores_step
 from ._checks import Checks
 from ._exchange import Exchange
@@ -21,8 +22,17 @@ from ._run import PROCEDURE, Run, open_runs
 from ._seeds import Seeds
 from ._servers import Servers
 from ._shards import whole
+from ._stop import main_thread
 from ._training import Training
 from ._wrapped import WrappedOptimizer, whole_weight
+
+_after_backward = not_compiled(after_backward)
+
+
+def _unhook(hooks: List[Tuple[Any, Any]], owner: int) -> None:
+    for _, hook in hooks:
+        hook.remove()
+    main_thread.release(owner)
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -34,8 +44,8 @@ class DistributedOptimizer(WrappedOptimizer):
             ...
 
     optimizer:    any optimizer of torch.optim for parameters of the model, or a list of several
-    model:        must be the same on all workers, and on its device already. With DDP or FSDP2,
-                  all processes of the model are one worker.
+    model:        must be the same on all workers. With DDP or FSDP2, all processes of the model
+                  are one worker.
     address:      address of gradfoldd; by default $GRADFOLD_SERVER, or 127.0.0.1:7433. If no server
                   answers there and all workers are on this machine, the first worker starts one
     rank, world_size: number of this worker, and of all workers; by default $GRADFOLD_RANK and
@@ -44,7 +54,7 @@ class DistributedOptimizer(WrappedOptimizer):
     accumulate:   number of backward passes per step. Leave it at 1 if Accelerate or DDP's
                   no_sync() controls the accumulation.
     stateful:     schedulers, a GradScaler and other objects with state_dict() that a restarted
-                  worker must load
+                  worker must load. All workers must update them, also an average of the weights.
     timeout:      seconds without progress that a worker waits for other workers
     bucket_bytes: small gradients are sent together, up to this size, if the server is on another
                   machine
@@ -81,6 +91,9 @@ class DistributedOptimizer(WrappedOptimizer):
     restarted worker, and so would other variables of the program, such as a hidden state. What the
     program changes in attributes of the model is sent: numbers, and lists, arrays and tensors up to
     1 MB.
+
+    **Signals.** Until close(), PyTorch runs backward passes in the main thread, also those of a
+    GPU. So SIGTERM and Ctrl-C work while `backward()` waits for another worker.
 
     **After an exception in `backward()`,** such as too little memory, call `zero_grad()` and take
     the next batch. The other workers wait meanwhile.
@@ -133,6 +146,8 @@ class DistributedOptimizer(WrappedOptimizer):
             self._begin_step()
         self._hooks = [self._watch_module(part) for part in self.group.sharded] or [
             self._watch(slot) for slot in self._model.slots]
+        self._unhook = weakref.finalize(self, _unhook, self._hooks, id(self))
+        main_thread.use(id(self))
         self.is_open = True
 
     def _join(self, address: Optional[str], timeout: float, bucket_bytes: int,
@@ -179,27 +194,35 @@ class DistributedOptimizer(WrappedOptimizer):
     # -- During the backward pass -----------------------------------------------------------------
 
     def _watch(self, slot: Slot) -> Tuple[Any, Any]:
-        """Calls _on_gradient() whenever a backward pass has updated the parameter's .grad. The hook
-        is on the graph node that does the update. The node must be kept, or the hook is lost."""
+        """Calls _on_gradient() whenever a backward pass has updated the parameter's .grad. Before
+        PyTorch 2.1, the hook is on the graph node that does the update. The node must be kept, and
+        the hook is lost if the program moves the model to another device."""
         trained = slot.tensor.requires_grad  # False: frozen since an earlier step
         slot.tensor.requires_grad_(True)
-        with torch.enable_grad():
-            accumulator = cast(Any, slot.tensor.expand_as(slot.tensor)).grad_fn.next_functions[0][0]
-        slot.tensor.requires_grad_(trained)
         me = weakref.proxy(self)  # a strong reference would keep the optimizer for ever
-        return accumulator, accumulator.register_hook(lambda _, __: me._on_gradient(slot))
+        hook = not_compiled(lambda *_: me._on_gradient(slot))
+        tensor, node = cast(Any, slot.tensor), None
+        if hasattr(tensor, "register_post_accumulate_grad_hook"):
+            handle = tensor.register_post_accumulate_grad_hook(hook)
+        else:
+            with torch.enable_grad():
+                node = tensor.expand_as(tensor).grad_fn.next_functions[0][0]
+            handle = node.register_hook(hook)
+        tensor.requires_grad_(trained)
+        return node, handle
 
     def _watch_module(self, part: torch.nn.Module) -> Tuple[Any, Any]:
         """Detects backward passes at the module's outputs: FSDP2's shards are not in the graph."""
         on_gradient: Any = weakref.WeakMethod(self._on_gradient)
         slot = self._model.slots[0]
+        hook = not_compiled(lambda _: on_gradient()(slot))
 
         def watch(_module: Any, _inputs: Any, outputs: Any) -> None:
             for output in leaves_of(outputs) if on_gradient() else ():
                 if isinstance(output, torch.Tensor) and output.requires_grad:
-                    cast(Any, output).register_hook(lambda _: on_gradient()(slot))
+                    cast(Any, output).register_hook(hook)
 
-        return None, part.register_forward_hook(watch)
+        return None, part.register_forward_hook(not_compiled(watch))
 
     def _on_gradient(self, slot: Slot) -> None:
         if self._pass is None or self._pass() is None:
@@ -214,7 +237,8 @@ class DistributedOptimizer(WrappedOptimizer):
                 "weights change between them, as in SAM and FGM, call zero_grad() of this "
                 "optimizer between them, and add the gradients yourself, if necessary. Checkpoints "
                 "of activations need use_reentrant=False, or DDP under `gradfold run`")
-        if not self._is_last_pass:
+        # A hook of the program may still change the gradient.
+        if not self._is_last_pass or hooks_after_gradient(slot.tensor) > 1:
             return
         if self._exchange.shares_memory:
             self._exchange.take(slot, kept=slot.node in self._kept)
@@ -237,7 +261,8 @@ class DistributedOptimizer(WrappedOptimizer):
                               not accumulates())
         callback = self._on_backward_end
         self._pass = weakref.ref(callback)
-        after_backward(lambda: after_backward(callback))  # after the callbacks of DDP and FSDP2
+        # The second callback comes after those of DDP and FSDP2.
+        after_backward(functools.partial(_after_backward, callback))
 
     def _drop_gradients(self) -> None:
         """Forgets the gradients of a failed pass, also those that were sent."""
@@ -249,6 +274,7 @@ class DistributedOptimizer(WrappedOptimizer):
             self._run.leave()
         self._exchange.forget()
 
+    @not_compiled
     def _on_backward_end(self) -> None:
         self._pass = None
         self._passes += 1
@@ -259,6 +285,7 @@ class DistributedOptimizer(WrappedOptimizer):
         return {slot.node: grad for slot in self._model.slots
                 if (grad := slot.tensor.grad) is not None}
 
+    @not_compiled
     @torch.no_grad()
     def synchronize(self) -> None:
         """Waits until `.grad` holds the means of this step. backward() and step() call this method.
@@ -324,6 +351,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
     # -- As an optimizer --------------------------------------------------------------------------
 
+    @not_compiled
     def step(self, closure: Optional[Callable[[], Any]] = None) -> Any:
         """Updates the parameters with the mean gradients. A closure, which computes the gradients
         and returns the loss, is called once. Returns its loss."""
@@ -335,8 +363,8 @@ class DistributedOptimizer(WrappedOptimizer):
                 loss = closure()
         if not self._averaged and self._passes == 0 and self._gradients():
             raise RuntimeError("there are gradients that were not sent: if the program sets .grad "
-                               "itself, or has converted the model, such as with double(), it must "
-                               "call synchronize() before step()")
+                               "itself, it must call synchronize() before step(). Convert the "
+                               "model, as with double(), before you create the optimizer")
         if not self._averaged and not self._warned:
             self._warned = True
             warn("step() has to exchange the gradients, because backward() did not. If the program "
@@ -353,6 +381,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._begin_step()
         return loss
 
+    @not_compiled
     def zero_grad(self, *arguments: Any, **keywords: Any) -> None:
         """Clears the gradients. Means that no step() has used are dropped."""
         if ignores_step(self._inner):
@@ -364,6 +393,7 @@ class DistributedOptimizer(WrappedOptimizer):
             self._start_round()
         self._inner.zero_grad(*arguments, **keywords)
 
+    @not_compiled
     def steps(self, total: int) -> Iterator[int]:
         """Yields the number of each step until the training has made `total` steps. A restarted
         worker continues with the step of the others. A worker that drops a batch repeats the step
@@ -408,8 +438,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if not self.is_open:
             return
         self.is_open = False
-        for _, hook in self._hooks:
-            hook.remove()
+        self._unhook()
         if not self.group.leads:
             return
         self._end.detach()

@@ -30,7 +30,7 @@ import torch
 
 from .. import errors
 from .._job import Job, Node
-from .._log import warn
+from .._log import printable, warn
 from ._exchange import Exchange, Results
 from ._launcher import restart_advice
 from ._parts import Parts, Series
@@ -273,16 +273,21 @@ class Run:
                      "can be started again: pass stateful=[scheduler]")
             if not self._has_room(size_of(data)):
                 return
-        runs[0]._states.store(version, data, self._servers.timeout)
+        if data:
+            runs[0]._states.store(version, data, self._servers.timeout)
         self._store_at(now + (time.monotonic() - now) / _STORE_COST)
 
     def _pieces(self) -> Pieces:
-        return pieces(self._training.state(exchanges=self._exchanges))
+        """At the start, all workers need the state. Later, only a new worker does."""
+        state = self._training.state(exchanges=self._exchanges)
+        if not self._trains:
+            return pieces(state)
+        return self._training.packed(state) or pieces(self._training.unstorable)
 
     def _all_pieces(self) -> Tuple[int, Pieces]:
         """Returns the states of all runs of this worker, and the number of this version."""
         runs = self._together
-        return sum(run._exchanges for run in runs), pieces({
+        return sum(run._exchanges for run in runs), self._training.packed({
             run._job: run._training.state(exchanges=run._exchanges) for run in runs})
 
     def _store_and_end(self) -> None:
@@ -293,7 +298,9 @@ class Run:
                 states.finish()
                 # With reserve_bytes, this state does not count against the reservation for runs.
                 states.expendable, states.reserve_bytes = False, 1
-                states.write(*self._all_pieces())
+                version, data = self._all_pieces()
+                if data:
+                    states.write(version, data)
         stop_signal.end()
 
     # -- To the next run --------------------------------------------------------------------------
@@ -415,7 +422,11 @@ class Run:
             new = self._wait(has_arrived, lambda: self._sent.received(agreement.run))
             if data is None:
                 return new
-            found = unpack(data, _STATE)
+            found = unpack(data, (_STATE, str))
+            if isinstance(found, str):
+                raise RuntimeError(f"worker {self._rank} cannot join job '{self._job}': "
+                                   f"{printable(found)}. Stop all workers, and start all of them "
+                                   "again from a checkpoint")
             problem = self._training.difference(found)
             if found["passes"]:
                 problem = (f" now: the others are in pass {found['passes'] + 1} of a step with "

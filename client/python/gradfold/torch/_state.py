@@ -28,6 +28,7 @@ import torch
 from numpy.typing import NDArray
 
 from .._log import printable
+from ._devices import WAS_ON_DEVICE, check_device
 from ._shards import is_opaque, whole
 
 Pieces = List[NDArray[Any]]  # arrays of bytes that follow each other
@@ -96,7 +97,8 @@ def loading() -> Iterator[None]:
 
 @loading()
 def unpack(data: Any, form: Any = object, growth: float = _GROWTH) -> Any:
-    """Returns the state from which pack() made the bytes. Its tensors are in host memory.
+    """Returns the state from which pack() made the bytes. Its tensors are in host memory: see
+    _devices.placed().
 
     form: as for checked(); growth: infinite for the program's own bytes"""
     end = _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
@@ -249,6 +251,7 @@ class _Writer:
         if value.layout != torch.strided or value.is_quantized or value.is_meta:
             raise TypeError(f"cannot save or send this tensor: dtype {value.dtype}, layout "
                             f"{value.layout}, device {value.device}")
+        check_device(value.device)
         place = (value.data_ptr(), str(value.device), str(value.dtype), tuple(value.shape),
                  value.stride())
         size = value.numel() * value.element_size()
@@ -259,7 +262,8 @@ class _Writer:
         self._known[place] = len(self.tensors)
         order = sorted(range(value.dim()), key=lambda i: -value.stride()[i])  # as in memory
         self.tensors.append(bytes_of(value.permute(order)))
-        return {"tensor": [str(value.dtype), list(value.shape), order]}
+        on_device = value.device.type != "cpu" or getattr(value, WAS_ON_DEVICE, False)
+        return {"tensor": [str(value.dtype), list(value.shape), order, *[True] * on_device]}
 
     def _composed(self, value: Any) -> Any:
         """Describes a tensor that consists of others, such as an 8-bit state with its scales."""
@@ -311,7 +315,7 @@ class _Reader:
                  "a tensor is too large for the bytes of the state")
 
     def _tensor(self, content: List[Any]) -> torch.Tensor:
-        name, shape, order = content
+        name, shape, order, *on_device = content
         self._check_shape(shape)
         _require(sorted(order) == list(range(len(shape))), "a tensor has a wrong order")
         _require(not name.startswith("torch.q"), "a tensor is quantized, but has no scale")
@@ -323,6 +327,8 @@ class _Reader:
             torch.empty(0, dtype=dtype, device="cpu")
         inverse = sorted(range(len(order)), key=order.__getitem__)
         self._tensors.append(tensor.view(stored).permute(inverse))
+        if on_device:
+            setattr(self._tensors[-1], WAS_ON_DEVICE, True)
         return self._tensors[-1]
 
     def _composed(self, content: List[Any]) -> Any:

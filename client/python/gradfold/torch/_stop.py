@@ -3,7 +3,9 @@
 import os
 import signal
 import threading
-from typing import Any
+from typing import Any, Set
+
+import torch
 
 _SECONDS = 10.0  # the longest time from SIGTERM to the end of the process
 
@@ -44,4 +46,25 @@ class StopSignal:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
-stop_signal = StopSignal()
+class MainThread:
+    """Lets backward() run in the main thread. For a device, PyTorch would use another thread. No
+    signal handler could then run while the backward pass waits for a dead worker."""
+
+    def __init__(self) -> None:
+        self._owners: Set[int] = set()
+
+    def use(self, owner: int) -> None:
+        """owner: a number for release(). Does nothing in PyTorch 1, which has no such setting."""
+        if threading.current_thread() is threading.main_thread() and (
+                self._owners or getattr(torch.autograd, "is_multithreading_enabled", bool)()):
+            self._owners.add(owner)
+            torch.autograd.set_multithreading_enabled(False)
+
+    def release(self, owner: int) -> None:
+        if owner in self._owners:
+            self._owners.remove(owner)
+            if threading.current_thread() is threading.main_thread():
+                torch.autograd.set_multithreading_enabled(not self._owners)
+
+
+stop_signal, main_thread = StopSignal(), MainThread()

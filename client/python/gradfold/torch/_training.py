@@ -18,11 +18,14 @@ import torch
 from .._log import printable, warn
 from ._begin import Begin
 from ._buffers import Buffers
+from ._devices import device_of, load_state, placed
 from ._group import everywhere
 from ._joined import JoinedOptimizer
 from ._model import Model, groups_of
 from ._shards import is_sharded, shard_like, whole
-from ._state import hash_of, hash_of_order, hash_of_settings, loading, without_functions
+from ._state import (
+    Pieces, hash_of, hash_of_order, hash_of_settings, loading, pieces, without_functions
+)
 
 _SAMPLE = 1024  # elements of each first weight that are compared
 _moments = itertools.count(1)
@@ -74,6 +77,7 @@ def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
         arranged.append({**state["param_groups"][number],
                          "params": [saved[number][name] for name in names]})
     check_options(optimizer, arranged)
+    arranged = placed(arranged, optimizer.param_groups, device_of(module))
     for group, mine, owner in zip(arranged, optimizer.param_groups, _owners(optimizer)):
         fused = bool(group.get("fused") or mine.get("fused"))
         if fused or _is_from_pytorch(owner):
@@ -170,6 +174,7 @@ class Training:
                     the last step of the optimizer; 0: outside of a loop over steps(), or no step"""
 
     began = stepped = 0
+    unstorable = ""  # why packed() has failed last
 
     def __init__(self, model: Model, optimizer: torch.optim.Optimizer, stateful: Iterable[Any]):
         self.model, self.optimizer, self.stateful = model, optimizer, list(stateful)
@@ -266,11 +271,23 @@ class Training:
         """What a program may change anywhere in its loop."""
         return {"frozen": self.model.frozen, "groups": self._groups(),
                 "stateful": [without_functions(thing.state_dict()) for thing in self.stateful],
-                "attributes": self.model.attributes.changed()}
+                "attributes": self.model.attributes.keep()}
 
     def state(self, **more: Any) -> Dict[str, Any]:
         """Returns the state and further numbers, for load(). Its tensors are no copies."""
         return {**self._state(), **more}
+
+    def packed(self, state: Any) -> Pieces:
+        """Returns the bytes of a state that no process waits for. If there are none, warns once and
+        returns [], because the training itself needs no stored state."""
+        try:
+            return pieces(state)
+        except Exception as error:
+            has_warned, self.unstorable = self.unstorable, str(error) or type(error).__name__
+            if not has_warned:
+                warn(f"{self.unstorable}. The training goes on, but no new process can get its "
+                     "state. Save checkpoints with torch.save()")
+            return []
 
     @everywhere
     def _state(self) -> Any:
@@ -297,7 +314,8 @@ class Training:
                   for name, parameter in found["frozen"].items()}
         trained = {slot.name: slot.tensor.requires_grad for slot in self.model.slots}
         return {**found, "frozen": frozen, "trained": trained, "buffers": self.buffers.state(),
-                "first_weights": self._first_weights, "orders": self._orders}
+                "attributes": found["attributes"](), "first_weights": self._first_weights,
+                "orders": self._orders}
 
     def _groups(self) -> List[Dict[str, Any]]:
         """The learning rates and other options of each group of parameters."""
@@ -315,7 +333,8 @@ class Training:
                     "the same way")
         if 0 not in (self._settings, found["settings"]) and self._settings != found["settings"]:
             return (", which began with another learning rate, other options of the optimizer or "
-                    "other states of the objects in stateful")
+                    "other states of the objects in stateful. All workers need the same objects "
+                    "there, also an average of the weights")
         groups = found["optimizer"]["state"]["param_groups"]
         if groups[0].get(ROUND, 0) > 0 and _follows_scheduler(groups) and not self._has_scheduler:
             return (", whose learning rate follows a scheduler: pass stateful=[scheduler], so that "
@@ -324,6 +343,10 @@ class Training:
 
     @loading()
     def difference_of_surroundings(self, found: Mapping[str, Any]) -> str:
+        counts = len(found["stateful"]), len(self.stateful)
+        if 0 < min(counts) < max(counts):
+            return (f", which has {counts[0]} objects in stateful, not {counts[1]}. All workers "
+                    "need the same objects there, also an average of the weights")
         frozen, orders = found["frozen"], found.get("orders", self._orders)  # old states have none
         other = [name for name in {**self._frozen, **frozen}
                  if not isinstance(frozen.get(name), torch.Tensor) and
@@ -384,7 +407,7 @@ class Training:
             for thing, state in zip(self.stateful, found["stateful"]):
                 if _is_from_pytorch(thing) and hasattr(thing, "get_last_lr"):
                     _check_numbers(thing, vars(thing), state)
-                thing.load_state_dict(state)
+                load_state(thing, state, device_of(self.model.module))
 
     def _take_first_weights(self, theirs: int) -> None:
         """Warns if the training began with other weights than those that this program has made."""

@@ -6,6 +6,7 @@ from typing import Any, Dict, Iterator, List, Mapping
 import numpy as np
 import torch
 
+from ._devices import device_of, placed
 from ._shards import is_opaque, is_sharded, local
 from ._state import hash_of, hash_of_order
 
@@ -23,7 +24,7 @@ def _is_expanded(tensor: torch.Tensor) -> bool:
         any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape))
 
 
-def _fits(old: Any, new: Any) -> bool:
+def fits(old: Any, new: Any) -> bool:
     """True if the tensor `old` can take the values of `new`."""
     return isinstance(old, torch.Tensor) and isinstance(new, torch.Tensor) and \
         not (old.is_inference() or _is_expanded(old)) and is_sharded(old) == is_sharded(new) and \
@@ -62,23 +63,24 @@ class Variables:
             value = type(value)(self._marked(item, numbers) for item in value)
         return value if number is None else {_KEPT: [number, value]}
 
-    def load(self, state: Any) -> None:
-        self._loaded(state, self._variables)
+    def load(self, state: Any, device: torch.device) -> None:
+        """device: as for placed()"""
+        self._loaded(state, self._variables, device)
 
-    def _loaded(self, value: Any, old: Any) -> Any:
-        """old: what has this place now. A new tensor goes to its device."""
+    def _loaded(self, value: Any, old: Any, device: torch.device) -> Any:
+        """old: what has this place now"""
         if type(value) is dict and _KEPT in value:
             number, value = value[_KEPT]
             first = self._first[number] if number < len(self._first) else None
-            return self._filled(first, self._loaded(value, first))
+            return self._filled(first, self._loaded(value, first, device))
         if type(value) is dict:
             olds = old if isinstance(old, dict) else {}
-            return {key: self._loaded(item, olds.get(key)) for key, item in value.items()}
+            return {key: self._loaded(item, olds.get(key), device) for key, item in value.items()}
         if type(value) in (list, tuple):
             olds = dict(enumerate(old)) if isinstance(old, (list, tuple)) else {}
-            return type(value)(self._loaded(item, olds.get(i)) for i, item in enumerate(value))
-        moves = isinstance(value, torch.Tensor) and isinstance(old, torch.Tensor)
-        return value.to(old.device) if moves else value
+            return type(value)(self._loaded(item, olds.get(i), device)
+                               for i, item in enumerate(value))
+        return placed(value, old, device)
 
     @staticmethod
     def _filled(first: Any, value: Any) -> Any:
@@ -90,7 +92,7 @@ class Variables:
         elif isinstance(first, np.ndarray) and first.flags.writeable and \
                 first.shape == np.shape(value):
             first[...] = value
-        elif _fits(first, value):
+        elif fits(first, value):
             first.copy_(value)
         else:
             return value
@@ -142,7 +144,7 @@ class Buffers:
             path, _, key = name.rpartition(".")
             part = self._model.get_submodule(path)
             old: Any = getattr(part, key, None)
-            if name in state["filled"] and _fits(old, value):
+            if name in state["filled"] and fits(old, value):
                 old.copy_(value)
                 continue
             near = next(self._model.parameters(), value) if old is None else old
@@ -151,4 +153,5 @@ class Buffers:
             else:
                 part.register_buffer(key, value.to(near.device, copy=True), persistent=False)
         for path, numbers in state["numbers"].items():
-            vars(self._model.get_submodule(path)).update(numbers)
+            own = vars(self._model.get_submodule(path))
+            own.update(placed(numbers, own, device_of(self._model)))
