@@ -140,6 +140,21 @@ def test_all_or_nothing_and_a_node_twice(client, name):
     assert sums.contributions == {"a": 2, "b": 0}
 
 
+class bfloat(np.void):
+    """NumPy names its dtype "bfloat16", like that of JAX."""
+
+
+@pytest.mark.parametrize("where", ["nodes", "push"])
+def test_a_program_with_a_bfloat16_gets_no_integers(client, name, where):
+    bits, bfloat16 = np.uint16([0x3f80, 0x4000]), np.dtype((bfloat, 2))
+    client.create_job(name, [Node("w", (2,), bfloat16 if where == "nodes" else "bf16")], 1)
+    client.push(name, 0, 0, 0, {"w": bits.view(bfloat16) if where == "push" else bits}, final=True)
+    with client.pull_view(name, 0) as shown:
+        for sums in (shown["w"], client.pull(name, 0)["w"]):
+            assert sums.dtype.name == "bfloat16" and sums.tobytes() == bits.tobytes()
+    assert client.buffer(2, bfloat16).dtype.name == "bfloat16"
+
+
 def test_each_dtype_and_those_that_widen(client, name):
     values = {"f32": np.float32([1.5, -2]), "f64": np.float64([1e300, 3]),
               "f16": np.float16([0.5, 2]), "bf16": np.uint16([0x3f80, 0x4000]),

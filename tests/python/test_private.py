@@ -55,6 +55,8 @@ def test_the_insides_of_tensors_and_modules():
     assert _private.own_buffers(inner)["cache"] is inner.cache
     assert _private.unsaved_buffers(inner) == {"cache"}
     assert _private.version_of(inner.cache) < _private.version_of(inner.cache.add_(1))
+    inner.bias.register_post_accumulate_grad_hook(print)
+    assert [_private.hooks_after_gradient(one) for one in inner.parameters()] == [0, 1]
     assert _private.leaves_of([1, {"a": (2, 3)}]) == [1, 2, 3]
     DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["0.bias"])
     assert list(_private.ignored_by_ddp(model)) == ["0.bias"]

@@ -17,6 +17,7 @@ import server  # noqa: E402
 from conftest import die_with_the_tests  # noqa: E402
 from machines import Failure, die, weights_of  # noqa: E402
 from starts import assert_same, start  # noqa: E402
+from torch.nn.utils import prune  # noqa: E402
 
 import gradfold  # noqa: E402
 from gradfold.torch import log, steps  # noqa: E402
@@ -344,6 +345,38 @@ def test_a_state_that_cannot_be_stored_ends_no_training(address, name):
                 (address, range(3), "cannot save or send a range")]:
             found = start(where, name, 1, simple, more={"variable": more})
             assert len(re.findall(f"cannot store the state .*{why}.* goes on", found.said)) == 1
+
+
+class Layers(nn.Sequential):
+    pass
+
+
+def changing(again, dies=None):
+    """Prunes a layer, and changes attributes: two modules begin with one tensor."""
+    torch.manual_seed(0)
+    model = Layers(nn.Linear(3, 3), nn.Linear(3, 1))
+    model[0].scale = model[1].scale = torch.ones(())
+    model.size, model._cache = 0, None
+    opt = torch.optim.SGD(model.parameters(), 0.1)
+    for step in steps(8, model, opt, every=2):
+        if step == dies and not again:
+            die()
+        if step == 5:
+            prune.random_unstructured(model[0], "weight", 0.5)
+        if model.size == 0:
+            model.size, model._cache = 3, torch.ones(3)
+        model[0].scale, model[1].scale = model[0].scale * 0.9, model[1].scale * 0.8
+        opt.zero_grad()
+        (model(model._cache * model[0].scale) * model[1].scale).square().sum().backward()
+        opt.step()
+    return weights_of(model)
+
+
+@launched
+def test_a_new_start_gets_attributes_and_repeats_a_pruning(address, name):
+    found = start(address, name, 1, changing, dies=7)
+    assert_same(found, start(address, None, 1, changing))
+    assert "continues in step 4" in found.said and "the loop has added or removed" in found.said
 
 
 def crowded(again):

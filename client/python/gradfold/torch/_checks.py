@@ -6,7 +6,8 @@ table, so that all reach the same conclusion. A row has these columns:
 0  the step, the learning rates and the other options of the optimizer
 1  a part of the weights, frozen ones included: another part in each step, and all in 256 steps
 2  a part of the worker's own gradients; 0: they are zero
-3  numbers that the optimizer adds
+3  the objects in stateful: see _stateful.py
+4  numbers that the optimizer adds
 """
 
 import zlib
@@ -21,9 +22,10 @@ from .._job import Node
 from .._log import warn
 from ._shards import is_opaque
 from ._state import integers
+from ._stateful import Stateful
 from ._training import Training
 
-_HASHES = 3
+_HASHES = 4
 _PARTS = 256
 _PART_MIN = 1 << 14  # the least number of elements that one step compares
 _EQUAL_STEPS = 4  # so many steps with equal gradients are no coincidence
@@ -86,6 +88,8 @@ class Checks:
         self._parts = _divide(self._trained)
         self._frozen: List[List[Piece]] = [[]]
         self._frozen_count = 0  # the number of parameters in `_frozen`; the program may add some
+        # A micro-batch may be computed twice, and must then have the same row.
+        self._stateful = Stateful(training.stateful if who == "worker" else None)
         self._equal_steps = 0
         self._is_new = True  # this process has not been compared yet
         self._warned = False
@@ -103,7 +107,8 @@ class Checks:
 
     def row(self) -> List[int]:
         """The row of this worker, before its gradients are replaced by means."""
-        return [self._training.settings(), self._weights(), self._gradients()]
+        return [self._training.settings(), self._weights(), self._gradients(),
+                self._stateful.hash(self._training.round)]
 
     def _weights(self) -> int:
         frozen: Mapping[str, torch.Tensor] = self._training.model.frozen
@@ -133,6 +138,7 @@ class Checks:
             warn(f"a process of job '{job}' has other weights or options; it stops")
         self._is_new = False
         self._compare_gradients([other[2] for other in table], job)
+        self._stateful.compare([other[3] for other in table], job)
 
     def _difference(self, same_settings: bool) -> str:
         buffers = self._training.buffers.names_set

@@ -89,6 +89,7 @@ class DiLoCo:
 
     is_open = _has_stepped = False
 
+    @not_compiled
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
                  address: Optional[str] = None, *,
                  job: Optional[str] = None, rounds: Optional[int] = None, sync_every: int = 100,
@@ -156,6 +157,7 @@ class DiLoCo:
                      options, None if i else self._scalars, None if i else self._training)
             for i, part in enumerate(self._parts)]
 
+    @not_compiled
     def __enter__(self) -> "DiLoCo":
         claim(self._model.module, self)
         self._lead(self._join)
@@ -255,6 +257,7 @@ class DiLoCo:
             for fragment in self._fragments:
                 fragment.leave()
 
+    @not_compiled
     def __exit__(self, failure: Optional[type], *_: Any) -> None:
         self._restore()
         self.is_open = False

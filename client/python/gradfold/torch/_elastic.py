@@ -87,6 +87,7 @@ class ElasticOptimizer(WrappedOptimizer):
     from one micro-batch to the next, such as the hidden state of an RNN, would not be.
     """
 
+    @not_compiled
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
                  address: Optional[str] = None, *,
                  job: Optional[str] = None, micro_batches: int, stateful: Iterable[Any] = (),
@@ -390,6 +391,7 @@ class ElasticOptimizer(WrappedOptimizer):
         self.round += 1
         self._training.after_step()
 
+    @not_compiled
     def close(self, complete: bool = True) -> None:
         """Leaves the training. The server keeps its state."""
         self.is_open = False

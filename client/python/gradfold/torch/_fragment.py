@@ -545,7 +545,9 @@ class Fragment:
                 self._surroundings.finish()  # a new worker may wait for this version
                 surroundings = self._training.surroundings()
                 del surroundings["buffers"]  # buffers never change, and masks can be large
-                self._surroundings.store(number, pieces(surroundings))
+                if not (data := self._training.packed(surroundings)):
+                    return None
+                self._surroundings.store(number, data)
             if number % self._options.state_every == 0 and not self.done:
                 self._states.finish()  # without this version, new workers may find only old ones
                 self._states.store(number, self._pieces())

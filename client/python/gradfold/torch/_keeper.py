@@ -81,6 +81,7 @@ class Keeper:
     continues: a state was loaded, and the loop goes on from it
     ranks_before: the number of ranks that wrote the state;  is_own: this rank is one of them"""
 
+    @not_compiled
     def __init__(self, things: Iterable[Any], total: Optional[int], every: Optional[int]):
         if _open:
             raise RuntimeError(

@@ -277,7 +277,5 @@ def put_mean(parameter: torch.Tensor, mean: torch.Tensor, weight: int, expected:
         parameter.grad = kept.copy_(mean)
     elif parameter.device == mean.device and parameter.is_contiguous():
         parameter.grad = mean
-    elif parameter.grad is not None and parameter.grad.stride() == parameter.stride():
-        parameter.grad.copy_(mean)
-    else:  # fused optimizers need the strides of the parameter
+    else:  # Two gradients may share memory. Fused optimizers need the strides of the parameter.
         parameter.grad = torch.empty_like(parameter).copy_(mean)

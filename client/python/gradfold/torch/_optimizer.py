@@ -106,6 +106,7 @@ class DistributedOptimizer(WrappedOptimizer):
     between workers. For these, write a DDP program and start it with `gradfold run`.
     """
 
+    @not_compiled
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
                  address: Optional[str] = None, *,
                  rank: Optional[int] = None, world_size: Optional[int] = None,
@@ -432,6 +433,7 @@ class DistributedOptimizer(WrappedOptimizer):
         return (f"DistributedOptimizer(job={self._job!r}, rank={self.rank}, "
                 f"world_size={self.world_size}, {self._inner!r})")
 
+    @not_compiled
     def close(self, complete: bool = True) -> None:
         """Leaves the training. complete: the training is at its end, and the next one under this
         name begins anew; False: it can be continued."""

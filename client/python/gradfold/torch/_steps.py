@@ -24,12 +24,15 @@ def steps(total: int, *stateful: Any, every: Optional[int] = None) -> Iterable[i
     generators or with a stored loader. Call iter(loader) after steps(). All ranks must make this
     call. A step can be any unit of work, such as an epoch.
 
+    What the loop changes in attributes of a model is stored: numbers, and lists, arrays and tensors
+    up to 1 MB. Names that begin with "_" are left out. Tensors come back on their devices.
+
     Each loop of a program has its own state. In a new start, a loop that has ended yields nothing,
     and loads its last state. Without `gradfold run`, the result is range(total).
 
-    Raises TypeError for an object without a state, and ValueError if the stored state is of another
-    model or training. The loop raises RuntimeError if the replicas of DDP differ by more than
-    rounding. A state that cannot be stored is only a warning.
+    Raises TypeError for an object without a state and for a model on XLA, and ValueError if the
+    stored state is of another model or training. The loop raises RuntimeError if the replicas of
+    DDP differ by more than rounding. A state that cannot be stored is only a warning.
     """
     numbers = range(total)
     check(stateful)
