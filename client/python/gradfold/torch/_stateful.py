@@ -27,7 +27,8 @@ class Stateful:
 
     def hash(self, step: int) -> int:
         """The hash of the samples of the step before, or 0 if there are none."""
-        if self._things is not None and step and not step & (step - 1) and step not in self._samples:
+        is_due = step > 0 and step & (step - 1) == 0 and step not in self._samples
+        if is_due and self._things is not None:
             self._samples[step] = self._sample()
         if step - 1 not in self._samples:
             return 0

@@ -8,6 +8,7 @@ from typing import Any, Set
 import torch
 
 _SECONDS = 10.0  # the longest time from SIGTERM to the end of the process
+_autograd: Any = torch.autograd  # the types of PyTorch 1.13 lack the setting of its threads
 
 
 class StopSignal:
@@ -56,15 +57,15 @@ class MainThread:
     def use(self, owner: int) -> None:
         """owner: a number for release(). Does nothing in PyTorch 1, which has no such setting."""
         if threading.current_thread() is threading.main_thread() and (
-                self._owners or getattr(torch.autograd, "is_multithreading_enabled", bool)()):
+                self._owners or getattr(_autograd, "is_multithreading_enabled", bool)()):
             self._owners.add(owner)
-            torch.autograd.set_multithreading_enabled(False)
+            _autograd.set_multithreading_enabled(False)
 
     def release(self, owner: int) -> None:
         if owner in self._owners:
             self._owners.remove(owner)
             if threading.current_thread() is threading.main_thread():
-                torch.autograd.set_multithreading_enabled(not self._owners)
+                _autograd.set_multithreading_enabled(not self._owners)
 
 
 stop_signal, main_thread = StopSignal(), MainThread()
