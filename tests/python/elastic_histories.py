@@ -10,7 +10,6 @@ import os
 import random
 import sys
 import time
-import zlib
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path[:0] = [os.path.join(HERE, "../../client/python")]
@@ -64,11 +63,12 @@ def train(address, job, result, delay):
 def train_alone(result):
     """Trains in one process, which computes the exact mean itself."""
     model, opt, schedule = make()
+    first = gradfold.torch._generators.fingerprint([])
     for step in range(STEPS):
         totals = [torch.zeros_like(p, dtype=torch.float64) for p in model.parameters()]
         for j in range(MICRO_BATCHES):
             opt.zero_grad(set_to_none=True)
-            torch.manual_seed(zlib.crc32(f"{step} {j}".encode()))
+            torch.manual_seed((first + step * (MICRO_BATCHES + 1) + j) % 2**32)
             loss_of(model, step, j).backward()
             for total, p in zip(totals, model.parameters()):
                 total += p.grad

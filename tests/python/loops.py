@@ -8,22 +8,25 @@ import torch
 from server import SCALE
 
 import gradfold.torch as gt
-from gradfold.torch import _seeds
+from gradfold.torch import _generators
 from gradfold.torch._parts import Parts
 
 KINDS = ("DistributedOptimizer", "ElasticOptimizer", "DiLoCo")
-draw = random.SystemRandom()  # ElasticOptimizer sets the seeds of the process
+draw = random.SystemRandom()  # tests set the seeds of the process
 building = threading.Lock()  # threads share the generator of random numbers
 _worker = threading.local()  # `reach` of the thread's Pace, if run_workers() has started the thread
 
 
-def _seed_between_builds(number, seed=_seeds.seed):
-    """The optimizers set the seed in each step, also while another thread builds its model."""
-    with building:
-        seed(number)
+def _between_builds(change):
+    """The optimizers set generators in each step, also while another thread builds its model."""
+    def locked(*arguments):
+        with building:
+            change(*arguments)
+    return locked
 
 
-_seeds.seed = _seed_between_builds
+_generators._seed = _between_builds(_generators._seed)
+_generators.set_process_state = _between_builds(_generators.set_process_state)
 
 
 def build(make, seed=0):

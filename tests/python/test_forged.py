@@ -194,7 +194,8 @@ def test_parts_without_a_number_are_ignored(client, address, name, kind):
     train_small(kind, address, name)
 
 
-@pytest.mark.parametrize("key, size", [("agreement", 0), ("member/1", 8), ("member/1", 801)])
+@pytest.mark.parametrize("key, size", [("run/agreement", 0), ("run/member/1", 8),
+                                       ("run/member/1", 801), ("run/end/1", 8)])
 def test_the_keys_of_the_rendezvous_must_have_their_numbers(client, address, name, key, size):
     client.put(client.create_job(Parts(name).rendezvous, [], 1), key, bytes(size))
     with pytest.raises(gradfold.ProtocolError, match="did not make the keys of its part"):

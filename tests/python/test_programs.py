@@ -1,4 +1,4 @@
-# Tests _seeds.py, _stop.py.
+# Tests _stop.py.
 """Programs that draw random numbers, and programs whose workers are all killed."""
 
 import os

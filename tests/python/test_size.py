@@ -157,8 +157,8 @@ def test_the_small_parts_of_a_training_fit_their_reservation(client, name, worke
     left = client.ping().memory_left
     rendezvous.poll(Member(False, 0, 0, 0))  # creates the part
     for rank in range(2 * workers):  # each worker was started twice
-        client.put(parts.rendezvous, f"member/{2**62 + rank}", bytes(72))
-    client.put(parts.rendezvous, "agreement", bytes(32 + 8 * workers))
+        client.put(parts.rendezvous, f"run/member/{2**62 + rank}", bytes(80))
+    client.put(parts.rendezvous, "run/agreement", bytes(32 + 8 * workers))
     for number in range(4):  # the two barriers of this run, and those of the run before
         client.create_job(parts.left[number], [gradfold.Node("", (), "i64")], workers,
                           retain_rounds=1, helper=True, durability="memory")

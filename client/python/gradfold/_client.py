@@ -494,13 +494,27 @@ class Client:
         if not hasattr(writer, "number"):
             writer.number, writer.sequence = int.from_bytes(os.urandom(8), "little"), 0
         writer.sequence += 1
+        return self._run(self.put_async(
+            job, key, value, if_version=if_version, lease=lease, exact=exact, timeout=timeout,
+            writer=writer.number, sequence=writer.sequence))
+
+    def put_async(self, job: AnyJob, key: str, value: Optional[bytes], *,
+                  if_version: Optional[int] = None, lease: Optional[float] = None,
+                  exact: bool = False, timeout: Optional[float] = None, writer: int = 0,
+                  sequence: int = 0) -> Operation[int]:
+        """Starts a put and returns at once. `.wait()` returns the result.
+
+        writer, sequence: for frequent puts, because the server remembers each writer. A writer is a
+                          random number. It makes one put at a time, each with a higher sequence.
+                          0: a new writer"""
         data = None if value is None else memoryview(value).tobytes()
         arguments = gf_put_args(
             ctypes.sizeof(gf_put_args), **_place_of_keys(job), key=key_bytes(key), value=data,
             bytes=len(data or b""), exact=exact, conditional=if_version is not None,
             if_version=unsigned("if_version", if_version or 0, 64), lease_ms=milliseconds(lease),
-            writer=writer.number, sequence=writer.sequence, timeout_ms=milliseconds(timeout))
-        return self._run(Put(self._guard, other=(lib.gf_put_submit, arguments)))
+            writer=unsigned("writer", writer, 64), sequence=unsigned("sequence", sequence, 64),
+            timeout_ms=milliseconds(timeout))
+        return Put(self._guard, other=(lib.gf_put_submit, arguments))
 
     def read(self, job: AnyJob, prefix: str = "", *, exact: bool = False,
              after_version: Optional[int] = None, wait: float = 0.0, values: bool = True,

@@ -8,7 +8,6 @@ from .torch._generators import Epoch
 from .torch._keeper import Keeper, check_interval, is_launched
 from .torch._loop import Agreed, Loop, require_rounds
 from .torch._objects import check
-from .torch._seeds import Shuffles
 
 __all__ = ["batches", "resume"]
 
@@ -114,7 +113,7 @@ def batches(accelerator: Any, loader: Any, *, epochs: int = 1, max_steps: Option
     if options.get("job") in jobs:
         raise ValueError("batches() yields the batches of a whole training: pass `epochs` instead "
                          "of calling it for each epoch. A new training needs a new job name")
-    size, shuffles = accelerator.gradient_accumulation_steps, Shuffles()
+    size = accelerator.gradient_accumulation_steps
     steps = math.ceil(len(loader) / size)
     repeats = any(scheduler.step_with_optimizer and not scheduler.split_batches
                   for scheduler in accelerator._schedulers)
@@ -131,7 +130,7 @@ def batches(accelerator: Any, loader: Any, *, epochs: int = 1, max_steps: Option
             rest = accelerator.skip_first_batches(loader, made * size) if made else loader
             loader.set_epoch(epoch)
             rest.set_epoch(epoch)
-            shuffles.begin(epoch, [loader])
+            loop.begin_epoch(epoch, [loader])
             accelerator.step = 0
             for i, batch in enumerate(rest, made * size):
                 if i % size == 0:

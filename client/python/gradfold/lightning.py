@@ -14,7 +14,6 @@ from .torch import log
 from .torch._generators import Epoch
 from .torch._keeper import Keeper, check_interval, is_launched
 from .torch._loop import Loop, require_rounds
-from .torch._seeds import Shuffles
 
 __all__ = ["GradfoldCallback", "Resume"]
 
@@ -169,7 +168,7 @@ class GradfoldCallback(_Callback):  # type: ignore[misc]
 
     def __init__(self, **options: Any):
         require_rounds(options, "gradfold.lightning.Resume()")
-        self._options, self._shuffles = options, Shuffles()
+        self._options = options
         self._loop: Optional[Loop] = None
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
@@ -217,7 +216,9 @@ class GradfoldCallback(_Callback):  # type: ignore[misc]
         loop.on_run_start = on_run_start
 
     def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
-        self._shuffles.begin(trainer.current_epoch, trainer.fit_loop._combined_loader.flattened)
+        if self._loop:
+            self._loop.begin_epoch(trainer.current_epoch,
+                                   trainer.fit_loop._combined_loader.flattened)
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, index: int) -> None:
         if (self._size, self._batches) != (trainer.accumulate_grad_batches,

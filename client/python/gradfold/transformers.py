@@ -188,11 +188,12 @@ class GradfoldCallback(_Callback):  # type: ignore[misc]
         epochs, steps = divmod(self._first, arguments["num_update_steps_per_epoch"])
         if self._first > 0:
             arguments.update(
-                resume_from_checkpoint=os.devnull,  # random numbers depend on the step alone
+                resume_from_checkpoint=arguments["resume_from_checkpoint"] or os.devnull,
                 steps_trained_in_current_epoch=steps * trainer.args.gradient_accumulation_steps,
                 epochs_trained=epochs)
         try:
             if arguments["epoch"] >= epochs and not self._loop.done:
+                self._loop.begin_epoch(arguments["epoch"], [arguments["train_dataloader"]])
                 self._plain[0](**arguments)
             trainer.control.should_training_stop |= self._loop.done
         except BaseException:

@@ -1,6 +1,7 @@
 """DiLoCo: counts the steps of an optimizer, and lets fragments exchange weights (_fragment.py)."""
 
 import heapq
+import sys
 import time
 from typing import Any, Callable, Dict, Iterable, List, Mapping, Optional, Tuple
 
@@ -9,10 +10,13 @@ import torch
 from .. import errors
 from .._log import warn
 from ._accumulation import ignores_step
+from ._draws import Draws
+from ._ends import Kind, reason_of
 from ._fragment import WIRE, Fragment, LocalWeights, Options
+from ._generators import Drawn
 from ._group import Group, everywhere, has_peers
 from ._joined import OneOrMore, as_one, replace_step
-from ._launcher import local_processes, open_job_name
+from ._launcher import given_rank, local_processes, open_job_name
 from ._local import check_default, choose_server
 from ._model import Model, Slot, claim
 from ._positions import Positions
@@ -23,6 +27,7 @@ from ._training import Training, check_options
 # Rounds between two stored states, which have 12 bytes for a parameter. The sums of these rounds
 # have at least 16 bytes. So states add less than a tenth to the traffic of four workers.
 _STATE_EVERY = {"f32": 4, "bf16": 8, "int8": 16, "int4": 32}
+_DRAWS_SECONDS = 86400.0  # for so long, the server keeps the generators of a worker that has gone
 _STRANGE_STEPS = 3  # so many changes of the weights by others are no coincidence
 
 
@@ -58,7 +63,9 @@ class DiLoCo:
                     frozen, as with LoRA, it is 0.5 from the start.
     wire:           dtype of the exchanged changes: "f32", "bf16", "int8" or "int4". What rounding
                     takes away is sent in the next round.
-    min_workers:    a round needs so many workers. The server reserves memory for so many, and for
+    min_workers:    a round needs so many workers. If the block of a worker ends early, and too few
+                    are left, the others raise RuntimeError. After an exception, they wait.
+                    The server reserves memory for so many, and for
                     at least 4. Further workers wait with a warning while the server is full.
     grace:          seconds for which a round waits for a worker that was in the round before;
                     the first round always lasts so long if min_workers is 1
@@ -71,6 +78,10 @@ class DiLoCo:
 
     At the end of the block, the model has the common weights. Steps since the last exchange are
     lost, unless there was none: then the model keeps its own weights, and a warning says so.
+
+    **Random numbers.** The program draws the numbers that it draws without gradfold. A worker that
+    starts with the seed and the launcher's rank of an earlier one goes on with its generators, as
+    they were at its last exchange. Set seeds before you create the DiLoCo.
 
     **If all machines and the server stop,** a checkpoint needs the state of DiLoCo, too:
 
@@ -86,6 +97,7 @@ class DiLoCo:
     """
 
     is_open = _has_stepped = False
+    in_loop = False  # a Loop tells when steps begin
 
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
                  address: Optional[str] = None, *,
@@ -118,6 +130,7 @@ class DiLoCo:
                           outer_lr, outer_momentum, wire, min_workers, grace, state_every)
         self._training = Training(self._model, optimizer, stateful)
         self._scalars = Scalars(7)  # the eighth scalar of a push is its weight
+        self.draws = Draws(self.group, Drawn(self._training.devices))
         self._positions = Positions(optimizer)
         self._parts = [LocalWeights(self.group, slots, self._positions)
                        for slots in _divide(self._model.slots, fragments)]
@@ -153,10 +166,13 @@ class DiLoCo:
             Fragment(servers, i, part, [self._model.nodes[slot.node] for slot in part.slots],
                      options, None if i else self._scalars, None if i else self._training)
             for i, part in enumerate(self._parts)]
+        first, name = self._fragments[0], f"{given_rank()}.{self._training.seed}"
+        self.draws.connect(servers.client, lambda: first._part, name, _DRAWS_SECONDS)
 
     def __enter__(self) -> "DiLoCo":
         claim(self._model.module, self)
         self._lead(self._join)
+        self.draws.begin()
         self._restore = replace_step(self._last, self._step)
         self._known = self._model.versions()  # the versions after the optimizer's last step
         self._seen, self._strange = (self._known, 0), 0
@@ -176,6 +192,8 @@ class DiLoCo:
         self._servers.check_list()  # others may have started at the same time
         for fragment in self._fragments:  # only now, because the sums of all fragments come first
             fragment.reserve()
+        if record := self.draws.find((self._fragments[0].common.round, 1)):
+            self.draws.load(record)
         found = self._fragments[0].found
         warn_of_earlier_run(found, found.open_round and self.round, "rounds")
         if found.open_round and self._training.lacks_scheduler:
@@ -242,6 +260,8 @@ class DiLoCo:
         """Without overlap, a worker pushes all fragments before it waits for one. Otherwise two
         workers could wait for each other at different fragments."""
         due = [fragment.is_due(self._clock()) for fragment in self._fragments]
+        if due[0]:
+            self._note_generators(self._fragments[0].common.round + 1)
         for fragment, is_due in zip(self._fragments, due):
             fragment.after_step(is_due if self._overlap else any(due))
         for fragment in self._fragments:
@@ -249,6 +269,10 @@ class DiLoCo:
         if all(fragment.done for fragment in self._fragments):
             for fragment in self._fragments:
                 fragment.leave()
+
+    @everywhere
+    def _note_generators(self, next_round: int) -> None:
+        self.draws.note((next_round, 0), self.in_loop, is_exchange=True)
 
     def __exit__(self, failure: Optional[type], *_: Any) -> None:
         self._restore()
@@ -271,6 +295,10 @@ class DiLoCo:
             fragment.close(keep=changed)
 
     def _disconnect(self, failure: Optional[type]) -> None:
+        reason = failure and sys.exc_info()[1]
+        for fragment in self._fragments:
+            fragment.depart(Kind.PAUSE if failure else Kind.COMPLETE, reason_of(reason) if reason
+                            else f"its program has left after {self.steps} steps")
         for fragment in self._fragments if failure is errors.NotFound else ():
             fragment.withdraw()
         self._servers.close()

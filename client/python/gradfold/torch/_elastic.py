@@ -19,8 +19,7 @@ import math
 import os
 import struct
 import weakref
-import zlib
-from typing import Any, Dict, Iterable, Iterator, List, Optional
+from typing import Any, ContextManager, Dict, Iterable, Iterator, List, Optional
 
 import numpy as np
 import torch
@@ -31,6 +30,7 @@ from .._log import warn
 from .._operation import Operation, PushResult
 from ._checks import Checks, read_table, table_node, write_row
 from ._exchange import Bucket
+from ._generators import Drawn, seeded
 from ._group import Group
 from ._joined import OneOrMore
 from ._launcher import open_job_name
@@ -39,9 +39,8 @@ from ._model import Model, claim, dense, host_array, put_mean
 from ._parts import Parts
 from ._patience import completes
 from ._reservation import Reservation, version_bytes
-from ._seeds import seed_everything
 from ._servers import Servers, draw, warn_of_earlier_run
-from ._state import pieces, size_of, unpack
+from ._state import Pieces, pieces, size_of, unpack
 from ._training import STATE, ROUND, Training
 from ._wrapped import WrappedOptimizer, whole_weight
 
@@ -80,10 +79,14 @@ class ElasticOptimizer(WrappedOptimizer):
     timeout:       seconds without an answer of the server until an error is raised
     connect:       options of gradfold.Client
 
-    `batch(step, j)` must depend on its two arguments only. `mine()` seeds the random numbers of
-    PyTorch, NumPy and Python for each micro-batch, and again before it ends. So dropout, and noise
-    that the program adds to the gradients, are the same on every process. What the program carries
-    from one micro-batch to the next, such as the hidden state of an RNN, would not be.
+    `batch(step, j)` must depend on its two arguments only. What the program carries from one
+    micro-batch to the next, such as the hidden state of an RNN, would differ between processes.
+
+    **Random numbers.** Each micro-batch and each step() has numbers of its own, which are the same
+    in every process. They come from PyTorch, NumPy and Python as usual, and depend on the seed of
+    PyTorch in the first process. Elsewhere, the program draws what it draws without gradfold, and a
+    process that starts later goes on with these numbers. So noise that the program adds to `.grad`
+    needs the same seed in all processes.
     """
 
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
@@ -105,6 +108,8 @@ class ElasticOptimizer(WrappedOptimizer):
         self._training = Training(self._model, self._inner, stateful)
         self._checks = Checks(self._training, "micro-batch")
         self._buffers = self._training.buffers
+        self._drawn = Drawn(self._training.devices)
+        self._random = self._drawn.state()  # the generators when the step began
         nodes = [*self._model.nodes, *self._buffers.nodes]
         self._check_node = len(nodes)
         self._means: Dict[int, int] = {}  # the addresses of the last means
@@ -151,15 +156,17 @@ class ElasticOptimizer(WrappedOptimizer):
 
     def _join(self) -> None:
         """Loads the newest state. The first process stores its own state."""
-        version, data = self._states.first(lambda: pieces(self._training.state(first=self.round)))
+        version, data = self._states.first(lambda: self._pieces(self.round))
         while version < self._client.describe(self._part).rounds[0].round:  # later sums are deleted
             version, data = self._states.next(version, self._part)
-        state = unpack(data, {**STATE, "first": int})
+        state = unpack(data, {**STATE, "first": int, "random": dict, "in_steps": bool})
         difference = self._training.difference(state)
         if difference:
             raise RuntimeError(f"this process cannot join job '{self._job}'{difference}. A new "
                                "training needs a new job name")
         self._training.load(state)
+        self._drawn.load(state["random"], later=state["in_steps"])
+        self._random = state["random"]
         self._first: int = state["first"]  # the step that is round 0 of the job
         found = self._client.describe(self._part)
         self._known = self._client.read(self._claims)[1]
@@ -170,18 +177,22 @@ class ElasticOptimizer(WrappedOptimizer):
         self._doubted = made if age > min(usual, self._patience) else -1
         warn_of_earlier_run(found, self._first + made if made > 0 else 0, "steps")
 
+    def _pieces(self, first: int) -> Pieces:
+        return pieces(self._training.state(first=first, random=self._random,
+                                           in_steps=self._in_step))
+
     def _store_state(self) -> None:
         """Stores the state before a step. The schedulers have made their last step at this time."""
         if self._training.stepped and not self._has_reserved:  # the optimizer has made its state
             self._has_reserved = True
-            size = size_of(pieces(self._training.state(first=self._first)))
+            size = size_of(self._pieces(self._first))
             # The newest state stays while the next one is written.
             self._reservation.wish(2 * version_bytes(size),
                                    f"store the states of job '{self._job}'")
         if self._job_round > 0 and self._job_round % self._state_every == 0 and \
                 self._training.is_exact():
             self._states.finish()
-            self._states.store(self._job_round, pieces(self._training.state(first=self._first)),
+            self._states.store(self._job_round, self._pieces(self._first),
                                min(self._patience, self._servers.timeout))
 
     @property
@@ -193,6 +204,8 @@ class ElasticOptimizer(WrappedOptimizer):
         """Yields the steps that are left until the training has made `total` steps."""
         self._end.detach()  # a process may leave early, while others go on
         while self.round < total:
+            self._drawn.resume()
+            self._random = self._drawn.state()
             yield from self._one_step()
             if self._behind:
                 self._behind = False
@@ -226,7 +239,11 @@ class ElasticOptimizer(WrappedOptimizer):
         except (errors.NotFound, errors.FutureRound) as error:
             self._fell_behind(error)
         self._averaged = True
-        seed_everything(zlib.crc32(str(self.round).encode()))
+
+    def _seeded(self, j: int) -> ContextManager[None]:
+        """No seed occurs twice in 2**32 micro-batches. step() counts as one more micro-batch."""
+        return seeded(self._training.seed + self.round * (self._micro_batches + 1) + j,
+                      self._training.devices(), everything=True)
 
     def _take_part(self) -> Iterator[int]:
         """Computes what no other process has claimed, and waits for the means."""
@@ -269,10 +286,10 @@ class ElasticOptimizer(WrappedOptimizer):
         """Yields a micro-batch, and starts to push its gradient."""
         self._clear()
         self._buffers.restore()
-        seed_everything(zlib.crc32(f"{self.round} {j}".encode()))
         versions, self.weight = self._model.versions(frozen=True), 1
         attributes = None if self._warned else self._model.attributes.now()
-        yield j
+        with self._seeded(j):
+            yield j
         self.weight = whole_weight(self.weight)
         self._model.check()
         self._model.refuse_changes(versions)
@@ -381,9 +398,12 @@ class ElasticOptimizer(WrappedOptimizer):
         self._averaged = False
         if self._behind:
             return
-        self._inner.step()
+        with self._seeded(self._micro_batches):
+            self._inner.step()
         self.round += 1
         self._training.after_step()
+        if not self._in_step:
+            self._random = self._drawn.state()
 
     def close(self, complete: bool = True) -> None:
         """Leaves the training. The server keeps its state."""

@@ -41,6 +41,7 @@ from .._arrays import NUMPY, Array, outline
 from .._blocks import FORMATS, Quantized, dequantize, quantize
 from .._job import Job, Node, Part
 from .._log import warn
+from ._ends import Departures, Kind
 from ._exchange import Bucket
 from ._group import Group, everywhere
 from ._model import Slot, tensor_of
@@ -204,6 +205,8 @@ class Fragment:
         self._states = servers.store(self._parts.states)
         self._surroundings = servers.store(self._parts.surroundings)
         self._reservation = Reservation(self._client, self._parts.reservation)
+        self._departures = Departures(servers, options.min_workers,
+                                      options.rounds is not None or not options.overlap)
         self._is_new = True  # this worker may have the surroundings of an earlier step
         self._was_refused = False  # the server has had no memory for a push of this worker
         self._stores = False  # it is the turn of this worker to store the state
@@ -375,6 +378,11 @@ class Fragment:
     def finish(self) -> None:
         """Waits until workers that come after the end can get the surroundings."""
         self._surroundings.finish()
+
+    def depart(self, kind: Kind, reason: str) -> None:
+        """Tells workers that may wait for this one."""
+        if not self.done:
+            self._departures.tell(self._part, self._number, kind, reason)
 
     def withdraw(self) -> None:
         """Deletes the states that this worker has stored last, because the job is lost."""
@@ -588,11 +596,14 @@ class Fragment:
 
     def collect(self, now: float) -> None:
         """Ends an exchange that is complete. Without overlap, waits for that."""
+        if self._exchange is not None:
+            self._departures.check(self._part, self._number)
         if self._exchange is None or self._options.overlap and self._exchange.is_alive():
             return
         patience = Patience(self._servers.timeout)
         while self._exchange.is_alive():
             self._exchange.join(0.1)
+            self._departures.check(self._part, self._number)
             patience.report(
                 f"round {self._newest.round} of job '{self._job}' has waited {patience.waited:.0f} "
                 f"s for other workers; it needs at least {self._options.min_workers}, and then "

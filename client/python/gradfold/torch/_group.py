@@ -58,6 +58,7 @@ def _wrappers_of(model: torch.nn.Module) -> List[DistributedDataParallel]:
 
 class Group:
     """module: the model without DDP; size: the number of processes; leads: True in the leader
+    place: the number of this process in the group, 0 in the leader
     wraps: True if the model has DDP or FSDP2; sharded: the modules of FSDP2"""
 
     def __init__(self, model: torch.nn.Module):
@@ -75,8 +76,9 @@ class Group:
         ranks = self._ranks()
         self.size, self.leads, self._leader = len(ranks), True, ranks[0]
         self._objects: List[Any] = []  # weak references from add(), alike in all processes
-        self._others_wait = False
+        self._others_wait, self.place = False, 0
         if self.size > 1:
+            self.place = ranks.index(dist.get_rank())
             self.leads = dist.get_rank() == self._leader
             some = {"use_local_synchronization": True} if self.size < dist.get_world_size() else {}
             self._gloo = dist.new_group(ranks, _TIMEOUT, "gloo", **some)
@@ -114,6 +116,18 @@ class Group:
         bounds = torch.tensor([number, -number], device="cpu")
         dist.all_reduce(bounds, dist.ReduceOp.MAX, self._gloo)
         return int(bounds.sum()) == 0
+
+    def gather(self, value: Any) -> List[Any]:
+        """Returns the values of all processes in the leader. They must be possible for pack()."""
+        if self.size == 1:
+            return [value]
+        data = torch.from_numpy(pack(value))
+        size = torch.tensor(len(data), device="cpu")
+        dist.all_reduce(size, dist.ReduceOp.MAX, self._gloo)
+        data = torch.cat([data, data.new_zeros(int(size) - len(data))])
+        found = [torch.empty_like(data) for _ in range(self.size)] if self.leads else None
+        dist.gather(data, found, self._leader, self._gloo)
+        return [unpack(one.numpy()) for one in found or ()]
 
     def add(self, owner: Any) -> "Group":
         """Adds an object that has methods with @everywhere."""

@@ -78,6 +78,11 @@ def is_on_one_machine(world_size: int) -> bool:
         _first("MASTER_ADDR") in ("localhost", "127.0.0.1"))
 
 
+def given_rank() -> str:
+    """The rank that any launcher has given to this process, or ""."""
+    return _first(*(names[0] for names in _variables(1))) or ""
+
+
 def run_name(world_size: int) -> Optional[str]:
     """The name that torchrun has given to all workers, and gives them again after a restart.
     Without a run id, it is that of the folder for their errors: FOLDER/attempt_0/RANK/error.json"""

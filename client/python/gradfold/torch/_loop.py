@@ -3,8 +3,11 @@
 1. The library has made its model, optimizer and schedulers, and has loaded its checkpoint.
 2. Loop joins the job. Its `step` then tells how many steps of its data the library must skip.
 3. The library keeps its own optimizer, whose step() is replaced until close().
-4. The library calls begin_step() before the first batch of a step, and end_step() after its
-   schedulers have made their step. It stops when `done` is True.
+4. The library calls begin_epoch() before it reads the data of an epoch, begin_step() before the
+   first batch of a step, and end_step() after its schedulers have made their step. It stops when
+   `done` is True.
+5. A restarted machine begins its epoch with the generators that the epoch began with, so that it
+   gets the same order of the data. Its first step gets the generators of the end of the last round.
 """
 
 import math
@@ -16,7 +19,8 @@ import torch
 
 from .._log import warn
 from ._diloco import DiLoCo
-from ._seeds import Seeds
+from ._generators import Epoch, generators_in, set_state, state_of
+from ._state import loading
 
 
 class Agreed:
@@ -66,6 +70,9 @@ class Loop:
         self._outer = outer = DiLoCo(optimizer, model, rounds=rounds, overlap=False, **options)
         made = math.ceil((step + 1) / period) - 1
         outer.begin_in_round(made)
+        self._epoch, self._round = Epoch(), -1  # the round of the last step that has begun
+        self._generators: Dict[str, Any] = {}  # those of the loaders
+        outer.in_loop, outer.draws.more = True, self._place
         outer.__enter__()
         self.step = max(step, math.floor(outer.round * period))
         lost = self.step - math.floor(outer.round * period)
@@ -79,9 +86,29 @@ class Loop:
     def done(self) -> bool:
         return self._outer.done
 
+    def _place(self) -> Dict[str, Any]:
+        return {"epoch": self._epoch.state_dict(),
+                "loaders": {path: state_of(one) for path, one in self._generators.items()}}
+
+    @loading()
+    def begin_epoch(self, number: int, loaders: List[Any]) -> None:
+        draws, self._generators = self._outer.draws, generators_in(loaders)
+        found, draws.found = draws.found, None
+        if found and found["epoch"]["number"] == number:
+            self._epoch.load_state_dict(found["epoch"])
+        elif found:
+            draws.resume()
+            for path in self._generators.keys() & found["loaders"].keys():
+                set_state(self._generators[path], found["loaders"][path])
+        self._epoch.begin(number, loaders, is_own=True)
+
     def begin_step(self) -> None:
-        self._steps = self._outer.steps
-        Seeds(0).begin(self.step)
+        outer = self._outer
+        self._steps = outer.steps
+        outer.draws.resume()
+        if self._round != outer.round:
+            self._round = outer.round
+            outer.draws.note((outer.round, 1), in_loop=True)
 
     def end_step(self) -> None:
         self.step += 1

@@ -12,7 +12,7 @@ from typing import Any, Dict, Iterable, List, Mapping, Optional
 
 import torch
 
-from ._generators import GENERATORS, process_state, set_process_state, set_state, state_of
+from ._generators import GENERATORS, devices_of, process_state, set_process_state, set_state, state_of
 from ._model import groups_of
 from ._ranks import Ranks
 from ._shards import is_opaque, is_sharded, local
@@ -112,6 +112,7 @@ class Objects:
         self._variables = {id(one): Variables(one) for one in self._of_kind(dict)}
         self._buffers = [Buffers(module) for module in self._modules]
         parameters = self._parameters()
+        self._devices = devices_of(parameters.values())
         self._frozen = {name: hashes(one) for name, one in _compared(parameters).items()}
         self.is_sharded = any(map(is_sharded, parameters.values())) or \
             any(map(_is_divided, self._optimizers))
@@ -213,7 +214,7 @@ class Objects:
             "gradients": {name: one.grad for name, one in parameters.items()},
             "trained": {name: one.requires_grad for name, one in parameters.items()},
             "modes": {name: part.training for name, part in self._modules.named_modules()},
-            "random": process_state()}, frozen)
+            "random": process_state(self._devices)}, frozen)
         return {**state, "frozen": {name: self._frozen[name] for name in frozen.values()}}
 
     def _state_of(self, thing: Any) -> Any:
@@ -287,7 +288,7 @@ class Objects:
 
     @loading()
     def load_generators(self, state: Mapping[str, Any]) -> None:
-        set_process_state(state["random"])
+        set_process_state(state["random"], self._devices)
         for thing, found in zip(self._things, state["things"]):
             if isinstance(thing, GENERATORS):
                 set_state(thing, found)

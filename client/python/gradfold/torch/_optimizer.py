@@ -1,5 +1,7 @@
 """DistributedOptimizer: an optimizer that uses the mean gradients of all workers."""
 
+import contextlib
+import sys
 import weakref
 import zlib
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Set, Tuple, cast
@@ -11,18 +13,21 @@ from .._log import warn
 from ..distributed._private import after_backward, leaves_of
 from ._accumulation import accumulates, ignores_step
 from ._checks import Checks
+from ._draws import Draws
 from ._exchange import Exchange
+from ._generators import Drawn, seeded
 from ._group import Group, everywhere
 from ._joined import OneOrMore
 from ._launcher import place_of, run_name
 from ._local import choose_server
 from ._model import Model, Slot, claim, put_mean
-from ._run import PROCEDURE, Run, open_runs
-from ._seeds import Seeds
+from ._run import PROCEDURE, Run
 from ._servers import Servers
 from ._shards import whole
 from ._training import Training
 from ._wrapped import WrappedOptimizer, whole_weight
+
+_LATE = 2**62  # a place in a step that is behind the beginning, however many exchanges were made
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -56,9 +61,14 @@ class DistributedOptimizer(WrappedOptimizer):
 
     **If a worker fails,** start it again with the same command. The other workers wait and send it
     their state. If all workers fail, start all of them again: the server has a state of the last
-    steps. After close(), or when opt.steps() has ended, the next training begins anew. If the
-    program uses other weights during a step, as in SAM or binary networks, or if it has several
-    gradfold optimizers, as for a GAN, it needs opt.steps().
+    steps. If the program uses other weights during a step, as in SAM or binary networks, or if it
+    has several gradfold optimizers, as for a GAN, it needs opt.steps().
+
+    **The end.** After close(), after opt.steps(), or when all programs have ended after the same
+    step, the next training begins anew. If a worker ends earlier than the others, or if gradfold
+    refuses it, the others raise RuntimeError with the reason. After an exception of its program,
+    they print the reason, and wait for its new start. Of several trainings in a row under one job
+    name, a restarted worker can join only the first.
 
     Copy the model, as a reference or for an average, before you create the optimizer. A restarted
     worker would otherwise copy the trained weights. To get equal copies, set the same seed on all
@@ -73,9 +83,11 @@ class DistributedOptimizer(WrappedOptimizer):
     **Batches of different size.** Set `opt.weight = len(batch)` before `backward()`. Then `.grad`
     is the mean over all samples, if each loss is a mean over its batch.
 
-    **Random numbers** of PyTorch begin anew in each step, from the program's seed and the step. So
-    a restarted worker draws the same ones. With an equal seed, which is PyTorch's default, all
-    workers draw the same: `torch.manual_seed(rank)` gives each its own data and dropout masks.
+    **Random numbers.** The program draws the numbers that it draws without gradfold. A restarted
+    worker goes on with the generators of PyTorch, its devices, NumPy and Python. Without
+    opt.steps(), set seeds before you create the optimizer. `torch.manual_seed(rank)` gives each
+    worker its own data and dropout masks. Only within step(), all workers draw equal numbers of
+    PyTorch, as stochastic rounding needs.
 
     **Data.** Choose it by the number that opt.steps() yields. `next(data)` would begin anew in a
     restarted worker, and so would other variables of the program, such as a hidden state. What the
@@ -122,15 +134,13 @@ class DistributedOptimizer(WrappedOptimizer):
         self._unused = False     # step() has not used the last means
         self._in_steps = False   # the program uses steps()
         self._has_state = False  # another worker made this step and sent its state
-        self._dropped = 0        # exchanges since the last step whose means were not used
         self._model = Model(self.group, self._inner, world_size)
         self._training = Training(self._model, self._inner, stateful)
         self._checks = Checks(self._training, "worker")
-        self._seeds = Seeds(self.group.lead(open_runs))
+        self._draws = Draws(self.group, Drawn(self._training.devices))
         self.group.lead(lambda: self._join(address, timeout, bucket_bytes, connect))
         self._loaded = self._model.versions() if self.round > 0 else []
-        if self.round > 0:
-            self._begin_step()
+        self._draws.begin()
         self._hooks = [self._watch_module(part) for part in self.group.sharded] or [
             self._watch(slot) for slot in self._model.slots]
         self.is_open = True
@@ -150,7 +160,7 @@ class DistributedOptimizer(WrappedOptimizer):
         alike = (PROCEDURE, self._exchange.nodes, bucket_bytes,
                  [(name, p.shape) for name, p in self._model.frozen.items()])
         self._run = Run(self._servers, rank, world_size, zlib.crc32(repr(alike).encode()),
-                        self._training, self._exchange)
+                        self._training, self._exchange, self._draws)
         self._run.join()
         self._end = weakref.finalize(self, self._run.end_forgotten)
         if self.group.size > 1:  # all processes get the leader's state, with its seed
@@ -268,17 +278,18 @@ class DistributedOptimizer(WrappedOptimizer):
         if self._is_local and self._passes > 0 and self.group.size > 1:
             raise RuntimeError("DDP has not averaged the gradients of this machine: make the last "
                                "backward pass of each step outside of no_sync()")
-        self._model.check()
         loaded, self._loaded = self._loaded, []
-        if loaded and loaded != self._model.versions():
-            raise RuntimeError(
-                f"the program has changed the weights after it joined job '{self._job}' in step "
-                f"{self.round}: load or initialize weights, and call train() of a schedule-free "
-                "optimizer, before you create the DistributedOptimizer")
+        with self._refusals():
+            self._model.check()
+            if loaded and loaded != self._model.versions():
+                raise RuntimeError(
+                    f"the program has changed the weights after it joined job '{self._job}' in "
+                    f"step {self.round}: load or initialize weights, and call train() of a "
+                    "schedule-free optimizer, before you create the DistributedOptimizer")
         if loaded and self.group.leads:
             advice = "next(data) and hidden states begin anew: choose data by the number of the " \
                 "step" if self._in_steps else "Does the loop of the program begin there, too? " \
-                "opt.steps() does"
+                "opt.steps() does, and also undoes seeds that were set since"
             warn(f"worker {self.rank} continues job '{self._job}' in step {self.round}. {advice}")
         self._training.before_exchange()
         checks = self._checks.row()
@@ -288,9 +299,19 @@ class DistributedOptimizer(WrappedOptimizer):
         for slot in self._model.slots if self._total_weight == 0 else ():
             slot.tensor.grad = self._kept.get(slot.node)
         gradients = whole(self._gradients()) if self.group.sharded else self._gradients()
+        self._note_generators(is_exchange=True)
         self._has_state = not self.group.lead(lambda: self._average(gradients, checks))
         self._averaged = self._unused = True
-        self._seeds.begin(self.round, self._dropped, -1)  # for noise that is added to the means
+
+    @contextlib.contextmanager
+    def _refusals(self) -> Iterator[None]:
+        """The other workers learn of an error in the block."""
+        try:
+            yield
+        except (RuntimeError, TypeError, ValueError) as error:
+            if self.group.leads:
+                self._run.refuse(error)
+            raise
 
     def _average(self, gradients: Dict[int, torch.Tensor], checks: List[int]) -> bool:
         """Returns False if another worker has made this step, and has sent its state."""
@@ -303,7 +324,8 @@ class DistributedOptimizer(WrappedOptimizer):
                 "as stateful=[scaler]") from error
         if results is None:
             return False
-        self._checks.compare(results.table, checks, self._job)
+        with self._refusals():
+            self._checks.compare(results.table, checks, self._job)
         for bucket in self._exchange.buckets:
             self._put_means([(s.node, self._exchange.means.get(s.node), results.weights[s.node])
                              for s in bucket.slots], results.weight)
@@ -344,10 +366,11 @@ class DistributedOptimizer(WrappedOptimizer):
         if not self._averaged:
             self.synchronize()
         if not self._has_state:
-            self._seeds.begin(self.round, self._dropped, common=self._training.seed)
-            self._inner.step()
+            with contextlib.nullcontext() if self.world_size == self.group.size == 1 else seeded(
+                    self._training.seed + self.round, self._training.devices(), everything=False):
+                self._inner.step()
             self.round += 1
-        self._unused, self._dropped, loaded = False, -1, self._has_state
+        self._unused, loaded = False, self._has_state
         self._next_round()
         self._training.after_step(loaded)
         self._begin_step()
@@ -374,21 +397,29 @@ class DistributedOptimizer(WrappedOptimizer):
                  "steps already. In a loop over epochs, this is right for epochs that are over, if "
                  "it has opt.steps((epoch + 1) * n)")
         while self.round < total:
-            self._begin_step()
+            self._draws.resume()
+            self._note_generators(begins_step=True)
             step = self.round
             yield from self._one_step()
             if self._unused and self.round == step:
                 self.round += 1
             self._unused = False
         if self.group.leads:
-            self._end.detach()
             self._run.forget()
 
     def _begin_step(self) -> None:
-        self._seeds.begin(self.round, self._dropped)
+        """Without steps(), a step begins when the means of the last one are used or dropped."""
+        if not self._in_step:
+            self._note_generators()
+
+    def _note_generators(self, begins_step: bool = False, is_exchange: bool = False) -> None:
+        """begins_step: of steps(), whose step a restarted worker repeats with all its exchanges"""
+        step, place = self._run.moment if self.group.leads else (0, 0)
+        place = 0 if begins_step else _LATE if self._in_step else place + is_exchange
+        self._draws.note((step, place), begins_step or self.group.leads and self._run.in_steps,
+                         is_exchange)
 
     def _next_round(self) -> None:
-        self._dropped += 1
         if not self._has_state and self.group.leads:
             self._run.next_round()
         self._start_round()
@@ -413,7 +444,5 @@ class DistributedOptimizer(WrappedOptimizer):
         if not self.group.leads:
             return
         self._end.detach()
-        if complete:
-            self._run.forget()
-        self._run.close()
+        self._run.close(complete, sys.exc_info()[1])
         self._servers.close()

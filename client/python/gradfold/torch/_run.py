@@ -18,10 +18,14 @@
    server deletes it earlier if a job needs the memory, unless it was stored on SIGTERM.
 8. A program may have several runs, such as two for a GAN. Their states are stored as one, because
    they must belong to the same moment: the beginning of an iteration of the program's loop.
+9. A program may also make several trainings in a row under one job name, as in cross-validation.
+   They are numbered. A worker joins only the training with its number, and loads only its states.
 """
 
+import collections
 import contextlib
 import math
+import sys
 import time
 from typing import Any, Callable, Dict, Iterable, List, Mapping, Optional, Sequence, Set, Tuple
 
@@ -31,6 +35,8 @@ import torch
 from .. import errors
 from .._job import Job, Node
 from .._log import warn
+from ._draws import RECORDS, Draws, Moment, Record
+from ._ends import Kind, reason_of
 from ._exchange import Exchange, Results
 from ._launcher import restart_advice
 from ._parts import Parts, Series
@@ -43,33 +49,40 @@ from ._stop import stop_signal
 from ._store import Store
 from ._training import STATE, Training
 
-PROCEDURE = 3  # version of the steps in _begin(); workers with different versions are refused
+PROCEDURE = 4  # version of the steps in _begin(); workers with different versions are refused
 _PATIENCE = 1.0  # seconds until a worker that waits joins the rendezvous
 _ANSWER_SECONDS = 2.0  # the timeout of the question who is missing
 _PROGRESS_SECONDS = 2.0  # the time between two questions about the progress of other workers
 _STORE_COST = 0.01  # the part of the time that storing states may take
 _MEMBER_BYTES = 1 << 15  # the server's lists for one worker, in the rendezvous and in barriers
+_RECORD_BYTES = 1 << 15  # the generators of one process
 _STATE = {**STATE, "exchanges": int}  # the form of a state, for unpack()
+_STORED = {**_STATE, "training": int, "random": list}
 _open: List["Run"] = []  # the runs of this process
 _loaded: Dict[str, Any] = {}  # states of further jobs that the first run of this process has found
 _begun: Set[str] = set()  # jobs that this process has trained
-
-
-def open_runs() -> int:
-    """The number of runs of this process that are not closed."""
-    return len(_open)
+_trainings: Dict[Any, int] = collections.Counter()  # for each job and rank: those that have begun
 
 
 class Run:
     """The part of one worker in the runs of a job. model: a hash that all workers must share"""
 
     def __init__(self, servers: Servers, rank: int, world_size: int, model: int,
-                 training: Training, exchange: Exchange):
+                 training: Training, exchange: Exchange, draws: Draws):
         self._servers, self._client, self._job = servers, servers.client, servers.job
         self._rank, self._world_size = rank, world_size
         self._training, self._exchange, self._parts = training, exchange, Parts(self._job)
         self._name = f"worker {rank} of job '{self._job}'"
-        self._rendezvous = Rendezvous(self._client, self._job, rank, world_size, model)
+        self._place = self._job, rank, world_size
+        self._ordinal = _trainings[self._place]
+        self._rendezvous = Rendezvous(self._client, self._job, rank, world_size, model,
+                                      self._ordinal)
+        part, self._draws = self._parts.rendezvous, draws
+        draws.connect(self._client, lambda: part, rank)
+        self._record: Optional[Record] = None  # the generators with which this worker continues
+        self._offered: List[Optional[Record]] = []  # the generators of all in a loaded state
+        self._has_told = False  # the other workers know of a refusal
+        self._is_exchanging = self._has_means = False  # the program is in this part of a step
         self._sent = Store(self._client, self._parts.sent, servers.timeout, self._beat, "memory")
         self._states = servers.store(self._parts.states)
         self._states.expendable = True
@@ -92,7 +105,11 @@ class Run:
         if agreement and agreement.source == 0 and stored:
             warn(stored)
         self._begin(agreement)
+        self._draws.clear()
+        if self._record:
+            self._draws.load(self._record)
         _begun.add(self._job)
+        _trainings[self._place] = self._ordinal + 1
         others = [run._together for run in _open if run._rank == self._rank]
         if others and not any(run._training.stepped for run in others[-1]):
             self._together = others[-1]  # both trainings belong to one loop
@@ -104,6 +121,10 @@ class Run:
                  scalars: Mapping[str, float]) -> Optional[Results]:
         """Returns Exchange.results(). Returns None if this worker was one step behind and has
         loaded the state of another worker."""
+        if self._has_told:
+            self._has_told = False
+            self._rendezvous.take_back()
+        self._is_exchanging = True
         self._reserve()
         self._store()
         while True:
@@ -116,6 +137,7 @@ class Run:
                 try:
                     results = self._exchange.results()
                     if results is not None:
+                        self._is_exchanging, self._has_means = False, True
                         return results
                 except (errors.NotFound, errors.FutureRound, errors.StaleRound) as error:
                     self._check_server(error)
@@ -124,6 +146,7 @@ class Run:
                     raise
                 self.leave()
             elif self._begin(agreement):
+                self._is_exchanging = False
                 return None
 
     def next_round(self) -> None:
@@ -134,7 +157,7 @@ class Run:
             self._parts.left.clear(self._client)
             self._parts.loaded.clear(self._client)
         self._exchange.next_round()
-        self._exchanges += 1
+        self._exchanges, self._has_means = self._exchanges + 1, False
         self._training.passes += 1
 
     @property
@@ -158,7 +181,38 @@ class Run:
             self._servers.end_job()
         self._store_at(min(self._next_state, time.monotonic()))  # the program may go on
 
-    def close(self) -> None:
+    @property
+    def moment(self) -> Moment:
+        """The beginning of the current step, for the records of generators."""
+        return self._training.round, 2 * self._exchanges
+
+    @property
+    def in_steps(self) -> bool:
+        """True if the program is in a loop over steps(), also that of another optimizer."""
+        return any(run._training.began for run in self._together)
+
+    def refuse(self, error: Exception) -> None:
+        """Tells the others that this worker cannot go on. They stop, too."""
+        self._tell(Kind.REFUSAL, reason_of(error))
+        self._has_told = True
+
+    def _tell(self, kind: Kind, reason: str) -> None:
+        if not self._has_told:
+            self._rendezvous.tell(kind, self._trains * (self._exchanges + self._has_means), reason)
+
+    def _end(self, complete: bool, failure: Optional[BaseException]) -> None:
+        if complete:
+            self._tell(Kind.COMPLETE, f"its program has ended after {self._training.round} steps")
+            return
+        self._tell(Kind.PAUSE, reason_of(failure) if failure else
+                   f"its program has left after {self._training.round} steps")
+        if _trainings[self._place] == self._ordinal + 1:  # this process may join again
+            _trainings[self._place] = self._ordinal
+
+    def close(self, complete: bool, failure: Optional[BaseException]) -> None:
+        self._end(complete, failure)
+        if complete:
+            self.forget()
         self._release()
         self._states.finish()
 
@@ -172,9 +226,11 @@ class Run:
             stop_signal.forget()
 
     def end_forgotten(self) -> None:
-        """Called when the program has forgotten the optimizer. The states stay, because nothing
-        tells whether the training is complete."""
+        """Called when the program has forgotten the optimizer. The states stay: the training is
+        complete only if all workers end in this way after the same step."""
+        failure = getattr(sys, "last_value", None)
         with contextlib.suppress(RuntimeError):  # in a forked child
+            self._end(not (failure or self._is_exchanging or stop_signal.may_have_come), failure)
             self._release()
             if self._rank == 0:
                 self._servers.end_forgotten_job(self._states)
@@ -187,11 +243,18 @@ class Run:
         counts more, because the program may have changed the settings."""
         if self._job in _begun:  # the next training of a program that makes several
             return ""
+        if self._rendezvous.is_complete():
+            self._parts.states.clear(self._client)
+            self._draws.clear(of_all=True)
+            _loaded.pop(self._job, None)
         found, difference = self._find_stored() if self._training.round == 0 else None, ""
         if found is not None:
             difference = self._training.difference(found)
+            if found["training"] != self._ordinal:
+                difference = f", but in training {found['training'] + 1} of its program"
             if not difference:
                 self._training.load(found)
+                self._offered = found["random"]
                 self._exchanges = found["exchanges"]
                 return (f"this training continues job '{self._job}' in step "
                         f"{self._training.round}. A new training needs a new job name")
@@ -208,7 +271,7 @@ class Run:
         if stored is not None:
             _loaded.update(unpack(stored[1], dict))
             states.append(_loaded.pop(self._job, None))
-        return max(states, key=lambda state: checked(state, _STATE)["exchanges"] if state else -1)
+        return max(states, key=lambda state: checked(state, _STORED)["exchanges"] if state else -1)
 
     def _store_at(self, when: float) -> None:
         for run in self._together:
@@ -245,7 +308,8 @@ class Run:
 
     def _needed(self, state_bytes: int) -> int:
         """The memory for a run or for a state that is sent, and for the rendezvous and barriers."""
-        return _MEMBER_BYTES * self._world_size + max(
+        records = (RECORDS + 1) * _RECORD_BYTES * self._draws.group.size
+        return (_MEMBER_BYTES + records) * self._world_size + max(
             run_bytes(self._exchange.nodes, self._world_size), version_bytes(state_bytes))
 
     def _store(self) -> None:
@@ -283,10 +347,16 @@ class Run:
         """Returns the states of all runs of this worker, and the number of this version."""
         runs = self._together
         return sum(run._exchanges for run in runs), pieces({
-            run._job: run._training.state(exchanges=run._exchanges) for run in runs})
+            run._job: run._training.state(exchanges=run._exchanges, training=run._ordinal,
+                                          random=run._draws.of_all(run.moment, run._world_size))
+            for run in runs})
 
     def _store_and_end(self) -> None:
         """Stores the states before the current step, and ends the process as SIGTERM does."""
+        self._store_last()
+        stop_signal.end()
+
+    def _store_last(self) -> None:
         if self._is_exact() and self._next_state < math.inf:
             states = self._together[0]._states
             with contextlib.suppress(errors.Error):
@@ -294,7 +364,6 @@ class Run:
                 # With reserve_bytes, this state does not count against the reservation for runs.
                 states.expendable, states.reserve_bytes = False, 1
                 states.write(*self._all_pieces())
-        stop_signal.end()
 
     # -- To the next run --------------------------------------------------------------------------
 
@@ -327,6 +396,9 @@ class Run:
             earlier = {self._number, *self._rendezvous.runs} - {0, agreement.run}
             self._number, self._server = agreement.run, agreement.server
             try:
+                if self._offered and agreement.source == self._rank:
+                    self._draws.offer(self._offered)
+                self._offered = []
                 own = self._state_to_send() if agreement.source == self._rank else []
                 new, size = self._pass_barrier(self._parts.left, earlier, size_of(own))
                 if new is None:  # all workers ask for the same, so that a refusal ends them all
@@ -422,9 +494,14 @@ class Run:
                            "several, and this one would begin with the first. Stop all workers, "
                            "and start all of them again")
             if problem:
-                raise RuntimeError(f"worker {self._rank} cannot join job '{self._job}'{problem}")
+                error = RuntimeError(f"worker {self._rank} cannot join job '{self._job}'{problem}")
+                self.refuse(error)
+                raise error
             self._training.load(found, behind)
             self._exchanges = found["exchanges"]
+        if not self._trains and self._training.round + self._exchanges > 0:
+            # A checkpoint can be older than all records.
+            self._record = self._draws.find(self.moment, agreement.source, self._exchanges == 0)
         self._trains = True
         return None
 
@@ -465,9 +542,15 @@ class Run:
         except errors.NotFound as error:
             self._check_server(error)
             return None
+        except RuntimeError:
+            if self._rendezvous.end and self._rendezvous.end.kind is Kind.REFUSAL:
+                self._store_last()  # all workers can be started again, and lose no step
+            raise
 
     def _complaint(self, seconds: float) -> str:
         me = f"{self._name} has waited {seconds:.0f} s for"
+        if self._rendezvous.end:
+            return f"{me} a new start, because {self._rendezvous.end}"
         try:
             missing = self._missing()
         except errors.Error as error:

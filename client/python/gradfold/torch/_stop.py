@@ -37,6 +37,12 @@ class StopSignal:
         """Ends the process as SIGTERM does without a handler."""
         os.kill(os.getpid(), signal.SIGTERM)
 
+    @property
+    def may_have_come(self) -> bool:
+        """True after SIGTERM, and if the program handles that signal itself."""
+        return self.requested or \
+            signal.getsignal(signal.SIGTERM) not in (signal.SIG_DFL, self._handle)
+
     def forget(self) -> None:
         """Gives the signal its default handler back."""
         if signal.getsignal(signal.SIGTERM) == self._handle and \

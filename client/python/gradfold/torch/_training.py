@@ -18,6 +18,7 @@ import torch
 from .._log import printable, warn
 from ._begin import Begin
 from ._buffers import Buffers
+from ._generators import devices_of, fingerprint
 from ._group import everywhere
 from ._joined import JoinedOptimizer
 from ._model import Model, groups_of
@@ -165,7 +166,7 @@ def _exact(loaded: Any, saved: Any) -> Any:
 class Training:
     """The model, its optimizer and further objects with a state, such as schedulers.
 
-    seed: the seed of random numbers that must be equal on all workers
+    seed: of random numbers that must be equal on all workers
     began, stepped: numbers that tell whether steps() has yielded the current step of the loop after
                     the last step of the optimizer; 0: outside of a loop over steps(), or no step"""
 
@@ -181,7 +182,8 @@ class Training:
             if hasattr(thing, "unscale_") and thing.is_enabled():
                 thing.scale(torch.zeros((), device=model.slots[0].tensor.device))
         self.group, self.buffers = model.group.add(self), Buffers(model)
-        self.seed = torch.default_generator.initial_seed()
+        self._devices: Dict[torch.device, List[torch.device]] = {}
+        self.seed = fingerprint(self.devices())
         self._begin = Begin()
         self._begun: Optional[Dict[str, Any]] = None  # _changeable() at the beginning of the step
         self._begin_weights = Begin()
@@ -196,6 +198,13 @@ class Training:
         self._first_weights = 0 if self.round > 0 or optimizer.state else zlib.crc32(
             repr([hash_of(whole(weight).detach().flatten()[:_SAMPLE]) for weight in self._trained]
                  ).encode())
+
+    def devices(self) -> List[torch.device]:
+        """The accelerators of the model. A library may move the model after the start."""
+        first = self.model.slots[0].tensor.device
+        if first not in self._devices:
+            self._devices[first] = devices_of(slot.tensor for slot in self.model.slots)
+        return self._devices[first]
 
     @property
     def scales_gradients(self) -> bool:

@@ -6,6 +6,7 @@ from typing import Any, Dict, Iterator, Optional, TypeVar
 
 import torch
 
+from .._log import warn
 from ._joined import OneOrMore, as_one
 from ._scalars import Scalars
 from ._training import ROUND, Training, round_of
@@ -30,7 +31,23 @@ class WrappedOptimizer(torch.optim.Optimizer):
             raise TypeError("cannot use LBFGS: it decides by the loss, and each worker has another "
                             "one. Use an optimizer that needs only gradients, or average the loss "
                             "with all_reduce() in a DDP program under `gradfold run`")
-        self._inner.param_groups[0].setdefault(ROUND, 0)
+        self._find_round()
+
+    def _find_round(self) -> None:
+        """torch.distributed.checkpoint loads only the keys that a plain optimizer has. So a loaded
+        optimizer may lack the number of its step. Its get_state_dict() also makes one empty step.
+        """
+        if ROUND in self.param_groups[0]:
+            return
+        states = [state for state in self.state.values() if state and isinstance(state, dict)]
+        counts = [torch.as_tensor(one["step"]) for one in (*states, *self.param_groups)
+                  if isinstance(one.get("step"), (int, float, torch.Tensor))]
+        made = max((int(count.max()) for count in counts), default=0)
+        self.round = made if made > 1 else 0
+        if made or states and not counts:
+            warn("the optimizer has a state without gradfold's number of the step, so the training "
+                 f"begins with step {self.round}. To choose the step, set "
+                 f"optimizer.param_groups[0]['{ROUND}'] before you wrap the optimizer")
 
     param_groups: Any = property(lambda self: self._inner.param_groups)
     state: Any = property(lambda self: self._inner.state)
@@ -69,6 +86,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         self._inner.load_state_dict(state)
         if self._in_step:
             self.round = step
+        self._find_round()
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
         """Changes the inner optimizer. Some programs clear its state in this way."""
