@@ -167,7 +167,7 @@ class DiLoCo:
                      options, None if i else self._scalars, None if i else self._training)
             for i, part in enumerate(self._parts)]
         first, name = self._fragments[0], f"{given_rank()}.{self._training.seed}"
-        self.draws.connect(servers.client, lambda: first._part, name, _DRAWS_SECONDS)
+        self.draws.connect(servers, lambda: first._part, name, _DRAWS_SECONDS)
 
     def __enter__(self) -> "DiLoCo":
         claim(self._model.module, self)

@@ -19,14 +19,13 @@ from typing import Any, Callable, Dict, Iterable, List, Optional, Tuple
 import numpy as np
 
 from .. import errors
-from .._client import Client
 from .._job import Part
 from .._log import warn
 from .._operation import Operation
 from ._generators import Drawn, is_same
 from ._group import Group, everywhere
 from ._patience import completes
-from ._servers import CALL_SECONDS, draw
+from ._servers import CALL_SECONDS, Servers, draw
 from ._state import loading, pack, unpack
 
 Moment = Tuple[int, int]  # a step or a round, and a place within it
@@ -55,10 +54,11 @@ class Draws:
         self._writer, self._count = draw.getrandbits(62), 0
         self._puts: List[Optional[Operation[int]]] = [None] * RECORDS
 
-    def connect(self, client: Client, part: Callable[[], Part], name: Any,
+    def connect(self, servers: Servers, part: Callable[[], Part], name: Any,
                 lease: Optional[float] = None) -> None:
         """part: returns the part that has the keys;  name: of this worker, also after a restart"""
-        self._client, self._part, self._name, self._lease = client, part, name, lease
+        self._client, self._reader = servers.client, servers.for_states  # no gradient delays a read
+        self._part, self._name, self._lease = part, name, lease
 
     # -- Step 1 -----------------------------------------------------------------------------------
 
@@ -110,7 +110,7 @@ class Draws:
 
     def _read(self, names: Iterable[Any]) -> List[List[Record]]:
         """Returns the records of each worker, the oldest first."""
-        reads = [self._client.read_async(self._part(), f"{_KEYS}{name}/", timeout=CALL_SECONDS)
+        reads = [self._reader.read_async(self._part(), f"{_KEYS}{name}/", timeout=CALL_SECONDS)
                  for name in names]
         found: List[List[Record]] = [[] for _ in reads]
         with contextlib.suppress(errors.Error):

@@ -12,7 +12,8 @@ from typing import Any, Dict, Iterable, List, Mapping, Optional
 
 import torch
 
-from ._generators import GENERATORS, devices_of, process_state, set_process_state, set_state, state_of
+from ._generators import (GENERATORS, devices_of, process_state, set_process_state, set_state,
+                          state_of)
 from ._model import groups_of
 from ._ranks import Ranks
 from ._shards import is_opaque, is_sharded, local

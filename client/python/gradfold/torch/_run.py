@@ -78,7 +78,7 @@ class Run:
         self._rendezvous = Rendezvous(self._client, self._job, rank, world_size, model,
                                       self._ordinal)
         part, self._draws = self._parts.rendezvous, draws
-        draws.connect(self._client, lambda: part, rank)
+        draws.connect(servers, lambda: part, rank)
         self._record: Optional[Record] = None  # the generators with which this worker continues
         self._offered: List[Optional[Record]] = []  # the generators of all in a loaded state
         self._has_told = False  # the other workers know of a refusal
@@ -201,13 +201,14 @@ class Run:
             self._rendezvous.tell(kind, self._trains * (self._exchanges + self._has_means), reason)
 
     def _end(self, complete: bool, failure: Optional[BaseException]) -> None:
+        if _trainings[self._place] != self._ordinal + 1:  # the next training has begun
+            return
         if complete:
             self._tell(Kind.COMPLETE, f"its program has ended after {self._training.round} steps")
             return
         self._tell(Kind.PAUSE, reason_of(failure) if failure else
                    f"its program has left after {self._training.round} steps")
-        if _trainings[self._place] == self._ordinal + 1:  # this process may join again
-            _trainings[self._place] = self._ordinal
+        _trainings[self._place] = self._ordinal  # this process may join again
 
     def close(self, complete: bool, failure: Optional[BaseException]) -> None:
         self._end(complete, failure)
@@ -228,7 +229,7 @@ class Run:
     def end_forgotten(self) -> None:
         """Called when the program has forgotten the optimizer. The states stay: the training is
         complete only if all workers end in this way after the same step."""
-        failure = getattr(sys, "last_value", None)
+        failure = getattr(sys, "last_value", None) or sys.exc_info()[1]
         with contextlib.suppress(RuntimeError):  # in a forked child
             self._end(not (failure or self._is_exchanging or stop_signal.may_have_come), failure)
             self._release()
@@ -487,23 +488,27 @@ class Run:
             new = self._wait(has_arrived, lambda: self._sent.received(agreement.run))
             if data is None:
                 return new
-            found = unpack(data, _STATE)
-            problem = self._training.difference(found)
-            if found["passes"]:
-                problem = (f" now: the others are in pass {found['passes'] + 1} of a step with "
-                           "several, and this one would begin with the first. Stop all workers, "
-                           "and start all of them again")
-            if problem:
-                error = RuntimeError(f"worker {self._rank} cannot join job '{self._job}'{problem}")
+            try:
+                self._load_sent(unpack(data, _STATE), behind)
+            except (RuntimeError, TypeError, ValueError) as error:
                 self.refuse(error)
-                raise error
-            self._training.load(found, behind)
-            self._exchanges = found["exchanges"]
+                raise
         if not self._trains and self._training.round + self._exchanges > 0:
             # A checkpoint can be older than all records.
             self._record = self._draws.find(self.moment, agreement.source, self._exchanges == 0)
         self._trains = True
         return None
+
+    def _load_sent(self, found: Mapping[str, Any], behind: bool) -> None:
+        problem = self._training.difference(found)
+        if found["passes"]:
+            problem = (f" now: the others are in pass {found['passes'] + 1} of a step with "
+                       "several, and this one would begin with the first. Stop all workers, and "
+                       "start all of them again")
+        if problem:
+            raise RuntimeError(f"worker {self._rank} cannot join job '{self._job}'{problem}")
+        self._training.load(found, behind)
+        self._exchanges = found["exchanges"]
 
     # -- Waiting ----------------------------------------------------------------------------------
 

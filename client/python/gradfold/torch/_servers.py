@@ -33,15 +33,15 @@ class Servers:
         self.job, self.timeout = job, timeout
         options = {"call_timeout": timeout, **options}
         self.client = Client(address, **options)
-        self._for_states = Client(address, **options) if stores else self.client
+        self.for_states = Client(address, **options) if stores else self.client
 
     def store(self, versions: Series) -> Store:
         """Stores have a client of their own, so that no gradient waits behind a state."""
-        return Store(self._for_states, versions, self.timeout)
+        return Store(self.for_states, versions, self.timeout)
 
     def close(self) -> None:
         self.client.close()
-        self._for_states.close()
+        self.for_states.close()
 
     def ask(self, call: Callable[..., Answer], *arguments: Any, **keywords: Any) -> Answer:
         """Makes a call that has the argument `timeout`, and repeats it until the server answers."""
