@@ -117,7 +117,7 @@ class Draws:
             for records, read in zip(found, reads):
                 records += [unpack(np.frombuffer(value or b"", np.uint8), _FORM)
                             for _, value in sorted(read.wait()[1].values())]
-                records.sort(key=lambda record: record["moment"])
+                records.sort(key=lambda record: tuple(record["moment"]))
         return found
 
     def find(self, moment: Moment, other: Any = None, or_later: bool = False) -> Optional[Record]:

@@ -47,7 +47,7 @@ class End(NamedTuple):
             return End(worker, run, exchanges, Kind(kind), printable(reason))
         except (struct.error, ValueError) as error:
             raise errors.ProtocolError(f"cannot continue job '{job}': gradfold.torch did not make "
-                                       "its keys") from error
+                                       "the keys of its parts") from error
 
     def __str__(self) -> str:
         how = "was refused" if self.kind is Kind.REFUSAL else "has stopped"

@@ -159,7 +159,8 @@ class Rendezvous:
                 if end.worker != me.rank and end.exchanges <= me.step and not any(
                     (row.rank, row.training) == (end.worker, me.training) and members[row] > version
                     for row in members)]
-        before, self.end = self.end, max(ends, key=lambda end: end.kind, default=None)
+        ends.sort(key=lambda end: end.kind)
+        before, self.end = self.end, ends[-1] if ends else None
         if self.end and self.end.kind is not Kind.PAUSE:
             advice = "Remove the cause, and start all workers again" if \
                 self.end.kind is Kind.REFUSAL else "All workers must end after the same step: " \
