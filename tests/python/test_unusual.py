@@ -11,7 +11,6 @@ import torch.nn.utils.prune  # noqa: E402
 from loops import KINDS, build, loss_of, run_workers, train, train_alone  # noqa: E402
 from server import SCALE  # noqa: E402
 
-import gradfold  # noqa: E402
 import gradfold.torch as gt  # noqa: E402
 
 torch.set_num_threads(1)
@@ -75,7 +74,7 @@ def test_a_state_that_cannot_be_stored_ends_no_training(address, name, caplog, k
     assert caplog.text.count("cannot save or send a lock") == 1
 
 
-def test_without_a_state_workers_begin_a_new_run_and_a_new_worker_is_told(address, client, name):
+def test_without_a_state_workers_begin_a_new_run_and_a_new_worker_is_told(address, name):
     def work(rank):
         (model, inner), projector = start(), Projector()
         options = {"job": name, "rank": rank, "world_size": 2, "timeout": 30 * SCALE}
@@ -88,14 +87,13 @@ def test_without_a_state_workers_begin_a_new_run_and_a_new_worker_is_told(addres
             opt.step()
             projector.step(step)
         if rank == 0:
-            with pytest.raises(gradfold.Error), opt:
+            with pytest.raises(Exception, match="cannot save or send a lock"), opt:
                 opt.zero_grad()
                 loss_of(model, 4, rank).backward()
         else:
             opt.close(complete=False)
             with pytest.raises(RuntimeError, match="cannot join .* cannot save or send a lock"):
                 gt.DistributedOptimizer(*start()[::-1], address, stateful=[Projector()], **options)
-            client.delete_job(name)
 
     run_workers(2, work)
 
