@@ -118,7 +118,7 @@ def with_restart(body, *arguments):
 
 
 def _in_backend(body, rank):
-    importlib.import_module("simgpu")
+    importlib.import_module("simgpu").pass_collectives()
     ranks.join("gradfold")
     return body(rank)
 

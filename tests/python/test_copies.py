@@ -28,3 +28,17 @@ def there_and_back():
 
 def test_copies_wait_only_when_asked_and_have_no_race():
     assert simulated.call(there_and_back) == ([1, 2, 3], [1, 2, 3], 3, 0)
+
+
+def in_batches():
+    _copies._BATCH = 4000
+    sources = [torch.rand(2500), torch.rand(30, 50).t(), torch.rand(3).half(), torch.rand(0)]
+    with torch.simgpu.counting() as count:
+        there = [_copies.upload(torch.empty_like(one, device=DEVICE), one) for one in sources]
+        back = [torch.empty(one.shape, dtype=one.dtype) for one in sources]
+        _copies.download(zip(back, there))
+    return all(map(torch.equal, back, sources)), count.waits, count.pageable_bytes
+
+
+def test_any_memory_of_the_host_is_copied_in_batches():
+    assert simulated.call(in_batches) == (True, 4, 0)

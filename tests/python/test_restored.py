@@ -263,7 +263,7 @@ def test_masks_with_equally_many_ones_at_other_places_differ():
     def settings(zero):
         training = shuffled([0, 1, 2])
         training.model.module.mask[zero] = 0
-        training.buffers.adopt()
+        training.before_exchange(training.buffers.adopt())
         return training.settings()
 
     assert settings(0) == settings(0) != settings(1)

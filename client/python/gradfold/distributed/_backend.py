@@ -4,7 +4,7 @@ import atexit
 import datetime
 import os
 import sys
-from typing import Any, Callable, List, Sequence
+from typing import Any, Callable, List, Sequence, Set
 
 import torch
 import torch.distributed as dist
@@ -81,6 +81,7 @@ class Backend(_private.Backend):
         self._line = Line(self._group.tend, self._group.leave)
         self._messages = Messages(self._group)
         self._ending: List[Any] = []  # the threads, once they were told to end
+        self._devices: Set[torch.device] = set()  # with streams, of all calls so far
         _living.append(self)
 
     def getBackendName(self) -> str:
@@ -114,7 +115,9 @@ class Backend(_private.Backend):
         self.shutdown()
 
     def _work(self, title: str, inputs: Tensors, outputs: Tensors) -> Work:
-        return Work(f"{self._name}:{title}", inputs, outputs)
+        work = Work(f"{self._name}:{title}", inputs, outputs)
+        self._devices |= work.devices
+        return work
 
     def _start(self, title: str, inputs: Tensors, outputs: Tensors, collective: Callable[..., None],
                *calls: Sequence[Any]) -> Work:
@@ -234,7 +237,7 @@ class Backend(_private.Backend):
         """The options have a negative timeout if the program has given none."""
         seconds = options.timeout.total_seconds()
         return self._start("barrier", [], [], collectives.barrier,
-                           (seconds if seconds >= 0 else None,))
+                           (seconds if seconds >= 0 else None, list(self._devices)))
 
     def monitored_barrier(self, options: Any, _wait_all_ranks: bool = False) -> None:
         self.barrier(options).wait()

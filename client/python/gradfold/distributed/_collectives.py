@@ -5,10 +5,11 @@ outputs may share memory. Ranks are numbered within the group.
 """
 
 import hashlib
-from typing import Any, NamedTuple, Optional, Sequence
+from typing import Any, List, NamedTuple, Optional, Sequence
 
 import torch
 
+from ..torch._copies import aside, has_streams, host_empty, started, to_host, upload
 from ._group import Group, Piece, bytes_of, typed
 from ._waiting import Failure
 
@@ -23,9 +24,18 @@ class Operation(NamedTuple):
     factor: Any = None
 
 
+def _on_host(tensors: Tensors) -> List[torch.Tensor]:
+    """Waits once for all tensors of a device."""
+    hosts = [host_empty(one.shape, one.dtype, one.device) if has_streams(one.device) else one
+             for one in tensors]
+    if pairs := [(host, one) for host, one in zip(hosts, tensors) if host is not one]:
+        to_host(pairs).wait()
+    return hosts
+
+
 def flat(tensor: torch.Tensor) -> torch.Tensor:
     """The elements on the CPU, without a copy if they lie there in order."""
-    elements = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()
+    elements = _on_host([tensor])[0].detach().cpu().resolve_conj().resolve_neg().contiguous()
     return elements.as_strided((elements.numel(),), (1,))  # one element can have any stride
 
 
@@ -36,7 +46,9 @@ def raw(tensor: torch.Tensor) -> torch.Tensor:
 def write(tensor: torch.Tensor, data: torch.Tensor) -> None:
     """Copies the bytes of a flat tensor. `.data` keeps the version counter, as gloo does."""
     if tensor.numel() or data.numel():
-        tensor.data.copy_(data.view(torch.uint8).view(tensor.dtype).view(tensor.shape))
+        upload(tensor.data, data.view(torch.uint8).view(tensor.dtype).view(tensor.shape))
+        if has_streams(tensor.device):  # the program may free the tensor before the copy ends
+            tensor.record_stream(torch.accelerator.current_stream(tensor.device))
 
 
 def _call(name: str, tensors: Tensors, *more: Any) -> str:
@@ -55,7 +67,7 @@ def _root(group: Group, rank: int) -> str:
 
 def _reduce(group: Group, call: str, operation: Operation, inputs: Tensors,
             targets: Sequence[Sequence[int]], output: torch.Tensor) -> None:
-    tensors = [flat(tensor) for tensor in inputs]
+    tensors = [flat(tensor) for tensor in _on_host(inputs)]
     if operation.factor is not None:
         factor = flat(operation.factor) if torch.is_tensor(operation.factor) else operation.factor
         tensors = [(tensor * factor).to(tensor.dtype) for tensor in tensors]
@@ -127,8 +139,11 @@ def _gather_numbers(group: Group, call: str, numbers: Sequence[int]) -> Any:
             for row in _gather_bytes(group, call, mine, [mine.nbytes] * len(group.all))]
 
 
-def barrier(group: Group, seconds: Optional[float]) -> None:
-    """seconds: another timeout than that of the group"""
+def barrier(group: Group, seconds: Optional[float], devices: Sequence[torch.device]) -> None:
+    """seconds: another timeout than that of the group; devices: of earlier calls, whose results
+    the program may read after a barrier"""
+    with aside(devices):
+        started(devices).wait()
     usual, group.seconds = group.seconds, group.seconds if seconds is None else seconds
     try:
         group.move("barrier()", [], {})
@@ -156,7 +171,7 @@ def broadcast(group: Group, tensor: torch.Tensor, root: int) -> None:
 
 
 def all_gather(group: Group, outputs: Tensors, tensor: torch.Tensor) -> None:
-    rows = _gather_bytes(group, _call("all_gather", outputs), tensor.detach().clone(),
+    rows = _gather_bytes(group, _call("all_gather", outputs), flat(tensor).clone(),
                          [output.nbytes for output in outputs])
     for output, row in zip(outputs, rows):
         write(output, row)
@@ -179,7 +194,7 @@ def gather(group: Group, outputs: Tensors, tensor: torch.Tensor, root: int) -> N
 def scatter(group: Group, output: torch.Tensor, inputs: Tensors, root: int) -> None:
     rows = group.move(_call("scatter", [output], _root(group, root)),
                       [Piece([root], [rank], output.nbytes) for rank in group.all],
-                      dict(enumerate(map(raw, inputs))))
+                      dict(enumerate(map(raw, _on_host(inputs)))))
     write(output, rows[group.me].clone())
 
 
@@ -195,6 +210,7 @@ def all_to_all(group: Group, outputs: Tensors, inputs: Tensors) -> None:
                           f"bytes to {group.members.describe(target)}, which expects {expected}")
     rows = group.move(
         call, [Piece([source], [target], table[source][target]) for source, target in pairs],
-        {target * size + group.me: raw(tensor).clone() for target, tensor in enumerate(inputs)})
+        {target * size + group.me: raw(tensor).clone()
+         for target, tensor in enumerate(_on_host(inputs))})
     for output, row in zip(outputs, rows.values()):
         write(output, row)

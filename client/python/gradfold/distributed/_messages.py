@@ -122,7 +122,7 @@ class Messages:
                                                          name="gradfold", daemon=True)
                 self._receivers[rank].start()
             self._changed.notify_all()
-            if self._kept or self._errors:  # the program must not wait for its device here
+            if self._kept or self._errors:  # the program must not copy a message here
                 threading.Thread(target=self._deliver, name="gradfold").start()
         return work
 

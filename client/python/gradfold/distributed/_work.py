@@ -1,4 +1,11 @@
-"""Calls in progress, and the threads that make them."""
+"""Calls in progress, and the threads that make them.
+
+With tensors of a device, the program waits as it does with NCCL:
+1. A call notes the work that the caller's stream has. The side stream waits for this work.
+2. The thread of the call copies the inputs to the host, and waits once for the device.
+3. The thread starts to copy the results back in the side stream, and the call is complete.
+4. wait() and the future let the stream of their caller wait for these copies.
+"""
 
 import datetime
 import queue
@@ -7,6 +14,7 @@ from typing import Any, Callable, List, Optional, Sequence
 
 import torch
 
+from ..torch._copies import aside, has_streams, started
 from . import _private
 from ._waiting import TICK, Failure
 
@@ -24,33 +32,30 @@ class Work(_private.Work):
         self._outputs = list(outputs)
         self._done = threading.Event()
         self._finisher: Optional[int] = None  # the thread that runs the callbacks of the future
-        self._inner: Any = torch.futures.Future()
+        self.devices = {one.device for one in (*inputs, *outputs) if has_streams(one.device)}
+        self._ready = started(self.devices)
+        self._inner: Any = torch.futures.Future(devices=list(self.devices))
         # C++ takes set_exception() for a result. Only an exception in then() is an error there.
         self.future = self._inner.then(lambda inner: inner.value())
         self._end_event = _private.begin_event(title, inputs)
-        self._devices = {one.device for one in (*inputs, *outputs) if one.device.type != "cpu"}
-        self._ready = [torch.accelerator.current_stream(device).record_event()
-                       for device in self._devices]
 
     def run(self, body: Callable[[], Any]) -> None:
-        """Calls body() when the devices have finished what the program has started before."""
         try:
-            for event in self._ready:
-                event.synchronize()
-            with torch.inference_mode(any(map(torch.is_inference, self._outputs))), torch.no_grad():
+            with torch.inference_mode(any(map(torch.is_inference, self._outputs))), \
+                    torch.no_grad(), aside(self.devices):
+                self._ready.precede()
                 body()
-            for device in self._devices:  # the program may read the outputs in any stream
-                torch.accelerator.current_stream(device).synchronize()
         except Exception as error:
             self.error = error
 
     def finish(self) -> None:
         self._end_event()
         self._finisher = threading.get_ident()
-        if self.error:
-            self._inner.set_exception(self.error)
-        else:
-            self._inner.set_result(self._outputs)
+        with aside(self.devices):
+            if self.error:
+                self._inner.set_exception(self.error)
+            else:
+                self._inner.set_result(self._outputs)
         self._done.set()
 
     def wait(self, timeout: Optional[datetime.timedelta] = None) -> bool:
@@ -66,10 +71,19 @@ class Work(_private.Work):
                 self._done.wait()
         if self.error:
             raise self.error
+        self._show_outputs()
         return True
 
     def is_completed(self) -> bool:
-        return self._done.is_set()
+        if not self._done.is_set():
+            return False
+        self._show_outputs()
+        return True
+
+    def _show_outputs(self) -> None:
+        """Lets the caller's streams wait for the outputs."""
+        if self.devices and not self.error:
+            self._inner.wait()
 
     def result(self) -> List[torch.Tensor]:
         return self._outputs

@@ -13,12 +13,14 @@ too: a part of each tensor in the first steps, and then of one tensor in each st
 
 import collections
 import copy
+import itertools
 from typing import Any, Dict, List, Sequence, Set, Tuple
 
 import numpy as np
 import torch
 
 from ..distributed._private import version_of
+from ._questions import Question, differs
 from ._shards import is_opaque, local
 from ._state import integers
 
@@ -51,13 +53,14 @@ class Begin:
         return [tensor.detach().clone() if i in self._copied else tensor
                 for i, tensor in enumerate(tensors)] if self._copied else tensors
 
-    def is_exact(self) -> bool:
+    def is_exact(self) -> Question[bool]:
         """Finds the tensors that have changed since then. Returns False if one was not copied."""
         marks = self._mark()
         changed = set() if marks == self._marks else {
             i for i, (old, new) in enumerate(zip(self._marks, marks)) if old != new}
-        changed.update(i for i, sample in self._samples.items()
-                       if i not in changed and not torch.equal(sample, self._sample(i)))
+        sampled = [i for i in self._samples if i not in changed]
+        flags = yield [differs(self._samples[i], self._sample(i)) for i in sampled]
+        changed.update(itertools.compress(sampled, flags))
         if not changed <= self._moving:
             self._moving |= changed
             self._count = 0  # sample all tensors again, because more may change

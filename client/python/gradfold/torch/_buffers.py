@@ -11,6 +11,7 @@ the buffers that have changed, and all others take them over:
    values.
 
 The values of a buffer do not matter. So its bits are sent as integers, and infinities are allowed.
+A device compares its buffers itself, and the host reads all results with one wait.
 """
 
 import zlib
@@ -24,7 +25,9 @@ from .._job import Node
 from .._log import warn
 from .._operation import PullResult
 from ..distributed._private import own_buffers, unsaved_buffers, version_of
+from ._copies import has_streams, upload
 from ._model import Model, node_name
+from ._questions import Question, answer, differs
 from ._state import bytes_of
 
 _WORD = 4  # bytes in an element of a node
@@ -66,8 +69,8 @@ class _Buffer:
         return [(id(buffer), version_of(buffer)) for buffer in own_buffers(self._module).values()
                 if buffer is not None]
 
-    def has_changed(self, due: bool) -> bool:
-        """Compares the buffer if it is due, if it was written, or if it has ever changed."""
+    def may_differ(self, due: bool) -> bool:
+        """True if the buffer is due, if it was written, or if it has ever changed."""
         now, common = self.now, self.common
         if now is None or now.shape != common.shape or now.dtype != common.dtype:
             if self.is_cache:
@@ -75,10 +78,7 @@ class _Buffer:
             raise RuntimeError(
                 f"the forward pass has changed the shape of the buffer {self.name}: call the model "
                 "once with some data before you create the gradfold optimizer")
-        if not (due or self.moves or self.mark() != self.seen) or torch.equal(now, common):
-            return False
-        self.moves = True
-        return True
+        return due or self.moves or self.mark() != self.seen
 
 
 class Buffers:
@@ -96,36 +96,53 @@ class Buffers:
         self.nodes = [Node(node_name(one.name, taken, node), (one.words,), "i32", auxiliary=True)
                       for node, one in self._all.items()]
 
-    def _changed(self) -> Iterator[Tuple[int, _Buffer]]:
-        """Yields the buffers that differ from their copies. All are due in the first steps, and
-        then one in each step."""
-        for i, (node, one) in enumerate(self._all.items()):
-            if one.has_changed(self._steps < _WATCHED_STEPS or self._steps % len(self._all) == i):
-                yield node, one
+    def _suspects(self) -> Dict[int, _Buffer]:
+        """The buffers that may differ from their copies. All are due in the first steps, and then
+        one in each step."""
+        return {node: one for i, (node, one) in enumerate(self._all.items()) if one.may_differ(
+            self._steps < _WATCHED_STEPS or self._steps % len(self._all) == i)}
+
+    def _changed(self) -> Question[Dict[int, torch.Tensor]]:
+        """The values of the buffers that differ from their copies. Only a buffer that changes for
+        the first time needs a second wait for the device."""
+        suspects = self._suspects()
+        replies = yield [reply for one in suspects.values() for reply in (
+            differs(one.now, one.common), one.now if one.moves else None)]
+        found = {node: value for node, flag, value in zip(suspects, replies[::2], replies[1::2])
+                 if flag}
+        if new := [node for node, value in found.items() if value is None]:
+            found.update(zip(new, (yield [suspects[node].now for node in new])))
+        for node in new:
+            suspects[node].moves = True
+        return found
 
     def _see(self) -> None:
         for one in self._all.values():
             one.seen = one.mark()
 
-    def adopt(self) -> None:
+    def adopt(self) -> Question[None]:
         """Takes over the buffers that the program has set since the last step."""
-        hashes = {one.name: zlib.crc32(bytes_of(one.common.copy_(one.now)).data)
-                  for _, one in self._changed()}
+        hashes = {}
+        for node, value in (yield from self._changed()).items():
+            one = self._all[node]
+            one.common.copy_(one.now)
+            hashes[one.name] = zlib.crc32(bytes_of(value).data)
         self._see()
         self.names_set = list(hashes)
         self.set_by_program = zlib.crc32(repr(hashes).encode()) if hashes else 0
 
-    def changed(self) -> Dict[int, NDArray[Any]]:
+    def changed(self) -> Question[Dict[int, NDArray[Any]]]:
         """Returns the bits of the buffers that the forward pass has changed."""
         found = {}
-        for node, one in self._changed():
+        for node, value in (yield from self._changed()).items():
+            one = self._all[node]
             found[node] = np.zeros(one.words, np.int32)
-            found[node].view(np.uint8)[:one.nbytes] = bytes_of(one.now)
+            found[node].view(np.uint8)[:one.nbytes] = bytes_of(value)
         return found
 
     def refuse_changes(self) -> None:
         """Raises an error if the forward pass has changed a buffer, or if there is a new one."""
-        for name in [one.name for _, one in self._changed()] or self._new():
+        for name in [self._all[node].name for node in answer(self._changed())] or self._new():
             raise ValueError(
                 f"the forward pass or the program changes the buffer {name}, which would differ "
                 "between machines. DiLoCo exchanges weights only. If the program sets it, as in "
@@ -161,7 +178,7 @@ class Buffers:
         for node in self._expected:
             one = self._all[node]
             data = torch.from_numpy(result[node].view(np.uint8)[:one.nbytes].copy())  # writable
-            one.common.copy_(data.view(one.common.dtype).view(one.common.shape))
+            upload(one.common, data.view(one.common.dtype).view(one.common.shape))
             one.moves = True
         self.restore()
         if self._steps < _WATCHED_STEPS or self._steps % _SEARCH_STEPS == 0:
@@ -172,9 +189,15 @@ class Buffers:
         self._steps += 1
 
     def restore(self) -> None:
-        """Sets all buffers to their values before the step."""
-        for _, one in self._changed():
-            one.now.detach().copy_(one.common)
+        """Sets all buffers to their values before the step. On a device, adopt() or changed() must
+        have compared them since the last forward pass."""
+        for one in self._suspects().values():
+            if has_streams(one.common.device):  # a comparison would wait for the device
+                if one.moves:
+                    one.now.data.copy_(one.common)  # autograd may still need an unchanged buffer
+            elif differs(one.now, one.common):
+                one.moves = True
+                one.now.detach().copy_(one.common)
         self._see()
 
     # -- As a part of the state of a training ------------------------------------------------------
@@ -201,5 +224,5 @@ class Buffers:
     def load(self, state: Mapping[str, torch.Tensor]) -> None:
         for one in self._all.values():
             if one.name in state and state[one.name].shape == one.common.shape:
-                one.now.copy_(one.common.copy_(state[one.name]))
+                one.now.copy_(upload(one.common, state[one.name]))
         self._see()

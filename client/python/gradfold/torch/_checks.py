@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from .._job import Node
 from .._log import warn
+from ._questions import Question
 from ._shards import is_opaque
 from ._state import integers
 from ._training import Training
@@ -101,24 +102,19 @@ class Checks:
                                     if not is_opaque(parameter)})
         return self._frozen[self._training.round % len(self._frozen)]
 
-    def row(self) -> List[int]:
+    def row(self) -> Question[List[int]]:
         """The row of this worker, before its gradients are replaced by means."""
-        return [self._training.settings(), self._weights(), self._gradients()]
-
-    def _weights(self) -> int:
+        settings, trained = self._training.settings(), self._part()
         frozen: Mapping[str, torch.Tensor] = self._training.model.frozen
-        sums = [int(integers(tensors[name])[begin:end].sum())
-                for tensors, part in ((self._trained, self._part()), (frozen, self._frozen_part()))
+        sums = [integers(tensors[name])[begin:end].sum()
+                for tensors, part in ((self._trained, trained), (frozen, self._frozen_part()))
                 for name, begin, end in part]
-        return zlib.crc32(repr(sums).encode())
-
-    def _gradients(self) -> int:
-        name, begin, end = self._part()[0]
+        name, begin, end = trained[0]
         gradient = self._trained[name].grad
-        if gradient is None:
-            return 0
-        total = int(integers(gradient)[begin:end].sum())
-        return zlib.crc32(repr(total).encode()) if total else 0
+        values = yield [*sums, 0 if gradient is None else integers(gradient)[begin:end].sum()]
+        *weights, total = map(int, values)
+        return [settings, zlib.crc32(repr(weights).encode()),
+                zlib.crc32(repr(total).encode()) if total else 0]
 
     def compare(self, table: Table, row: List[int], job: str) -> None:
         """Raises an error if this worker differs from most others. So all workers that go on have

@@ -6,23 +6,28 @@ A device works through a queue, its stream, long after the program has started t
 2. Any thread waits for the returned Copy before it reads the host's tensors.
 3. to_device() copies in the caller's stream, so that later work of this stream sees the values.
 
+download() and upload() take any memory of the host, and pass the values through pinned memory.
 Copies are complete at once on the CPU, on devices without streams, and with an old PyTorch.
 """
 
+import contextlib
 import functools
-from typing import Any, Dict, Iterable, List, Sequence, Tuple
+from typing import Any, Dict, Iterable, Iterator, List, Sequence, Tuple
 
 import torch
 
 Pairs = Iterable[Tuple[torch.Tensor, torch.Tensor]]  # each has a target and its source
 
+_BATCH = 32 << 20  # bytes for which download() waits once
 _torch: Any = torch  # the types of PyTorch 1.13 lack streams
+_streams: Dict[torch.device, Any] = {}  # the side stream of each device
 
 
 @functools.cache
 def has_streams(device: torch.device) -> bool:
     """True if copies of this device can be in progress."""
-    if device.type in ("cpu", "mps") or not hasattr(_torch.Stream, "__enter__"):
+    if device.type in ("cpu", "mps") or not hasattr(getattr(torch, "accelerator", None),
+                                                    "device_index"):
         return False
     accelerator = _torch.accelerator.current_accelerator()
     return accelerator is not None and accelerator.type == device.type
@@ -69,14 +74,14 @@ def to_host(pairs: Pairs) -> Copy:
             late.setdefault(source.device, []).append((target, source.detach()))
         else:
             target.copy_(source.detach())
-    streams = [_side_stream(device) for device in late]
-    for stream, (device, some) in zip(streams, late.items()):
-        stream.wait_stream(_torch.accelerator.current_stream(device))
-        with stream:
+    for device, some in late.items():
+        ready = started([device])
+        with aside([device]):
+            ready.precede()
             for target, source in some:
                 target.copy_(source, non_blocking=True)
-                source.record_stream(stream)
-    return Copy(streams)
+                source.record_stream(_side_stream(device))
+    return Copy(map(_side_stream, late))
 
 
 def to_device(pairs: Pairs) -> Copy:
@@ -91,12 +96,81 @@ def to_device(pairs: Pairs) -> Copy:
     return started(devices)
 
 
+class Download:
+    """Copies into any tensors of the host, which have their values after finish(). Until then,
+    nobody may write to the sources."""
+
+    def __init__(self, pairs: Pairs):
+        self._pinned = []
+        copies = []
+        for target, source in pairs:
+            if has_streams(source.device):
+                self._pinned.append((target, host_empty(source.shape, source.dtype, source.device)))
+                target = self._pinned[-1][1]
+            copies.append((target, source))
+        self._copy = to_host(copies)
+
+    def finish(self) -> None:
+        """Waits once. Any thread may call this method."""
+        self._copy.wait()
+        for target, pinned in self._pinned:
+            target.copy_(pinned)
+        self._pinned = []
+
+
+def download(pairs: Pairs) -> None:
+    """Copies into any tensors of the host. Needs pinned memory for two batches."""
+    batches: List[List[Any]] = [[]]
+    size = 0
+    for target, source in pairs:
+        if not has_streams(source.device):
+            target.copy_(source.detach())
+            continue
+        for pair in _cut(target, source):
+            if size >= _BATCH:
+                batches.append([])
+                size = 0
+            batches[-1].append(pair)
+            size += pair[1].nbytes
+    earlier = Download(batches[0])
+    for batch in batches[1:]:
+        later = Download(batch)
+        earlier.finish()
+        earlier = later
+    earlier.finish()
+
+
+def upload(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
+    """Like target.copy_(source), but does not wait for the target's device."""
+    if not has_streams(target.device) or source.device.type != "cpu":
+        return target.copy_(source)
+    for part, values in _cut(target, source):
+        pinned = host_empty(values.shape, values.dtype, target.device)
+        part.copy_(pinned.copy_(values.detach()), non_blocking=True)
+    return target
+
+
+def _cut(target: torch.Tensor, source: torch.Tensor) -> Pairs:
+    """Divides a large copy, if the tensors allow that."""
+    if source.nbytes <= _BATCH or target.shape != source.shape or not (
+            target.is_contiguous() and source.is_contiguous()):
+        return [(target, source)]
+    length = _BATCH // source.element_size()
+    return zip(torch.split(target.detach().view(-1), length), torch.split(source.view(-1), length))
+
+
+@contextlib.contextmanager
+def aside(devices: Iterable[torch.device]) -> Iterator[None]:
+    """In this block, the caller's streams are the side streams of these devices."""
+    with contextlib.ExitStack() as stack:
+        for device in devices:
+            # Otherwise the end of the block would start CUDA on the first GPU, in a new thread.
+            stack.enter_context(_torch.accelerator.device_index(device.index))
+            stream = _side_stream(device)  # two threads cannot enter one object
+            stack.enter_context(_torch.Stream(stream.stream_id, stream.device_index,
+                                              stream.device_type))
+        yield
+
+
 def _side_stream(device: torch.device) -> Any:
-    """Always the same stream, but a new object: two threads cannot enter one object."""
-    stream = _made_stream(device)
-    return _torch.Stream(stream.stream_id, stream.device_index, stream.device_type)
-
-
-@functools.cache
-def _made_stream(device: torch.device) -> Any:
-    return _torch.Stream(device)
+    return _streams.get(device) or _streams.setdefault(device, _torch.Stream(device))

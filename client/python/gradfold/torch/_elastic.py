@@ -30,6 +30,7 @@ from .._keys import Values
 from .._log import warn
 from .._operation import Operation, PushResult
 from ._checks import Checks, read_table, table_node, write_row
+from ._copies import download, has_streams
 from ._exchange import Bucket
 from ._group import Group
 from ._joined import OneOrMore
@@ -38,6 +39,7 @@ from ._local import choose_server
 from ._model import Model, claim, dense, host_array, put_mean
 from ._parts import Parts
 from ._patience import completes
+from ._questions import answer, ask
 from ._reservation import Reservation, version_bytes
 from ._seeds import seed_everything
 from ._servers import Servers, draw, warn_of_earlier_run
@@ -107,7 +109,8 @@ class ElasticOptimizer(WrappedOptimizer):
         self._buffers = self._training.buffers
         nodes = [*self._model.nodes, *self._buffers.nodes]
         self._check_node = len(nodes)
-        self._means: Dict[int, int] = {}  # the addresses of the last means
+        self._means: Dict[int, torch.Tensor] = {}  # each .grad that the last step has made
+        self._row: List[int] = []  # of the checks, if this process has computed in this step
         self._kept: Dict[int, torch.Tensor] = {}  # each .grad that the program has made itself
         self._process = draw.getrandbits(64)  # names this process in its claims
         self._known: Values = {}  # the claims, as this process saw them last
@@ -213,13 +216,13 @@ class ElasticOptimizer(WrappedOptimizer):
                                "backward pass with other weights, as in SAM, use "
                                "DistributedOptimizer")
         self._model.check()
-        self._training.before_exchange()
-        self._buffers.adopt()
+        self._training.before_exchange(self._buffers.adopt())
         self._averaged = False
+        means = {node: mean.data_ptr() for node, mean in self._means.items()}
         self._kept = {
             slot.node: slot.tensor.grad for slot in self._model.slots
-            if slot.tensor.grad is not None
-            and slot.tensor.grad.data_ptr() != self._means.get(slot.node)}
+            if slot.tensor.grad is not None and slot.tensor.grad.data_ptr() != means.get(slot.node)}
+        self._means, self._row = {}, []
         self._clear()
         try:
             yield from self._take_part()
@@ -283,14 +286,18 @@ class ElasticOptimizer(WrappedOptimizer):
             raise RuntimeError("there is no gradient: call backward() for every number that "
                                "mine() yields. To repeat the step after an exception, call mine() "
                                "again")
-        buffers = self._buffers.changed() if j == 0 else {}
-        table = write_row(self._place, j, (*self._checks.row(), len(buffers), self.weight))
+        # Only this comparison finds all buffers of a device that restore() has to set.
+        compares = j == 0 or has_streams(self._model.slots[0].tensor.device)
+        self._row, *changed = ask(self._checks.row(), *[self._buffers.changed()] * compares)
+        buffers = changed[0] if j == 0 else {}
+        table = write_row(self._place, j, (*self._row, len(buffers), self.weight))
         self._clear()
         self._finish_push()
         tensors = {**(gradients if self.weight else {}), self._check_node: torch.from_numpy(table),
                    **{node: torch.from_numpy(bits) for node, bits in buffers.items()}}
         places = self._bucket.targets()
-        arrays = {node: host_array(places[node].copy_(tensor)) for node, tensor in tensors.items()}
+        download((places[node], tensor) for node, tensor in tensors.items())
+        arrays = {node: host_array(places[node]) for node in tensors}
         self._push = self._client.push_async(
             self._part, self._job_round, j, 0, arrays, final=True, checksum=True,
             weight=self.weight or 1, scalars=self._scalars.take(), timeout=math.inf)
@@ -332,7 +339,7 @@ class ElasticOptimizer(WrappedOptimizer):
             pull.cancel()
         table = read_table(result[self._check_node])
         if len(table) == self._micro_batches:
-            self._checks.compare(table, self._checks.row(), self._job)
+            self._checks.compare(table, self._row or answer(self._checks.row()), self._job)
         else:
             warn(f"somebody has closed step {self.round} of job '{self._job}', so it has only "
                  f"{len(table)} of {self._micro_batches} micro-batches")
@@ -340,11 +347,12 @@ class ElasticOptimizer(WrappedOptimizer):
         self._buffers.take_result(result, buffers, lambda nodes: self._ask(
             self._client.pull, self._created, self._job_round, nodes))
         means = self._bucket.targets()
-        self._means = {node: mean.data_ptr() for node, mean in means.items()}
         for slot in self._model.slots:
             np.copyto(host_array(means[slot.node]), result[slot.node])
             put_mean(slot.tensor, means[slot.node], result.weights[slot.node], weight,
                      self._kept.get(slot.node))
+        self._means = {slot.node: slot.tensor.grad.detach() for slot in self._model.slots
+                       if slot.tensor.grad is not None and slot.node not in self._kept}
 
     def _compute_missing(self, missing: List[int]) -> Iterator[int]:
         """The order is random, so that several processes share the work."""

@@ -27,6 +27,7 @@ from .._operation import PullResult
 from ..distributed._private import version_of
 from ._checks import Table, read_table, table_node, write_row
 from ._model import Slot, dense, host_array, tensor_of
+from ._questions import answer
 from ._servers import CALL_SECONDS
 from ._training import Training
 
@@ -185,7 +186,7 @@ class Exchange:
             if not self.is_sent(bucket):
                 self.send(bucket, tensors, weight)
         left = tensors if self.shares_memory and weight != 0 else {}
-        buffers = self._buffers.changed()
+        buffers = answer(self._buffers.changed())
         table = write_row(self._place, self._rank,
                           (*checks, self._gradients + len(left), len(buffers), weight))
         rest: Any = {self._check_node: table, **(buffers if self._rank == 0 else {})}

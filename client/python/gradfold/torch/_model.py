@@ -18,6 +18,7 @@ from ..distributed._private import (
     ignored_by_ddp, own_buffers, own_modules, own_parameters, version_of
 )
 from ._attributes import Attributes
+from ._copies import upload
 from ._group import Group, everywhere
 from ._shards import is_opaque, is_sharded, shard_like, whole
 from ._state import hash_of
@@ -267,10 +268,9 @@ def put_mean(parameter: torch.Tensor, mean: torch.Tensor, weight: int, expected:
     if is_sharded(parameter):
         parameter.grad = shard_like(mean.clone(), parameter)
     elif kept is not None:
-        parameter.grad = kept.copy_(mean)
+        parameter.grad = upload(kept, mean)
     elif parameter.device == mean.device and parameter.is_contiguous():
         parameter.grad = mean
-    elif parameter.grad is not None and parameter.grad.stride() == parameter.stride():
-        parameter.grad.copy_(mean)
     else:  # fused optimizers need the strides of the parameter
-        parameter.grad = torch.empty_like(parameter).copy_(mean)
+        parameter.grad = None  # its memory may also be that of another gradient
+        parameter.grad = upload(torch.empty_like(parameter), mean)

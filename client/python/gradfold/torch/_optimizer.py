@@ -280,8 +280,7 @@ class DistributedOptimizer(WrappedOptimizer):
                 "step" if self._in_steps else "Does the loop of the program begin there, too? " \
                 "opt.steps() does"
             warn(f"worker {self.rank} continues job '{self._job}' in step {self.round}. {advice}")
-        self._training.before_exchange()
-        checks = self._checks.row()
+        [checks] = self._training.before_exchange(self._checks.row())
         if not self.group.agrees(self._total_weight):
             raise RuntimeError("DDP and FSDP2 give all processes of a machine the same weight: set "
                                "the same opt.weight in all of them")
@@ -304,6 +303,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if results is None:
             return False
         self._checks.compare(results.table, checks, self._job)
+        gradients.clear()  # so that each mean can have the memory of a gradient
         for bucket in self._exchange.buckets:
             self._put_means([(s.node, self._exchange.means.get(s.node), results.weights[s.node])
                              for s in bucket.slots], results.weight)

@@ -28,6 +28,7 @@ import torch
 from numpy.typing import NDArray
 
 from .._log import printable
+from ._copies import download, has_streams
 from ._shards import is_opaque, whole
 
 Pieces = List[NDArray[Any]]  # arrays of bytes that follow each other
@@ -40,6 +41,7 @@ _DEPTH = 300  # levels of JSON. With a high recursion limit, deeper ones overflo
 _DIMENSIONS = 64  # of a tensor, as in most operations of PyTorch
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _RUN = 1 << 16  # elements whose bits are added to one number of a hash
+_RUNS = 64  # that one kernel of a device adds; it may convert them to int64 first
 _PLAIN = (bool, int, float, str)
 _MAPPINGS: Dict[str, Any] = {kind.__name__: kind for kind in (
     dict, collections.OrderedDict, collections.Counter, collections.defaultdict)}
@@ -60,6 +62,7 @@ def pieces(state: Any) -> Pieces:
     first piece has everything before the tensors, and its length is a multiple of 8."""
     writer = _Writer()
     text = json.dumps(writer.describe(state)).encode()
+    download(writer.copies)
     text += b" " * (-len(text) % _LENGTH_BYTES)
     head = len(text).to_bytes(_LENGTH_BYTES, "little") + text
     return [np.frombuffer(head, np.uint8), *writer.tensors]
@@ -167,8 +170,12 @@ def hash_of(tensor: Any) -> int:
     if is_opaque(tensor):
         names, _ = tensor.__tensor_flatten__()
         return zlib.crc32(repr([hash_of(getattr(tensor, name)) for name in names]).encode())
-    sums = [part.sum() for part in torch.split(integers(tensor), _RUN)]
-    return zlib.crc32(repr(torch.stack(sums).tolist()).encode()) if sums else 0
+    values = integers(tensor)
+    end = 0 if values.device.type == "cpu" else len(values) // _RUN * _RUN
+    sums = [rows.sum(1) for rows in torch.split(values[:end].view(-1, _RUN), _RUNS)] if end else []
+    if end == 0 or end < len(values):
+        sums.append(torch.stack([run.sum() for run in torch.split(values[end:], _RUN)]))
+    return zlib.crc32(repr(torch.cat(sums).tolist()).encode())
 
 
 def hash_of_order(tensor: torch.Tensor) -> int:
@@ -203,6 +210,7 @@ class _Writer:
 
     def __init__(self) -> None:
         self.tensors: List[NDArray[Any]] = []
+        self.copies: List[Any] = []  # for download(), which fills some of `tensors`
         self._known: Dict[Any, int] = {}
         self._room = _SPARE  # bytes of repeated tensors that a reader still accepts
 
@@ -258,7 +266,11 @@ class _Writer:
         self._room += _GROWTH * size
         self._known[place] = len(self.tensors)
         order = sorted(range(value.dim()), key=lambda i: -value.stride()[i])  # as in memory
-        self.tensors.append(bytes_of(value.permute(order)))
+        stored = value.permute(order)
+        if has_streams(value.device):
+            self.copies.append((torch.empty(stored.shape, dtype=value.dtype, device="cpu"), stored))
+            stored = self.copies[-1][0]
+        self.tensors.append(bytes_of(stored))
         return {"tensor": [str(value.dtype), list(value.shape), order]}
 
     def _composed(self, value: Any) -> Any:

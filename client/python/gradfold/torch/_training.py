@@ -21,6 +21,7 @@ from ._buffers import Buffers
 from ._group import everywhere
 from ._joined import JoinedOptimizer
 from ._model import Model, groups_of
+from ._questions import Question, answer, ask
 from ._shards import is_sharded, shard_like, whole
 from ._state import hash_of, hash_of_order, hash_of_settings, loading, without_functions
 
@@ -233,11 +234,12 @@ class Training:
         self._keep_weights()
         self.began = next(_moments)
 
-    def before_exchange(self) -> None:
-        """Called after the part of the loop that a process repeats if it loads this state."""
-        if self._begun and self.passes == 0:
-            self._begin.is_exact()
-        self.is_exact()
+    def before_exchange(self, *questions: Question[Any]) -> List[Any]:
+        """Called after the part of the loop that a process repeats if it loads this state. Returns
+        the answers to the caller's questions, which share the wait for the device."""
+        own = [self._begin.is_exact()] if self._begun and self.passes == 0 else []
+        own += [self._begin_weights.is_exact()] if self._begun is not None else []
+        return ask(*own, *questions)[len(own):]
 
     def after_step(self, loaded: bool = False) -> None:
         """Called after a step of the optimizer.
@@ -260,7 +262,7 @@ class Training:
     def is_exact(self) -> bool:
         """Returns False if state() would return weights that the program uses only during a step.
         In later steps, it returns those with which the step began."""
-        return self._begun is None or self._begin_weights.is_exact()
+        return self._begun is None or answer(self._begin_weights.is_exact())
 
     def _changeable(self) -> Dict[str, Any]:
         """What a program may change anywhere in its loop."""
