@@ -1,4 +1,4 @@
-# Tests _questions.py.
+# Tests _arrivals.py, _questions.py.
 """What gradfold costs on the simulated accelerator: waits of the host, pageable copies, memory."""
 
 import functools

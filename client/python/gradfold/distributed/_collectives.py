@@ -9,7 +9,7 @@ from typing import Any, List, NamedTuple, Optional, Sequence
 
 import torch
 
-from ..torch._copies import aside, has_streams, host_empty, started, to_host, upload
+from ..torch._copies import aside, has_streams, on_host, started, upload
 from ._group import Group, Piece, bytes_of, typed
 from ._waiting import Failure
 
@@ -26,10 +26,8 @@ class Operation(NamedTuple):
 
 def _on_host(tensors: Tensors) -> List[torch.Tensor]:
     """Waits once for all tensors of a device."""
-    hosts = [host_empty(one.shape, one.dtype, one.device) if has_streams(one.device) else one
-             for one in tensors]
-    if pairs := [(host, one) for host, one in zip(hosts, tensors) if host is not one]:
-        to_host(pairs).wait()
+    hosts, copy = on_host(tensors)
+    copy.wait()
     return hosts
 
 

@@ -52,6 +52,11 @@ class Copy:
             event.synchronize()
         self._events = []
 
+    def is_complete(self) -> bool:
+        """Does not block."""
+        self._events = [pair for pair in self._events if not pair[1].query()]
+        return not self._events
+
     def precede(self) -> None:
         """Lets later work of the caller's stream begin after this work. Does not block."""
         for device, event in self._events:
@@ -96,48 +101,35 @@ def to_device(pairs: Pairs) -> Copy:
     return started(devices)
 
 
-class Download:
-    """Copies into any tensors of the host, which have their values after finish(). Until then,
-    nobody may write to the sources."""
-
-    def __init__(self, pairs: Pairs):
-        self._pinned = []
-        copies = []
-        for target, source in pairs:
-            if has_streams(source.device):
-                self._pinned.append((target, host_empty(source.shape, source.dtype, source.device)))
-                target = self._pinned[-1][1]
-            copies.append((target, source))
-        self._copy = to_host(copies)
-
-    def finish(self) -> None:
-        """Waits once. Any thread may call this method."""
-        self._copy.wait()
-        for target, pinned in self._pinned:
-            target.copy_(pinned)
-        self._pinned = []
+def on_host(tensors: Sequence[torch.Tensor]) -> Tuple[List[torch.Tensor], Copy]:
+    """Like to_host(), into new tensors. Those of devices without streams stand for themselves."""
+    hosts = [host_empty(one.shape, one.dtype, one.device)
+             if has_streams(one.device) and not one.is_sparse else one for one in tensors]
+    return hosts, to_host((host, one) for host, one in zip(hosts, tensors) if host is not one)
 
 
 def download(pairs: Pairs) -> None:
-    """Copies into any tensors of the host. Needs pinned memory for two batches."""
-    batches: List[List[Any]] = [[]]
-    size = 0
+    """Copies into any tensors of the host. Waits once for each batch, and needs pinned memory for
+    two batches."""
+    batches: List[List[Any]] = []
+    room = 0
     for target, source in pairs:
         if not has_streams(source.device):
             target.copy_(source.detach())
             continue
         for pair in _cut(target, source):
-            if size >= _BATCH:
+            if room <= 0:
                 batches.append([])
-                size = 0
+                room = _BATCH
             batches[-1].append(pair)
-            size += pair[1].nbytes
-    earlier = Download(batches[0])
-    for batch in batches[1:]:
-        later = Download(batch)
-        earlier.finish()
-        earlier = later
-    earlier.finish()
+            room -= _nbytes(pair[1])
+    copies = (on_host([source for _, source in batch]) for batch in batches)
+    following: Any = next(copies, None)
+    for batch in batches:
+        (hosts, copy), following = following, next(copies, None)
+        copy.wait()
+        for (target, _), host in zip(batch, hosts):
+            target.copy_(host)
 
 
 def upload(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
@@ -152,11 +144,15 @@ def upload(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
 
 def _cut(target: torch.Tensor, source: torch.Tensor) -> Pairs:
     """Divides a large copy, if the tensors allow that."""
-    if source.nbytes <= _BATCH or target.shape != source.shape or not (
+    if _nbytes(source) <= _BATCH or target.shape != source.shape or not (
             target.is_contiguous() and source.is_contiguous()):
         return [(target, source)]
     length = _BATCH // source.element_size()
     return zip(torch.split(target.detach().view(-1), length), torch.split(source.view(-1), length))
+
+
+def _nbytes(tensor: torch.Tensor) -> int:
+    return tensor.numel() * tensor.element_size()
 
 
 @contextlib.contextmanager

@@ -158,6 +158,13 @@ class Exchange:
         if not kept and gradient.device == place.device and gradient.is_contiguous():
             slot.tensor.grad = place
 
+    def offer(self, bucket: int, tensors: Mapping[int, torch.Tensor], weight: int) -> None:
+        """Takes a bucket that has arrived from a device, as take() or send() would."""
+        if self.shares_memory:
+            self._share(tensors)
+        else:
+            self.send(bucket, tensors, weight)
+
     def _share(self, tensors: Mapping[int, torch.Tensor]) -> None:
         """Copies tensors into shared memory."""
         if not self._placed and (not self._shared or self._all.memory.is_stale):

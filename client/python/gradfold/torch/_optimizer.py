@@ -10,7 +10,9 @@ from .. import errors
 from .._log import warn
 from ..distributed._private import after_backward, leaves_of
 from ._accumulation import accumulates, ignores_step
+from ._arrivals import Arrivals
 from ._checks import Checks
+from ._copies import has_streams
 from ._exchange import Exchange
 from ._group import Group, everywhere
 from ._joined import OneOrMore
@@ -118,6 +120,8 @@ class DistributedOptimizer(WrappedOptimizer):
         self._is_last_pass = False  # the current backward pass ends with an exchange
         self._is_local = False   # DDP has not averaged the last backward pass
         self._kept: Dict[int, torch.Tensor] = {}  # each .grad that the program has kept
+        self._on_device = False  # the gradients of the last pass travel through `_arrivals`
+        self._arrivals = Arrivals()
         self._averaged = False   # .grad holds the means of this step
         self._unused = False     # step() has not used the last means
         self._in_steps = False   # the program uses steps()
@@ -205,9 +209,11 @@ class DistributedOptimizer(WrappedOptimizer):
         if self._pass is None or self._pass() is None:
             self._begin_pass(slot)
         # DDP and FSDP2 change the gradients at the end of the pass.
-        if not self._averaged and (self.group.wraps or slot.node not in self._exchange.early):
+        if not self._averaged and (self.group.wraps or not (
+                self._on_device or slot.node in self._exchange.early)):
             return
-        if self._averaged or self._exchange.is_sent(bucket := self._exchange.bucket_of[slot.node]):
+        if self._averaged or self._on_device and slot.node in self._arrivals or \
+                self._exchange.is_sent(bucket := self._exchange.bucket_of[slot.node]):
             raise RuntimeError(
                 f"backward() changed the gradient of {slot.name} after it was sent. If N backward "
                 "passes with the same weights add up to one gradient, use accumulate=N. If the "
@@ -216,13 +222,23 @@ class DistributedOptimizer(WrappedOptimizer):
                 "of activations need use_reentrant=False, or DDP under `gradfold run`")
         if not self._is_last_pass:
             return
-        if self._exchange.shares_memory:
+        if self._exchange.shares_memory and not self._on_device:
             self._exchange.take(slot, kept=slot.node in self._kept)
             return
         self._ready[bucket].add(slot.node)
         complete = len(self._ready[bucket]) == len(self._exchange.buckets[bucket].slots)
-        if complete and self._run.active:
+        if complete and self._on_device:
+            self._arrivals.start(bucket, {
+                one.node: grad for one in self._exchange.buckets[bucket].slots
+                if (grad := one.tensor.grad) is not None})
+            self._send_arrivals(waits=False)
+        elif complete and self._run.active:
             self._exchange.send(bucket, self._gradients(), self._total_weight)
+
+    def _send_arrivals(self, waits: bool) -> None:
+        for bucket, tensors in self._arrivals.take(waits):
+            if self._run.active:
+                self._exchange.offer(bucket, tensors, self._total_weight)
 
     def _begin_pass(self, first: Slot) -> None:
         """Called at the first gradient of a pass. PyTorch deletes the callback of a failed pass."""
@@ -232,6 +248,7 @@ class DistributedOptimizer(WrappedOptimizer):
             self._kept = self._gradients()
             if len(self._kept) == 1 < len(self._model.slots):
                 self._kept.pop(first.node, None)  # this pass has made it
+        self._on_device = has_streams(first.tensor.device)
         self._is_local = not self.group.averages
         self._is_last_pass = (self._passes >= self._accumulate - 1 and not self._is_local and
                               not accumulates())
@@ -245,6 +262,8 @@ class DistributedOptimizer(WrappedOptimizer):
             return
         for ready in self._ready:
             ready.clear()
+        if self._on_device:
+            self._arrivals = Arrivals()
         if self._exchange.started:
             self._run.leave()
         self._exchange.forget()
@@ -253,6 +272,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._pass = None
         self._passes += 1
         if self._is_last_pass:
+            self._send_arrivals(waits=True)
             self.synchronize()
 
     def _gradients(self) -> Dict[int, torch.Tensor]:
@@ -293,6 +313,8 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _average(self, gradients: Dict[int, torch.Tensor], checks: List[int]) -> bool:
         """Returns False if another worker has made this step, and has sent its state."""
+        if self._on_device:
+            gradients.update(self._arrivals.finish(gradients))
         try:
             results = self._run.exchange(gradients, self._total_weight, checks,
                                          self._scalars.take())

@@ -8,7 +8,7 @@ from typing import Any, Dict, Generator, List, TypeVar
 
 import torch
 
-from ._copies import has_streams, host_empty, to_host
+from ._copies import has_streams, on_host
 
 Answer = TypeVar("Answer")
 Question = Generator[List[Any], List[Any], Answer]
@@ -48,13 +48,11 @@ def _on_host(values: List[Any]) -> List[Any]:
     for i, value in enumerate(values):
         if isinstance(value, torch.Tensor) and has_streams(value.device):
             kinds.setdefault((value.dtype, value.device), []).append(i)
-    pairs = []
-    for kind, places in kinds.items():
-        joined = torch.cat([values[i].detach().reshape(-1) for i in places])
-        host = host_empty(joined.shape, *kind)
-        pairs.append((host, joined))
-        for i, part in zip(places, torch.split(host, [values[i].numel() for i in places])):
-            values[i] = part.view(values[i].shape)
-    if pairs:
-        to_host(pairs).wait()
+    if kinds:
+        hosts, copy = on_host([torch.cat([values[i].detach().reshape(-1) for i in places])
+                               for places in kinds.values()])
+        copy.wait()
+        for host, places in zip(hosts, kinds.values()):
+            for i, part in zip(places, torch.split(host, [values[i].numel() for i in places])):
+                values[i] = part.view(values[i].shape)
     return values
