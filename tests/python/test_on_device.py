@@ -29,8 +29,6 @@ MISTAKES = {"no_stream_waits": (Copy, "precede"), "no_host_waits": (Copy, "wait"
 
 
 def build(device, o):
-    for mistake in MISTAKES.keys() & o.keys():
-        setattr(*MISTAKES[mistake], lambda _: None)
     # MPS has no float64. PyTorch's GradScaler needs it, and so does DiLoCo with FSDP2.
     torch.simgpu.refuse_float64(o.get("dtype") != torch.float64 and not {"scaler", "fsdp2"} & {*o})
     torch.manual_seed(0)
@@ -51,6 +49,9 @@ def build(device, o):
 
 
 def loss_of(model, step, part, device, o):
+    if step >= 2:  # before, DDP exchanges sizes, and wrong ones would end in a timeout
+        for mistake in MISTAKES.keys() & o.keys():
+            setattr(*MISTAKES[mistake], lambda _: None)
     x = batch(step, part, device).to(o.get("dtype", torch.float32))
     return (model(x) - x.sin()).square().mean()
 
@@ -84,7 +85,8 @@ def distributed(rank, dies, device, address, job, o):
     passes = o.get("accumulate", 1)
     opt = gradfold.torch.DistributedOptimizer(
         opt, model, address, job=job, rank=rank, world_size=2, accumulate=passes,
-        stateful=[schedule, scaler], shared_memory="tcp" not in o, bucket_bytes=4096)
+        stateful=[schedule, scaler], shared_memory="tcp" not in o, bucket_bytes=4096,
+        wire=o.get("wire"))
     for step in opt.steps(o.get("steps", 8)):
         if dies and step == 4:
             die()
@@ -190,7 +192,8 @@ def hashes(row, device, address, name, folder):
     body, job = globals()[kind], f"{name}-{device}"
     if body is backend:
         return simulated.with_backend(functools.partial(backend, device, o),
-                                      [2] if "local" in o else [1, 1], address, job)
+                                      [2] if "local" in o else [1, 1], address, job,
+                                      GRADFOLD_WIRE=o.get("wire", "exact"))
     if "restart" in o:
         return simulated.with_restart(body, device, address, job, o)
     if "checkpoint" in o:
@@ -205,7 +208,7 @@ OTHERS = [
         "plain", "bf16 clip", "scaler clip", "weights frozen", "restart", "checkpoint",
         "buffers channels_last fused restart")),
     *(f"distributed {words}" for words in (
-        "accumulate keep", "tcp clip stream", "f64", "scaler restart", "bf16 restart",
+        "accumulate keep", "tcp clip stream", "int8", "f64", "scaler restart", "bf16 restart",
         "default_device restart", "tensor_lr fused restart",
         *(f"{name} restart" for name in OPTIMIZERS))),
     *(f"elastic {words}" for words in (
@@ -216,7 +219,7 @@ OTHERS = [
     *(f"group {words}" for words in ("ddp buffers", "ddp int4", "fsdp2", "fsdp2 int4")),
     *(f"backend {words}" for words in (
         "plain", "local buffers channels_last", "view bf16 frozen", "hook", "default_device",
-        "fsdp2 local stream"))]
+        "int8", "fsdp2 local stream"))]
 
 
 @pytest.mark.parametrize("row", [
