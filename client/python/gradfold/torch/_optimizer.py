@@ -57,7 +57,7 @@ class DistributedOptimizer(WrappedOptimizer):
                   worker must load
     timeout:      seconds without progress that a worker waits for other workers
     bucket_bytes: small gradients are sent together, up to this size, if the server is on another
-                  machine
+                  machine. They also leave a GPU together
     wire:         "exact", or fewer bits for each element of a gradient: "bf16", "int8" or "int4".
                   That is another training, with about the same loss. By default $GRADFOLD_WIRE
     connect:      further options of gradfold.Client

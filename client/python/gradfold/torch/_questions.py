@@ -37,7 +37,7 @@ def answer(question: Question[Answer]) -> Answer:
 
 def differs(one: torch.Tensor, other: torch.Tensor) -> Any:
     """The opposite of torch.equal(), as a value that a question can yield."""
-    if has_streams(one.device) and one.shape == other.shape:
+    if has_streams(one.device) and type(one) is torch.Tensor and one.shape == other.shape:
         return (one != other).any()
     return not torch.equal(one, other)
 
