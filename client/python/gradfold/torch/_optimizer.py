@@ -10,10 +10,14 @@ from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Set,
 import torch
 
 from .. import errors
+from .._job import Part
 from .._log import warn
+from .._wire import chosen_wire
 from ..distributed._private import after_backward, hooks_after_gradient, leaves_of, not_compiled
 from ._accumulation import accumulates, ignores_step
+from ._arrivals import Arrivals
 from ._checks import Checks
+from ._copies import has_streams
 from ._draws import Draws
 from ._exchange import Exchange
 from ._generators import Drawn, seeded
@@ -51,7 +55,8 @@ class DistributedOptimizer(WrappedOptimizer):
     model:        must be the same on all workers. With DDP or FSDP2, all processes of the model
                   are one worker.
     address:      address of gradfoldd; by default $GRADFOLD_SERVER, or 127.0.0.1:7433. If no server
-                  answers there and all workers are on this machine, the first worker starts one
+                  answers there and all workers are on this machine, the first worker starts one.
+                  A list of servers shares each step: best is one on each machine
     rank, world_size: number of this worker, and of all workers; by default $GRADFOLD_RANK and
                   $GRADFOLD_WORLD_SIZE, or from torchrun, Slurm, Ray, SkyPilot or Kubeflow
     job:          a name that all workers use; by default $GRADFOLD_JOB, or from the launcher
@@ -61,7 +66,9 @@ class DistributedOptimizer(WrappedOptimizer):
                   worker must load. All workers must update them, also an average of the weights.
     timeout:      seconds without progress that a worker waits for other workers
     bucket_bytes: small gradients are sent together, up to this size, if the server is on another
-                  machine
+                  machine. They also leave a GPU together
+    wire:         "exact", or fewer bits for each element of a gradient: "bf16", "int8" or "int4".
+                  That is another training, with about the same loss. By default $GRADFOLD_WIRE
     connect:      further options of gradfold.Client
 
     **Start.** All workers load the weights, the optimizer state and the schedulers of one worker:
@@ -122,7 +129,8 @@ class DistributedOptimizer(WrappedOptimizer):
                  address: Optional[str] = None, *,
                  rank: Optional[int] = None, world_size: Optional[int] = None,
                  job: Optional[str] = None, accumulate: int = 1, stateful: Iterable[Any] = (),
-                 timeout: float = 300.0, bucket_bytes: int = 1 << 20, **connect: Any):
+                 timeout: float = 300.0, bucket_bytes: int = 1 << 20, wire: Optional[str] = None,
+                 **connect: Any):
         self.group = Group(model).add(self)
         rank, world_size, job = place_of(rank, world_size, job, self.group.size)
         if not self.group.agrees(rank):
@@ -131,6 +139,7 @@ class DistributedOptimizer(WrappedOptimizer):
         super().__init__(optimizer, job)
         if accumulate < 1:
             raise ValueError(f"accumulate is {accumulate}, but must be at least 1")
+        self._wire = chosen_wire(wire)
         claim(model, self)
         self.rank, self.world_size = rank, world_size
         # Accelerate counts the passes itself, and makes fewer at the end of an epoch.
@@ -143,6 +152,8 @@ class DistributedOptimizer(WrappedOptimizer):
         self._is_last_pass = False  # the current backward pass ends with an exchange
         self._is_local = False   # DDP has not averaged the last backward pass
         self._kept: Dict[int, torch.Tensor] = {}  # each .grad that the program has kept
+        self._on_device = False  # the gradients of the last pass travel through `_arrivals`
+        self._arrivals = Arrivals()
         self._averaged = False   # .grad holds the means of this step
         self._unused = False     # step() has not used the last means
         self._in_steps = False   # the program uses steps()
@@ -169,10 +180,12 @@ class DistributedOptimizer(WrappedOptimizer):
         self._servers = Servers(address, job, timeout, connect, stores=rank == 0)
         self._client = self._servers.client
         self._servers.check_list()
-        self._exchange = Exchange(self._client, rank, world_size, self._training, bucket_bytes)
+        servers = self._servers.ask(self._client.ping, part=Part(job)).servers
+        self._exchange = Exchange(self._client, servers, rank, world_size, self._training,
+                                  bucket_bytes, self._wire)
         self._servers.check_size(max(bucket.nbytes for bucket in self._exchange.buckets))
         self._ready: List[Set[int]] = [set() for _ in self._exchange.buckets]
-        alike = (PROCEDURE, self._exchange.nodes, bucket_bytes,
+        alike = (PROCEDURE, self._exchange.nodes_of_servers, bucket_bytes,
                  [(name, p.shape) for name, p in self._model.frozen.items()])
         self._run = Run(self._servers, rank, world_size, zlib.crc32(repr(alike).encode()),
                         self._training, self._exchange, self._draws)
@@ -238,9 +251,11 @@ class DistributedOptimizer(WrappedOptimizer):
         if self._pass is None or self._pass() is None:
             self._begin_pass(slot)
         # DDP and FSDP2 change the gradients at the end of the pass.
-        if not self._averaged and (self.group.wraps or slot.node not in self._exchange.early):
+        if not self._averaged and (self.group.wraps or not (
+                self._on_device or slot.node in self._exchange.early)):
             return
-        if self._averaged or self._exchange.is_sent(bucket := self._exchange.bucket_of[slot.node]):
+        if self._averaged or self._on_device and slot.node in self._arrivals or \
+                self._exchange.is_sent(bucket := self._exchange.bucket_of[slot.node]):
             raise RuntimeError(
                 f"backward() changed the gradient of {slot.name} after it was sent. If N backward "
                 "passes with the same weights add up to one gradient, use accumulate=N. If the "
@@ -250,13 +265,27 @@ class DistributedOptimizer(WrappedOptimizer):
         # A hook of the program may still change the gradient.
         if not self._is_last_pass or hooks_after_gradient(slot.tensor) > 1:
             return
-        if self._exchange.shares_memory:
+        if self._exchange.shares_memory and not self._on_device:
             self._exchange.take(slot, kept=slot.node in self._kept)
             return
         self._ready[bucket].add(slot.node)
         complete = len(self._ready[bucket]) == len(self._exchange.buckets[bucket].slots)
-        if complete and self._run.active:
+        if self._on_device:
+            if complete:
+                self._arrivals.start(bucket, {
+                    one.node: grad for one in self._exchange.buckets[bucket].slots
+                    if (grad := one.tensor.grad) is not None})
+            self._send_arrivals(waits=False)
+            self._exchange.advance()
+        elif complete and self._run.active:
             self._exchange.send(bucket, self._gradients(), self._total_weight)
+        else:
+            self._exchange.advance()
+
+    def _send_arrivals(self, waits: bool) -> None:
+        for bucket, tensors in self._arrivals.take(waits):
+            if self._run.active:
+                self._exchange.offer(bucket, tensors, self._total_weight)
 
     def _begin_pass(self, first: Slot) -> None:
         """Called at the first gradient of a pass. PyTorch deletes the callback of a failed pass."""
@@ -266,6 +295,7 @@ class DistributedOptimizer(WrappedOptimizer):
             self._kept = self._gradients()
             if len(self._kept) == 1 < len(self._model.slots):
                 self._kept.pop(first.node, None)  # this pass has made it
+        self._on_device = has_streams(first.tensor.device)
         self._is_local = not self.group.averages
         self._is_last_pass = (self._passes >= self._accumulate - 1 and not self._is_local and
                               not accumulates())
@@ -280,6 +310,8 @@ class DistributedOptimizer(WrappedOptimizer):
             return
         for ready in self._ready:
             ready.clear()
+        if self._on_device:
+            self._arrivals = Arrivals()
         if self._exchange.started:
             self._run.leave()
         self._exchange.forget()
@@ -289,6 +321,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._pass = None
         self._passes += 1
         if self._is_last_pass:
+            self._send_arrivals(waits=True)
             self.synchronize()
 
     def _gradients(self) -> Dict[int, torch.Tensor]:
@@ -318,8 +351,7 @@ class DistributedOptimizer(WrappedOptimizer):
                 "step" if self._in_steps else "Does the loop of the program begin there, too? " \
                 "opt.steps() does, and also undoes seeds that were set since"
             warn(f"worker {self.rank} continues job '{self._job}' in step {self.round}. {advice}")
-        self._training.before_exchange()
-        checks = self._checks.row()
+        [checks] = self._training.before_exchange(self._checks.row())
         if not self.group.agrees(self._total_weight):
             raise RuntimeError("DDP and FSDP2 give all processes of a machine the same weight: set "
                                "the same opt.weight in all of them")
@@ -342,6 +374,8 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _average(self, gradients: Dict[int, torch.Tensor], checks: List[int]) -> bool:
         """Returns False if another worker has made this step, and has sent its state."""
+        if self._on_device:
+            gradients.update(self._arrivals.finish(gradients))
         try:
             results = self._run.exchange(gradients, self._total_weight, checks,
                                          self._scalars.take())
@@ -353,6 +387,7 @@ class DistributedOptimizer(WrappedOptimizer):
             return False
         with self._refusals():
             self._checks.compare(results.table, checks, self._job)
+        gradients.clear()  # so that each mean can have the memory of a gradient
         for bucket in self._exchange.buckets:
             self._put_means([(s.node, self._exchange.means.get(s.node), results.weights[s.node])
                              for s in bucket.slots], results.weight)
