@@ -176,7 +176,7 @@ def with_attributes(address, job, count):
     opt = gt.ElasticOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, address, job=job,
                               micro_batches=1, state_every=63)
     steps, waits = opt.steps(20), []
-    for step in range(17):
+    for step in range(10):
         with torch.simgpu.counting() as counted:
             next(steps)
             for j in opt.mine():
@@ -187,7 +187,7 @@ def with_attributes(address, job, count):
             for i in range(count):
                 getattr(model, f"scale{i}")[0].mul_(0.9)
         waits.append(counted.waits)
-    return waits[6], said
+    return waits[5:], said
 
 
 def test_attributes_are_watched_without_a_wait_in_a_step(address, name):

@@ -28,6 +28,7 @@ from ..distributed._private import (
     own_buffers, own_modules, own_parameters, unsaved_buffers, version_of
 )
 from ._devices import device_of, placed, tensors_in
+from ._questions import Question
 from ._state import integers, pack, unpack
 from ._variables import fits
 
@@ -200,8 +201,6 @@ class Attributes:
         self._module, self._private = module, private
         self._objects: List[Any] = []
         self._replaced: Set[Tuple[str, str]] = set()  # keys and modules that have had a new object
-        self._flags: Dict[str, torch.Tensor] = {}  # on the device: a forward pass has changed this
-        self._passes = 0  # calls of tell_changes()
         self._places: List[Place] = []
         self._first: List[Any] = []
         self._large: Dict[int, Any] = {}  # a sample of each value that is too large to be sent
@@ -322,37 +321,20 @@ class Attributes:
                     value = _replace(old, placed(unpack(value), old, device))
                 setattr(parts[part], key, value)
 
-    def tell_changes(self, before: Values) -> bool:
+    def tell_changes(self, before: Values) -> Question[bool]:
         """Warns if a forward pass has changed an attribute since now(). Returns True if it has."""
         places, values = self.now()
-        changed = []
-        for (_, key, part), old, new in zip(places if places is before[0] else (), before[1],
-                                            values):
-            if old is new:
+        flags = {}
+        for (_, key, part), old, new in zip(places, before[1], values):
+            if old is new or places is not before[0]:
                 continue
-            name = f"{part}.{key}".lstrip(".")
             if isinstance(old, _Copy) and isinstance(new, _Copy):
-                differs = old.differs(new)
-            else:
-                tensors = isinstance(old, torch.Tensor) or isinstance(new, torch.Tensor)
-                differs = (tensors or _is_known(new)) and _differ(old, new)
-            if isinstance(differs, torch.Tensor):
-                self._flags[name] = differs | self._flags.get(name, False)
-            elif differs:
-                changed.append(name)
-        for name in (changed or self._flagged())[:1]:
-            warn(f"the forward pass changes the attribute {name}, which processes do not share. If "
-                 "results depend on it, the weights depend on who computes which micro-batch: make "
-                 "it a buffer, or keep it constant")
+                flags[f"{part}.{key}"] = old.differs(new)
+            elif isinstance(old, torch.Tensor) or isinstance(new, torch.Tensor) or _is_known(new):
+                flags[f"{part}.{key}"] = _differ(old, new)
+        for name in itertools.compress(flags, (yield list(flags.values()))):
+            warn(f"the forward pass changes the attribute {name.lstrip('.')}, which processes do "
+                 "not share. If results depend on it, the weights depend on who computes which "
+                 "micro-batch: make it a buffer, or keep it constant")
             return True
         return False
-
-    def _flagged(self) -> List[str]:
-        """The attributes on a device that have changed. Waits for the device in the calls 1, 2, 4,
-        8 and so on, and returns [] in the others."""
-        self._passes += 1
-        flags = list(self._flags.values())
-        if not flags or self._passes & (self._passes - 1):
-            return []
-        found = torch.stack([flag.to(flags[0].device) for flag in flags]).tolist()
-        return list(itertools.compress(self._flags, found))

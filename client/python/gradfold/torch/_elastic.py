@@ -300,7 +300,6 @@ class ElasticOptimizer(WrappedOptimizer):
         self.weight = whole_weight(self.weight)
         self._model.check()
         self._model.refuse_changes(versions)
-        self._warned = attributes is None or self._model.attributes.tell_changes(attributes)
         gradients = {slot.node: dense(slot.tensor.grad).detach() for slot in self._model.slots
                      if slot.tensor.grad is not None}
         if not gradients:
@@ -309,7 +308,9 @@ class ElasticOptimizer(WrappedOptimizer):
                                "again")
         # Only this comparison finds all buffers of a device that restore() has to set.
         compares = j == 0 or has_streams(self._model.slots[0].tensor.device)
-        self._row, *changed = ask(self._checks.row(), *[self._buffers.changed()] * compares)
+        told = [self._model.attributes.tell_changes(attributes)] if attributes else []
+        self._row, *changed = ask(self._checks.row(), *[self._buffers.changed()] * compares, *told)
+        self._warned = attributes is None or changed[-1]
         buffers = changed[0] if j == 0 else {}
         table = write_row(self._place, j, (*self._row, len(buffers), self.weight))
         self._clear()
