@@ -5,18 +5,20 @@ import datetime
 import itertools
 import os
 import sys
-from typing import Any, Callable, List, Optional, Sequence
+from typing import Any, Callable, List, Optional, Sequence, Set
 
 import torch
 import torch.distributed as dist
 
 from .._wire import chosen_wire
+from ..torch._devices import RECORDING, check_device
 from . import _collectives as collectives
 from . import _private
 from ._carried import Bucket
 from ._collectives import Operation, Tensors
 from ._group import Group
 from ._hook import watch_ddp
+from ._interrupt import interrupt
 from ._members import Members, meet
 from ._messages import Messages
 from ._work import Line, Work
@@ -28,6 +30,8 @@ def create(name: str, options: Any, own_options: Any) -> Any:
     """Returns the backend of a new group: PyTorch's own for a part of the ranks of one machine.
 
     name: for which the program has asked"""
+    for device in RECORDING:
+        _private.refuse_collectives(device, check_device)
     is_default = not options.global_ranks_in_group
     ranks = options.global_ranks_in_group or range(options.group_size)
     seconds = options.timeout.total_seconds()
@@ -88,7 +92,9 @@ class Backend(_private.Backend):
         self._line = Line(self._group.tend, self._group.leave)
         self._messages = Messages(self._group)
         self._ending: List[Any] = []  # the threads, once they were told to end
+        self._devices: Set[torch.device] = set()  # with streams, of all calls so far
         _living.append(self)
+        interrupt.watch()
 
     def getBackendName(self) -> str:
         return "gradfold"
@@ -121,7 +127,9 @@ class Backend(_private.Backend):
         self.shutdown()
 
     def _work(self, title: str, inputs: Tensors, outputs: Tensors) -> Work:
-        return Work(f"{self._name}:{title}", inputs, outputs)
+        work = Work(f"{self._name}:{title}", inputs, outputs)
+        self._devices |= work.devices
+        return work
 
     def _start(self, title: str, inputs: Tensors, outputs: Tensors, collective: Callable[..., None],
                *calls: Sequence[Any]) -> Work:
@@ -247,7 +255,7 @@ class Backend(_private.Backend):
         """The options have a negative timeout if the program has given none."""
         seconds = options.timeout.total_seconds()
         return self._start("barrier", [], [], collectives.barrier,
-                           (seconds if seconds >= 0 else None,))
+                           (seconds if seconds >= 0 else None, list(self._devices)))
 
     def monitored_barrier(self, options: Any, _wait_all_ranks: bool = False) -> None:
         self.barrier(options).wait()

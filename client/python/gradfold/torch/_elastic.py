@@ -19,8 +19,7 @@ import math
 import os
 import struct
 import weakref
-import zlib
-from typing import Any, Dict, Iterable, Iterator, List, Optional
+from typing import Any, ContextManager, Dict, Iterable, Iterator, List, Optional
 
 import numpy as np
 import torch
@@ -29,8 +28,11 @@ from .. import errors
 from .._keys import Values
 from .._log import warn
 from .._operation import Operation, PushResult
+from ..distributed._private import not_compiled
 from ._checks import Checks, read_table, table_node, write_row
+from ._copies import download, has_streams
 from ._exchange import Bucket
+from ._generators import Drawn, seeded
 from ._group import Group
 from ._joined import OneOrMore
 from ._launcher import open_job_name
@@ -38,8 +40,8 @@ from ._local import choose_server
 from ._model import Model, claim, dense, host_array, put_mean
 from ._parts import Parts
 from ._patience import completes
+from ._questions import answer, ask
 from ._reservation import Reservation, version_bytes
-from ._seeds import seed_everything
 from ._servers import Servers, draw, warn_of_earlier_run
 from ._state import pieces, size_of, unpack
 from ._training import STATE, ROUND, Training
@@ -80,12 +82,17 @@ class ElasticOptimizer(WrappedOptimizer):
     timeout:       seconds without an answer of the server until an error is raised
     connect:       options of gradfold.Client
 
-    `batch(step, j)` must depend on its two arguments only. `mine()` seeds the random numbers of
-    PyTorch, NumPy and Python for each micro-batch, and again before it ends. So dropout, and noise
-    that the program adds to the gradients, are the same on every process. What the program carries
-    from one micro-batch to the next, such as the hidden state of an RNN, would not be.
+    `batch(step, j)` must depend on its two arguments only. What the program carries from one
+    micro-batch to the next, such as the hidden state of an RNN, would differ between processes.
+
+    **Random numbers.** Each micro-batch and each step() has numbers of its own, which are the same
+    in every process. They come from PyTorch, NumPy and Python as usual, and depend on the seed of
+    PyTorch in the first process. Elsewhere, the program draws what it draws without gradfold, and a
+    process that starts later goes on with these numbers. So noise that the program adds to `.grad`
+    needs the same seed in all processes.
     """
 
+    @not_compiled
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
                  address: Optional[str] = None, *,
                  job: Optional[str] = None, micro_batches: int, stateful: Iterable[Any] = (),
@@ -105,9 +112,12 @@ class ElasticOptimizer(WrappedOptimizer):
         self._training = Training(self._model, self._inner, stateful)
         self._checks = Checks(self._training, "micro-batch")
         self._buffers = self._training.buffers
+        self._drawn = Drawn(self._training.devices)
+        self._random = self._drawn.state()  # the generators when the step began
         nodes = [*self._model.nodes, *self._buffers.nodes]
         self._check_node = len(nodes)
-        self._means: Dict[int, int] = {}  # the addresses of the last means
+        self._means: Dict[int, torch.Tensor] = {}  # each .grad that the last step has made
+        self._row: List[int] = []  # of the checks, if this process has computed in this step
         self._kept: Dict[int, torch.Tensor] = {}  # each .grad that the program has made itself
         self._process = draw.getrandbits(64)  # names this process in its claims
         self._known: Values = {}  # the claims, as this process saw them last
@@ -151,15 +161,17 @@ class ElasticOptimizer(WrappedOptimizer):
 
     def _join(self) -> None:
         """Loads the newest state. The first process stores its own state."""
-        version, data = self._states.first(lambda: pieces(self._training.state(first=self.round)))
+        version, data = self._states.first(lambda: pieces(self._state(self.round)))
         while version < self._client.describe(self._part).rounds[0].round:  # later sums are deleted
             version, data = self._states.next(version, self._part)
-        state = unpack(data, {**STATE, "first": int})
+        state = unpack(data, {**STATE, "first": int, "random": dict, "in_steps": bool})
         difference = self._training.difference(state)
         if difference:
             raise RuntimeError(f"this process cannot join job '{self._job}'{difference}. A new "
                                "training needs a new job name")
         self._training.load(state)
+        self._drawn.load(state["random"], later=state["in_steps"])
+        self._random = state["random"]
         self._first: int = state["first"]  # the step that is round 0 of the job
         found = self._client.describe(self._part)
         self._known = self._client.read(self._claims)[1]
@@ -170,29 +182,36 @@ class ElasticOptimizer(WrappedOptimizer):
         self._doubted = made if age > min(usual, self._patience) else -1
         warn_of_earlier_run(found, self._first + made if made > 0 else 0, "steps")
 
+    def _state(self, first: int) -> Dict[str, Any]:
+        return self._training.state(first=first, random=self._random, in_steps=self._in_step)
+
     def _store_state(self) -> None:
         """Stores the state before a step. The schedulers have made their last step at this time."""
         if self._training.stepped and not self._has_reserved:  # the optimizer has made its state
             self._has_reserved = True
-            size = size_of(pieces(self._training.state(first=self._first)))
+            size = size_of(self._training.packed(self._state(self._first)))
             # The newest state stays while the next one is written.
             self._reservation.wish(2 * version_bytes(size),
                                    f"store the states of job '{self._job}'")
         if self._job_round > 0 and self._job_round % self._state_every == 0 and \
                 self._training.is_exact():
             self._states.finish()
-            self._states.store(self._job_round, pieces(self._training.state(first=self._first)),
-                               min(self._patience, self._servers.timeout))
+            if data := self._training.packed(self._state(self._first)):
+                self._states.store(self._job_round, data,
+                                   min(self._patience, self._servers.timeout))
 
     @property
     def _job_round(self) -> int:
         """The round of the current step. Rounds begin with 0, steps may begin with a checkpoint."""
         return self.round - self._first
 
+    @not_compiled
     def steps(self, total: int) -> Iterator[int]:
         """Yields the steps that are left until the training has made `total` steps."""
         self._end.detach()  # a process may leave early, while others go on
         while self.round < total:
+            self._drawn.resume()
+            self._random = self._drawn.state()
             yield from self._one_step()
             if self._behind:
                 self._behind = False
@@ -205,6 +224,7 @@ class ElasticOptimizer(WrappedOptimizer):
 
     # -- A step -----------------------------------------------------------------------------------
 
+    @not_compiled
     def mine(self) -> Iterator[int]:
         """Yields the micro-batches that this process has to compute: call backward() for each.
         After the last one, `.grad` holds the mean of all micro-batches of the step."""
@@ -213,20 +233,24 @@ class ElasticOptimizer(WrappedOptimizer):
                                "backward pass with other weights, as in SAM, use "
                                "DistributedOptimizer")
         self._model.check()
-        self._training.before_exchange()
-        self._buffers.adopt()
+        self._training.before_exchange(self._buffers.adopt())
         self._averaged = False
+        means = {node: mean.data_ptr() for node, mean in self._means.items()}
         self._kept = {
             slot.node: slot.tensor.grad for slot in self._model.slots
-            if slot.tensor.grad is not None
-            and slot.tensor.grad.data_ptr() != self._means.get(slot.node)}
+            if slot.tensor.grad is not None and slot.tensor.grad.data_ptr() != means.get(slot.node)}
+        self._means, self._row = {}, []
         self._clear()
         try:
             yield from self._take_part()
         except (errors.NotFound, errors.FutureRound) as error:
             self._fell_behind(error)
         self._averaged = True
-        seed_everything(zlib.crc32(str(self.round).encode()))
+
+    def _seeded(self, j: int) -> ContextManager[None]:
+        """No seed occurs twice in 2**32 micro-batches. step() counts as one more micro-batch."""
+        return seeded(self._training.seed + self.round * (self._micro_batches + 1) + j,
+                      self._training.devices(), everything=True)
 
     def _take_part(self) -> Iterator[int]:
         """Computes what no other process has claimed, and waits for the means."""
@@ -269,28 +293,33 @@ class ElasticOptimizer(WrappedOptimizer):
         """Yields a micro-batch, and starts to push its gradient."""
         self._clear()
         self._buffers.restore()
-        seed_everything(zlib.crc32(f"{self.round} {j}".encode()))
         versions, self.weight = self._model.versions(frozen=True), 1
         attributes = None if self._warned else self._model.attributes.now()
-        yield j
+        with self._seeded(j):
+            yield j
         self.weight = whole_weight(self.weight)
         self._model.check()
         self._model.refuse_changes(versions)
-        self._warned = attributes is None or self._model.attributes.tell_changes(attributes)
         gradients = {slot.node: dense(slot.tensor.grad).detach() for slot in self._model.slots
                      if slot.tensor.grad is not None}
         if not gradients:
             raise RuntimeError("there is no gradient: call backward() for every number that "
                                "mine() yields. To repeat the step after an exception, call mine() "
                                "again")
-        buffers = self._buffers.changed() if j == 0 else {}
-        table = write_row(self._place, j, (*self._checks.row(), len(buffers), self.weight))
+        # Only this comparison finds all buffers of a device that restore() has to set.
+        compares = j == 0 or has_streams(self._model.slots[0].tensor.device)
+        told = [self._model.attributes.tell_changes(attributes)] if attributes else []
+        self._row, *changed = ask(self._checks.row(), *[self._buffers.changed()] * compares, *told)
+        self._warned = attributes is None or changed[-1]
+        buffers = changed[0] if j == 0 else {}
+        table = write_row(self._place, j, (*self._row, len(buffers), self.weight))
         self._clear()
         self._finish_push()
         tensors = {**(gradients if self.weight else {}), self._check_node: torch.from_numpy(table),
                    **{node: torch.from_numpy(bits) for node, bits in buffers.items()}}
         places = self._bucket.targets()
-        arrays = {node: host_array(places[node].copy_(tensor)) for node, tensor in tensors.items()}
+        download((places[node], tensor) for node, tensor in tensors.items())
+        arrays = {node: host_array(places[node]) for node in tensors}
         self._push = self._client.push_async(
             self._part, self._job_round, j, 0, arrays, final=True, checksum=True,
             weight=self.weight or 1, scalars=self._scalars.take(), timeout=math.inf)
@@ -332,7 +361,7 @@ class ElasticOptimizer(WrappedOptimizer):
             pull.cancel()
         table = read_table(result[self._check_node])
         if len(table) == self._micro_batches:
-            self._checks.compare(table, self._checks.row(), self._job)
+            self._checks.compare(table, self._row or answer(self._checks.row()), self._job)
         else:
             warn(f"somebody has closed step {self.round} of job '{self._job}', so it has only "
                  f"{len(table)} of {self._micro_batches} micro-batches")
@@ -340,11 +369,12 @@ class ElasticOptimizer(WrappedOptimizer):
         self._buffers.take_result(result, buffers, lambda nodes: self._ask(
             self._client.pull, self._created, self._job_round, nodes))
         means = self._bucket.targets()
-        self._means = {node: mean.data_ptr() for node, mean in means.items()}
         for slot in self._model.slots:
             np.copyto(host_array(means[slot.node]), result[slot.node])
             put_mean(slot.tensor, means[slot.node], result.weights[slot.node], weight,
                      self._kept.get(slot.node))
+        self._means = {slot.node: slot.tensor.grad.detach() for slot in self._model.slots
+                       if slot.tensor.grad is not None and slot.node not in self._kept}
 
     def _compute_missing(self, missing: List[int]) -> Iterator[int]:
         """The order is random, so that several processes share the work."""
@@ -372,6 +402,7 @@ class ElasticOptimizer(WrappedOptimizer):
                 return sorted(set(range(self._micro_batches)) - set(found.final_workers))
         return []
 
+    @not_compiled
     def step(self, closure: Any = None) -> Any:
         """Updates the parameters with the mean gradients."""
         if closure is not None:
@@ -381,10 +412,14 @@ class ElasticOptimizer(WrappedOptimizer):
         self._averaged = False
         if self._behind:
             return
-        self._inner.step()
+        with self._seeded(self._micro_batches):
+            self._inner.step()
         self.round += 1
         self._training.after_step()
+        if not self._in_step:
+            self._random = self._drawn.state()
 
+    @not_compiled
     def close(self, complete: bool = True) -> None:
         """Leaves the training. The server keeps its state."""
         self.is_open = False

@@ -31,6 +31,7 @@ from ..distributed._private import version_of
 from ._checks import Table, read_table, table_node, write_row
 from ._model import Slot, dense, host_array, tensor_of
 from ._pieces import Pieces
+from ._questions import answer
 from ._servers import CALL_SECONDS
 from ._training import Training
 
@@ -177,6 +178,13 @@ class Exchange:
         if not kept and gradient.device == place.device and gradient.is_contiguous():
             slot.tensor.grad = place
 
+    def offer(self, bucket: int, tensors: Mapping[int, torch.Tensor], weight: int) -> None:
+        """Takes a bucket that has arrived from a device, as take() or send() would."""
+        if self.shares_memory:
+            self._share(tensors)
+        else:
+            self.send(bucket, tensors, weight)
+
     def _share(self, tensors: Mapping[int, torch.Tensor]) -> None:
         """Copies tensors into shared memory."""
         if not self._placed and (not self._shared or self._all.memory.is_stale):
@@ -206,7 +214,7 @@ class Exchange:
             if not self.is_sent(bucket):
                 self.send(bucket, tensors, weight)
         left = tensors if self.shares_memory and weight != 0 else {}
-        buffers = self._buffers.changed()
+        buffers = answer(self._buffers.changed())
         table = write_row(self._place, self._rank,
                           (*checks, self._gradients + len(left), len(buffers), weight))
         rest: Any = {self._check_node: table, **(buffers if self._rank == 0 else {})}

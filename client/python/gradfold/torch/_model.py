@@ -18,6 +18,8 @@ from ..distributed._private import (
     ignored_by_ddp, own_buffers, own_modules, own_parameters, version_of
 )
 from ._attributes import Attributes
+from ._copies import upload
+from ._devices import check_device
 from ._group import Group, everywhere
 from ._shards import is_opaque, is_sharded, shard_like, whole
 from ._state import hash_of
@@ -148,6 +150,7 @@ class Model:
         taken: Set[str] = set()
         own = ignored_by_ddp(module)
         for name, parameter in module.named_parameters():
+            check_device(parameter.device)
             if parameter.is_meta:
                 raise ValueError(
                     f"parameter {name} has no values, because it is on the meta device. Load the "
@@ -217,6 +220,11 @@ class Model:
         """Raises an error if a parameter is trained now that the other workers do not expect."""
         self.group.reshard()
         self._follow_parts()
+        for slot, node in zip(self.slots, self.nodes):
+            if _DTYPES.get(slot.tensor.dtype) != node.dtype:
+                raise RuntimeError(
+                    f"parameter {slot.name} was converted to {slot.tensor.dtype} after this "
+                    "training began: convert the model before you create the gradfold optimizer")
         found = next((name for name, p in self.frozen.items() if p.requires_grad), None)
         if found is None and all(self._known.issuperset(map(id, group["params"]))
                                  for group in self._optimizer.param_groups):
@@ -267,10 +275,9 @@ def put_mean(parameter: torch.Tensor, mean: torch.Tensor, weight: int, expected:
     if is_sharded(parameter):
         parameter.grad = shard_like(mean.clone(), parameter)
     elif kept is not None:
-        parameter.grad = kept.copy_(mean)
+        parameter.grad = upload(kept, mean)
     elif parameter.device == mean.device and parameter.is_contiguous():
         parameter.grad = mean
-    elif parameter.grad is not None and parameter.grad.stride() == parameter.stride():
-        parameter.grad.copy_(mean)
     else:  # fused optimizers need the strides of the parameter
-        parameter.grad = torch.empty_like(parameter).copy_(mean)
+        parameter.grad = None  # its memory may also be that of another gradient
+        parameter.grad = upload(torch.empty_like(parameter), mean)

@@ -18,10 +18,14 @@
    server deletes it earlier if a job needs the memory, unless it was stored on SIGTERM.
 8. A program may have several runs, such as two for a GAN. Their states are stored as one, because
    they must belong to the same moment: the beginning of an iteration of the program's loop.
+9. A program may also make several trainings in a row under one job name, as in cross-validation.
+   They are numbered. A worker joins only the training with its number, and loads only its states.
 """
 
+import collections
 import contextlib
 import math
+import sys
 import time
 from typing import Any, Callable, Dict, Iterable, List, Mapping, Optional, Sequence, Set, Tuple
 
@@ -30,7 +34,9 @@ import torch
 
 from .. import errors
 from .._job import Job, Node
-from .._log import warn
+from .._log import printable, warn
+from ._draws import RECORDS, Draws, Moment, Record
+from ._ends import Kind, reason_of
 from ._exchange import Exchange, Results
 from ._launcher import restart_advice
 from ._parts import Parts, Series
@@ -43,33 +49,40 @@ from ._stop import stop_signal
 from ._store import Store
 from ._training import STATE, Training
 
-PROCEDURE = 3  # version of the steps in _begin(); workers with different versions are refused
+PROCEDURE = 4  # version of the steps in _begin(); workers with different versions are refused
 _PATIENCE = 1.0  # seconds until a worker that waits joins the rendezvous
 _ANSWER_SECONDS = 2.0  # the timeout of the question who is missing
 _PROGRESS_SECONDS = 2.0  # the time between two questions about the progress of other workers
 _STORE_COST = 0.01  # the part of the time that storing states may take
 _MEMBER_BYTES = 1 << 15  # the server's lists for one worker, in the rendezvous and in barriers
+_RECORD_BYTES = 1 << 15  # the generators of one process
 _STATE = {**STATE, "exchanges": int}  # the form of a state, for unpack()
+_STORED = {**_STATE, "training": int, "random": list}
 _open: List["Run"] = []  # the runs of this process
 _loaded: Dict[str, Any] = {}  # states of further jobs that the first run of this process has found
 _begun: Set[str] = set()  # jobs that this process has trained
-
-
-def open_runs() -> int:
-    """The number of runs of this process that are not closed."""
-    return len(_open)
+_trainings: Dict[Any, int] = collections.Counter()  # for each job and rank: those that have begun
 
 
 class Run:
     """The part of one worker in the runs of a job. model: a hash that all workers must share"""
 
     def __init__(self, servers: Servers, rank: int, world_size: int, model: int,
-                 training: Training, exchange: Exchange):
+                 training: Training, exchange: Exchange, draws: Draws):
         self._servers, self._client, self._job = servers, servers.client, servers.job
         self._rank, self._world_size = rank, world_size
         self._training, self._exchange, self._parts = training, exchange, Parts(self._job)
         self._name = f"worker {rank} of job '{self._job}'"
-        self._rendezvous = Rendezvous(self._client, self._job, rank, world_size, model)
+        self._place = self._job, rank, world_size
+        self._ordinal = _trainings[self._place]
+        self._rendezvous = Rendezvous(self._client, self._job, rank, world_size, model,
+                                      self._ordinal)
+        part, self._draws = self._parts.rendezvous, draws
+        draws.connect(servers, lambda: part, rank)
+        self._record: Optional[Record] = None  # the generators with which this worker continues
+        self._offered: List[Optional[Record]] = []  # the generators of all in a loaded state
+        self._has_told = False  # the other workers know of a refusal
+        self._is_exchanging = self._has_means = False  # the program is in this part of a step
         self._sent = Store(self._client, self._parts.sent, servers.timeout, self._beat, "memory")
         self._states = servers.store(self._parts.states)
         self._states.expendable = True
@@ -94,7 +107,11 @@ class Run:
         if agreement and agreement.source == 0 and stored:
             warn(stored)
         self._begin(agreement)
+        self._draws.clear()
+        if self._record:
+            self._draws.load(self._record)
         _begun.add(self._job)
+        _trainings[self._place] = self._ordinal + 1
         others = [run._together for run in _open if run._rank == self._rank]
         if others and not any(run._training.stepped for run in others[-1]):
             self._together = others[-1]  # both trainings belong to one loop
@@ -106,6 +123,10 @@ class Run:
                  scalars: Mapping[str, float]) -> Optional[Results]:
         """Returns Exchange.results(). Returns None if this worker was one step behind and has
         loaded the state of another worker."""
+        if self._has_told:
+            self._has_told = False
+            self._rendezvous.take_back()
+        self._is_exchanging = True
         self._reserve()
         self._store()
         while True:
@@ -118,6 +139,7 @@ class Run:
                 try:
                     results = self._exchange.results()
                     if results is not None:
+                        self._is_exchanging, self._has_means = False, True
                         return results
                 except (errors.NotFound, errors.FutureRound, errors.StaleRound) as error:
                     self._check_server(error)
@@ -126,6 +148,7 @@ class Run:
                     raise
                 self.leave()
             elif self._begin(agreement):
+                self._is_exchanging = False
                 return None
 
     def next_round(self) -> None:
@@ -137,7 +160,7 @@ class Run:
             self._parts.left.clear(self._client)
             self._parts.loaded.clear(self._client)
         self._exchange.next_round()
-        self._exchanges += 1
+        self._exchanges, self._has_means = self._exchanges + 1, False
         self._training.passes += 1
         if self._exchange.is_spoiled:  # a new run carries nothing
             self.leave()
@@ -163,7 +186,39 @@ class Run:
             self._servers.end_job()
         self._store_at(min(self._next_state, time.monotonic()))  # the program may go on
 
-    def close(self) -> None:
+    @property
+    def moment(self) -> Moment:
+        """The beginning of the current step, for the records of generators."""
+        return self._training.round, 2 * self._exchanges
+
+    @property
+    def in_steps(self) -> bool:
+        """True if the program is in a loop over steps(), also that of another optimizer."""
+        return any(run._training.began for run in self._together)
+
+    def refuse(self, error: Exception) -> None:
+        """Tells the others that this worker cannot go on. They stop, too."""
+        self._tell(Kind.REFUSAL, reason_of(error))
+        self._has_told = True
+
+    def _tell(self, kind: Kind, reason: str) -> None:
+        if not self._has_told:
+            self._rendezvous.tell(kind, self._trains * (self._exchanges + self._has_means), reason)
+
+    def _end(self, complete: bool, failure: Optional[BaseException]) -> None:
+        if _trainings[self._place] != self._ordinal + 1:  # the next training has begun
+            return
+        if complete:
+            self._tell(Kind.COMPLETE, f"its program has ended after {self._training.round} steps")
+            return
+        self._tell(Kind.PAUSE, reason_of(failure) if failure else
+                   f"its program has left after {self._training.round} steps")
+        _trainings[self._place] = self._ordinal  # this process may join again
+
+    def close(self, complete: bool, failure: Optional[BaseException]) -> None:
+        self._end(complete, failure)
+        if complete:
+            self.forget()
         self._release()
         self._states.finish()
 
@@ -177,9 +232,11 @@ class Run:
             stop_signal.forget()
 
     def end_forgotten(self) -> None:
-        """Called when the program has forgotten the optimizer. The states stay, because nothing
-        tells whether the training is complete."""
+        """Called when the program has forgotten the optimizer. The states stay: the training is
+        complete only if all workers end in this way after the same step."""
+        failure = getattr(sys, "last_value", None) or sys.exc_info()[1]
         with contextlib.suppress(RuntimeError):  # in a forked child
+            self._end(not (failure or self._is_exchanging or stop_signal.may_have_come), failure)
             self._release()
             if self._rank == 0:
                 self._servers.end_forgotten_job(self._states)
@@ -192,11 +249,18 @@ class Run:
         counts more, because the program may have changed the settings."""
         if self._job in _begun:  # the next training of a program that makes several
             return ""
+        if self._rendezvous.is_complete():
+            self._parts.states.clear(self._client)
+            self._draws.clear(of_all=True)
+            _loaded.pop(self._job, None)
         found, difference = self._find_stored() if self._training.round == 0 else None, ""
         if found is not None:
             difference = self._training.difference(found)
+            if found["training"] != self._ordinal:
+                difference = f", but in training {found['training'] + 1} of its program"
             if not difference:
                 self._training.load(found)
+                self._offered = found["random"]
                 self._exchanges = found["exchanges"]
                 return (f"this training continues job '{self._job}' in step "
                         f"{self._training.round}. A new training needs a new job name")
@@ -213,7 +277,7 @@ class Run:
         if stored is not None:
             _loaded.update(unpack(stored[1], dict))
             states.append(_loaded.pop(self._job, None))
-        return max(states, key=lambda state: checked(state, _STATE)["exchanges"] if state else -1)
+        return max(states, key=lambda state: checked(state, _STORED)["exchanges"] if state else -1)
 
     def _store_at(self, when: float) -> None:
         for run in self._together:
@@ -250,7 +314,8 @@ class Run:
 
     def _needed(self, state_bytes: int) -> int:
         """The memory for a run or for a state that is sent, and for the rendezvous and barriers."""
-        return _MEMBER_BYTES * self._world_size + max(
+        records = (RECORDS + 1) * _RECORD_BYTES * self._draws.group.size
+        return (_MEMBER_BYTES + records) * self._world_size + max(
             self._run_bytes(0), version_bytes(state_bytes))
 
     def _run_bytes(self, server: int) -> int:
@@ -288,28 +353,40 @@ class Run:
                      "can be started again: pass stateful=[scheduler]")
             if not self._has_room(size_of(data)):
                 return
-        runs[0]._states.store(version, data, self._servers.timeout)
+        if data:
+            runs[0]._states.store(version, data, self._servers.timeout)
         self._store_at(now + (time.monotonic() - now) / _STORE_COST)
 
     def _pieces(self) -> Pieces:
-        return pieces(self._training.state(exchanges=self._exchanges))
+        """At the start, all workers need the state. Later, only a new worker does."""
+        state = self._training.state(exchanges=self._exchanges)
+        if not self._trains:
+            return pieces(state)
+        return self._training.packed(state) or pieces(self._training.unstorable)
 
     def _all_pieces(self) -> Tuple[int, Pieces]:
         """Returns the states of all runs of this worker, and the number of this version."""
         runs = self._together
-        return sum(run._exchanges for run in runs), pieces({
-            run._job: run._training.state(exchanges=run._exchanges) for run in runs})
+        return sum(run._exchanges for run in runs), self._training.packed({
+            run._job: run._training.state(exchanges=run._exchanges, training=run._ordinal,
+                                          random=run._draws.of_all(run.moment, run._world_size))
+            for run in runs})
 
     def _store_and_end(self) -> None:
         """Stores the states before the current step, and ends the process as SIGTERM does."""
+        self._store_last()
+        stop_signal.end()
+
+    def _store_last(self) -> None:
         if self._is_exact() and self._next_state < math.inf:
             states = self._together[0]._states
             with contextlib.suppress(errors.Error):
                 states.finish()
                 # With reserve_bytes, this state does not count against the reservation for runs.
                 states.expendable, states.reserve_bytes = False, 1
-                states.write(*self._all_pieces())
-        stop_signal.end()
+                version, data = self._all_pieces()
+                if data:
+                    states.write(version, data)
 
     # -- To the next run --------------------------------------------------------------------------
 
@@ -343,6 +420,9 @@ class Run:
             earlier = {self._number, *self._rendezvous.runs} - {0, agreement.run}
             self._number, self._server = agreement.run, agreement.server
             try:
+                if self._offered and agreement.source == self._rank:
+                    self._draws.offer(self._offered)
+                self._offered = []
                 own = self._state_to_send() if agreement.source == self._rank else []
                 new, size = self._pass_barrier(self._parts.left, earlier, size_of(own))
                 if new is None:  # all workers ask for the same, so that a refusal ends them all
@@ -432,18 +512,31 @@ class Run:
             new = self._wait(has_arrived, lambda: self._sent.received(agreement.run))
             if data is None:
                 return new
-            found = unpack(data, _STATE)
-            problem = self._training.difference(found)
-            if found["passes"]:
-                problem = (f" now: the others are in pass {found['passes'] + 1} of a step with "
-                           "several, and this one would begin with the first. Stop all workers, "
-                           "and start all of them again")
-            if problem:
-                raise RuntimeError(f"worker {self._rank} cannot join job '{self._job}'{problem}")
-            self._training.load(found, behind)
-            self._exchanges = found["exchanges"]
+            try:
+                self._load_sent(unpack(data, (_STATE, str)), behind)
+            except (RuntimeError, TypeError, ValueError) as error:
+                self.refuse(error)
+                raise
+        if not self._trains and self._training.round + self._exchanges > 0:
+            # A checkpoint can be older than all records.
+            self._record = self._draws.find(self.moment, agreement.source, self._exchanges == 0)
         self._trains = True
         return None
+
+    def _load_sent(self, found: Any, behind: bool) -> None:
+        """found: a state, or a text that says why the others have none"""
+        if isinstance(found, str):
+            raise RuntimeError(f"worker {self._rank} cannot join job '{self._job}': "
+                               f"{printable(found)}. Start all workers again from a checkpoint")
+        problem = self._training.difference(found)
+        if found["passes"]:
+            problem = (f" now: the others are in pass {found['passes'] + 1} of a step with "
+                       "several, and this one would begin with the first. Stop all workers, and "
+                       "start all of them again")
+        if problem:
+            raise RuntimeError(f"worker {self._rank} cannot join job '{self._job}'{problem}")
+        self._training.load(found, behind)
+        self._exchanges = found["exchanges"]
 
     # -- Waiting ----------------------------------------------------------------------------------
 
@@ -482,9 +575,15 @@ class Run:
         except errors.NotFound as error:
             self._check_server(error)
             return None
+        except RuntimeError:
+            if self._rendezvous.end and self._rendezvous.end.kind is Kind.REFUSAL:
+                self._store_last()  # all workers can be started again, and lose no step
+            raise
 
     def _complaint(self, seconds: float) -> str:
         me = f"{self._name} has waited {seconds:.0f} s for"
+        if self._rendezvous.end:
+            return f"{me} a new start, because {self._rendezvous.end}"
         try:
             missing = self._missing()
         except errors.Error as error:

@@ -28,6 +28,8 @@ import torch
 from numpy.typing import NDArray
 
 from .._log import printable
+from ._copies import download, has_streams
+from ._devices import WAS_ON_DEVICE, check_device
 from ._shards import is_opaque, whole
 
 Pieces = List[NDArray[Any]]  # arrays of bytes that follow each other
@@ -40,6 +42,7 @@ _DEPTH = 300  # levels of JSON. With a high recursion limit, deeper ones overflo
 _DIMENSIONS = 64  # of a tensor, as in most operations of PyTorch
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _RUN = 1 << 16  # elements whose bits are added to one number of a hash
+_RUNS = 64  # that one kernel of a device adds; it may convert them to int64 first
 _PLAIN = (bool, int, float, str)
 _MAPPINGS: Dict[str, Any] = {kind.__name__: kind for kind in (
     dict, collections.OrderedDict, collections.Counter, collections.defaultdict)}
@@ -60,6 +63,7 @@ def pieces(state: Any) -> Pieces:
     first piece has everything before the tensors, and its length is a multiple of 8."""
     writer = _Writer()
     text = json.dumps(writer.describe(state)).encode()
+    download(writer.copies)
     text += b" " * (-len(text) % _LENGTH_BYTES)
     head = len(text).to_bytes(_LENGTH_BYTES, "little") + text
     return [np.frombuffer(head, np.uint8), *writer.tensors]
@@ -96,7 +100,8 @@ def loading() -> Iterator[None]:
 
 @loading()
 def unpack(data: Any, form: Any = object, growth: float = _GROWTH) -> Any:
-    """Returns the state from which pack() made the bytes. Its tensors are in host memory.
+    """Returns the state from which pack() made the bytes. Its tensors are in host memory: see
+    _devices.placed().
 
     form: as for checked(); growth: infinite for the program's own bytes"""
     end = _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
@@ -167,8 +172,12 @@ def hash_of(tensor: Any) -> int:
     if is_opaque(tensor):
         names, _ = tensor.__tensor_flatten__()
         return zlib.crc32(repr([hash_of(getattr(tensor, name)) for name in names]).encode())
-    sums = [part.sum() for part in torch.split(integers(tensor), _RUN)]
-    return zlib.crc32(repr(torch.stack(sums).tolist()).encode()) if sums else 0
+    values = integers(tensor)
+    end = 0 if values.device.type == "cpu" else len(values) // _RUN * _RUN
+    sums = [rows.sum(1) for rows in torch.split(values[:end].view(-1, _RUN), _RUNS)] if end else []
+    if end == 0 or end < len(values):
+        sums.append(torch.stack([run.sum() for run in torch.split(values[end:], _RUN)]))
+    return zlib.crc32(repr(torch.cat(sums).tolist()).encode())
 
 
 def hash_of_order(tensor: torch.Tensor) -> int:
@@ -203,6 +212,7 @@ class _Writer:
 
     def __init__(self) -> None:
         self.tensors: List[NDArray[Any]] = []
+        self.copies: List[Any] = []  # for download(), which fills some of `tensors`
         self._known: Dict[Any, int] = {}
         self._room = _SPARE  # bytes of repeated tensors that a reader still accepts
 
@@ -249,6 +259,7 @@ class _Writer:
         if value.layout != torch.strided or value.is_quantized or value.is_meta:
             raise TypeError(f"cannot save or send this tensor: dtype {value.dtype}, layout "
                             f"{value.layout}, device {value.device}")
+        check_device(value.device)
         place = (value.data_ptr(), str(value.device), str(value.dtype), tuple(value.shape),
                  value.stride())
         size = value.numel() * value.element_size()
@@ -258,8 +269,13 @@ class _Writer:
         self._room += _GROWTH * size
         self._known[place] = len(self.tensors)
         order = sorted(range(value.dim()), key=lambda i: -value.stride()[i])  # as in memory
-        self.tensors.append(bytes_of(value.permute(order)))
-        return {"tensor": [str(value.dtype), list(value.shape), order]}
+        stored = value.permute(order)
+        if has_streams(value.device):
+            self.copies.append((torch.empty(stored.shape, dtype=value.dtype, device="cpu"), stored))
+            stored = self.copies[-1][0]
+        self.tensors.append(bytes_of(stored))
+        on_device = value.device.type != "cpu" or getattr(value, WAS_ON_DEVICE, False)
+        return {"tensor": [str(value.dtype), list(value.shape), order, *[True] * on_device]}
 
     def _composed(self, value: Any) -> Any:
         """Describes a tensor that consists of others, such as an 8-bit state with its scales."""
@@ -311,7 +327,7 @@ class _Reader:
                  "a tensor is too large for the bytes of the state")
 
     def _tensor(self, content: List[Any]) -> torch.Tensor:
-        name, shape, order = content
+        name, shape, order, *on_device = content
         self._check_shape(shape)
         _require(sorted(order) == list(range(len(shape))), "a tensor has a wrong order")
         _require(not name.startswith("torch.q"), "a tensor is quantized, but has no scale")
@@ -323,6 +339,8 @@ class _Reader:
             torch.empty(0, dtype=dtype, device="cpu")
         inverse = sorted(range(len(order)), key=order.__getitem__)
         self._tensors.append(tensor.view(stored).permute(inverse))
+        if on_device:
+            setattr(self._tensors[-1], WAS_ON_DEVICE, True)
         return self._tensors[-1]
 
     def _composed(self, content: List[Any]) -> Any:

@@ -1,0 +1,172 @@
+"""Copies between a device and the host, for which the program does not wait.
+
+A device works through a queue, its stream, long after the program has started the work.
+1. to_host() lets a side stream wait for the caller's stream, and copy into pinned memory. So the
+   device computes during the copy.
+2. Any thread waits for the returned Copy before it reads the host's tensors.
+3. to_device() copies in the caller's stream, so that later work of this stream sees the values.
+
+download() and upload() take any memory of the host, and pass the values through pinned memory.
+Copies are complete at once on the CPU, on devices without streams, and with an old PyTorch.
+"""
+
+import contextlib
+import functools
+from typing import Any, Dict, Iterable, Iterator, List, Sequence, Tuple
+
+import torch
+
+Pairs = Iterable[Tuple[torch.Tensor, torch.Tensor]]  # each has a target and its source
+
+_BATCH = 32 << 20  # bytes for which download() waits once
+_torch: Any = torch  # the types of PyTorch 1.13 lack streams
+_streams: Dict[torch.device, Any] = {}  # the side stream of each device
+
+
+@functools.cache
+def has_streams(device: torch.device) -> bool:
+    """True if copies of this device can be in progress."""
+    if device.type in ("cpu", "mps") or not hasattr(getattr(torch, "accelerator", None),
+                                                    "device_index"):
+        return False
+    accelerator = _torch.accelerator.current_accelerator()
+    return accelerator is not None and accelerator.type == device.type
+
+
+def host_empty(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Returns a contiguous tensor on the host for copies from and to `device`. PyTorch rounds
+    the size of pinned memory up to a power of two, and keeps freed memory for the next call."""
+    return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=has_streams(device))
+
+
+class Copy:
+    """Work that devices may not have finished. Any thread may use it."""
+
+    def __init__(self, streams: Iterable[Any] = ()):
+        """streams: the work is all that was started in these streams"""
+        self._events = [(stream.device, stream.record_event()) for stream in streams]
+
+    def wait(self) -> None:
+        """Blocks this thread until the work is complete."""
+        for _, event in self._events:
+            event.synchronize()
+        self._events = []
+
+    def is_complete(self) -> bool:
+        """Does not block."""
+        self._events = [pair for pair in self._events if not pair[1].query()]
+        return not self._events
+
+    def precede(self) -> None:
+        """Lets later work of the caller's stream begin after this work. Does not block."""
+        for device, event in self._events:
+            _torch.accelerator.current_stream(device).wait_event(event)
+
+
+def started(devices: Iterable[torch.device]) -> Copy:
+    """Returns all work that the caller's streams on these devices have now."""
+    return Copy(_torch.accelerator.current_stream(device) for device in set(devices)
+                if has_streams(device))
+
+
+def to_host(pairs: Pairs) -> Copy:
+    """Starts copies into tensors of host_empty(), or into contiguous parts of such tensors.
+
+    A source may be freed at once. Before anybody writes to a source, call precede() or wait()."""
+    late: Dict[torch.device, List[Any]] = {}
+    for target, source in pairs:
+        if has_streams(source.device):
+            late.setdefault(source.device, []).append((target, source.detach()))
+        else:
+            target.copy_(source.detach())
+    for device, some in late.items():
+        ready = started([device])
+        with aside([device]):
+            ready.precede()
+            for target, source in some:
+                target.copy_(source, non_blocking=True)
+                source.record_stream(_side_stream(device))
+    return Copy(map(_side_stream, late))
+
+
+def to_device(pairs: Pairs) -> Copy:
+    """Starts copies from tensors of host_empty(), or from contiguous parts of such tensors.
+
+    A source may be freed at once. Before the host writes to a source, call wait(). A later
+    to_host() from the same stream may write to it without that."""
+    devices = set()
+    for target, source in pairs:
+        target.copy_(source, non_blocking=has_streams(target.device))
+        devices.add(target.device)
+    return started(devices)
+
+
+def on_host(tensors: Sequence[torch.Tensor]) -> Tuple[List[torch.Tensor], Copy]:
+    """Like to_host(), into new tensors. Those of devices without streams stand for themselves."""
+    hosts = [host_empty(one.shape, one.dtype, one.device)
+             if has_streams(one.device) and not one.is_sparse else one for one in tensors]
+    return hosts, to_host((host, one) for host, one in zip(hosts, tensors) if host is not one)
+
+
+def download(pairs: Pairs) -> None:
+    """Copies into any tensors of the host. Waits once for each batch, and needs pinned memory for
+    two batches."""
+    batches: List[List[Any]] = []
+    room = 0
+    for target, source in pairs:
+        if not has_streams(source.device):
+            target.copy_(source.detach())
+            continue
+        for pair in _cut(target, source):
+            if room <= 0:
+                batches.append([])
+                room = _BATCH
+            batches[-1].append(pair)
+            room -= _nbytes(pair[1])
+    copies = (on_host([source for _, source in batch]) for batch in batches)
+    following: Any = next(copies, None)
+    for batch in batches:
+        (hosts, copy), following = following, next(copies, None)
+        copy.wait()
+        for (target, _), host in zip(batch, hosts):
+            target.copy_(host)
+
+
+def upload(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
+    """Like target.copy_(source), but does not wait for the target's device."""
+    if not has_streams(target.device) or source.device.type != "cpu":
+        return target.copy_(source)
+    for part, values in _cut(target, source):
+        pinned = host_empty(values.shape, values.dtype, target.device)
+        part.copy_(pinned.copy_(values.detach()), non_blocking=True)
+    return target
+
+
+def _cut(target: torch.Tensor, source: torch.Tensor) -> Pairs:
+    """Divides a large copy, if the tensors allow that."""
+    if _nbytes(source) <= _BATCH or target.shape != source.shape or not (
+            target.is_contiguous() and source.is_contiguous()):
+        return [(target, source)]
+    length = _BATCH // source.element_size()
+    return zip(torch.split(target.detach().view(-1), length), torch.split(source.view(-1), length))
+
+
+def _nbytes(tensor: torch.Tensor) -> int:
+    return tensor.numel() * tensor.element_size()
+
+
+@contextlib.contextmanager
+def aside(devices: Iterable[torch.device]) -> Iterator[None]:
+    """In this block, the caller's streams are the side streams of these devices."""
+    with contextlib.ExitStack() as stack:
+        for device in devices:
+            # Otherwise the end of the block would start CUDA on the first GPU, in a new thread.
+            stack.enter_context(_torch.accelerator.device_index(device.index))
+            stream = _side_stream(device)  # two threads cannot enter one object
+            stack.enter_context(_torch.Stream(stream.stream_id, stream.device_index,
+                                              stream.device_type))
+        yield
+
+
+def _side_stream(device: torch.device) -> Any:
+    return _streams.get(device) or _streams.setdefault(device, _torch.Stream(device))
