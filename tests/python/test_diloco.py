@@ -1,4 +1,4 @@
-# Tests _fragment.py.
+# Tests _fragment.py, _common.py and _weights.py.
 """gradfold.torch.DiLoCo."""
 
 import gc
@@ -176,6 +176,70 @@ def test_the_outer_momentum_begins_late_but_for_adapters(address, name, frozen, 
             inner.step()
             seen.append(model.weight.item())
     assert np.diff(seen).tolist() == steps
+
+
+def test_running_averages_get_the_exact_mean_of_all_workers(address, name):
+    """Four bits and the outer momentum would make the variance negative. A third worker comes
+    after the end, and needs a state and the means of a later round."""
+    def work(number):
+        model = build(lambda: torch.nn.BatchNorm1d(2, momentum=1))
+        inner, outer = wrap(address, name, model, wire="int4", sync_every=1, rounds=3, fragments=2,
+                            min_workers=2, outer_momentum=0.9, state_every=2)
+        with outer:
+            while not outer.done:
+                size = (1 + 2 * number) / 16**outer.round
+                model(torch.tensor([[0.0, 0.0], [size, 256 * size]])).sum().backward()
+                inner.step()
+        assert torch.equal(outer.weights["running_var"], model.running_var)
+        return [buffer.tolist() for buffer in model.buffers()]
+
+    assert [*run_workers(2, work), work(2)] == 3 * [[[1 / 256, 1], [2.5 / 256**2, 2.5], 3]]
+
+
+@pytest.mark.parametrize("wire", ["f32", "bf16", "int8", "int4"])
+def test_the_size_of_the_blocks_does_not_change_the_weights(address, name, monkeypatch, wire):
+    def run(block):
+        monkeypatch.setattr(gt._weights, "BLOCK", block)
+        monkeypatch.setattr(gt._weights, "_PIECE", 8 * block)
+        model = build(lambda: torch.nn.Conv2d(3, 401, 3).to(memory_format=torch.channels_last))
+        inner, outer = wrap(address, f"{name}-{block}", model, wire=wire, sync_every=1,
+                            outer_momentum=0.5)
+        with outer:
+            for _ in range(3):
+                model(torch.arange(27.0).view(1, 3, 3, 3)).sin().sum().backward()
+                inner.step()
+        assert torch.equal(outer.weights["weight"], model.weight)
+        return model.weight
+
+    assert torch.equal(run(2048), run(1 << 18))
+
+
+def test_a_state_keeps_its_values_while_later_rounds_change_the_weights(address, name, monkeypatch):
+    """The state on the server is slow. Of the other two, one was saved and one was loaded."""
+    send, may_send = gt._store.Store._send, threading.Event()
+
+    def send_later(store, version, *data):
+        assert version != 4 or store is not outer._fragments[0]._states or may_send.wait(60 * SCALE)
+        return send(store, version, *data)
+
+    monkeypatch.setattr(gt._store.Store, "_send", send_later)
+    model, other = linear(), linear()
+    options = {"sync_every": 1, "state_every": 4, "outer_momentum": 0.5}
+    inner, outer = wrap(address, name, model, **options)
+    with outer:
+        train(model, inner, 2)
+        state = outer.state_dict()
+        values = [tensor.clone() for tensor in state["fragments"][0][-2:]]
+        train(model, inner, 5)
+        may_send.set()
+        outer._fragments[0]._states.finish()
+        with wrap(address, name, other, **options)[1] as second:
+            assert second.round == 7 and all(map(torch.equal, *map(parameters, (model, other))))
+    inner, third = wrap(address, f"{name}-2", other, **options)
+    third.load_state_dict(state)
+    with third:
+        train(other, inner, 2)
+    assert all(map(torch.equal, values, state["fragments"][0][-2:]))
 
 
 def test_a_worker_that_returns_does_not_wait_at_another_fragment(address, name):
@@ -358,8 +422,9 @@ def test_misuse_is_refused(address, name):
         wrap(address, name, model, wire="f8")
     norm = torch.nn.Sequential(linear(), torch.nn.BatchNorm1d(2))
     inner, outer = wrap(address, f"{name}-norm", norm)
-    with pytest.raises(ValueError, match="changes the buffer 1.running_mean"), outer:
-        train(norm, inner, 1)
+    with pytest.raises(RuntimeError, match="has removed the buffer 1.running_mean"), outer:
+        norm[1].running_mean = norm[1].running_var = None
+        train(norm, inner, 4)
     inner, outer = wrap(address, name, model)
     with outer:
         with pytest.raises(gradfold.AlreadyExists, match="need the same model and options"):

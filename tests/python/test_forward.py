@@ -170,7 +170,7 @@ def test_buffers_do_not_depend_on_the_number_of_processes(address, name, attempt
     assert_equal([*play(1), *play(2), *play(3)], seed)
 
 
-@pytest.mark.parametrize("make", CHANGING)
+@pytest.mark.parametrize("make", CHANGING[:4] + CHANGING[6:])  # it averages those of BatchNorm
 def test_diloco_names_the_buffer_that_changes(address, name, make):
     """In the first step in which the buffer changes."""
     when = draw.randrange(4)

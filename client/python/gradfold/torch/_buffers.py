@@ -36,8 +36,9 @@ def _places(model: Model) -> Iterator[Tuple[str, torch.nn.Module, str]]:
     """Yields the name, the module and the key of each buffer."""
     for prefix, module in model.module.named_modules():
         for key, buffer in own_buffers(module).items():
-            if buffer is not None:
-                yield f"{prefix}.{key}".lstrip("."), module, key
+            name = f"{prefix}.{key}".lstrip(".")
+            if buffer is not None and name not in model.averaged:
+                yield name, module, key
 
 
 class _Buffer:
@@ -128,10 +129,9 @@ class Buffers:
         for name in [one.name for _, one in self._changed()] or self._new():
             raise ValueError(
                 f"the forward pass or the program changes the buffer {name}, which would differ "
-                "between machines. DiLoCo exchanges weights only. If the program sets it, as in "
-                "pruning, do so before you create the DiLoCo, alike on all machines, or make it an "
-                "attribute. Use LayerNorm or GroupNorm instead of BatchNorm. Or use "
-                "DistributedOptimizer")
+                "between machines. DiLoCo exchanges only weights and the averages of BatchNorm. If "
+                "the program sets it, as in pruning, do so before you create the DiLoCo, alike on "
+                "all machines, or make it an attribute. Or use DistributedOptimizer")
         self._steps += 1
 
     def _new(self) -> List[str]:

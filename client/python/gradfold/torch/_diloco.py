@@ -9,7 +9,7 @@ import torch
 from .. import errors
 from .._log import warn
 from ._accumulation import ignores_step
-from ._fragment import WIRE, Fragment, LocalWeights, Options
+from ._fragment import WIRE, Fragment, Options
 from ._group import Group, everywhere, has_peers
 from ._joined import OneOrMore, as_one, replace_step
 from ._launcher import local_processes, open_job_name
@@ -19,6 +19,7 @@ from ._positions import Positions
 from ._scalars import Scalars
 from ._servers import Servers, warn_of_earlier_run
 from ._training import Training, check_options
+from ._weights import LocalWeights, Spare, averages_of
 
 # Rounds between two stored states, which have 12 bytes for a parameter. The sums of these rounds
 # have at least 16 bytes. So states add less than a tenth to the traffic of four workers.
@@ -40,8 +41,10 @@ class DiLoCo:
 
     optimizer:      any of torch.optim. Its steps are counted while the block lasts. Of several
                     optimizers, pass a list, and call their step() in this order.
-    model:          built the same way by every worker. Its forward pass must not change buffers, as
-                    BatchNorm does. With DDP or FSDP2, all processes of the model are one worker.
+    model:          built the same way by every worker. Buffers with the names of BatchNorm
+                    (running_mean, running_var, num_batches_tracked) get the mean of all workers in
+                    each round. The forward pass must not change other buffers. With DDP or FSDP2,
+                    all processes of the model are one worker.
     address:        of gradfoldd; by default $GRADFOLD_SERVER, or 127.0.0.1:7433. If no server
                     answers there, and torchrun has started several workers here, they start one.
     job:            the name of this training. Workers that start later under this name join it.
@@ -116,11 +119,15 @@ class DiLoCo:
             outer_momentum = 0.5
         options = Options(rounds, sync_seconds or sync_every, self._overlap, has_twins,
                           outer_lr, outer_momentum, wire, min_workers, grace, state_every)
+        averages = averages_of(self._model.module)
+        self._model.averaged.update(average.name for average in averages)
         self._training = Training(self._model, optimizer, stateful)
         self._scalars = Scalars(7)  # the eighth scalar of a push is its weight
         self._positions = Positions(optimizer)
-        self._parts = [LocalWeights(self.group, slots, self._positions)
-                       for slots in _divide(self._model.slots, fragments)]
+        spare = Spare()
+        self._parts = [
+            LocalWeights(self.group, slots, [] if i else averages, self._positions, spare)
+            for i, slots in enumerate(_divide(self._model.slots, fragments))]
         self._fragments: List[Fragment] = []  # empty, except in the leader of the group
         self._lead(lambda: self._connect(
             Servers(self._choose_server(address), self._name, timeout, connect), options))
@@ -284,7 +291,7 @@ class DiLoCo:
         """Returns the common weights and their momentum, for a checkpoint."""
         self._need_leader()
         return {"origins": [fragment.origin for fragment in self._fragments],
-                "fragments": [fragment.state(fragment.common) for fragment in self._fragments]}
+                "fragments": [fragment.state(fragment.common.copy()) for fragment in self._fragments]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continues from a state of state_dict(). Call it before the `with` block. Other
@@ -324,7 +331,7 @@ class DiLoCo:
 
     @property
     def weights(self) -> Dict[str, torch.Tensor]:
-        """A copy of the common weights."""
+        """A copy of the common weights and running averages, on the CPU."""
         self._need_leader()
         return {name: weight for fragment in self._fragments
                 for name, weight in fragment.weights().items()}

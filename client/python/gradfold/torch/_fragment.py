@@ -15,8 +15,12 @@
    round, between two steps. A new worker loads them when it joins, in the middle of a round, and
    again at the end of its first round, when all workers are at the same place.
 
-Steps 2 to 4 run in a thread, so the training does not wait for the network. A server on the same
-machine reads the changes from a buffer, and the worker reads the means in a view.
+Steps 2 to 4 run in a thread, so the training waits neither for the network nor for arithmetic on
+the host: see _weights.py and _common.py. A server on the same machine reads the changes from a
+buffer, and the worker reads the means in a view.
+
+**Running averages,** as in BatchNorm, are pushed as values, with at least 32 bits. Their mean
+replaces the common and the local values. Changes or momentum could make a variance negative.
 
 **Rounding.** The common weights have 64 bits, those of the model often 16. A worker measures its
 change from the rounded weights with which it began, so that nobody pushes a rounding error. What
@@ -24,13 +28,14 @@ the encoding takes away from a change is added to the next one. The server does 
 means."""
 
 import contextlib
+import functools
 import math
 import threading
 import time
 import zlib
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from typing import Any, Dict, List, Optional, Union
+from typing import Any, Dict, List, Optional
 
 import numpy as np
 import torch
@@ -38,21 +43,20 @@ from numpy.typing import NDArray
 
 from .. import errors
 from .._arrays import NUMPY, Array, outline
-from .._blocks import FORMATS, Quantized, dequantize, quantize
+from .._blocks import FORMATS, Quantized
 from .._job import Job, Node, Part
 from .._log import warn
+from ._common import Common, Mean, decode, encode, narrow
 from ._exchange import Bucket
-from ._group import Group, everywhere
-from ._model import Slot, tensor_of
+from ._model import Slot
 from ._parts import Parts
 from ._patience import POLL, Patience
-from ._positions import Positions
 from ._reservation import Reservation, version_bytes
 from ._scalars import Scalars
 from ._servers import CALL_SECONDS, Servers, draw
-from ._shards import shard_like, whole
-from ._state import Pieces, pieces, size_of, unpack
+from ._state import Pieces, pack, pieces, size_of, unpack
 from ._training import NONE, SURROUNDINGS, Training
+from ._weights import LocalWeights
 
 _WORKERS = 1024  # a worker chooses one of so many numbers
 _NUMBER_SECONDS = 3600.0  # a worker keeps its number for so long after a push
@@ -75,35 +79,12 @@ def _array_of(node: Node, memory: NDArray[Any]) -> Any:
     return memory.view(NUMPY[node.dtype]).reshape(node.shape)
 
 
-def _encode(values: NDArray[Any], out: Array) -> None:
-    """Writes f32 values to the array of a node. Leaves in `values` what the encoding takes away,
-    unless that is nothing."""
-    if isinstance(out, Quantized):
-        values -= dequantize(quantize(values, out))
-    elif out.dtype == np.uint16:
-        exact = torch.from_numpy(values)
-        exact -= tensor_of(out, torch.bfloat16).copy_(exact)
-    else:
-        out[...] = values
-
-
-def _decode(sums: Array) -> NDArray[Any]:
-    """The f32 values of a pulled array, in one dimension."""
-    if isinstance(sums, Quantized):
-        return dequantize(sums).reshape(-1)
-    sums = sums.reshape(-1)  # NumPy 1 would shift a scalar as a 64-bit number
-    if sums.dtype == np.uint16:  # bfloat16 is the upper half of an f32
-        return (sums.astype(np.uint32) << 16).view(np.float32)
-    return sums
-
-
-def _narrow(weights: NDArray[Any]) -> torch.Tensor:
-    """Returns f64 weights in the smallest dtype that holds them exactly."""
-    exact = torch.from_numpy(weights)
-    for dtype in (torch.bfloat16, torch.float16, torch.float32):
-        if all(torch.equal(part.to(dtype).double(), part) for part in torch.split(exact, 1 << 16)):
-            return exact.to(dtype)
-    return exact
+def _copy(array: Array, node: Node, into: Optional[Array]) -> Array:
+    """Copies the array of a node, into new memory unless `into` is given."""
+    if into is None:
+        into = _array_of(node, np.empty(array.nbytes, np.uint8))
+    np.copyto(*(one.memory if isinstance(one, Quantized) else one for one in (into, array)))
+    return into
 
 
 @dataclass(frozen=True)
@@ -120,72 +101,6 @@ class Options:
     min_workers: int
     grace: float
     state_every: int
-
-
-@dataclass(frozen=True)
-class Common:
-    """The state that all workers have after a round."""
-
-    round: int
-    total_steps: int  # the number of steps of all workers
-    weights: NDArray[Any]  # f64, so that small steps are not lost
-    velocity: NDArray[Any]  # the outer momentum of each weight, in f32
-
-    def after(self, change: NDArray[Any], steps: int, options: Options) -> "Common":
-        """Makes the outer step with the mean change of so many steps.
-
-        Each operation is rounded by itself. So all processors compute the same bits."""
-        weights, velocity, momentum = self.weights, self.velocity, options.momentum
-        if momentum is None:  # tests/bench/outer_step.txt has the reason for this default
-            momentum = 0.0 if self.round < 10 else 0.5
-        if steps > 0:
-            velocity = velocity * np.float32(momentum)
-            velocity += change
-            step = velocity * np.float32(momentum)
-            step += change
-            step *= np.float32(options.lr)
-            weights = weights - step
-        return Common(self.round + 1, self.total_steps + steps, weights, velocity)
-
-
-class LocalWeights:
-    """The weights of a fragment in all processes of this worker, as one flat array."""
-
-    def __init__(self, group: Group, slots: List[Slot], positions: Positions):
-        self.group, self.slots, self._positions = group.add(self), slots, positions
-        self.ends = np.cumsum([slot.tensor.numel() for slot in slots])
-        wide = any(slot.tensor.dtype == torch.float64 for slot in slots)
-        self.dtype = np.float64 if wide else np.float32
-
-    def split(self, weights: NDArray[Any]) -> List[torch.Tensor]:
-        """Returns a view for each parameter."""
-        return [torch.from_numpy(part).view(slot.tensor.shape)
-                for slot, part in zip(self.slots, np.split(weights, self.ends[:-1]))]
-
-    @everywhere
-    def read(self) -> NDArray[Any]:
-        """Returns a copy."""
-        weights = np.empty(self.ends[-1], self.dtype)
-        for slot, part in zip(self.slots, self.split(weights)):
-            part.copy_(whole(slot.tensor).detach())
-        return weights
-
-    @everywhere
-    def write(self, weights: NDArray[Any], unite: bool) -> NDArray[Any]:
-        """Sets the weights, and returns them as the model has rounded them.
-
-        unite: the optimizer's own copies get the same values, instead of the same change"""
-        self.group.reshard()
-        self._positions.find(self.slots)
-        before = self.read() if self._positions.exist else None
-        for slot, part in zip(self.slots, self.split(weights)):
-            slot.tensor.data.copy_(shard_like(part, slot.tensor))
-        now = self.read()
-        if unite:
-            self._positions.unite(self.slots, self.split(weights))
-        elif before is not None:
-            self._positions.move(self.slots, self.split(now - before))
-        return now
 
 
 class Fragment:
@@ -209,11 +124,9 @@ class Fragment:
         self._stores = False  # it is the turn of this worker to store the state
         self._news: Any = None  # surroundings of another worker that this one has yet to load
         self._number, self._claim = draw.randrange(_WORKERS), 0  # and the version of its key
-        self._began = self._local.read()  # the local weights without the steps since the last push
-        self._rest: Union[NDArray[Any], float] = 0.0  # what the encoding took away from a change
+        self._rest = np.zeros(local.size, np.float32)  # what the encoding took away from changes
         self._first = 0  # the round of the common weights in which the job began
-        self.common = Common(0, 0, self._began.astype(np.float64),
-                             np.zeros(len(self._began), np.float32))
+        self.common = self._first_common()
         self._newest = self.common  # the thread of an exchange sets this one, and never `common`
         self._steps = 0  # local steps that no push contains
         self._exchange: Optional[threading.Thread] = None
@@ -226,6 +139,8 @@ class Fragment:
         self._last_result = 0.0  # the time at which the last exchange was complete
         self.due = 0.0  # the time at which the next exchange begins, by the clock of DiLoCo
         self._nodes = [*(Node(node.name, node.shape, WIRE[options.wire]) for node in nodes),
+                       *(Node("", tuple(one.shape), "f64" if local.is_wide else "f32",
+                              auxiliary=True) for one in local.averages),
                        Node("", (4,), "f64", auxiliary=True)]
         sizes = [outline(node.shape, node.dtype).nbytes for node in self._nodes]
         self.nbytes = sum(sizes)  # the size of a push
@@ -239,16 +154,23 @@ class Fragment:
 
     # -- Weights ----------------------------------------------------------------------------------
 
-    def _move(self, kept: Optional[NDArray[Any]] = None, unite: bool = False) -> None:
-        """Sets the local weights to the common ones and `kept`, the steps that no push contains."""
-        weights = self.common.weights
-        now = self._local.write(weights if kept is None else weights + kept, unite)
-        self._began = now if kept is None else now - kept
+    def _first_common(self) -> Common:
+        """Returns the weights of the model as the state before the first round."""
+        local = self._local
+        local.read()
+        local.wait()
+        weights = np.concatenate([np.empty(0), *local.sent])
+        local.release()
+        return Common(local.blocks, 0, 0, weights, np.zeros(local.size, np.float32))
+
+    def _settle(self) -> None:
+        """Starts the last outer steps in the arrays of the common weights, if nobody reads them."""
+        if self.common is self._newest and not self._states.busy:
+            self.common.settle_later()
 
     def weights(self) -> Dict[str, torch.Tensor]:
         """Returns a copy of the common weights."""
-        parts = self._local.split(self.common.weights.astype(self._local.dtype))
-        return {slot.name: part for slot, part in zip(self._slots, parts)}
+        return self._local.by_name(self.common)
 
     # -- State ------------------------------------------------------------------------------------
 
@@ -256,35 +178,43 @@ class Fragment:
         return [self._options.lr, self._options.momentum]
 
     def state(self, common: Common) -> List[Any]:
-        return [self._outer_settings(), common.round, common.total_steps, _narrow(common.weights),
-                torch.from_numpy(common.velocity) if common.velocity.any() else None]
+        """The tensors of the result are no copies."""
+        weights, velocity = common.arrays()
+        return [self._outer_settings(), common.round, common.total_steps, narrow(weights),
+                torch.from_numpy(velocity) if velocity.any() else None]
 
     def load(self, state: List[Any]) -> None:
         settings, number, total_steps, weights, velocity = state
-        if any(one is not None and one.shape != self.common.weights.shape
-               for one in (weights, velocity)):
+        if any(one is not None and one.shape != (self.common.size,) for one in (weights, velocity)):
             raise self._servers.other_training("its model is another one")
         if settings != self._outer_settings():
             raise self._servers.other_training(
                 f"its outer_lr and outer_momentum are {settings[0]} and {settings[1]}")
         self._newest = Common(
-            number, total_steps, torch.as_tensor(weights, device="cpu").double().numpy(),
+            self._local.blocks, number, total_steps,
+            torch.as_tensor(weights, device="cpu").double().numpy(),
             np.zeros(len(weights), np.float32) if velocity is None else
-            torch.as_tensor(velocity, device="cpu").numpy())
+            torch.as_tensor(velocity, device="cpu").float().numpy())
 
     def begin_with(self, state: List[Any], origin: int) -> None:
         """Begins with a state of an earlier training."""
         self.load(state)
-        self.common, self.origin = self._newest, origin
+        self.common = self._newest = self._newest.copy()  # the program may keep its tensors
+        self.origin = origin
 
     def begin_in_round(self, number: int) -> None:
         """Begins with the weights of the model, as if they were those after so many rounds."""
-        self.common = self._newest = replace(self.common, round=number)
-        self.origin = 0
+        self.common.round, self.origin = number, 0
 
     def _pieces(self) -> Pieces:
-        return pieces([self._run, self._replaced, self.origin, self._server_count, self._first,
-                       self.state(self.common), self._training and self._training.surroundings()])
+        return self._pieces_of(self._head(), self.common,
+                               self._training and self._training.surroundings())
+
+    def _head(self) -> List[Any]:
+        return [self._run, self._replaced, self.origin, self._server_count, self._first]
+
+    def _pieces_of(self, head: List[Any], common: Common, surroundings: Any) -> Pieces:
+        return pieces([*head, self.state(common), surroundings])
 
     def _unpack(self, data: NDArray[Any]) -> Any:
         """Takes over the state, and returns its surroundings."""
@@ -320,7 +250,9 @@ class Fragment:
         if self._training and made > 0:
             self._news.update(self._await_surroundings(self._joined, _JOIN_SECONDS, version) or {})
         self._steps = 0
-        self._move()
+        self._local.reserve()
+        self._local.aim(self.common)
+        self._local.write(False)
         self._last_result = time.monotonic()
 
     def _create_run(self) -> Job:
@@ -335,7 +267,7 @@ class Fragment:
         """Reserves memory for two versions of the state and of the surroundings: the newest one
         stays while the next one is written."""
         small = size_of(pieces(self._training.surroundings())) if self._training else 0
-        state = self.common.weights.nbytes + self.common.velocity.nbytes + small
+        state = 12 * self.common.size + small  # f64 weights, and their f32 velocity
         self._reservation.wish(2 * (version_bytes(state) + version_bytes(small)),
                                f"store the states of job '{self._job}'")
 
@@ -370,7 +302,7 @@ class Fragment:
         """Sets the local weights to the common ones. Local steps that no round contains are
         lost."""
         self._steps = 0
-        self._move(unite=True)
+        self._local.unite(self.common)
 
     def finish(self) -> None:
         """Waits until workers that come after the end can get the surroundings."""
@@ -389,22 +321,47 @@ class Fragment:
 
     # -- Rounds: these functions run in the thread of an exchange ----------------------------------
 
-    def _push(self, change: NDArray[Any], steps: int) -> int:
-        """Returns the round in which the change counts."""
-        sample = change[::-(-len(change) // _SAMPLE)]
+    def _change(self, i: int) -> NDArray[Any]:
+        """Returns the change of a block since the last push."""
+        change: NDArray[Any] = self._local.began[i] - self._local.sent[i]
+        return change.astype(np.float32, copy=False)
+
+    def _encode(self, arrays: List[Array], trained: List[bool]) -> Dict[int, Array]:
+        """Fills the arrays of the nodes, and returns those that are pushed. A frozen parameter
+        without a change is not pushed."""
+        local, stride = self._local, -(-self._local.size // _SAMPLE)
+        pushed = {i for i, is_trained in enumerate(trained) if is_trained}
+        pushed.update(range(len(trained), len(arrays)))
+        for i, block in enumerate(local.blocks):
+            if block.tensor not in pushed and self._change(i).any():
+                pushed.add(block.tensor)
+        samples = [np.empty(0, np.float32)]
+        for i, block in enumerate(local.blocks):
+            if block.is_average:
+                encode(local.sent[i], arrays[block.tensor], block.within)
+            elif block.tensor in pushed:
+                change = self._change(i)
+                samples.append(change[-block.flat.start % stride::stride].copy())
+                change += self._rest[block.flat]
+                encode(change, arrays[block.tensor], block.within)
+        sample = np.concatenate(samples)
         # Hashes have 24 bits here, so that f64 holds their squares exactly.
         alike = self._options.has_twins
         mark = zlib.crc32(sample.tobytes()) >> 8 if sample.any() and not alike else 0
-        parts = np.split(change, self._local.ends[:-1])
-        sent = [i for i, part in enumerate(parts)  # a frozen parameter without a change is not sent
-                if self._slots[i].tensor.requires_grad or part.any()]
-        change += self._rest
-        arrays = [_array_of(self._nodes[i], place.numpy())
-                  for i, place in self._bucket.targets().items()]
-        for i in sent:
-            _encode(parts[i].reshape(self._nodes[i].shape), arrays[i])
-        arrays[-1][:] = mark, mark**2, self._frozen, self._frozen**2
-        encoded = {i: arrays[i] for i in [*sent, len(parts)]}
+        hashes: Any = arrays[-1]
+        hashes[:] = mark, mark**2, self._frozen, self._frozen**2
+        return {i: arrays[i] for i in sorted(pushed)}
+
+    def _keep_rest(self, encoded: Dict[int, Array]) -> None:
+        """Notes what the encoding has taken away from a change that the server has accepted."""
+        for i, block in enumerate(self._local.blocks if self._options.wire != "f32" else ()):
+            if block.tensor in encoded and not block.is_average:
+                rest = self._rest[block.flat]
+                rest += self._change(i)
+                rest -= decode(encoded[block.tensor], block.within)
+
+    def _push(self, encoded: Dict[int, Array], steps: int) -> int:
+        """Returns the round in which the change counts."""
         sequence = draw.getrandbits(64)
         # The web page needs the weight as a scalar for its means.
         scalars = {**self._scalars.take(), "weight": float(steps)} if self._scalars else {}
@@ -414,7 +371,7 @@ class Fragment:
             try:
                 counted = self._client.push(self._part, None, self._number, sequence, encoded,
                                             final=True, weight=steps, scalars=scalars).round
-                self._rest = 0.0 if self._options.wire == "f32" else change
+                self._keep_rest(encoded)
                 if counted == 0 and self._options.min_workers > 1:
                     self._end_first_round()
                 return self._first + counted
@@ -445,15 +402,18 @@ class Fragment:
                 self._options.min_workers:
             self._client.close_round(self._part, 0)
 
-    def _follow(self, end: int) -> None:
-        """Makes the outer steps of all rounds before `end`."""
-        if self._options.rounds is not None:
-            end = min(end, self._options.rounds)
+    def _follow(self, end: int, spare: Optional[List[Array]] = None) -> None:
+        """Makes the outer steps of all rounds before `end`. spare: unused arrays of all nodes"""
+        options = self._options
+        if options.rounds is not None:
+            end = min(end, options.rounds)
         while self._newest.round < end:
             run = replace(self.found, part=self._part)  # the nodes of this worker decide the sizes
+            places: List[Any] = spare if spare and not self._newest.noted else \
+                [None] * len(self._nodes)
             try:
                 with self._client.pull_view(run, self._newest.round - self._first) as found:
-                    *means, hashes = found.arrays.values()
+                    *means, hashes = map(_copy, found.arrays.values(), self._nodes, places)
             except errors.NotFound:  # the round is retired: the worker was away for long
                 self._unpack(self._states.next(self._newest.round, self._part)[1])
                 self._is_new = True
@@ -461,19 +421,16 @@ class Fragment:
             except errors.DeadlineExceeded as error:
                 raise errors.DeadlineExceeded(self._complaint()) from error
             *weights, steps = found.weights.values()
-            self._compare_changes(hashes, list(found.contributions.values())[-1])
-            # a worker that has frozen a parameter has not changed it
-            changes = [_decode(mean) for mean in means]
-            change = np.concatenate([part if weight == steps else part * np.float32(weight / steps)
-                                     for part, weight in zip(changes, weights)])
+            self._compare_changes(np.asarray(hashes), list(found.contributions.values())[-1])
             self._round_steps = (self._round_steps[1], steps)
-            del means, hashes, changes  # the outer step needs the most memory
-            newest = self._newest
-            if 0 in weights:  # the momentum must not move a frozen parameter
-                moves = np.repeat([weight > 0 for weight in weights],
-                                  [slot.tensor.numel() for slot in self._slots])
-                newest = replace(newest, velocity=newest.velocity * moves)
-            self._newest = newest.after(change, steps, self._options)
+            momentum = options.momentum
+            if momentum is None:  # tests/bench/outer_step.txt has the reason for this default
+                momentum = 0.0 if self._newest.round < 10 else 0.5
+            newest = self._newest.after(Mean(means, weights, steps, options.lr, momentum))
+            if not newest.shares_arrays(self.common):
+                newest.settle()
+            # So many means need more memory than a copy.
+            self._newest = newest.copy() if newest.noted > options.state_every else newest
 
     def _complaint(self) -> str:
         """Says for whom the newest round has waited."""
@@ -548,21 +505,30 @@ class Fragment:
                 self._surroundings.store(number, pieces(surroundings))
             if number % self._options.state_every == 0 and not self.done:
                 self._states.finish()  # without this version, new workers may find only old ones
-                self._states.store(number, self._pieces())
+                self._settle()
+                copy = self._training and unpack(pack(self._training.surroundings()),
+                                                 growth=math.inf)
+                self._states.store_later(
+                    number, functools.partial(self._pieces_of, self._head(), self.common, copy))
         news, self._news = self._news, None
         return news
 
-    def _run_exchange(self, change: NDArray[Any], steps: int) -> None:
+    def _run_exchange(self, steps: int, trained: List[bool]) -> None:
         try:
+            self._local.wait()
+            self._newest.wait()  # the last mean may lie in the buffer
+            arrays = [_array_of(self._nodes[i], place.numpy())
+                      for i, place in self._bucket.targets().items()]
             try:
                 expected = self._newest.round
-                counted = self._push(change, steps)
-                self._follow(counted + 1)
+                counted = self._push(self._encode(arrays, trained), steps)
+                self._follow(counted + 1, arrays)
                 self._take_turns()
                 self._late_seconds = self._lateness(counted) if expected < counted else 0.0
             except errors.NotFound:
                 if not self._is_replaced():
                     raise
+            self._local.aim(self._newest)
         except Exception as failure:  # the thread of the training raises it
             self._bucket.memory.abandon()  # the server may still read a push that has no verdict
             self._failure = failure
@@ -600,12 +566,13 @@ class Fragment:
         self._end_exchange(now)
 
     def _begin_exchange(self) -> None:
-        self._sent, self._sent_steps = self._local.read(), self._steps
+        self._local.read()
+        self._sent_steps = self._steps
         if self._training:
             self._frozen = self._training.model.sample_of_frozen(_SAMPLE) >> 8
-        change = (self._began - self._sent).astype(np.float32, copy=False)
+        trained = [slot.tensor.requires_grad for slot in self._slots]
         self._exchange = threading.Thread(target=self._run_exchange, daemon=True,
-                                          args=(change, self._steps * self._local.group.size))
+                                          args=(self._steps * self._local.group.size, trained))
         self._exchange.start()
 
     def _end_exchange(self, now: float) -> None:
@@ -615,9 +582,9 @@ class Fragment:
             raise self._servers.lost_job() if isinstance(failure, errors.NotFound) else failure
         self.common = self._newest
         self._steps -= self._sent_steps
-        kept = self._local.read() - self._sent if self._steps else None
-        del self._sent
-        self._move(kept)
+        self._local.write(self._steps > 0)
+        self._local.release()
+        self._settle()
         then, self._last_result = self._last_result, time.monotonic()
         late = self._late_seconds / (self._last_result - then)
         self.due = now + self.period * (1 - late % 1)
@@ -635,7 +602,8 @@ class Fragment:
         if self._exchange is not None:
             self._exchange.join()
             self._exchange = None
-        if keep and (self._steps or not np.array_equal(self._local.read(), self._began)):
+        self._states.finish()
+        if keep and (self._steps or self._local.has_changed()):
             warn(f"the weights of job '{self._job}' have changed after the last step of its "
                  "optimizer: the model keeps them, but they were not exchanged. Several optimizers "
                  "must be in a list, and make their steps in this order")

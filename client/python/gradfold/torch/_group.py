@@ -115,6 +115,18 @@ class Group:
         dist.all_reduce(bounds, dist.ReduceOp.MAX, self._gloo)
         return int(bounds.sum()) == 0
 
+    def spread(self, flat: torch.Tensor) -> None:
+        """Copies a contiguous tensor of the leader into that of all processes, which all make this
+        call. The process group of DDP needs no copy on the host."""
+        if self.size > 1 and flat.numel() > 0:
+            data = flat.view(torch.uint8)
+            if self._copied and not self.sharded:
+                dist.broadcast(data, self._leader, self._copied[0].process_group)
+            else:
+                host = data.cpu()
+                dist.broadcast(host, self._leader, self._gloo)
+                data.copy_(host)
+
     def add(self, owner: Any) -> "Group":
         """Adds an object that has methods with @everywhere."""
         self._objects.append(weakref.ref(owner))

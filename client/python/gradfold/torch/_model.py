@@ -20,7 +20,7 @@ from ..distributed._private import (
 from ._attributes import Attributes
 from ._group import Group, everywhere
 from ._shards import is_opaque, is_sharded, shard_like, whole
-from ._state import hash_of
+from ._state import integers
 
 _DTYPES = {torch.float32: "f32", torch.float64: "f64", torch.float16: "f16", torch.bfloat16: "bf16"}
 
@@ -143,6 +143,7 @@ class Model:
         self.slots: List[Slot] = []
         self.nodes: List[Node] = []
         self.frozen: Dict[str, torch.nn.Parameter] = {}
+        self.averaged: Set[str] = set()  # names of the buffers that DiLoCo exchanges itself
         self._note_parts()
         self.attributes = Attributes(module)
         taken: Set[str] = set()
@@ -230,9 +231,13 @@ class Model:
     @everywhere
     def sample_of_frozen(self, size: int) -> int:
         """A 32-bit hash of up to `size` elements of each frozen parameter."""
-        return zlib.crc32(repr([hash_of(whole(parameter).detach().flatten()[:size])
-                                for _, parameter in sorted(self.frozen.items())
-                                if not is_opaque(parameter)]).encode())
+        sums: Dict[torch.device, List[torch.Tensor]] = {}  # the host waits once for each device
+        for _, parameter in sorted(self.frozen.items()):
+            if not is_opaque(parameter):
+                found = integers(whole(parameter).detach().flatten()[:size]).sum()
+                sums.setdefault(found.device, []).append(found)
+        return zlib.crc32(repr(sorted(number for some in sums.values()
+                                      for number in torch.stack(some).tolist())).encode())
 
     def versions(self, frozen: bool = False) -> List[int]:
         """Numbers that change with each write to a trained parameter.

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from ._model import Slot
-from ._shards import is_opaque, shard_like, whole
+from ._shards import is_opaque, whole
 
 _NEAR = 0.25  # largest squared distance of a position from its weight, relative to their norm
 
@@ -47,7 +47,7 @@ def _square(tensor: torch.Tensor) -> float:
 
 
 class Positions:
-    """Finds and moves the positions of an optimizer."""
+    """Finds the positions of an optimizer."""
 
     def __init__(self, optimizer: torch.optim.Optimizer):
         self._optimizer = optimizer
@@ -90,22 +90,12 @@ class Positions:
                         "could undo an exchange. DiLoCo can move copies in optimizer.state only. "
                         "Use another optimizer, or DistributedOptimizer")
 
-    def _of(self, slots: List[Slot]) -> Iterator[Tuple[int, torch.Tensor]]:
-        """The positions of these parameters, each with the place of its parameter."""
+    def of(self, slots: List[Slot]) -> Dict[int, List[torch.Tensor]]:
+        """Returns the positions of these parameters, by the place of the parameter in the list."""
+        found: Dict[int, List[torch.Tensor]] = {}
         if self.exist:
             places = {id(slot.tensor): i for i, slot in enumerate(slots)}
             for owner, name, tensor in _tensors(self._optimizer, None, "", set()):
                 if id(owner) in places and self._names.get(name) and tensor.shape == owner.shape:
-                    yield places[id(owner)], tensor
-
-    @torch.no_grad()
-    def move(self, slots: List[Slot], distances: List[torch.Tensor]) -> None:
-        """Moves the positions of parameters that have just moved by these distances."""
-        for i, position in self._of(slots):
-            position.add_(shard_like(distances[i].to(position.device), position))
-
-    @torch.no_grad()
-    def unite(self, slots: List[Slot], weights: List[torch.Tensor]) -> None:
-        """Sets the positions to the common weights, so that all workers have the same ones."""
-        for i, position in self._of(slots):
-            position.copy_(shard_like(weights[i], position))
+                    found.setdefault(places[id(owner)], []).append(tensor)
+        return found

@@ -7,7 +7,8 @@
 3. At the start, processes often have equal weights. So the table has hashes then, and a reader
    pulls only the chunks that differ from its own state.
 4. The bytes come as pieces that show the tensors of the training. Only the thread of the caller
-   reads them, and copies each chunk. So no later step can change a version.
+   reads them, and copies each chunk. So no later step can change a version. With store_later(),
+   the caller must take care of that.
 5. The server moves each chunk from its staging to the sums at once, so it never has a version
    twice. The writer waits for that: it pulls a node without elements that it pushes with the chunk.
 """
@@ -255,6 +256,17 @@ class Store:
                     copies.put(chunk)
         finally:
             copies.put(None)
+
+    def store_later(self, version: int, make: Callable[[], Pieces]) -> None:
+        """Like store(), but the caller neither waits nor copies. The thread calls make(), whose
+        bytes must not change while the store is busy."""
+        def work() -> None:
+            chunks = _chunks(make())
+            self._store(version, [size_of(chunk) for chunk in chunks], map(np.concatenate, chunks))
+
+        if not self.busy:
+            self._stored, self._storing = version, threading.Thread(target=work, daemon=True)
+            self._storing.start()
 
     def _store(self, version: int, sizes: List[int], chunks: Iterable[NDArray[Any]]) -> None:
         began = time.monotonic()
