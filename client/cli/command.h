@@ -11,6 +11,7 @@
 
 #define COMMANDS(X) \
     X(run)          \
+    X(check)        \
     X(create)       \
     X(describe)     \
     X(close)        \

@@ -26,6 +26,10 @@ static const struct command commands[] = {
      "Runs a Python program that was written for torchrun, and starts it again after\n"
      "failures. Give the same command on each machine. One machine needs no option.",
      RUN(run), .takes_program = true},
+    {"check", "test whether gradfold is right and fast on this device", "", NULL, 0,
+     "Trains a small model on your GPU or CPU, kills a process meanwhile, and compares\n"
+     "the weights with those of one process. Prints a report for an issue.",
+     RUN(check)},
     {"create", "create a job from a JSON file", "FILE", "FILE", 1,
      "Creates the job that FILE describes in JSON; - reads standard input. If the job\n"
      "exists with the same spec, the command succeeds. gradfold-create(1) explains\n"
@@ -93,6 +97,7 @@ static void print_first_steps(void)
 {
     fputs("gradfold controls gradfoldd, which sums the gradients of distributed training.\n\n"
           "  gradfold run train.py    run a distributed PyTorch program\n"
+          "  gradfold check           test gradfold on your GPU\n"
           "  gradfold status          show jobs and missing workers\n"
           "  gradfold page            show them in a browser, with charts\n"
           "  gradfold token new       make a token for workers on other machines\n"

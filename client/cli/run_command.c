@@ -1,5 +1,5 @@
-/* gradfold run: reads the options, and continues as the Python of the active environment. The
- * launcher itself is client/python/gradfold/run. */
+/* gradfold run and gradfold check: each reads its options, and continues as the Python of the
+ * active environment. The commands themselves are in client/python/gradfold/run. */
 #include <errno.h>
 #include <libgen.h>
 #include <limits.h>
@@ -66,15 +66,37 @@ const struct command_option run_options[] = {
     OPTION_HELP,
 };
 
-/* Files in the current folder must not replace modules of the launcher, so "" leaves sys.path. */
-static const char python_text[] =
-    "import sys\n"
-    "sys.path[:] = filter(None, sys.path)\n"
-    "try: from gradfold.run._main import main\n"
-    "except ImportError as error: sys.exit(\n"
-    "    f\"gradfold run: cannot load the package gradfold in '{sys.executable}': {error}. \"\n"
-    "    'Activate the environment of your program, and install gradfold there with pip')\n"
-    "sys.exit(main())";
+const struct command_option check_options[] = {
+    {.name = "processes",
+     .letter = 'p',
+     .value = "N",
+     .kind = OPTION_COUNT,
+     .default_number = 2,
+     .min = 2,
+     .max = 64,
+     .help = "number of processes; they share GPUs if there are too few"},
+    {.name = "timeout",
+     .letter = 't',
+     .value = "TIME",
+     .kind = OPTION_TIME,
+     .default_number = 300000,
+     .min = 1,
+     .max = 86400000,
+     .help = "time after which the check fails"},
+    OPTION_HELP,
+};
+
+/* The program that calls main() of a module. Files in the current folder must not replace modules
+ * of the launcher, so "" leaves sys.path. */
+#define PYTHON_TEXT(command, module)                                                         \
+    "import sys\n"                                                                           \
+    "sys.path[:] = filter(None, sys.path)\n"                                                 \
+    "try: from gradfold.run." module " import main\n"                                        \
+    "except ImportError as error: sys.exit(\n"                                               \
+    "    'gradfold " command ": cannot load the package gradfold in '\n"                     \
+    "    f\"'{sys.executable}': {error}. \"\n"                                               \
+    "    'Activate the environment of your program, and install gradfold there with pip')\n" \
+    "sys.exit(main())"
 
 /* Reads "N" or "MIN:MAX". */
 static bool read_machines(const char *text, uint64_t *least, uint64_t *most)
@@ -123,16 +145,18 @@ static char *options_as_json(const struct command_line *line, uint64_t least, ui
     return text;
 }
 
-static enum exit_status become_python(const struct command_line *line, const char *options)
+static enum exit_status become_python(const struct command_line *line, const char *text,
+                                      const char *options)
 {
     char path[PATH_MAX];
-    const char *first[] = {find_python(path), "-c", python_text, options};
+    const char *first[] = {find_python(path), "-c", text, options};
     const size_t operand_bytes = (size_t)line->n_operands * sizeof *line->operands;
     char **arguments = calloc(1, sizeof first + operand_bytes + sizeof *arguments);
     if (arguments == NULL)
         return print_no_memory();
     memcpy(arguments, first, sizeof first);
-    memcpy(arguments + sizeof first / sizeof *first, line->operands, operand_bytes);
+    if (operand_bytes > 0)
+        memcpy(arguments + sizeof first / sizeof *first, line->operands, operand_bytes);
     execvp(arguments[0], arguments);
     print_failure(STATUS_FAILED, "cannot start '%s': %s", first[0], strerror(errno));
     print_hint("activate the Python environment of your program");
@@ -149,7 +173,24 @@ enum exit_status run_command(const struct command_line *line)
     char *options = options_as_json(line, least, most);
     if (options == NULL)
         return print_failure(STATUS_USAGE, "--server and --job must be texts in UTF-8");
-    const enum exit_status status = become_python(line, options);
+    const enum exit_status status = become_python(line, PYTHON_TEXT("run", "_main"), options);
+    free(options);
+    return status;
+}
+
+enum exit_status check_command(const struct command_line *line)
+{
+    char self[PATH_MAX] = "";
+    if (readlink("/proc/self/exe", self, sizeof self - 1) < 0)
+        return print_failure(STATUS_FAILED, "cannot read '/proc/self/exe': %s", strerror(errno));
+    json_t *fields = json_pack("{ss sI sI}", "tool", self, "processes",
+                               (json_int_t)command_line_number(line, "processes"), "timeout_ms",
+                               (json_int_t)command_line_number(line, "timeout"));
+    char *options = json_dumps(fields, JSON_COMPACT | JSON_ENSURE_ASCII);
+    json_decref(fields);
+    if (options == NULL)
+        return print_failure(STATUS_FAILED, "cannot use the path '%s': it is not in UTF-8", self);
+    const enum exit_status status = become_python(line, PYTHON_TEXT("check", "_check"), options);
     free(options);
     return status;
 }
