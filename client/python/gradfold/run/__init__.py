@@ -1,1 +1,1 @@
-"""The command `gradfold run`. gradfold-run(1) explains it. This package has no public names."""
+"""The commands `gradfold run` and `gradfold check`. This package has no public names."""

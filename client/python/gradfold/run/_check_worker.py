@@ -104,7 +104,7 @@ def _measure(wrapped: Any, plain: Any, device: Any, gloo: Any) -> Dict[str, floa
         began = time.monotonic()
         _loss(model, batch).backward()
         if way == "gloo":
-            copies = [(p.grad, p.grad.cpu()) for p in model.parameters()]
+            copies = [(p.grad, p.grad.to("cpu", copy=True)) for p in model.parameters()]
             for work in [gloo.allreduce([copy]) for _, copy in copies]:
                 work.wait()
             for gradient, copy in copies:
