@@ -1,4 +1,4 @@
-# Tests _fragment.py, _common.py and _weights.py.
+# Tests _fragment.py, _common.py, _weights.py.
 """gradfold.torch.DiLoCo."""
 
 import gc

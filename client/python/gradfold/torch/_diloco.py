@@ -319,7 +319,7 @@ class DiLoCo:
         """Returns the common weights and their momentum, for a checkpoint."""
         self._need_leader()
         return {"origins": [fragment.origin for fragment in self._fragments],
-                "fragments": [fragment.state(fragment.common.copy()) for fragment in self._fragments]}
+                "fragments": [one.state(one.common.copy()) for one in self._fragments]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continues from a state of state_dict(). Call it before the `with` block. Other
