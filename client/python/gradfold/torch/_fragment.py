@@ -84,7 +84,8 @@ def _copy(array: Array, node: Node, into: Optional[Array]) -> Array:
     """Copies the array of a node, into new memory unless `into` is given."""
     if into is None:
         into = _array_of(node, np.empty(array.nbytes, np.uint8))
-    np.copyto(*(one.memory if isinstance(one, Quantized) else one for one in (into, array)))
+    target, source = (one.memory if isinstance(one, Quantized) else one for one in (into, array))
+    target[...] = source
     return into
 
 
@@ -417,8 +418,9 @@ class Fragment:
             end = min(end, options.rounds)
         while self._newest.round < end:
             run = replace(self.found, part=self._part)  # the nodes of this worker decide the sizes
-            places: List[Any] = spare if spare and not self._newest.noted else \
-                [None] * len(self._nodes)
+            places: List[Any] = [None] * len(self._nodes)
+            if spare and not self._newest.noted:
+                places = spare
             try:
                 with self._client.pull_view(run, self._newest.round - self._first) as found:
                     *means, hashes = map(_copy, found.arrays.values(), self._nodes, places)

@@ -3,8 +3,8 @@
 The thread of the training only starts copies and small kernels, and does not wait for the device:
 1. read() copies the weights to `sent`. The thread of the exchange pushes `began` minus `sent`.
 2. That thread puts the new common weights into `began`, with aim().
-3. write() sets the weights to `began`, plus their change since read(). `began` then gets the
-   rounding error of this sum, so that nobody pushes that error.
+3. write() sets the weights to `began`, plus their change since read(). For a 16-bit
+   parameter, `began` gets the rounding error of this sum, so that nobody pushes that error.
 
 Copies and kernels work on one block at a time, so the device needs memory for a few blocks only.
 They run in the stream of the program, because its next step must wait for them anyway. With DDP or
@@ -196,13 +196,15 @@ class LocalWeights:
         for i in numbers if self.group.leads else ():
             weight = flat[self.blocks[i].within]
             began = self._began[i].to(device, non_blocking=later)  # no copy on the CPU
-            if keep:
-                kept = self._sent[i].to(device, non_blocking=later)
+            kept = self._sent[i].to(device, non_blocking=later) if keep else None
+            if kept is None:
+                weight.copy_(began)
+            elif weight.dtype == began.dtype:
+                weight.sub_(kept).add_(began)
+            else:
                 torch.sub(weight, kept, out=kept)
                 torch.add(began, kept, out=weight)
                 self._began[i].copy_(torch.sub(weight, kept, out=began), later)
-            else:
-                weight.copy_(began)
         self.group.spread(flat)
 
     def unite(self, common: Common) -> None:
