@@ -10,12 +10,14 @@ import torch
 import torch.distributed as dist
 
 from .._wire import chosen_wire
+from ..torch._devices import RECORDING, check_device
 from . import _collectives as collectives
 from . import _private
 from ._channel import Bucket
 from ._collectives import Operation, Tensors
 from ._group import Group
 from ._hook import Hook, watch_ddp
+from ._interrupt import interrupt
 from ._members import Members, meet
 from ._messages import Messages
 from ._work import Line, Work
@@ -27,6 +29,8 @@ def create(name: str, options: Any, own_options: Any) -> Any:
     """Returns the backend of a new group: PyTorch's own for a part of the ranks of one machine.
 
     name: for which the program has asked"""
+    for device in RECORDING:
+        _private.refuse_collectives(device, check_device)
     is_default = not options.global_ranks_in_group
     ranks = options.global_ranks_in_group or range(options.group_size)
     seconds = options.timeout.total_seconds()
@@ -97,6 +101,7 @@ class Backend(_private.Backend):
         self._ending: List[Any] = []  # the threads, once they were told to end
         self._devices: Set[torch.device] = set()  # with streams, of all calls so far
         _living.append(self)
+        interrupt.watch()
 
     def getBackendName(self) -> str:
         return "gradfold"

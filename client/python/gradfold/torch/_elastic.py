@@ -28,6 +28,7 @@ from .. import errors
 from .._keys import Values
 from .._log import warn
 from .._operation import Operation, PushResult
+from ..distributed._private import not_compiled
 from ._checks import Checks, read_table, table_node, write_row
 from ._copies import download, has_streams
 from ._exchange import Bucket
@@ -42,7 +43,7 @@ from ._patience import completes
 from ._questions import answer, ask
 from ._reservation import Reservation, version_bytes
 from ._servers import Servers, draw, warn_of_earlier_run
-from ._state import Pieces, pieces, size_of, unpack
+from ._state import pieces, size_of, unpack
 from ._training import STATE, ROUND, Training
 from ._wrapped import WrappedOptimizer, whole_weight
 
@@ -91,6 +92,7 @@ class ElasticOptimizer(WrappedOptimizer):
     needs the same seed in all processes.
     """
 
+    @not_compiled
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
                  address: Optional[str] = None, *,
                  job: Optional[str] = None, micro_batches: int, stateful: Iterable[Any] = (),
@@ -159,7 +161,7 @@ class ElasticOptimizer(WrappedOptimizer):
 
     def _join(self) -> None:
         """Loads the newest state. The first process stores its own state."""
-        version, data = self._states.first(lambda: self._pieces(self.round))
+        version, data = self._states.first(lambda: pieces(self._state(self.round)))
         while version < self._client.describe(self._part).rounds[0].round:  # later sums are deleted
             version, data = self._states.next(version, self._part)
         state = unpack(data, {**STATE, "first": int, "random": dict, "in_steps": bool})
@@ -180,29 +182,30 @@ class ElasticOptimizer(WrappedOptimizer):
         self._doubted = made if age > min(usual, self._patience) else -1
         warn_of_earlier_run(found, self._first + made if made > 0 else 0, "steps")
 
-    def _pieces(self, first: int) -> Pieces:
-        return pieces(self._training.state(first=first, random=self._random,
-                                           in_steps=self._in_step))
+    def _state(self, first: int) -> Dict[str, Any]:
+        return self._training.state(first=first, random=self._random, in_steps=self._in_step)
 
     def _store_state(self) -> None:
         """Stores the state before a step. The schedulers have made their last step at this time."""
         if self._training.stepped and not self._has_reserved:  # the optimizer has made its state
             self._has_reserved = True
-            size = size_of(self._pieces(self._first))
+            size = size_of(self._training.packed(self._state(self._first)))
             # The newest state stays while the next one is written.
             self._reservation.wish(2 * version_bytes(size),
                                    f"store the states of job '{self._job}'")
         if self._job_round > 0 and self._job_round % self._state_every == 0 and \
                 self._training.is_exact():
             self._states.finish()
-            self._states.store(self._job_round, self._pieces(self._first),
-                               min(self._patience, self._servers.timeout))
+            if data := self._training.packed(self._state(self._first)):
+                self._states.store(self._job_round, data,
+                                   min(self._patience, self._servers.timeout))
 
     @property
     def _job_round(self) -> int:
         """The round of the current step. Rounds begin with 0, steps may begin with a checkpoint."""
         return self.round - self._first
 
+    @not_compiled
     def steps(self, total: int) -> Iterator[int]:
         """Yields the steps that are left until the training has made `total` steps."""
         self._end.detach()  # a process may leave early, while others go on
@@ -221,6 +224,7 @@ class ElasticOptimizer(WrappedOptimizer):
 
     # -- A step -----------------------------------------------------------------------------------
 
+    @not_compiled
     def mine(self) -> Iterator[int]:
         """Yields the micro-batches that this process has to compute: call backward() for each.
         After the last one, `.grad` holds the mean of all micro-batches of the step."""
@@ -397,6 +401,7 @@ class ElasticOptimizer(WrappedOptimizer):
                 return sorted(set(range(self._micro_batches)) - set(found.final_workers))
         return []
 
+    @not_compiled
     def step(self, closure: Any = None) -> Any:
         """Updates the parameters with the mean gradients."""
         if closure is not None:
@@ -413,6 +418,7 @@ class ElasticOptimizer(WrappedOptimizer):
         if not self._in_step:
             self._random = self._drawn.state()
 
+    @not_compiled
     def close(self, complete: bool = True) -> None:
         """Leaves the training. The server keeps its state."""
         self.is_open = False
