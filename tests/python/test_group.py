@@ -68,10 +68,14 @@ def every_step(machine, again, inside, dies=(), norm=torch.nn.LayerNorm, overflo
     model, process = wrapped(inside, machine, network(norm))
     opt, schedule = optimizer_of(model)
     scalers = [] if overflow is None else [torch.amp.GradScaler("cpu")]
+    own = torch.Generator().manual_seed(process)
+    numbers = [torch.rand(1, generator=own) for _ in range(STEPS)]
+    torch.manual_seed(process)
     with gt.DistributedOptimizer(opt, model, accumulate=2, stateful=[schedule, *scalers]) as opt:
         for step in opt.steps(STEPS):
             if machine in dies and step == 5 and not again:
                 die()
+            assert torch.rand(1) == numbers[step], "each process goes on with its random numbers"
             opt.zero_grad()
             for half in range(2):
                 quiet = half == 0 and hasattr(model, "no_sync")

@@ -201,8 +201,10 @@ def test_diloco_survives_a_step_that_a_scaler_skips(weights, tool):
 
 @tools
 def test_diloco_loses_no_step_of_a_single_machine(weights, tool):
+    """Dropout and the order of the data are those without gradfold, too."""
     alone = {**ROUNDS, "sync_every": 2, "min_workers": 1, "grace": 0}
-    np.testing.assert_allclose(weights(tool, alone, (1,)), weights(tool, None, (1,)), atol=1e-5)
+    np.testing.assert_allclose(weights(tool, alone, (1,), random=True),
+                               weights(tool, None, (1,), random=True), atol=1e-5)
 
 
 @tools
