@@ -9,7 +9,9 @@ import torch
 
 from .. import errors
 from .._log import warn
+from ..distributed._private import not_compiled
 from ._accumulation import ignores_step
+from ._devices import device_of, placed
 from ._draws import Draws
 from ._ends import Kind, reason_of
 from ._fragment import WIRE, Fragment, LocalWeights, Options
@@ -99,6 +101,7 @@ class DiLoCo:
     is_open = _has_stepped = False
     in_loop = False  # a Loop tells when steps begin
 
+    @not_compiled
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
                  address: Optional[str] = None, *,
                  job: Optional[str] = None, rounds: Optional[int] = None, sync_every: int = 100,
@@ -169,6 +172,7 @@ class DiLoCo:
         first, name = self._fragments[0], f"{given_rank()}.{self._training.seed}"
         self.draws.connect(servers, lambda: first._part, name, _DRAWS_SECONDS)
 
+    @not_compiled
     def __enter__(self) -> "DiLoCo":
         claim(self._model.module, self)
         self._lead(self._join)
@@ -219,6 +223,7 @@ class DiLoCo:
                 "would be lost. Create the DiLoCo with the optimizer that makes the steps, and let "
                 "other libraries such as accelerate prepare that one before")
 
+    @not_compiled
     def between_steps(self) -> None:
         """Sends and loads the states of schedulers, which have just made their step."""
         self._lead(self._between_steps)
@@ -238,6 +243,7 @@ class DiLoCo:
         if self._training.stateful:
             check_options(self._optimizer, surroundings["groups"])
             for group, settings in zip(self._optimizer.param_groups, surroundings["groups"]):
+                settings = placed(settings, group, device_of(self._model.module))
                 group.update(settings, params=group["params"])
 
     def log(self, **scalars: float) -> None:
@@ -245,6 +251,7 @@ class DiLoCo:
         `log(loss=loss.item())`. The mean since the last exchange is sent with the next one."""
         self._scalars.add(scalars)
 
+    @not_compiled
     def after_step(self) -> None:
         """Counts a step. The optimizer's step() calls this method."""
         self._model.check()
@@ -274,6 +281,7 @@ class DiLoCo:
     def _note_generators(self, next_round: int) -> None:
         self.draws.note((next_round, 0), self.in_loop, is_exchange=True)
 
+    @not_compiled
     def __exit__(self, failure: Optional[type], *_: Any) -> None:
         self._restore()
         self.is_open = False
@@ -331,6 +339,7 @@ class DiLoCo:
             fragment.begin_in_round(number)
 
     @property
+    @not_compiled
     def done(self) -> bool:
         """True after `rounds` rounds."""
         if self.is_open:

@@ -1,6 +1,7 @@
 """DistributedOptimizer: an optimizer that uses the mean gradients of all workers."""
 
 import contextlib
+import functools
 import sys
 import weakref
 import zlib
@@ -12,7 +13,7 @@ from .. import errors
 from .._job import Part
 from .._log import warn
 from .._wire import chosen_wire
-from ..distributed._private import after_backward, leaves_of
+from ..distributed._private import after_backward, hooks_after_gradient, leaves_of, not_compiled
 from ._accumulation import accumulates, ignores_step
 from ._arrivals import Arrivals
 from ._checks import Checks
@@ -28,10 +29,18 @@ from ._model import Model, Slot, claim, put_mean
 from ._run import PROCEDURE, Run
 from ._servers import Servers
 from ._shards import whole
+from ._stop import main_thread
 from ._training import Training
 from ._wrapped import WrappedOptimizer, whole_weight
 
 _LATE = 2**62  # a place in a step that is behind the beginning, however many exchanges were made
+_after_backward = not_compiled(after_backward)
+
+
+def _unhook(hooks: List[Tuple[Any, Any]], owner: int) -> None:
+    for _, hook in hooks:
+        hook.remove()
+    main_thread.release(owner)
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -43,8 +52,8 @@ class DistributedOptimizer(WrappedOptimizer):
             ...
 
     optimizer:    any optimizer of torch.optim for parameters of the model, or a list of several
-    model:        must be the same on all workers, and on its device already. With DDP or FSDP2,
-                  all processes of the model are one worker.
+    model:        must be the same on all workers. With DDP or FSDP2, all processes of the model
+                  are one worker.
     address:      address of gradfoldd; by default $GRADFOLD_SERVER, or 127.0.0.1:7433. If no server
                   answers there and all workers are on this machine, the first worker starts one.
                   A list of servers shares each step: best is one on each machine
@@ -54,7 +63,7 @@ class DistributedOptimizer(WrappedOptimizer):
     accumulate:   number of backward passes per step. Leave it at 1 if Accelerate or DDP's
                   no_sync() controls the accumulation.
     stateful:     schedulers, a GradScaler and other objects with state_dict() that a restarted
-                  worker must load
+                  worker must load. All workers must update them, also an average of the weights.
     timeout:      seconds without progress that a worker waits for other workers
     bucket_bytes: small gradients are sent together, up to this size, if the server is on another
                   machine. They also leave a GPU together
@@ -101,6 +110,9 @@ class DistributedOptimizer(WrappedOptimizer):
     program changes in attributes of the model is sent: numbers, and lists, arrays and tensors up to
     1 MB.
 
+    **Signals.** Until close(), PyTorch runs backward passes in the main thread, also those of a
+    GPU. So SIGTERM and Ctrl-C work while `backward()` waits for another worker.
+
     **After an exception in `backward()`,** such as too little memory, call `zero_grad()` and take
     the next batch. The other workers wait meanwhile.
 
@@ -112,6 +124,7 @@ class DistributedOptimizer(WrappedOptimizer):
     between workers. For these, write a DDP program and start it with `gradfold run`.
     """
 
+    @not_compiled
     def __init__(self, optimizer: OneOrMore, model: torch.nn.Module,
                  address: Optional[str] = None, *,
                  rank: Optional[int] = None, world_size: Optional[int] = None,
@@ -154,6 +167,8 @@ class DistributedOptimizer(WrappedOptimizer):
         self._draws.begin()
         self._hooks = [self._watch_module(part) for part in self.group.sharded] or [
             self._watch(slot) for slot in self._model.slots]
+        self._unhook = weakref.finalize(self, _unhook, self._hooks, id(self))
+        main_thread.use(id(self))
         self.is_open = True
 
     def _join(self, address: Optional[str], timeout: float, bucket_bytes: int,
@@ -202,27 +217,35 @@ class DistributedOptimizer(WrappedOptimizer):
     # -- During the backward pass -----------------------------------------------------------------
 
     def _watch(self, slot: Slot) -> Tuple[Any, Any]:
-        """Calls _on_gradient() whenever a backward pass has updated the parameter's .grad. The hook
-        is on the graph node that does the update. The node must be kept, or the hook is lost."""
+        """Calls _on_gradient() whenever a backward pass has updated the parameter's .grad. Before
+        PyTorch 2.1, the hook is on the graph node that does the update. The node must be kept, and
+        the hook is lost if the program moves the model to another device."""
         trained = slot.tensor.requires_grad  # False: frozen since an earlier step
         slot.tensor.requires_grad_(True)
-        with torch.enable_grad():
-            accumulator = cast(Any, slot.tensor.expand_as(slot.tensor)).grad_fn.next_functions[0][0]
-        slot.tensor.requires_grad_(trained)
         me = weakref.proxy(self)  # a strong reference would keep the optimizer for ever
-        return accumulator, accumulator.register_hook(lambda _, __: me._on_gradient(slot))
+        hook = not_compiled(lambda *_: me._on_gradient(slot))
+        tensor, node = cast(Any, slot.tensor), None
+        if hasattr(tensor, "register_post_accumulate_grad_hook"):
+            handle = tensor.register_post_accumulate_grad_hook(hook)
+        else:
+            with torch.enable_grad():
+                node = tensor.expand_as(tensor).grad_fn.next_functions[0][0]
+            handle = node.register_hook(hook)
+        tensor.requires_grad_(trained)
+        return node, handle
 
     def _watch_module(self, part: torch.nn.Module) -> Tuple[Any, Any]:
         """Detects backward passes at the module's outputs: FSDP2's shards are not in the graph."""
         on_gradient: Any = weakref.WeakMethod(self._on_gradient)
         slot = self._model.slots[0]
+        hook = not_compiled(lambda _: on_gradient()(slot))
 
         def watch(_module: Any, _inputs: Any, outputs: Any) -> None:
             for output in leaves_of(outputs) if on_gradient() else ():
                 if isinstance(output, torch.Tensor) and output.requires_grad:
-                    cast(Any, output).register_hook(lambda _: on_gradient()(slot))
+                    cast(Any, output).register_hook(hook)
 
-        return None, part.register_forward_hook(watch)
+        return None, part.register_forward_hook(not_compiled(watch))
 
     def _on_gradient(self, slot: Slot) -> None:
         if self._pass is None or self._pass() is None:
@@ -239,7 +262,8 @@ class DistributedOptimizer(WrappedOptimizer):
                 "weights change between them, as in SAM and FGM, call zero_grad() of this "
                 "optimizer between them, and add the gradients yourself, if necessary. Checkpoints "
                 "of activations need use_reentrant=False, or DDP under `gradfold run`")
-        if not self._is_last_pass:
+        # A hook of the program may still change the gradient.
+        if not self._is_last_pass or hooks_after_gradient(slot.tensor) > 1:
             return
         if self._exchange.shares_memory and not self._on_device:
             self._exchange.take(slot, kept=slot.node in self._kept)
@@ -277,7 +301,8 @@ class DistributedOptimizer(WrappedOptimizer):
                               not accumulates())
         callback = self._on_backward_end
         self._pass = weakref.ref(callback)
-        after_backward(lambda: after_backward(callback))  # after the callbacks of DDP and FSDP2
+        # The second callback comes after those of DDP and FSDP2.
+        after_backward(functools.partial(_after_backward, callback))
 
     def _drop_gradients(self) -> None:
         """Forgets the gradients of a failed pass, also those that were sent."""
@@ -291,6 +316,7 @@ class DistributedOptimizer(WrappedOptimizer):
             self._run.leave()
         self._exchange.forget()
 
+    @not_compiled
     def _on_backward_end(self) -> None:
         self._pass = None
         self._passes += 1
@@ -302,6 +328,7 @@ class DistributedOptimizer(WrappedOptimizer):
         return {slot.node: grad for slot in self._model.slots
                 if (grad := slot.tensor.grad) is not None}
 
+    @not_compiled
     @torch.no_grad()
     def synchronize(self) -> None:
         """Waits until `.grad` holds the means of this step. backward() and step() call this method.
@@ -381,6 +408,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
     # -- As an optimizer --------------------------------------------------------------------------
 
+    @not_compiled
     def step(self, closure: Optional[Callable[[], Any]] = None) -> Any:
         """Updates the parameters with the mean gradients. A closure, which computes the gradients
         and returns the loss, is called once. Returns its loss."""
@@ -392,8 +420,8 @@ class DistributedOptimizer(WrappedOptimizer):
                 loss = closure()
         if not self._averaged and self._passes == 0 and self._gradients():
             raise RuntimeError("there are gradients that were not sent: if the program sets .grad "
-                               "itself, or has converted the model, such as with double(), it must "
-                               "call synchronize() before step()")
+                               "itself, it must call synchronize() before step(). Convert the "
+                               "model, as with double(), before you create the optimizer")
         if not self._averaged and not self._warned:
             self._warned = True
             warn("step() has to exchange the gradients, because backward() did not. If the program "
@@ -411,6 +439,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._begin_step()
         return loss
 
+    @not_compiled
     def zero_grad(self, *arguments: Any, **keywords: Any) -> None:
         """Clears the gradients. Means that no step() has used are dropped."""
         if ignores_step(self._inner):
@@ -422,6 +451,7 @@ class DistributedOptimizer(WrappedOptimizer):
             self._start_round()
         self._inner.zero_grad(*arguments, **keywords)
 
+    @not_compiled
     def steps(self, total: int) -> Iterator[int]:
         """Yields the number of each step until the training has made `total` steps. A restarted
         worker continues with the step of the others. A worker that drops a batch repeats the step
@@ -468,14 +498,14 @@ class DistributedOptimizer(WrappedOptimizer):
         return (f"DistributedOptimizer(job={self._job!r}, rank={self.rank}, "
                 f"world_size={self.world_size}, {self._inner!r})")
 
+    @not_compiled
     def close(self, complete: bool = True) -> None:
         """Leaves the training. complete: the training is at its end, and the next one under this
         name begins anew; False: it can be continued."""
         if not self.is_open:
             return
         self.is_open = False
-        for _, hook in self._hooks:
-            hook.remove()
+        self._unhook()
         if not self.group.leads:
             return
         self._end.detach()

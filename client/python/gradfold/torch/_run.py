@@ -34,7 +34,7 @@ import torch
 
 from .. import errors
 from .._job import Job, Node
-from .._log import warn
+from .._log import printable, warn
 from ._draws import RECORDS, Draws, Moment, Record
 from ._ends import Kind, reason_of
 from ._exchange import Exchange, Results
@@ -348,16 +348,21 @@ class Run:
                      "can be started again: pass stateful=[scheduler]")
             if not self._has_room(size_of(data)):
                 return
-        runs[0]._states.store(version, data, self._servers.timeout)
+        if data:
+            runs[0]._states.store(version, data, self._servers.timeout)
         self._store_at(now + (time.monotonic() - now) / _STORE_COST)
 
     def _pieces(self) -> Pieces:
-        return pieces(self._training.state(exchanges=self._exchanges))
+        """At the start, all workers need the state. Later, only a new worker does."""
+        state = self._training.state(exchanges=self._exchanges)
+        if not self._trains:
+            return pieces(state)
+        return self._training.packed(state) or pieces(self._training.unstorable)
 
     def _all_pieces(self) -> Tuple[int, Pieces]:
         """Returns the states of all runs of this worker, and the number of this version."""
         runs = self._together
-        return sum(run._exchanges for run in runs), pieces({
+        return sum(run._exchanges for run in runs), self._training.packed({
             run._job: run._training.state(exchanges=run._exchanges, training=run._ordinal,
                                           random=run._draws.of_all(run.moment, run._world_size))
             for run in runs})
@@ -374,7 +379,9 @@ class Run:
                 states.finish()
                 # With reserve_bytes, this state does not count against the reservation for runs.
                 states.expendable, states.reserve_bytes = False, 1
-                states.write(*self._all_pieces())
+                version, data = self._all_pieces()
+                if data:
+                    states.write(version, data)
 
     # -- To the next run --------------------------------------------------------------------------
 
@@ -500,7 +507,7 @@ class Run:
             if data is None:
                 return new
             try:
-                self._load_sent(unpack(data, _STATE), behind)
+                self._load_sent(unpack(data, (_STATE, str)), behind)
             except (RuntimeError, TypeError, ValueError) as error:
                 self.refuse(error)
                 raise
@@ -510,7 +517,11 @@ class Run:
         self._trains = True
         return None
 
-    def _load_sent(self, found: Mapping[str, Any], behind: bool) -> None:
+    def _load_sent(self, found: Any, behind: bool) -> None:
+        """found: a state, or a text that says why the others have none"""
+        if isinstance(found, str):
+            raise RuntimeError(f"worker {self._rank} cannot join job '{self._job}': "
+                               f"{printable(found)}. Start all workers again from a checkpoint")
         problem = self._training.difference(found)
         if found["passes"]:
             problem = (f" now: the others are in pass {found['passes'] + 1} of a step with "
