@@ -2,8 +2,8 @@
 #
 #   docker build -f deploy/Dockerfile -t gradfoldd .
 #
-# The first stage builds the Debian packages, the second one installs them. deploy/README.md shows
-# how to run the image. deploy/compose.yaml runs it with Prometheus and Grafana.
+# The first stage builds the Debian packages, the others install them. With `--target worker`, the
+# image has PyTorch and `gradfold run` instead. deploy/compose.yaml runs both images.
 
 FROM debian:trixie-slim AS build
 COPY deploy/install-deps /source/deploy/install-deps
@@ -11,6 +11,27 @@ RUN /source/deploy/install-deps --package && rm -rf /var/lib/apt/lists/* /var/ca
 COPY . /source
 WORKDIR /source
 RUN cmake --workflow --preset deb
+
+# A machine that trains. It has gradfoldd, too, because each machine sums a share of the gradients.
+FROM debian:trixie-slim AS worker
+RUN apt-get update && \
+    apt-get install -q -y --no-install-recommends ca-certificates python3-numpy python3-venv \
+        systemd-standalone-sysusers && \
+    rm -rf /var/lib/apt/lists/* /var/cache/apt/* && \
+    python3 -m venv --system-site-packages /opt/venv && \
+    useradd --uid 1000 --create-home worker
+ENV VIRTUAL_ENV=/opt/venv PATH=/opt/venv/bin:/usr/local/bin:/usr/bin:/usr/sbin
+# The arguments of `pip install`. Add the libraries of your program.
+ARG PIP_PACKAGES=torch==2.16.0
+RUN pip install --no-cache-dir $PIP_PACKAGES
+COPY --from=build /source/build/deb/packages/*.deb /packages/
+RUN apt-get update && \
+    apt-get install -q -y --no-install-recommends /packages/gradfoldd_*.deb \
+        /packages/gradfold_*.deb /packages/libgradfold0_*.deb /packages/python3-gradfold_*.deb && \
+    rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/*
+USER 1000:1000
+WORKDIR /home/worker
+ENTRYPOINT ["gradfold", "run"]
 
 # The server, with the command-line tool for `docker exec`.
 FROM debian:trixie-slim

@@ -1,17 +1,17 @@
-# A server, Prometheus and Grafana. Run in the top folder:
+# A server, three workers that train, Prometheus and Grafana. Run in the top folder:
 #
 #   docker compose -f deploy/compose.yaml up --build
-#   docker compose -f deploy/compose.yaml exec gradfoldd gradfold token new --job my-first-run
 #
-# The second command prints a token for your workers. Then open http://127.0.0.1:3000 (Grafana) for
-# the dashboard "gradfold" and the alerts. Other machines cannot reach these ports. Workers in
-# containers use the network "gradfold_workers", where only the server is.
+# Then open http://127.0.0.1:3000 (Grafana) for the dashboard "gradfold" and the alerts. Other
+# machines cannot reach these ports. "Train with Docker" in README.md tells more.
 #
 # 1. gradfoldd makes its secrets in the volume "secrets". Its jobs are there, too, so they survive
 #    a new container.
-# 2. The service "tokens" makes a token for Prometheus, which allows only /metrics and ends after an
-#    hour. It replaces the token every 20 minutes.
-# 3. Prometheus starts, and checks the certificate of the server.
+# 2. The service "tokens" makes two tokens: that of the workers allows only their job, and that of
+#    Prometheus only /metrics. Both end after an hour, and are replaced every 20 minutes.
+# 3. The workers train. If one dies, the others wait until Docker has started its container again.
+#    Then all continue from the state on the server.
+# 4. Prometheus starts, and checks the certificate of the server.
 name: gradfold
 
 services:
@@ -34,18 +34,50 @@ services:
     ulimits:
       nofile: 65536
 
+  worker:
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+      target: worker
+      args:
+        PIP_PACKAGES: torch==2.16.0 # add the libraries of your program
+    image: gradfold-worker
+    # The arguments of `gradfold run`. --machines and replicas must be equal.
+    command: [--machines, "3", train.py, "10000"]
+    deploy:
+      replicas: 3
+    environment:
+      GRADFOLD_SERVER: gradfoldd:7433
+      GRADFOLD_JOB: training
+      GRADFOLD_TOKEN_FILE: /worker-token/token
+    volumes:
+      - ../client/examples/ddp.py:/home/worker/train.py:ro # your program
+      - worker-token:/worker-token:ro
+    networks: [workers]
+    depends_on:
+      tokens:
+        condition: service_healthy
+    init: true
+    restart: on-failure:20 # a limit, because a program with a bug fails each time
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    shm_size: 1g # for the processes of a DataLoader
+
   tokens:
     image: gradfoldd
     depends_on:
       gradfoldd:
         condition: service_healthy
-    # Only root can read the secrets of another user. Prometheus runs as user 65534.
+    # Only root can read the secrets of another user. Workers are user 1000, Prometheus is 65534.
     user: root
     entrypoint: [bash, -ec]
     command:
       - |
         sed -n '/BEGIN CERT/,/END CERT/p' /var/lib/gradfold/identity.pem >/tokens/server.crt
         while true; do
+          install -m 400 -o 1000 /dev/null /worker-token/new
+          gradfold token new --quiet --job training --for 1h >/worker-token/new
+          mv /worker-token/new /worker-token/token
           install -m 400 -o 65534 /dev/null /tokens/new
           gradfold token new --quiet --role metrics --for 1h >/tokens/new
           mv /tokens/new /tokens/prometheus
@@ -60,6 +92,7 @@ services:
     volumes:
       - secrets:/var/lib/gradfold:ro
       - tokens:/tokens
+      - worker-token:/worker-token
 
   prometheus:
     image: prom/prometheus:v3.16.0
@@ -99,3 +132,4 @@ networks:
 volumes:
   secrets:
   tokens:
+  worker-token:

@@ -5,9 +5,9 @@
 #   pip wheel --no-deps --wheel-dir client/examples ./client/python
 #   sky jobs launch deploy/skypilot.yaml --env GRADFOLD_SERVER --secret GRADFOLD_TOKEN
 num_nodes: 2
-resources: {use_spot: true} # add an instance_type: all machines need equal processors
+resources: {use_spot: true}
 workdir: client/examples
 envs: {GRADFOLD_SERVER: null}
 secrets: {GRADFOLD_TOKEN: null}
 setup: pip install torch==2.16.0 gradfold-*.whl
-run: python3 elastic.py
+run: gradfold run --job $SKYPILOT_TASK_ID --machines $SKYPILOT_NUM_NODES ddp.py

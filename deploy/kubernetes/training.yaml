@@ -1,7 +1,7 @@
 # An example: four workers of one training. `kubectl apply -f deploy/kubernetes/training.yaml`
 #
-# The image needs your program and the Python package of gradfold. The program does not name the
-# server: DistributedOptimizer(optimizer, model, world_size=4, job="digits-1")
+# For the image, build the target "worker" of deploy/Dockerfile, and add your program as train.py.
+# Any program for torchrun works: see client/python/DISTRIBUTED.md.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -9,7 +9,7 @@ metadata:
 spec:
   completions: 4
   parallelism: 4
-  completionMode: Indexed # each worker has a number
+  completionMode: Indexed # a new pod has the host name of the one that it replaces
   backoffLimit: 100       # a worker that fails starts again, and the training goes on
   template:
     spec:
@@ -22,7 +22,7 @@ spec:
       containers:
         - name: worker
           image: training:1
-          command: [sh, -c, "RANK=$JOB_COMPLETION_INDEX exec python3 train.py"]
+          command: [gradfold, run, --job, digits-1, --machines, "4", train.py]
           env:
             - {name: GRADFOLD_TOKEN_FILE, value: /secrets/token}
             - {name: HOME, value: /tmp}

@@ -204,7 +204,9 @@ class Containers(unittest.TestCase):
             return {name for name, service in self.services.items()
                     if any(entry.startswith(start) for entry in service.get(key, []))}
 
-        self.assertEqual(having("networks", "workers"), {"gradfoldd"})
+        self.assertEqual(having("networks", "workers"), {"gradfoldd", "worker"})
+        self.assertEqual(self.services["worker"]["networks"], ["workers"])
+        self.assertEqual(having("volumes", "worker-token:"), {"tokens", "worker"})
         self.assertEqual(having("volumes", "secrets:"), {"gradfoldd", "tokens"})
         self.assertEqual(having("volumes", "tokens:"), {"tokens", "prometheus"})
         self.assertIn("--role metrics --for 1h", self.services["tokens"]["command"][0])

@@ -96,9 +96,9 @@ def tokens(folder, identity):
     """Runs the commands of the service "tokens" in compose.yaml."""
     commands = re.search(r"command:\n +- \|\n((?: {8}.*\n)+)", text_of("compose.yaml"))[1]
     commands = commands.replace("/tokens/", f"{folder}/").replace("/var/lib/gradfold", identity)
-    commands = commands.replace("sleep 20m", "exit")
+    commands = commands.replace("/worker-token/", f"{folder}/").replace("sleep 20m", "exit")
     if os.geteuid() != 0:
-        commands = commands.replace("-m 400 -o 65534", "-m 600")
+        commands = re.sub(r"-m 400 -o \d+", "-m 600", commands)
     subprocess.run(["bash", "-ec", commands], check=True, env={
         **os.environ, "PATH": f"{server.BIN[0]}:{os.environ['PATH']}",
         "GRADFOLDD_IDENTITY": identity})

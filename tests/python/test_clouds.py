@@ -1,15 +1,18 @@
-"""The examples for Ray Train, SkyPilot and Kubeflow Trainer. One process of each is killed.
+"""The examples for Ray Train, SkyPilot and Kubeflow Trainer.
 
 Ray runs its example. The other two libraries read theirs, and the test starts what they have read.
+With Ray and Kubeflow, one process is killed.
 """
 
 import importlib.util
 import re
 import runpy
 import shlex
+import shutil
 
 import pytest
 from cluster import TOP, run_script, text_of
+from network import needs_launcher
 
 torch = pytest.importorskip("torch")
 
@@ -76,7 +79,8 @@ def test_ray_train(check):
 
 
 @needs("sky")
-def test_skypilot(check, tmp_path):
+def test_skypilot(tmp_path):
+    needs_launcher()
     (tmp_path / "read.py").write_text("""
 import os, shlex, sky, yaml
 from sky.skylet import constants
@@ -89,10 +93,14 @@ job = get_global_job_id("sky-2026-01-01-00-00-00-000000", "task", "1", 0, is_man
 print(f"export {constants.TASK_ID_ENV_VAR}={job} {constants.SKYPILOT_NUM_NODES}={task.num_nodes}")
 print(f"rank={constants.SKYPILOT_NODE_RANK} run={shlex.quote(task.run)}")""")
     [jobs] = re.findall(r"--job ('.*')", text_of("deploy/skypilot.yaml"))
-    check(f"""
+    (tmp_path / "work").mkdir()
+    shutil.copy(f"{TOP}/client/examples/ddp.py", tmp_path / "work")
+    said = run_script(tmp_path, f"""
         serve {jobs}
         SKYPILOT_DISABLE_USAGE_COLLECTION=1 python3 read.py >task
-        . ./task""" + two_nodes("$rank", "$run"))
+        . ./task""" + two_nodes("$rank", 'eval "$run"'))
+    zero, one = re.findall(r"^weights \w+$", said, re.M)
+    assert zero == one
 
 
 def pod_script(pod, job):

@@ -5,7 +5,8 @@ import re
 import shutil
 
 import pytest
-from cluster import run_script
+from cluster import run_script, text_of
+from network import needs_launcher
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.skipif(
@@ -92,6 +93,29 @@ def test_a_training_continues_after_a_requeue_and_a_killed_task(tmp_path_factory
         await grep -q 'began at' slurm-1.out""")
     zero, one = sorted(re.findall(r"worker (\d) began at (\d+) and has (.*)", said))
     assert int(zero[1]) > 0 and int(one[1]) > 12 and zero[2] == one[2], said
+
+
+@pytest.mark.training
+def test_gradfold_run_continues_after_a_requeue(tmp_path_factory):
+    needs_launcher()
+    folder = tmp_path_factory.mktemp("s")
+    (folder / "train.py").write_text("import os, signal\n" + text_of(
+        "client/examples/ddp.py").replace("    opt.step()\n", """    opt.step()
+    if (rank, step) == (1, 40) and not os.path.exists("waits"):
+        os.mkdir("waits")
+        signal.pause()
+"""))
+    [command] = re.findall(r"^#   sbatch (.*)", text_of("deploy/slurm.sbatch"), re.M)
+    said = run_script(folder, f"""{SLURM}
+        GRADFOLD_JOB=ddp sbatch "$TOP"/{command}
+        await test -e waits
+        scontrol requeue 1
+        await is PENDING
+        scontrol update JobId=1 StartTime=now+3  # instead of two minutes
+        await is ''
+        """)
+    zero, one = re.findall(r"^weights \w+$", said, re.M)
+    assert zero == one and said.count("step 0:") == 1, said
 
 
 def test_a_forgotten_srun_is_told(tmp_path_factory):
