@@ -8,6 +8,7 @@ import subprocess
 import pytest
 from cluster import text_of
 from network import SECONDS, SERVER, Network, environment
+from pages import pasted
 from server import wait_until
 
 PROGRAM = """
@@ -142,10 +143,11 @@ def test_ddp_goes_on_with_fewer_machines(tmp_path):
 def test_the_commands_of_the_readme_survive_a_killed_machine(tmp_path):
     readme = text_of("README.md")
     [program] = re.findall(r"```python\n([^`]*gradfold.torch.steps[^`]*)```", readme)
-    [alone] = re.findall(r"^gradfold run --processes.*", readme, re.M)
-    serve, train = re.findall(r"```sh\n([^`]*)```", readme.partition("On several machines")[2])[:2]
-    with Network(tmp_path, machines=2, start_server=False) as network:
-        first, second = network.machines
+    alone = pasted("README.md", "gradfold run --processes")
+    serve = pasted("README.md", "gradfold token new")
+    train = pasted("README.md", "gradfold run --server")
+    with Network(tmp_path, machines=3, start_server=False) as network:
+        first, second, _ = network.machines
         network.server.execute(
             [*network.server.enter, "unshare", "--pid", "--kill-child", "bash", "-c",
              f"{serve}wait"], network.server.folder, environment(network.server.folder))

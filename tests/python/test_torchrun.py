@@ -4,7 +4,8 @@ import importlib.util
 import re
 
 import pytest
-from cluster import run_script, text_of
+from cluster import run_script
+from pages import pasted
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("transformers"),
                                 reason="needs the PyTorch of requirements.txt")
@@ -44,8 +45,7 @@ os._exit(0)
 
 
 def test_one_restart_brings_a_machine_back(tmp_path):
-    [command] = re.findall(r"```sh\n([^`]*--nproc_per_node 8[^`]*)```",
-                           text_of("client/python/TOOLS.md"))
+    command = pasted("client/python/TOOLS.md", "--nproc_per_node 8")
     command = command.replace("node 8", "node 2").replace("RANK=0", "RANK=$1")
     (tmp_path / "with_trainer.py").write_text(MODEL + LOOP + END)
     said = run_script(tmp_path, f"""
