@@ -2,7 +2,7 @@
  *
  * A stream never blocks, and does not buffer what is written. The caller polls stream.fd.
  *
- * A stream begins as TCP or as a Unix socket. TLS is a row of its own (server/tls/channel.h): a TCP
+ * A stream begins as TCP or as a Unix socket. TLS is a row of its own (common/tls/channel.h): a TCP
  * stream changes to it before any data is read.
  */
 #pragma once

@@ -25,7 +25,7 @@ CONTEXT = 16  # the model predicts a character from so many characters before
 
 def load_text():
     """Returns the text as character codes from 0 to 127."""
-    files = sorted(path for folder in ("client", "include", "proto", "server")
+    files = sorted(path for folder in ("client", "common", "include", "proto", "server")
                    for path in (SOURCE / folder).rglob("*.[ch]"))
     text = b"".join(path.read_bytes() for path in files)
     return torch.frombuffer(bytearray(text), dtype=torch.uint8).long().clamp(max=127)

@@ -5,11 +5,11 @@
 
 #include <microhttpd.h>
 
-#include "access/crowd.h"
 #include "access/gate.h"
 #include "admin/admin.h"
 #include "admin/text.h"
 #include "core/round.h"
+#include "crowd/crowd.h"
 
 struct admin {
     struct admin_config config;

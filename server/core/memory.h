@@ -13,8 +13,8 @@
  * This file keeps the accounts. It decides nothing. */
 #pragma once
 
-#include "base/pool.h"
 #include "core/part.h"
+#include "memory/pool.h"
 
 /* How urgently memory is needed. */
 enum need {

@@ -1,7 +1,6 @@
 /* Jobs and their parts. */
 #pragma once
 
-#include "base/budget.h"
 #include "base/error.h"
 #include "base/list.h"
 #include "base/must.h"
@@ -11,6 +10,7 @@
 #include "core/watch.h"
 #include "fold/fold.h"
 #include "fold/tape.h"
+#include "memory/budget.h"
 
 /* The last final push that a worker has sent to a retired round. */
 struct retired_push {

@@ -2,8 +2,8 @@
 #pragma once
 
 #include "base/heap.h"
-#include "base/segment.h"
 #include "core/core.h"
+#include "memory/segment.h"
 
 struct pull {
     struct list link;          /* round.pulls while waiting, then core.ready_pulls */

@@ -11,8 +11,8 @@
  * quarter of the memory. A pull that cannot have a view is answered with a body. */
 #pragma once
 
-#include "base/segment.h"
 #include "core/core.h"
+#include "memory/segment.h"
 
 struct results {
     struct list link; /* part.spare */

@@ -11,7 +11,7 @@ gradfold_layer(fold
         squares.c
         tape.c
         wide.c
-    LINKS base
+    LINKS memory base
 )
 
 # One source, compiled for each instruction set; fold_kernels_choose asks the CPU.

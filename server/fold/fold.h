@@ -12,9 +12,9 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "base/budget.h"
 #include "base/dtype.h"
 #include "base/must.h"
+#include "memory/budget.h"
 
 enum {
     FOLD_BLOCK = 1024

@@ -7,10 +7,10 @@
  * connection_turn() acts on the notes. */
 #pragma once
 
-#include "access/crowd.h"
 #include "access/gate.h"
 #include "base/arena.h"
 #include "core/core.h"
+#include "crowd/crowd.h"
 #include "net/incoming.h"
 #include "net/net.h"
 #include "net/sender.h"

@@ -5,9 +5,9 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "access/crowd.h"
 #include "base/error.h"
 #include "base/must.h"
+#include "crowd/crowd.h"
 #include "gradfold.pb-c.h"
 
 struct connection;

@@ -11,9 +11,9 @@
 #include <stdint.h>
 #include <uv.h>
 
-#include "base/counter.h"
 #include "core/core.h"
 #include "log/log.h"
+#include "net/counter.h"
 #include "proto/ip_address.h"
 #include "wire/buffers.h"
 #include "wire/encode.h"

@@ -4,12 +4,12 @@
  * results, one piece at a time, so that a large pull does not delay other connections. */
 #pragma once
 
-#include "base/budget.h"
-#include "base/counter.h"
 #include "base/error.h"
 #include "base/list.h"
 #include "base/must.h"
 #include "gradfold.pb-c.h"
+#include "memory/budget.h"
+#include "net/counter.h"
 #include "proto/transport.h"
 
 struct core;

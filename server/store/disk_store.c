@@ -41,7 +41,7 @@
 #include <sys/param.h>
 #include <xxhash.h>
 
-#include "base/pool.h"
+#include "memory/pool.h"
 
 enum {
     PART_LISTS = 64,

@@ -2,10 +2,10 @@
 
 #include <string.h>
 
-#include "base/pool.h"
 #include "core/limits.h"
 #include "core/requests.h"
 #include "core/slots.h"
+#include "memory/pool.h"
 
 /* -- The format: changes need a new FORMAT in store/state_log.c -- */
 

@@ -5,10 +5,10 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "base/budget.h"
 #include "base/error.h"
 #include "base/must.h"
 #include "core/limits.h"
+#include "memory/budget.h"
 
 struct mapping;
 

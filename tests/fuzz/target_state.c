@@ -5,9 +5,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/pool.h"
 #include "core_rig.h"
 #include "fuzz.h"
+#include "memory/pool.h"
 #include "store/entry.h"
 
 enum {

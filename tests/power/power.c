@@ -21,10 +21,10 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/segment.h"
 #include "core/part.h"
 #include "core_rig.h"
 #include "gradfoldd.h"
+#include "memory/segment.h"
 #include "sim_disk.h"
 #include "store/disk_store.h"
 

@@ -110,7 +110,7 @@ def texts_of(*patterns):
 
 
 def sources():
-    return texts_of("server/**/*.[ch]", "proto/*.[ch]", "include/**/*.h",
+    return texts_of("server/**/*.[ch]", "common/**/*.[ch]", "proto/*.[ch]", "include/**/*.h",
                     "tests/proof/definition/*.[ch]")
 
 
@@ -200,7 +200,7 @@ def frama_c(entry, folder, top, extra, report):
         os.remove(report)
     command = ["frama-c", "-c11", "-machdep", "gcc_x86_64",
                # as in a release build, where must_debug() checks nothing
-               "-cpp-extra-args=-Iserver -I. -Iinclude -D_GNU_SOURCE -D__OPTIMIZE__ "
+               "-cpp-extra-args=-Iserver -Icommon -I. -Iinclude -D_GNU_SOURCE -D__OPTIMIZE__ "
                "-Itests/proof/contracts -Itests/proof/definition "
                f"-include {os.path.relpath(CONTRACTS, TOP)}/{entry.contracts}",
                "-wp", "-wp-rte", "-wp-model", "Typed+Cast", "-wp-cache", "none",

@@ -23,8 +23,8 @@
 #include <stdio.h>
 
 #include "agenda.h"
-#include "base/pool.h"
 #include "core_rig.h"
+#include "memory/pool.h"
 #include "model.h"
 
 enum {

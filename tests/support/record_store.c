@@ -4,8 +4,8 @@
 #include <string.h>
 
 #include "base/must.h"
-#include "base/pool.h"
 #include "core/pushes.h"
+#include "memory/pool.h"
 
 struct kept_record {
     struct list link;

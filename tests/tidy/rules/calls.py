@@ -25,10 +25,10 @@ PURE = {name: "an input: core and fold know no clock, file, thread or socket" fo
     "time", "clock", "clock_gettime", "gettimeofday", "fopen", "open", "read", "write", "printf",
     "fprintf", "puts", "getenv", "socket", "pthread_create", "pthread_mutex_lock", "nanosleep")}
 PURE_FOLDERS = ("server/core", "server/fold")
-SHIPPED_FOLDERS = ("server", "proto", "include", "client")
+SHIPPED_FOLDERS = ("server", "common", "proto", "include", "client")
 EXCEPTIONS = {
     ("server/writers.c", "_exit"),      # after a failed write, nothing more may leave the process
-    ("server/base/must.c", "abort"),    # the only place where a broken invariant ends the process
+    ("common/base/must.c", "abort"),    # the only place where a broken invariant ends the process
 }
 # Programs and forked processes may call exit() and _exit(), libraries may not.
 PROGRAM_FOLDERS = ("client/cli",)

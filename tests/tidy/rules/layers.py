@@ -11,19 +11,23 @@ _INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*([<"])([^>"]+)[>"]', re.MULTI
 # include each other.
 MAY_SEE = {
     "include/gradfold": {"gradfold"},
-    "server/base": {"base"},
-    "server/fold": {"fold", "base"},
-    "server/core": {"core", "fold", "base"},
-    "server/log": {"log", "base"},
-    "server/tls": {"tls", "proto", "base"},
-    "server/access": {"access", "tls", "base"},
-    "server/options": {"options", "proto", "core", "log", "base"},
+    "common/base": {"base"},
     "proto": {"proto", "base"},
-    "server/wire": {"wire", "proto", "core", "fold", "base"},
-    "server/net": {"net", "access", "tls", "wire", "proto", "core", "fold", "base", "log"},
-    "server/page": {"page"},
-    "server/admin": {"admin", "page", "access", "tls", "proto", "core", "fold", "base", "log"},
-    "server/store": {"store", "core", "fold", "base", "log"},
+    "common/tls": {"tls", "proto", "base"},
+    "common/access": {"access", "tls", "base"},
+    "common/page": {"page"},
+    "server/memory": {"memory", "base"},
+    "server/crowd": {"crowd", "base"},
+    "server/log": {"log", "base"},
+    "server/fold": {"fold", "memory", "base"},
+    "server/core": {"core", "fold", "memory", "base"},
+    "server/options": {"options", "proto", "core", "log", "base"},
+    "server/wire": {"wire", "proto", "core", "fold", "memory", "base"},
+    "server/net": {"net", "access", "crowd", "tls", "wire", "proto", "core", "fold", "memory",
+                   "base", "log"},
+    "server/admin": {"admin", "page", "access", "crowd", "tls", "proto", "core", "fold", "base",
+                     "log"},
+    "server/store": {"store", "core", "fold", "memory", "base", "log"},
     "server": {"server", "options", "net", "wire", "admin", "store", "access", "tls",
                "proto", "core", "fold", "log", "base"},
     "client/environment": {"environment", "access", "base"},
@@ -48,9 +52,10 @@ PURE_HEADERS = {
 SYSTEM_ONLY = {
     "include/gradfold": {"stdbool.h", "stddef.h", "stdint.h"},
     # memory and files
-    "server/base": PURE_HEADERS | {"dirent.h", "fcntl.h", "grp.h", "linux/magic.h", "malloc.h",
+    "common/base": PURE_HEADERS | {"dirent.h", "fcntl.h", "grp.h", "linux/magic.h",
                                    "pwd.h", "sys/mman.h", "sys/stat.h", "sys/statvfs.h",
                                    "sys/vfs.h", "unistd.h"},
+    "server/memory": PURE_HEADERS | {"fcntl.h", "malloc.h", "sys/mman.h", "unistd.h"},
     "server/fold": PURE_HEADERS | {"immintrin.h", "cpuid.h"},
     "server/core": PURE_HEADERS | {"xxhash.h"},
     # sockets, but no event loop
@@ -59,7 +64,7 @@ SYSTEM_ONLY = {
 }
 # Libraries that only some folders may use.
 LIBRARY_OF = {
-    "microhttpd.h": {"server/admin", "server/page", "client/cli"},
+    "microhttpd.h": {"server/admin", "common/page", "client/cli"},
     "jansson.h": {"server/admin", "client/cli"},
     "uv.h": {"server", "server/net", "server/admin", "server/store"},
 }

@@ -3,7 +3,7 @@
 import collections
 import re
 
-PRODUCT = ("server/", "client/", "proto/", "include/")
+PRODUCT = ("server/", "client/", "common/", "proto/", "include/")
 CIRCLE_FILES = 3        # largest number of files that may call each other in a circle
 
 _STRUCT = re.compile(r"\bstruct\s+(\w+)\s*\{")

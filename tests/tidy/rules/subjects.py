@@ -7,8 +7,8 @@ _store.py. A test with another name, or with more subjects, begins with a commen
 
 import re
 
-PRODUCT = ("server/", "client/", "proto/")
-WITHOUT_TEST = {"server/base/must.c"}   # it only ends the process
+PRODUCT = ("server/", "client/", "common/", "proto/")
+WITHOUT_TEST = {"common/base/must.c"}   # it only ends the process
 
 _FIRST_LINE = re.compile(r"(?:/\*|#) Tests ((?:[\w/]+\.(?:c|py),? ?)+)\.(?: \*/)?")
 

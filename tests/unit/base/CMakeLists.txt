@@ -1,3 +1,3 @@
-foreach(noun arena heap mapping pool shape)
-    gradfold_test(test_base_${noun} SOURCES test_${noun}.c LINKS base)
+foreach(noun arena heap mapping shape)
+    gradfold_test(test_base_${noun} SOURCES test_${noun}.c LINKS base memory)
 endforeach()

@@ -12,7 +12,7 @@
 #include <unistd.h>
 
 #include "base/mapping.h"
-#include "base/segment.h"
+#include "memory/segment.h"
 
 enum {
     SIZE = 3 * 4096

@@ -1,6 +1,5 @@
 gradfold_layer(base SOURCES
     arena.c
-    budget.c
     code.c
     command_line.c
     dtype.c
@@ -9,8 +8,6 @@ gradfold_layer(base SOURCES
     heap.c
     mapping.c
     must.c
-    pool.c
-    segment.c
     servers.c
     shape.c
     utf8.c

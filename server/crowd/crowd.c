@@ -1,4 +1,4 @@
-#include "access/crowd.h"
+#include "crowd/crowd.h"
 
 #include <netinet/in.h>
 #include <string.h>

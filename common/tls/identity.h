@@ -2,7 +2,7 @@
  *
  *   identity.pem   private key and self-signed certificate, made at the first start
  *
- * server/access keeps its files in the same folder. */
+ * common/access keeps its files in the same folder. */
 #pragma once
 
 #include "base/error.h"

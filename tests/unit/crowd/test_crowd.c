@@ -7,7 +7,7 @@
 
 #include <cmocka.h>
 
-#include "access/crowd.h"
+#include "crowd/crowd.h"
 
 static struct crowd_owner *owner_of(struct crowd *crowd, const char *text)
 {

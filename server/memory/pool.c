@@ -1,4 +1,4 @@
-#include "base/pool.h"
+#include "memory/pool.h"
 
 #include <malloc.h>
 #include <stddef.h>

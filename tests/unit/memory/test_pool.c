@@ -6,7 +6,7 @@
 
 #include <cmocka.h>
 
-#include "base/pool.h"
+#include "memory/pool.h"
 
 static void blocks_are_aligned_and_as_long_as_asked(void **state)
 {

@@ -1,4 +1,4 @@
-#include "base/budget.h"
+#include "memory/budget.h"
 
 void budget_init(struct budget *budget, uint64_t bytes_max)
 {

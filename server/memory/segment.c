@@ -1,4 +1,4 @@
-#include "base/segment.h"
+#include "memory/segment.h"
 
 #include <fcntl.h>
 #include <stdlib.h>

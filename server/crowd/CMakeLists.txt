@@ -1,0 +1,1 @@
+gradfold_layer(crowd SOURCES crowd.c LINKS base PkgConfig::XXHASH)

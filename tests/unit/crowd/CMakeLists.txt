@@ -1,0 +1,1 @@
+gradfold_test(test_crowd SOURCES test_crowd.c LINKS crowd)
