@@ -399,7 +399,7 @@ class Page(unittest.TestCase):
 
 
 def take_picture(path):
-    """Writes the picture of the README: one of four workers is late now and then."""
+    """Writes the picture of deploy/README.md: one of four workers is late now and then."""
     with tempfile.TemporaryDirectory(prefix="gradfold-") as folder, Server() as server, \
             Workers(folder) as workers, Browser() as browser:
         training = start_training(workers, "{}:{}".format(*server.address), "digits", delay=0.25)
