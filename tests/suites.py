@@ -1,15 +1,14 @@
 """Runs the tests of gradfold, from a fresh clone to the table of results.
 
-usage: tests/run [quick|all|PART|PART/SUITE]... [--minutes N] [--no-install]
+usage: tests/run [quick|gate|all|PART|PART/SUITE]... [--no-install]
 
-  (nothing)       the everyday suites: about 25 minutes with two cores, builds included
-  quick           style, unit tests and integration: 5 minutes once the tree is built
+  (nothing)       the everyday suites: about 10 minutes with two cores, builds included
+  quick           style, unit tests and integration: 3 minutes once the tree is built
+  gate            what .ci/run runs: about 25 minutes
   all             everything, more than an hour
   PART            only the suites of a part: PARTS
   PART/SUITE      only this suite, and the build that it needs
   --list          print the chosen suites with their commands, and exit
-  --minutes N     skip the suites that would not end within N minutes after the start; the release
-                  build and the sample with PyTorch from PyPI always run
   --no-install    do not install Debian packages
   --build FOLDER  the folder of the build trees (default: build)
 
@@ -47,49 +46,54 @@ IO_THREADS = {"asan": 1, "tsan": 2}
 
 
 class Suite:
-    """seconds: the duration on two idle cores. Two suites run at a time, except with `alone`.
-    always: --minutes does not skip the suite"""
+    """seconds: the duration on two idle cores. Two suites run at a time, except with `alone`."""
 
-    def __init__(self, name, seconds, command, alone=False, always=False):
+    def __init__(self, name, seconds, command, alone=False):
         self.part, _, self.title = name.partition("/")
         self.name, self.seconds, self.command, self.alone = name, seconds, command, alone
-        self.always = always
 
 
 QUICK = [
-    Suite("release/build", 90, BUILD, alone=True, always=True),
-    Suite("release/programs", 25, f"{PROGRAMS} -E '^bench$'", alone=True),
+    Suite("release/build", 60, BUILD, alone=True),
+    Suite("release/programs", 30, f"{PROGRAMS} -E '^bench$'", alone=True),
     Suite("source/style", 10,
           "tests/tidy/self_test && tests/tidy/run --strict && tests/bugs/run --places"),
-    Suite("release/integration", 120, INTEGRATION),
+    Suite("release/integration", 160, INTEGRATION),
     Suite("release/upgrade", 5, "tests/upgrade/run $BUILD"),
 ]
 EVERYDAY = QUICK + [
-    Suite("release/faults", 15, "tests/faults/run $BUILD --every 100", alone=True),
-    Suite("asan/build", 100, BUILD, alone=True),
-    Suite("asan/programs", 40, f"{PROGRAMS} -E '^test_sim$'", alone=True),
-    Suite("release/python-from-pypi", 900, "tests/python/pypi $BUILD --sample", always=True),
-    Suite("asan/integration", 200, INTEGRATION),
+    Suite("release/faults", 40, "tests/faults/run $BUILD --every 100", alone=True),
+    Suite("release/python", 420, "tests/python/pypi $BUILD --sample"),
     Suite("release/command-line", 30, "tests/cli/run $BUILD"),
-    Suite("release/python", 200, "tests/python/run --short $BUILD"),
     Suite("release/kill", 50, "tests/kill/run $BUILD --kills 100"),
 ]
-# Those that find most come first: a run with --minutes leaves out the last ones.
-ALL = EVERYDAY + [
-    Suite("release/distributed-training", 600,
-          "tests/python/pypi $BUILD -m 'distributed and training'"),
-    Suite("source/types", 60, "tests/tidy/types"),
-    Suite("release/every-fault", 250, "tests/faults/run $BUILD --full", alone=True),
-    Suite("release/programs-at-full-size", 70, FULL_SIZE + PROGRAMS, alone=True),
-    Suite("release/integration-at-full-size", 150, FULL_SIZE + INTEGRATION),
-    Suite("release/backward", 15, FULL_SIZE + "tests/backward/run $BUILD"),
+GATE = EVERYDAY + [
+    Suite("asan/build", 70, BUILD, alone=True),
+    Suite("asan/programs", 50, PROGRAMS, alone=True),
     Suite("release/conformance", 30, FULL_SIZE + "tests/conformance/run $BUILD", alone=True),
+    Suite("release/more-python", 700, "tests/python/pypi $BUILD --short --no-sample"),
+    Suite("release/distributed-training", 500,
+          "tests/python/pypi $BUILD -m 'distributed and training' --no-sample"),
+    Suite("asan/integration", 200, INTEGRATION),
+    Suite("release/python-of-debian", 150, "tests/python/run --short --sample $BUILD"),
+    Suite("source/types", 60, "tests/tidy/types"),
+    Suite("release/backward", 15, FULL_SIZE + "tests/backward/run $BUILD"),
     Suite("release/chaos", 10, "tests/chaos/run $BUILD --seed 1 --contributions 1000000"),
     Suite("release/chaos-over-tls", 20,
           "tests/chaos/run $BUILD --seed 1 --contributions 1000000 --tls"),
-    Suite("release/page", 80, "tests/page/run $BUILD"),
     Suite("release/install", 20, "tests/integration/install_test.sh $BUILD"),
-    Suite("release/python-training", 500, "tests/python/run $BUILD"),
+    Suite("asan/kill", 60, "tests/kill/run $BUILD --kills 50"),
+    Suite("asan/backward", 20, "tests/backward/run $BUILD"),
+    Suite("asan/chaos", 20, "tests/chaos/run $BUILD --seed 1 --contributions 100000"),
+]
+ALL = GATE + [
+    Suite("release/every-fault", 250, "tests/faults/run $BUILD --full", alone=True),
+    Suite("release/programs-at-full-size", 70, FULL_SIZE + PROGRAMS, alone=True),
+    Suite("release/integration-at-full-size", 150, FULL_SIZE + INTEGRATION),
+    Suite("release/page", 80, "tests/page/run $BUILD"),
+    Suite("release/python-training", 500,
+          "tests/python/pypi $BUILD -m 'training and not distributed' --no-sample"),
+    Suite("release/all-python-of-debian", 500, "tests/python/run $BUILD"),
     Suite("fuzz/targets", 340, "tests/fuzz/run --seconds 60 --build $BUILD", alone=True),
     Suite("tsan/build", 90, BUILD, alone=True),
     Suite("tsan/programs", 40, f"{PROGRAMS} -R '^test_(client|net|admin|base)'", alone=True),
@@ -100,14 +104,10 @@ ALL = EVERYDAY + [
           "tests/chaos/run $BUILD --seed 1 --contributions 100000 --tls"),
     Suite("tsan/delays", 50, "LD_PRELOAD=$BUILD/bin/tests/libdelays.so "
           f"{PROGRAMS} -R '^test_(client|net|admin)' -E '^test_client_deadlines$'", alone=True),
-    Suite("asan/kill", 60, "tests/kill/run $BUILD --kills 50"),
-    Suite("asan/simulation", 40, f"{PROGRAMS} -R '^test_sim$'"),
     Suite("asan/faults", 60, "tests/faults/run $BUILD --every 40", alone=True),
-    Suite("asan/backward", 20, "tests/backward/run $BUILD"),
     Suite("asan/conformance", 20, "tests/conformance/run $BUILD", alone=True),
     Suite("asan/command-line", 60, "tests/cli/run $BUILD"),
     Suite("asan/python", 85, "tests/python/run --short $BUILD"),
-    Suite("asan/chaos", 20, "tests/chaos/run $BUILD --seed 1 --contributions 100000"),
     Suite("bugs/seeded", 180, "tests/bugs/run", alone=True),
     Suite("release/power-loss", 50, "$BUILD/bin/tests/test_power --losses 100000"),
     Suite("release/soak", 62, "tests/chaos/soak $BUILD --seconds 60"),
@@ -124,8 +124,6 @@ ALL = EVERYDAY + [
     Suite("deploy/containers", 120, "tests/deploy/containers $BUILD/debian"),
     Suite("proof/contracts", 400, "tests/proof/run --build $BUILD", alone=True),
     Suite("proof/broken", 200, "tests/proof/breaks --quick --build $BUILD", alone=True),
-    Suite("release/all-python-from-pypi", 1000,
-          "tests/python/pypi $BUILD --short -k 'not distributed'"),
 ]
 PARTS = list(dict.fromkeys(suite.part for suite in ALL))
 
@@ -137,6 +135,8 @@ def choose(names):
         return EVERYDAY
     if names == ["quick"]:
         return QUICK
+    if names == ["gate"]:
+        return GATE
     if "all" in names:
         return ALL
     unknown = set(names) - set(PARTS) - {suite.name for suite in ALL}
@@ -190,9 +190,8 @@ class Run:
     def __init__(self, chosen, options):
         self.chosen, self.build = chosen, pathlib.Path(options.build).resolve()
         self.started = int(os.environ.get("GRADFOLD_TESTS_STARTED", time.time()))
-        self.end = self.started + 60 * options.minutes if options.minutes else None
-        self.results, self.left_out = {}, {}  # left_out: why each suite did not run
-        self.no_build = {}                    # why a part has no build
+        self.results = {}
+        self.broken = set()  # parts whose build has failed
         self.processes, self.lock = set(), threading.Lock()
         self.logs = self.build / "logs"
         self.logs.mkdir(parents=True, exist_ok=True)
@@ -204,14 +203,12 @@ class Run:
 
     def seconds_left(self):
         """Estimates the time for the other suites from the speed of this machine so far."""
-        waiting = [s for s in self.chosen if s.name not in {**self.results, **self.left_out}]
+        waiting = [s for s in self.chosen if s.name not in self.results
+                   and s.part not in self.broken]
         expected = sum(s.seconds for s in self.chosen if s.name in self.results)
         taken = sum(seconds for _, _, seconds in self.results.values())
         pace = taken / expected if expected > 60 else 1
         return pace * sum(s.seconds if s.alone else s.seconds / 2 for s in waiting)
-
-    def fits(self, suite):
-        return suite.always or self.end is None or time.time() + suite.seconds < self.end
 
     def environment(self, suite):
         return {
@@ -244,11 +241,7 @@ class Run:
             self.processes.discard(process)
 
     def run(self, suite):
-        why = self.no_build.get(suite.part) or (not self.fits(suite) and "no time was left")
-        if why:
-            self.left_out[suite.name] = why
-            if suite.title == "build":
-                self.no_build[suite.part] = why
+        if suite.part in self.broken:
             return
         self.say(f"start   {suite.name}")
         path = self.logs / f"{suite.name.replace('/', '-')}.log"
@@ -260,7 +253,7 @@ class Run:
         seconds = time.time() - started
         self.results[suite.name] = passed, failed, seconds
         if failed and suite.title == "build":
-            self.no_build[suite.part] = "its build failed"
+            self.broken.add(suite.part)
         self.say(f"{'FAILED ' if failed else 'ok     '} {suite.name}: {passed} passed, {failed} "
                  f"failed in {clock(seconds)}; about {clock(self.seconds_left())} left")
         if skipped := re.search(r"failed: SKIPPED, (.*)", text):
@@ -294,8 +287,8 @@ class Run:
             if suite.name in self.results:
                 passed, failed, seconds = self.results[suite.name]
                 print(f"{suite.name:<34}{passed:>8}{failed:>8}{clock(seconds):>8}")
-        for name, why in self.left_out.items():
-            print(f"{name:<34}not run: {why}")
+            else:
+                print(f"{suite.name:<34}not run: its build failed")
         passed, failed = (sum(r[i] for r in self.results.values()) for i in range(2))
         print(f"\n{clock(time.time() - self.started)} in all; logs and figures are in {self.logs}")
         print(f"{passed} passed, {failed} failed")
@@ -328,7 +321,6 @@ def main():
     parser = argparse.ArgumentParser(usage=__doc__.replace("PARTS", ", ".join(PARTS)),
                                      add_help=False)
     parser.add_argument("names", nargs="*")
-    parser.add_argument("--minutes", type=float)
     parser.add_argument("--no-install", action="store_true")
     parser.add_argument("--build", default="build")
     parser.add_argument("--list", action="store_true")
