@@ -205,11 +205,6 @@ static void watch_jobs(struct core *core)
         job_watch(core, list_entry(link, struct job, link));
 }
 
-uint64_t core_room_kept(const struct core *core)
-{
-    return core->kept_record_bytes;
-}
-
 uint64_t core_room_needed(const struct core *core, const struct event *event)
 {
     const struct part *part = NULL;

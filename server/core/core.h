@@ -242,9 +242,6 @@ void core_draft(const struct part_spec *spec, struct draft *draft);
 /* Call it after the step. */
 void draft_free(struct draft *draft);
 
-/* The room that a store must keep for the end of all rounds and parts, in bytes. */
-uint64_t core_room_kept(const struct core *core);
-
 /* A step cannot be taken back, so its records must fit the store. Returns the bytes for which the
  * store needs room before a step with this event. 0: the event asks for none. */
 uint64_t core_room_needed(const struct core *core, const struct event *event);

@@ -34,9 +34,6 @@ enum {
 
 /* -- Jobs -- */
 
-/* Limit for the records that a restart needs. The log grows to four times as much, 4 GiB. */
-#define LIMIT_LOG_BYTES (UINT64_C(1) << 30)
-
 enum {
     LIMIT_JOBS = 4096,
     LIMIT_PARTS = 1024, /* of a job */
