@@ -30,7 +30,7 @@ RUN apt-get update && \
         /packages/gradfold_*.deb /packages/libgradfold0_*.deb /packages/python3-gradfold_*.deb && \
     rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/*
 USER 1000:1000
-WORKDIR /home/worker
+WORKDIR /var/lib/worker
 ENTRYPOINT ["gradfold", "run"]
 
 # The server, with the command-line tool for `docker exec`.

@@ -51,7 +51,7 @@ services:
       GRADFOLD_JOB: training
       GRADFOLD_TOKEN_FILE: /worker-token/token
     volumes:
-      - ../client/examples/ddp.py:/home/worker/train.py:ro # your program
+      - ../client/examples/ddp.py:/var/lib/worker/train.py:ro # your program
       - worker-token:/worker-token:ro
     networks: [workers]
     depends_on:

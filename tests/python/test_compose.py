@@ -29,7 +29,7 @@ def test_a_killed_worker_comes_back_and_the_weights_are_the_same(tmp_path):
     worker = services["worker"]
     source, target, _ = worker["volumes"][0].split(":")
     program = text_of(f"deploy/{source}").replace("    opt.step()\n", DEATH)
-    (tmp_path / target.removeprefix("/home/worker/")).write_text(
+    (tmp_path / target.removeprefix("/var/lib/worker/")).write_text(
         "import contextlib, os\n" + program)
 
     def here(text):
