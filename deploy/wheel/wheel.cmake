@@ -1,0 +1,27 @@
+# The contents of the wheel, besides the Python package. pyproject.toml sets GRADFOLD_ALONE.
+
+set(absent ${CMAKE_BINARY_DIR}/absent.c)
+execute_process(COMMAND ${CMAKE_CURRENT_LIST_DIR}/absent ${absent} ${pkgcfg_lib_CURL_curl}
+    ${MICROHTTPD_LINK_LIBRARIES} ${OPENSSL_LINK_LIBRARIES} COMMAND_ERROR_IS_FATAL ANY)
+add_library(absent OBJECT ${absent})
+target_compile_options(absent PRIVATE -w -fno-lto)
+foreach(target gradfold_shared gradfoldd gradfold)
+    target_sources(${target} PRIVATE $<TARGET_OBJECTS:absent>)
+endforeach()
+target_link_libraries(gradfold PRIVATE ${OPENSSL_LINK_LIBRARIES}) # after libcurl, which needs them
+
+install(TARGETS gradfoldd gradfold RUNTIME DESTINATION ${SKBUILD_SCRIPTS_DIR} COMPONENT wheel)
+install(PROGRAMS $<TARGET_FILE:gradfold_shared> DESTINATION gradfold RENAME libgradfold.so.0
+    COMPONENT wheel)
+install(FILES client/python/_gradfold_autoload.py DESTINATION . COMPONENT wheel)
+
+set(notice ${CMAKE_BINARY_DIR}/NOTICE)
+file(COPY_FILE deploy/wheel/NOTICE ${notice})
+gradfold_notices(${notice} wheel)
+if(GRADFOLD_COMPILER_LICENCE)
+    file(READ ${GRADFOLD_COMPILER_LICENCE} text)
+    file(APPEND ${notice} "\n==== The runtime library of the compiler Zig ====\n\n${text}")
+endif()
+set(texts Apache-2.0 LGPL-2.1 LGPL-3 GPL-2 GPL-3)
+list(TRANSFORM texts PREPEND /usr/share/common-licenses/)
+install(FILES ${notice} ${texts} DESTINATION ${SKBUILD_METADATA_DIR}/licenses COMPONENT wheel)
