@@ -66,7 +66,12 @@ function(gradfold_package component name section summary lines)
     set(CPACK_DEBIAN_${key}_PACKAGE_DEPENDS "${depends}" PARENT_SCOPE)
     # Debian requires a copyright file and a changelog in every package.
     set(documents ${CMAKE_INSTALL_DATADIR}/doc/${name})
-    install(FILES deploy/debian/copyright DESTINATION ${documents} COMPONENT ${component})
+    set(copyright ${CMAKE_BINARY_DIR}/copyright-${name})
+    file(COPY_FILE deploy/debian/copyright ${copyright})
+    if(name MATCHES "^gradfoldd?$") # only the programs contain the web page
+        gradfold_notices(${copyright} all)
+    endif()
+    install(FILES ${copyright} DESTINATION ${documents} RENAME copyright COMPONENT ${component})
     install(FILES ${CMAKE_BINARY_DIR}/changelog.gz DESTINATION ${documents} COMPONENT ${component})
 endfunction()
 

@@ -2,7 +2,7 @@
 # The job name is SkyPilot's task id. Set GRADFOLD_SERVER, and run in the top folder:
 #
 #   eval "$(gradfold token new --job 'sky-*')"
-#   pip wheel --no-deps --wheel-dir client/examples ./client/python
+#   deploy/wheels x86_64 && cp build/wheels/*_x86_64.whl client/examples
 #   sky jobs launch deploy/skypilot.yaml --env GRADFOLD_SERVER --secret GRADFOLD_TOKEN
 num_nodes: 2
 resources: {use_spot: true} # add an instance_type: all machines need equal processors

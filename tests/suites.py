@@ -117,6 +117,7 @@ ALL = EVERYDAY + [
           "-DGRADFOLD_WERROR=${CI:+ON} && cmake --build $BUILD -j $CORES && "
           "cpack --config $BUILD/CPackConfig.cmake", alone=True),
     Suite("deploy/files", 20, "tests/deploy/files_test.py $BUILD"),
+    Suite("deploy/wheels", 400, "deploy/wheels && tests/deploy/wheels_test.py", alone=True),
     Suite("deploy/hosts", 30, "tests/deploy/hosts $BUILD"),
     Suite("deploy/servers", 60, "tests/deploy/servers $BUILD"),
     Suite("deploy/kubernetes", 40, "tests/deploy/kubernetes $BUILD $BUILD/debian"),
