@@ -8,7 +8,7 @@ set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS deploy/licences.t
 function(gradfold_notices output where)
     file(STRINGS deploy/licences.txt rows REGEX "^[^#]")
     foreach(row IN LISTS rows)
-        separate_arguments(row)
+        separate_arguments(row UNIX_COMMAND "${row}")
         list(POP_FRONT row name licence row_where package)
         if(NOT where STREQUAL "wheel" AND NOT row_where STREQUAL "all")
             continue()

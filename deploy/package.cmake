@@ -67,7 +67,7 @@ function(gradfold_package component name section summary lines)
     # Debian requires a copyright file and a changelog in every package.
     set(documents ${CMAKE_INSTALL_DATADIR}/doc/${name})
     set(copyright ${CMAKE_BINARY_DIR}/copyright-${name})
-    file(COPY_FILE deploy/debian/copyright ${copyright})
+    file(COPY_FILE ${CMAKE_SOURCE_DIR}/deploy/debian/copyright ${copyright})
     if(name MATCHES "^gradfoldd?$") # only the programs contain the web page
         gradfold_notices(${copyright} all)
     endif()

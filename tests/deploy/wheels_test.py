@@ -105,8 +105,9 @@ def installed(name, what):
 def linked(build):
     """The static libraries of others in the commands that link the contents of a wheel."""
     commands = run("ninja", "-C", build, "-t", "commands", *TARGETS)
-    return {os.path.basename(word) for word in commands.split()
-            if word.startswith("/") and word.endswith(".a") and not word.startswith(f"{build}/")}
+    names = {os.path.basename(word) for word in commands.split()
+             if word.startswith("/") and word.endswith(".a") and not word.startswith(f"{build}/")}
+    return names - {"libdl.a", "libpthread.a", "librt.a"}  # empty since glibc 2.34
 
 
 class Files(unittest.TestCase):
