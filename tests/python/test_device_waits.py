@@ -168,6 +168,25 @@ def test_gradients_in_the_same_memory_get_their_own_means(address, name):
     assert simulated.together(shared_gradients, 2, address, name) == [(2, 0.5)] * 2
 
 
+def two_streams(rank, address, job):
+    """Autograd makes each gradient in the stream of its forward pass. Both are in one bucket."""
+    a, b = model = nn.ParameterList([torch.ones(4), torch.ones(4)]).to(DEVICE)
+    usual, other = torch.accelerator.current_stream(), torch.Stream(DEVICE)
+    with gradfold.torch.DistributedOptimizer(sgd(model), model, address, job=job, rank=rank,
+                                             world_size=2) as opt:
+        other.wait_stream(usual)
+        with other:
+            first = a * (2 + rank)
+        usual.wait_stream(other)
+        (first + b * (4 + rank)).sum().backward()
+        opt.step()
+    return a.grad.tolist(), b.grad.tolist()
+
+
+def test_a_bucket_waits_for_the_streams_of_all_its_gradients(address, name):
+    assert simulated.together(two_streams, 2, address, name) == [([2.5] * 4, [4.5] * 4)] * 2
+
+
 def elastic_memory(address, job):
     """Returns the memory before each backward pass, in units of the weights."""
     model, found = nn.Linear(512, 512, bias=False).to(DEVICE), set()

@@ -63,10 +63,15 @@ class Copy:
             _torch.accelerator.current_stream(device).wait_event(event)
 
 
+def streams_of(devices: Iterable[torch.device]) -> List[Any]:
+    """The caller's streams on these devices."""
+    return [_torch.accelerator.current_stream(device) for device in set(devices)
+            if has_streams(device)]
+
+
 def started(devices: Iterable[torch.device]) -> Copy:
     """Returns all work that the caller's streams on these devices have now."""
-    return Copy(_torch.accelerator.current_stream(device) for device in set(devices)
-                if has_streams(device))
+    return Copy(streams_of(devices))
 
 
 def to_host(pairs: Pairs) -> Copy:

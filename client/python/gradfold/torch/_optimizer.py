@@ -271,6 +271,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._ready[bucket].add(slot.node)
         complete = len(self._ready[bucket]) == len(self._exchange.buckets[bucket].slots)
         if self._on_device:
+            self._arrivals.note(bucket, slot.tensor.device)
             if complete:
                 self._arrivals.start(bucket, {
                     one.node: grad for one in self._exchange.buckets[bucket].slots
