@@ -89,7 +89,8 @@ class ElasticOptimizer(WrappedOptimizer):
     in every process. They come from PyTorch, NumPy and Python as usual, and depend on the seed of
     PyTorch in the first process. Elsewhere, the program draws what it draws without gradfold, and a
     process that starts later goes on with these numbers. So noise that the program adds to `.grad`
-    needs the same seed in all processes.
+    needs the same seed in all processes. Micro-batches do not advance the program's generators:
+    give each of several trainings in a row a seed of its own, or they can get equal numbers.
     """
 
     @not_compiled

@@ -83,8 +83,9 @@ class DistributedOptimizer(WrappedOptimizer):
     **The end.** After close(), after opt.steps(), or when all programs have ended after the same
     step, the next training begins anew. If a worker ends earlier than the others, or if gradfold
     refuses it, the others raise RuntimeError with the reason. After an exception of its program,
-    they print the reason, and wait for its new start. Of several trainings in a row under one job
-    name, a restarted worker can join only the first.
+    they print the reason, and wait for its new start. An exception that the program catches, as
+    Hydra does, counts as an end, unless it leaves a block `with opt:`. Of several trainings in a
+    row under one job name, a restarted worker can join only the first.
 
     Copy the model, as a reference or for an average, before you create the optimizer. A restarted
     worker would otherwise copy the trained weights. To get equal copies, set the same seed on all
