@@ -20,9 +20,10 @@ def drawn():
 
 
 def program(kind, address, job, rank=0, world_size=1, first_seed=0, loop="steps", stop=None,
-            noise=False, steps=6):
+            noise=False, steps=6, data_seed=None):
     """Prints the numbers of each step. kind: None for no gradfold; stop: a step, a place in it and
-    a signal; noise: all workers have one seed, and add noise to the means"""
+    a signal; noise: all workers have one seed, and add noise to the means; data_seed: of NumPy and
+    Python"""
     def reach(step, place):
         if stop and [step, place] == stop[:2]:
             workers.wait_until(lambda: not any(
@@ -30,6 +31,8 @@ def program(kind, address, job, rank=0, world_size=1, first_seed=0, loop="steps"
             os.kill(os.getpid(), stop[2])
 
     seed(first_seed + rank * (not noise))
+    if data_seed is not None:
+        np.random.seed(data_seed), random.seed(data_seed)
     model = torch.nn.Linear(2, 1)
     opt = torch.optim.SGD(model.parameters(), lr=0.1)
     numbers = range(steps)

@@ -9,8 +9,9 @@ from conftest import HERE
 from server import wait_until
 from workers import Workers
 
-pytest.importorskip("torch")
+torch = pytest.importorskip("torch")
 
+from gradfold.torch._loop import Loop  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
 
 
@@ -74,6 +75,30 @@ def test_a_later_process_goes_on_with_the_numbers(workers, address, name, kind, 
                               stop=[3, "means", signal.SIGKILL]))
     assert_goes_on(lines(workers.start(address, name, 0, 1, kind=kind, loop=loop)),
                    lines(workers.start("", "", 0, 1, kind=None, loop=loop)))
+
+
+def test_a_later_diloco_worker_keeps_generators_with_seeds_of_its_own(workers, address, name):
+    """The two have the same seed of PyTorch, so that they build the same model."""
+    options = {"loop": "range", "data_seed": 7}
+    await_death(workers.start(address, name, 0, 1, kind="DiLoCo", loop="range",
+                              stop=[3, "means", signal.SIGKILL]))
+    later, plain = (lines(workers.start(address, name, 0, 1, kind=kind, **options))[0]
+                    for kind in ("DiLoCo", None))
+    assert later.startswith("step 2") and later.split(", ")[1:] == plain.split(", ")[1:]
+
+
+def test_a_later_diloco_worker_keeps_a_loader_with_a_seed_of_its_own(address, name):
+    def first_number(seed):
+        torch.manual_seed(0)
+        model, generator = torch.nn.Linear(2, 1), torch.Generator().manual_seed(seed)
+        loop = Loop(torch.optim.SGD(model.parameters(), lr=0.1), model, [], 0, 4,
+                    {"address": address, "job": name, "sync_every": 2})
+        loop.begin_epoch(0, [generator])
+        loop.begin_step()
+        loop.close(complete=False)
+        return torch.rand(1, generator=generator).item()
+
+    assert first_number(1) != first_number(2)
 
 
 def test_micro_batches_follow_the_seed_and_repeat_nothing(workers, address, name):

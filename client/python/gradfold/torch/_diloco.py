@@ -15,7 +15,7 @@ from ._devices import device_of, placed
 from ._draws import Draws
 from ._ends import Kind, reason_of
 from ._fragment import WIRE, Fragment, Options
-from ._generators import Drawn
+from ._generators import Drawn, host_state
 from ._group import Group, everywhere, has_peers
 from ._joined import OneOrMore, as_one, replace_step
 from ._launcher import given_rank, local_processes, open_job_name
@@ -86,7 +86,8 @@ class DiLoCo:
 
     **Random numbers.** The program draws the numbers that it draws without gradfold. A worker that
     starts with the seed and the launcher's rank of an earlier one goes on with its generators, as
-    they were at its last exchange. Set seeds before you create the DiLoCo.
+    they were at its last exchange. Those of NumPy and Python need equal seeds, too. Set seeds
+    before you create the DiLoCo.
 
     **If all machines and the server stop,** a checkpoint needs the state of DiLoCo, too:
 
@@ -139,6 +140,7 @@ class DiLoCo:
         self._training = Training(self._model, optimizer, stateful)
         self._scalars = Scalars(7)  # the eighth scalar of a push is its weight
         self.draws = Draws(self.group, Drawn(self._training.devices))
+        self.draws.mark(host_state())  # the seed of PyTorch is in the name of the records
         self._positions = Positions(optimizer)
         spare = Spare()
         self._parts = [

@@ -10,11 +10,15 @@ their states in keys of the server.
    so the record of the exchange is exact. Otherwise the worker takes the state of another worker
    that had the same one at the exchange. Without such a worker, it draws these numbers twice.
 
+DiLoCo's workers have no ranks, so a new worker can have the name of another one. It takes over only
+those generators that have begun with the same state in both.
+
 A record that cannot be put never stops a training.
 """
 
 import contextlib
-from typing import Any, Callable, Dict, Iterable, List, Optional, Tuple
+import zlib
+from typing import Any, Callable, Dict, Iterable, List, Mapping, Optional, Tuple
 
 import numpy as np
 
@@ -35,12 +39,12 @@ RECORDS = 4  # of each worker. Others can be two steps behind, and a step has tw
 _KEYS = "random/"
 _WAIT_SECONDS = 1.0  # the longest wait for the put of a record
 _FORM = {"moment": {0: int, 1: int}, "in_loop": bool, "is_early": bool,
-         "processes": [{"generators": {str: object}}]}
+         "processes": [{"generators": {str: object}, "origins": {str: int}}]}
 
 
 class Draws:
-    """The records of one worker. All processes of its group call begin(), note() and resume().
-    Only the leader calls the other methods.
+    """The records of one worker. All processes of its group call mark(), own(), begin(), note()
+    and resume(). Only the leader calls the other methods.
 
     more: returns what else a record has of this process;  found: that part of a loaded record"""
 
@@ -48,6 +52,8 @@ class Draws:
         self.group, self._drawn = group.add(self), drawn
         self.more: Callable[[], Any] = lambda: None
         self.found: Any = None
+        self._origins: Dict[str, int] = {}  # hashes of the states of mark()
+        self._found_origins: Dict[str, int] = {}  # those of a loaded record
         self._last: Any = None  # the processes of the last record
         self._draws_late = False  # the program has drawn between an exchange and the next step
         self._has_exchanged = self._has_warned = False
@@ -60,6 +66,16 @@ class Draws:
         self._client, self._reader = servers.client, servers.for_states  # no gradient delays a read
         self._part, self._name, self._lease = part, name, lease
 
+    def mark(self, states: Mapping[str, Any]) -> None:
+        """Notes the states with which these generators begin. Later calls change nothing."""
+        for name in states.keys() - self._origins.keys():
+            self._origins[name] = zlib.crc32(pack(states[name]).data)
+
+    def own(self, states: Mapping[str, Any]) -> Dict[str, Any]:
+        """Returns states of a loaded record without those that have begun otherwise here."""
+        return {name: state for name, state in states.items()
+                if self._origins.get(name) == self._found_origins.get(name)}
+
     # -- Step 1 -----------------------------------------------------------------------------------
 
     def begin(self) -> None:
@@ -70,7 +86,8 @@ class Draws:
         """in_loop: the loop of a restarted process will call resume()"""
         if is_exchange:
             self._drawn.cancel()
-        processes = self.group.gather({"generators": self._drawn.state(), "more": self.more()})
+        processes = self.group.gather({"generators": self._drawn.state(), "more": self.more(),
+                                       "origins": dict(self._origins)})
         if not self.group.leads:
             return
         is_new = any(one["generators"] or one["more"] for one in processes) and \
@@ -155,8 +172,8 @@ class Draws:
     @loading()
     def _load(self, record: Record) -> None:
         for mine in record["processes"][self.group.place:][:1]:  # the group may have grown
-            self._drawn.load(mine["generators"], later=record["in_loop"])
-            self.found = mine["more"]
+            self.found, self._found_origins = mine["more"], mine["origins"]
+            self._drawn.load(self.own(mine["generators"]), later=record["in_loop"])
 
     def resume(self) -> None:
         """Called when the loop begins a step."""

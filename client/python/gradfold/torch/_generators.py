@@ -87,9 +87,14 @@ def _torch_state(devices: Sequence[torch.device]) -> Dict[str, Any]:
                for name, device in _named(devices).items()}}
 
 
+def host_state() -> Dict[str, Any]:
+    """The states of the generators of Python and NumPy."""
+    return {"python": random.getstate(), "numpy": state_of(np.random)}
+
+
 def process_state(devices: Sequence[torch.device] = ()) -> Dict[str, Any]:
     """The states of the generators of Python, NumPy, PyTorch and the devices."""
-    return {"python": random.getstate(), "numpy": state_of(np.random), **_torch_state(devices)}
+    return {**host_state(), **_torch_state(devices)}
 
 
 def set_process_state(state: Mapping[str, Any], devices: Sequence[torch.device] = ()) -> None:

@@ -93,12 +93,14 @@ class Loop:
     @loading()
     def begin_epoch(self, number: int, loaders: List[Any]) -> None:
         draws, self._generators = self._outer.draws, generators_in(loaders)
+        draws.mark(self._place()["loaders"])
         found, draws.found = draws.found, None
         if found and found["epoch"]["number"] == number:
-            self._epoch.load_state_dict(found["epoch"])
+            began = {part: draws.own(states) for part, states in found["epoch"]["began"].items()}
+            self._epoch.load_state_dict({**found["epoch"], "began": began})
         elif found:
             draws.resume()
-            for path in self._generators.keys() & found["loaders"].keys():
+            for path in self._generators.keys() & draws.own(found["loaders"]).keys():
                 set_state(self._generators[path], found["loaders"][path])
         self._epoch.begin(number, loaders, is_own=True)
 
