@@ -162,7 +162,7 @@ class Memory(ServerCase):
 
 
 class Rights(TokenCase):
-    def test_workers_put_readers_read_and_nobody_sees_another_job(self):
+    def test_only_workers_use_keys_and_nobody_sees_another_job(self):
         for rules, put, read in [
             (("role=worker", "job=a", "worker=3"), OK, OK),
             (("role=reader", "job=a"), PERMISSION_DENIED, PERMISSION_DENIED),
