@@ -4,7 +4,9 @@
  * round, and a quorum starts its grace.
  *
  * Closed rounds are folded again, one after the other. So their pushes never need memory together.
- * What an earlier core had is never refused: a part gets the room that its records need. */
+ * What an earlier core had is never refused: a part gets the room that its records need. So the
+ * reservations can exceed the memory: if --memory is smaller now, or if the server was killed after
+ * it admitted a job and before it took the memory of a gone one. No job is admitted meanwhile. */
 #include <inttypes.h>
 
 #include "core/state.h"

@@ -50,7 +50,9 @@ static void check_memory(struct sim *sim, const struct core_stats *s)
     const struct core *core = sim->rig.core;
     const struct memory *m = &core->memory;
     const uint64_t max = m->max + s->bodies_receiving * sizeof(struct push);
+    sim->killed_in_debt &= memory_is_overbooked(m);
     const bool is_settled = list_empty(&core->creditors) && !reclaim_is_due(core) &&
+                            !sim->killed_in_debt &&
                             !(memory_is_overbooked(m) && plan_has_extreme_values(&sim->plan));
     const uint64_t tensors = s->staging_used + s->results_used + s->accumulators_used;
     sim->recalls += !list_empty(&core->creditors);

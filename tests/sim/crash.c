@@ -1,6 +1,7 @@
 /* The server is killed. Its connections break, and nothing that its core still did matters. */
 #include <stdlib.h>
 
+#include "core/state.h"
 #include "shared.h"
 
 static void lose_peer(struct sim *sim, struct wire *w)
@@ -63,6 +64,7 @@ void crash_restart(struct sim *sim)
     struct error error;
     sim_say(sim, "the server is killed");
     sim->crashes++;
+    sim->killed_in_debt = memory_is_overbooked(&sim->rig.core->memory);
     for (struct wire *w = sim->wires; w != NULL; w = w->next)
         wire_cut(sim, w);
     kill_core(sim);

@@ -143,6 +143,7 @@ struct sim {
     bool verdict_due;
     struct core_stats stats; /* before the step */
     bool crashing;           /* the server does nothing more until crash_restart() */
+    bool killed_in_debt; /* the core had promised memory, and not yet taken it from a gone job */
     uint64_t wake_at_ms;
     unsigned folds;         /* tasks that run */
     unsigned sending;       /* answered pulls whose sums are still read */
