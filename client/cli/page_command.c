@@ -76,7 +76,7 @@ static json_t *ask_server(struct page *page, size_t i, const char *path)
     int silent_servers = 1;
     for (size_t other = 0; other < page->http.n; other++)
         silent_servers += page->pause_ends_s[other] > now_s;
-    page->pause_ends_s[i] = now_s + PAUSE_S + 10 * (now_s - start_s) * silent_servers;
+    page->pause_ends_s[i] = now_s + (double)PAUSE_S + 10 * (now_s - start_s) * silent_servers;
     return NULL;
 }
 

@@ -166,7 +166,7 @@ static void drive_look_on(gf_client *client, uint64_t until_ms)
     }
     struct timespec until = {.tv_sec = (time_t)(until_ms / 1000),
                              .tv_nsec = (long)(until_ms % 1000) * 1000000};
-    pthread_cond_clockwait(&client->changed, &client->lock, CLOCK_MONOTONIC, &until);
+    pthread_cond_timedwait(&client->changed, &client->lock, &until);
 }
 
 static bool drive_is_over(uint64_t until_ms)
