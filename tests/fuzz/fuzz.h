@@ -30,7 +30,6 @@ struct span {
 /* Read little-endian numbers. Missing bytes are 0. */
 uint8_t input_u8(struct span *in);
 uint16_t input_u16(struct span *in);
-uint64_t input_u64(struct span *in);
 
 /* Returns the next n bytes, or fewer at the end. */
 struct span input_take(struct span *in, size_t n);

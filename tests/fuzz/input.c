@@ -21,11 +21,6 @@ uint16_t input_u16(struct span *in)
     return (uint16_t)number(in, 2);
 }
 
-uint64_t input_u64(struct span *in)
-{
-    return number(in, 8);
-}
-
 struct span input_take(struct span *in, size_t n)
 {
     struct span taken = {in->at, n < in->n ? n : in->n};

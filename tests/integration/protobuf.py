@@ -7,7 +7,7 @@ packed. So the tests notice if the server sends more than the protocol describes
 import re
 import struct
 
-VARINT, FIXED64, BYTES, FIXED32 = 0, 1, 2, 5
+VARINT, FIXED64, BYTES = 0, 1, 2
 SCALARS = {
     "uint32": VARINT,
     "uint64": VARINT,

@@ -6,11 +6,10 @@ from simulated import DEVICE, torch
 from gradfold.torch import _copies
 
 
-def there_and_back():
+def to_the_host():
     device = torch.device(DEVICE, 0)
     hosts = _copies.host_empty((3, 999), torch.float32, device)
     freed, changed = torch.zeros(999).to(device), torch.zeros(999).to(device)
-    back = torch.empty(3, 999, device=device)
     with torch.simgpu.counting() as count:
         _copies.to_host([(hosts[0], freed.add_(1))])
         del freed
@@ -21,13 +20,11 @@ def there_and_back():
         _copies.started([device]).wait()
         copy.wait()
         seen = hosts.mean(1).tolist()
-        _copies.to_device([(back, hosts)]).wait()
-        hosts.zero_()
-    return seen, back.mean(1).tolist(), count.waits, count.pageable_bytes
+    return seen, count.waits, count.pageable_bytes
 
 
 def test_copies_wait_only_when_asked_and_have_no_race():
-    assert simulated.call(there_and_back) == ([1, 2, 3], [1, 2, 3], 3, 0)
+    assert simulated.call(to_the_host) == ([1, 2, 3], 2, 0)
 
 
 def in_batches():

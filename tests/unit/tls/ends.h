@@ -16,8 +16,7 @@ void ends_connect(struct ends *ends, struct trust *trust, struct credentials *cr
                   const char *host);
 void ends_close(struct ends *ends);
 
-/* Writes all n bytes, or reads exactly n bytes, and waits for the other end if necessary. */
-void stream_write_all(struct stream *to, struct stream *reader, const void *bytes, size_t n);
+/* Reads exactly n bytes, and waits for the other end if necessary. */
 void stream_read_all(struct stream *from, struct stream *writer, void *bytes, size_t n);
 
 /* One call of the transport. */

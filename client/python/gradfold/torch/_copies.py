@@ -4,7 +4,7 @@ A device works through a queue, its stream, long after the program has started t
 1. to_host() lets a side stream wait for the caller's stream, and copy into pinned memory. So the
    device computes during the copy.
 2. Any thread waits for the returned Copy before it reads the host's tensors.
-3. to_device() copies in the caller's stream, so that later work of this stream sees the values.
+3. upload() copies in the caller's stream, so that later work of this stream sees the values.
 
 download() and upload() take any memory of the host, and pass the values through pinned memory.
 Copies are complete at once on the CPU, on devices without streams, and with an old PyTorch.
@@ -87,18 +87,6 @@ def to_host(pairs: Pairs) -> Copy:
                 target.copy_(source, non_blocking=True)
                 source.record_stream(_side_stream(device))
     return Copy(map(_side_stream, late))
-
-
-def to_device(pairs: Pairs) -> Copy:
-    """Starts copies from tensors of host_empty(), or from contiguous parts of such tensors.
-
-    A source may be freed at once. Before the host writes to a source, call wait(). A later
-    to_host() from the same stream may write to it without that."""
-    devices = set()
-    for target, source in pairs:
-        target.copy_(source, non_blocking=has_streams(target.device))
-        devices.add(target.device)
-    return started(devices)
 
 
 def on_host(tensors: Sequence[torch.Tensor]) -> Tuple[List[torch.Tensor], Copy]:
