@@ -63,9 +63,9 @@ def other_weights(opt, model, way):
         p.data.copy_(weight)
 
 
-def train_distributed(opt, model, steps, loop, delay, way, hold):
+def train_distributed(opt, model, steps, delay, way, hold):
     import torch
-    for step in opt.steps(steps) if loop == "steps" else range(opt.round, steps):
+    for step in opt.steps(steps):
         opt.zero_grad()
         with other_weights(opt, model, way):
             if step == hold:
@@ -88,17 +88,17 @@ def train_elastic(opt, model, steps, delay):
         print("step", step + 1)
 
 
-def train(kind, address, job, rank, world_size, steps=20, loop="steps", closes=True, delay=0.0,
-          width=8, lr=0.05, seed=0, way="", hold=None):
+def train(kind, address, job, rank, world_size, steps=20, closes=True, delay=0.0, width=8,
+          lr=0.05, way="", hold=None):
     """Prints "joined at STEP", "step N" for each step, and "weights HASH" at the end.
 
-    loop: "steps" or "range"; closes: with a `with` block; seed: each worker adds its rank; way: of
-    other_weights(); hold: the step in which the worker waits for a signal"""
+    closes: with a `with` block; way: of other_weights(); hold: the step in which the worker waits
+    for a signal"""
     import torch
     from processes import sha_of
 
     import gradfold.torch
-    model = model_of(seed + rank, width)
+    model = model_of(rank, width)
     inner = noisy(torch.optim.Adam)(model.parameters(), lr=lr)
     if kind == "DistributedOptimizer":
         opt = gradfold.torch.DistributedOptimizer(inner, model, address, job=job, rank=rank,
@@ -108,7 +108,7 @@ def train(kind, address, job, rank, world_size, steps=20, loop="steps", closes=T
     print("joined at", opt.round)
     with opt if closes else contextlib.nullcontext():
         if kind == "DistributedOptimizer":
-            train_distributed(opt, model, steps, loop, delay, way, hold)
+            train_distributed(opt, model, steps, delay, way, hold)
         else:
             train_elastic(opt, model, steps, delay)
     print("weights", sha_of(model))

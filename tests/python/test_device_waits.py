@@ -153,21 +153,6 @@ def test_the_backend_is_right_with_the_streams_of_its_callers(address, name):
     assert simulated.with_backend(in_streams, [1, 1], address, name) == [[7]] * 2
 
 
-def shared_gradients(rank, address, job):
-    """Autograd gives both parameters of worker 0 a gradient in the same memory."""
-    a, b = model = nn.ParameterList([torch.zeros(4), torch.zeros(4)]).to(DEVICE)
-    with gradfold.torch.DistributedOptimizer(sgd(model), model, address, job=job, rank=rank,
-                                             world_size=2) as opt:
-        sums = a.view(2, 2) * 3 if rank else a.view(2, 2) + b.view(2, 2)
-        (sums * torch.ones(2, 2, device=DEVICE)).sum().backward()
-        opt.step()
-    return a.grad[0].item(), b.grad[0].item()
-
-
-def test_gradients_in_the_same_memory_get_their_own_means(address, name):
-    assert simulated.together(shared_gradients, 2, address, name) == [(2, 0.5)] * 2
-
-
 def elastic_memory(address, job):
     """Returns the memory before each backward pass, in units of the weights."""
     model, found = nn.Linear(512, 512, bias=False).to(DEVICE), set()

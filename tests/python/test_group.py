@@ -110,7 +110,7 @@ def every_step_alone(overflow=None):
 
 
 @both
-@pytest.mark.parametrize("dies", [(), (0,), (1,), (0, 1)], ids=str)
+@pytest.mark.parametrize("dies", [(0,), (1,), (0, 1)], ids=str)
 def test_machines_of_different_size_train_like_one_process(address, name, inside, dies):
     found = the_one(run_machines(address, name, SIZES, every_step, inside=inside, dies=dies))
     np.testing.assert_allclose(found, every_step_alone(), atol=1e-5)

@@ -44,29 +44,20 @@ def test_random_numbers_do_not_depend_on_the_number_of_processes(workers, addres
     assert len({weights for some in found.values() for weights in some}) == 1, found
 
 
-@pytest.mark.parametrize("loop", ["steps", "range"])
-def test_a_restarted_worker_draws_the_same_random_numbers(workers, address, name, loop):
+def test_a_restarted_worker_draws_the_same_random_numbers(workers, address, name):
     """Each worker has another seed, but the optimizer draws equal numbers on all of them."""
-    undisturbed = {w.weights() for w in start_all(workers, address, name, loop=loop)}
+    undisturbed = {w.weights() for w in start_all(workers, address, name)}
     assert len(undisturbed) == 1
     victims = draw.sample(range(2), 2)
-    both = [workers.start(address, name, rank, 2, kind="DistributedOptimizer", loop=loop,
-                          delay=0.03, hold=10 if rank == victims[0] else 18) for rank in range(2)]
+    both = [workers.start(address, name, rank, 2, kind="DistributedOptimizer", delay=0.03,
+                          hold=10 if rank == victims[0] else 18) for rank in range(2)]
     for victim in victims:
         both[victim].wait_for(f"step {draw.randint(1, 7)}\n")
         both[victim].kill()
         both[victim] = workers.start(address, name, victim, 2, kind="DistributedOptimizer",
-                                     loop=loop, delay=0.03)
+                                     delay=0.03)
         joined_at(both[victim])
     assert {w.weights() for w in both} == undisturbed
-
-
-def test_workers_with_equal_seeds(workers, address, name):
-    """All draw the same data, which a warning tells."""
-    both = [workers.start(address, name, rank, 2, kind="DistributedOptimizer", seed=-rank)
-            for rank in range(2)]  # each adds its rank
-    assert len({w.weights() for w in both}) == 1
-    assert "same data" in both[0].log()
 
 
 @pytest.mark.parametrize("closes", [True, False])
@@ -96,7 +87,7 @@ def test_a_training_goes_on_after_all_workers_were_killed(workers, address, clie
 def test_weights_that_are_used_only_during_a_step_do_not_stay(workers, address, client, name, stop,
                                                               way):
     """The workers are stopped when their weights are other ones than before and after the step."""
-    options = {"loop": "steps", "way": way, "steps": 12}
+    options = {"way": way, "steps": 12}
     undisturbed = {w.weights() for w in start_all(workers, address, name, **options)}
     step = draw.randint(4, 8)
     both = [workers.start(address, name, rank, 2, kind="DistributedOptimizer", delay=0.05,

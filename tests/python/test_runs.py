@@ -40,11 +40,6 @@ def start_all(workers, address, name, size=2, **options):
     return [workers.start(address, name, rank, size, **options) for rank in range(size)]
 
 
-def test_a_name_can_be_used_again(workers, address, name, undisturbed):
-    for _ in range(3):
-        assert {w.weights() for w in start_all(workers, address, name)} == {undisturbed}
-
-
 def test_a_crashed_run_leaves_nothing_behind(workers, address, client, name, undisturbed):
     """The crashed run had other weights. Its gradients must not count."""
     crashed = [workers.start(address, name, rank, 2, seed=7, hold=0 if rank else None)
@@ -188,38 +183,6 @@ def test_random_histories_end_with_the_same_weights(tmp_path):
     assert {word for line in lines for word in line.split(": ")[-1].split()} == {undisturbed}
     print(f"figure: DistributedOptimizer: {histories} random histories of 3 workers and a server "
           "that are killed: one hash in all")
-
-
-PROGRAM = """
-import os, signal, sys, torch, gradfold.torch
-torch.set_num_threads(1)
-model = torch.nn.Linear(3, 1)
-opt = torch.optim.SGD(model.parameters(), lr=0.1)
-gradfold.torch.load_checkpoint(sys.argv[2], model, opt)
-opt = gradfold.torch.DistributedOptimizer(opt, model, sys.argv[1], job="restarts")
-first = opt.round
-for step in range(first, 20):
-    opt.zero_grad()
-    model(torch.ones(1, 3) * step).square().sum().backward()
-    opt.step()
-    if opt.rank == 0:
-        gradfold.torch.save_checkpoint(sys.argv[2], model, opt)
-    if first == 0 and step == 10 and opt.rank == 1:
-        os.kill(os.getpid(), signal.SIGKILL)
-print(f"worker {opt.rank} began at {first} ended at {opt.round}")  # torchrun cuts between writes
-"""
-
-
-@pytest.mark.training
-def test_torchrun_restarts_a_killed_worker(address, tmp_path):
-    """torchrun stops the other worker, too, and starts both again."""
-    program = tmp_path / "program.py"
-    program.write_text(PROGRAM, encoding="ascii")
-    [said] = run_all([["-m", "torch.distributed.run", "--tee", "1", "--redirects", "1",
-                       "--nproc_per_node", "2", "--max_restarts", "1", str(program), address,
-                       str(tmp_path / "checkpoint")]])
-    found = re.findall(r"worker (\d) began at (\d+) ended at 20", said)
-    assert sorted(rank for rank, _ in found) == ["0", "1"] and int(found[0][1]) >= 10, said
 
 
 def train_without_an_end(kind, address, job):

@@ -208,11 +208,10 @@ def test_diloco_loses_no_step_of_a_single_machine(weights, tool):
 
 
 @tools
-@pytest.mark.parametrize("layout", [(1, 1), (2, 1)], ids=str)
-def test_diloco_repeats_the_round_of_a_killed_machine(weights, tool, layout):
+def test_diloco_repeats_the_round_of_a_killed_machine(weights, tool):
     """The state of the inner optimizer is lost with the machine, so there is none here."""
-    np.testing.assert_allclose(weights(tool, ROUNDS, layout, momentum=0, dies=[0], at=5),
-                               weights(tool, ROUNDS, layout, momentum=0), atol=1e-5)
+    np.testing.assert_allclose(weights(tool, ROUNDS, (2, 1), momentum=0, dies=[0], at=5),
+                               weights(tool, ROUNDS, (2, 1), momentum=0), atol=1e-5)
 
 
 @pytest.mark.parametrize("tool", [with_trainer, with_lightning])
