@@ -10,7 +10,7 @@
         print(sums["weight"], sums.contributions["weight"])
 
 The call of push_pull() returns when worker 1 has pushed as well. All times are in seconds. For
-PyTorch, see `gradfold.torch.DistributedOptimizer`.
+PyTorch, see `gradfold.torch` and the command `gradfold run`.
 """
 
 from ._blocks import Quantized, dequantize, quantize

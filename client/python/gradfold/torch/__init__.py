@@ -3,6 +3,8 @@
     opt = torch.optim.SGD(model.parameters(), lr=0.1)
     opt = gradfold.torch.DistributedOptimizer(opt, model, "host:7433", rank=rank, world_size=4,
                                               job="digits-1")
+
+A DDP or FSDP2 program needs no optimizer of gradfold: see `gradfold run` and steps().
 """
 
 from ._checkpoint import load_checkpoint, save_checkpoint

@@ -70,8 +70,8 @@ class DiLoCo:
                     takes away is sent in the next round.
     min_workers:    a round needs so many workers. If the block of a worker ends early, and too few
                     are left, the others raise RuntimeError. After an exception, they wait.
-                    The server reserves memory for so many, and for
-                    at least 4. Further workers wait with a warning while the server is full.
+                    The server reserves memory for so many, and for at least 4. Further workers
+                    wait with a warning while the server is full.
     grace:          seconds for which a round waits for a worker that was in the round before;
                     the first round always lasts so long if min_workers is 1
     stateful:       schedulers and other objects with state_dict(). A worker that starts later gets

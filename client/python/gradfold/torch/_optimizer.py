@@ -68,7 +68,7 @@ class DistributedOptimizer(WrappedOptimizer):
     bucket_bytes: small gradients are sent together, up to this size, if the server is on another
                   machine. They also leave a GPU together
     wire:         "exact", or fewer bits for each element of a gradient: "bf16", "int8" or "int4".
-                  That is another training, with about the same loss. By default $GRADFOLD_WIRE
+                  That is another training: compare its loss. By default $GRADFOLD_WIRE
     connect:      further options of gradfold.Client
 
     **Start.** All workers load the weights, the optimizer state and the schedulers of one worker:
