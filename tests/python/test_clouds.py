@@ -62,6 +62,7 @@ def two_nodes(rank, command):
         wait $!"""
 
 
+@pytest.mark.training
 @needs("ray")
 def test_ray_train(check):
     check("""
@@ -119,6 +120,7 @@ def pod_script(pod, job):
     return "; ".join(lines)
 
 
+@pytest.mark.training
 @needs("kubeflow_trainer_api")
 def test_kubeflow_trainer(check):
     import yaml

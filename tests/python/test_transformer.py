@@ -44,6 +44,7 @@ def hashes(address, tmp_path):
     return run
 
 
+@pytest.mark.training
 def test_the_program_trains_in_one_process():
     [said] = run_all([[os.path.join(EXAMPLES, "transformer.py")]])
     assert re.search(r"loss [0-3]\.\d+, SHA", said), said
@@ -54,5 +55,6 @@ def test_one_process_and_three_train_the_same_weights(hashes):
     assert len(one) == 1 and hashes("ElasticOptimizer", 3, "three") == one
 
 
+@pytest.mark.training
 def test_machines_behind_slow_links_end_with_the_same_weights(hashes):
     assert len(hashes("DiLoCo", 3, "far", ("rounds=10", "rounds=5, sync_every=40"))) == 1
