@@ -1,5 +1,8 @@
 # gradfold, the command-line tool. It contains the library, so it runs without installation.
 pkg_check_modules(CURL REQUIRED IMPORTED_TARGET libcurl)
+if(GRADFOLD_ALONE) # a static library does not name the libraries that it needs
+    target_link_libraries(PkgConfig::CURL INTERFACE ${OPENSSL_LINK_LIBRARIES})
+endif()
 
 add_executable(gradfold
     http_client.c

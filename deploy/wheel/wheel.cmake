@@ -11,7 +11,6 @@ target_compile_options(absent PRIVATE -w -fno-lto)
 foreach(target gradfold_shared gradfoldd gradfold)
     target_sources(${target} PRIVATE $<TARGET_OBJECTS:absent>)
 endforeach()
-target_link_libraries(gradfold PRIVATE ${OPENSSL_LINK_LIBRARIES}) # after libcurl, which needs them
 
 install(TARGETS gradfoldd gradfold RUNTIME DESTINATION ${SKBUILD_SCRIPTS_DIR} COMPONENT wheel)
 install(PROGRAMS $<TARGET_FILE:gradfold_shared> DESTINATION gradfold RENAME libgradfold.so.0
