@@ -4,11 +4,13 @@ set(absent ${CMAKE_BINARY_DIR}/absent.c)
 execute_process(COMMAND ${CMAKE_CURRENT_LIST_DIR}/absent ${absent} ${pkgcfg_lib_CURL_curl}
     ${MICROHTTPD_LINK_LIBRARIES} ${OPENSSL_LINK_LIBRARIES} COMMAND_ERROR_IS_FATAL ANY)
 add_library(absent OBJECT ${absent})
+if(CMAKE_CROSSCOMPILING AND CMAKE_SYSTEM_PROCESSOR STREQUAL "aarch64")
+    target_sources(absent PRIVATE ${CMAKE_CURRENT_LIST_DIR}/atomics.c)
+endif()
 target_compile_options(absent PRIVATE -w -fno-lto)
 foreach(target gradfold_shared gradfoldd gradfold)
     target_sources(${target} PRIVATE $<TARGET_OBJECTS:absent>)
 endforeach()
-target_link_libraries(gradfold PRIVATE ${OPENSSL_LINK_LIBRARIES}) # after libcurl, which needs them
 
 install(TARGETS gradfoldd gradfold RUNTIME DESTINATION ${SKBUILD_SCRIPTS_DIR} COMPONENT wheel)
 install(PROGRAMS $<TARGET_FILE:gradfold_shared> DESTINATION gradfold RENAME libgradfold.so.0
