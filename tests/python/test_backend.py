@@ -99,7 +99,14 @@ def groups(rank):
             assert objects == members[-1:]
 
 
+def one_strided_element():
+    column = torch.ones(1, 2)[:, 0]
+    dist.all_reduce(column)
+    assert column.tolist() == [3]
+
+
 def everything(folder, rank):
+    one_strided_element()
     sparse(rank)
     asynchronous(rank, folder)
     messages(rank)

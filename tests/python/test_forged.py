@@ -17,6 +17,7 @@ from gradfold.torch._group import Group  # noqa: E402
 from gradfold.torch._joined import as_one  # noqa: E402
 from gradfold.torch._model import Model  # noqa: E402
 from gradfold.torch._parts import Parts  # noqa: E402
+from gradfold.torch._questions import answer  # noqa: E402
 from gradfold.torch._state import pack, pieces, unpack  # noqa: E402
 from gradfold.torch._store import Store  # noqa: E402
 from gradfold.torch._training import STATE, Training  # noqa: E402
@@ -127,7 +128,8 @@ def test_a_warning_has_no_control_characters(caplog):
     late.load(state_with(("attributes", f"0.{CONTROL}"), 1))
     before = late.model.attributes.now()
     setattr(late.model.module[0], CONTROL, 2)
-    assert late.model.attributes.tell_changes(before) and r"\x1b[1m\x9b" in caplog.text
+    assert answer(late.model.attributes.tell_changes(before))
+    assert r"\x1b[1m\x9b" in caplog.text
 
 
 def test_an_attribute_cannot_replace_a_buffer():

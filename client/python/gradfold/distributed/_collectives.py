@@ -44,7 +44,10 @@ def raw(tensor: torch.Tensor) -> torch.Tensor:
 
 def write(tensor: torch.Tensor, data: torch.Tensor) -> None:
     """Copies the bytes of a flat tensor. `.data` keeps the version counter, as gloo does."""
-    if tensor.numel() or data.numel():
+    # copy_() refuses a result in place if a dimension of size 1 has an unusual stride.
+    is_in_place = (tensor.device == data.device and tensor.data_ptr() == data.data_ptr()
+                   and tensor.is_contiguous() and tensor.nbytes == data.nbytes)
+    if (tensor.numel() or data.numel()) and not is_in_place:
         upload(tensor.data, data.view(torch.uint8).view(tensor.dtype).view(tensor.shape))
         if has_streams(tensor.device):  # the program may free the tensor before the copy ends
             tensor.record_stream(torch.accelerator.current_stream(tensor.device))
