@@ -33,10 +33,11 @@ import time
 # -- The suites -----------------------------------------------------------------------------------
 
 # Commands run in bash, in the root of the tree. $BUILD is the build tree of the suite's $PART.
-BUILD = ("cmake --preset $PART -S . -B $BUILD -DGRADFOLD_TESTS=ON -DGRADFOLD_WERROR=${CI:+ON} && "
-         "cmake --build $BUILD -j $CORES")
+CONFIGURE = "cmake --preset $PART -S . -B $BUILD -DGRADFOLD_TESTS=ON -DGRADFOLD_WERROR=${CI:+ON}"
+BUILD = f"{CONFIGURE} && cmake --build $BUILD -j $CORES"
 PROGRAMS = "ctest --test-dir $BUILD --verbose --no-tests=error --timeout 300 -j $CORES"
 INTEGRATION = "tests/integration/run --bin $BUILD/bin"
+PYTHON = "tests/python/pypi $BUILD"
 FULL_SIZE = "GRADFOLD_TEST_SCALE=1 "
 
 # GRADFOLD_TEST_SCALE of each part: deadlines are N times longer and random tests N times shorter.
@@ -53,46 +54,49 @@ class Suite:
         self.name, self.seconds, self.command, self.alone = name, seconds, command, alone
 
 
-QUICK = [
-    Suite("release/build", 60, BUILD, alone=True),
+# Suites that run side by side stand together, the longest first.
+EVERYDAY = [
+    Suite("release/build", 90, BUILD, alone=True),
     Suite("release/programs", 30, f"{PROGRAMS} -E '^bench$'", alone=True),
+    Suite("release/faults", 40, "tests/faults/run $BUILD --every 100", alone=True),
+    Suite("release/python", 280, f"{PYTHON} --short --sample"),
+    Suite("release/integration", 170, INTEGRATION),
+    Suite("release/kill", 50, "tests/kill/run $BUILD --kills 100"),
+    Suite("release/command-line", 25, "tests/cli/run $BUILD"),
     Suite("source/style", 10,
           "tests/tidy/self_test && tests/tidy/run --strict && tests/bugs/run --places"),
-    Suite("release/integration", 160, INTEGRATION),
     Suite("release/upgrade", 5, "tests/upgrade/run $BUILD"),
 ]
-EVERYDAY = QUICK + [
-    Suite("release/faults", 40, "tests/faults/run $BUILD --every 100", alone=True),
-    Suite("release/python", 420, "tests/python/pypi $BUILD --sample"),
-    Suite("release/command-line", 30, "tests/cli/run $BUILD"),
-    Suite("release/kill", 50, "tests/kill/run $BUILD --kills 100"),
-]
+QUICK = [suite for suite in EVERYDAY
+         if suite.title in ("build", "programs", "integration", "style", "upgrade")]
 GATE = EVERYDAY + [
-    Suite("asan/build", 70, BUILD, alone=True),
+    Suite("asan/build", 90, BUILD, alone=True),
     Suite("asan/programs", 50, PROGRAMS, alone=True),
-    Suite("release/conformance", 30, FULL_SIZE + "tests/conformance/run $BUILD", alone=True),
-    Suite("release/more-python", 700, "tests/python/pypi $BUILD --short --no-sample"),
-    Suite("release/distributed-training", 500,
-          "tests/python/pypi $BUILD -m 'distributed and training' --no-sample"),
+    Suite("release/conformance", 25, FULL_SIZE + "tests/conformance/run $BUILD", alone=True),
+    Suite("release/training-sample", 800, f"{PYTHON} -m training --sample"),
+    Suite("release/more-python", 500, f"{PYTHON} --short --no-sample"),
     Suite("asan/integration", 200, INTEGRATION),
-    Suite("release/python-of-debian", 150, "tests/python/run --short --sample $BUILD"),
+    Suite("release/python-of-debian", 100, "tests/python/run --short --sample $BUILD"),
     Suite("source/types", 60, "tests/tidy/types"),
-    Suite("release/backward", 15, FULL_SIZE + "tests/backward/run $BUILD"),
-    Suite("release/chaos", 10, "tests/chaos/run $BUILD --seed 1 --contributions 1000000"),
+    Suite("bugs/sample", 60, "tests/bugs/run --some 2"),
+    Suite("tsan/sample", 50, f"{CONFIGURE} && cmake --build $BUILD --target test_client_threads "
+          f"gradfoldd && {PROGRAMS} -R '^test_client_threads$'"),
+    Suite("proof/sample", 20, "tests/proof/run --build $BUILD server/core/slots.c"),
+    Suite("release/page-sample", 20, "tests/page/run $BUILD test_killed_worker"),
+    Suite("release/install", 20, "tests/integration/install_test.sh $BUILD"),
     Suite("release/chaos-over-tls", 20,
           "tests/chaos/run $BUILD --seed 1 --contributions 1000000 --tls"),
-    Suite("release/install", 20, "tests/integration/install_test.sh $BUILD"),
-    Suite("asan/kill", 60, "tests/kill/run $BUILD --kills 50"),
-    Suite("asan/backward", 20, "tests/backward/run $BUILD"),
     Suite("asan/chaos", 20, "tests/chaos/run $BUILD --seed 1 --contributions 100000"),
+    Suite("release/deploy-sample", 5, "tests/deploy/files_test.py $BUILD Configuration Template"),
+    Suite("release/backward", 15, FULL_SIZE + "tests/backward/run $BUILD"),
 ]
 ALL = GATE + [
     Suite("release/every-fault", 250, "tests/faults/run $BUILD --full", alone=True),
     Suite("release/programs-at-full-size", 70, FULL_SIZE + PROGRAMS, alone=True),
+    Suite("release/training", 1800, f"{PYTHON} -m training --no-sample"),
     Suite("release/integration-at-full-size", 150, FULL_SIZE + INTEGRATION),
     Suite("release/page", 80, "tests/page/run $BUILD"),
-    Suite("release/python-training", 500,
-          "tests/python/pypi $BUILD -m 'training and not distributed' --no-sample"),
+    Suite("release/chaos", 10, "tests/chaos/run $BUILD --seed 1 --contributions 1000000"),
     Suite("release/all-python-of-debian", 500, "tests/python/run $BUILD"),
     Suite("fuzz/targets", 340, "tests/fuzz/run --seconds 60 --build $BUILD", alone=True),
     Suite("tsan/build", 90, BUILD, alone=True),
@@ -106,6 +110,8 @@ ALL = GATE + [
           f"{PROGRAMS} -R '^test_(client|net|admin)' -E '^test_client_deadlines$'", alone=True),
     Suite("asan/faults", 60, "tests/faults/run $BUILD --every 40", alone=True),
     Suite("asan/conformance", 20, "tests/conformance/run $BUILD", alone=True),
+    Suite("asan/kill", 60, "tests/kill/run $BUILD --kills 50"),
+    Suite("asan/backward", 20, "tests/backward/run $BUILD"),
     Suite("asan/command-line", 60, "tests/cli/run $BUILD"),
     Suite("asan/python", 85, "tests/python/run --short $BUILD"),
     Suite("bugs/seeded", 180, "tests/bugs/run", alone=True),

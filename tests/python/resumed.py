@@ -17,12 +17,12 @@ class Model(torch.nn.Module):
         self.body = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.3),
                                         torch.nn.Linear(8, 8), torch.nn.Linear(8, 1))
         self.body[0].requires_grad_(False)
-        self.fail, self.batches = fail, 0
+        self.fail, self._batches = fail, 0  # a public number would be part of the state
 
     def forward(self, x, labels):
         if self.training:
-            self.fail(self.batches)
-            self.batches += 1
+            self.fail(self._batches)
+            self._batches += 1
         return {"loss": (self.body(x)[:, 0] - labels).square().mean()}
 
 

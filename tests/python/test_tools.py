@@ -207,6 +207,7 @@ def test_diloco_loses_no_step_of_a_single_machine(weights, tool):
                                weights(tool, None, (1,), random=True), atol=1e-5)
 
 
+@pytest.mark.training
 @tools
 def test_diloco_repeats_the_round_of_a_killed_machine(weights, tool):
     """The state of the inner optimizer is lost with the machine, so there is none here."""
@@ -214,6 +215,7 @@ def test_diloco_repeats_the_round_of_a_killed_machine(weights, tool):
                                weights(tool, ROUNDS, (2, 1), momentum=0), atol=1e-5)
 
 
+@pytest.mark.training
 @pytest.mark.parametrize("tool", [with_trainer, with_lightning])
 @pytest.mark.parametrize("dies", [[1], [0, 1]], ids=["the others go on", "the job is lost"])
 def test_diloco_continues_from_a_checkpoint_of_the_library(weights, tool, dies):
@@ -227,6 +229,7 @@ def test_another_number_of_steps_is_refused(weights):
         weights(with_accelerate, ROUNDS, epochs=(3, 2))
 
 
+@pytest.mark.training
 @pytest.mark.parametrize("tool, generator", [
     (with_trainer, False), (with_accelerate, False), (with_accelerate, True),
     (with_lightning, True)])

@@ -171,7 +171,7 @@ def _start(program: str, folder: str, socket: str, options: Sequence[str] = (),
         server = subprocess.Popen(
             [program, "--listen", "off", "--admin", _PAGE_ADDRESS if has_page else "off",
              "--unix", socket, "--port-file", ports, "--idle-exit", "1m", "--log-level", "warn",
-             *options],
+             "--local", "open", *options],
             env={**os.environ, "GRADFOLDD_ADMIN_KEY": key},  # all users can read a command line
             stdin=subprocess.DEVNULL, stdout=file, stderr=file, cwd="/", start_new_session=True)
     end = time.monotonic() + _START_SECONDS
