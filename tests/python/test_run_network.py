@@ -41,6 +41,22 @@ def first_steps(machine):
 
 
 @pytest.mark.training
+def test_ddp_goes_on_with_fewer_machines(tmp_path):
+    with Network(tmp_path, machines=2) as network:
+        first, second = network.machines
+        network.hold(22)
+        network.run("fewer", PROGRAM, machines="1:2", options=["--grace", "10s"])
+        second.wait_for("this is machine . of 2")
+        network.wait_until_held(22)
+        first.vanish()
+        second.wait_for("host0 did not come back")
+        second.wait_for("this is machine 0 of 1")
+        network.release(22)
+        network.finish([second])
+        assert 0 < first_steps(second)[-1] <= 22 and list(network.results()) == [0]
+
+
+@pytest.mark.training
 def test_every_disturbance_is_a_pause(tmp_path):
     with Network(tmp_path, machines=3) as network:
         machines = first, second, third = network.machines
@@ -122,22 +138,6 @@ def is_running(pid):
             return file.read().rpartition(") ")[2][0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
         return False
-
-
-@pytest.mark.training
-def test_ddp_goes_on_with_fewer_machines(tmp_path):
-    with Network(tmp_path, machines=2) as network:
-        first, second = network.machines
-        network.hold(22)
-        network.run("fewer", PROGRAM, machines="1:2", options=["--grace", "10s"])
-        second.wait_for("this is machine . of 2")
-        network.wait_until_held(22)
-        first.vanish()
-        second.wait_for("host0 did not come back")
-        second.wait_for("this is machine 0 of 1")
-        network.release(22)
-        network.finish([second])
-        assert 0 < first_steps(second)[-1] <= 22 and list(network.results()) == [0]
 
 
 def test_the_commands_of_the_readme_survive_a_killed_machine(tmp_path):

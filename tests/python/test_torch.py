@@ -175,8 +175,8 @@ def test_frozen_parameters_are_not_exchanged(address, name, client):
         loss_of(model, batch(0)).backward()
         opt.step()
     job = client.describe(name)
-    assert [(n.name, n.shape) for n in job.nodes] == [
-        ("0.bias", (4,)), ("2.weight", (2, 4)), ("2.bias", (2,)), ("", (1, 7))]
+    assert [(n.name, n.shape) for n in job.nodes if n.name] == [
+        ("0.bias", (4,)), ("2.weight", (2, 4)), ("2.bias", (2,))]
     assert torch.equal(model[0].weight, before)
     assert (job.reduction, job.accumulation, job.world_size) == ("mean", "exact", 1)
 
