@@ -2,10 +2,10 @@
 
 usage: tests/run [quick|gate|all|PART|PART/SUITE]... [--no-install]
 
-  (nothing)       the everyday suites: about 10 minutes with two cores, builds included
+  (nothing)       the everyday suites: 10 to 15 minutes with two cores, builds included
   quick           style, unit tests and integration: 3 minutes once the tree is built
-  gate            what .ci/run runs: about 25 minutes
-  all             everything, more than an hour
+  gate            what .ci/run runs: more than half an hour
+  all             everything, about two hours
   PART            only the suites of a part: PARTS
   PART/SUITE      only this suite, and the build that it needs
   --list          print the chosen suites with their commands, and exit
