@@ -83,6 +83,13 @@ static enum code restore_room(struct core *core, struct part *part, struct room 
     return CODE_OK;
 }
 
+static bool term_fits(const struct term *term, const struct node *node, uint64_t body_bytes)
+{
+    return dtype_valid((int)term->dtype) && dtype_widens(term->dtype, node->dtype) &&
+           term->offset <= body_bytes &&
+           dtype_array_bytes(term->dtype, node->elements) <= body_bytes - term->offset;
+}
+
 static enum code restore_push(struct core *core, const struct record *record, struct round *round,
                               uint64_t now_ms, struct error *error)
 {
@@ -97,9 +104,13 @@ static enum code restore_push(struct core *core, const struct record *record, st
                         .ignored = key->ignored,
                         .final = key->print.final,
                         .print = key->print};
-    for (uint32_t i = 0; i < n_terms; i++)
-        if (record->push.terms[i].node >= round->part->tape.size)
+    for (uint32_t i = 0; i < n_terms; i++) {
+        const struct term *term = &record->push.terms[i];
+        if (term->node >= round->part->tape.size)
             return contradiction(error, "a push has a contribution to a node that does not exist");
+        if (!term_fits(term, &round->part->tape.nodes[term->node], key->print.body_bytes))
+            return contradiction(error, "a push has a contribution that does not fit its node");
+    }
     if (!push_keys_reserve(&round->keys, 1))
         return no_memory(error);
     struct push *push = push_new(&like, n_terms, n_terms == 0 ? 0 : key->print.body_bytes);
