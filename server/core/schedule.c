@@ -117,6 +117,8 @@ static bool store_sums(struct core *core, struct update *update, struct round *r
     const struct results *sums = round->results;
     if (!is_recorded(core, round->part) || sums == NULL || !(in_place || round->part->rules.carry))
         return false;
+    if (update == &core->restoring) /* nobody would make the copy */
+        return false;
     round->copy = (struct sums_copy){.action.kind = ACTION_STORE,
                                      .round = round,
                                      .data = sums->data,
