@@ -90,6 +90,30 @@ static bool term_fits(const struct term *term, const struct node *node, uint64_t
            dtype_array_bytes(term->dtype, node->elements) <= body_bytes - term->offset;
 }
 
+/* What a new push must pass, as far as a fold relies on it. */
+static enum code check_restored_terms(const struct record *record, struct round *round,
+                                      struct error *error)
+{
+    const struct key_print *print = &record->push.key.print;
+    const struct term *terms = record->push.terms;
+    const struct part *part = round->part;
+    const uint32_t weight_max =
+        part->rules.accumulation == ACCUMULATION_EXACT ? FOLD_WEIGHT_MAX : 1;
+    for (uint32_t i = 0; i < record->push.n_terms; i++) {
+        if (terms[i].node >= part->tape.size)
+            return contradiction(error, "a push has a contribution to a node that does not exist");
+        if (!term_fits(&terms[i], &part->tape.nodes[terms[i].node], print->body_bytes))
+            return contradiction(error, "a push has a contribution that does not fit its node");
+        if (print->weight == 0 || print->weight > weight_max)
+            return contradiction(error, "a push has an invalid weight");
+    }
+    enum code code = CODE_OK;
+    for (uint32_t i = 0; i < record->push.n_terms && code == CODE_OK; i++)
+        code = push_check_node(round, terms[i].node, print->weight, error);
+    slots_forget_offered(round->slots, terms, record->push.n_terms);
+    return code;
+}
+
 static enum code restore_push(struct core *core, const struct record *record, struct round *round,
                               uint64_t now_ms, struct error *error)
 {
@@ -104,13 +128,8 @@ static enum code restore_push(struct core *core, const struct record *record, st
                         .ignored = key->ignored,
                         .final = key->print.final,
                         .print = key->print};
-    for (uint32_t i = 0; i < n_terms; i++) {
-        const struct term *term = &record->push.terms[i];
-        if (term->node >= round->part->tape.size)
-            return contradiction(error, "a push has a contribution to a node that does not exist");
-        if (!term_fits(term, &round->part->tape.nodes[term->node], key->print.body_bytes))
-            return contradiction(error, "a push has a contribution that does not fit its node");
-    }
+    if (check_restored_terms(record, round, error) != CODE_OK)
+        return error->code;
     if (!push_keys_reserve(&round->keys, 1))
         return no_memory(error);
     struct push *push = push_new(&like, n_terms, n_terms == 0 ? 0 : key->print.body_bytes);
