@@ -57,11 +57,12 @@ void sample_records(struct record records[SAMPLES], struct list *all, uint64_t j
         body[i] = (float)i;
         sums[i] = (float)(i + job);
     }
-    struct record push = {.kind = RECORD_PUSH,
-                          .push = {.key = {.sequence = 7, .print = {.body_bytes = sizeof body}},
-                                   .terms = &term,
-                                   .n_terms = 1,
-                                   .body = (unsigned char *)body}};
+    struct record push = {
+        .kind = RECORD_PUSH,
+        .push = {.key = {.sequence = 7, .print = {.body_bytes = sizeof body, .weight = 1}},
+                 .terms = &term,
+                 .n_terms = 1,
+                 .body = (unsigned char *)body}};
     records[0] = (struct record){.kind = RECORD_PART, .spec = spec};
     records[1] = push;
     records[1].push.key.print.final = true;
