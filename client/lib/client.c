@@ -81,7 +81,7 @@ static gf_client *client_new(size_t n, const gf_options *options)
     client->call_timeout_ms =
         options->call_timeout_ms != 0 ? options->call_timeout_ms : CALL_TIMEOUT_MS;
     pthread_mutex_init(&client->lock, NULL);
-    pthread_condattr_t monotonic; /* glibc 2.28 has no pthread_cond_clockwait() */
+    pthread_condattr_t monotonic; /* deadlines of waits are times of CLOCK_MONOTONIC */
     pthread_condattr_init(&monotonic);
     pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
     pthread_cond_init(&client->changed, &monotonic);

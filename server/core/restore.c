@@ -90,7 +90,7 @@ static bool term_fits(const struct term *term, const struct node *node, uint64_t
            dtype_array_bytes(term->dtype, node->elements) <= body_bytes - term->offset;
 }
 
-/* What a new push must pass, as far as a fold relies on it. */
+/* Checks the nodes, sizes and weights of a stored push, because folds do not check them. */
 static enum code check_restored_terms(const struct record *record, struct round *round,
                                       struct error *error)
 {

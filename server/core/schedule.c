@@ -117,7 +117,7 @@ static bool store_sums(struct core *core, struct update *update, struct round *r
     const struct results *sums = round->results;
     if (!is_recorded(core, round->part) || sums == NULL || !(in_place || round->part->rules.carry))
         return false;
-    if (update == &core->restoring) /* nobody would make the copy */
+    if (update == &core->restoring) /* a restart only reads the store, and copies no sums to it */
         return false;
     round->copy = (struct sums_copy){.action.kind = ACTION_STORE,
                                      .round = round,

@@ -44,7 +44,7 @@ def raw(tensor: torch.Tensor) -> torch.Tensor:
 
 def write(tensor: torch.Tensor, data: torch.Tensor) -> None:
     """Copies the bytes of a flat tensor. `.data` keeps the version counter, as gloo does."""
-    # copy_() refuses a result in place if a dimension of size 1 has an unusual stride.
+    # The data may lie in the tensor already. copy_() raises then, if the two have other strides.
     is_in_place = (tensor.device == data.device and tensor.data_ptr() == data.data_ptr()
                    and tensor.is_contiguous() and tensor.nbytes == data.nbytes)
     if (tensor.numel() or data.numel()) and not is_in_place:
