@@ -128,7 +128,7 @@ class Group:
 
         def between(given: Given, wait: Wait) -> Pieces:
             count = len(self._local)
-            mean = _numbers.sum_of_machine(given(0), count, is_mean=True)
+            mean = _numbers.sum_of_machine(given(0), is_mean=True, in_place=True)
             if self._workers == 1:
                 self._channel.exchange(call, wait)
             else:
@@ -148,6 +148,10 @@ class Group:
     def _is_wanted(self, piece: Piece) -> bool:
         return any(rank in piece.targets for rank in self._local)
 
+    def _is_in_place(self, pieces: Sequence[Piece]) -> bool:
+        """True: the only result replaces the only tensor of this rank."""
+        return len(pieces) == 1 and self.me in pieces[0].sources and self.me in pieces[0].targets
+
     def _move(self, call: str, wait: Wait, lengths: Sequence[int], here: Pieces,
               wanted: Sequence[int], name: str = "bytes") -> Pieces:
         """Returns the pieces of `here` and those that are wanted. Bytes travel as int64."""
@@ -160,7 +164,8 @@ class Group:
              given: Given, wait: Wait) -> Pieces:
         """For a mean, each machine sends its own mean, with its number of ranks as the weight."""
         is_mean, count = operation == "AVG" and dtype.is_floating_point, len(self._local)
-        own = {i: _numbers.sum_of_machine(given(i), count, is_mean) for i in range(len(pieces))}
+        own = {i: _numbers.sum_of_machine(given(i), is_mean, self._is_in_place(pieces))
+               for i in range(len(pieces))}
         if self._workers == 1:
             self._channel.exchange(call, wait)
             sums = own

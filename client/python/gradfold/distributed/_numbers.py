@@ -1,11 +1,12 @@
 """The arithmetic of reductions that the server does not do, and the dtypes in which it adds."""
 
-from typing import Any, Iterable, Iterator, List
+from typing import Any, Iterable, List
 
 import torch
 
 _FLOATS = {torch.float32: "f32", torch.float64: "f64", torch.float16: "f16", torch.bfloat16: "bf16"}
 _NAMES = {**_FLOATS, torch.int32: "i32", torch.int64: "i64"}
+_BLOCK = 1 << 16  # elements that are widened at a time, so that they stay in the cache
 OTHER_OPERATIONS = {"MAX": torch.maximum, "MIN": torch.minimum, "PRODUCT": torch.mul,
                     "BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}
 
@@ -21,15 +22,22 @@ def name_of(dtype: torch.dtype) -> str:
     return _NAMES[dtype]
 
 
-def sum_of_machine(tensors: Iterator[torch.Tensor], count: int, is_mean: bool) -> torch.Tensor:
-    """Adds the tensors of `count` ranks in their order. Floats are added as float64."""
-    first = next(tensors)
-    if count == 1:
-        return first.to(summed_as(first.dtype))
-    total = first.to(torch.float64 if first.is_floating_point() else torch.int64, copy=True)
-    for tensor in tensors:
-        total += tensor.to(total.dtype)
-    return (total / count if is_mean else total).to(summed_as(first.dtype))
+def sum_of_machine(tensors: Iterable[torch.Tensor], is_mean: bool, in_place: bool) -> torch.Tensor:
+    """Adds the flat tensors of the ranks in their order. Floats are added as float64.
+
+    in_place: the result may replace the first tensor. It does anyway if there is no other."""
+    first, *others = tensors
+    total = first.to(summed_as(first.dtype), copy=bool(others) and not in_place)
+    if not total.is_floating_point() or len(others) < 2 and not (others and is_mean):
+        for other in others:  # float64 would change no bit of a single addition
+            total += other.to(total.dtype)
+        return total
+    for block, *blocks in zip(*(tensor.split(_BLOCK) for tensor in (total, *others))):
+        wide = block.double()
+        for other in blocks:
+            wide += other.double()
+        block.copy_(wide.div_(1 + len(others)) if is_mean else wide)
+    return total
 
 
 def combine(operation: str, tensors: Iterable[torch.Tensor]) -> torch.Tensor:
