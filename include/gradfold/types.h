@@ -107,7 +107,7 @@ typedef enum gf_verdict {
 #define GF_DEFAULT_TIMEOUT 0u         /* gf_options.call_timeout_ms */
 #define GF_NO_TIMEOUT      UINT32_MAX /* the call waits forever */
 
-/* The version of the running library, for example "0.1.0". Static storage. */
+/* The version of the running library, for example "1.2.3". Static storage. */
 GF_API const char *gf_version(void);
 
 #ifdef __cplusplus
