@@ -31,7 +31,7 @@ spec:
                     fsGroup: 743 # the group of the server may read the secrets
                   containers:
                     - name: server
-                      image: gradfoldd:0.1.0 # of deploy/Dockerfile
+                      image: gradfoldd:0.9.0 # of deploy/Dockerfile
                       env:
                         - {name: GRADFOLDD_IDENTITY, value: /secrets}
                         - {name: GRADFOLDD_LOCAL, value: token} # as in servers.yaml

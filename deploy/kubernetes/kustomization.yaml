@@ -18,7 +18,7 @@ resources:
   - servers.yaml
   # - monitor.yaml # if the cluster has the Prometheus operator
 images:
-  - {name: gradfoldd, newName: gradfoldd, newTag: 0.1.0}
+  - {name: gradfoldd, newName: gradfoldd, newTag: 0.9.0}
 configMapGenerator:
   - name: gradfold-workers
     literals:
