@@ -55,15 +55,17 @@ void logging_state(const struct server *s, const struct store_summary *summary, 
                  LOG_TEXT("dir", dir));
 }
 
-/* Timeouts of pulls are normal for clients that poll. UNAVAILABLE means that the state directory is
- * full: clients repeat the request and show no error, so the log must warn. */
+/* Timeouts are normal for clients that poll, and so are missing parts for workers that all delete
+ * them. UNAVAILABLE means that the state directory is full: clients repeat the request and show no
+ * error, so the log must warn. */
 static enum log_level refusal_level(const struct server *s, enum code code)
 {
     if (code == CODE_INTERNAL)
         return LOG_LEVEL_ERROR;
     if (code == CODE_UNAVAILABLE && !s->stopping)
         return LOG_LEVEL_WARN;
-    return code == CODE_DEADLINE_EXCEEDED ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO;
+    bool is_normal = code == CODE_DEADLINE_EXCEEDED || code == CODE_NOT_FOUND;
+    return is_normal ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO;
 }
 
 static void logging_refusal(struct server *s, const struct reply *reply)
@@ -168,8 +170,10 @@ void logging_reply(struct server *s, const struct reply *reply)
         logging_created(s, reply->part);
     else if (reply->request == EVENT_DELETE_JOB && !reply->part->deleted)
         logging_change(s, reply, "job ended");
-    else if (reply->request == EVENT_DELETE_JOB)
-        logging_change(s, reply, reply->part->job->n_parts > 0 ? "part deleted" : "job deleted");
+    else if (reply->request == EVENT_DELETE_JOB && reply->part->job->n_parts == 0)
+        logging_change(s, reply, "job deleted");
+    else if (reply->request == EVENT_DELETE_JOB && !reply->part->helper)
+        logging_change(s, reply, "part deleted");
     else if (reply->request == EVENT_CLOSE_ROUND)
         logging_change(s, reply, "round closed on request");
 }

@@ -352,10 +352,13 @@ class Listeners(unittest.TestCase):
         self.assertNotIn("push", logs["info"])
 
     def test_refusals_that_the_log_leaves_out_are_counted(self):
+        """A missing job is normal, and does not count."""
         refusals = 1000
         with Server() as server, contextlib.closing(server.connect()) as conn:
             for _ in range(refusals):
                 self.assertEqual(conn.call("describe_job", job="none").code, wire.NOT_FOUND)
+                spec = wire.new("JobSpec", name="job", world_size=0)
+                self.assertEqual(conn.call("create_job", spec=spec).code, wire.INVALID_ARGUMENT)
 
             def counted():
                 log = server.log()
