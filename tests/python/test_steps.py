@@ -187,6 +187,37 @@ def test_the_state_of_another_training_is_refused(address, name):
     assert "continues in step 2" in said and "began with other weights" in said
 
 
+def from_file(again, path):
+    sys.argv[0] = path
+    simple(again)
+
+
+@launched
+def test_a_changed_program_gets_a_warning(address, name, tmp_path):
+    for text, is_changed in ("dropout = 0.2", False), ("dropout = 0.2", False), ("p = 0.5", True):
+        (tmp_path / "train.py").write_text(text)
+        said = start(address, name, 1, from_file, path=str(tmp_path / "train.py")).said
+        assert ("train.py has changed since this state" in said) == is_changed
+
+
+def with_schedulers(again):
+    """Only the last loop lacks a scheduler of its optimizer."""
+    join()
+    first, second, third = (torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1) for _ in range(3))
+    passed = torch.optim.lr_scheduler.StepLR(first, 1)
+    wrapper = Loader(0)
+    wrapper.scheduler = passed
+    forgotten = torch.optim.lr_scheduler.ReduceLROnPlateau(third)
+    for things in (first, passed), (first, wrapper), (second,), (forgotten.optimizer,):
+        list(steps(1, *things))
+
+
+@launched
+def test_a_forgotten_scheduler_gets_a_warning(address, name):
+    said = start(address, name, 1, with_schedulers).said
+    assert re.findall(r"pass the optimizer's (\w+)", said) == ["ReduceLROnPlateau"]
+
+
 @launched
 def test_an_optimizer_that_begins_with_a_state_hides_no_other_training(address, name):
     start(address, name, 1, simple, stops=3, adagrad=True)

@@ -14,6 +14,7 @@
 import itertools
 import math
 import os
+import sys
 import time
 import weakref
 from typing import Any, Dict, Iterable, Optional
@@ -135,6 +136,9 @@ class Keeper:
             ranks.say(f"job '{self._job}' continues in step {self.step}" + (
                 "" if same_ranks else f", with {ranks.size} ranks instead of {self.ranks_before}. "
                 "The learning rate stays, and some data may be repeated or left out"))
+        if identity.get("program") != objects.identity["program"]:
+            ranks.say(f"warning: {sys.argv[0]} has changed since this state was stored. If that "
+                      "changes the training, stop it and use `gradfold run --fresh`")
         if objects.has_other_weights(identity):
             ranks.say(f"job '{self._job}' began with other weights than this start has made, and "
                       "its state replaces them. That is right for a model that is built without a "

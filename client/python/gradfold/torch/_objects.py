@@ -5,10 +5,13 @@ FSDP2, it has the shard of this rank. So taking a state needs no other rank.
 """
 
 import collections
+import contextlib
+import gc
 import importlib
 import sys
+import zlib
 from fractions import Fraction
-from typing import Any, Dict, Iterable, List, Mapping, Optional
+from typing import Any, Dict, Iterable, List, Mapping, Optional, Sequence
 
 import torch
 
@@ -45,6 +48,27 @@ def check(things: Iterable[Any]) -> None:
             raise TypeError(
                 f"cannot store the state of a {kind}: pass objects with state_dict() and "
                 "load_state_dict(), random generators, and a dict for the variables of the program")
+
+
+def forgotten_scheduler(things: Sequence[Any]) -> str:
+    """The class of a scheduler of these optimizers, if none of the objects is or has a scheduler.
+    An optimizer does not know its schedulers, so this asks the garbage collector."""
+    def is_scheduler(thing: Any) -> bool:
+        return issubclass(type(thing), getattr(torch.optim.lr_scheduler, "LRScheduler"))
+
+    if any(is_scheduler(one) for thing in things
+           for one in (thing, *getattr(thing, "__dict__", {}).values())):
+        return ""
+    passed = {id(thing) for thing in things if isinstance(thing, torch.optim.Optimizer)}
+    return next((type(one).__name__ for one in filter(is_scheduler, gc.get_objects())
+                 if id(getattr(one, "optimizer", None)) in passed), "")
+
+
+def _hash_of_program() -> int:
+    """Of the main file only; 0 if there is none."""
+    with contextlib.suppress(OSError), open(sys.argv[0], "rb") as file:
+        return zlib.crc32(file.read())
+    return 0
 
 
 def _place(tensor: Any) -> Any:
@@ -128,7 +152,7 @@ class Objects:
             "kinds": [type(thing).__name__ for thing in self._things], "arguments": sys.argv[1:],
             "parameters": {name: f"{one.dtype} {list(one.shape)}"
                            for name, one in parameters.items()},
-            "begin": self._begin(parameters)}
+            "begin": self._begin(parameters), "program": _hash_of_program()}
 
     def refuse_running_loaders(self) -> None:
         """A StatefulDataLoader gives a loaded state only to its next iterator."""

@@ -3,7 +3,7 @@
 from typing import Any, Iterable, Iterator, Optional
 
 from ._keeper import Keeper, check_interval, is_launched
-from ._objects import check
+from ._objects import check, forgotten_scheduler
 from ._scalars import logged
 
 
@@ -39,7 +39,11 @@ def steps(total: int, *stateful: Any, every: Optional[int] = None) -> Iterable[i
     check_interval(every)
     if not is_launched():
         return numbers
-    return _loop(Keeper(stateful, len(numbers), every), len(numbers))
+    keeper = Keeper(stateful, len(numbers), every)
+    if scheduler := forgotten_scheduler(stateful):
+        keeper.ranks.say(f"warning: pass the optimizer's {scheduler} to steps(), too. Otherwise it "
+                         "begins anew after a failure, and the learning rate is wrong")
+    return _loop(keeper, len(numbers))
 
 
 def _loop(keeper: Keeper, total: int) -> Iterator[int]:
