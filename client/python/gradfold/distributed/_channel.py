@@ -175,7 +175,8 @@ class Channel:
                 if self._left:
                     raise Failure(
                         f"{wait.who} cannot finish {wait.call}: {self._list(self._left)} has ended "
-                        "or has destroyed the process group. All ranks must make the same calls")
+                        "or has destroyed the process group. It has failed, was stopped, or makes "
+                        "fewer calls")
                 is_same = self._run(rounds, wait)
                 break
         self._steps += 1

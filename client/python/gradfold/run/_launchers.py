@@ -231,7 +231,7 @@ class Rendezvous:
     def leave(self, reason: str, has_failed: bool = False) -> None:
         """Tells the other machines that the present start cannot go on."""
         if self._me.left != self.start.name:
-            self._tell(f"{reason}, so all processes stop")
+            self._tell(f"{reason}, so all processes stop until the next start")
             with contextlib.suppress(errors.Error):  # the thread tries again
                 self._publish(left=self.start.name, failure=reason * has_failed,
                               seconds=time.monotonic() - self._began)

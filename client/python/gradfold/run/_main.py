@@ -59,9 +59,10 @@ def _connect(address: str, job: str, seconds: float) -> Client:
         return client
 
     try:
-        with contextlib.suppress(errors.Unreachable):
+        try:
             return attempt(min(seconds, 2))
-        say(f"waiting {seconds:g} s for the server at {address}")
+        except errors.Unreachable as error:
+            say(f"waiting {seconds:g} s for the server at {address}: {error}")
         return attempt(seconds)
     except errors.Unreachable as error:
         raise Failure(str(error), _UNREACHABLE) from None
@@ -128,10 +129,12 @@ def main() -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
+    options = Options(**json.loads(sys.argv[1]))
     try:
-        _run(Options(**json.loads(sys.argv[1])), sys.argv[2:])
+        _run(options, sys.argv[2:])
     except KeyboardInterrupt:
-        say("stopped by a signal")
+        say("stopped by a signal" + (". Machines that still run wait for this one: the same "
+                                     "command joins them again") * (options.most > 1))
         return _INTERRUPTED
     except (Failure, errors.Error, OSError) as error:
         say(str(error))
