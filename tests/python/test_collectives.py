@@ -83,10 +83,12 @@ def reduction(rank, size, workers, draw, length):
         dist.reduce_scatter(output, inputs, operation)
         return same(output, wanted(rank))
     strided = torch.stack([inputs[0]] * 2, 1)[:, 0] if draw.random() < 0.2 else inputs[0].clone()
+    version = strided._version
     if kind == "reduce":
         dist.reduce(strided, root, operation)
     else:
         dist.all_reduce(strided, operation, async_op=True).wait()
+    assert strided._version == version  # else a backward pass that needs the tensor would raise
     same(strided, wanted(0) if kind == "all_reduce" or rank == root else inputs[0])
 
 

@@ -27,7 +27,8 @@ def sum_of_machine(tensors: Iterable[torch.Tensor], is_mean: bool, in_place: boo
 
     in_place: the result may replace the first tensor. It does anyway if there is no other."""
     first, *others = tensors
-    total = first.to(summed_as(first.dtype), copy=bool(others) and not in_place)
+    # `.data` keeps the version counter, as gloo does.
+    total = first.data.to(summed_as(first.dtype), copy=bool(others) and not in_place)
     if not total.is_floating_point() or len(others) < 2 and not (others and is_mean):
         for other in others:  # float64 would change no bit of a single addition
             total += other.to(total.dtype)
