@@ -188,7 +188,7 @@ def test_the_state_of_another_training_is_refused(address, name):
 
 
 def from_file(again, path):
-    sys.argv[0] = path
+    sys.argv[0] = sys.modules["__main__"].__file__ = path
     simple(again)
 
 
@@ -200,22 +200,17 @@ def test_a_changed_program_gets_a_warning(address, name, tmp_path):
         assert ("train.py has changed since this state" in said) == is_changed
 
 
-def with_schedulers(again):
-    """Only the last loop lacks a scheduler of its optimizer."""
-    join()
-    first, second, third = (torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1) for _ in range(3))
-    passed = torch.optim.lr_scheduler.StepLR(first, 1)
-    wrapper = Loader(0)
-    wrapper.scheduler = passed
-    forgotten = torch.optim.lr_scheduler.ReduceLROnPlateau(third)
-    for things in (first, passed), (first, wrapper), (second,), (forgotten.optimizer,):
-        list(steps(1, *things))
+def with_scheduler(again, how):
+    opt = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)
+    scheduler = None if how == "absent" else torch.optim.lr_scheduler.StepLR(opt, 1)
+    list(steps(1, opt, Loader(join()), {}, scheduler if how == "passed" else None))
 
 
 @launched
-def test_a_forgotten_scheduler_gets_a_warning(address, name):
-    said = start(address, name, 1, with_schedulers).said
-    assert re.findall(r"pass the optimizer's (\w+)", said) == ["ReduceLROnPlateau"]
+@pytest.mark.parametrize("how", ["absent", "passed", "forgotten"])
+def test_only_a_forgotten_scheduler_gets_a_warning(address, name, how):
+    said = start(address, name, 1, with_scheduler, how=how).said
+    assert ("the optimizer has a scheduler" in said) == (how == "forgotten")
 
 
 @launched

@@ -133,8 +133,7 @@ def main() -> int:
     try:
         _run(options, sys.argv[2:])
     except KeyboardInterrupt:
-        say("stopped by a signal" + (". Machines that still run wait for this one: the same "
-                                     "command joins them again") * (options.most > 1))
+        say("stopped by a signal" + ". The same command joins the job again" * (options.most > 1))
         return _INTERRUPTED
     except (Failure, errors.Error, OSError) as error:
         say(str(error))

@@ -4,14 +4,13 @@ A state has no frozen parameter that is as it was when the loop began, only its 
 FSDP2, it has the shard of this rank. So taking a state needs no other rank.
 """
 
-import collections
+import collections.abc
 import contextlib
-import gc
 import importlib
 import sys
 import zlib
 from fractions import Fraction
-from typing import Any, Dict, Iterable, List, Mapping, Optional, Sequence
+from typing import Any, Dict, Iterable, List, Mapping, Optional
 
 import torch
 
@@ -50,23 +49,20 @@ def check(things: Iterable[Any]) -> None:
                 "load_state_dict(), random generators, and a dict for the variables of the program")
 
 
-def forgotten_scheduler(things: Sequence[Any]) -> str:
-    """The class of a scheduler of these optimizers, if none of the objects is or has a scheduler.
-    An optimizer does not know its schedulers, so this asks the garbage collector."""
-    def is_scheduler(thing: Any) -> bool:
-        return issubclass(type(thing), getattr(torch.optim.lr_scheduler, "LRScheduler"))
-
-    if any(is_scheduler(one) for thing in things
-           for one in (thing, *getattr(thing, "__dict__", {}).values())):
-        return ""
-    passed = {id(thing) for thing in things if isinstance(thing, torch.optim.Optimizer)}
-    return next((type(one).__name__ for one in filter(is_scheduler, gc.get_objects())
-                 if id(getattr(one, "optimizer", None)) in passed), "")
+def lacks_scheduler(things: Iterable[Any]) -> bool:
+    """True if a scheduler has marked one of the optimizers, and no object can be or hold it."""
+    things = [_unwrapped(thing) for thing in things if thing is not None]
+    plain = (torch.nn.Module, torch.optim.Optimizer, torch.amp.GradScaler,  # type: ignore
+             collections.abc.Iterable, *GENERATORS)
+    return all(isinstance(thing, plain) for thing in things) and any(
+        "initial_lr" in group for thing in things if isinstance(thing, torch.optim.Optimizer)
+        for group in thing.param_groups)
 
 
 def _hash_of_program() -> int:
     """Of the main file only; 0 if there is none."""
-    with contextlib.suppress(OSError), open(sys.argv[0], "rb") as file:
+    path = getattr(sys.modules["__main__"], "__file__", None)
+    with contextlib.suppress(OSError), open(path or "", "rb") as file:
         return zlib.crc32(file.read())
     return 0
 

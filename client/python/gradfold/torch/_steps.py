@@ -3,7 +3,7 @@
 from typing import Any, Iterable, Iterator, Optional
 
 from ._keeper import Keeper, check_interval, is_launched
-from ._objects import check, forgotten_scheduler
+from ._objects import check, lacks_scheduler
 from ._scalars import logged
 
 
@@ -40,9 +40,9 @@ def steps(total: int, *stateful: Any, every: Optional[int] = None) -> Iterable[i
     if not is_launched():
         return numbers
     keeper = Keeper(stateful, len(numbers), every)
-    if scheduler := forgotten_scheduler(stateful):
-        keeper.ranks.say(f"warning: pass the optimizer's {scheduler} to steps(), too. Otherwise it "
-                         "begins anew after a failure, and the learning rate is wrong")
+    if lacks_scheduler(stateful):
+        keeper.ranks.say("warning: the optimizer has a scheduler. If this loop uses it, pass it to "
+                         "steps(), too: otherwise it begins anew after a failure")
     return _loop(keeper, len(numbers))
 
 
