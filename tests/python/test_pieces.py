@@ -80,11 +80,11 @@ def train(address, job, rank, wire, dtype, before_step):
                                  timeout=30 * SCALE) as opt:
         for step in opt.steps(6):
             before_step(rank, step)
-            opt.zero_grad()
+            opt.zero_grad(set_to_none=True)  # PyTorch 1 would leave zeros, which are a gradient
             opt.weight = rank if step == 3 else 1
             sum((parameter * gradient).sum() for parameter, gradient in zip(
                 model, gradients_of(rank, step)) if gradient is not None).backward()
-            assert (model[2].grad is None or not model[2].grad.any()) == (step == 2)
+            assert (model[2].grad is None) == (step == 2)
             opt.step()
     return torch.cat([parameter.detach().flatten() for parameter in model])
 
