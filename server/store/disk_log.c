@@ -26,9 +26,12 @@ static uint64_t batch_hash(const struct disk_batch *batch, uint64_t seed)
 
 int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy)
 {
+    struct state_log_head head = {.end = 0}; /* another thread may change copy->head->end now */
+    memcpy(&head, copy->head, offsetof(struct state_log_head, end));
+    memcpy(head.version, copy->head->version, sizeof head.version);
     *log = (struct disk_log){.end = DISK_BLOCK};
     int error = disk_create_log(disk);
-    return error != 0 ? error : disk_write(disk, DISK_NEW_LOG, 0, copy->head, STATE_LOG_HEAD_BYTES);
+    return error != 0 ? error : disk_write(disk, DISK_NEW_LOG, 0, &head, sizeof head);
 }
 
 static int write_zeros(struct disk *disk, enum disk_file file, uint64_t from, uint64_t to)
