@@ -116,7 +116,7 @@ static void narrowed_rights_allow_what_both_allow(void **state)
         struct rights a = any_rights(&r);
         struct rights b = any_rights(&r);
         struct rights both = a;
-        enum verb verb = (enum verb)random_below(&r, 5);
+        enum verb verb = (enum verb)random_below(&r, VERB_DELETE + 1);
         const char *job = jobs[random_below(&r, 7)];
         uint32_t worker = (uint32_t)random_below(&r, 7);
         uint64_t now = NOW + random_below(&r, 3);

@@ -129,6 +129,27 @@ static void the_quorum_may_come_while_a_close_waits_for_memory(void **state)
     assert_int_equal(f->rig.rounds_closed, 1);
 }
 
+/* The fold keeps the round alive after the end of its job. */
+static void a_close_that_waits_for_memory_ends_with_its_job(void **state)
+{
+    struct fixture *f = *state;
+    rig_delete(&f->rig, 0, "job");
+    f->spec.rules = rig_rules(3);
+    f->nodes[W].expected = 1;
+    rig_create(&f->rig, 0, &f->spec);
+    f->rig.hold_folds = true;
+    push_w(f, 0, 0, 1, false);
+    assert_false(list_empty(&f->rig.folds));
+    out_of_memory = true;
+    rig_close(&f->rig, 0, "job", 0);
+    out_of_memory = false;
+    assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
+    rig_delete(&f->rig, 0, "job");
+    rig_advance(&f->rig, 100);
+    rig_run_folds(&f->rig);
+    assert_true(core_idle(f->rig.core));
+}
+
 /* Workers 0 and 1 are final in round 0, which is closed. */
 static void play_round_0(struct fixture *f)
 {
@@ -210,6 +231,7 @@ int main(void)
         TEST(a_retry_of_a_discarded_push_is_still_a_duplicate),
         TEST(without_a_grace_the_quorum_closes_at_once),
         TEST(a_grace_that_ran_out_beats_the_push_that_comes_with_it),
+        TEST(a_close_that_waits_for_memory_ends_with_its_job),
         TEST(the_grace_ends_when_the_members_of_the_last_round_are_back),
         TEST(a_missing_member_costs_one_grace_once),
         TEST(a_new_worker_is_expected_in_the_next_round),

@@ -164,27 +164,6 @@ static void a_push_that_is_larger_than_the_room_is_refused(void **state)
     assert_non_null(strstr(rig_last(&f->rig)->error.message, "--memory"));
 }
 
-static void a_grace_ends_with_its_job_though_a_fold_is_under_way(void **state)
-{
-    struct fixture *f = *state;
-    struct push_offer o = offer_big(0, true);
-    rig_delete(&f->rig, 0, "greedy");
-    o.job = f->spec.job = "graced";
-    f->spec.rules.quorum = 1;
-    f->spec.rules.grace_ms = 100;
-    rig_create(&f->rig, 0, &f->spec);
-    f->rig.hold_folds = true;
-    for (int round = 0; round < 2; round++) { /* round 0 is folded, and round 1 has its quorum */
-        rig_push(&f->rig, 0, &o, body(1));
-        rig_advance(&f->rig, round == 0 ? 100 : 0);
-    }
-    assert_false(list_empty(&f->rig.folds));
-    rig_delete(&f->rig, 3, "graced");
-    rig_advance(&f->rig, 100);
-    rig_run_folds(&f->rig);
-    assert_true(core_idle(f->rig.core));
-}
-
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup_small, teardown)
 
 /* -- Interrupted pushes -- */
@@ -294,7 +273,6 @@ int main(void)
         TEST(an_interrupted_push_leaves_when_others_need_its_staging),
         TEST(an_interrupted_push_is_forgotten_after_a_minute),
         TEST(the_end_of_a_job_frees_its_interrupted_pushes),
-        TEST(a_grace_ends_with_its_job_though_a_fold_is_under_way),
     };
     return cmocka_run_group_tests_name("core: staging", tests, NULL, NULL);
 }
