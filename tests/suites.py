@@ -4,7 +4,7 @@ usage: tests/run [quick|gate|all|PART|PART/SUITE]... [--no-install]
 
   (nothing)       the everyday suites: 10 to 15 minutes with two cores, builds included
   quick           style, unit tests and integration: 3 minutes once the tree is built
-  gate            what .ci/run runs: more than half an hour
+  gate            what .ci/run runs: about 25 minutes
   all             everything, about two hours
   PART            only the suites of a part: PARTS
   PART/SUITE      only this suite, and the build that it needs
@@ -93,11 +93,11 @@ GATE = EVERYDAY + [
 ALL = GATE + [
     Suite("release/every-fault", 250, "tests/faults/run $BUILD --full", alone=True),
     Suite("release/programs-at-full-size", 70, FULL_SIZE + PROGRAMS, alone=True),
-    Suite("release/training", 1800, f"{PYTHON} -m training --no-sample"),
+    Suite("release/training", 1200, f"{PYTHON} -m training --no-sample"),
     Suite("release/integration-at-full-size", 150, FULL_SIZE + INTEGRATION),
     Suite("release/page", 80, "tests/page/run $BUILD"),
     Suite("release/chaos", 10, "tests/chaos/run $BUILD --seed 1 --contributions 1000000"),
-    Suite("release/all-python-of-debian", 500, "tests/python/run $BUILD"),
+    Suite("release/all-python-of-debian", 850, "tests/python/run $BUILD"),
     Suite("fuzz/targets", 340, "tests/fuzz/run --seconds 60 --build $BUILD", alone=True),
     Suite("tsan/build", 90, BUILD, alone=True),
     Suite("tsan/programs", 40, f"{PROGRAMS} -R '^test_(client|net|admin|base)'", alone=True),
@@ -113,8 +113,8 @@ ALL = GATE + [
     Suite("asan/kill", 60, "tests/kill/run $BUILD --kills 50"),
     Suite("asan/backward", 20, "tests/backward/run $BUILD"),
     Suite("asan/command-line", 60, "tests/cli/run $BUILD"),
-    Suite("asan/python", 85, "tests/python/run --short $BUILD"),
-    Suite("bugs/seeded", 180, "tests/bugs/run", alone=True),
+    Suite("asan/python", 400, "tests/python/run --short $BUILD"),
+    Suite("bugs/seeded", 580, "tests/bugs/run", alone=True),
     Suite("release/power-loss", 50, "$BUILD/bin/tests/test_power --losses 100000"),
     Suite("release/soak", 62, "tests/chaos/soak $BUILD --seconds 60"),
     Suite("release/soak-over-tls", 122, "tests/chaos/soak $BUILD --seconds 120 --tls"),
