@@ -175,8 +175,8 @@ class Channel:
                 if self._left:
                     raise Failure(
                         f"{wait.who} cannot finish {wait.call}: {self._list(self._left)} has ended "
-                        "or has destroyed the process group. It has failed, was stopped, or makes "
-                        "fewer calls")
+                        "or has destroyed the process group. Its output tells whether it has "
+                        "failed or was stopped. If not, it makes fewer calls than this rank")
                 is_same = self._run(rounds, wait)
                 break
         self._steps += 1

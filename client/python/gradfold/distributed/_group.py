@@ -150,7 +150,7 @@ class Group:
 
     def _is_in_place(self, pieces: Sequence[Piece]) -> bool:
         """True: the only result replaces the only tensor of this rank."""
-        return len(pieces) == 1 and self.me in pieces[0].sources and self.me in pieces[0].targets
+        return len(pieces) == 1 and self.me in pieces[0].targets
 
     def _move(self, call: str, wait: Wait, lengths: Sequence[int], here: Pieces,
               wanted: Sequence[int], name: str = "bytes") -> Pieces:

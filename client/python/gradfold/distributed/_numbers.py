@@ -27,10 +27,11 @@ def sum_of_machine(tensors: Iterable[torch.Tensor], is_mean: bool, in_place: boo
 
     in_place: the result may replace the first tensor. It does anyway if there is no other."""
     first, *others = tensors
-    # `.data` keeps the version counter, as gloo does.
+    # `.data` hides the change from autograd, as gloo does: a backward pass may need the tensor.
     total = first.data.to(summed_as(first.dtype), copy=bool(others) and not in_place)
-    if not total.is_floating_point() or len(others) < 2 and not (others and is_mean):
-        for other in others:  # float64 would change no bit of a single addition
+    operations = len(others) + (bool(others) and is_mean)
+    if operations <= 1 or not total.is_floating_point():  # float64 would change no bit
+        for other in others:
             total += other.to(total.dtype)
         return total
     for block, *blocks in zip(*(tensor.split(_BLOCK) for tensor in (total, *others))):

@@ -50,7 +50,8 @@ def check(things: Iterable[Any]) -> None:
 
 
 def lacks_scheduler(things: Iterable[Any]) -> bool:
-    """True if a scheduler has marked one of the optimizers, and no object can be or hold it."""
+    """True if one of the optimizers has a scheduler that cannot be among these objects. PyTorch's
+    schedulers, except ReduceLROnPlateau, write "initial_lr" into their optimizer."""
     things = [_unwrapped(thing) for thing in things if thing is not None]
     plain = (torch.nn.Module, torch.optim.Optimizer, torch.amp.GradScaler,  # type: ignore
              collections.abc.Iterable, *GENERATORS)
@@ -60,7 +61,7 @@ def lacks_scheduler(things: Iterable[Any]) -> bool:
 
 
 def _hash_of_program() -> int:
-    """Of the main file only; 0 if there is none."""
+    """The hash of the file that Python was started with, or 0 if there is none."""
     path = getattr(sys.modules["__main__"], "__file__", None)
     with contextlib.suppress(OSError), open(path or "", "rb") as file:
         return zlib.crc32(file.read())
