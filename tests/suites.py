@@ -2,7 +2,7 @@
 
 usage: tests/run [quick|gate|all|PART|PART/SUITE]... [--no-install]
 
-  (nothing)       the everyday suites: 10 to 15 minutes with two cores, builds included
+  (nothing)       the everyday suites: about 7 minutes with two cores, builds included
   quick           style, unit tests and integration: 3 minutes once the tree is built
   gate            what .ci/run runs: about 25 minutes
   all             everything, about two hours
