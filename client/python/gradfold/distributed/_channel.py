@@ -37,9 +37,8 @@ from .._client import Client
 from .._job import Node, Part, Round
 from .._operation import Operation
 from .._window import Window
-from ..torch._patience import POLL
+from ..torch._patience import NO_ANSWER, POLL
 from ..torch._scalars import logged
-from ..torch._servers import NO_ANSWER
 from ._carried import Bucket, Buckets
 from ._layout import Cut, Kind, Layout, node_bytes, nodes_of, rounds_of
 from ._waiting import CALL_SECONDS, TICK, Failure, Wait

@@ -28,8 +28,7 @@ from ..distributed._private import (
     own_buffers, own_modules, own_parameters, unsaved_buffers, version_of
 )
 from ._devices import device_of, placed, tensors_in
-from ._questions import Question
-from ._state import integers, pack, unpack
+from ._state import pack, unpack
 from ._variables import fits
 
 _INTERNAL = frozenset(vars(torch.nn.Module()))
@@ -90,18 +89,6 @@ class _Copy:
     def bits(self) -> bytes:
         """Waits for the device."""
         return pack(self.value).tobytes()
-
-    def differs(self, other: "_Copy") -> Any:
-        """Returns True, or a tensor on the device that says whether the values differ."""
-        forms = [pack(copy.deepcopy(one.value, {
-            id(tensor): [tensor.dtype, tensor.shape, tensor.device]
-            for tensor in tensors_in(one.value)})).tobytes() for one in (self, other)]
-        if forms[0] != forms[1]:
-            return True
-        pairs = list(zip(tensors_in(self.value), tensors_in(other.value)))
-        device = next(mine.device for mine, _ in pairs if mine.device.type != "cpu")
-        return torch.stack([(integers(mine) != integers(theirs)).any().to(device, non_blocking=True)
-                            for mine, theirs in pairs]).any()
 
 
 def _bits(value: Any) -> Any:
@@ -320,21 +307,3 @@ class Attributes:
                 elif isinstance(value, np.ndarray):
                     value = _replace(old, placed(unpack(value), old, device))
                 setattr(parts[part], key, value)
-
-    def tell_changes(self, before: Values) -> Question[bool]:
-        """Warns if a forward pass has changed an attribute since now(). Returns True if it has."""
-        places, values = self.now()
-        flags = {}
-        for (_, key, part), old, new in zip(places, before[1], values):
-            if old is new or places is not before[0]:
-                continue
-            if isinstance(old, _Copy) and isinstance(new, _Copy):
-                flags[f"{part}.{key}"] = old.differs(new)
-            elif isinstance(old, torch.Tensor) or isinstance(new, torch.Tensor) or _is_known(new):
-                flags[f"{part}.{key}"] = _differ(old, new)
-        for name in itertools.compress(flags, (yield list(flags.values()))):
-            warn(f"the forward pass changes the attribute {name.lstrip('.')}, which processes do "
-                 "not share. If results depend on it, the weights depend on who computes which "
-                 "micro-batch: make it a buffer, or keep it constant")
-            return True
-        return False

@@ -18,13 +18,11 @@ from ._attributes import Attributes
 from ._devices import check_device, device_of, is_extra, load_state, placed
 from ._generators import (GENERATORS, devices_of, process_state, set_process_state, set_state,
                           state_of)
-from ._model import groups_of
 from ._ranks import Ranks
 from ._shards import is_opaque, is_sharded, local
 from ._state import hash_of_settings, loading, without_functions
-from ._training import describe_optimizer, load_optimizer
+from ._training import describe_optimizer, groups_of, load_optimizer
 from ._variables import Buffers, Variables, hashes
-from ._wrapped import WrappedOptimizer
 
 # The only key of a dictionary that stands for such a tensor in a state
 _FROZEN, _SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse"
@@ -40,8 +38,6 @@ def check(things: Iterable[Any]) -> None:
     """Raises TypeError for an object whose state cannot be stored."""
     for thing in things:
         kind = type(thing).__name__
-        if isinstance(thing, WrappedOptimizer):
-            raise TypeError(f"cannot store the state of a {kind}: use its own steps()")
         if not (thing is None or isinstance(thing, (dict, *GENERATORS)) or
                 hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
             raise TypeError(

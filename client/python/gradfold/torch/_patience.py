@@ -3,11 +3,13 @@
 import time
 from typing import Any
 
+from .. import errors
 from .._log import warn
 from .._operation import Operation, wait_any
 
 FIRST_REPORT = 10.0  # seconds until a process says what it waits for
 POLL = 0.02  # seconds between two questions to the server
+NO_ANSWER = (TimeoutError, errors.Unreachable, errors.Unavailable)
 
 
 def completes(operation: Operation[Any], seconds: float) -> bool:

@@ -18,6 +18,7 @@ import contextlib
 import hashlib
 import json
 import os
+import secrets
 from typing import Any, Callable, Dict, List, NamedTuple, Tuple
 
 import numpy as np
@@ -27,7 +28,6 @@ from .._client import Client
 from ._parts import Parts
 from ._ranks import Ranks
 from ._reservation import SMALL, Reservation, version_bytes
-from ._servers import draw
 from ._state import Pieces, checked, loading, pieces, size_of, unpack
 from ._store import Store
 
@@ -150,7 +150,8 @@ class Saved:
     def write(self, step: int, is_last: bool, identity: Dict[str, Any], data: Pieces) -> str:
         """Returns why the state could not be stored, or "". The state before it then stays."""
         ranks, names = self._ranks, _names(data)
-        found = ranks.gather([draw.getrandbits(48), dict(zip(names, (one.size for one in data)))],
+        first = secrets.randbits(48)
+        found = ranks.gather([first, dict(zip(names, (one.size for one in data)))],
                              {0: int, 1: {str: int}})
         places = _layout([table for _, table in found])
         entry = Entry(step, is_last, ranks.size, found[0][0], _memory(places))
