@@ -1,6 +1,6 @@
 """The contestants. Each is a command that prints one report for each run."""
 
-import importlib.util
+import importlib.metadata
 import os
 import shlex
 import shutil
@@ -16,6 +16,14 @@ MPI_OVER = {
     "shm": ["--mca", "btl", "vader,self"],
 }
 MPI_AS_ROOT = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+
+
+def has_current_pytorch():
+    try:
+        major, minor, *_ = importlib.metadata.version("torch").split(".")
+    except importlib.metadata.PackageNotFoundError:
+        return False
+    return (int(major), int(minor)) >= (2, 14)
 
 
 class Contestant:
@@ -93,9 +101,9 @@ class Field:
         self.missing = {}
         if not shutil.which("mpirun") or not os.path.exists(self._program("mpi_accumulate")):
             self.missing["MPI_Accumulate"] = "not installed (deploy/install-deps --bench)"
-        if importlib.util.find_spec("torch") is None:
+        if not has_current_pytorch():
             self.missing["gloo all_reduce"] = (
-                f"no torch for {sys.executable} (deploy/install-deps --bench)")
+                f"no current PyTorch for {sys.executable} (use build/venv/bin/python)")
 
     def _program(self, name):
         return os.path.join(self.binaries, "bench", name)

@@ -108,7 +108,7 @@ def round_rows(bench, chosen, skipped):
 
 def training_rows(bench, chosen, skipped):
     if "gloo all_reduce" in bench.missing:
-        skipped.append("training: no torch")
+        skipped.append("training: no current PyTorch")
         return
     for parameters, text, steps in (("small", "0.13", 150), ("medium", "3.3", 60),
                                     ("large", "25", 25)):

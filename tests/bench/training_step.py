@@ -2,13 +2,14 @@
 """Measures a step of a transformer with AdamW, with one process for each worker.
 
 usage: training_step.py exchange=none|ddp|ddp16|gradfold parameters=small|medium|large steps=N
-                        [workers=N] [address=ADDRESS] [library=PATH] [job=NAME] [wire=WIRE]
+                        [workers=N] [address=ADDRESS] [library=PATH]
 
 With `workers`, starts so many workers on this machine, and worker 0 prints its report. Without it,
 this process is one worker with the variables of torchrun, and each worker prints its report.
 
 A report has the median time of a step, the largest memory, and the bytes that eth0 sends in a step.
-ddp16: DDP with PyTorch's float16 hook. library: libgradfold.
+ddp16: DDP with PyTorch's float16 hook. gradfold: DDP on the backend "gradfold".
+library: libgradfold.
 """
 
 import hashlib
@@ -50,10 +51,11 @@ def work(bench, rank, workers, rendezvous):
     opt = torch.optim.AdamW(model.parameters(), 1e-4)
     if bench["exchange"] == "gradfold":
         sys.path.insert(0, os.path.join(HERE, "..", "..", "client", "python"))
-        import gradfold.torch           # pylint: disable=import-outside-toplevel
-        opt = gradfold.torch.DistributedOptimizer(
-            opt, model, bench.get("address"), rank=rank, world_size=workers,
-            job=bench.get("job", "training"), **{"wire": bench["wire"]} if "wire" in bench else {})
+        import gradfold.distributed     # pylint: disable=import-outside-toplevel
+        gradfold.distributed.register()
+        os.environ.update(GRADFOLD_SERVER=bench["address"], GROUP_RANK="0")  # one machine
+        torch.distributed.init_process_group("gradfold", **rendezvous)
+        trained = torch.nn.parallel.DistributedDataParallel(model)
     elif bench["exchange"] != "none":
         torch.distributed.init_process_group("gloo", **rendezvous)
         trained = torch.nn.parallel.DistributedDataParallel(model)
