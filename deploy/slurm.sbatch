@@ -3,8 +3,7 @@
 #
 #   sbatch deploy/slurm.sbatch gradfold run --machines 2 train.py
 #
-# A program with an optimizer of gradfold needs only `python3 train.py` as the command.
-# The server runs outside of the Slurm job. So a requeued job continues without a checkpoint.
+# The server runs outside of the Slurm job. So a requeued job resumes without a shared disk.
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --requeue

@@ -1,10 +1,14 @@
-"""The images of handwritten digits for numpy_worker.py and torch_worker.py."""
+"""What the NumPy examples share: images of handwritten digits, softmax regression, and options."""
 
+import argparse
+import hashlib
 import os
 
 import numpy as np
 
 DATA = os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../tests/data/digits.csv")
+
+Weights = dict[str, np.ndarray]
 
 
 def load(path=DATA):
@@ -22,3 +26,39 @@ def batch(images, labels, worker, workers, step, size=32):
     mine = np.arange(worker, len(images), workers)
     chosen = mine[(step * size + np.arange(size)) % len(mine)]
     return images[chosen], labels[chosen]
+
+
+def initial_weights() -> Weights:
+    return {"weight": np.zeros((64, 10), np.float32), "bias": np.zeros(10, np.float32)}
+
+
+def gradients(weights, images, labels):
+    """Gradients of the mean cross-entropy loss."""
+    scores = images @ weights["weight"] + weights["bias"]
+    errors = np.exp(scores - scores.max(axis=1, keepdims=True))
+    errors /= errors.sum(axis=1, keepdims=True)
+    errors[np.arange(len(labels)), labels] -= 1
+    errors /= len(labels)
+    return {"weight": images.T @ errors, "bias": errors.sum(axis=0)}
+
+
+def accuracy(weights, images, labels):
+    scores = images @ weights["weight"] + weights["bias"]
+    return (scores.argmax(axis=1) == labels).mean()
+
+
+def summary(weights: Weights, images: np.ndarray, labels: np.ndarray) -> str:
+    """Returns a line with the accuracy and a hash of the weights."""
+    digest = hashlib.sha256(b"".join(array.tobytes() for array in weights.values())).hexdigest()
+    return f"test accuracy {100 * accuracy(weights, images, labels):.1f} %, weights {digest[:16]}"
+
+
+def argument_parser(description: str, job: str) -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--server", default="127.0.0.1:7433")
+    parser.add_argument("--job", default=job, help="each run needs a new name")
+    parser.add_argument("--worker", type=int, default=0)
+    parser.add_argument("--workers", type=int, default=1)
+    return parser

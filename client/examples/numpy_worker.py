@@ -8,8 +8,6 @@ All workers start with the same weights and get the same mean gradients. So thei
 equal, to the last bit.
 """
 
-import argparse
-
 import digits
 import numpy as np
 
@@ -17,48 +15,29 @@ import gradfold
 
 
 def parse_options(arguments):
-    parser = argparse.ArgumentParser(description=__doc__,
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--server", default="127.0.0.1:7433")
-    parser.add_argument("--job", default="numpy-digits", help="each run needs a new name")
-    parser.add_argument("--worker", type=int, default=0)
-    parser.add_argument("--workers", type=int, default=1)
+    parser = digits.argument_parser(__doc__, job="numpy-digits")
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--weights", help="save the trained weights in this file (.npz)")
     return parser.parse_args(arguments)
 
 
-def gradients(weights, images, labels):
-    """Gradients of the mean cross-entropy loss."""
-    scores = images @ weights["weight"] + weights["bias"]
-    errors = np.exp(scores - scores.max(axis=1, keepdims=True))
-    errors /= errors.sum(axis=1, keepdims=True)
-    errors[np.arange(len(labels)), labels] -= 1
-    errors /= len(labels)
-    return {"weight": images.T @ errors, "bias": errors.sum(axis=0)}
-
-
-def accuracy(weights, images, labels):
-    scores = images @ weights["weight"] + weights["bias"]
-    return (scores.argmax(axis=1) == labels).mean()
-
-
 def main(arguments=None):
     options = parse_options(arguments)
-    weights = {"weight": np.zeros((64, 10), np.float32), "bias": np.zeros(10, np.float32)}
+    weights = digits.initial_weights()
     training, test = digits.load()
     with gradfold.connect(options.server) as client:
         job = client.create_job(options.job, weights, options.workers, reduction="mean")
         for step in range(options.steps):
             images, labels = digits.batch(*training, options.worker, options.workers, step)
             # Step n is round n of the job. This worker makes one push a round: sequence 0.
-            _, mean = client.push_pull(job, step, options.worker, 0,
-                                       gradients(weights, images, labels))
+            _, mean = client.push_pull(
+                job, step, options.worker, 0, digits.gradients(weights, images, labels)
+            )
             for name in weights:
                 weights[name] -= 0.5 * mean[name]
             if options.worker == 0 and (step + 1) % 50 == 0:
-                print(f"step {step + 1}: test accuracy {100 * accuracy(weights, *test):.1f} %",
-                      flush=True)
+                accuracy = digits.accuracy(weights, *test)
+                print(f"step {step + 1}: test accuracy {100 * accuracy:.1f} %", flush=True)
         client.end_job(options.job)  # other jobs can have its memory
     if options.weights:
         np.savez(options.weights, **weights)

@@ -1,9 +1,9 @@
 # Kubeflow Trainer 2: each TrainJob gets a server beside its nodes. Nodes may fail at any time.
 #
 #   gradfold token init secrets
-#   gradfold token new --identity secrets --job 'elastic-*' --quiet > secrets/elastic.token
+#   gradfold token new --identity secrets --job 'ddp-*' --quiet > secrets/worker.token
 #   kubectl create secret generic gradfold-identity --from-file secrets
-#   kubectl create secret generic gradfold-token --from-file secrets/elastic.token
+#   kubectl create secret generic gradfold-token --from-file secrets/worker.token
 #   kubectl apply -f kubeflow.yaml
 #
 # The state of a training ends with the pod of its server. The servers of servers.yaml keep it.
@@ -67,7 +67,7 @@ spec:
                               fieldPath: metadata.labels['jobset.sigs.k8s.io/jobset-name']
                         - name: GRADFOLD_SERVER
                           value: $(GRADFOLD_JOB)-server-0-0.$(GRADFOLD_JOB):7433
-                        - {name: GRADFOLD_TOKEN_FILE, value: /token/elastic.token}
+                        - {name: GRADFOLD_TOKEN_FILE, value: /token/worker.token}
                       securityContext:
                         allowPrivilegeEscalation: false
                         capabilities: {drop: [ALL]}
@@ -78,13 +78,13 @@ spec:
 ---
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
-metadata: {name: elastic-1}
+metadata: {name: ddp-1}
 spec:
   runtimeRef: {name: gradfold, kind: TrainingRuntime}
   trainer:
     numNodes: 2
-    image: training:1 # with the Python package of gradfold and client/examples/elastic.py
-    command: [python3, elastic.py]
+    image: training:1 # the target "worker" of deploy/Dockerfile, with client/examples/ddp.py
+    command: [gradfold, run, --machines, $(PET_NNODES), ddp.py]
 ---
 # Only pods of this namespace reach these servers, and only as workers.
 apiVersion: networking.k8s.io/v1

@@ -1,14 +1,36 @@
 """Draws a training as an SVG picture: lanes of machines, and the loss on the same time axis."""
 
-WIDTH, LEFT, RIGHT = 760, 112, 628  # the time axis is from LEFT to RIGHT
+import itertools
+from dataclasses import dataclass
+from statistics import mean
+
+WIDTH, LEFT, RIGHT = 760, 132, 628  # the time axis is from LEFT to RIGHT
 NAMES = RIGHT + 12
 LANES, LANE = 104, 30  # top and distance of the lanes
-TOP, BOTTOM = 288, 474  # of the loss
+TOP, BOTTOM = 268, 434  # of the loss
+HEIGHT = BOTTOM + 104
+SMOOTHING = 4  # a point of the loss is the mean over so many steps on each side
 
-LIGHT = {"paper": "#ffffff", "ink": "#1f2328", "soft": "#59636e", "idle": "#e4e8ec",
-         "blue": "#0969da", "grey": "#818b98", "red": "#cf222e", "green": "#1a7f37"}
-DARK = {"paper": "#0d1117", "ink": "#f0f6fc", "soft": "#9198a1", "idle": "#262c36",
-        "blue": "#4493f8", "grey": "#818b98", "red": "#f85149", "green": "#3fb950"}
+LIGHT = {
+    "paper": "#ffffff",
+    "ink": "#1f2328",
+    "soft": "#59636e",
+    "idle": "#e4e8ec",
+    "blue": "#0969da",
+    "grey": "#818b98",
+    "red": "#cf222e",
+    "green": "#1a7f37",
+}
+DARK = {
+    "paper": "#0d1117",
+    "ink": "#f0f6fc",
+    "soft": "#9198a1",
+    "idle": "#262c36",
+    "blue": "#4493f8",
+    "grey": "#818b98",
+    "red": "#f85149",
+    "green": "#3fb950",
+}
 FONTS = """text { font: 15px system-ui, "Segoe UI", Helvetica, Arial, sans-serif }
 .title { font-size: 24px; font-weight: 600 } .bold { font-weight: 600 }
 .code { font: 600 15px ui-monospace, Menlo, Consolas, monospace }
@@ -17,100 +39,138 @@ polyline { fill: none; stroke-width: 3; stroke-linejoin: round; stroke-linecap: 
 """
 
 
-def _colours(palette):
-    return "".join(f".{name} {{ fill: {colour} }} .{name}-line {{ stroke: {colour} }}\n"
-                   for name, colour in palette.items())
+@dataclass(frozen=True)
+class Step:
+    """A finished training step of one process. The time is in seconds."""
+
+    rank: int
+    pid: int
+    number: int
+    time: float
+    loss: float
 
 
-def _spans(steps, gap=0.15):
-    """Joins steps that follow each other. Returns [begin, end] of each time of computing."""
-    spans = []
-    for begin, end, _ in steps:
-        if spans and begin - spans[-1][1] < gap:
-            spans[-1][1] = end
-        else:
-            spans.append([begin, end])
-    return spans
+@dataclass(frozen=True)
+class Lane:
+    """The steps of a machine, and the hash of its final weights."""
+
+    steps: list[Step]
+    weights: str
 
 
-def _curve(lanes, end):
-    """Returns points (time, mean loss of all machines)."""
-    steps = [(when, loss) for steps in lanes for _, when, loss in steps]
-    points, width = [], end / 14
-    for i in range(53):  # the windows overlap
-        begin = i * width / 4
-        chosen = [step for step in steps if begin <= step[0] < begin + width]
-        if chosen:
-            points.append([sum(values) / len(chosen) for values in zip(*chosen)])
-    return points
+def attempts(steps: list[Step]) -> list[list[Step]]:
+    """Splits the steps of a machine at each restart."""
+    return [list(group) for _, group in itertools.groupby(steps, lambda step: step.pid)]
 
 
-def picture(lanes, every_step, inner):
-    """lanes: for each machine its steps (begin, end, loss), and the hash of its weights. The hash
-    is None if the machine was killed.
-    every_step: the steps of the machines that exchange gradients in every step
-    inner: the name of the optimizer"""
-    end = max(steps[-1][1] for steps, _ in lanes)
-    curves = [_curve(every_step, end), _curve([steps for steps, _ in lanes], end)]
-    losses = [loss for curve in curves for _, loss in curve]
-    low, high = min(losses), max(losses)
-    out = []
+def _colours(palette: dict[str, str]) -> str:
+    return "".join(
+        f".{name} {{ fill: {colour} }} .{name}-line {{ stroke: {colour} }}\n"
+        for name, colour in palette.items()
+    )
 
-    def x(seconds):
-        return round(LEFT + (RIGHT - LEFT) * seconds / end, 1)
 
-    def y(loss):
-        return round(BOTTOM - 8 - (BOTTOM - TOP - 16) * (loss - low) / (high - low), 1)
+class _Canvas:
+    def __init__(self, seconds: float, max_loss: float) -> None:
+        self.seconds = seconds
+        self.max_loss = max_loss
+        self.elements: list[str] = []
 
-    def text(left, top, what, kind="ink"):
-        out.append(f'<text x="{left}" y="{top}" class="{kind}">{what}</text>')
+    def x(self, seconds: float) -> float:
+        return round(LEFT + (RIGHT - LEFT) * seconds / self.seconds, 1)
 
-    def bar(begin, stop, top, colour):
-        out.append(f'<rect x="{x(begin)}" y="{top}" width="{x(stop) - x(begin):.1f}" height="20" '
-                   f'rx="3" class="{colour}"/>')
+    def y(self, loss: float) -> float:
+        return round(BOTTOM - (BOTTOM - TOP) * loss / self.max_loss, 1)
 
-    def event(when, what, colour):
-        out.append(f'<path d="M{x(when)} {LANES - 6}V{BOTTOM}" class="{colour}-line" '
-                   'stroke-width="1.5" stroke-dasharray="4 4"/>')
-        text(x(when) + 6, TOP - 14, what, f"bold {colour}")
+    def text(self, left: float, top: float, content: str, style: str = "ink") -> None:
+        self.elements.append(f'<text x="{left:g}" y="{top:g}" class="{style}">{content}</text>')
 
-    text(24, 42, "One machine is killed. One joins. Training goes on.", "title ink")
-    text(24, 68, f"Processes behind emulated links of 5 Mbit/s. Blue: steps of {inner}.", "soft")
-    text(NAMES, LANES - 10, "weights", "soft")
-    for number, (steps, found) in enumerate(lanes):
-        top = LANES + number * LANE
-        text(24, top + 15, f"machine {number + 1}")
-        bar(0, end, top, "idle")
-        for begin, stop in _spans(steps):
-            bar(begin, stop, top, "blue")
-        text(NAMES, top + 15, found[:8] if found else "killed",
-             "code green" if found else "bold red")
-    for steps, found in lanes:
-        if found is None:
-            event(steps[-1][1], "killed", "red")
-        elif steps[0][0] > end / 5:
-            event(steps[0][0], "joins", "green")
+    def box(self, left: float, right: float, top: float, height: float, colour: str) -> None:
+        self.elements.append(
+            f'<rect x="{left}" y="{top}" width="{right - left:.1f}" height="{height}" rx="4" '
+            f'class="{colour}"/>'
+        )
 
-    text(24, TOP + 14, "loss")
-    for loss in range(int(low) + 1, int(high) + 1):
-        out.append(f'<path d="M{LEFT} {y(loss)}H{RIGHT}" class="idle-line"/>')
-        text(LEFT - 10, y(loss) + 5, loss, "soft end")
-    for curve, colour, names in zip(curves, ("grey", "blue"), (
-            ("exchange in", "every step"), ("DiLoCo with", "4 bits"))):
-        points = " ".join(f"{x(when)},{y(loss)}" for when, loss in curve)
-        out.append(f'<polyline points="{points}" class="{colour}-line"/>')
-        for line, name in enumerate(names):
-            text(NAMES, y(curve[-1][1]) - 4 + 18 * line, name, f"bold {colour}")
-    for seconds in range(0, int(end) + 1, 5 if end < 35 else 10):
-        text(x(seconds), BOTTOM + 22, f"{seconds} s", "soft middle")
+    def axes(self) -> None:
+        self.text(24, TOP + 14, "loss")
+        for loss in range(int(self.max_loss) + 1):
+            self.elements.append(f'<path d="M{LEFT} {self.y(loss)}H{RIGHT}" class="idle-line"/>')
+            self.text(LEFT - 10, self.y(loss) + 5, str(loss), "soft end")
+        interval = 5 * (1 + int(self.seconds / 40))
+        for seconds in range(0, int(self.seconds) + 1, interval):
+            self.text(self.x(seconds), BOTTOM + 22, f"{seconds} s", "soft middle")
 
-    out.append(f'<rect x="24" y="{BOTTOM + 44}" width="{WIDTH - 48}" height="36" rx="6" '
-               'class="idle"/>')
-    text(38, BOTTOM + 67, "client/examples/text_worker.py --server HOST:7433", "code ink")
-    text(24, BOTTOM + 110, "Start this command on one more machine.", "title ink")
-    height = BOTTOM + 132
-    return (f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}">\n'
+    def lane(self, row: int, name: str, lane: Lane, colour: str) -> None:
+        top = LANES + row * LANE
+        start = lane.steps[0].time
+        self.text(24, top + 15, name)
+        self.box(LEFT, RIGHT, top, 20, "idle")
+        for steps in attempts(lane.steps):
+            self.box(self.x(steps[0].time - start), self.x(steps[-1].time - start), top, 20, colour)
+        self.text(NAMES, top + 15, lane.weights[:8], "code green")
+
+    def loss(self, lanes: list[Lane], colour: str) -> None:
+        """Draws the mean loss of all machines, with a gap at each restart."""
+        all_steps = [step for lane in lanes for step in lane.steps]
+        start = lanes[0].steps[0].time
+        for steps in attempts(lanes[0].steps):
+            points = []
+            for step in steps[::2]:
+                loss = mean(
+                    other.loss
+                    for other in all_steps
+                    if abs(other.number - step.number) <= SMOOTHING
+                )
+                points.append(f"{self.x(step.time - start)},{self.y(loss)}")
+            self.elements.append(f'<polyline points="{" ".join(points)}" class="{colour}-line"/>')
+
+    def event(self, seconds: float, top: float, label: str, colour: str) -> None:
+        self.elements.append(
+            f'<path d="M{self.x(seconds)} {LANES + LANE - 4}V{BOTTOM}" class="{colour}-line" '
+            'stroke-width="1.5" stroke-dasharray="4 4"/>'
+        )
+        self.text(self.x(seconds) + 6, top, label, f"bold {colour}")
+
+    def svg(self) -> str:
+        elements = "\n".join(self.elements)
+        return (
+            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}">\n'
             f"<style>\n{FONTS}{_colours(LIGHT)}"
             f"@media (prefers-color-scheme: dark) {{\n{_colours(DARK)}}}\n</style>\n"
-            f'<rect width="{WIDTH}" height="{height}" rx="10" class="paper"/>\n'
-            + "\n".join(out) + "\n</svg>\n")
+            f"{elements}\n</svg>\n"
+        )
+
+
+def picture(undisturbed: list[Lane], disturbed: list[Lane], killed: Step, resumed: Step) -> str:
+    """Draws two training runs, each from its first step.
+
+    Args:
+        undisturbed: The machines of the run without a failure.
+        disturbed: The machines of the run with a failure.
+        killed: The last step of the killed machine before the failure.
+        resumed: The first step of that machine after the failure.
+    """
+    lanes = undisturbed + disturbed
+    canvas = _Canvas(
+        seconds=max(lane.steps[-1].time - lane.steps[0].time for lane in lanes),
+        max_loss=max(step.loss for lane in lanes for step in lane.steps),
+    )
+    canvas.box(0, WIDTH, 0, HEIGHT, "paper")
+    canvas.text(24, 42, "A machine is killed. The weights are the same.", "title ink")
+    canvas.text(24, 68, "A DDP script learns digits. The machines are local processes.", "soft")
+    canvas.text(NAMES, LANES - 10, "final weights", "soft")
+    canvas.lane(0, "undisturbed", undisturbed[0], "grey")
+    for rank, lane in enumerate(disturbed):
+        canvas.lane(rank + 1, f"machine {rank}", lane, "blue")
+
+    canvas.axes()
+    canvas.loss(undisturbed, "grey")
+    canvas.loss(disturbed, "blue")
+    start = disturbed[killed.rank].steps[0].time
+    canvas.event(killed.time - start, TOP - 24, f"machine {killed.rank} is killed", "red")
+    canvas.event(resumed.time - start, TOP, f"resume: step {resumed.number}", "green")
+
+    command = f"gradfold run --server HOST --job digits --machines {len(disturbed)} train.py"
+    canvas.box(24, WIDTH - 24, BOTTOM + 44, 36, "idle")
+    canvas.text(38, BOTTOM + 67, command, "code ink")
+    return canvas.svg()

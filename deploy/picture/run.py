@@ -1,204 +1,192 @@
-"""Trains a model on machines behind slow links, and draws what happens. deploy/demo starts this.
+"""The two parts of deploy/demo, which sets PATH and PYTHONPATH for this script.
 
-usage: run.py GRADFOLDD PICTURE
+usage: run.py numpy | run.py pytorch PICTURE
 
-1. Each machine is a process with a link of its own to the server: 5 Mbit/s and 20 ms.
-2. Four machines train with DiLoCo and 4 bits. One is killed, and later a new one joins.
-3. At the same time, four others train the same model with DistributedOptimizer, which exchanges the
-   gradients in every step.
-4. All machines that finish must have the same weights. Then the picture is written.
+numpy:   one worker and then three workers train through the parameter server.
+pytorch: three machines run train.py twice. In the second run, one is killed and started again.
+         A machine is a `gradfold run` on this computer.
 
-Each step takes at least 40 ms. Otherwise the machines would compete for the cores of this one."""
+A part fails unless all its workers end with the same weights.
+"""
 
-import asyncio
+import contextlib
 import ctypes
 import json
-import logging
-import os
-import pathlib
+import re
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
+from pathlib import Path
 
-SOURCE = pathlib.Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(SOURCE / "client/python"), str(SOURCE / "client/examples")]
+import draw
 
-import draw  # noqa: E402
-import link  # noqa: E402
-import text_worker  # noqa: E402
-import torch  # noqa: E402
-
-import gradfold.torch  # noqa: E402
-
-MEGABITS, DELAY = 5, 0.02
-STEP_SECONDS = 0.04
-ROUNDS, SYNC_SECONDS = 20, 0.9
+HERE = Path(__file__).resolve().parent
+EXAMPLES = HERE.parents[1] / "client/examples"
+MACHINES = 3
+KILL_AT_STEP = 110
+TIMEOUT_SECONDS = 600
 PR_SET_PDEATHSIG = 1
-KILLED, KILL_AT = 3, 8.0  # machine, seconds
-NEW, JOIN_AT = 5, 13.0
 
 
-# -- The machines ---------------------------------------------------------------------------------
-
-def step(model, optimizers, text, trace):
-    """Makes a training step. Writes down when it began to compute, when it ended, and the loss."""
-    begin = time.monotonic()
-    model.zero_grad()
-    loss = text_worker.loss_of(model, text)
-    loss.backward()
-    time.sleep(max(0, begin + STEP_SECONDS - time.monotonic()))
-    print(json.dumps([begin, time.monotonic(), loss.item()]), file=trace)
-    for opt in optimizers:
-        opt.step()
+class DemoError(Exception):
+    """Ends the demo with a message."""
 
 
-def train_far_apart(address, machine, model, optimizers, text, trace):
-    with gradfold.torch.DiLoCo(optimizers, model, address, job="far-apart", rounds=ROUNDS, grace=2,
-                               sync_seconds=SYNC_SECONDS, wire="int4",
-                               shared_memory=False) as outer:
-        while not outer.done:
-            step(model, optimizers, text, trace)
-    print(json.dumps(text_worker.hash_of(model)), file=trace)
+def die_with_parent() -> None:
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def train_every_step(address, machine, model, optimizers, text, trace):
-    opt = gradfold.torch.DistributedOptimizer(optimizers, model, address, rank=machine - 1,
-                                              world_size=4, job="every-step", shared_memory=False)
-    while True:  # until the process is killed
-        step(model, [opt], text, trace)
+class Process:
+    """A child process whose output goes to a file."""
+
+    def __init__(self, command: list[str], log: Path) -> None:
+        self.command = command
+        self.log = log
+        self.start()
+
+    def start(self) -> None:
+        with self.log.open("ab") as output:
+            self.child = subprocess.Popen(
+                self.command,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,  # after Ctrl-C, the demo stops its processes in order
+                preexec_fn=die_with_parent,
+            )
+
+    def stop(self, signal_number: int = signal.SIGTERM) -> None:
+        self.child.send_signal(signal_number)
+        self.child.wait()
+
+    def output(self) -> str:
+        return self.log.read_text("utf-8", errors="replace")
+
+    def records(self, key: str) -> list[dict]:
+        """Returns the lines of JSON from train.py that have the key."""
+        records = map(json.loads, re.findall(r'\{"rank".*?\}', self.output()))
+        return [record for record in records if key in record]
+
+    def steps(self) -> list[draw.Step]:
+        return [draw.Step(**record) for record in self.records("loss")]
 
 
-class Machine:
-    """A process that waits for start(), and its link to the server."""
+class Cluster:
+    """A server and its workers. Closing the stack stops them and deletes their files."""
 
-    def __init__(self, train, number, text, folder):
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self._trace = pathlib.Path(folder, f"{train.__name__}-{number}")
-        ready, self._start = os.pipe()
-        self.process = os.fork()
-        if self.process:
-            os.close(ready)
-            return
-        try:
-            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # if the demo is killed
-            signal.signal(signal.SIGINT, signal.SIG_IGN)  # after Ctrl-C, the demo ends the machines
-            logging.getLogger("gradfold").setLevel(logging.ERROR)
-            os.close(self._start)
-            if os.read(ready, 1):  # nothing, if the demo has ended
-                address = "127.0.0.1:%d" % self.listener.getsockname()[1]
-                torch.set_num_threads(1)
-                torch.manual_seed(number)
-                model = text_worker.network()
-                optimizers = text_worker.optimizers_of(model)
-                with open(self._trace, "w", encoding="ascii", buffering=1) as trace:
-                    train(address, number, model, optimizers, text, trace)
-            os._exit(0)
-        except BaseException as error:
-            print(f"demo: machine {number} failed: {error}", file=sys.stderr, flush=True)
-            os._exit(1)
+    def __init__(self, stack: contextlib.ExitStack) -> None:
+        self.stack = stack
+        self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-")))
+        self.processes: list[Process] = []
+        ports = self.directory / "ports"
+        self.start(
+            "gradfoldd",
+            "--listen=127.0.0.1:0",
+            "--admin=off",
+            f"--port-file={ports}",
+            f"--identity={self.directory}/identity",
+        )
+        self.wait_until(ports.exists, "the server")
+        self.address = ports.read_text("utf-8").split()[1]
 
-    def start(self):
-        os.write(self._start, b"!")
+    def start(self, *command: str) -> Process:
+        # A killed machine cannot delete its temporary files, so they must lie in our directory.
+        log = self.directory / f"{len(self.processes)}.log"
+        process = Process(["env", f"TMPDIR={self.directory}", *command], log)
+        self.processes.append(process)
+        self.stack.callback(process.stop)
+        return process
 
-    def kill(self):
-        if self.process:
-            os.kill(self.process, signal.SIGKILL)
-            os.waitpid(self.process, 0)
-            self.process = 0
+    def wait_until(self, condition: Callable[[], bool], subject: str) -> None:
+        """Raises DemoError if a process fails first, or after the timeout."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while not condition():
+            for process in self.processes:
+                if process.child.poll():
+                    command = " ".join(process.command)
+                    raise DemoError(f"'{command}' failed:\n{process.output()[-4000:]}")
+            if time.monotonic() > deadline:
+                raise DemoError(f"timeout after waiting {TIMEOUT_SECONDS} s for {subject}")
+            time.sleep(0.05)
 
-    async def wait(self):
-        while True:
-            ended, status = os.waitpid(self.process, os.WNOHANG)
-            if ended:
-                self.process = 0
-                if status:
-                    sys.exit("demo: a machine failed")
-                return
-            await asyncio.sleep(0.02)
-
-    def lane(self, started):
-        """Returns the steps as (begin, end, loss), and the hash of the weights or None."""
-        lines = [json.loads(line) for line in self._trace.read_text().splitlines()]
-        found = lines.pop() if lines and isinstance(lines[-1], str) else None
-        return [(begin - started, end - started, loss) for begin, end, loss in lines], found
+    def join(self, workers: list[Process]) -> None:
+        self.wait_until(lambda: all(worker.child.poll() == 0 for worker in workers), "the workers")
 
 
-# -- The training ---------------------------------------------------------------------------------
-
-async def train(machines, others, server):
-    """Returns when the training began."""
-    for machine in machines + others:
-        await link.serve(machine.listener, server, MEGABITS, DELAY)
-    started = time.monotonic()
-
-    def say(what):
-        print(f"  {time.monotonic() - started:4.1f} s  {what}", flush=True)
-
-    for machine in machines + others:
-        if machine is not machines[NEW - 1]:
-            machine.start()
-    say("machines 1 to 4 start")
-    await asyncio.sleep(KILL_AT)
-    machines[KILLED - 1].kill()
-    say(f"machine {KILLED} is killed")
-    await asyncio.sleep(started + JOIN_AT - time.monotonic())
-    machines[NEW - 1].start()
-    say(f"machine {NEW} joins")
-    await asyncio.gather(*(machine.wait() for machine in machines if machine.process))
-    say("the training ends")
-    return started
+def check_identical(hashes: list[str]) -> None:
+    if len(set(hashes)) != 1:
+        raise DemoError("the weights differ. This is a bug: please report it")
+    print("  All weights are bitwise identical.")
 
 
-def start_server(program, folder):
-    ports = pathlib.Path(folder, "ports")
-    with open(f"{folder}/log", "w", encoding="utf-8") as log:
-        server = subprocess.Popen([program, "--listen", "127.0.0.1:0", "--port-file", str(ports)],
-                                  stdout=log, stderr=log)
-    end = time.monotonic() + 10
-    while not (ports.exists() and ports.read_text()):
-        if server.poll() is not None or time.monotonic() > end:
-            server.kill()
-            sys.exit(f"demo: cannot start '{program}':\n" + pathlib.Path(folder, "log").read_text())
-        time.sleep(0.02)
-    host, port = ports.read_text().split()[1].rsplit(":", 1)
-    return server, (host, int(port))
+def show_parameter_server(cluster: Cluster) -> None:
+    hashes = []
+    for count in (1, MACHINES):
+        command = [sys.executable, str(EXAMPLES / "same_weights.py"), f"--workers={count}"]
+        command += [f"--server={cluster.address}", f"--job=digits-{count}"]
+        workers = [cluster.start(*command, f"--worker={index}") for index in range(count)]
+        cluster.join(workers)
+        for worker in workers:
+            print(f"  {worker.output().strip()}")
+            hashes.append(worker.output().split()[-1])
+    check_identical(hashes)
 
 
-def main():
-    program, picture = sys.argv[1:]
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    text = text_worker.load_text()
-    inner = type(text_worker.optimizers_of(text_worker.network())[0]).__name__
-    machines, others = [], []
-    with tempfile.TemporaryDirectory(prefix="gradfold-demo.") as folder:
-        server, address = start_server(program, folder)
-        try:
-            for number in range(1, 6):
-                machines.append(Machine(train_far_apart, number, text, folder))
-            for number in range(1, 5):
-                others.append(Machine(train_every_step, number, text, folder))
-            started = asyncio.run(train(machines, others, address))
-        finally:
-            for machine in machines + others:
-                machine.kill()
-            server.terminate()
-            server.wait()
-        lanes = [machine.lane(started) for machine in machines]
-        slow = [machine.lane(started)[0] for machine in others]
-    hashes = {found for _, found in lanes if found}
-    for number, (_, found) in enumerate(lanes, 1):
-        print(f"  machine {number}: " + (f"SHA-256 of the weights {found}" if found else "killed"))
-    if len(hashes) != 1:
-        sys.exit("demo: the weights of the machines differ")
-    pathlib.Path(picture).write_text(draw.picture(lanes, slow, inner), encoding="utf-8")
+def start_machines(cluster: Cluster, job: str) -> list[Process]:
+    options = ["--server", cluster.address, "--job", job, "--machines", str(MACHINES)]
+    print("  gradfold run", *options, "train.py")
+    command = ["gradfold", "run", *options, str(HERE / "train.py")]
+    return [cluster.start(*command) for _ in range(MACHINES)]
+
+
+def finish(cluster: Cluster, machines: list[Process]) -> list[draw.Lane]:
+    """Waits for the end of a training run, and returns its machines in the order of the ranks."""
+    cluster.join(machines)
+    lanes = []
+    for machine in sorted(machines, key=lambda machine: machine.steps()[0].rank):
+        [result] = machine.records("weights")
+        print(f"    machine {result['rank']}: weights {result['weights']}")
+        lanes.append(draw.Lane(machine.steps(), result["weights"]))
+    return lanes
+
+
+def show_fault_tolerance(cluster: Cluster, picture: Path) -> None:
+    undisturbed = finish(cluster, start_machines(cluster, "undisturbed"))
+
+    machines = start_machines(cluster, "with-failure")
+    victim = machines[1]
+    cluster.wait_until(lambda: len(victim.steps()) > KILL_AT_STEP, f"step {KILL_AT_STEP}")
+    victim.stop(signal.SIGKILL)  # the kernel then kills its worker and its server
+    killed = victim.steps()[-1]
+    print(f"    machine {killed.rank} is killed after step {killed.number}, and started again")
+    victim.start()
+    cluster.wait_until(lambda: len(draw.attempts(victim.steps())) > 1, "the restart")
+    resumed = draw.attempts(victim.steps())[1][0]
+    print(f"    all machines resume from the checkpoint of step {resumed.number}")
+    disturbed = finish(cluster, machines)
+
+    check_identical([lane.weights for lane in undisturbed + disturbed])
+    picture.write_text(draw.picture(undisturbed, disturbed, killed, resumed), "utf-8")
     print(f"The picture is in {picture}. Open it in a browser.")
 
 
-if __name__ == "__main__":
+def main() -> None:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        main()
+        with contextlib.ExitStack() as stack:
+            if sys.argv[1:] == ["numpy"]:
+                show_parameter_server(Cluster(stack))
+            elif len(sys.argv) == 3 and sys.argv[1] == "pytorch":
+                show_fault_tolerance(Cluster(stack), Path(sys.argv[2]))
+            else:
+                sys.exit(__doc__)
+    except (DemoError, OSError) as error:
+        sys.exit(f"demo: {error}")
     except KeyboardInterrupt:
         sys.exit(130)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,12 +1,11 @@
-"""The examples for Ray Train, SkyPilot and Kubeflow Trainer.
+"""The examples for Ray, SkyPilot and Kubeflow Trainer.
 
 Ray runs its example. The other two libraries read theirs, and the test starts what they have read.
-With Ray and Kubeflow, one process is killed.
+With Ray and Kubeflow, one machine is killed.
 """
 
 import importlib.util
 import re
-import runpy
 import shlex
 import shutil
 
@@ -14,41 +13,47 @@ import pytest
 from cluster import TOP, run_script, text_of
 from network import needs_launcher
 
-torch = pytest.importorskip("torch")
+pytest.importorskip("torch")
 
 import gradfold  # noqa: E402
 
-DEATH = """
-            with contextlib.suppress(FileExistsError):
-                if step == 20:
-                    os.mkdir(os.path.expanduser("~/killed"))
-                    os.kill(os.getpid(), 9)
-        opt.step()"""
+WEIGHTS = r"weights [0-9a-f]{16}"
+# Rank 1 kills its `gradfold run`, once.
+DEATH = """    opt.step()
+    if (rank, step) == (1, 40):
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(os.path.expanduser("~/killed"))
+            os.kill(os.getppid(), signal.SIGKILL)
+            signal.pause()
+"""
 
 
 def needs(library):
     return pytest.mark.skipif(not importlib.util.find_spec(library), reason=f"needs {library}")
 
 
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    """The line with the weights that two processes print without a failure."""
+    needs_launcher()
+    output = run_script(tmp_path_factory.mktemp("calm"), """
+        serve calm
+        gradfold run --job calm --processes 2 "$TOP/client/examples/ddp.py"
+        """)
+    return re.search(WEIGHTS, output)[0]
+
+
 @pytest.fixture
-def check(tmp_path, address, name, monkeypatch, capsys):
-    """Runs a script, in which two processes must get the weights of one undisturbed process."""
-    threads = torch.get_num_threads()
-    with monkeypatch.context() as patch:
-        patch.setenv("GRADFOLD_SERVER", address)
-        patch.setenv("GRADFOLD_JOB", name)
-        runpy.run_path(f"{TOP}/client/examples/elastic.py")["train"]()
-    torch.set_num_threads(threads)
-    alone = capsys.readouterr().out.strip()
-    program = text_of("client/examples/elastic.py").replace("\n        opt.step()", DEATH)
+def check(tmp_path, undisturbed):
+    """Runs a script, in which two machines must resume and get the undisturbed weights."""
+    program = text_of("client/examples/ddp.py").replace("    opt.step()\n", DEATH)
     (tmp_path / "work").mkdir()
-    (tmp_path / "work/elastic.py").write_text("import contextlib, os\n" + program)
+    (tmp_path / "work/ddp.py").write_text("import contextlib, os, signal\n" + program)
 
     def run(script):
-        said = run_script(tmp_path, script)
-        assert (tmp_path / "killed").exists() and "which has made" in said, said
-        found = re.findall(r"weights -?\d\S+", said)
-        assert len(found) >= 2 and set(found) == {alone}, said
+        output = run_script(tmp_path, script)
+        assert (tmp_path / "killed").exists() and output.count("step 0:") == 1, output
+        assert re.findall(WEIGHTS, output) == [undisturbed] * 2, output
     return run
 
 
@@ -64,9 +69,9 @@ def two_nodes(rank, command):
 
 @pytest.mark.training
 @needs("ray")
-def test_ray_train(check):
+def test_ray(check):
     check("""
-        serve elastic-1
+        serve ddp-1
         mount -t tmpfs ray /dev/shm  # a short path, for Unix sockets
         export RAY_TMPDIR=/dev/shm RAY_USAGE_STATS_ENABLED=0 RAY_DEDUP_LOGS=0
         export RAY_worker_niceness=0 RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S=600  # for busy machines
@@ -74,8 +79,9 @@ def test_ray_train(check):
         env -u GRADFOLD_SERVER -u GRADFOLD_TOKEN ray start --head --num-cpus 2 \\
             --include-dashboard false --object-store-memory 100000000
         cd work
-        cp "$TOP/client/examples/ray_train.py" .
-        python3 ray_train.py >../driver 2>&1 || { cat ../driver; false; }
+        cp "$TOP/client/examples/ray_cluster.py" .
+        export GRADFOLD_JOB=ddp-1
+        python3 ray_cluster.py >../driver 2>&1 || { cat ../driver; false; }
         cat /dev/shm/ray/session_latest/logs/worker-*  # the driver may miss the last lines""")
 
 
@@ -136,6 +142,7 @@ def test_kubeflow_trainer(check):
     assert pods["server"]["containers"][0]["image"] == f"gradfoldd:{gradfold.__version__}"
     commands = "\n".join(re.findall(r"^#   (.*)", text, re.MULTILINE))
     called, trainer = job["metadata"]["name"], job["spec"]["trainer"]
+    command = shlex.join(trainer["command"]).replace("$(PET_NNODES)", str(trainer["numNodes"]))
     check(f"""
         kubectl() {{ test $1 = apply || {{ mkdir $4; find $6 -type f -exec cp -t $4 {{}} +; }}; }}
         {commands}
@@ -145,4 +152,4 @@ def test_kubeflow_trainer(check):
         mount --bind hosts /etc/hosts
         {pod_script(pods["node"], called)}
         export PET_NNODES={trainer["numNodes"]}
-        """ + two_nodes("PET_NODE_RANK", shlex.join(trainer["command"])))
+        """ + two_nodes("PET_NODE_RANK", command))

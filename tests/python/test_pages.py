@@ -81,42 +81,6 @@ def test_the_c_program_is_built_and_adds(tmp_path):
     assert said.count("round 2: 5\n") == 2, said
 
 
-def assert_equal_weights(said, workers):
-    found = dict(re.findall(r"worker (\d): weights (-?[\d.]+)", said))
-    assert len(found) == workers and len(set(found.values())) == 1, said
-
-
-@pytest.mark.training
-@pytest.mark.distributed
-def test_torchrun_starts_the_program_with_the_optimizer(tmp_path):
-    pytest.importorskip("torch", minversion="2.14")
-    (tmp_path / "train.py").write_text(pasted("client/python/README.md", "# train.py", "python"))
-    command = pasted("client/python/README.md", "torchrun --nproc_per_node")
-    assert_equal_weights(run_script(tmp_path, f"""
-        torchrun() {{ python3 -m torch.distributed.run "$@"; }}
-        {command}"""), 2)
-
-
-@pytest.mark.training
-def test_three_machines_start_without_a_launcher(tmp_path):
-    """A small program stands for with_trainer.py, which test_tools.py runs."""
-    pytest.importorskip("torch")
-    (tmp_path / "with_trainer.py").write_text(
-        pasted("client/python/README.md", "# train.py", "python"))
-    serve = pasted("client/python/TOOLS.md", "gradfold token new --job lora-1")
-    train = pasted("client/python/TOOLS.md", "GRADFOLD_JOB=lora-1")
-    train = train.replace("HOST", "10.9.0.1").replace("RANK=0", "RANK=$1")
-    assert_equal_weights(run_script(tmp_path, f"""
-        ip address add 10.9.0.1/32 dev lo
-        {{ {serve} }} >line
-        . ./line
-        machine() {{ {train} }}
-        machine 1 & one=$!
-        machine 2 & two=$!
-        machine 0
-        wait $one $two"""), 3)
-
-
 @pytest.mark.training
 @pytest.mark.distributed
 def test_gradfold_run_passes_the_arguments_on(tmp_path):

@@ -1,4 +1,4 @@
-"""Runs the NumPy program of client/python/README.md. test_pages.py runs the one for PyTorch."""
+"""Runs the NumPy program of client/python/README.md."""
 
 from pages import pasted
 from test_examples import run_all
