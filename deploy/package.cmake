@@ -86,11 +86,10 @@ gradfold_package(development libgradfold-dev libdevel "client library of gradfol
     "Headers, the static library, and files for pkg-config and CMake."
     "libgradfold0 (${this})" "libprotobuf-c-dev" "libssl-dev")
 gradfold_package(python python3-gradfold python "summation service for distributed training (Python 3)"
-    "Pushes and pulls NumPy arrays without a copy. gradfold.torch makes a PyTorch\n\
-training loop distributed."
+    "Pushes and pulls NumPy arrays without a copy. With PyTorch 2.14 or newer,\n\
+the package is also a backend of torch.distributed."
     "python3" "python3-numpy" "libgradfold0 (${this})")
 set(CPACK_DEBIAN_PYTHON_PACKAGE_ARCHITECTURE all)
-set(CPACK_DEBIAN_PYTHON_PACKAGE_SUGGESTS python3-torch)
 if(TARGET gradfold)
     gradfold_package(gradfold gradfold net "command-line tool of the gradfold summation server"
         "Shows the state of jobs, creates and deletes them, and makes tokens.")
