@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import importlib.metadata
 import itertools
 import os
 import re
@@ -17,7 +18,7 @@ sys.path[:0] = [os.path.join(HERE, "../../client/python"), os.path.join(HERE, ".
 
 import server  # noqa: E402  (tests/integration's: starts, watches and stops a gradfoldd)
 
-import gradfold  # noqa: E402
+import gradfold.distributed  # noqa: E402
 
 server.BIN[0] = os.environ["GRADFOLD_BIN"]
 numbers = itertools.count(1)
@@ -90,7 +91,16 @@ def name():
     return f"job-{next(numbers)}"
 
 
+def hide_unsupported_pytorch():
+    """Debian's Python may have an old PyTorch. Tests then skip themselves, as without PyTorch."""
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        major, minor = importlib.metadata.version("torch").split(".")[:2]
+        if (int(major), int(minor)) < gradfold.distributed.OLDEST_PYTORCH:
+            sys.modules["torch"] = None
+
+
 def pytest_configure(config):
+    hide_unsupported_pytorch()
     config.addinivalue_line("markers", "training: takes longer than a few seconds")
     config.addinivalue_line("markers", "distributed: tests what only a current PyTorch can run")
 

@@ -7,8 +7,6 @@ import multiprocessing
 import os
 import pickle
 import signal
-import tempfile
-import time
 import traceback
 
 import numpy as np
@@ -17,7 +15,7 @@ from server import SCALE
 
 PR_SET_PDEATHSIG = 1
 context = multiprocessing.get_context("forkserver")
-context.set_forkserver_preload(["pytest", "torch"] if torch.__version__ < "2" else [
+context.set_forkserver_preload([
     "pytest", "torch", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor",
     "transformers.trainer", "transformers.models.llama.modeling_llama", "peft",
     "pytorch_lightning"])
@@ -106,28 +104,3 @@ class Machine:
 
     def results(self):
         return [pickle.loads(data) for data in self._read("")]
-
-
-def run_machines(address, job, sizes, work, **options):
-    """Calls work(machine=NUMBER, again=RESTARTED, **options) in all processes of all machines.
-    Returns the results. sizes: the processes of each machine"""
-    machines, end = [], time.monotonic() + 180 * SCALE
-    with tempfile.TemporaryDirectory(prefix="gradfold-") as folder:
-        try:
-            for number, size in enumerate(sizes):
-                machines.append(Machine(tempfile.mkdtemp(dir=folder), size, {
-                    "GRADFOLD_SERVER": address, "GRADFOLD_JOB": job, "GRADFOLD_RANK": number,
-                    "GRADFOLD_WORLD_SIZE": len(sizes)}, work, {**options, "machine": number}))
-            while not all([machine.is_done() for machine in machines]):
-                assert time.monotonic() < end, "\n".join(one.output() for one in machines)
-                time.sleep(0.02)
-            return [result for machine in machines for result in machine.results()]
-        finally:
-            for machine in machines:
-                machine.stop()
-
-
-def the_one(results):
-    """Returns the array that all processes have, to the last bit."""
-    assert all(np.array_equal(result, results[0]) for result in results)
-    return results[0]

@@ -16,9 +16,9 @@ torch.optim.SGD([torch.zeros(1)], lr=1)  # PyTorch 2 imports many modules for th
 PR_SET_PDEATHSIG = 1
 
 
-def fork(body, log, result=None):
+def fork(body, log):
     """Starts a process that runs body() and writes its output to the file `log`. The process ends
-    with its parent. At its end, it writes its exit status to the file `result`."""
+    with its parent."""
     child = os.fork()
     if child:
         return child
@@ -32,18 +32,8 @@ def fork(body, log, result=None):
                 status = 0
             except BaseException:
                 traceback.print_exc()
-        if result:
-            with open(f"{result}.new", "w", encoding="ascii") as file:
-                file.write(str(status))
-            os.replace(f"{result}.new", result)
     finally:
         os._exit(status)
-
-
-def kill(child):
-    """Kills a process with SIGKILL."""
-    os.kill(child, signal.SIGKILL)
-    os.waitpid(child, 0)
 
 
 def sha_of(model):

@@ -23,13 +23,6 @@ from server import SCALE, wait_until
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 
-import gradfold.distributed  # noqa: E402
-
-try:
-    gradfold.distributed.check_pytorch()
-except RuntimeError as refusal:
-    pytest.skip(str(refusal), allow_module_level=True)
-
 from gradfold.distributed import _channel  # noqa: E402
 
 SECONDS = 60 * SCALE

@@ -1,6 +1,6 @@
 """Runs functions in processes that have the simulated accelerator of the folder simgpu.
 
-A test file that imports this module is skipped if PyTorch is too old. A function must be at the top
+A test file that imports this module is skipped without PyTorch. A function must be at the top
 level of its file. Its arguments and its result are pickled, so they have no tensors of the device.
 Within the function, torch.simgpu is the simulator:
 
@@ -9,11 +9,9 @@ Within the function, torch.simgpu is the simulator:
     assert count.waits <= 3, count.places
 """
 
-import contextlib
 import functools
 import hashlib
 import importlib
-import multiprocessing.connection
 import os
 import pickle
 import signal
@@ -46,7 +44,6 @@ class Process:
         _compile()
         self._file = tempfile.NamedTemporaryFile()
         self._process = ranks.fork(_main, self._file.name, body, arguments)
-        self.pid, self.sentinel = self._process.pid, self._process.sentinel
 
     def __enter__(self):
         return self
@@ -76,45 +73,10 @@ def _compile():
     assert process.exitcode == 0, "cannot build the simulator: run deploy/install-deps --test"
 
 
-def _await_first(processes):
-    """Returns a process that has ended."""
-    sentinels = {process.sentinel: process for process in processes}
-    ended = multiprocessing.connection.wait(sentinels, 2 * ranks.SECONDS)
-    assert ended, "no process has ended in time"
-    return sentinels[ended[0]]
-
-
-def results(processes):
-    """Returns the results of all processes. The first failure is raised at once."""
-    running = list(processes)
-    while running:
-        ended = _await_first(running)
-        ended.result()
-        running.remove(ended)
-    return [process.result() for process in processes]
-
-
 def call(body, *arguments):
     """Returns body(*arguments) of one process."""
     with Process(body, *arguments) as process:
         return process.result()
-
-
-def together(body, count, *arguments):
-    """Returns body(rank, *arguments) of `count` processes."""
-    with contextlib.ExitStack() as stack:
-        return results([stack.enter_context(Process(body, rank, *arguments))
-                        for rank in range(count)])
-
-
-def with_restart(body, *arguments):
-    """Returns body(rank, dies, *arguments) of two workers. Worker 1 must call die() if `dies`, and
-    is then started again."""
-    with Process(body, 0, False, *arguments) as first, Process(body, 1, True, *arguments) as dying:
-        _await_first([first, dying]).result()
-        assert dying.result() is None, "worker 1 has not called die()"
-        with Process(body, 1, False, *arguments) as second:
-            return results([first, second])
 
 
 def _in_backend(body, rank):

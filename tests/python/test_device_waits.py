@@ -1,15 +1,12 @@
-# Tests _arrivals.py, _questions.py.
 """What gradfold costs on the simulated accelerator: waits of the host, pageable copies, memory."""
 
 import functools
 import time
 
-import pytest
 import simulated
 from simulated import DEVICE, batch, torch
 from torch.distributed.fsdp import fully_shard
 
-import gradfold.torch
 from gradfold.torch._state import hash_of
 
 nn, dist = torch.nn, torch.distributed
@@ -49,48 +46,6 @@ def plain_step(model, opt, rank, step):
     opt.zero_grad()
     backward(model, step, rank)
     opt.step()
-
-
-def distributed(rank, address, job, shares_memory):
-    model = model_of()
-    opt = gradfold.torch.DistributedOptimizer(sgd(model), model, address, job=job, rank=rank,
-                                              world_size=2, bucket_bytes=5 * 352,
-                                              shared_memory=shares_memory)
-    # The hook of the first layer's output runs before the last gradients are made.
-    early = []
-    model[0].register_forward_hook(lambda _, __, output: output.register_hook(
-        lambda _: early.append(torch.simgpu.so_far("to_host_bytes"))) and None)
-
-    def make_step(step):
-        before = torch.simgpu.so_far("to_host_bytes")
-        plain_step(model, opt, rank, step)
-        assert early[-1] - before >= 5 * 352, "no bucket has left during the backward pass"
-
-    return usual_cost(opt.steps(STEPS), make_step)
-
-
-@pytest.mark.parametrize("shares_memory", [True, False])
-def test_distributed_optimizer_waits_once_for_each_bucket_and_twice(address, name, shares_memory):
-    for waits, places in simulated.together(distributed, 2, address, name, shares_memory):
-        assert waits <= 2 + 2, places
-
-
-def elastic(address, job):
-    model = model_of()
-    opt = gradfold.torch.ElasticOptimizer(sgd(model), model, address, job=job, micro_batches=3,
-                                          state_every=5)
-
-    def make_step(step):
-        for j in opt.mine():
-            backward(model, step, j)
-        opt.step()
-
-    return usual_cost(opt.steps(STEPS), make_step)
-
-
-def test_elastic_optimizer_waits_twice_for_each_micro_batch_and_once(address, name):
-    waits, places = simulated.call(elastic, address, name)
-    assert waits <= 2 * 3 + 1, places
 
 
 def parallel(rank):
@@ -151,42 +106,6 @@ def in_streams(rank):
 
 def test_the_backend_is_right_with_the_streams_of_its_callers(address, name):
     assert simulated.with_backend(in_streams, [1, 1], address, name) == [[7]] * 2
-
-
-def two_streams(rank, address, job):
-    """Autograd makes each gradient in the stream of its forward pass. Both are in one bucket."""
-    a, b = model = nn.ParameterList([torch.ones(4), torch.ones(4)]).to(DEVICE)
-    usual, other = torch.accelerator.current_stream(), torch.Stream(DEVICE)
-    with gradfold.torch.DistributedOptimizer(sgd(model), model, address, job=job, rank=rank,
-                                             world_size=2) as opt:
-        other.wait_stream(usual)
-        with other:
-            first = a * (2 + rank)
-        usual.wait_stream(other)
-        (first + b * (4 + rank)).sum().backward()
-        opt.step()
-    return a.grad.tolist(), b.grad.tolist()
-
-
-def test_a_bucket_waits_for_the_streams_of_all_its_gradients(address, name):
-    assert simulated.together(two_streams, 2, address, name) == [([2.5] * 4, [4.5] * 4)] * 2
-
-
-def elastic_memory(address, job):
-    """Returns the memory before each backward pass, in units of the weights."""
-    model, found = nn.Linear(512, 512, bias=False).to(DEVICE), set()
-    opt = gradfold.torch.ElasticOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, address,
-                                          job=job, micro_batches=2)
-    for step in opt.steps(3):
-        for j in opt.mine():
-            found.add(round(torch.simgpu.so_far("memory") / model.weight.nbytes))
-            model(batch(step, j, DEVICE, 512)).sum().backward()
-        opt.step()
-    return found
-
-
-def test_elastic_optimizer_keeps_no_second_set_of_gradients(address, name):
-    assert simulated.call(elastic_memory, address, name) == {1}
 
 
 def hashes():

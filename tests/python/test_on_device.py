@@ -6,6 +6,7 @@ missing wait for a stream changes the bits.
 
 import contextlib
 import functools
+import os
 
 import pytest
 import simulated
@@ -20,8 +21,7 @@ from gradfold.torch._copies import Copy
 nn, optim, dist = torch.nn, torch.optim, torch.distributed
 OPTIMIZERS = "SGD Adam NAdam RAdam Adamax ASGD Adagrad Adadelta RMSprop Rprop Adafactor".split()
 WORDS = {"bf16": ("dtype", torch.bfloat16), "f64": ("dtype", torch.float64),
-         "accumulate": ("accumulate", 3), "fragments": ("fragments", 3),
-         **{name: ("wire", name) for name in ("int4", "int8", "f32")},
+         **{name: ("wire", name) for name in ("int4", "int8")},
          **{name: ("optimizer", name) for name in OPTIMIZERS}}
 # Mistakes that a row can make on purpose: the method that then does nothing
 MISTAKES = {"no_stream_waits": (Copy, "precede"), "no_host_waits": (Copy, "wait"),
@@ -29,8 +29,8 @@ MISTAKES = {"no_stream_waits": (Copy, "precede"), "no_host_waits": (Copy, "wait"
 
 
 def build(device, o):
-    # MPS has no float64. PyTorch's GradScaler needs it, and so does DiLoCo with FSDP2.
-    torch.simgpu.refuse_float64(o.get("dtype") != torch.float64 and not {"scaler", "fsdp2"} & {*o})
+    # MPS has no float64. PyTorch's GradScaler needs it.
+    torch.simgpu.refuse_float64(o.get("dtype") != torch.float64 and "scaler" not in o)
     torch.manual_seed(0)
     middle = [nn.Unflatten(1, (4, 7, 7)), nn.Conv2d(4, 4, 3, padding=1), nn.BatchNorm2d(4),
               nn.Flatten()]
@@ -75,72 +75,11 @@ def hash_of(model):
                   for value in model.state_dict().values())
 
 
-def distributed(rank, dies, device, address, job, o):
-    model, opt = build(device, o)
-    schedule = optim.lr_scheduler.StepLR(opt, 2, 0.9)
-    scaler = torch.amp.GradScaler(device, growth_interval=2, enabled="scaler" in o)
-    path = o["folder"] / device
-    if "checkpoint" in o and (found := gradfold.torch.load_checkpoint(path, model, opt)):
-        schedule.load_state_dict(found["schedule"])
-    passes = o.get("accumulate", 1)
-    opt = gradfold.torch.DistributedOptimizer(
-        opt, model, address, job=job, rank=rank, world_size=2, accumulate=passes,
-        stateful=[schedule, scaler], shared_memory="tcp" not in o, bucket_bytes=4096,
-        wire=o.get("wire"))
-    for step in opt.steps(o.get("steps", 8)):
-        if dies and step == 4:
-            die()
-        opt.zero_grad(set_to_none="keep" not in o)
-        opt.weight = 1 + rank * ("weights" in o)
-        with in_stream(device, o):
-            for i in range(passes):
-                loss = loss_of(model, step, 2 * i + rank, device, o)
-                overflows = "scaler" in o and (step, rank) == (2, 1)
-                scaler.scale(loss * 1e38 if overflows else loss).backward()
-        if "clip" in o:
-            scaler.unscale_(opt)
-            nn.utils.clip_grad_norm_(model.parameters(), 0.1, foreach=True)
-        scaler.step(opt)
-        scaler.update()
-        schedule.step()
-    if "checkpoint" in o:
-        gradfold.torch.save_checkpoint(path, model, opt, schedule=schedule.state_dict())
-    return hash_of(model)
-
-
-def elastic(rank, dies, device, address, job, o):
-    model, opt = build(device, o)
-    opt = gradfold.torch.ElasticOptimizer(opt, model, address, job=job, micro_batches=3, patience=1,
-                                          state_every=2, shared_memory="tcp" not in o)
-    for step in opt.steps(8):
-        if dies and step >= 3:
-            die()
-        with in_stream(device, o):
-            for j in opt.mine():
-                loss_of(model, step, j, device, o).backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 0.1, foreach=True)
-        opt.step()
-    if dies:  # the other process has made all steps alone
-        die()
-    return hash_of(model)
-
-
 def step_of(model, opt, step, rank, device, o):
     opt.zero_grad()
     with in_stream(device, o):
         loss_of(model, step, rank, device, o).backward()
     opt.step()
-
-
-def diloco(rank, dies, device, address, job, o):
-    model, opt = build(device, o)
-    with gradfold.torch.DiLoCo(opt, model, address, job=job, rounds=3, sync_every=3, min_workers=2,
-                               overlap="overlap" in o, wire=o.get("wire", "bf16"),
-                               fragments=o.get("fragments", 1),
-                               shared_memory="tcp" not in o) as outer:
-        while not outer.done:
-            step_of(model, opt, outer.steps, rank, device, o)
-    return hash_of(model)
 
 
 def parallel(device, o):
@@ -158,24 +97,6 @@ def parallel(device, o):
     return model, optim.AdamW(model.parameters(), 0.01, foreach=True)
 
 
-def group(rank, dies, device, address, job, o):
-    """Two processes of DDP or FSDP2 are one worker."""
-    dist.init_process_group(f"cpu:gloo,{DEVICE}:gloo", f"file://{o['folder']}/{job}", rank=rank,
-                            world_size=2)
-    model, opt = parallel(device, o)
-    if "wire" in o:
-        with gradfold.torch.DiLoCo(opt, model, address, job=job, rounds=2, sync_every=3, grace=0.2,
-                                   overlap=False, wire=o["wire"], fragments=2) as outer:
-            while not outer.done:
-                step_of(model, opt, outer.steps, rank, device, o)
-    else:
-        opt = gradfold.torch.DistributedOptimizer(opt, model, address, job=job, rank=0,
-                                                  world_size=1)
-        for step in opt.steps(6):
-            step_of(model, opt, step, rank, device, o)
-    return hash_of(model)
-
-
 def backend(device, o, rank):
     model, opt = parallel(device, o)
     for step in range(6):
@@ -185,38 +106,43 @@ def backend(device, o, rank):
     return hash_of(model)
 
 
-def hashes(row, device, address, name, folder):
-    """The hashes of the two trained models."""
+def resumed(device, address, job, o, last_step):
+    """One rank with steps(), which is killed in `last_step`."""
+    os.environ.update(GRADFOLD_START="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+    model, opt = build(device, o)
+    scheduler = optim.lr_scheduler.StepLR(opt, 2, 0.9)
+    scaler = torch.amp.GradScaler(device, growth_interval=2, enabled="scaler" in o)
+    for step in gradfold.torch.steps(8, model, opt, scheduler, scaler, every=3):
+        if step == last_step:
+            die()
+        opt.zero_grad()
+        with in_stream(device, o):
+            scaler.scale(loss_of(model, step, 0, device, o)).backward()
+        scaler.step(opt)
+        scaler.update()
+        scheduler.step()
+    return hash_of(model)
+
+
+def hashes(row, device, address, name):
+    """The hashes of the trained models."""
     kind, *words = row.split()
-    o = {**dict(WORDS.get(word, (word, True)) for word in words), "folder": folder}
-    body, job = globals()[kind], f"{name}-{device}"
-    if body is backend:
+    o = dict(WORDS.get(word, (word, True)) for word in words)
+    job = f"{name}-{device}"
+    if kind == "backend":
         return simulated.with_backend(functools.partial(backend, device, o),
                                       [2] if "local" in o else [1, 1], address, job,
                                       GRADFOLD_WIRE=o.get("wire", "exact"))
-    if "restart" in o:
-        return simulated.with_restart(body, device, address, job, o)
-    if "checkpoint" in o:
-        simulated.together(body, 2, False, device, address, f"{job}-before", {**o, "steps": 4})
-    return simulated.together(body, 2, False, device, address, job, o)
+    if device == DEVICE:
+        assert simulated.call(resumed, device, address, job, o, 4) is None
+    return [simulated.call(resumed, device, address, job, o, None)]
 
 
-SAMPLE = ["distributed buffers clip stream", "distributed tcp accumulate keep",
-          "elastic buffers stream", "backend buffers stream", "backend fsdp2"]
+SAMPLE = ["backend buffers stream", "backend fsdp2", "resumed buffers stream"]
 OTHERS = [
-    *(f"distributed {words}{more}" for more in ("", " tcp") for words in (
-        "plain", "bf16 clip", "scaler clip", "weights frozen", "restart", "checkpoint",
-        "buffers channels_last fused restart")),
-    *(f"distributed {words}" for words in (
-        "accumulate keep", "tcp clip stream", "int8", "f64", "scaler restart", "bf16 restart",
-        "default_device restart", "tensor_lr fused restart",
-        *(f"{name} restart" for name in OPTIMIZERS))),
-    *(f"elastic {words}" for words in (
-        "plain", "tcp bf16", "buffers channels_last restart", "default_device frozen")),
-    *(f"diloco {words}" for words in (
-        "f32", "int4 fragments stream", "int8 tcp frozen", "bf16 int4 fragments", "default_device",
-        "overlap int4 fragments")),
-    *(f"group {words}" for words in ("ddp buffers", "ddp int4", "fsdp2", "fsdp2 int4")),
+    *(f"resumed {words}" for words in (
+        "buffers channels_last fused", "scaler", "bf16 frozen", "f64", "default_device",
+        "tensor_lr fused", *OPTIMIZERS)),
     *(f"backend {words}" for words in (
         "plain", "local buffers channels_last", "view bf16 frozen", "hook", "default_device",
         "int8", "fsdp2 local stream"))]
@@ -224,21 +150,19 @@ OTHERS = [
 
 @pytest.mark.parametrize("row", [
     *SAMPLE, *(pytest.param(row, marks=pytest.mark.training) for row in OTHERS)])
-def test_the_device_gives_the_bits_of_the_cpu(row, address, name, tmp_path):
-    found = hashes(row, DEVICE, address, name, tmp_path)
-    if "overlap" not in row:  # with overlap, the result depends on the timing
-        found += hashes(row, "cpu", address, name, tmp_path)
+def test_the_device_gives_the_bits_of_the_cpu(row, address, name):
+    found = hashes(row, DEVICE, address, name)
+    found += hashes(row, "cpu", address, name)
     assert len(set(found)) == 1, found
 
 
 @pytest.mark.training
 @pytest.mark.parametrize("row", [
-    *(f"{kind} {mistake}" for kind in ("distributed", "distributed tcp", "elastic", "backend")
-      for mistake in ("no_stream_waits", "no_host_waits")), "backend fsdp2 no_caller_waits"])
-def test_a_missing_wait_is_noticed(row, address, name, tmp_path):
-    right = hashes(row, "cpu", address, name, tmp_path)
+    "backend no_stream_waits", "backend no_host_waits", "backend fsdp2 no_caller_waits"])
+def test_a_missing_wait_is_noticed(row, address, name):
+    right = hashes(row, "cpu", address, name)
     try:
-        assert hashes(row, DEVICE, address, name, tmp_path) == right
+        assert hashes(row, DEVICE, address, name) == right
     except AssertionError:  # other bits, or gradfold has refused NaN
         return
     pytest.fail("the training has ended with the right bits")

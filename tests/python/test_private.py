@@ -55,24 +55,6 @@ def test_the_insides_of_tensors_and_modules():
     assert _private.own_buffers(inner)["cache"] is inner.cache
     assert _private.unsaved_buffers(inner) == {"cache"}
     assert _private.version_of(inner.cache) < _private.version_of(inner.cache.add_(1))
-    inner.bias.register_post_accumulate_grad_hook(print)
-    assert [_private.hooks_after_gradient(one) for one in inner.parameters()] == [0, 1]
-    assert _private.leaves_of([1, {"a": (2, 3)}]) == [1, 2, 3]
-    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["0.bias"])
-    assert list(_private.ignored_by_ddp(model)) == ["0.bias"]
-
-
-def compile_and_backward(_):
-    model, order = torch.nn.Linear(1, 1), []
-    output = model(torch.ones(1))
-    output.register_hook(lambda _: _private.after_backward(lambda: order.append("end")))
-    model.bias.register_hook(lambda _: order.append("gradient"))
-    output.backward()
-    return order, _private.uncompiled(torch.compile(model, backend="eager")) is model
-
-
-def test_the_end_of_a_backward_pass_and_the_model_in_a_compiled_one():
-    assert ranks.run(compile_and_backward, [1], None, backend=None) == [(["gradient", "end"], True)]
 
 
 def test_an_event_of_the_profiler_has_its_title_and_shapes():

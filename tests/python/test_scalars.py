@@ -16,24 +16,11 @@ sys.path.insert(0, EXAMPLES)
 
 import curves  # noqa: E402
 
-torch = pytest.importorskip("torch")
-
-import gradfold.torch as gt  # noqa: E402
-
 
 def logged(running, name):
     """Returns the scalars of each worker in the closed rounds."""
     rounds = json.loads(running.http(f"/v1/jobs/{name}/rounds"))["rounds"]
     return [worker["scalars"] for round in rounds for worker in round["workers"]]
-
-
-def model_and_optimizer():
-    model = torch.nn.Linear(3, 2)
-    return model, torch.optim.SGD(model.parameters(), lr=0.1)
-
-
-def backward(model):
-    model(torch.ones(5, 3)).sum().backward()
 
 
 def test_a_push_takes_numbers_along(client, name, running):
@@ -43,40 +30,6 @@ def test_a_push_takes_numbers_along(client, name, running):
     assert logged(running, name) == [{"loss": 2, "a.b": 0.5}]
     with pytest.raises(gradfold.InvalidArgument, match="name of a scalar"):
         client.push(name, 1, 0, 0, scalars={"a b": 1})
-
-
-def test_distributed_optimizer(address, name, running):
-    model, inner = model_and_optimizer()
-    with gt.DistributedOptimizer(inner, model, address, rank=0, world_size=1, job=name) as opt:
-        for losses in ((1, 3), (7,), ()):
-            for loss in losses:
-                opt.log(loss=torch.tensor(float(loss)))
-            backward(model)
-            opt.step()
-    assert logged(running, name)[-3:] == [{"loss": 2}, {"loss": 7}, {}]
-
-
-def test_elastic_optimizer(address, name, running):
-    model, inner = model_and_optimizer()
-    with gt.ElasticOptimizer(inner, model, address, micro_batches=2, job=name) as opt:
-        for _ in opt.steps(1):
-            for j in opt.mine():
-                backward(model)
-                opt.log(loss=10 + j)
-            opt.step()
-    assert {numbers["loss"] for numbers in logged(running, name) if numbers} == {10, 11}
-
-
-def test_diloco(address, name, running):
-    model, inner = model_and_optimizer()
-    with gt.DiLoCo(inner, model, address, sync_every=4, fragments=2, overlap=False, grace=0.1,
-                   job=name) as outer:
-        for loss in range(8):
-            backward(model)
-            outer.log(loss=loss)
-            inner.step()
-    assert [numbers for numbers in logged(running, name) if numbers] == [
-        {"loss": 1.5, "weight": 4}, {"loss": 5.5, "weight": 4}]
 
 
 def log_curve(client, name):
@@ -114,14 +67,24 @@ def test_curves_are_copied(client, name, running, tmp_path, target):
     assert [event.value for event in events.Scalars("loss")] == [0.5, 10, 20.5]
 
 
-def test_too_many_numbers_are_refused_at_once(address, name):
-    model, inner = model_and_optimizer()
-    with gt.DistributedOptimizer(inner, model, address, rank=0, world_size=1, job=name) as opt:
-        opt.log(**{f"n{i}": i for i in range(7)})
-        for wrong in ({"train/loss": 1}, {"ä": 1}, {"n" * 32: 1}, {"": 1}):
-            with pytest.raises(ValueError, match="characters"):
-                opt.log(**wrong)
-        opt.log(n7=7)
-        for wrong in ({"n8": 1}, {"n9": 1, "n0": 1}):
-            with pytest.raises(ValueError, match="8 numbers"):
-                opt.log(**wrong)
+@pytest.fixture
+def scalars():
+    pytest.importorskip("torch")
+    from gradfold.torch._scalars import Scalars
+
+    return Scalars()
+
+
+def test_a_push_gets_the_mean_since_the_last_push(scalars):
+    scalars.add({"loss": 1})
+    scalars.add({"loss": 3})
+    assert [scalars.take(), scalars.take()] == [{"loss": 2}, {}]
+
+
+def test_wrong_names_and_too_many_numbers_are_refused_at_once(scalars):
+    for wrong_name in ("train/loss", "ä", "n" * 32, ""):
+        with pytest.raises(ValueError, match="characters"):
+            scalars.add({wrong_name: 1})
+    scalars.add({f"n{i}": i for i in range(8)})
+    with pytest.raises(ValueError, match="8 numbers"):
+        scalars.add({"n8": 1, "n0": 1})

@@ -1,10 +1,9 @@
-# Tests _checkpoint.py.
-"""The state that processes send to each other, and checkpoints."""
+# Tests _training.py.
+"""The format of checkpoints, and the states of optimizers in them."""
 
 import collections
 import json
 import math
-import os
 import sys
 import types
 
@@ -13,7 +12,6 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-import gradfold.torch  # noqa: E402
 from gradfold.torch._state import pack, unpack  # noqa: E402
 from gradfold.torch._training import describe_optimizer, load_optimizer  # noqa: E402
 
@@ -34,27 +32,27 @@ def test_an_array_without_dimensions_or_elements_keeps_its_shape():
     assert unpack(pack(np.arange(3)[::-1])).tolist() == [2, 1, 0]
 
 
-def test_a_window_of_old_values_keeps_its_length(tmp_path):
+def test_a_window_of_old_values_keeps_its_length():
     """Some optimizers keep their last gradients in a deque. PyTorch loads it without its limit."""
     assert unpack(pack(collections.deque([1, 2], 3))).maxlen == 3
-    path, (model, opt) = str(tmp_path / "checkpoint"), training()
-    opt.state[model.bias]["window"] = collections.deque([torch.ones(2)], 2)
-    gradfold.torch.save_checkpoint(path, model, opt)
     model, opt = training()
-    gradfold.torch.load_checkpoint(path, model, opt)
+    opt.state[model.bias]["window"] = collections.deque([torch.ones(2)], 2)
+    saved = pack(describe_optimizer(model, opt))
+    model, opt = training()
+    load_optimizer(model, opt, unpack(saved))
     window = opt.state[model.bias]["window"]
     assert window.maxlen == 2 and [item.tolist() for item in window] == [[1, 1]]
 
 
 @pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")
-def test_lists_and_texts_in_the_state_of_an_optimizer_are_loaded_as_they_were(tmp_path):
+def test_lists_and_texts_in_the_state_of_an_optimizer_are_loaded_as_they_were():
     """SOAP and Shampoo keep lists of matrices, with more bits than the weights have."""
-    path, (model, opt) = str(tmp_path / "checkpoint"), training()
+    model, opt = training()
     third = torch.tensor([1 / 3], dtype=torch.float64)
     opt.state[model.bias].update(matrices=[third, []], side="left")
-    gradfold.torch.save_checkpoint(path, model, opt)
+    saved = pack(describe_optimizer(model, opt))
     model, opt = training()
-    gradfold.torch.load_checkpoint(path, model, opt)
+    load_optimizer(model, opt, unpack(saved))
     [matrix, empty], side = (opt.state[model.bias][key] for key in ("matrices", "side"))
     assert (matrix.item(), empty, side) == (1 / 3, [], "left")
 
@@ -62,16 +60,6 @@ def test_lists_and_texts_in_the_state_of_an_optimizer_are_loaded_as_they_were(tm
 def test_a_state_cannot_contain_code():
     with pytest.raises(TypeError, match="cannot save or send a .*function"):
         pack({"lambda": print})
-
-
-class Attack:
-    """Creates a folder when it is unpickled."""
-
-    def __init__(self, path):
-        self.path = path
-
-    def __reduce__(self):
-        return os.mkdir, (self.path,)
 
 
 def training():
@@ -118,27 +106,8 @@ def test_a_fused_optimizer_gets_no_state_of_another_shape(fused_by, key):
     assert opt.state[model.bias][key].tolist() == [1, 1]
 
 
-def test_a_checkpoint_file_never_runs_code(tmp_path):
-    path, made = str(tmp_path / "checkpoint"), str(tmp_path / "made")
-    model, opt = training()
-    torch.save({"model": model.state_dict(), "optimizer": opt.state_dict(),
-                "more": Attack(made)}, path)
-    with pytest.raises(ValueError, match="cannot load '.*': .* save_checkpoint"):
-        gradfold.torch.load_checkpoint(path, model, opt)
-    assert not os.path.exists(made)
-
-
-def test_a_damaged_checkpoint_changes_nothing(tmp_path):
-    path = tmp_path / "checkpoint"
-    gradfold.torch.save_checkpoint(str(path), *training(), step=7)
-    whole, (model, opt) = path.read_bytes(), training()
-    before = bytes(pack([model.state_dict(), opt.state_dict()]))
-    for end in range(0, len(whole), 5):
-        path.write_bytes(whole[:end])
+def test_a_truncated_state_is_refused():
+    data = pack(describe_optimizer(*training()))
+    for end in range(0, len(data), 5):
         with pytest.raises(ValueError, match="cannot load"):
-            gradfold.torch.load_checkpoint(str(path), model, opt)
-    assert bytes(pack([model.state_dict(), opt.state_dict()])) == before
-    path.write_bytes(whole)
-    assert gradfold.torch.load_checkpoint(str(path), model, opt) == \
-        {"round": 0, "step": 7}
-    assert bytes(pack([model.state_dict(), opt.state_dict()])) != before
+            unpack(data[:end])

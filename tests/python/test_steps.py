@@ -1,4 +1,4 @@
-# Tests _steps.py, _keeper.py, _saved.py, _objects.py, _variables.py, _generators.py, _replicas.py.
+# Tests _steps.py, _keeper.py, _saved.py, _reservation.py, _variables.py, _replicas.py.
 """gradfold.torch.steps(). The oracle is the same program with range(), without a failure."""
 
 import contextlib
@@ -26,7 +26,6 @@ from gradfold.torch._ranks import Ranks  # noqa: E402
 from gradfold.torch._saved import Saved  # noqa: E402
 from gradfold.torch._state import pieces  # noqa: E402
 
-launched = pytest.mark.skipif(torch.__version__ < "2", reason="needs the PyTorch of `gradfold run`")
 dist, nn = torch.distributed, torch.nn
 
 
@@ -121,7 +120,6 @@ def everything(again, kind, dies=None):
     return weights_of(model), scale.item(), sums, torch.rand(1).item(), last.training
 
 
-@launched
 @pytest.mark.parametrize("kind", ["ddp", "zero", "fsdp2"])
 def test_a_new_start_ends_with_the_bits_of_a_plain_range(address, name, kind):
     right = start(address, None, 2, everything, kind=kind)
@@ -163,7 +161,6 @@ def simple(again, dies=None, total=6, width=3, frozen=3, rate=0.1, seed=0, base=
     return weights_of(model)
 
 
-@launched
 @pytest.mark.parametrize("size", [1, 3])
 def test_ddp_goes_on_with_another_number_of_ranks(address, name, size):
     start(address, name, 2, simple, stops=5)
@@ -173,7 +170,6 @@ def test_ddp_goes_on_with_another_number_of_ranks(address, name, size):
                                atol=1e-6)
 
 
-@launched
 def test_the_state_of_another_training_is_refused(address, name):
     start(address, name, 1, simple, stops=3)
     for other, said in [
@@ -192,7 +188,6 @@ def from_file(again, path):
     simple(again)
 
 
-@launched
 def test_a_changed_program_gets_a_warning(address, name, tmp_path):
     for text, is_changed in ("dropout = 0.2", False), ("dropout = 0.2", False), ("p = 0.5", True):
         (tmp_path / "train.py").write_text(text)
@@ -206,21 +201,18 @@ def with_scheduler(again, how):
     list(steps(1, opt, Loader(join()), {}, scheduler if how == "passed" else None))
 
 
-@launched
 @pytest.mark.parametrize("how", ["absent", "passed", "forgotten"])
 def test_only_a_forgotten_scheduler_gets_a_warning(address, name, how):
     said = start(address, name, 1, with_scheduler, how=how).said
     assert ("the optimizer has a scheduler" in said) == (how == "forgotten")
 
 
-@launched
 def test_an_optimizer_that_begins_with_a_state_hides_no_other_training(address, name):
     start(address, name, 1, simple, stops=3, adagrad=True)
     with pytest.raises(Failure, match="other options"):
         start(address, name, 1, simple, rate=0.2, adagrad=True)
 
 
-@launched
 def test_another_number_of_ranks_may_change_only_what_depends_on_it(address, client, name):
     start(address, name, 2, simple, stops=5, seed=14)
     for other, said in ({"seed": 1}, "the seed 14"), ({"momentum": 0.9}, "other options"):
@@ -273,7 +265,6 @@ def with_replaced_buffers(again, dies=None):
     return [one.tolist() for one in (*model.buffers(), model.weight)]
 
 
-@launched
 @pytest.mark.parametrize("program", [with_variables, with_replaced_buffers])
 def test_variables_with_two_names_and_non_persistent_buffers_continue(address, name, program):
     found = start(address, name, 1, program, dies=5)
@@ -288,7 +279,6 @@ def resized(again):
     return [len(one.resize_(100)) for one in (summed, sent, stored)]
 
 
-@launched
 def test_tensors_can_be_resized_after_collectives_and_states(address, name):
     assert start(address, name, 2, resized).results == [[100] * 3] * 2
 
@@ -308,7 +298,6 @@ def overtaken(again):
     return [bool(one) for one in complaints], opened().read(0)[1]
 
 
-@launched
 def test_an_old_start_cannot_replace_the_state_of_a_new_one(address, name):
     [(failed, step)] = start(address, name, 1, overtaken).results
     assert failed == [False, True, False, True] and step == 3
@@ -325,12 +314,10 @@ def without_seed(again):
     return weights_of(model)
 
 
-@launched
 def test_a_model_that_is_built_without_a_seed_continues(address, name):
     assert_same(*(start(address, name, 1, without_seed) for _ in range(2)))
 
 
-@launched
 def test_one_state_stays_with_shared_weights_once_and_no_frozen_ones(address, client, name):
     start(address, name, 3, simple, width=20_000, frozen=1_000_000, rate=1e-5)
     stored = sum(8 * np.prod(node.shape) for part in client.parts(name) if part.startswith("saved")
@@ -340,7 +327,6 @@ def test_one_state_stays_with_shared_weights_once_and_no_frozen_ones(address, cl
     assert client.read(name, "state/step")[1]["state/step"][1] == b"6"
 
 
-@launched
 def test_replicas_are_compared(address, name):
     found = start(address, name, 2, simple, drift=2e-7)
     assert found.said.count("1.weight differs between ranks by rounding") == 1
@@ -349,7 +335,6 @@ def test_replicas_are_compared(address, name):
         start(address, f"{name}-more", 2, simple, drift=1e-3)
 
 
-@launched
 def test_logged_numbers_reach_the_page(running, address, name):
     start(address, name, 2, simple)
     rounds = json.loads(running.http(f"/v1/jobs/{name}/rounds"))["rounds"]
@@ -357,13 +342,11 @@ def test_logged_numbers_reach_the_page(running, address, name):
     assert {"step": 5, "rank": 0} in found and {"step": 5, "rank": 1} in found
 
 
-@launched
 def test_equal_data_gets_one_warning(address, name):
     said = start(address, name, 2, simple, same_data=True).said
     assert said.count("the ranks 0, 1 had the same data") == 1
 
 
-@launched
 def test_a_state_that_cannot_be_stored_ends_no_training(address, name):
     with server.Server("--memory", "16MiB", preexec=die_with_the_tests) as small:
         for where, more, why in [
@@ -398,7 +381,6 @@ def changing(again, dies=None):
     return weights_of(model)
 
 
-@launched
 def test_a_new_start_gets_attributes_and_repeats_a_pruning(address, name):
     found = start(address, name, 1, changing, dies=7)
     assert_same(found, start(address, None, 1, changing))
@@ -417,7 +399,6 @@ def crowded(again):
         return client.ping().memory_left
 
 
-@launched
 def test_another_job_cannot_take_the_memory_of_the_next_state(name):
     with server.Server("--memory", "128MiB", preexec=die_with_the_tests) as small:
         found = start("{}:{}".format(*small.address), name, 1, crowded)
@@ -443,7 +424,6 @@ def several_loops(again, dies=None):
     return found
 
 
-@launched
 def test_the_program_between_loops_sees_what_it_saw_the_first_time(address, name):
     found = start(address, name, 1, several_loops, dies=(1, 0, 3))
     assert_same(found, start(address, None, 1, several_loops))
@@ -466,7 +446,6 @@ def uneven(again, dies=None):
     return weights_of(model)
 
 
-@launched
 def test_ranks_may_have_different_numbers_of_steps(address, name):
     found = start(address, name, 2, uneven, dies=6)
     assert_same(found, start(address, None, 2, uneven))
@@ -481,7 +460,6 @@ def misused(again, how):
         steps(2)
 
 
-@launched
 @pytest.mark.parametrize("how, said", [("nested", "inside of another one"),
                                        ("loader", r"call iter\(loader\) after steps")])
 def test_what_a_new_start_would_get_wrong_is_refused(address, name, how, said):

@@ -110,22 +110,6 @@ def check(array: Any, what: str, writeable: bool = False) -> Array:
 #
 # The arguments borrow the memory of the arrays. `id_of` returns the id of a node from its key.
 
-class Repeated(Dict[Key, Array]):
-    """Arrays for many pushes, or for many pulls. They are described for the library only once, so
-    the dictionary must not change."""
-
-    entries: Any = None
-
-
-def _entries(arrays: Any, describe: Callable[[], Any]) -> Any:
-    """Returns describe(). The library writes to the entries of a pull, so each call gets a copy."""
-    if not isinstance(arrays, Repeated):
-        return describe()
-    if arrays.entries is None:
-        arrays.entries = describe()
-    return type(arrays.entries).from_buffer_copy(arrays.entries)
-
-
 def _part_of(place: Place) -> Any:
     """A simple job has one part, which needs no gf_part. The server reads such pushes faster."""
     part = place[1]
@@ -142,16 +126,16 @@ def push_arguments(place: Place, id_of: Callable[[Key], int], round: Optional[in
         *(gf_scalar(name.encode(), float(value)) for name, value in scalars.items()))
     pairs = list(tensors.items() if isinstance(tensors, Mapping) else tensors)
     array_of: Any = gf_tensor * len(pairs)
-    entries = _entries(tensors, lambda: array_of(*(
+    entries = array_of(*(
         (id_of(key), CODES[dtype_name(check(array, f"push: node {key!r}").dtype)],
-         shape_array(array.shape), array.ndim, array.ctypes.data) for key, array in pairs)))
+         shape_array(array.shape), array.ndim, array.ctypes.data) for key, array in pairs))
     return gf_push_args(
         size=ctypes.sizeof(gf_push_args), job=place[0], part=_part_of(place),
         round=OPEN_ROUND if round is None else unsigned("round", round, 64),
         worker=unsigned("worker", worker, 32), sequence=unsigned("sequence", sequence, 64),
         final=final, checksum=checksum, tensors=entries, n_tensors=len(pairs),
         timeout_ms=milliseconds(timeout), scalars=numbers, n_scalars=len(numbers), weight=weight,
-        keep=(tensors, pairs))
+        keep=pairs)
 
 
 def pull_arguments(place: Place, id_of: Callable[[Key], int], round: Optional[int],
@@ -161,9 +145,9 @@ def pull_arguments(place: Place, id_of: Callable[[Key], int], round: Optional[in
     if not arrays:
         raise ValueError("pull: no node is given")
     array_of: Any = gf_gradient * len(arrays)
-    entries = _entries(arrays, lambda: array_of(*(
+    entries = array_of(*(
         (id_of(key), CODES[dtype_name(array.dtype)], None if view else array.ctypes.data,
-         array.nbytes) for key, array in arrays.items())))
+         array.nbytes) for key, array in arrays.items()))
     return gf_pull_args(
         size=ctypes.sizeof(gf_pull_args), job=place[0], part=_part_of(place),
         round=NEWEST_ROUND if round is None else unsigned("round", round, 64),

@@ -1,4 +1,4 @@
-"""The one way in which buckets of gradients travel, for DistributedOptimizer and for the backend.
+"""How buckets of gradients travel between the backend and the servers.
 
 A bucket is a set of arrays, one for each of some nodes. `Memory` lends the memory in which its
 arrays lie. `Rounds` pushes buckets and pulls their sums:
@@ -23,7 +23,7 @@ import math
 import sys
 import time
 from typing import Any, Callable, Deque, Dict, Iterable, List, Mapping, NamedTuple, Optional
-from typing import Sequence, Set, Tuple
+from typing import Sequence, Tuple
 
 from numpy.typing import NDArray
 
@@ -104,15 +104,6 @@ class Memory:
         self._buffers.append(self._client.buffer(words, "i32"))
         return self._buffers[-1]
 
-    @property
-    def is_stale(self) -> bool:
-        """True if the server cannot read the newest buffer where it lies."""
-        return not self._buffers or self._client.is_stale(self._buffers[-1])
-
-    def abandon(self) -> None:
-        """No earlier buffer is used again."""
-        self._buffers.clear()
-
 
 class Piece(NamedTuple):
     """The array that is pushed to a node, and the array for its sum. Either may be None."""
@@ -177,9 +168,6 @@ class Rounds:
         self._last_sum = self._asked = -math.inf
         self._quiet_since = 0.0  # the last sum, or the first push after a pause
         self._failure: Optional[errors.Error] = None
-        self._restarted: List[int] = []  # the servers that _ask() has found
-        self.has_window = True  # False is faster if workers push to different nodes
-        self.is_finished = False  # finish() was called in this round
         self.round = 0
 
     def begin(self, part_of: Callable[[int], Part], timeout: Optional[float] = None) -> None:
@@ -227,14 +215,14 @@ class Rounds:
 
         def last() -> None:
             for share in self.shares:
-                is_whole = len(self.shares) == 1  # then Repeated stays as it is
+                is_whole = len(self.shares) == 1
                 mine = into if is_whole else share.own(into)
                 end = share.nodes[share.end]
                 self._outside.append(self._start(
                     share, push if is_whole else share.own(push),
                     mine or {share.end: empty(end.shape, end.dtype)}, final=True, **options))
 
-        self._last, self.is_finished, self._asked = last, True, time.monotonic()
+        self._last, self._asked = last, time.monotonic()
         self.advance()
 
     def advance(self) -> None:
@@ -256,7 +244,7 @@ class Rounds:
 
     @property
     def _limit(self) -> int:
-        return self._window.bytes << self._stalls if self.has_window else sys.maxsize
+        return self._window.bytes << self._stalls
 
     def _send_stripe(self) -> int:
         """Returns the pushed bytes."""
@@ -290,15 +278,6 @@ class Rounds:
             operation = share.client.push_async(*head, push, timeout=math.inf, **options)
         self._sent.append((share, operation))
         return operation
-
-    @property
-    def started(self) -> bool:
-        """True if anything of this round was sent."""
-        return bool(self._sent)
-
-    @property
-    def is_under_way(self) -> bool:
-        return not all(operation.done for _, operation in self._sent)
 
     @property
     def is_moving(self) -> bool:
@@ -346,9 +325,9 @@ class Rounds:
             for share in self.shares:
                 with contextlib.suppress(errors.Error):
                     server = share.client.ping(_ASK_SECONDS, share.part.part)
-                    self._restarted += [share.number] * (server.started_us != share.started_us)
-            if self._restarted:
-                self._failure = errors.NotFound("a server was restarted, and has lost the round")
+                    if server.started_us != share.started_us:
+                        self._failure = errors.NotFound(
+                            "a server was restarted, and has lost the round")
             self._asked = time.monotonic()
 
     # -- Results ----------------------------------------------------------------------------------
@@ -359,23 +338,6 @@ class Rounds:
             raise self._failure.with_traceback(None)
         results = [(share, operation.wait()) for share, operation in self._sent]
         return self._joined([(share, both[1]) for share, both in results if type(both) is tuple])
-
-    def lost_by(self) -> Set[int]:
-        """The numbers of the servers that no longer have this round."""
-        numbers = set(self._restarted)
-        for share, operation in self._sent:
-            with contextlib.suppress(errors.Error, TimeoutError):
-                try:
-                    operation.wait(0)
-                except (errors.NotFound, errors.FutureRound):
-                    numbers.add(share.number)
-        return numbers
-
-    def pull(self, nodes: Iterable[int]) -> PullResult:
-        """Pulls further sums of the round, from the first server."""
-        share = self.shares[0]
-        return self._joined([(share, share.client.pull(share.part, self.round,
-                                                       [share.ids[node] for node in nodes]))])
 
     def _joined(self, pulls: List[Tuple[_Share, Any]]) -> PullResult:
         if len(pulls) == len(self.shares) == 1:
@@ -397,13 +359,13 @@ class Rounds:
         """Forgets the buckets of this round. The servers may have accepted them."""
         for _, operation in self._sent:
             operation.cancel()
-        self._sent, self._unpushed, self._restarted = [], {}, []
+        self._sent, self._unpushed = [], {}
         self._waiting.clear()
         self._in_window.clear()
         self._outside.clear()
         self._last = self._failure = None
         self._last_sum = -math.inf
-        self.is_finished, self._stalls = False, 0
+        self._stalls = 0
         self._window.pause()
 
     def next(self) -> None:

@@ -570,18 +570,14 @@ class Client:
         """arguments: of push_arguments(), from the round on"""
         place = _place(job)
         push = push_arguments(place, self._id_of(job), *arguments)
-        tensors, pairs = push.keep
-        if not isinstance(tensors, _arrays.Repeated):
-            self._note_dtypes(place[0], (array.dtype for _, array in pairs))
+        self._note_dtypes(place[0], (array.dtype for _, array in push.keep))
         return push
 
     def _pull(self, job: AnyJob, round: Optional[int], into: Into, wait: bool, view: bool,
               timeout: Optional[float]) -> Any:
         """The arguments of a pull into the given arrays or into new ones. A view needs neither."""
         arrays: Dict[Key, Any]
-        if isinstance(into, _arrays.Repeated):
-            arrays = into
-        elif isinstance(into, Mapping) and not view:
+        if isinstance(into, Mapping) and not view:
             arrays = {key: _arrays.check(array, f"pull: node {key!r}", writeable=True)
                       for key, array in into.items()}
         else:

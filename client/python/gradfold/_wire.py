@@ -10,7 +10,7 @@ could be far larger than their gradients. So all rests are dropped after a spike
 """
 
 import os
-from typing import Any, Iterable, List, Optional, Sequence
+from typing import Any, Iterable, List, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,9 +24,9 @@ _SPIKE = 16  # times the usual magnitude. The rests of a smaller one are no larg
 _FADING = 0.9  # of the usual magnitude, in each step
 
 
-def chosen_wire(wire: Optional[str] = None) -> str:
-    """Returns the wire, by default that of $GRADFOLD_WIRE. Raises ValueError for unknown ones."""
-    wire = wire or os.environ.get("GRADFOLD_WIRE") or "exact"
+def chosen_wire() -> str:
+    """Returns the wire of $GRADFOLD_WIRE. Raises ValueError for unknown ones."""
+    wire = os.environ.get("GRADFOLD_WIRE") or "exact"
     if wire != "exact" and wire not in DTYPES:
         raise ValueError(f"cannot use the wire {wire!r}: choose exact, {', '.join(DTYPES)}")
     return wire
@@ -92,9 +92,6 @@ class Rounded:
         values, result = self._address(mean), self.result.ctypes.data
         for first, n, word in self._pieces:
             lib.gf_dequantize(CODES[self._dtype], result + 4 * word, n, values + 4 * first)
-
-    def drop_rests(self) -> None:
-        self._rest.fill(0)
 
     def _address(self, array: NDArray[np.float32]) -> int:
         assert array.dtype == np.float32 and array.size == self._rest.size

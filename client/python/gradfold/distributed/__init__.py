@@ -16,8 +16,7 @@ def check_pytorch() -> None:
     if version < OLDEST_PYTORCH:
         raise RuntimeError(
             f"cannot use gradfold as a backend of PyTorch {torch.__version__}: it needs "
-            f"{'.'.join(map(str, OLDEST_PYTORCH))} or newer. Upgrade PyTorch, or use "
-            "gradfold.torch.DistributedOptimizer")
+            f"{'.'.join(map(str, OLDEST_PYTORCH))} or newer. Upgrade PyTorch")
 
 
 def register(name: str = "gradfold") -> None:

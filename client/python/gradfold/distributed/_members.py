@@ -117,7 +117,7 @@ def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> 
         if len(set(hosts)) > 1:
             raise ValueError("cannot determine the server: this program runs on several machines. "
                              "Set GRADFOLD_SERVER to the same address on all of them")
-        server = choose_server(None, job, 1)
+        server = choose_server(job)
     client = client_of(server or os.environ.get("GRADFOLD_SERVER"))
     if is_default:
         for one in {Server(client), *summing_servers(client)}:

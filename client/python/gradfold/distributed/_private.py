@@ -1,7 +1,4 @@
-"""All uses of names that PyTorch does not promise to keep. test_private.py checks each.
-
-The optimizers use this file, too. So it can be imported with PyTorch 1.13.
-"""
+"""All uses of names that PyTorch does not promise to keep. test_private.py checks each."""
 
 import contextlib
 import functools
@@ -10,12 +7,11 @@ import inspect
 import operator
 import threading
 import weakref
-from typing import Any, Callable, Dict, List, Sequence, TypeVar, cast
+from typing import Any, Callable, Dict, Sequence, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 from torch._C import _autograd, _distributed_c10d
-from torch.utils._pytree import tree_flatten
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -29,51 +25,16 @@ own_modules = operator.attrgetter("_modules")
 unsaved_buffers = operator.attrgetter("_non_persistent_buffers_set")  # their names
 
 
-def uncompiled(model: torch.nn.Module) -> Any:
-    return getattr(model, "_orig_mod", model)
-
-
-def ignored_by_ddp(model: torch.nn.Module) -> Any:
-    """The names of the parameters and buffers that each rank has for itself."""
-    return getattr(model, "_ddp_params_and_buffers_to_ignore", ())
-
-
-def leaves_of(nested: Any) -> List[Any]:
-    """What lists, tuples and dictionaries contain, at any depth."""
-    return tree_flatten(nested)[0]
-
-
-def hooks_after_gradient(parameter: torch.Tensor) -> int:
-    """The number of hooks from register_post_accumulate_grad_hook()."""
-    return len(getattr(parameter, "_post_accumulate_grad_hooks", None) or ())
-
-
 def not_compiled(function: Function) -> Function:
-    """Keeps torch.compile() out of a function or a generator, and out of all that it calls. Unlike
+    """Keeps torch.compile() out of a function, and out of all that it calls. Unlike
     torch.compiler.disable(), this imports the compiler only at the first call."""
-    disable: Any = getattr(torch, "_disable_dynamo", lambda function: function)
-    if not inspect.isgeneratorfunction(function):
-        return cast(Function, disable(function))
-    advance, end = disable(lambda *arguments: next(*arguments)), object()
-
-    @functools.wraps(function)
-    def generate(*arguments: Any, **keywords: Any) -> Any:
-        with contextlib.closing(function(*arguments, **keywords)) as items:
-            while (item := advance(items, end)) is not end:
-                yield item
-
-    return cast(Function, disable(generate))
-
-
-def after_backward(callback: Callable[[], None]) -> None:
-    """Calls the function at the end of the running backward pass."""
-    torch.autograd.Variable._execution_engine.queue_callback(callback)
+    return cast(Function, torch._disable_dynamo(function))
 
 
 # -- The backend and the launcher -----------------------------------------------------------------
 
-_Work: Any = getattr(_distributed_c10d, "Work", object)
-_Backend: Any = getattr(_distributed_c10d, "Backend", object)
+_Work: Any = _distributed_c10d.Work
+_Backend: Any = _distributed_c10d.Backend
 _replaced: Dict[str, Any] = {}  # PyTorch's own backends, by their names
 _asked = threading.local()  # .work: refers to the last Work whose future this thread has asked for
 

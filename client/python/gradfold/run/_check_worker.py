@@ -16,12 +16,10 @@ import time
 from pathlib import Path
 from typing import Any, Dict, List, Tuple
 
-import torch as _torch
+import torch
+import torch.distributed as dist
 
 import gradfold.torch
-
-torch: Any = _torch  # the types of PyTorch 1.13 lack accelerators
-dist = torch.distributed
 
 _LAYERS, _WIDTH, _BATCH = 8, 1024, 16  # the gradients fill more than one bucket of DDP
 _STEPS, _STORED_STEP = 8, 4

@@ -1,8 +1,5 @@
 """The Store of torch.distributed, on keys of the server. So it needs no open port."""
 
-# The types are checked against Debian's PyTorch, which is too old for this file.
-# mypy: disable-error-code="attr-defined, misc, name-defined, no-any-return"
-
 import itertools
 import math
 import os

@@ -10,9 +10,6 @@
    way from such a wait to step 1. So the Store raises an exception, and torchrun is called again.
 """
 
-# The types are checked against Debian's PyTorch, which is too old for this file.
-# mypy: disable-error-code="attr-defined, call-arg, name-defined, no-any-return"
-
 import logging
 import os
 import signal

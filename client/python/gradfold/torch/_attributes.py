@@ -18,7 +18,7 @@ import inspect
 import itertools
 import marshal
 import math
-from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Set, Tuple
+from typing import Any, Dict, List, Mapping, NamedTuple, Optional, Set, Tuple
 
 import numpy as np
 import torch
@@ -182,10 +182,10 @@ class Attributes:
     """The attributes of all modules of a model. Numbers, texts and unknown objects stand for
     themselves, and lists, arrays and so on for their bits, because they can change in place.
 
-    private: False to leave out names that begin with "_" """
+    Names that begin with "_" are left out: libraries keep facts of their process there."""
 
-    def __init__(self, module: torch.nn.Module, private: bool = True):
-        self._module, self._private = module, private
+    def __init__(self, module: torch.nn.Module):
+        self._module = module
         self._objects: List[Any] = []
         self._replaced: Set[Tuple[str, str]] = set()  # keys and modules that have had a new object
         self._places: List[Place] = []
@@ -219,7 +219,7 @@ class Attributes:
         """Notes a value that is new, or whose content has changed."""
         value = self._values[i] = self._objects[i]
         self._room += self._sizes.pop(i, 0)
-        if _is_plain(value) or "_buffers" not in self._places[i][0]:  # see _buffers.py for buffers
+        if _is_plain(value) or "_buffers" not in self._places[i][0]:  # buffers: see _variables.py
             return
         size = _size(value)
         if size <= self._room:
@@ -233,7 +233,7 @@ class Attributes:
             self._large[i] = None if is_new else self._large.get(i, _sample(value))
 
     def now(self) -> Values:
-        """The present values, for tell_changes()."""
+        """The present values."""
         if sum(map(len, self._vars)) != self._count:
             self.find()
         before, self._objects = self._objects, [place.get(key) for place, key, _ in self._places]
@@ -248,10 +248,10 @@ class Attributes:
             self._look(i)
         return self._places, list(self._values)
 
-    def keep(self) -> Callable[[], Dict[str, Any]]:
-        """Returns a function that tells what the program has changed until now, for load(). Only
-        this function waits for the device. Lists, arrays and so on are bytes in its result. If the
-        program has replaced the first object, its bytes come with a number for the new object."""
+    def state(self) -> Dict[str, Any]:
+        """Returns what the program has changed until now, for load(). Lists, arrays and so on are
+        bytes. If the program has replaced the first object, its bytes come with a number for the
+        new object."""
         places, values = self.now()
         found = [(i, now, first) for i, (now, first) in enumerate(zip(values, self._first))
                  if now is not first and (type(now) is _Copy or _differ(now, first))]
@@ -262,16 +262,16 @@ class Attributes:
                         first, numbers.setdefault(id(self._objects[i]), i)
                         if places[i][1:] in self._replaced else None)
                 for i, now, first in found if _is_known(now)]
-        return functools.partial(self._describe, kept, unknown)
+        return self._describe(kept, unknown)
 
     def _describe(self, kept: List[_Change], unknown: Set[str]) -> Dict[str, Any]:
         """unknown: the modules in which the program has replaced an object that is not sent"""
         kept = [one for one in kept if type(one.now) is not _Copy or _differ(one.now, one.first)]
-        hidden = [one for one in kept if one.key.startswith("_") and not self._private]
+        hidden = [one for one in kept if one.key.startswith("_")]
         unknown = unknown | {one.part for one in hidden if not _is_plain(one.now)}
         values = {}
         for key, part, now, _, number in kept:
-            if key.startswith("_") and not self._private:
+            if key.startswith("_"):
                 continue
             if type(now) is _Copy:
                 now = np.frombuffer(now.bits, np.uint8).copy()
@@ -291,7 +291,7 @@ class Attributes:
                      "process. If results depend on it, make it a buffer")
 
     def load(self, found: Mapping[str, Any]) -> None:
-        """Takes over what keep() has found in another process. An object that the program has
+        """Takes over what state() has found in another process. An object that the program has
         replaced there is not filled here: it may be a constant, or belong to other modules, too."""
         parts = dict(self._module.named_modules())
         device = device_of(self._module)

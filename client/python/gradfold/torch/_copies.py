@@ -7,7 +7,7 @@ A device works through a queue, its stream, long after the program has started t
 3. upload() copies in the caller's stream, so that later work of this stream sees the values.
 
 download() and upload() take any memory of the host, and pass the values through pinned memory.
-Copies are complete at once on the CPU, on devices without streams, and with an old PyTorch.
+Copies are complete at once on the CPU, and on devices without streams.
 """
 
 import contextlib
@@ -19,17 +19,15 @@ import torch
 Pairs = Iterable[Tuple[torch.Tensor, torch.Tensor]]  # each has a target and its source
 
 _BATCH = 32 << 20  # bytes for which download() waits once
-_torch: Any = torch  # the types of PyTorch 1.13 lack streams
 _streams: Dict[torch.device, Any] = {}  # the side stream of each device
 
 
 @functools.cache
 def has_streams(device: torch.device) -> bool:
     """True if copies of this device can be in progress."""
-    if device.type in ("cpu", "mps") or not hasattr(getattr(torch, "accelerator", None),
-                                                    "device_index"):
+    if device.type in ("cpu", "mps"):
         return False
-    accelerator = _torch.accelerator.current_accelerator()
+    accelerator = torch.accelerator.current_accelerator()
     return accelerator is not None and accelerator.type == device.type
 
 
@@ -60,12 +58,12 @@ class Copy:
     def precede(self) -> None:
         """Lets later work of the caller's stream begin after this work. Does not block."""
         for device, event in self._events:
-            _torch.accelerator.current_stream(device).wait_event(event)
+            torch.accelerator.current_stream(device).wait_event(event)
 
 
 def streams_of(devices: Iterable[torch.device]) -> List[Any]:
     """The caller's streams on these devices."""
-    return [_torch.accelerator.current_stream(device) for device in set(devices)
+    return [torch.accelerator.current_stream(device) for device in set(devices)
             if has_streams(device)]
 
 
@@ -154,12 +152,12 @@ def aside(devices: Iterable[torch.device]) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for device in devices:
             # Otherwise the end of the block would start CUDA on the first GPU, in a new thread.
-            stack.enter_context(_torch.accelerator.device_index(device.index))
+            stack.enter_context(torch.accelerator.device_index(device.index))
             stream = _side_stream(device)  # two threads cannot enter one object
-            stack.enter_context(_torch.Stream(stream.stream_id, stream.device_index,
-                                              stream.device_type))
+            stack.enter_context(torch.Stream(stream.stream_id, stream.device_index,
+                                             stream.device_type))
         yield
 
 
 def _side_stream(device: torch.device) -> Any:
-    return _streams.get(device) or _streams.setdefault(device, _torch.Stream(device))
+    return _streams.get(device) or _streams.setdefault(device, torch.Stream(device))

@@ -65,11 +65,7 @@ def load_state(thing: Any, state: Any, device: torch.device) -> None:
     """Calls load_state_dict() of an object, which may keep the tensors that it gets.
 
     device: as for placed()"""
-    if isinstance(thing, torch.nn.Module):  # which copies its weights, so they need not move
-        own, state = thing.state_dict(), state.copy()
-        state.update({key: placed(value, own.get(key), device) for key, value in state.items()
-                      if is_extra(key)})
-    elif device.type != "cpu" and next(tensors_in(state), None) is not None:
+    if device.type != "cpu" and next(tensors_in(state), None) is not None:
         # The state_dict() of a loader would begin its iteration.
         state = placed(state, None if hasattr(thing, "__iter__") else thing.state_dict(), device)
     thing.load_state_dict(state)

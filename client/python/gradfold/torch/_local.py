@@ -29,7 +29,6 @@ from typing import Iterator, Optional, Sequence, Set
 from .. import errors
 from .._client import DEFAULT_ADDRESS, Client
 from .._log import warn
-from ._launcher import is_on_one_machine, is_spread
 
 _PAGE_ADDRESS = "127.0.0.1:0"
 _CONNECT_SECONDS = 0.2
@@ -37,18 +36,30 @@ _START_SECONDS = 30.0
 _FIRST_PERSON = 1000  # users with lower numbers are root and system accounts
 
 
-def choose_server(address: Optional[str], training: str, world_size: int) -> Optional[str]:
-    """Returns the address for the clients of this worker. None: the default of Client.
+def _is_above_one(*variables: str) -> bool:
+    """True if one of these environment variables has another count than 1."""
+    return any(os.environ.get(name, "") not in ("", "1") for name in variables)
+
+
+def _may_have_other_machines() -> bool:
+    """True in a Slurm allocation of several machines, and in an indexed Job of Kubernetes."""
+    if os.environ.get("JOB_COMPLETION_INDEX") and not os.environ.get("PET_NNODES"):
+        return True
+    return _is_above_one("SLURM_JOB_NUM_NODES")
+
+
+def choose_server(training: str) -> Optional[str]:
+    """Returns the address for a worker without GRADFOLD_SERVER. None: the default of Client.
 
     training: a name. Workers with the same name use the same private server."""
-    if address is not None or os.environ.get("GRADFOLD_SERVER"):
-        return address
-    if is_spread():
+    if _is_above_one("SLURM_STEP_NUM_NODES", "SKYPILOT_NUM_NODES", "PET_NNODES"):
         raise ValueError("cannot determine the server: this program runs on several machines. Set "
                          "GRADFOLD_SERVER to the same address on all of them")
     program = find_program()
-    if program is None or not is_on_one_machine(world_size):
-        return check_default(None)
+    if program is None or _may_have_other_machines():
+        if stranger := _stranger(_owners(DEFAULT_ADDRESS)):
+            raise PermissionError(f"{stranger}. Set GRADFOLD_SERVER to a server that you trust")
+        return None
     folder = _private_folder()
     name = hashlib.sha256(training.encode()).hexdigest()[:16]
     socket = os.path.join(folder, name)
@@ -88,15 +99,6 @@ def lasting_server(is_first_use: bool = False) -> str:
 def find_program() -> Optional[str]:
     folders = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
     return shutil.which("gradfoldd", path=os.pathsep.join(folders))
-
-
-def check_default(address: Optional[str]) -> Optional[str]:
-    """Returns the address. Raises PermissionError if it means the default server, and that server
-    belongs to another person."""
-    if address is None and not os.environ.get("GRADFOLD_SERVER"):
-        if stranger := _stranger(_owners(DEFAULT_ADDRESS)):
-            raise PermissionError(f"{stranger}. Set GRADFOLD_SERVER to a server that you trust")
-    return address
 
 
 def _owners(address: str) -> Set[int]:

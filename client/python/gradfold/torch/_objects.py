@@ -6,7 +6,6 @@ FSDP2, it has the shard of this rank. So taking a state needs no other rank.
 
 import collections.abc
 import contextlib
-import importlib
 import sys
 import zlib
 from fractions import Fraction
@@ -21,7 +20,7 @@ from ._generators import (GENERATORS, devices_of, process_state, set_process_sta
 from ._ranks import Ranks
 from ._shards import is_opaque, is_sharded, local
 from ._state import hash_of_settings, loading, without_functions
-from ._training import describe_optimizer, groups_of, load_optimizer
+from ._training import check_scheduler, describe_optimizer, groups_of, load_optimizer
 from ._variables import Buffers, Variables, hashes
 
 # The only key of a dictionary that stands for such a tensor in a state
@@ -131,8 +130,7 @@ class Objects:
         self._optimizers = self._of_kind(torch.optim.Optimizer)
         self._variables = {id(one): Variables(one) for one in self._of_kind(dict)}
         self._buffers = [Buffers(module) for module in self._modules]
-        # Libraries have addresses and other facts of their process in private attributes.
-        self._attributes = Attributes(self._modules, private=False)
+        self._attributes = Attributes(self._modules)
         self._names = set(self._modules.state_dict())
         parameters = self._parameters()
         for parameter in parameters.values():
@@ -239,7 +237,7 @@ class Objects:
         state: Dict[str, Any] = self._portable({
             "things": [self._state_of(thing) for thing in self._things],
             "buffers": [buffers.state() for buffers in self._buffers],
-            "attributes": self._attributes.keep()(),
+            "attributes": self._attributes.state(),
             "loose": {name: one for name, one in parameters.items() if name.startswith("?")},
             "gradients": {name: one.grad for name, one in parameters.items()},
             "trained": {name: one.requires_grad for name, one in parameters.items()},
@@ -302,6 +300,7 @@ class Objects:
             elif isinstance(thing, dict):
                 self._variables[id(thing)].load(found, device)
             elif hasattr(thing, "load_state_dict") and (is_own or not hasattr(thing, "__iter__")):
+                check_scheduler(thing, found)
                 load_state(thing, found, device)
         for buffers, found in zip(self._buffers, state["buffers"]):
             buffers.load(found)
@@ -372,7 +371,8 @@ class _Restorer:
         return type(value)((key, self.restore(item)) for key, item in value.items())
 
     def _sharded(self, shard: Any, mesh: str, places: List[str], shape: Any, stride: Any) -> Any:
-        tensors = importlib.import_module("torch.distributed.tensor")  # PyTorch 1 has none
+        import torch.distributed.tensor as tensors  # slow, and needed only with FSDP2
+
         known = {repr(place): place for place in (
             *self._placements, tensors.Replicate(), tensors.Partial(),
             *map(tensors.Shard, range(len(shape))))}

@@ -21,20 +21,12 @@ def completes(operation: Operation[Any], seconds: float) -> bool:
 
 
 class Patience:
-    """Measures the time without progress. So a transfer may take any time while bytes arrive.
-
-    seconds: how long to wait without progress; from then on, `is_over` is True"""
+    """Measures a wait. After `seconds`, `is_over` is True."""
 
     def __init__(self, seconds: float):
-        self._seconds, self._progress = seconds, None
-        self._began = self._since = time.monotonic()
+        self._seconds = seconds
+        self._began = time.monotonic()
         self._report = self._began + FIRST_REPORT
-
-    def see(self, progress: Any) -> None:
-        """Tells how far the work is, for example a number of bytes. A new value is progress."""
-        if self._progress is not None and progress != self._progress:
-            self._since = time.monotonic()
-        self._progress = progress
 
     @property
     def waited(self) -> float:
@@ -43,7 +35,7 @@ class Patience:
 
     @property
     def is_over(self) -> bool:
-        return time.monotonic() > self._since + self._seconds
+        return time.monotonic() > self._began + self._seconds
 
     def start_report(self) -> bool:
         """Returns True after 10 seconds, and again each time after twice the time: the caller then

@@ -96,7 +96,7 @@ class Inputs:
             all(mesh.ndim == 1 for mesh in meshes)
 
     def _note(self, module: Any, *inputs: Any) -> None:
-        if getattr(torch, "compiler").is_compiling() or not module.training or \
+        if torch.compiler.is_compiling() or not module.training or \
                 not torch.is_grad_enabled():
             return
         found = _hashes_in(inputs)

@@ -5,19 +5,19 @@ import threading
 from typing import Dict, Tuple
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,31}")
+_MAX_NAMES = 8  # that a push can carry
 
 
 class Scalars:
     """Collects numbers until the next push takes them to the server."""
 
-    def __init__(self, most: int = 8):
-        self._most = most  # the largest number of names; a push can carry 8
+    def __init__(self) -> None:
         self._sums: Dict[str, Tuple[float, int]] = {}  # the sum and the count of each name
         self._lock = threading.Lock()  # the backend takes the numbers in its own thread
 
     def add(self, scalars: Dict[str, float]) -> None:
-        if len({*self._sums, *scalars}) > self._most or not all(map(_NAME.fullmatch, scalars)):
-            raise ValueError(f"log() takes up to {self._most} numbers. A name has 1 to 31 of the "
+        if len({*self._sums, *scalars}) > _MAX_NAMES or not all(map(_NAME.fullmatch, scalars)):
+            raise ValueError(f"log() takes up to {_MAX_NAMES} numbers. A name has 1 to 31 of the "
                              "characters A-Z a-z 0-9 . _ -")
         for name, value in [(name, float(value)) for name, value in scalars.items()]:
             with self._lock:

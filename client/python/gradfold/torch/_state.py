@@ -1,5 +1,4 @@
-"""Converts the state of a training to bytes, and back. Processes send them, and checkpoints contain
-them.
+"""Converts the state of a training to bytes, and back.
 
 The bytes contain numbers and text, never code. So a process can load what another process sent.
 
@@ -30,7 +29,7 @@ from numpy.typing import NDArray
 from .._log import printable
 from ._copies import download, has_streams
 from ._devices import WAS_ON_DEVICE, check_device
-from ._shards import is_opaque, whole
+from ._shards import is_opaque, local
 
 Pieces = List[NDArray[Any]]  # arrays of bytes that follow each other
 
@@ -99,15 +98,15 @@ def loading() -> Iterator[None]:
 
 
 @loading()
-def unpack(data: Any, form: Any = object, growth: float = _GROWTH) -> Any:
+def unpack(data: Any, form: Any = object) -> Any:
     """Returns the state from which pack() made the bytes. Its tensors are in host memory: see
     _devices.placed().
 
-    form: as for checked(); growth: infinite for the program's own bytes"""
+    form: as for checked()"""
     end = _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
     text = bytes(data[_LENGTH_BYTES:end])
     _require(_depth(text) <= _DEPTH, "its containers are nested too deeply")
-    reader = _Reader(data, end, growth * len(data) + _SPARE)
+    reader = _Reader(data, end, _GROWTH * len(data) + _SPARE)
     return checked(reader.read(json.loads(text.decode())), form)
 
 
@@ -201,7 +200,7 @@ def hash_of_settings(state: Any) -> int:
 
 def integers(tensor: torch.Tensor) -> torch.Tensor:
     """The bits of a tensor as an array of integers."""
-    flat: torch.Tensor = whole(tensor).detach().contiguous().reshape(-1)
+    flat: torch.Tensor = local(tensor).detach().contiguous().reshape(-1)
     if flat.is_complex():
         flat = torch.view_as_real(flat).reshape(-1)
     return flat.view(_INTEGERS[flat.element_size()])

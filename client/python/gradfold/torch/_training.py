@@ -7,6 +7,7 @@ from typing import Any, Dict, List, Mapping
 import torch
 
 from ._devices import device_of, placed
+from ._state import checked
 
 # What the optimizers of PyTorch keep for a parameter. Fused ones give the first to native code.
 _FUSED = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum")
@@ -33,7 +34,7 @@ def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
                    found: Mapping[str, Any]) -> None:
     """Loads a state of describe_optimizer(). Each tensor keeps its dtype: PyTorch would round it to
     that of the parameter."""
-    state = found["state"]
+    state = checked(found["state"], {"state": dict, "param_groups": [{"params": list}]})
     saved = [dict(zip(names, group["params"]))
              for names, group in zip(found["groups"], state["param_groups"])]
     arranged = []
@@ -92,6 +93,12 @@ def check_options(optimizer: torch.optim.Optimizer, groups: List[Dict[str, Any]]
     for group, owner in zip(groups, _owners(optimizer)):
         if _is_from_pytorch(owner):
             _check_numbers(owner, owner.defaults, group)
+
+
+def check_scheduler(stateful: object, state: Mapping[str, Any]) -> None:
+    """Raises ValueError if a scheduler of PyTorch would load a string or a list for a number."""
+    if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler) and _is_from_pytorch(stateful):
+        _check_numbers(stateful, vars(stateful), state)
 
 
 def _check_numbers(owner: Any, mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> None:
