@@ -21,7 +21,7 @@ from ._ranks import Ranks
 from ._shards import is_opaque, is_sharded, local
 from ._state import hash_of_settings, loading, without_functions
 from ._training import check_scheduler, describe_optimizer, groups_of, load_optimizer
-from ._variables import Buffers, Variables, hashes
+from ._variables import Buffers, Variables, fits, hashes
 
 # The only key of a dictionary that stands for such a tensor in a state
 _FROZEN, _SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse"
@@ -112,6 +112,16 @@ def _has_stepped(optimizer: Any) -> bool:
     """Adagrad has a state before its first step."""
     return any(not isinstance(state, dict) or state and torch.as_tensor(state.get("step", 1)).any()
                for state in optimizer.state.values())
+
+
+def _load_gradient(parameter: torch.Tensor, saved: torch.Tensor | None) -> None:
+    """Fills an existing gradient in place: it may be a view of a tensor that the script clears."""
+    if saved is None:
+        parameter.grad = None
+    elif parameter.grad is not None and fits(parameter.grad, saved):
+        parameter.grad.copy_(saved)
+    else:
+        parameter.grad = saved.to(parameter.device, copy=True)
 
 
 class Objects:
@@ -308,9 +318,8 @@ class Objects:
         for name, one in self._parameters().items():
             if name.startswith("?"):
                 one.copy_(state["loose"][name])
-            gradient = state["gradients"][name]
             one.requires_grad_(state["trained"][name])
-            one.grad = None if gradient is None else gradient.to(one.device, copy=True)
+            _load_gradient(one, state["gradients"][name])
         for name, part in self._modules.named_modules():
             part.training = state["modes"].get(name, part.training)
         if is_own:
