@@ -49,9 +49,23 @@ const struct command_option run_options[] = {
      .kind = OPTION_WORD,
      .words = wire_words,
      .variable = "GRADFOLD_WIRE",
-     .default_text = "exact",
      .help = "how DDP's gradients travel to the servers and back: exact, or rounded\n"
-             "to bf16, int8 or int4; the same on all machines"},
+             "to bf16, int8 or int4; the same on all machines\n"
+             "[default: exact, or int4 with --sync-every]"},
+    {.name = "sync-every",
+     .value = "N",
+     .kind = OPTION_COUNT,
+     .min = 1,
+     .max = 1000000,
+     .variable = "GRADFOLD_SYNC_EVERY",
+     .help = "train with DiLoCo: machines synchronize their weights every N steps,\n"
+             "not their gradients in every step"},
+    {.name = "outer-momentum",
+     .value = "X",
+     .kind = OPTION_TEXT,
+     .variable = "GRADFOLD_OUTER_MOMENTUM",
+     .help = "with --sync-every, the momentum of the outer optimizer\n"
+             "[default: 1 - 1/sqrt(machines), after a warm-up]"},
     {.name = "listen",
      .value = "ADDRESS",
      .kind = OPTION_TEXT,
@@ -149,14 +163,17 @@ static const char *find_python(char path[static PATH_MAX])
 /* Returns the fields of the class Options in _main.py as JSON, or NULL. The caller frees it. */
 static char *options_as_json(const struct command_line *line, uint64_t least, uint64_t most)
 {
-    json_t *options = json_pack(
-        "{ss? ss? sI sI sI sb sb sI sI ss ss?}", "server", command_line_text(line, "server"), "job",
-        command_line_text(line, "job"), "least", (json_int_t)least, "most", (json_int_t)most,
-        "processes", (json_int_t)command_line_number(line, "processes"), "fresh",
-        command_line_on(line, "fresh"), "module", command_line_on(line, "module"), "grace_ms",
-        (json_int_t)command_line_number(line, "grace"), "timeout_ms",
-        (json_int_t)command_line_number(line, "timeout"), "wire", command_line_text(line, "wire"),
-        "listen", command_line_text(line, "listen"));
+    json_t *options =
+        json_pack("{ss? ss? sI sI sI sb sb sI sI ss? ss? sI ss?}", "server",
+                  command_line_text(line, "server"), "job", command_line_text(line, "job"), "least",
+                  (json_int_t)least, "most", (json_int_t)most, "processes",
+                  (json_int_t)command_line_number(line, "processes"), "fresh",
+                  command_line_on(line, "fresh"), "module", command_line_on(line, "module"),
+                  "grace_ms", (json_int_t)command_line_number(line, "grace"), "timeout_ms",
+                  (json_int_t)command_line_number(line, "timeout"), "wire",
+                  command_line_text(line, "wire"), "listen", command_line_text(line, "listen"),
+                  "sync_every", (json_int_t)command_line_number(line, "sync-every"),
+                  "outer_momentum", command_line_text(line, "outer-momentum"));
     char *text = json_dumps(options, JSON_COMPACT | JSON_ENSURE_ASCII);
     json_decref(options);
     return text;

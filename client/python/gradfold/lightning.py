@@ -10,7 +10,7 @@ import sys
 import threading
 from typing import Any, Dict, Optional
 
-from .torch import log
+from .torch import average_weights, log
 from .torch._generators import Epoch
 from .torch._keeper import Keeper, check_interval, is_launched
 
@@ -78,6 +78,7 @@ class Resume(_Callback):  # type: ignore[misc]
         self._plain = loop.on_run_start, loop.advance, fit_loop.on_run_end
         loop.on_run_start, loop.advance, fit_loop.on_run_end = (
             self._begin_epoch, self._advance, self._end)
+        self._plain_save, trainer.save_checkpoint = trainer.save_checkpoint, self._save_checkpoint
         # Lightning's handler makes a collective at any moment, and lets the program exit with 0.
         # _advance() makes one collective for each step in the place of Lightning's own.
         loop._broadcast_sigterm_tensor = lambda: None
@@ -124,9 +125,17 @@ class Resume(_Callback):  # type: ignore[misc]
         self._plain[1](fetcher)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
+        if self._keeper and _has_made_last_step(trainer):  # before the last validation
+            average_weights()
         if self._keeper and outputs and "loss" in outputs and \
                 trainer.global_step % max(trainer.log_every_n_steps, 1) == 0:
             log(loss=outputs["loss"] * trainer.accumulate_grad_batches)  # Lightning has divided it
+
+    def _save_checkpoint(self, *arguments: Any, **keywords: Any) -> None:
+        trainer = self._trainer
+        if trainer.should_stop and trainer.fit_loop._can_stop_early:
+            average_weights()
+        self._plain_save(*arguments, **keywords)
 
     def _end(self) -> None:
         """The last state is taken before other callbacks end, and perhaps replace the weights."""
@@ -145,7 +154,14 @@ class Resume(_Callback):  # type: ignore[misc]
             keeper.close()
             loop = self._trainer.fit_loop.epoch_loop
             del loop.on_run_start, loop.advance, loop._broadcast_sigterm_tensor
-            del self._trainer.fit_loop.on_run_end
+            del self._trainer.fit_loop.on_run_end, self._trainer.save_checkpoint
+
+
+def _has_made_last_step(trainer: Any) -> bool:
+    if 0 <= trainer.max_steps <= trainer.global_step:
+        return True
+    is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+    return bool(is_last_epoch and trainer.fit_loop.epoch_loop._num_ready_batches_reached())
 
 
 def _planned_steps(trainer: Any) -> Optional[int]:

@@ -5,7 +5,7 @@ import os
 from typing import Any, Dict, Mapping, Optional
 
 from ._log import warn
-from .torch import log
+from .torch import average_weights, log
 from .torch._generators import Epoch
 from .torch._keeper import Keeper, check_interval, is_launched
 
@@ -73,14 +73,14 @@ class _Progress:
 
 class _Resume(_Callback):  # type: ignore[misc]
     """Callbacks can neither skip batches nor act before the Trainer loads its best model. So this
-    one wraps four methods. A state belongs to the moment when a step has read its batches."""
+    one wraps some methods. A state belongs to the moment when a step has read its batches."""
 
     def __init__(self, trainer: Any, every: Optional[int]):
         self._trainer, self._every = trainer, every
         self._keeper: Optional[Keeper] = None
         self._plain = {}
         for name in ("_init_training_state", "_run_epoch", "get_batch_samples",
-                     "_finalize_training"):
+                     "_save_checkpoint", "_finalize_training"):
             self._plain[name] = getattr(trainer, name)
             setattr(trainer, name, getattr(self, name))
 
@@ -136,6 +136,15 @@ class _Resume(_Callback):  # type: ignore[misc]
     def on_log(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         if "loss" in more["logs"]:
             log(loss=more["logs"]["loss"])
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if control.should_training_stop:  # before the last evaluation
+            average_weights()
+
+    def _save_checkpoint(self, *arguments: Any, **keywords: Any) -> None:
+        if self._trainer.control.should_training_stop:  # an evaluation may have stopped it early
+            average_weights()
+        self._plain["_save_checkpoint"](*arguments, **keywords)
 
     def _finalize_training(self, *arguments: Any, **keywords: Any) -> Any:
         if self._keeper:

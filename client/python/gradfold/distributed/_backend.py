@@ -10,6 +10,7 @@ from typing import Any, Callable, List, Optional, Sequence, Set
 import torch
 import torch.distributed as dist
 
+from .._diloco import config
 from .._wire import chosen_wire
 from ..torch._devices import RECORDING, check_device
 from . import _collectives as collectives
@@ -35,7 +36,10 @@ def create(name: str, options: Any, own_options: Any) -> Any:
     is_default = not options.global_ranks_in_group
     ranks = options.global_ranks_in_group or range(options.group_size)
     seconds = options.timeout.total_seconds()
-    if chosen_wire() != "exact":
+    if config.is_enabled():
+        from .._diloco import hooks  # which imports FSDP
+        hooks.install()
+    elif chosen_wire() != "exact":
         watch_ddp()
     members = meet(options.store, options.group_rank, ranks, is_default, seconds)
     if not is_default and len(ranks) < dist.get_world_size() and len(set(members.machines)) == 1:
@@ -102,6 +106,23 @@ class Backend(_private.Backend):
     def set_timeout(self, timeout: datetime.timedelta) -> None:
         self._group.seconds = timeout.total_seconds()
 
+    @property
+    def timeout(self) -> datetime.timedelta:
+        return datetime.timedelta(seconds=self._group.seconds)
+
+    @property
+    def machines(self) -> list[list[int]]:
+        """The global ranks of each machine."""
+        members = self._group.members
+        ranks: dict[str, list[int]] = {}
+        for rank, machine in zip(members.ranks, members.machines):
+            ranks.setdefault(machine, []).append(rank)
+        return list(ranks.values())
+
+    def run_async(self, title: str, function: Callable[[], None]) -> Work:
+        """Calls a function in the thread of this group. It may wait for the group's collectives."""
+        return self._line.submit(self._work(title, [], []), function)
+
     def calls_made(self) -> int:
         return self._group.calls
 
@@ -163,7 +184,7 @@ class Backend(_private.Backend):
                            *((tensor, operation) for tensor in tensors))
 
     def average(self, tensor: torch.Tensor, bucket: Optional[Bucket]) -> Work:
-        """For the hook of DDP."""
+        """The mean of all ranks, in place. With a bucket, the tensor is sent compressed."""
         how: Any = (collectives.average, (tensor, bucket)) if bucket else (
             collectives.all_reduce, (tensor, Operation("AVG")))
         return self._start("all_reduce", [tensor], [tensor], *how)

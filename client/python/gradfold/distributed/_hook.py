@@ -6,7 +6,7 @@ Only DDP knows which of its collectives carry gradients. All others stay exact.
 import functools
 import itertools
 import weakref
-from typing import Any, Callable, Dict, List, Tuple
+from typing import Any, Dict, List, Tuple
 
 from torch.nn.parallel import DistributedDataParallel
 
@@ -48,30 +48,20 @@ def _needs_hook(ddp: Any) -> bool:
     return chosen_wire() != "exact" and hasattr(_private.backend_of(ddp.process_group), "average")
 
 
-def _adding_hook(method: Callable[..., None]) -> Callable[..., None]:
-    @functools.wraps(method)
-    def wrapper(ddp: Any, *arguments: Any, **keywords: Any) -> None:
-        method(ddp, *arguments, **keywords)
-        if _needs_hook(ddp):
-            _private.add_communication_hook(ddp, _Hook(ddp, _private.backend_of(ddp.process_group)))
-
-    return wrapper
+def _add_hook(ddp: DistributedDataParallel) -> None:
+    if _needs_hook(ddp):
+        _private.add_communication_hook(ddp, _Hook(ddp, _private.backend_of(ddp.process_group)))
 
 
-def _refusing(method: Callable[..., None]) -> Callable[..., None]:
-    @functools.wraps(method)
-    def wrapper(ddp: Any, *arguments: Any, **keywords: Any) -> None:
-        if _needs_hook(ddp):
-            raise RuntimeError("cannot register a communication hook: the option --wire needs that "
-                               "of gradfold. Remove the option, or the program's hook")
-        method(ddp, *arguments, **keywords)
-
-    return wrapper
+def _reject_other_hook(ddp: DistributedDataParallel) -> None:
+    if _needs_hook(ddp):
+        raise RuntimeError("cannot register a communication hook: the option --wire needs that "
+                           "of gradfold. Remove the option, or the program's hook")
 
 
 @functools.lru_cache(maxsize=None)  # once
 def watch_ddp() -> None:
     """From now on, each new DDP on this backend gets the hook, and so does each copy."""
-    for name, wrap in (("__init__", _adding_hook), ("__setstate__", _adding_hook),
-                       ("register_comm_hook", _refusing)):
-        setattr(DistributedDataParallel, name, wrap(getattr(DistributedDataParallel, name)))
+    _private.call_after(DistributedDataParallel, "__init__", _add_hook)
+    _private.call_after(DistributedDataParallel, "__setstate__", _add_hook)
+    _private.call_before(DistributedDataParallel, "register_comm_hook", _reject_other_hook)

@@ -7,11 +7,15 @@ import inspect
 import operator
 import threading
 import weakref
-from typing import Any, Callable, Dict, Sequence, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Callable, Dict, Sequence, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 from torch._C import _autograd, _distributed_c10d
+from torch.nn.parallel import DistributedDataParallel
+
+if TYPE_CHECKING:
+    from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -176,3 +180,132 @@ def limit_wait_for_stopped_workers(seconds: int) -> None:
     context: Any = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
     close = context.close
     context.close = lambda self, death_sig=None, timeout=None: close(self, death_sig, seconds)
+
+
+# -- DDP and FSDP2, for DiLoCo --------------------------------------------------------------------
+
+
+def call_before(owner: type, method: str, callback: Callable[[Any], None]) -> None:
+    """From now on, each call of the method first passes its object to the callback."""
+    original, callback = getattr(owner, method), not_compiled(callback)
+
+    @functools.wraps(original)
+    def wrapper(self: object, /, *args: object, **kwargs: object) -> object:
+        callback(self)
+        return original(self, *args, **kwargs)
+
+    setattr(owner, method, wrapper)
+
+
+def call_after(owner: type, method: str, callback: Callable[[Any], None]) -> None:
+    """From now on, each call of the method passes its object to the callback before it returns."""
+    original = getattr(owner, method)
+
+    @functools.wraps(original)
+    def wrapper(self: object, /, *args: object, **kwargs: object) -> object:
+        result = original(self, *args, **kwargs)
+        callback(self)
+        return result
+
+    setattr(owner, method, wrapper)
+
+
+def before_ddp_forward(callback: Callable[[DistributedDataParallel], None]) -> None:
+    call_before(DistributedDataParallel, "_pre_forward", callback)
+
+
+def allow_copies_of_ddp_on_subgroups() -> None:
+    """Otherwise deepcopy() and torch.save() of such a model raise an error."""
+    setattr(DistributedDataParallel, "_check_default_group", lambda ddp: None)
+
+
+def set_ddp_process_group(ddp: DistributedDataParallel, group: dist.ProcessGroup) -> None:
+    ddp._update_process_group(group)
+
+
+def ddp_parameters(ddp: DistributedDataParallel) -> list[torch.Tensor]:
+    """The parameters that DDP keeps equal on all ranks."""
+    return list(ddp._module_parameters)
+
+
+def ddp_buffers(ddp: DistributedDataParallel) -> list[torch.Tensor]:
+    """The buffers that DDP broadcasts in a forward pass."""
+    if not vars(ddp).get("forward_sync_buffers", vars(ddp).get("broadcast_buffers")):
+        return []
+    ignored = ddp.parameters_to_ignore
+    return [buffer for name, buffer in ddp.module.named_buffers() if name not in ignored]
+
+
+def bypasses_ddp_reducer(ddp: DistributedDataParallel) -> bool:
+    """True if some gradients are all-reduced without the communication hook."""
+    return bool(ddp._delay_all_reduce_params or ddp._use_python_reducer)
+
+
+def is_joining(ddp: DistributedDataParallel) -> bool:
+    return bool(ddp._join_config.enable)
+
+
+def broadcast_coalesced(
+    group: dist.ProcessGroup, tensors: list[torch.Tensor], bucket_bytes: int
+) -> None:
+    """Broadcasts many tensors from the first rank of a group, in few collectives."""
+    dist._broadcast_coalesced(group, tensors, bucket_bytes, 0)
+
+
+class FsdpRoot:
+    """The outermost module of an FSDP2 model, with all sharded modules within it.
+
+    Attributes:
+        before_forward: Is called before a forward pass all-gathers anything.
+        after_reduction: Is called at the end of a backward pass that reduces gradients.
+    """
+
+    def __init__(self, state: "FSDPState") -> None:
+        self._context = state._state_ctx
+        self._groups = [
+            group for inner in self._context.all_states for group in inner._fsdp_param_groups
+        ]
+        self.module = torch.nn.ModuleList(state._modules)
+        self.meshes = [group.mesh_info.mesh for group in self._groups]
+        self.parameters: list[torch.Tensor] = [
+            parameter.sharded_param for group in self._groups for parameter in group.fsdp_params
+        ]
+        self.before_forward: Callable[[], None] = lambda: None
+        self.after_reduction: Callable[[], None] = lambda: None
+
+    @property
+    def reduces_gradients(self) -> bool:
+        return any(group.reduce_grads and group.all_reduce_grads for group in self._groups)
+
+    def set_replicate_group(self, process_group: dist.ProcessGroup) -> None:
+        for group in self._groups:
+            setattr(group.mesh_info, "replicate_process_group", process_group)
+
+    def reshard(self) -> None:
+        """Makes the next forward pass see what the caller's stream now writes to the shards."""
+        self._context.post_optim_event = None
+        for group in self._groups:
+            group.wait_for_unshard()
+            group.reshard()
+
+
+def on_new_fsdp_root(callback: Callable[[FsdpRoot], None]) -> None:
+    """Calls the callback in the first forward pass of each model. Only then is its root known."""
+    from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
+
+    def before_forward(state: FSDPState) -> None:
+        state._lazy_init()
+        shared = vars(state._state_ctx)
+        if "gradfold_root" not in shared:
+            callback(root := FsdpRoot(state))
+            shared["gradfold_root"] = root
+        if state._state_ctx.iter_forward_root is None:
+            shared["gradfold_root"].before_forward()
+
+    def after_backward(state: FSDPState) -> None:
+        root = vars(state._state_ctx)["gradfold_root"]
+        if root.reduces_gradients:
+            root.after_reduction()
+
+    call_before(FSDPState, "_root_pre_forward", before_forward)
+    call_after(FSDPState, "_root_post_backward_final_callback", after_backward)

@@ -19,6 +19,7 @@ from typing import Any, Callable, List, Optional
 
 from .. import errors
 from .._client import Client
+from .._diloco.config import Config
 from . import _addresses
 from ._launchers import Failure, Rendezvous, say
 from ._rules import Machine
@@ -38,8 +39,10 @@ class Options:
     module: bool
     grace_ms: int
     timeout_ms: int
-    wire: str = "exact"
+    wire: Optional[str] = None
     listen: Optional[str] = None
+    sync_every: int = 0  # 0: an all-reduce in every step
+    outer_momentum: Optional[str] = None
 
 
 def _hash(*words: str) -> str:
@@ -88,6 +91,24 @@ def _import_torch() -> None:
     os.environ.pop("TORCH_DEVICE_BACKEND_AUTOLOAD", None)  # workers need these entry points
 
 
+def _export_diloco(options: Options) -> str:
+    """Passes the options of DiLoCo to the workers. Returns them as all machines must have them."""
+    if not options.sync_every:
+        if options.outer_momentum is not None:
+            raise Failure("--outer-momentum needs --sync-every", _USAGE)
+        return ""
+    os.environ.update(GRADFOLD_SYNC_EVERY=str(options.sync_every),
+                      GRADFOLD_OUTER_MOMENTUM=options.outer_momentum or "")
+    try:
+        momentum = Config.from_environment().outer_momentum
+    except ValueError:
+        raise Failure("--outer-momentum needs a number from 0 to less than 1", _USAGE) from None
+    if options.most == 1:
+        say("--sync-every has no effect on one machine, which all-reduces in every step")
+    words = f"--sync-every {options.sync_every}"
+    return words if momentum is None else f"{words} --outer-momentum {momentum}"
+
+
 def _run(options: Options, program: List[str]) -> None:
     if not options.module and not os.path.exists(program[0]):
         raise Failure(f"cannot run '{program[0]}': no such file. For a module, use -m", _FILE)
@@ -99,6 +120,8 @@ def _run(options: Options, program: List[str]) -> None:
     except ValueError:
         raise Failure("--listen needs HOST, HOST:PORT, :PORT or off, and brackets around an IPv6 "
                       "address", _USAGE) from None
+    diloco = _export_diloco(options)
+    wire = options.wire or ("int4" if diloco else "exact")
     if importlib.util.find_spec("torch") is None:
         raise Failure(f"cannot find PyTorch in '{sys.executable}': activate the environment of "
                       "your program, or run `pip install torch`")
@@ -111,10 +134,10 @@ def _run(options: Options, program: List[str]) -> None:
     if client is None:
         client = _connect(lasting_server(is_first_use=True), job, options.timeout_ms / 1000)
         revive = lasting_server
-    os.environ.update(GRADFOLD_SERVER=client.address, GRADFOLD_JOB=job, GRADFOLD_WIRE=options.wire)
+    os.environ.update(GRADFOLD_SERVER=client.address, GRADFOLD_JOB=job, GRADFOLD_WIRE=wire)
     me = Machine(id=secrets.token_hex(8), host=socket.gethostname(),
                  processes=options.processes or _torchrun.count_processes(), least=options.least,
-                 most=options.most, fresh=options.fresh, wire=options.wire,
+                 most=options.most, fresh=options.fresh, wire=wire, diloco=diloco,
                  command=_hash(os.path.basename(program[0]), *program[1:]))
     say('torch.distributed uses gradfold, also if the program asks for "nccl" or "gloo"')
     # Nobody else can continue a job on the private server, so Ctrl-C ends that job, too.

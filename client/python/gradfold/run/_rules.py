@@ -31,6 +31,7 @@ class Machine:
     fresh: bool  # --fresh, until the first start of this machine
     command: str  # a hash of the program's name and arguments
     wire: str = "exact"  # --wire
+    diloco: str = ""  # --sync-every and --outer-momentum with their values
     arrived: int = 0  # a number that rises with each arrival at the job
     sees: int = 0  # the highest `arrived` that this machine has seen
     left: str = ""  # the name of the last start whose workers this machine has stopped
@@ -100,6 +101,9 @@ class View:
         if (other.least, other.most) != (self.me.least, self.me.most):
             return (f"{other.host} has --machines {_count(other)}, and this machine has --machines "
                     f"{_count(self.me)}")
+        if other.diloco != self.me.diloco:
+            return (f"{other.host} has {other.diloco or 'no --sync-every'}, and this machine has "
+                    f"{self.me.diloco or 'no --sync-every'}")
         if other.wire != self.me.wire:
             return (f"{other.host} has --wire {other.wire}, and this machine has --wire "
                     f"{self.me.wire}")

@@ -4,6 +4,6 @@
         ...
 """
 
-from ._steps import log, steps
+from ._steps import average_weights, log, steps
 
-__all__ = ["log", "steps"]
+__all__ = ["average_weights", "log", "steps"]

@@ -19,8 +19,9 @@ import time
 import weakref
 from typing import Any, Dict, Iterable, Optional
 
+from .._diloco.registry import registry
 from ..distributed._private import not_compiled
-from ._objects import Objects
+from ._objects import Objects, with_borrowed
 from ._ranks import Ranks
 from ._replicas import Inputs, Replicas
 from ._saved import Entry, Saved
@@ -113,11 +114,14 @@ class Keeper:
         self._has_failed = False
         _open.add(self)
 
+    def _download(self) -> tuple[Dict[str, Any], Dict[str, Any]]:
+        identity, state = self._saved.read(min(self.ranks.rank, self.ranks_before - 1))
+        return identity, with_borrowed(state, lambda rank: self._saved.read(rank)[1])
+
     def _read(self, total: Optional[int]) -> Dict[str, Any]:
         ranks, objects = self.ranks, self._objects
         same_ranks = ranks.size == self.ranks_before
-        found, unread = ranks.transfer(
-            lambda: self._saved.read(min(ranks.rank, self.ranks_before - 1)))
+        found, unread = ranks.transfer(self._download)
         identity, state = found or ({}, {})
         complaint = unread or objects.difference(identity, ranks, self.ranks_before) or \
             objects.other_frozen(state)
@@ -168,6 +172,7 @@ class Keeper:
 
     def store(self, step: int, is_last: bool = False) -> None:
         began = time.monotonic()
+        registry.verify()
         self._inputs.compare()
         self._replicas.compare(step, max(step - self._interval.since, 1))
         data: Pieces = []
@@ -190,6 +195,7 @@ class Keeper:
     def end(self, step: int) -> None:
         """Called when the loop has ended on all ranks."""
         self._end_loading()
+        registry.finish()
         if not self.has_ended and self._limit == math.inf:
             self.store(step, is_last=True)
         self.close()

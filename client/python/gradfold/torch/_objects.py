@@ -2,17 +2,22 @@
 
 A state has no frozen parameter that is as it was when the loop began, only its hash. Of a tensor of
 FSDP2, it has the shard of this rank. So taking a state needs no other rank.
+
+With --sync-every, only machine 0 stores the synchronized weights and their optimizers. The other
+machines borrow these when they resume.
 """
 
 import collections.abc
 import contextlib
+import functools
 import sys
 import zlib
 from fractions import Fraction
-from typing import Any, Dict, Iterable, List, Mapping, Optional
+from typing import Any, Callable, Dict, Iterable, List, Mapping, Optional
 
 import torch
 
+from .._diloco.registry import registry
 from ._attributes import Attributes
 from ._devices import check_device, device_of, is_extra, load_state, placed
 from ._generators import (GENERATORS, devices_of, process_state, set_process_state, set_state,
@@ -25,6 +30,7 @@ from ._variables import Buffers, Variables, fits, hashes
 
 # The only key of a dictionary that stands for such a tensor in a state
 _FROZEN, _SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse"
+_BORROWED = "gradfold.borrowed"  # likewise; the value is the rank that has stored the content
 _CONTAINERS = (dict, collections.OrderedDict)
 _CHOSEN = 10**6  # people choose smaller seeds; larger ones come from a clock or from the system
 _SAMPLE = 16  # elements of each parameter that show with which weights a training began
@@ -122,6 +128,23 @@ def _load_gradient(parameter: torch.Tensor, saved: torch.Tensor | None) -> None:
         parameter.grad.copy_(saved)
     else:
         parameter.grad = saved.to(parameter.device, copy=True)
+
+
+def with_borrowed(state: Any, state_of_rank: Callable[[int], Any]) -> Any:
+    """Returns a state with the values that it borrows from the same places in other states."""
+    state_of_rank = functools.cache(state_of_rank)
+
+    def fill(value: Any, path: tuple[Any, ...]) -> Any:
+        if type(value) in (list, tuple):
+            return type(value)(fill(item, (*path, i)) for i, item in enumerate(value))
+        if type(value) not in _CONTAINERS:
+            return value
+        if _BORROWED in value:
+            lender = state_of_rank(value[_BORROWED])
+            return functools.reduce(lambda container, key: container[key], path, lender)
+        return type(value)((key, fill(item, (*path, key))) for key, item in value.items())
+
+    return fill(state, ())
 
 
 class Objects:
@@ -244,41 +267,52 @@ class Objects:
         parameters = self._parameters()
         frozen = {_place(one): name for name, one in parameters.items()
                   if name in self._frozen and one.numel() and hashes(one) == self._frozen[name]}
+        borrowed = {parameter: {_BORROWED: rank}
+                    for parameter, rank in registry.source_ranks().items()
+                    if rank != torch.distributed.get_rank()}
+        omitted: Dict[Any, Any] = {_place(parameter): mark for parameter, mark in borrowed.items()
+                                   if local(parameter).numel()}
+        omitted.update({place: {_FROZEN: name} for place, name in frozen.items()})
         state: Dict[str, Any] = self._portable({
-            "things": [self._state_of(thing) for thing in self._things],
+            "things": [self._state_of(thing, borrowed) for thing in self._things],
+            "diloco": registry.state_dict(),
             "buffers": [buffers.state() for buffers in self._buffers],
             "attributes": self._attributes.state(),
             "loose": {name: one for name, one in parameters.items() if name.startswith("?")},
-            "gradients": {name: one.grad for name, one in parameters.items()},
+            "gradients": {name: borrowed.get(one, one.grad) for name, one in parameters.items()},
             "trained": {name: one.requires_grad for name, one in parameters.items()},
             "modes": {name: part.training for name, part in self._modules.named_modules()},
-            "random": process_state(self._devices)}, frozen)
+            "random": process_state(self._devices)}, omitted)
         return {**state, "frozen": {name: self._frozen[name] for name in frozen.values()}}
 
-    def _state_of(self, thing: Any) -> Any:
+    def _state_of(self, thing: Any, borrowed: Mapping[torch.Tensor, Any]) -> Any:
         if isinstance(thing, GENERATORS):
             return state_of(thing)
         if isinstance(thing, torch.optim.Optimizer):
+            trained = [parameter for group in thing.param_groups for parameter in group["params"]
+                       if parameter.requires_grad or parameter in borrowed]
+            if trained and all(parameter in borrowed for parameter in trained):
+                return borrowed[trained[0]]
             inner = getattr(thing, "optim") if _is_divided(thing) else thing
             return {**describe_optimizer(self._modules, inner), "options": _options(thing)}
         if isinstance(thing, dict):
             return self._variables[id(thing)].state()
         return without_functions(thing.state_dict())
 
-    def _portable(self, value: Any, frozen: Mapping[Any, str]) -> Any:
-        """Replaces frozen parameters, sparse tensors and the tensors of FSDP2."""
+    def _portable(self, value: Any, omitted: Mapping[Any, Any]) -> Any:
+        """Replaces omitted parameters, sparse tensors and the tensors of FSDP2."""
         if type(value) in _CONTAINERS:
-            return type(value)((key, self._portable(item, frozen)) for key, item in value.items())
+            return type(value)((key, self._portable(item, omitted)) for key, item in value.items())
         if type(value) in (list, tuple):
-            return type(value)(self._portable(item, frozen) for item in value)
+            return type(value)(self._portable(item, omitted) for item in value)
         if not isinstance(value, torch.Tensor):
             return value
         tensor: Any = value
         if tensor.is_sparse:  # the gradient of an embedding; a dense one would break its optimizer
             return {_SPARSE: [tensor.coalesce().indices(), tensor.coalesce().values(),
                               list(tensor.shape)]}
-        if frozen and _place(tensor) in frozen:
-            return {_FROZEN: frozen[_place(tensor)]}
+        if omitted and _place(tensor) in omitted:
+            return omitted[_place(tensor)]
         if is_sharded(tensor):
             return {_SHARD: [local(tensor), repr(tensor.device_mesh.mesh.tolist()),
                              list(map(repr, tensor.placements)), list(tensor.shape),
@@ -314,6 +348,7 @@ class Objects:
                 load_state(thing, found, device)
         for buffers, found in zip(self._buffers, state["buffers"]):
             buffers.load(found)
+        registry.load_state_dict(state["diloco"])
         self._attributes.load(state["attributes"])
         for name, one in self._parameters().items():
             if name.startswith("?"):

@@ -6,6 +6,7 @@ from typing import Any, Dict, List, Mapping
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from .._diloco import config
 from ._ranks import Ranks
 from ._shards import is_opaque, is_sharded
 from ._variables import hashes
@@ -16,9 +17,9 @@ _DRIFT = 1e-3  # of a parameter's largest element; more is no rounding, however 
 
 
 def _replicated(module: torch.nn.Module, size: int) -> List[Any]:
-    """The parts of a model that DDP keeps equal on all ranks."""
+    """The parts of a model that DDP keeps equal on all ranks, or with DiLoCo on each machine."""
     return [part for part in module.modules() if isinstance(part, DistributedDataParallel) and
-            getattr(part, "process_group").size() == size]
+            (getattr(part, "process_group").size() == size or config.is_enabled())]
 
 
 def _hashes_in(value: Any) -> List[int]:
@@ -46,31 +47,31 @@ class Replicas:
         weights = [(name, one) for part in self._parts
                    for name, one in part.module.named_parameters()
                    if one.requires_grad and name not in part.parameters_to_ignore]
+        group = self._parts[0].process_group if self._parts else torch.distributed.group.WORLD
+        replicas = torch.distributed.get_process_group_ranks(group)
         rows = self._ranks.gather([hashes(one) for _, one in weights], list)
+        rows = [rows[rank] for rank in replicas]
         different = [pair for pair, *found in zip(weights, *rows)
                      if any(one != found[0] for one in found)]
-        if not different:
-            return
         complaint = ""
         for name, own in different:
-            first = own.to("cpu", copy=True).contiguous()
-            torch.distributed.broadcast(first, 0)  # type: ignore[no-untyped-call]
-            first = first.to(own.device)
+            first = own.clone(memory_format=torch.contiguous_format)
+            torch.distributed.broadcast(first, replicas[0], group)
             unit = torch.finfo(own.dtype).eps
             limit = min(_ROUNDINGS * unit * made, max(_DRIFT, 4 * unit)) * first.abs().max()
             distance = (own - first).abs().max()
             if distance <= limit or hashes(own) == hashes(first):
                 own.copy_(first)
             elif not complaint:
-                complaint = (f"{name} of rank {self._ranks.rank} differs from that of rank 0 by "
-                             f"{float(distance):.3g}")
+                complaint = (f"{name} of rank {self._ranks.rank} differs from that of rank "
+                             f"{replicas[0]} by {float(distance):.3g}")
         if complaint := self._ranks.first_complaint(complaint):
             raise RuntimeError(
                 f"the ranks do not train the same model: after {step} steps, {complaint}. All "
                 "ranks need the same learning rate, and must change weights and gradients alike. "
                 "Call the DDP model, not its `module`, and make the last backward pass of a step "
                 "outside of no_sync()")
-        if not self._has_said:
+        if different and not self._has_said:
             self._has_said = True
             self._ranks.say(f"after {step} steps, {different[0][0]} differs between ranks by "
                             "rounding, as on unlike processors. At each state, all ranks take the "
@@ -93,7 +94,7 @@ class Inputs:
         """False with tensor parallelism, where ranks have equal inputs on purpose."""
         meshes = [one.device_mesh for one in module.parameters() if is_sharded(one)]
         return any(hasattr(part, "unshard") for part in module.modules()) and \
-            all(mesh.ndim == 1 for mesh in meshes)
+            (config.is_enabled() or all(mesh.ndim == 1 for mesh in meshes))
 
     def _note(self, module: Any, *inputs: Any) -> None:
         if torch.compiler.is_compiling() or not module.training or \

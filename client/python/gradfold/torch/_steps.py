@@ -2,6 +2,7 @@
 
 from typing import Any, Iterable, Iterator, Optional
 
+from .._diloco.registry import registry
 from ._keeper import Keeper, check_interval, is_launched
 from ._objects import check, lacks_scheduler
 from ._scalars import logged
@@ -54,6 +55,18 @@ def _loop(keeper: Keeper, total: int) -> Iterator[int]:
         keeper.end(max(total, keeper.step))  # more ranks may plan fewer steps than were made
     finally:
         keeper.close()
+
+
+def average_weights() -> None:
+    """Gives all ranks the mean of the machines' weights, under `gradfold run --sync-every`.
+
+    The end of steps() does that by itself. Call this function after a loop of another kind, after
+    a `break`, before a distributed checkpoint, and before you load older weights.
+
+    All ranks must make the call, between two steps. It sends the bytes of one round without
+    overlap, and resets the outer momentum. Without --sync-every, it does nothing.
+    """
+    registry.finish()
 
 
 def log(**scalars: Any) -> None:

@@ -1,0 +1,113 @@
+"""The global parameters of DiLoCo and their optimizer: SGD with Nesterov momentum and rate 1.
+
+All machines compute the same outer step from the same mean. NumPy rounds each operation by itself,
+so unlike CPUs get bitwise identical results. PyTorch would fuse some operations on some CPUs.
+"""
+
+import zlib
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from ..distributed import _private
+from ..distributed._carried import Bucket
+from ..torch._copies import Copy
+
+_BLOCK_ELEMENTS = 1 << 18  # the operands of a block stay in the CPU's cache
+
+
+class OuterOptimizer:
+    """Keeps the global parameters of a model in host memory. All peers make the same calls.
+
+    Args:
+        sizes: The elements of each fragment.
+        peers: One rank of each machine.
+        weight: The factor of this machine in the mean.
+        compression: The format in which pseudo-gradients are sent.
+    """
+
+    def __init__(
+        self,
+        sizes: Sequence[int],
+        dtype: torch.dtype,
+        peers: dist.ProcessGroup,
+        weight: float,
+        compression: str,
+    ) -> None:
+        self._peers = peers
+        self._backend = _private.backend_of(peers)
+        self._weight = weight
+        self._compression = compression
+        self._name = f"model{next(self._backend.models)}"
+        self._scratch = torch.empty(max(sizes), dtype=dtype, device="cpu").numpy()
+        self._parameters = [np.empty(size, self._scratch.dtype) for size in sizes]
+        self._velocities = [np.zeros(size, self._scratch.dtype) for size in sizes]
+
+    def initialize(self, index: int, weights: torch.Tensor) -> None:
+        """Replaces the flat weights of a fragment by those of machine 0, and starts from them."""
+        dist.broadcast(weights, group=self._peers, group_src=0)  # equal chunks are not sent
+        self._parameters[index][:] = weights.numpy()
+
+    def average(self, index: int, weights: torch.Tensor) -> None:
+        """Replaces the flat weights of a fragment by the mean of all machines."""
+        local = weights.numpy()
+        np.add(self._parameters[index], self._mean_change(index, local), out=local)
+
+    def step_async(
+        self, index: int, weights: torch.Tensor, download: Copy, momentum: float
+    ) -> dist.Work:
+        """Starts the outer step of a fragment, in the thread of the process group.
+
+        Args:
+            weights: Flat, and valid after `download`. They are replaced by the correction that
+                would move them to the new global parameters.
+        """
+
+        def step() -> None:
+            download.wait()
+            local = weights.numpy()
+            change = self._mean_change(index, local)
+            parameters, velocity = self._parameters[index], self._velocities[index]
+            for start in range(0, len(local), _BLOCK_ELEMENTS):
+                block = slice(start, start + _BLOCK_ELEMENTS)
+                _nesterov_step(parameters[block], velocity[block], change[block], momentum)
+                np.subtract(parameters[block], local[block], out=local[block])
+
+        work: dist.Work = self._backend.run_async("outer_step", step)
+        return work
+
+    def verify(self) -> None:
+        """Raises RuntimeError if the machines have different global parameters."""
+        checksums = [zlib.crc32(fragment.data) for fragment in self._parameters]
+        total = torch.tensor(checksums, device="cpu")
+        dist.all_reduce(total, group=self._peers)
+        if total.tolist() != [checksum * self._peers.size() for checksum in checksums]:
+            raise RuntimeError(
+                "the machines have different global parameters for --sync-every: use the same "
+                "--outer-momentum on all machines, and test their memory"
+            )
+
+    def _mean_change(self, index: int, local: np.ndarray) -> np.ndarray:
+        """Returns the negative pseudo-gradient, averaged over all machines."""
+        change: np.ndarray = self._scratch[: len(local)]
+        np.subtract(local, self._parameters[index], out=change)
+        if self._weight != 1:
+            change *= self._weight
+        bucket = None
+        if self._compression != "exact" and len(change):
+            bucket = Bucket(f"{self._name}.fragment{index}", 0, self._compression)
+        self._backend.average(torch.from_numpy(change), bucket).wait()
+        return change
+
+
+def _nesterov_step(
+    parameters: np.ndarray, velocity: np.ndarray, change: np.ndarray, momentum: float
+) -> None:
+    """Overwrites `change`."""
+    parameters += change
+    if momentum:
+        velocity *= momentum
+        velocity += change
+        parameters += np.multiply(velocity, momentum, out=change)

@@ -1,0 +1,87 @@
+"""The synchronizers of this process. Without --sync-every there are none, and calls do nothing."""
+
+import itertools
+import weakref
+from typing import TypedDict
+
+import torch
+import torch.distributed as dist
+
+from ..distributed._private import not_compiled
+from .synchronizer import Synchronizer
+from .weight_copies import WeightCopies
+
+
+class State(TypedDict):
+    """What a checkpoint has of DiLoCo. A restart discards global parameters and outer momentum."""
+
+    total_steps: dict[int, int]  # by the number of the model
+    is_copy: dict[str, bool]  # see WeightCopies
+
+
+class Registry:
+    """Numbers the models in the order of their first forward pass, which all ranks share."""
+
+    def __init__(self) -> None:
+        self.weight_copies = WeightCopies()
+        self.count = 0  # of all models so far, also deleted ones
+        self.is_unfinished = False  # a model has trained since the last finish()
+        self._synchronizers = weakref.WeakValueDictionary[int, Synchronizer]()
+        self._loaded_steps: dict[int, int] = {}
+
+    @property
+    def synchronizers(self) -> list[Synchronizer]:
+        return list(self._synchronizers.values())
+
+    def before_forward(self, synchronizer: Synchronizer) -> None:
+        if not torch.is_grad_enabled():
+            return
+        if synchronizer not in self._synchronizers.values():
+            synchronizer.total_steps = self._loaded_steps.get(self.count, 0)
+            self._synchronizers[self.count] = synchronizer
+            self.count += 1
+        self.is_unfinished |= synchronizer.has_reduced
+        synchronizer.before_forward()
+
+    @not_compiled
+    def finish(self) -> None:
+        """Gives all ranks the mean of the machines' weights. All ranks must make this call."""
+        for synchronizer in self._alive_on_all_ranks():
+            synchronizer.finish()
+        self.is_unfinished = False
+
+    def verify(self) -> None:
+        """Compares the global parameters of the machines. All ranks must make this call."""
+        for synchronizer in self._alive_on_all_ranks():
+            synchronizer.verify()
+
+    def _alive_on_all_ranks(self) -> list[Synchronizer]:
+        """The garbage collector deletes a model at different times in different ranks."""
+        if self.count == 0:
+            return []
+        candidates = [self._synchronizers.get(number) for number in range(self.count)]
+        is_alive = torch.tensor([candidate is not None for candidate in candidates], device="cpu")
+        dist.all_reduce(is_alive, dist.ReduceOp.MIN)
+        return list(filter(None, itertools.compress(candidates, is_alive.tolist())))
+
+    def source_ranks(self) -> dict[torch.Tensor, int]:
+        """For each synchronized parameter, returns the rank of machine 0 that has it, too."""
+        return {
+            parameter: synchronizer.model.groups.source_rank
+            for synchronizer in self.synchronizers
+            for parameter in synchronizer.trained
+        }
+
+    def state_dict(self) -> State:
+        steps = {number: sync.total_steps for number, sync in self._synchronizers.items()}
+        return State(total_steps=self._loaded_steps | steps, is_copy=self.weight_copies.is_copy)
+
+    def load_state_dict(self, state: State) -> None:
+        self._loaded_steps = dict(state["total_steps"])
+        self.weight_copies.is_copy = dict(state["is_copy"])
+        for number, synchronizer in self._synchronizers.items():
+            synchronizer.reset()
+            synchronizer.total_steps = self._loaded_steps.get(number, 0)
+
+
+registry = Registry()

@@ -1,0 +1,164 @@
+"""Streaming DiLoCo for one model.
+
+1. An inner step is a forward pass that follows a gradient all-reduce. DDP forces all ranks to make
+   equally many. Optimizer steps would not do: a GradScaler skips them on single machines.
+2. The first forward pass gives all machines the weights of machine 0. Only then has the script
+   loaded its own checkpoint.
+3. One fragment is always in flight. Ten times in a round, its correction is added to the weights,
+   and the next fragment starts. The delay is a fixed number of steps, so timing changes no bit.
+4. finish() gives all machines the mean of their weights. A later forward pass starts at step 2.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import torch
+import torch.distributed as dist
+
+from ..distributed import _private
+from ..torch._shards import is_opaque
+from .config import Config
+from .fragments import BUCKET_ELEMENTS, Fragments
+from .outer_optimizer import OuterOptimizer
+from .topology import Groups
+from .weight_copies import WeightCopies
+
+MAX_FRAGMENTS = 10
+
+
+@dataclass(frozen=True)
+class Model:
+    """What DiLoCo needs of a DDP or FSDP2 model."""
+
+    groups: Groups
+    parameters: list[torch.Tensor]  # also frozen ones
+    buffers: Callable[[], list[torch.Tensor]] = list  # those that all ranks take from rank 0
+    before_update: Callable[[], None] = field(default=lambda: None)
+
+
+class Synchronizer:
+    """Keeps the replicas of a model together. All ranks make the same calls.
+
+    Attributes:
+        has_reduced: A hook sets this when it all-reduces gradients.
+        total_steps: The inner steps so far, also those before a restart.
+        trained: The parameters that have ever required gradients.
+    """
+
+    def __init__(self, model: Model, config: Config, weight_copies: WeightCopies) -> None:
+        self.model = model
+        self.has_reduced = False
+        self.total_steps = 0
+        self.trained = [parameter for parameter in model.parameters if parameter.requires_grad]
+        self._frozen = [parameter for parameter in model.parameters if not parameter.requires_grad]
+        self._config = config
+        self._weight_copies = weight_copies
+        self._count = min(MAX_FRAGMENTS, config.sync_every)
+        self._fragments: Fragments | None = None
+        self._outer: OuterOptimizer | None = None  # only on the first replica of a machine
+        self._in_flight: dist.Work | None = None
+        self._steps = 0  # since the start
+        self._sent = 0  # fragments since the start
+
+    @property
+    def is_running(self) -> bool:
+        """True if the weights may differ between machines."""
+        return self._fragments is not None
+
+    def before_forward(self) -> None:
+        if any(parameter.requires_grad for parameter in self._frozen):
+            self.finish()
+            self.trained += [parameter for parameter in self._frozen if parameter.requires_grad]
+            self._frozen = [parameter for parameter in self._frozen if not parameter.requires_grad]
+        if not self.is_running:
+            if self.trained:
+                self._start()
+        elif self.has_reduced:
+            self._steps += 1
+            self.total_steps += 1
+            if self._steps * self._count // self._config.sync_every > self._sent:
+                self._apply_correction()
+                if self._sent % self._count == 0:
+                    self._broadcast_buffers()
+                self._send_fragment()
+        self.has_reduced = False
+
+    def finish(self) -> None:
+        """Gives all ranks the mean of the machines' weights, and the buffers of rank 0."""
+        if self.is_running:
+            self._apply_correction()
+            self._broadcast_buffers()
+            self._replace_weights(OuterOptimizer.average)
+            self.reset()
+
+    def reset(self) -> None:
+        """Discards the global parameters and the fragment in flight."""
+        self._wait()
+        self._fragments = self._outer = None
+        self._steps = self._sent = 0
+
+    def verify(self) -> None:
+        """Raises RuntimeError if the machines have different global parameters."""
+        self._wait()
+        if self._outer:
+            self._outer.verify()
+
+    def _start(self) -> None:
+        if any(map(is_opaque, self.trained)):
+            raise RuntimeError(
+                "cannot use --sync-every with trained weights in a quantized format: train "
+                "adapters or ordinary tensors, or remove the option"
+            )
+        groups = self.model.groups
+        self._fragments = fragments = Fragments(self.trained, self._count, groups.replicas)
+        if groups.peers is not None:
+            compression = self._config.compression
+            self._outer = OuterOptimizer(
+                fragments.sizes, fragments.dtype, groups.peers, groups.weight, compression
+            )
+        self._broadcast_buffers()
+        self._replace_weights(OuterOptimizer.initialize)
+
+    def _send_fragment(self) -> None:
+        index = self._sent % self._count
+        self._sent += 1
+        if self._outer:
+            assert self._fragments
+            weights, download = self._fragments.download(index)
+            self._in_flight = self._outer.step_async(index, weights, download, self._momentum())
+
+    def _momentum(self) -> float:
+        peers = self.model.groups.peers
+        assert peers is not None
+        is_mostly_frozen = sum(map(torch.numel, self._frozen)) > sum(map(torch.numel, self.trained))
+        return self._config.momentum_at(self.total_steps, peers.size(), is_mostly_frozen)
+
+    def _apply_correction(self) -> None:
+        if self._sent:
+            self._wait()
+            self._upload((self._sent - 1) % self._count, replace=False)
+
+    def _replace_weights(self, update: Callable[[OuterOptimizer, int, torch.Tensor], None]) -> None:
+        assert self._fragments
+        for index in range(self._count):
+            if self._outer:
+                weights, download = self._fragments.download(index)
+                download.wait()
+                update(self._outer, index, weights)
+            self._upload(index, replace=True)
+
+    def _upload(self, index: int, *, replace: bool) -> None:
+        assert self._fragments
+        self.model.before_update()
+        self._fragments.upload(index, self._weight_copies.by_parameter(), replace=replace)
+
+    def _wait(self) -> None:
+        if self._in_flight:
+            self._in_flight.wait()
+            self._in_flight = None
+
+    def _broadcast_buffers(self) -> None:
+        buffers = [buffer.data for buffer in self.model.buffers()]
+        for group in (self.model.groups.peers, self.model.groups.replicas):
+            if buffers and group is not None and group.size() > 1:
+                _private.broadcast_coalesced(group, buffers, bucket_bytes=4 * BUCKET_ELEMENTS)
