@@ -5,10 +5,8 @@ import os
 import pytest
 import starts
 import torch
-from machines import die, the_one, weights_of
+from machines import die, weights_of
 from resumed import BATCH, Model, samples, with_accelerate
-
-from gradfold._diloco.registry import registry
 
 
 def assert_saved(saved, final):
@@ -106,6 +104,8 @@ def killed_once(again, script, stops_early):
 
     os.environ["GRADFOLD_SYNC_EVERY"] = "4"
     model = script(fail, stops_early)
+    from gradfold._diloco.registry import registry
+
     assert again and registry.count == 1
     return weights_of(model)
 
@@ -123,4 +123,4 @@ def killed_once(again, script, stops_early):
 def test_a_resumed_framework_ends_with_one_model(far, name, script, stops_early):
     run = starts.start(far.where, name, 2, killed_once, script=script, stops_early=stops_early)
     assert "continues in step" in run.said
-    the_one(run.results)
+    assert (run.results[0] == run.results[1]).all()

@@ -47,7 +47,8 @@ class OuterOptimizer:
 
     def initialize(self, index: int, weights: torch.Tensor) -> None:
         """Replaces the flat weights of a fragment by those of machine 0, and starts from them."""
-        dist.broadcast(weights, group=self._peers, group_src=0)  # equal chunks are not sent
+        if not self._equal_on_all_machines([weights.numpy()]):
+            dist.broadcast(weights, group=self._peers, group_src=0)
         self._parameters[index][:] = weights.numpy()
 
     def average(self, index: int, weights: torch.Tensor) -> None:
@@ -80,14 +81,17 @@ class OuterOptimizer:
 
     def verify(self) -> None:
         """Raises RuntimeError if the machines have different global parameters."""
-        checksums = [zlib.crc32(fragment.data) for fragment in self._parameters]
-        total = torch.tensor(checksums, device="cpu")
-        dist.all_reduce(total, group=self._peers)
-        if total.tolist() != [checksum * self._peers.size() for checksum in checksums]:
+        if not self._equal_on_all_machines(self._parameters):
             raise RuntimeError(
                 "the machines have different global parameters for --sync-every: use the same "
                 "--outer-momentum on all machines, and test their memory"
             )
+
+    def _equal_on_all_machines(self, arrays: Sequence[np.ndarray]) -> bool:
+        own = torch.tensor([zlib.crc32(array.data) for array in arrays], device="cpu")
+        gathered = [torch.empty_like(own) for _ in range(self._peers.size())]
+        dist.all_gather(gathered, own, group=self._peers)
+        return all(checksums.equal(own) for checksums in gathered)
 
     def _mean_change(self, index: int, local: np.ndarray) -> np.ndarray:
         """Returns the negative pseudo-gradient, averaged over all machines."""
