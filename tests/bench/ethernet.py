@@ -47,7 +47,9 @@ class Host:
 
 @contextlib.contextmanager
 def machines(mbits, round_trip_ms, binaries):
-    """Yields a Host for each link. mbits: the rate of each link, in each direction"""
+    """Yields a Host for each link.
+
+    mbits: the rate of each link in each direction, or 0 for no limit"""
     with contextlib.ExitStack() as stack:
         switch = Host(stack, "switch")
         hosts = [Host(stack, f"host{number}") for number in range(len(mbits))]
@@ -61,10 +63,11 @@ def machines(mbits, round_trip_ms, binaries):
             switch.shell(
                 f"ip link add name port{number} index {_FIRST_PORT + number} up "
                 f"{'' if round_trip_ms else 'master lan'} type veth peer name eth0 "
-                f"address {_hardware_address(number)} netns {host.pid}",
-                f"tc qdisc add dev port{number} {limit}")
+                f"address {_hardware_address(number)} netns {host.pid}")
             host.shell(f"ip address add {address(number)}/24 dev eth0", "ip link set eth0 up",
-                       f"tc qdisc add dev eth0 {limit}",
                        *(f"ip neighbour add {address(other)} lladdr {_hardware_address(other)} "
                          "dev eth0" for other in range(len(hosts)) if other != number))
+            if mbit:
+                switch.shell(f"tc qdisc add dev port{number} {limit}")
+                host.shell(f"tc qdisc add dev eth0 {limit}")
         yield hosts
