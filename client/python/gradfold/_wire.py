@@ -24,9 +24,9 @@ _SPIKE = 16  # times the usual magnitude. The rests of a smaller one are no larg
 _FADING = 0.9  # of the usual magnitude, in each step
 
 
-def chosen_wire() -> str:
+def chosen_wire(default: str = "exact") -> str:
     """Returns the wire of $GRADFOLD_WIRE. Raises ValueError for unknown ones."""
-    wire = os.environ.get("GRADFOLD_WIRE") or "exact"
+    wire = os.environ.get("GRADFOLD_WIRE") or default
     if wire != "exact" and wire not in DTYPES:
         raise ValueError(f"cannot use the wire {wire!r}: choose exact, {', '.join(DTYPES)}")
     return wire

@@ -29,7 +29,7 @@ class Config:
         momentum = os.environ.get("GRADFOLD_OUTER_MOMENTUM")
         return cls(
             sync_every=int(os.environ["GRADFOLD_SYNC_EVERY"]),
-            compression=chosen_wire(os.environ.get("GRADFOLD_WIRE") or "int4"),
+            compression=chosen_wire(default="int4"),
             outer_momentum=float(momentum) if momentum else None,
         )
 
