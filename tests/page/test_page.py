@@ -15,7 +15,7 @@ import numpy as np
 import wire
 from browser import Browser
 from server import SCALE, Server, binary, wait_until
-from workers import Workers
+from workers import WORLD_SIZE, Workers
 
 import gradfold
 
@@ -64,10 +64,8 @@ return new Promise((resolve) => {
 });"""
 
 
-def start_training(workers, address, job, delay=0.1, steps=1 << 30, **options):
-    """Starts four workers."""
-    return [workers.start(address, job, rank, 4, delay=delay, steps=steps, lr=0.002, **options)
-            for rank in range(4)]
+def start_training(workers, address, job, step_seconds=0.1):
+    return [workers.start(address, job, rank, step_seconds) for rank in range(WORLD_SIZE)]
 
 
 def push_rounds(client, name, world_size, rounds):
@@ -89,7 +87,7 @@ class Page(unittest.TestCase):
         folder = cls.enterClassContext(tempfile.TemporaryDirectory(prefix="gradfold-"))
         cls.server = cls.enterClassContext(Server("--state-dir", f"{folder}/state"))
         cls.address = "{}:{}".format(*cls.server.address)
-        cls.workers = cls.enterClassContext(Workers(folder))
+        cls.workers = cls.enterClassContext(Workers())
         cls.training = start_training(cls.workers, cls.address, "digits")
         cls.client = cls.enterClassContext(gradfold.connect(cls.address))
         push_rounds(cls.client, "finished", 4, 3)
@@ -169,11 +167,15 @@ class Page(unittest.TestCase):
         self.open("digits", text="missing")
         self.until_text("missing", "tbody tr:nth-child(4)")
         self.assertNotIn("missing", self.browser.text("tbody tr:nth-child(1)"))
-        self.training[3] = self.workers.start(self.address, "digits", 3, 4, delay=0.1,
-                                              steps=1 << 30, lr=0.002)
+        self.training[3] = self.workers.start(self.address, "digits", 3)
         self.until_text("running", ".state")
         self.until_text("workers missing: 3", ".events")
-        self.until_text("went on", ".events")
+        self.until_text("s for worker 3", ".events")
+
+    def test_rounds_in_a_new_part_are_an_interruption(self):
+        for part in ("first", "second"):
+            push_rounds(self.client, gradfold.Part("interrupted", part), 2, 2)
+        self.open("interrupted", text="after an interruption")
 
     def test_refused_nan_names_worker_and_parameter(self):
         job = self.client.create_job("broken", {"encoder.weight": np.zeros(4, np.float32)}, 2)
@@ -228,7 +230,7 @@ class Page(unittest.TestCase):
         self.server.start()
         self.until_text("live", "header")
         wait_until(lambda: self.browser.text(".events") != events, "an event")
-        self.until_text("after an interruption", ".events")
+        self.until_text("server restarted", ".events")
         self.assertEqual(self.rounds("digits")[0], first)
         before = self.browser.text("[data-is=rounds]")
         wait_until(lambda: self.browser.text("[data-is=rounds]") != before, "new rounds")
@@ -400,9 +402,8 @@ class Page(unittest.TestCase):
 
 def take_picture(path):
     """Writes the picture of deploy/README.md: one of four workers is late now and then."""
-    with tempfile.TemporaryDirectory(prefix="gradfold-") as folder, Server() as server, \
-            Workers(folder) as workers, Browser() as browser:
-        training = start_training(workers, "{}:{}".format(*server.address), "digits", delay=0.25)
+    with Server() as server, Workers() as workers, Browser() as browser:
+        training = start_training(workers, "{}:{}".format(*server.address), "digits", 0.25)
         browser.look(1000)
         browser.open("http://{}:{}/#digits".format(*server.admin))
         for _ in range(5):
