@@ -28,7 +28,8 @@ from gradfold.distributed import _channel  # noqa: E402
 SECONDS = 60 * SCALE
 _forks = multiprocessing.get_context("forkserver")
 _forks.set_forkserver_preload(["torch", "torch._dynamo", "torch.distributed.fsdp", "pytest",
-                               "torch.distributed.tensor", "gradfold.distributed._backend"])
+                               "torch.distributed.tensor", "gradfold.distributed._backend",
+                               "gradfold.torch"])
 said = []  # the warnings of gradfold in this rank
 
 
