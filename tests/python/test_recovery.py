@@ -1,5 +1,5 @@
 # Tests _keeper.py, _objects.py, _training.py, _attributes.py, _generators.py, _shards.py.
-"""Each training script of scripts.py survives each failure in each mode, on two machines.
+"""The training scripts of scripts.py survive failures in each mode, on two machines.
 
 With DDP and FSDP2, the result is bitwise identical to that of gloo without gradfold. A restart of
 DiLoCo changes bits. There, all ranks must end with equal weights, near those of an undisturbed run.
@@ -16,13 +16,12 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from machines import die, weights_of  # noqa: E402
-from scripts import SCRIPTS, Script  # noqa: E402
+from scripts import SCRIPTS, Buffers, MasterWeights, RandomNumbers, Script  # noqa: E402
 from starts import start  # noqa: E402
 
 from gradfold.torch import steps  # noqa: E402
 from gradfold.torch._saved import Entry, Saved  # noqa: E402
 
-MODES = ("ddp", "fsdp2")
 STEPS = 12
 CHECKPOINT_EVERY = 4
 SYNC_EVERY = 3
@@ -99,12 +98,13 @@ def undisturbed(address: str, script: type[Script], mode: str) -> list[Result]:
 
 
 def cases():
+    """All scripts are killed twice. The other failures depend little on the script."""
     for script in SCRIPTS:
         for mode in script.modes:
-            if mode not in MODES:
-                continue
             for name, failure in FAILURES.items():
-                marks = [] if name == "killed_twice" else [pytest.mark.training]
+                if name != "killed_twice" and script not in (RandomNumbers, Buffers, MasterWeights):
+                    continue
+                marks = [] if mode == "ddp" or script is Buffers else [pytest.mark.training]
                 title = f"{script.__name__}-{name}-{mode}"
                 yield pytest.param(script, failure, mode, id=title, marks=marks)
 
