@@ -78,4 +78,5 @@ def _rest_of_epoch(accelerator: Any, loader: Any, epoch: Epoch, number: int,
     epoch.begin(number, [loader], is_own)
     rest: Any = accelerator.skip_first_batches(loader, epoch.made) if epoch.made else loader
     rest.set_epoch(number)
-    return iter(rest)
+    batches: Iterator[Any] = iter(rest)
+    return batches

@@ -85,7 +85,7 @@ def _attach_to_ddp(ddp: DistributedDataParallel) -> None:
     # With a hook alone, buffers and the bitmap of unused parameters would still cross the network.
     groups = topology.ddp_groups
     _private.set_ddp_process_group(ddp, groups.replicas)
-    buffers = functools.partial(_private.ddp_buffers, weakref.proxy(ddp))
+    buffers = functools.partial(_private.ddp_buffers, weakref.proxy(ddp))  # type: ignore[arg-type]
     model = Model(groups, parameters, buffers)
     synchronizer = Synchronizer(model, Config.from_environment(), registry.weight_copies)
     _ddp_synchronizers[ddp] = synchronizer

@@ -53,9 +53,8 @@ class Topology:
         return Groups(replicas, peers, 1.0, source_rank=dist.get_global_rank(peers, 0))
 
     def _own_group(self, rank_lists: list[list[int]]) -> dist.ProcessGroup | None:
-        group: dist.ProcessGroup | None
         group, _ = dist.new_subgroups_by_enumeration(rank_lists, timeout=self._timeout)
-        return group
+        return group if isinstance(group, dist.ProcessGroup) else None
 
 
 _topology_of = functools.lru_cache(maxsize=1)(Topology)

@@ -374,6 +374,7 @@ class Channel:
             self._delete(self._meeting)
             self._deletes = False
         table = np.zeros((len(self._names), 3), np.int64)
+        assert self._row is not None
         table[self._worker] = self._row
         self._client.create_job(self._meeting, [Node("rows", table.shape, "i64")], len(table),
                                 retain_rounds=1, durability="memory", helper=True,

@@ -40,7 +40,7 @@ class Link:
 
     def write(self, data: Any, wait: Wait) -> None:
         """Sends one frame. data: bytes, or a flat array of uint8"""
-        for rest in map(memoryview, (_HEAD.pack(len(data)), data)):
+        for rest in (memoryview(_HEAD.pack(len(data))), memoryview(data)):
             while rest:
                 with self._attempt(wait):
                     rest = rest[self._socket.send(rest, socket.MSG_NOSIGNAL):]

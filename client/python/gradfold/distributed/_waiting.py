@@ -13,7 +13,7 @@ TICK = 0.2  # seconds after which a waiting thread checks its timeout
 CALL_SECONDS = 5.0  # the timeout of a call to the server that is repeated
 
 
-class Failure(dist.DistBackendError):  # type: ignore[misc]
+class Failure(dist.DistBackendError):
     """A collective has failed. All later calls of its group fail, too."""
 
 

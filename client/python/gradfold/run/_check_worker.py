@@ -28,11 +28,11 @@ _TIMED_STEPS = 7
 
 def _choose_device() -> Tuple[Any, str]:
     """Returns the device of this rank, and its description. Ranks may share a device."""
-    if not torch.accelerator.is_available():
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is None:
         return torch.device("cpu"), "cpu, because PyTorch finds no accelerator"
     count = torch.accelerator.device_count()
-    device = torch.device(torch.accelerator.current_accelerator().type,
-                          int(os.environ["LOCAL_RANK"]) % count)
+    device = torch.device(accelerator.type, int(os.environ["LOCAL_RANK"]) % count)
     torch.accelerator.set_device_index(device.index)
     name = getattr(torch.get_device_module(device), "get_device_name", lambda _: "without a name")
     return device, f"{device.type}, {count} x {name(device.index)}"

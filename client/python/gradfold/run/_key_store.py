@@ -23,7 +23,7 @@ def _bytes(value: Union[str, bytes]) -> bytes:
     return value.encode() if isinstance(value, str) else bytes(value)
 
 
-class Store(dist.Store):
+class Store(dist.Store):  # type: ignore[misc]
     """The methods are those of `torch.distributed.Store`. Each waits for an absent server until the
     timeout of the store, and then raises DistStoreError.
 

@@ -56,9 +56,11 @@ def _named(devices: Sequence[torch.device], unused: bool = False) -> Dict[str, t
     current accelerator. unused: also if this process has not used that accelerator yet"""
     if not devices:
         current = torch.accelerator.current_accelerator()
-        module = current and torch.get_device_module(current)
-        if module and (module.is_available if unused else
-                       getattr(module, "is_initialized", module.is_available))():
+        if current is None:
+            return {}
+        module = torch.get_device_module(current)
+        is_initialized = getattr(module, "is_initialized", module.is_available)
+        if module.is_available() if unused else is_initialized():
             devices = [current]
     return {f"device {i}": device for i, device in enumerate(devices)}
 

@@ -54,7 +54,7 @@ def lacks_scheduler(things: Iterable[Any]) -> bool:
     """True if one of the optimizers has a scheduler that cannot be among these objects. PyTorch's
     schedulers, except ReduceLROnPlateau, write "initial_lr" into their optimizer."""
     things = [_unwrapped(thing) for thing in things if thing is not None]
-    plain = (torch.nn.Module, torch.optim.Optimizer, torch.amp.GradScaler,  # type: ignore
+    plain = (torch.nn.Module, torch.optim.Optimizer, torch.amp.GradScaler,
              collections.abc.Iterable, *GENERATORS)
     return all(isinstance(thing, plain) for thing in things) and any(
         "initial_lr" in group for thing in things if isinstance(thing, torch.optim.Optimizer)

@@ -51,7 +51,7 @@ class Ranks:
         if self.size == 1:
             return [own.numpy()]
         rows = [torch.empty_like(own) for _ in range(self.size)]
-        dist.all_gather(rows, own)  # type: ignore[no-untyped-call]
+        dist.all_gather(rows, own)
         return [row.numpy() for row in rows]
 
     def first_complaint(self, complaint: str) -> str:
