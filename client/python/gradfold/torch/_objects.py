@@ -212,7 +212,8 @@ class Objects:
                     if not any(word in str(item[0]) for word in _SCALED)]
         return {"settings": hash_of_settings([options, schedules]),
                 "unscaled": hash_of_settings(unscaled),
-                "seed": torch.initial_seed(), "weights": torch.cat([torch.zeros(1), *samples])}
+                "seed": torch.initial_seed(),
+                "weights": torch.cat([torch.zeros(1, device="cpu"), *samples])}
 
     @loading()
     def difference(self, theirs: Mapping[str, Any], ranks: Ranks, ranks_before: int) -> str:
