@@ -3,10 +3,12 @@
 import os
 
 import pytest
-import starts
-import torch
-from machines import die, weights_of
-from resumed import BATCH, Model, samples, with_accelerate
+
+torch = pytest.importorskip("torch")
+
+import starts  # noqa: E402
+from machines import die, weights_of  # noqa: E402
+from resumed import BATCH, Model, samples, with_accelerate  # noqa: E402
 
 
 def assert_saved(saved, final):
