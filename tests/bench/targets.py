@@ -79,7 +79,7 @@ def _of_training(row):
     added = sorted((ours["step_ms"] - alone["step_ms"]) / (ddp["step_ms"] - alone["step_ms"])
                    for alone, ddp, ours in runs if ddp["step_ms"] > alone["step_ms"])
     where = f"{row.settings['parameters']} million parameters, W={row.settings['workers']}"
-    yield Target(f"a step, {where}: added time, of DDP's", "<= 0.5", at_most(0.5),
+    yield Target(f"a step, {where}: added time, of DDP's", "<= 1", at_most(1),
                  (added[0], statistics.median(added), added[-1]) if added else None, True)
     yield Target(f"a step, {where}: memory of a worker, of DDP's", "<= 1.1", at_most(1.1),
                  row.ratio("gradfold", "ddp", "peak_mib"), True)

@@ -1,3 +1,4 @@
+# Tests config.py, fragments.py, hooks.py, outer_optimizer.py, synchronizer.py, weight_copies.py.
 """`--sync-every` in a script's own loop. test_recovery.py has the failures."""
 
 import collections

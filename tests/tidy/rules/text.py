@@ -9,7 +9,8 @@ _MARKS = re.compile(r"\b(?:" + "|".join(("TO" "DO", "FIX" "ME", "X" "XX", "HA" "
 
 _MACHINE_PATH = re.compile(r"(?<![\w.$}/-])/(?:home|root|work|workspace|mnt|Users|build)/[\w.]")
 _REGISTRY_HOST = re.compile(
-    r"\b(?:pypi\.(?:org|python)|registry\.\w+\.\w+|[\w.-]*artifactory[\w.-]*\.\w+|[\w-]+\.pkg\.dev"
+    r"\b(?:pypi\.(?:org|python)|registry\.\w+\.(?:org|com|io)\b"
+    r"|[\w.-]*artifactory[\w.-]*\.\w+|[\w-]+\.pkg\.dev"
     r"|(?:deb|snapshot|security)\.debian\.(?:org|net)|proxy\.golang|crates\.io|repo\d?\.maven)\b")
 
 

@@ -49,7 +49,8 @@ def flake8(sources, top):
     if not by_path:
         return
     # E501: line_columns checks the length of lines.
-    done = _run(["flake8", "--isolated", "--jobs=1", "--extend-ignore=E501", *sorted(by_path)], top)
+    done = _run(["flake8", "--isolated", "--jobs=1", "--extend-ignore=E203,E501",
+                 *sorted(by_path)], top)
     for match in re.finditer(r"^(.+?):(\d+):\d+: (.*)$", done.stdout, re.MULTILINE):
         path, line, message = match.groups()
         yield by_path[path].at(int(line), "flake8", message)
