@@ -142,9 +142,11 @@ class Rendezvous:
             try:
                 self._publish(sees=sees)
                 step = self._stored_step()
-                version, found = self.client.read(self.job, _NOW, after_version=version,
-                                                  wait=self._lease / 5, timeout=self._lease)
-                sees = max([sees, *(one.arrived for one in self._see(found).leases)])
+                newest, _ = self.client.read(self.job, _NOW, values=False, after_version=version,
+                                             wait=self._lease / 5, timeout=self._lease)
+                if newest != version:
+                    version, found = self.client.read(self.job, _NOW, timeout=self._lease)
+                    sees = max([sees, *(one.arrived for one in self._see(found).leases)])
                 self._step = step
             except _NO_ANSWER as error:
                 if self._view and not self._gone.is_set():
