@@ -5,6 +5,7 @@ import collections
 import contextlib
 import copy
 import functools
+import gc
 import os
 import random
 import time
@@ -270,6 +271,66 @@ def test_training_continues_while_a_fragment_is_in_flight(run, tmp_path):
         assert "call gradfold.torch.average_weights()" in warning
 
 
+def evaluating_alone(rank):
+    model = DDP(network())
+    optimizer = torch.optim.AdamW(model.parameters())
+    for finish in (dist.barrier, gradfold.torch.average_weights):
+        train(model.train(), optimizer)
+        finish()
+        if rank == 0:
+            loss_of(model.eval(), 0, 0)  # without no_grad()
+        dist.barrier()
+    return flat(model.parameters())
+
+
+def training_in_eval_mode(rank):
+    return plain_sgd(rank, wrap=lambda module: DDP(module).eval())
+
+
+def with_teacher(_):
+    module = network()
+    module.teacher = nn.Parameter(torch.zeros(23), requires_grad=False)
+    train(DDP(module), torch.optim.AdamW(module.parameters()))
+    module.teacher.data.lerp_(module[0].bias.data, 0.1)
+    gc.collect()  # the wrapper is gone
+    gradfold.torch.average_weights()
+    return flat(module.parameters())
+
+
+def in_two_stages(_):
+    module, wrappers = network(), []
+    for _ in range(2):
+        wrappers.append(DDP(module))
+        train(wrappers[-1], torch.optim.AdamW(module.parameters()))
+    assert len(registry.synchronizers) == 1
+    gradfold.torch.average_weights()
+    with pytest.raises(RuntimeError, match="two DDP models that share"):
+        loss_of(wrappers[0], 0, 0)
+    return flat(module.parameters())
+
+
+@pytest.mark.parametrize(
+    "script", [evaluating_alone, training_in_eval_mode, with_teacher, in_two_stages]
+)
+def test_an_unusual_script_ends_with_one_model(run, script):
+    the_same(run(script, (2, 1)))
+
+
+def parts_after_averages(_):
+    model, counts = DDP(network()), []
+    with gradfold.Client() as client:
+        for _ in range(4):
+            train(model, torch.optim.AdamW(model.parameters()), range(2))
+            gradfold.torch.average_weights()
+            counts.append(sum("fragment" in p for p in client.parts(os.environ["GRADFOLD_JOB"])))
+            dist.barrier()
+    return counts
+
+
+def test_repeated_averages_leave_no_residuals_behind(run):
+    assert run(parts_after_averages) == [[10] * 4] * 2
+
+
 def unfreezing(_):
     model = shard_within_machines(network())
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
@@ -348,7 +409,14 @@ def with_delayed_all_reduce():
     DDP(model, delay_all_reduce_named_params=delayed, param_to_hook_all_reduce=model[0].weight)
 
 
+def with_infinite_weight():
+    model = network()
+    model[0].bias.data[0] = -torch.inf
+    loss_of(DDP(model), 0, 0)
+
+
 REJECTED = {
+    "trained weights that are infinite": with_infinite_weight,
     "ZeroRedundancyOptimizer: use a plain": with_zero,
     "join": with_join,
     "a communication hook": lambda: DDP(network()).register_comm_hook(None, print),
@@ -400,10 +468,10 @@ def on_device(rank, device, dtype):
     inputs = simulated.batch(0, rank, device).to(dtype)
     before_forward, peaks = registry.before_forward, []
 
-    def measured(synchronizer):
+    def measured(*arguments):
         torch.accelerator.reset_peak_memory_stats()
         allocated = torch.accelerator.memory_allocated()
-        before_forward(synchronizer)
+        before_forward(*arguments)
         peaks.append(torch.accelerator.max_memory_allocated() - allocated)
         assert torch.accelerator.memory_allocated() == allocated
 

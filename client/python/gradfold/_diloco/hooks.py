@@ -28,6 +28,8 @@ from .weight_copies import has_detached_copy, parameters_of
 _CHECK_STEP = 5  # the optimizer step by which a script has shown how it trains
 
 _ddp_synchronizers = weakref.WeakKeyDictionary[DistributedDataParallel, Synchronizer]()
+# A script may drop the wrapper before it averages the weights of the module.
+_kept_for_module = weakref.WeakKeyDictionary[torch.nn.Module, Synchronizer]()
 _optimizer_steps = weakref.WeakKeyDictionary[Optimizer, int]()
 
 
@@ -85,13 +87,12 @@ def _attach_to_ddp(ddp: DistributedDataParallel) -> None:
     # With a hook alone, buffers and the bitmap of unused parameters would still cross the network.
     groups = topology.ddp_groups
     _private.set_ddp_process_group(ddp, groups.replicas)
-    buffers = functools.partial(_private.ddp_buffers, weakref.proxy(ddp))  # type: ignore[arg-type]
-    model = Model(groups, parameters, buffers)
+    model = Model(groups, parameters, _private.ddp_buffers(ddp))
     synchronizer = Synchronizer(model, Config.from_environment(), registry.weight_copies)
     _ddp_synchronizers[ddp] = synchronizer
 
     def all_reduce(_: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
-        synchronizer.has_reduced = True
+        synchronizer.after_reduction()
         if groups.replicas.size() > 1:
             return allreduce_hook(groups.replicas, bucket)
         device = bucket.buffer().device
@@ -107,7 +108,10 @@ def _before_ddp_forward(ddp: DistributedDataParallel) -> None:
     if ddp in _ddp_synchronizers:
         if _private.is_joining(ddp):
             _reject("join()", "give all ranks equally many batches, as DistributedSampler does")
-        registry.before_forward(_ddp_synchronizers[ddp])
+        synchronizer = _ddp_synchronizers[ddp]
+        registry.before_forward(synchronizer, ddp.module)
+        if synchronizer.is_running:
+            _kept_for_module[ddp.module] = synchronizer
 
 
 # -- FSDP2 -----------------------------------------------------------------------------------------
@@ -133,12 +137,8 @@ def _attach_to_fsdp(root: _private.FsdpRoot) -> None:
     root.set_replicate_group(groups.replicas)
     model = Model(groups, root.parameters, before_update=root.reshard)
     synchronizer = Synchronizer(model, Config.from_environment(), registry.weight_copies)
-
-    def after_reduction() -> None:
-        synchronizer.has_reduced = True
-
-    root.before_forward = functools.partial(registry.before_forward, synchronizer)
-    root.after_reduction = after_reduction
+    root.before_forward = functools.partial(registry.before_forward, synchronizer, root.module[0])
+    root.after_reduction = synchronizer.after_reduction
 
 
 # -- Optimizers ------------------------------------------------------------------------------------

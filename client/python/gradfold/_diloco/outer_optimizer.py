@@ -25,7 +25,8 @@ class OuterOptimizer:
         sizes: The elements of each fragment.
         peers: One rank of each machine.
         weight: The factor of this machine in the mean.
-        compression: The format in which pseudo-gradients are sent.
+        bucket: The name of the model and the compression of its pseudo-gradients. A new version
+            replaces the residuals of the one before.
     """
 
     def __init__(
@@ -34,13 +35,12 @@ class OuterOptimizer:
         dtype: torch.dtype,
         peers: dist.ProcessGroup,
         weight: float,
-        compression: str,
+        bucket: Bucket,
     ) -> None:
         self._peers = peers
         self._backend = _private.backend_of(peers)
         self._weight = weight
-        self._compression = compression
-        self._name = f"model{next(self._backend.models)}"
+        self._bucket = bucket
         self._scratch = torch.empty(max(sizes), dtype=dtype, device="cpu").numpy()
         self._parameters = [np.empty(size, self._scratch.dtype) for size in sizes]
         self._velocities = [np.zeros(size, self._scratch.dtype) for size in sizes]
@@ -49,6 +49,11 @@ class OuterOptimizer:
         """Replaces the flat weights of a fragment by those of machine 0, and starts from them."""
         if not self._equal_on_all_machines([weights.numpy()]):
             dist.broadcast(weights, group=self._peers, group_src=0)
+        if not np.isfinite(weights.numpy()).all():
+            raise RuntimeError(
+                "cannot use --sync-every with trained weights that are infinite or NaN: keep "
+                "masks in buffers, or use a large finite number"
+            )
         self._parameters[index][:] = weights.numpy()
 
     def average(self, index: int, weights: torch.Tensor) -> None:
@@ -100,8 +105,8 @@ class OuterOptimizer:
         if self._weight != 1:
             change *= self._weight
         bucket = None
-        if self._compression != "exact" and len(change):
-            bucket = Bucket(f"{self._name}.fragment{index}", 0, self._compression)
+        if self._bucket.wire != "exact" and len(change):
+            bucket = self._bucket._replace(name=f"{self._bucket.name}.fragment{index}")
         self._backend.average(torch.from_numpy(change), bucket).wait()
         return change
 

@@ -33,15 +33,28 @@ class Registry:
     def synchronizers(self) -> list[Synchronizer]:
         return list(self._synchronizers.values())
 
-    def before_forward(self, synchronizer: Synchronizer) -> None:
-        if not torch.is_grad_enabled():
+    def before_forward(self, synchronizer: Synchronizer, module: torch.nn.Module) -> None:
+        if not synchronizer.is_training_pass(is_eval_mode=not module.training):
             return
-        if synchronizer not in self._synchronizers.values():
-            synchronizer.total_steps = self._loaded_steps.get(self.count, 0)
-            self._synchronizers[self.count] = synchronizer
-            self.count += 1
-        self.is_unfinished |= synchronizer.has_reduced
+        if synchronizer.number is None:
+            self._add(synchronizer)
+        elif synchronizer.number not in self._synchronizers:
+            raise RuntimeError(
+                "cannot use --sync-every with two DDP models that share trained parameters: wrap "
+                "both in one DDP model, or remove the option"
+            )
+        self.is_unfinished |= synchronizer.is_running
         synchronizer.before_forward()
+
+    def _add(self, synchronizer: Synchronizer) -> None:
+        """A new model takes its parameters over from older ones, as in a training with stages."""
+        for number, older in list(self._synchronizers.items()):
+            if not set(older.trained).isdisjoint(synchronizer.trained):
+                self._synchronizers.pop(number).reset()
+        synchronizer.number = self.count
+        synchronizer.total_steps = self._loaded_steps.get(self.count, 0)
+        self._synchronizers[self.count] = synchronizer
+        self.count += 1
 
     @not_compiled
     def finish(self) -> None:

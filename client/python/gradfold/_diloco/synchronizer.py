@@ -9,6 +9,7 @@
 4. finish() gives all machines the mean of their weights. A later forward pass starts at step 2.
 """
 
+import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -16,9 +17,10 @@ import torch
 import torch.distributed as dist
 
 from ..distributed import _private
+from ..distributed._carried import Bucket
 from ..torch._shards import is_opaque
 from .config import Config
-from .fragments import BUCKET_ELEMENTS, Fragments
+from .fragments import BUCKET_ELEMENTS, Fragments, real_data
 from .outer_optimizer import OuterOptimizer
 from .topology import Groups
 from .weight_copies import WeightCopies
@@ -40,14 +42,14 @@ class Synchronizer:
     """Keeps the replicas of a model together. All ranks make the same calls.
 
     Attributes:
-        has_reduced: A hook sets this when it all-reduces gradients.
+        number: Of the model, from its first forward pass on.
         total_steps: The inner steps so far, also those before a restart.
         trained: The parameters that have ever required gradients.
     """
 
     def __init__(self, model: Model, config: Config, weight_copies: WeightCopies) -> None:
         self.model = model
-        self.has_reduced = False
+        self.number: int | None = None
         self.total_steps = 0
         self.trained = [parameter for parameter in model.parameters if parameter.requires_grad]
         self._frozen = [parameter for parameter in model.parameters if not parameter.requires_grad]
@@ -57,6 +59,10 @@ class Synchronizer:
         self._fragments: Fragments | None = None
         self._outer: OuterOptimizer | None = None  # only on the first replica of a machine
         self._in_flight: dist.Work | None = None
+        self._frozen_sums: list[torch.Tensor] = []  # at the start
+        self._has_reduced = False  # since the last forward pass
+        self._was_in_eval_mode = self._trains_in_eval_mode = False
+        self._starts = 0
         self._steps = 0  # since the start
         self._sent = 0  # fragments since the start
 
@@ -64,6 +70,17 @@ class Synchronizer:
     def is_running(self) -> bool:
         """True if the weights may differ between machines."""
         return self._fragments is not None
+
+    def is_training_pass(self, is_eval_mode: bool) -> bool:
+        """Returns False for a forward pass that evaluates, which a single rank may make alone."""
+        if not torch.is_grad_enabled():
+            return False
+        self._was_in_eval_mode = is_eval_mode
+        return self._trains_in_eval_mode or not is_eval_mode
+
+    def after_reduction(self) -> None:
+        self._has_reduced = True
+        self._trains_in_eval_mode |= self._was_in_eval_mode
 
     def before_forward(self) -> None:
         if any(parameter.requires_grad for parameter in self._frozen):
@@ -73,21 +90,21 @@ class Synchronizer:
         if not self.is_running:
             if self.trained:
                 self._start()
-        elif self.has_reduced:
+        elif self._has_reduced:
             self._steps += 1
             self.total_steps += 1
             if self._steps * self._count // self._config.sync_every > self._sent:
                 self._apply_correction()
                 if self._sent % self._count == 0:
-                    self._broadcast_buffers()
+                    self._broadcast(self.model.buffers())
                 self._send_fragment()
-        self.has_reduced = False
+        self._has_reduced = False
 
     def finish(self) -> None:
-        """Gives all ranks the mean of the machines' weights, and the buffers of rank 0."""
+        """Gives all ranks the mean of the machines' trained weights, and the rest from rank 0."""
         if self.is_running:
             self._apply_correction()
-            self._broadcast_buffers()
+            self._broadcast(self.model.buffers() + self._changed_frozen())
             self._replace_weights(OuterOptimizer.average)
             self.reset()
 
@@ -112,11 +129,13 @@ class Synchronizer:
         groups = self.model.groups
         self._fragments = fragments = Fragments(self.trained, self._count, groups.replicas)
         if groups.peers is not None:
-            compression = self._config.compression
+            bucket = Bucket(f"model{self.number}", self._starts, self._config.compression)
             self._outer = OuterOptimizer(
-                fragments.sizes, fragments.dtype, groups.peers, groups.weight, compression
+                fragments.sizes, fragments.dtype, groups.peers, groups.weight, bucket
             )
-        self._broadcast_buffers()
+        self._starts += 1
+        self._frozen_sums = [_sum_of(parameter) for parameter in self._frozen]
+        self._broadcast(self.model.buffers())
         self._replace_weights(OuterOptimizer.initialize)
 
     def _send_fragment(self) -> None:
@@ -157,8 +176,23 @@ class Synchronizer:
             self._in_flight.wait()
             self._in_flight = None
 
-    def _broadcast_buffers(self) -> None:
-        buffers = [buffer.data for buffer in self.model.buffers()]
+    def _changed_frozen(self) -> list[torch.Tensor]:
+        """Returns the frozen parameters that the script itself updates, such as an EMA teacher."""
+        pairs = zip(self._frozen, self._frozen_sums, strict=True)
+        flags = [not _sum_of(parameter).equal(first) for parameter, first in pairs]
+        is_changed = torch.tensor(flags, dtype=torch.int32, device="cpu")
+        dist.all_reduce(is_changed)
+        return list(itertools.compress(self._frozen, is_changed.tolist()))
+
+    def _broadcast(self, tensors: list[torch.Tensor]) -> None:
+        data = [real_data(tensor) for tensor in tensors]
         for group in (self.model.groups.peers, self.model.groups.replicas):
-            if buffers and group is not None and group.size() > 1:
-                _private.broadcast_coalesced(group, buffers, bucket_bytes=4 * BUCKET_ELEMENTS)
+            if data and group is not None and group.size() > 1:
+                _private.broadcast_coalesced(group, data, bucket_bytes=4 * BUCKET_ELEMENTS)
+
+
+def _sum_of(parameter: torch.Tensor) -> torch.Tensor:
+    """Returns a number that changes with a parameter. Quantized parameters do not change."""
+    if is_opaque(parameter) or not parameter.is_floating_point() or parameter.element_size() == 1:
+        return torch.zeros((), device="cpu")
+    return real_data(parameter).sum(dtype=torch.float32)

@@ -228,12 +228,12 @@ def ddp_parameters(ddp: DistributedDataParallel) -> list[torch.Tensor]:
     return list(ddp._module_parameters)
 
 
-def ddp_buffers(ddp: DistributedDataParallel) -> list[torch.Tensor]:
-    """The buffers that DDP broadcasts in a forward pass."""
+def ddp_buffers(ddp: DistributedDataParallel) -> Callable[[], list[torch.Tensor]]:
+    """Returns a function for the buffers that DDP broadcasts. It does not keep the model alive."""
     if not vars(ddp).get("forward_sync_buffers", vars(ddp).get("broadcast_buffers")):
-        return []
-    ignored = ddp.parameters_to_ignore
-    return [buffer for name, buffer in ddp.module.named_buffers() if name not in ignored]
+        return list
+    module, ignored = weakref.proxy(ddp.module), ddp.parameters_to_ignore
+    return lambda: [buffer for name, buffer in module.named_buffers() if name not in ignored]
 
 
 def bypasses_ddp_reducer(ddp: DistributedDataParallel) -> bool:
