@@ -121,7 +121,7 @@ const struct command_option check_options[] = {
 #define PYTHON_TEXT(command, module)                                                         \
     "import sys\n"                                                                           \
     "sys.path[:] = filter(None, sys.path)\n"                                                 \
-    "try: from gradfold.run." module " import main\n"                                        \
+    "try: from gradfold._launcher." module " import main\n"                                        \
     "except ImportError as error: sys.exit(\n"                                               \
     "    'gradfold " command ": cannot load the package gradfold in '\n"                     \
     "    f\"'{sys.executable}': {error}. \"\n"                                               \
@@ -207,7 +207,7 @@ enum exit_status run_command(const struct command_line *line)
     char *options = options_as_json(line, least, most);
     if (options == NULL)
         return print_failure(STATUS_USAGE, "--server, --job and --listen must be texts in UTF-8");
-    const enum exit_status status = become_python(line, PYTHON_TEXT("run", "_main"), options);
+    const enum exit_status status = become_python(line, PYTHON_TEXT("run", "cli"), options);
     free(options);
     return status;
 }
@@ -224,7 +224,7 @@ enum exit_status check_command(const struct command_line *line)
     json_decref(fields);
     if (options == NULL)
         return print_failure(STATUS_FAILED, "cannot use the path '%s': it is not in UTF-8", self);
-    const enum exit_status status = become_python(line, PYTHON_TEXT("check", "_check"), options);
+    const enum exit_status status = become_python(line, PYTHON_TEXT("check", "selftest"), options);
     free(options);
     return status;
 }

@@ -23,7 +23,7 @@ from server import SCALE, wait_until
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 
-from gradfold.distributed import _channel  # noqa: E402
+from gradfold.distributed import _communicator  # noqa: E402
 
 SECONDS = 60 * SCALE
 _forks = multiprocessing.get_context("forkserver")
@@ -64,7 +64,7 @@ def _rank(body, rank, folder, environment, backend, seconds):
     os.environ.update(environment)
     socket.gethostname = lambda: environment["HOST"]
     torch.set_num_threads(1)
-    _channel._LEAVING_SECONDS *= SCALE
+    _communicator._LEAVING_SECONDS *= SCALE
     logging.getLogger("gradfold").addFilter(lambda record: said.append(record.getMessage()))
     try:
         if backend:

@@ -7,7 +7,7 @@ import os
 import pytest
 from network import Command, environment, needs_launcher
 
-from gradfold.run._check import judge
+from gradfold._launcher.selftest import judge
 
 RIGHT = {"first_step": 4, "stored_step": 4, "equal": True, "error": 1e-6, "bytes": 10**7,
          "seconds": {"alone": 0.01, "gradfold": 0.02, "gloo": 0.03}}

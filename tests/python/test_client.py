@@ -330,7 +330,7 @@ def test_a_web_server_is_recognized():
 
 
 def test_the_message_names_the_whole_timeout(monkeypatch):
-    monkeypatch.setattr(gradfold._client, "_CONNECT_SLICE_MS", 50)
+    monkeypatch.setattr(gradfold._client.client, "_CONNECT_SLICE_MS", 50)
     with socket.create_server(("127.0.0.1", 0)) as silent, \
             pytest.raises(gradfold.Unreachable, match="no connection within 200 ms"):
         gradfold.connect("127.0.0.1:%d" % silent.getsockname()[1], connect_timeout=0.2)
@@ -424,7 +424,7 @@ def test_training_continues_with_a_new_token_in_the_same_file(tmp_path, monkeypa
 
 
 def test_a_server_cannot_direct_requests_to_another_job(client, name, monkeypatch):
-    lib = gradfold._library.lib
+    lib = gradfold._client.ffi.lib
     client.create_job(f"other-{name}", [], 1)
     monkeypatch.setattr(lib, "gf_job_describe", lambda handle, _, *rest, real=lib.gf_job_describe:
                         real(handle, f"other-{name}".encode(), *rest))  # a wrong answer

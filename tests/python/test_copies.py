@@ -3,21 +3,21 @@
 import simulated
 from simulated import DEVICE, torch
 
-from gradfold.torch import _copies
+from gradfold._torch_utils import streams
 
 
 def to_the_host():
     device = torch.device(DEVICE, 0)
-    hosts = _copies.host_empty((3, 999), torch.float32, device)
+    hosts = streams.host_empty((3, 999), torch.float32, device)
     freed, changed = torch.zeros(999).to(device), torch.zeros(999).to(device)
     with torch.simgpu.counting() as count:
-        _copies.to_host([(hosts[0], freed.add_(1))])
+        streams.to_host([(hosts[0], freed.add_(1))])
         del freed
         torch.empty(999, device=device)  # would get the freed memory
-        copy = _copies.to_host([(hosts[1], changed.add_(2)), (hosts[2], torch.full((999,), 3.0))])
+        copy = streams.to_host([(hosts[1], changed.add_(2)), (hosts[2], torch.full((999,), 3.0))])
         copy.precede()
         changed.zero_()
-        _copies.started([device]).wait()
+        streams.started([device]).wait()
         copy.wait()
         seen = hosts.mean(1).tolist()
     return seen, count.waits, count.pageable_bytes
@@ -28,12 +28,12 @@ def test_copies_wait_only_when_asked_and_have_no_race():
 
 
 def in_batches():
-    _copies._BATCH = 4000
+    streams._BATCH = 4000
     sources = [torch.rand(2500), torch.rand(30, 50).t(), torch.rand(3).half(), torch.rand(0)]
     with torch.simgpu.counting() as count:
-        there = [_copies.upload(torch.empty_like(one, device=DEVICE), one) for one in sources]
+        there = [streams.upload(torch.empty_like(one, device=DEVICE), one) for one in sources]
         back = [torch.empty(one.shape, dtype=one.dtype) for one in sources]
-        _copies.download(zip(back, there))
+        streams.download(zip(back, there))
     return all(map(torch.equal, back, sources)), count.waits, count.pageable_bytes
 
 

@@ -13,8 +13,8 @@ from server import wait_until
 from simulated import DEVICE, batch, sha_of, torch
 
 import gradfold.torch as gt
-from gradfold.torch._objects import Objects
-from gradfold.torch._state import pack, unpack
+from gradfold._checkpoint.state_dict import Objects
+from gradfold._checkpoint.serialization import pack, unpack
 
 nn = torch.nn
 

@@ -7,7 +7,7 @@ import simulated
 from simulated import DEVICE, batch, torch
 from torch.distributed.fsdp import fully_shard
 
-from gradfold.torch._state import hash_of
+from gradfold._checkpoint.serialization import hash_of
 
 nn, dist = torch.nn, torch.distributed
 STEPS = 7

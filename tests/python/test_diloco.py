@@ -1,4 +1,3 @@
-# Tests config.py, fragments.py, hooks.py, outer_optimizer.py, synchronizer.py, weight_copies.py.
 """`--sync-every` in a script's own loop. test_recovery.py has the failures."""
 
 import collections
@@ -21,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 import gradfold.torch
 from gradfold._diloco import config, fragments, hooks
 from gradfold._diloco.registry import registry
-from gradfold.distributed._group import Group
+from gradfold.distributed._hierarchical import Group
 
 STEPS = 27
 

@@ -1,4 +1,3 @@
-# Tests registry.py, topology.py.
 """`--sync-every` in frameworks: all ranks end with the weights of the last checkpoint."""
 
 import os

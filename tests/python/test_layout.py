@@ -10,11 +10,12 @@ import pytest
 from conftest import HERE
 
 import gradfold
-from gradfold import _arrays, _library, errors
+from gradfold._client import arrays, ffi
+from gradfold import errors
 
 INCLUDE = os.path.join(HERE, "../../include")
 POINTER = "pointer"
-STRUCTURES = [thing for name, thing in vars(_library).items() if name.startswith("gf_")]
+STRUCTURES = [thing for name, thing in vars(ffi).items() if name.startswith("gf_")]
 SCALARS = {
     "uint32_t": ctypes.c_uint32, "uint64_t": ctypes.c_uint64, "size_t": ctypes.c_size_t,
     "bool": ctypes.c_bool, "void": None,
@@ -74,9 +75,9 @@ def kind_of_ctypes(declared):
     return declared
 
 
-@pytest.mark.parametrize("name", _library.FUNCTIONS)
+@pytest.mark.parametrize("name", ffi.FUNCTIONS)
 def test_functions_have_the_signatures_of_the_header(name, headers):
-    result, arguments = _library.FUNCTIONS[name]
+    result, arguments = ffi.FUNCTIONS[name]
     found = re.search(rf"GF_API ([\w\s*]+?)\b{name}\(([^)]*)\)", headers)
     parameters = [p for p in found.group(2).split(",") if p.strip() != "void"]
     assert kind_of_ctypes(result) == kind_of(found.group(1))
@@ -99,19 +100,19 @@ def test_every_code_has_its_exception(headers):
 
 
 def test_dtypes_states_and_limits_are_those_of_the_header(tmp_path):
-    said = compiled(tmp_path, [f'printf("%d\\n", GF_{n.upper()});' for n in _arrays.CODES])
-    assert [int(word) for word in said] == list(_arrays.CODES.values())
+    said = compiled(tmp_path, [f'printf("%d\\n", GF_{n.upper()});' for n in arrays.CODES])
+    assert [int(word) for word in said] == list(arrays.CODES.values())
     limits = compiled(tmp_path, [
         'printf("%llu\\n", (unsigned long long)GF_NEWEST_ROUND);',
         'printf("%u\\n", GF_NO_TIMEOUT);', 'printf("%d\\n", GF_DUPLICATE);',
         'printf("%d %d %d\\n", GF_ROUND_OPEN, GF_ROUND_CLOSING, GF_ROUND_CLOSED);',
         'printf("%d.%d.%d\\n", GF_VERSION_MAJOR, GF_VERSION_MINOR, GF_VERSION_PATCH);'])
-    assert limits == [str(_library.NEWEST_ROUND), str(_library.NO_TIMEOUT), "2", "1", "2", "3",
+    assert limits == [str(ffi.NEWEST_ROUND), str(ffi.NO_TIMEOUT), "2", "1", "2", "3",
                       gradfold.__version__]
-    assert {1: "open", 2: "closing", 3: "closed"} == _library.ROUND_STATES
+    assert {1: "open", 2: "closing", 3: "closed"} == ffi.ROUND_STATES
 
 
 def test_the_fast_reader_of_gradients_has_their_layout():
     fields = (2**40, 3, 2**41, 2**42, 5, 6)
-    entries = (_library.gf_gradient * 2)(fields, fields)
-    assert list(_library.GRADIENT_FIELDS.iter_unpack(entries)) == [fields, fields]
+    entries = (ffi.gf_gradient * 2)(fields, fields)
+    assert list(ffi.GRADIENT_FIELDS.iter_unpack(entries)) == [fields, fields]

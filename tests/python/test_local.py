@@ -28,7 +28,7 @@ def stop_servers(folder):
 
 
 def test_a_slow_server_of_the_training_gets_no_second_one(tmp_path, monkeypatch):
-    local = pytest.importorskip("gradfold.torch._local")
+    local = pytest.importorskip("gradfold._client.local_server")
     monkeypatch.setattr(local, "DEFAULT_ADDRESS", "127.0.0.1:1")
     monkeypatch.setattr(local, "_private_folder", lambda: str(tmp_path))
     monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"])
@@ -42,7 +42,7 @@ def test_a_slow_server_of_the_training_gets_no_second_one(tmp_path, monkeypatch)
 
 
 def test_a_folder_that_others_can_write_gets_no_server(tmp_path, monkeypatch):
-    local = pytest.importorskip("gradfold.torch._local")
+    local = pytest.importorskip("gradfold._client.local_server")
     monkeypatch.setattr(local.tempfile, "tempdir", str(tmp_path))
     os.chmod(local._private_folder(), 0o777)
     with pytest.raises(PermissionError, match="other users can write to it.*TMPDIR"):
@@ -51,7 +51,7 @@ def test_a_folder_that_others_can_write_gets_no_server(tmp_path, monkeypatch):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to make a folder for another user")
 def test_another_user_cannot_take_the_folder_of_the_server(tmp_path, monkeypatch):
-    local = pytest.importorskip("gradfold.torch._local")
+    local = pytest.importorskip("gradfold._client.local_server")
     monkeypatch.setattr(local.tempfile, "tempdir", str(tmp_path))
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     usual = local._private_folder()
@@ -64,7 +64,7 @@ def test_another_user_cannot_take_the_folder_of_the_server(tmp_path, monkeypatch
 
 @pytest.fixture(name="local")
 def local_without_a_default_server(tmp_path, monkeypatch):
-    local = pytest.importorskip("gradfold.torch._local")
+    local = pytest.importorskip("gradfold._client.local_server")
     monkeypatch.setattr(local, "DEFAULT_ADDRESS", "127.0.0.1:1")
     monkeypatch.setattr(local, "_private_folder", lambda: str(tmp_path))
     monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"])

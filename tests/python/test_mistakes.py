@@ -12,8 +12,8 @@ import ranks
 from proxy import Proxy
 from ranks import dist, torch
 
-from gradfold.distributed import _group
-from gradfold.torch import _patience
+from gradfold.distributed import _hierarchical
+from gradfold._client import deadline
 
 
 def error_of(call, *arguments, **keywords):
@@ -118,11 +118,11 @@ def test_a_recv_that_has_timed_out_takes_no_message(far, name, tmp_path):
 def hang_as_leader(folder, rank):
     dist.barrier()
     if rank == 0:
-        _group.Group._sum = lambda *_: ranks.await_file(folder / "over") or 1 / 0
-        _group.Group._move = _group.Group._sum
+        _hierarchical.Group._sum = lambda *_: ranks.await_file(folder / "over") or 1 / 0
+        _hierarchical.Group._move = _hierarchical.Group._sum
         (folder / "ready").touch()
         return error_of(dist.barrier)
-    _group.CALL_SECONDS = 1.0
+    _hierarchical.CALL_SECONDS = 1.0
     ranks.await_file(folder / "ready")
     error = error_of(dist.barrier, timeout=datetime.timedelta(seconds=ranks.SCALE))
     (folder / "over").touch()
@@ -135,7 +135,7 @@ def test_a_leader_that_hangs_within_a_collective_is_named(far, name, tmp_path):
 
 
 def come_late(folder, rank):
-    _patience.FIRST_REPORT = 0.1 if rank == 0 else 1e6
+    deadline.FIRST_REPORT = 0.1 if rank == 0 else 1e6
     dist.barrier()
     if rank == 1:
         ranks.await_file(folder / "seen")

@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 
 import gradfold.torch
 from gradfold.distributed._work import Work
-from gradfold.torch._copies import Copy
+from gradfold._torch_utils.streams import Copy
 
 nn, optim, dist = torch.nn, torch.optim, torch.distributed
 OPTIMIZERS = "SGD Adam NAdam RAdam Adamax ASGD Adagrad Adadelta RMSprop Rprop Adafactor".split()

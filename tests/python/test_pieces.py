@@ -11,10 +11,11 @@ from server import wait_until
 torch = pytest.importorskip("torch")
 
 import gradfold  # noqa: E402
-from gradfold import Node, Part, _buckets  # noqa: E402
-from gradfold._buckets import Rounds  # noqa: E402
-from gradfold._window import SMALLEST, Window  # noqa: E402
-from gradfold._wire import DTYPES, Rounded, chosen_wire  # noqa: E402
+from gradfold import Node, Part  # noqa: E402
+from gradfold.distributed import _pipeline  # noqa: E402
+from gradfold.distributed._pipeline import Rounds  # noqa: E402
+from gradfold.distributed._flow_control import SMALLEST, Window  # noqa: E402
+from gradfold.distributed._compression import DTYPES, Rounded, chosen_wire  # noqa: E402
 
 
 @pytest.mark.parametrize("wire", DTYPES)
@@ -70,7 +71,7 @@ def test_a_part_that_a_late_worker_creates_anew_is_noticed(servers, doomed, name
     proxy = Proxy(doomed.address)
     with proxy, gradfold.connect(proxy.address) as cut_off, gradfold.connect(
             doomed.where) as direct, gradfold.connect(list_of(servers[:1])) as other:
-        early, late = (Rounds([_buckets.Server(other), _buckets.Server(client)],
+        early, late = (Rounds([_pipeline.Server(other), _pipeline.Server(client)],
                               [Node("", (), "i32")] * 2, worker, 2, [0, 1])
                        for worker, client in enumerate((cut_off, direct)))
         early.begin(lambda _: Part(name))

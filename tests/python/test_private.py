@@ -12,7 +12,7 @@ from ranks import dist, torch
 from torch.nn.parallel import DistributedDataParallel
 
 import gradfold.distributed
-from gradfold.distributed import _private
+from gradfold._torch_utils import internals
 
 
 def replaced(rank):
@@ -49,17 +49,17 @@ def test_the_compiler_does_not_trace_the_backend(far, name):
 def test_the_insides_of_tensors_and_modules():
     model = torch.nn.Sequential(inner := torch.nn.BatchNorm1d(2))
     inner.register_buffer("cache", torch.ones(1), persistent=False)
-    assert list(_private.own_modules(model).values()) == [inner]
-    assert not _private.own_parameters(model) and not _private.own_buffers(model)
-    assert _private.own_parameters(inner)["bias"] is inner.bias
-    assert _private.own_buffers(inner)["cache"] is inner.cache
-    assert _private.unsaved_buffers(inner) == {"cache"}
-    assert _private.version_of(inner.cache) < _private.version_of(inner.cache.add_(1))
+    assert list(internals.own_modules(model).values()) == [inner]
+    assert not internals.own_parameters(model) and not internals.own_buffers(model)
+    assert internals.own_parameters(inner)["bias"] is inner.bias
+    assert internals.own_buffers(inner)["cache"] is inner.cache
+    assert internals.unsaved_buffers(inner) == {"cache"}
+    assert internals.version_of(inner.cache) < internals.version_of(inner.cache.add_(1))
 
 
 def test_an_event_of_the_profiler_has_its_title_and_shapes():
     with torch.autograd.profiler.profile(record_shapes=True) as profile:
-        _private.begin_event("title", [torch.empty(2, 3)])()
+        internals.begin_event("title", [torch.empty(2, 3)])()
     assert [event.input_shapes for event in profile.function_events if event.name == "title"] == [
         [[2, 3]]]
 
@@ -68,14 +68,14 @@ def test_the_handler_of_an_address_can_be_wrapped(monkeypatch):
     handlers = importlib.import_module("torch.distributed.rendezvous")._rendezvous_handlers
     original = handlers["env"]
     monkeypatch.setitem(handlers, "env", original)
-    _private.wrap_rendezvous_handler("env", lambda inner, url, **_: (inner, url))
+    internals.wrap_rendezvous_handler("env", lambda inner, url, **_: (inner, url))
     assert dist.rendezvous("env://") == (original, "env://")
 
 
 def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
     context = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
     monkeypatch.setattr(context, "close", context.close)
-    _private.limit_wait_for_stopped_workers(7)
+    internals.limit_wait_for_stopped_workers(7)
     closed = {}
 
     class Workers:
@@ -90,7 +90,7 @@ def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
 def test_no_other_file_has_a_private_name_of_a_module_of_pytorch():
     assert [path.name for path in Path(gradfold.__file__).parent.glob("**/*.py")
             if re.search(r"(?<![.\w])(torch|dist)(\.\w+)*(\.| import )_[a-zA-Z]",
-                         path.read_text("utf-8"))] == ["_private.py"]
+                         path.read_text("utf-8"))] == ["internals.py"]
 
 
 def test_an_older_pytorch_is_refused(monkeypatch):

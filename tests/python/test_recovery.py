@@ -20,7 +20,7 @@ from scripts import SCRIPTS, Buffers, MasterWeights, RandomNumbers, Script  # no
 from starts import start  # noqa: E402
 
 from gradfold.torch import steps  # noqa: E402
-from gradfold.torch._saved import Entry, Saved  # noqa: E402
+from gradfold._checkpoint.storage import Entry, Saved  # noqa: E402
 
 STEPS = 12
 CHECKPOINT_EVERY = 4

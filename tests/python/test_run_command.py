@@ -1,4 +1,3 @@
-# Tests run_command.c, _main.py, _torchrun.py, _gradfold_autoload.py.
 """`gradfold run` on one machine, and its mistakes."""
 
 import os

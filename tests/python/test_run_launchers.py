@@ -1,4 +1,3 @@
-# Tests _launchers.py, _rules.py.
 """The rendezvous of `gradfold run` on a real server. Threads play the launchers."""
 
 import contextlib
@@ -12,9 +11,9 @@ import pytest
 from server import wait_until
 
 import gradfold
-from gradfold.run import _rules
-from gradfold.run._launchers import Failure, Finished, Rendezvous, store_prefix
-from gradfold.run._rules import Machine, Start, View
+from gradfold._launcher import membership
+from gradfold._launcher.rendezvous import Failure, Finished, Rendezvous, store_prefix
+from gradfold._launcher.membership import Machine, Start, View
 
 LEASE = 1.0
 NEVER = 1e6  # a grace
@@ -222,7 +221,7 @@ def test_long_starts_are_progress_unless_they_fail_after_the_same_time(durations
     for seconds in durations:
         assert not start.end
         me = dataclasses.replace(me, left=start.name, failure="failed", seconds=seconds)
-        start = _rules.following(View(me, start, [me]), [me], None, "x")
+        start = membership.following(View(me, start, [me]), [me], None, "x")
     assert bool(start.end) == gives_up
 
 
@@ -249,7 +248,7 @@ def test_fresh_is_not_forgotten_if_machine_0_dies_before_it_has_deleted_the_stat
     b = Machine("b", "b", 1, 2, 2, False, "", left="1-x")
     new = Machine("new", "a", 1, 2, 2, False, "")
     view = View(b, Start("1-x", 1, ["a", "b"], ["a", "b"], fresh=True, must_clear=True), [b, new])
-    start = _rules.following(view, [b, new], 7, "y")
+    start = membership.following(view, [b, new], 7, "y")
     assert start.must_clear and start.step is None
 
 

@@ -1,4 +1,3 @@
-# Tests run/_spread.py, _machine_server.py, _addresses.py.
 """The servers that `gradfold run` starts on its machines. At first, threads play the launchers."""
 
 import contextlib
@@ -15,10 +14,10 @@ from server import wait_until
 from test_run_network import is_running
 
 import gradfold
-from gradfold.run._addresses import Route, host_of, route_to, servers_of
-from gradfold.run._launchers import Left, Rendezvous
-from gradfold.run._rules import Machine
-from gradfold.run._spread import Spread
+from gradfold._launcher.addresses import Route, host_of, route_to, servers_of
+from gradfold._launcher.rendezvous import Left, Rendezvous
+from gradfold._launcher.membership import Machine
+from gradfold._launcher.shard_servers import Spread
 
 
 class Launcher:

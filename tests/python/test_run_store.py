@@ -1,4 +1,3 @@
-# Tests _key_store.py.
 """The Store on keys behaves as PyTorch's own, also when C++ calls it."""
 
 import random
@@ -15,7 +14,7 @@ def make(client, name):
     needs_launcher()
     import torch.distributed as dist
 
-    from gradfold.run._key_store import Store
+    from gradfold.distributed._store import Store
     client.create_keys(name)
     return lambda: dist.PrefixStore("prefix", Store(client, name, "start/1/"))
 
@@ -49,7 +48,7 @@ def test_no_addition_is_lost_and_get_waits(make):
 
 
 def test_torchrun_can_be_taken_out_of_a_wait(make, client, name):
-    from gradfold.run._key_store import Store
+    from gradfold.distributed._store import Store
 
     def meanwhile():
         raise GeneratorExit

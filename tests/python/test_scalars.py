@@ -70,7 +70,7 @@ def test_curves_are_copied(client, name, running, tmp_path, target):
 @pytest.fixture
 def scalars():
     pytest.importorskip("torch")
-    from gradfold.torch._scalars import Scalars
+    from gradfold._client.metrics import Scalars
 
     return Scalars()
 

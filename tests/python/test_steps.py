@@ -21,10 +21,10 @@ from torch.nn.utils import prune  # noqa: E402
 
 import gradfold  # noqa: E402
 from gradfold.torch import log, steps  # noqa: E402
-from gradfold.torch._keeper import Interval  # noqa: E402
-from gradfold.torch._ranks import Ranks  # noqa: E402
-from gradfold.torch._saved import Saved  # noqa: E402
-from gradfold.torch._state import pieces  # noqa: E402
+from gradfold._checkpoint.manager import Interval  # noqa: E402
+from gradfold._checkpoint.ranks import Ranks  # noqa: E402
+from gradfold._checkpoint.storage import Saved  # noqa: E402
+from gradfold._checkpoint.serialization import pieces  # noqa: E402
 
 dist, nn = torch.distributed, torch.nn
 

@@ -11,16 +11,16 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import gradfold  # noqa: E402
-from gradfold.torch import _store  # noqa: E402
-from gradfold.torch._parts import Parts  # noqa: E402
-from gradfold.torch._state import pieces, unpack  # noqa: E402
+from gradfold._checkpoint import server_store  # noqa: E402
+from gradfold._checkpoint.server_parts import Parts  # noqa: E402
+from gradfold._checkpoint.serialization import pieces, unpack  # noqa: E402
 
 LARGE = 1 << 22  # elements
 
 
 @pytest.fixture
 def store(client, name):
-    return _store.Store(client, Parts(name).saved(0))
+    return server_store.Store(client, Parts(name).saved(0))
 
 
 def pieces_of(*texts):
@@ -50,7 +50,7 @@ def test_a_version_is_no_larger_than_its_memory_on_the_server(store, client, nam
 
 
 def test_large_content_goes_in_chunks(store, monkeypatch):
-    monkeypatch.setattr(_store, "CHUNK", 64)
+    monkeypatch.setattr(server_store, "CHUNK", 64)
     data = os.urandom(1001)
     store.send(0, pieces_of(data[:3], b"", data[3:64], data[64:300], data[300:]))
     assert bytes(store.receive(0)) == data
@@ -97,7 +97,7 @@ def test_parts_without_a_number_are_ignored(client, name):
 
 
 def test_sending_makes_no_copy_of_the_state(store, monkeypatch):
-    monkeypatch.setattr(_store, "CHUNK", 1 << 16)
+    monkeypatch.setattr(server_store, "CHUNK", 1 << 16)
     weights = torch.ones(LARGE)
     assert peak_bytes(lambda: store.send(0, pieces(weights))) < weights.nbytes / 2
     assert torch.equal(unpack(store.receive(0)), weights)

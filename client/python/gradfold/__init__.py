@@ -13,17 +13,12 @@ The call of push_pull() returns when worker 1 has pushed as well. All times are 
 PyTorch, see `gradfold.torch` and the command `gradfold run`.
 """
 
-from ._blocks import Quantized, dequantize, quantize
-from ._client import Client, ServerInfo, connect, narrow
-from ._job import Job, Node, Part, Round
-from ._operation import Operation, PullResult, PushResult, wait_any
-from ._version import VERSION as __version__
-from .errors import (
-    AlreadyExists, BufferMismatch, Cancelled, ChecksumMismatch, Conflict, DeadlineExceeded,
-    DtypeMismatch, Error, FutureRound, Internal, InvalidArgument, Malformed, NoMemory, NonFinite,
-    NotFound, OutOfRange, PermissionDenied, ProtocolError, ResourceExhausted, ShapeMismatch,
-    StaleRound, SystemFailure, TooLarge, Unauthenticated, Unavailable, UnknownNode, Unreachable
-)
+from gradfold._client.quantization import Quantized, dequantize, quantize
+from gradfold._client.client import Client, ServerInfo, connect, narrow
+from gradfold._client.job import Job, Node, Part, Round
+from gradfold._client.operation import Operation, PullResult, PushResult, wait_any
+from gradfold._version import VERSION as __version__
+from gradfold.errors import AlreadyExists, BufferMismatch, Cancelled, ChecksumMismatch, Conflict, DeadlineExceeded, DtypeMismatch, Error, FutureRound, Internal, InvalidArgument, Malformed, NoMemory, NonFinite, NotFound, OutOfRange, PermissionDenied, ProtocolError, ResourceExhausted, ShapeMismatch, StaleRound, SystemFailure, TooLarge, Unauthenticated, Unavailable, UnknownNode, Unreachable
 
 __all__ = [
     "AlreadyExists", "BufferMismatch", "Cancelled", "ChecksumMismatch", "Client", "Conflict",

@@ -4,9 +4,9 @@ import contextlib
 import math
 from typing import Any, Iterator, Optional
 
-from .torch._generators import Epoch
-from .torch._keeper import Keeper, check_interval, is_launched
-from .torch._objects import check
+from gradfold._checkpoint.rng import Epoch
+from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
+from gradfold._checkpoint.state_dict import check
 
 __all__ = ["resume"]
 

@@ -2,7 +2,7 @@
 
 from typing import Any, Callable
 
-from ._library import gf_error, lib
+from gradfold._client.ffi import gf_error, lib
 
 
 class Error(Exception):

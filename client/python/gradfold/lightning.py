@@ -10,9 +10,9 @@ import sys
 import threading
 from typing import Any, Dict, Optional
 
-from .torch import average_weights, log
-from .torch._generators import Epoch
-from .torch._keeper import Keeper, check_interval, is_launched
+from gradfold.torch import average_weights, log
+from gradfold._checkpoint.rng import Epoch
+from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
 
 __all__ = ["Resume"]
 

@@ -4,10 +4,10 @@ import importlib
 import os
 from typing import Any, Dict, Mapping, Optional
 
-from ._log import warn
-from .torch import average_weights, log
-from .torch._generators import Epoch
-from .torch._keeper import Keeper, check_interval, is_launched
+from gradfold._log import warn
+from gradfold.torch import average_weights, log
+from gradfold._checkpoint.rng import Epoch
+from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
 
 __all__ = ["resume"]
 

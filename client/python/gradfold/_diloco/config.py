@@ -3,7 +3,7 @@
 import os
 from dataclasses import dataclass
 
-from .._wire import chosen_wire
+from gradfold.distributed._compression import chosen_wire
 
 MOMENTUM_WARMUP_STEPS = 300
 

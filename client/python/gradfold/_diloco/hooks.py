@@ -15,15 +15,15 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from .._log import warn
-from ..distributed import _private
-from ..torch._copies import has_streams
-from ..torch._shards import is_sharded
-from .config import Config
-from .registry import registry
-from .synchronizer import Model, Synchronizer
-from .topology import Topology, current_topology
-from .weight_copies import has_detached_copy, parameters_of
+from gradfold._log import warn
+from gradfold._torch_utils import internals
+from gradfold._torch_utils.streams import has_streams
+from gradfold._torch_utils.dtensor import is_sharded
+from gradfold._diloco.config import Config
+from gradfold._diloco.registry import registry
+from gradfold._diloco.synchronizer import Model, Synchronizer
+from gradfold._diloco.topology import Topology, current_topology
+from gradfold._diloco.weight_copies import has_detached_copy, parameters_of
 
 _CHECK_STEP = 5  # the optimizer step by which a script has shown how it trains
 
@@ -37,13 +37,13 @@ _optimizer_steps = weakref.WeakKeyDictionary[Optimizer, int]()
 def install() -> None:
     """Raises ValueError for invalid options."""
     Config.from_environment()
-    _private.call_after(DistributedDataParallel, "__init__", _attach_to_ddp)
-    _private.call_after(DistributedDataParallel, "__setstate__", _attach_to_ddp)
-    _private.call_before(DistributedDataParallel, "register_comm_hook", _reject_comm_hook)
-    _private.call_before(FullyShardedDataParallel, "__init__", _reject_fsdp1)
-    _private.before_ddp_forward(_before_ddp_forward)
-    _private.allow_copies_of_ddp_on_subgroups()
-    _private.on_new_fsdp_root(_attach_to_fsdp)
+    internals.call_after(DistributedDataParallel, "__init__", _attach_to_ddp)
+    internals.call_after(DistributedDataParallel, "__setstate__", _attach_to_ddp)
+    internals.call_before(DistributedDataParallel, "register_comm_hook", _reject_comm_hook)
+    internals.call_before(FullyShardedDataParallel, "__init__", _reject_fsdp1)
+    internals.before_ddp_forward(_before_ddp_forward)
+    internals.allow_copies_of_ddp_on_subgroups()
+    internals.on_new_fsdp_root(_attach_to_fsdp)
     register_optimizer_step_post_hook(_after_optimizer_step)
     atexit.register(_warn_of_different_weights)
 
@@ -77,17 +77,17 @@ def _attach_to_ddp(ddp: DistributedDataParallel) -> None:
     topology = current_topology()
     if topology is None:
         return
-    parameters = _private.ddp_parameters(ddp)
+    parameters = internals.ddp_parameters(ddp)
     if ddp.process_group.size() != dist.get_world_size() or any(map(is_sharded, parameters)):
         _reject("DDP on a subgroup", "give DDP the default process group")
-    if _private.bypasses_ddp_reducer(ddp):
+    if internals.bypasses_ddp_reducer(ddp):
         _reject("a delayed all-reduce or the Python reducer", "use DDP's default reducer")
     _check_batch_norm(ddp.module, topology)
 
     # With a hook alone, buffers and the bitmap of unused parameters would still cross the network.
     groups = topology.ddp_groups
-    _private.set_ddp_process_group(ddp, groups.replicas)
-    model = Model(groups, parameters, _private.ddp_buffers(ddp))
+    internals.set_ddp_process_group(ddp, groups.replicas)
+    model = Model(groups, parameters, internals.ddp_buffers(ddp))
     synchronizer = Synchronizer(model, Config.from_environment(), registry.weight_copies)
     _ddp_synchronizers[ddp] = synchronizer
 
@@ -101,12 +101,12 @@ def _attach_to_ddp(ddp: DistributedDataParallel) -> None:
         future.set_result(bucket.buffer())
         return future
 
-    _private.add_communication_hook(ddp, all_reduce)
+    internals.add_communication_hook(ddp, all_reduce)
 
 
 def _before_ddp_forward(ddp: DistributedDataParallel) -> None:
     if ddp in _ddp_synchronizers:
-        if _private.is_joining(ddp):
+        if internals.is_joining(ddp):
             _reject("join()", "give all ranks equally many batches, as DistributedSampler does")
         synchronizer = _ddp_synchronizers[ddp]
         registry.before_forward(synchronizer, ddp.module)
@@ -117,7 +117,7 @@ def _before_ddp_forward(ddp: DistributedDataParallel) -> None:
 # -- FSDP2 -----------------------------------------------------------------------------------------
 
 
-def _attach_to_fsdp(root: _private.FsdpRoot) -> None:
+def _attach_to_fsdp(root: internals.FsdpRoot) -> None:
     topology = current_topology()
     if topology is None or not root.parameters:
         return
@@ -144,7 +144,7 @@ def _attach_to_fsdp(root: _private.FsdpRoot) -> None:
 # -- Optimizers ------------------------------------------------------------------------------------
 
 
-@_private.not_compiled
+@internals.not_compiled
 def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:
     step = _optimizer_steps[optimizer] = _optimizer_steps.get(optimizer, 0) + 1
     # Lookahead makes its copy only after some steps. So steps 8, 16, 32, ... are inspected, too.

@@ -11,9 +11,9 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from ..distributed import _private
-from ..distributed._carried import Bucket
-from ..torch._copies import Copy
+from gradfold._torch_utils import internals
+from gradfold.distributed._error_feedback import Bucket
+from gradfold._torch_utils.streams import Copy
 
 _BLOCK_ELEMENTS = 1 << 18  # the operands of a block stay in the CPU's cache
 
@@ -38,7 +38,7 @@ class OuterOptimizer:
         bucket: Bucket,
     ) -> None:
         self._peers = peers
-        self._backend = _private.backend_of(peers)
+        self._backend = internals.backend_of(peers)
         self._weight = weight
         self._bucket = bucket
         self._scratch = torch.empty(max(sizes), dtype=dtype, device="cpu").numpy()

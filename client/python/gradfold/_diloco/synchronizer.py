@@ -16,14 +16,14 @@ from dataclasses import dataclass, field
 import torch
 import torch.distributed as dist
 
-from ..distributed import _private
-from ..distributed._carried import Bucket
-from ..torch._shards import is_opaque
-from .config import Config
-from .fragments import BUCKET_ELEMENTS, Fragments, real_data
-from .outer_optimizer import OuterOptimizer
-from .topology import Groups
-from .weight_copies import WeightCopies
+from gradfold._torch_utils import internals
+from gradfold.distributed._error_feedback import Bucket
+from gradfold._torch_utils.dtensor import is_opaque
+from gradfold._diloco.config import Config
+from gradfold._diloco.fragments import BUCKET_ELEMENTS, Fragments, real_data
+from gradfold._diloco.outer_optimizer import OuterOptimizer
+from gradfold._diloco.topology import Groups
+from gradfold._diloco.weight_copies import WeightCopies
 
 MAX_FRAGMENTS = 10
 
@@ -188,7 +188,7 @@ class Synchronizer:
         data = [real_data(tensor) for tensor in tensors]
         for group in (self.model.groups.peers, self.model.groups.replicas):
             if data and group is not None and group.size() > 1:
-                _private.broadcast_coalesced(group, data, bucket_bytes=4 * BUCKET_ELEMENTS)
+                internals.broadcast_coalesced(group, data, bucket_bytes=4 * BUCKET_ELEMENTS)
 
 
 def _sum_of(parameter: torch.Tensor) -> torch.Tensor:

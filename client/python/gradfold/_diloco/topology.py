@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
-from ..distributed import _private
+from gradfold._torch_utils import internals
 
 if TYPE_CHECKING:
-    from ..distributed._backend import Backend
+    from gradfold.distributed._backend import Backend
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ def current_topology() -> Topology | None:
     """Returns None unless gradfold connects several machines. One machine trains synchronously."""
     if not dist.is_initialized():
         return None
-    world = _private.backend_of(dist.group.WORLD)
+    world = internals.backend_of(dist.group.WORLD)
     if len(getattr(world, "machines", ())) < 2:
         return None
     return _topology_of(world)

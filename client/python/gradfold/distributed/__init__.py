@@ -25,14 +25,14 @@ def register(name: str = "gradfold") -> None:
     check_pytorch()
     import torch
 
-    from . import _private
+    from gradfold._torch_utils import internals
 
     def create(options: Any, own_options: Any) -> Any:
-        from . import _backend  # only now, because register() may run during `import torch`
+        from gradfold.distributed import _backend  # only now, because register() may run during `import torch`
         return _backend.create(name, options, own_options)
 
     device = torch.accelerator.current_accelerator()
-    _private.register_backend(name, create, ["cpu", device.type] if device else ["cpu"])
+    internals.register_backend(name, create, ["cpu", device.type] if device else ["cpu"])
 
 
 def prepare_worker() -> None:
@@ -41,7 +41,7 @@ def prepare_worker() -> None:
         check_pytorch()
     except RuntimeError:  # the program has started another Python: `import torch` must not fail
         return
-    from ..run._key_store import serve_workers
+    from gradfold.distributed._store import serve_workers
     register("gloo")
     register("nccl")
     serve_workers()

@@ -10,19 +10,19 @@ from typing import Any, Callable, List, Optional, Sequence, Set
 import torch
 import torch.distributed as dist
 
-from .._diloco import config
-from .._wire import chosen_wire
-from ..torch._devices import RECORDING, check_device
-from . import _collectives as collectives
-from . import _private
-from ._carried import Bucket
-from ._collectives import Operation, Tensors
-from ._group import Group
-from ._hook import watch_ddp
-from ._interrupt import interrupt
-from ._members import Members, meet
-from ._messages import Messages
-from ._work import Line, Work
+from gradfold._diloco import config
+from gradfold.distributed._compression import chosen_wire
+from gradfold._torch_utils.devices import RECORDING, check_device
+from gradfold.distributed import _collectives as collectives
+from gradfold._torch_utils import internals
+from gradfold.distributed._error_feedback import Bucket
+from gradfold.distributed._collectives import Operation, Tensors
+from gradfold.distributed._hierarchical import Group
+from gradfold.distributed._comm_hook import watch_ddp
+from gradfold.distributed._interrupt import interrupt
+from gradfold.distributed._bootstrap import Members, meet
+from gradfold.distributed._p2p import Messages
+from gradfold.distributed._work import Line, Work
 
 _living: List["Backend"] = []
 
@@ -32,18 +32,18 @@ def create(name: str, options: Any, own_options: Any) -> Any:
 
     name: for which the program has asked"""
     for device in RECORDING:
-        _private.refuse_collectives(device, check_device)
+        internals.refuse_collectives(device, check_device)
     is_default = not options.global_ranks_in_group
     ranks = options.global_ranks_in_group or range(options.group_size)
     seconds = options.timeout.total_seconds()
     if config.is_enabled():
-        from .._diloco import hooks  # which imports FSDP
+        from gradfold._diloco import hooks  # which imports FSDP
         hooks.install()
     elif chosen_wire() != "exact":
         watch_ddp()
     members = meet(options.store, options.group_rank, ranks, is_default, seconds)
     if not is_default and len(ranks) < dist.get_world_size() and len(set(members.machines)) == 1:
-        return _private.create_own_backend(name, options, own_options)
+        return internals.create_own_backend(name, options, own_options)
     return Backend(name, members, seconds, is_default)
 
 
@@ -85,7 +85,7 @@ def _only(tensors: Sequence[Any]) -> Any:
     return tensors[0]
 
 
-class Backend(_private.Backend):
+class Backend(internals.Backend):
     def __init__(self, name: str, members: Members, seconds: float, is_default: bool):
         super().__init__(members.me, len(members.ranks))
         self.process = os.getpid()
@@ -296,4 +296,4 @@ class Backend(_private.Backend):
                                       None, tag)
 
 
-_private.hide_from_compiler(Backend, Work)
+internals.hide_from_compiler(Backend, Work)

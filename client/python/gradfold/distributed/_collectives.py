@@ -9,10 +9,10 @@ from typing import Any, List, NamedTuple, Optional, Sequence
 
 import torch
 
-from ..torch._copies import aside, has_streams, on_host, started, upload
-from ._carried import Bucket
-from ._group import Group, Piece, bytes_of, typed
-from ._waiting import Failure
+from gradfold._torch_utils.streams import aside, has_streams, on_host, started, upload
+from gradfold.distributed._error_feedback import Bucket
+from gradfold.distributed._hierarchical import Group, Piece, bytes_of, typed
+from gradfold.distributed._watchdog import Failure
 
 Tensors = Sequence[torch.Tensor]
 COMPARED_BYTES = 256 << 10  # a larger broadcast compares hashes of pieces of this size

@@ -14,12 +14,12 @@ from typing import Any, Callable, List, Optional, Sequence
 
 import torch
 
-from ..torch._copies import aside, has_streams, started
-from . import _private
-from ._waiting import TICK, Failure
+from gradfold._torch_utils.streams import aside, has_streams, started
+from gradfold._torch_utils import internals
+from gradfold.distributed._watchdog import TICK, Failure
 
 
-class Work(_private.Work):
+class Work(internals.Work):
     """title:   of the profiler's event
     inputs:  the tensors that the call reads; outputs: those that it writes, and its result"""
 
@@ -37,7 +37,7 @@ class Work(_private.Work):
         self._inner: Any = torch.futures.Future(devices=list(self.devices))
         # C++ takes set_exception() for a result. Only an exception in then() is an error there.
         self.future = self._inner.then(lambda inner: inner.value())
-        self._end_event = _private.begin_event(title, inputs)
+        self._end_event = internals.begin_event(title, inputs)
 
     def run(self, body: Callable[[], Any]) -> None:
         try:

@@ -1,0 +1,307 @@
+"""Attributes of modules, such as a temperature that the program lowers in each step, or the running
+mean of observations in a list, a dictionary, an array or a tensor.
+
+A new process needs those that the program has changed. They are found by comparing them with their
+values at the beginning, so a rank or another number that stays is not sent. Nor are modules,
+weights and other objects. A number beside an object that the module has replaced may be the size of
+this object, such as a large mask. The new process makes its own mask, so such a number is not sent,
+unless it is a float.
+
+A tensor on a device is copied there, because reading it would wait for the device. Its copies are
+compared only when a state is needed.
+"""
+
+import collections
+import copy
+import functools
+import inspect
+import itertools
+import marshal
+import math
+from typing import Any, Dict, List, Mapping, NamedTuple, Optional, Set, Tuple
+
+import numpy as np
+import torch
+
+from gradfold._log import warn
+from gradfold._torch_utils.internals import own_buffers, own_modules, own_parameters, unsaved_buffers, version_of
+from gradfold._torch_utils.devices import device_of, placed, tensors_in
+from gradfold._checkpoint.serialization import pack, unpack
+from gradfold._checkpoint.variables import fits
+
+_INTERNAL = frozenset(vars(torch.nn.Module()))
+_PLAIN = (bool, int, float, str, type(None))
+_LISTS = (list, tuple, set, frozenset, collections.deque)
+_MOST = 1 << 20  # bytes of all lists, arrays and so on that are sent
+_ITEM = 64  # bytes that a number in a list counts
+
+Place = Tuple[Dict[str, Any], str, str]  # a dictionary of a module, its key, the name of the module
+Values = Tuple[List[Place], List[Any]]
+
+
+class _Change(NamedTuple):
+    """An attribute whose value may differ from its first one."""
+
+    key: str
+    part: str  # the name of the module
+    now: Any
+    first: Any
+    number: Optional[int]  # of the object, if the program has replaced the first one
+
+
+def _is_plain(value: Any) -> bool:
+    return type(value) in _PLAIN or isinstance(value, np.number)  # an Enum is not plain
+
+
+def _size(value: Any) -> float:
+    """About the size of numbers, texts, arrays and tensors in the usual containers, in bytes. It is
+    infinite if there is anything else, such as a weight or what is computed from weights."""
+    if _is_plain(value):
+        return _ITEM + (len(value) if isinstance(value, str) else 0)
+    if isinstance(value, np.ndarray):
+        return value.nbytes if value.dtype.kind in "biufc" else math.inf
+    if type(value) is torch.Tensor:
+        ordinary = value.layout == torch.strided and not (
+            value.requires_grad or value.is_quantized or value.is_meta)
+        return value.numel() * value.element_size() if ordinary else math.inf
+    if isinstance(value, dict):
+        value = [*value, *value.values()]
+    elif type(value) not in _LISTS:
+        return math.inf
+    size: float = _ITEM
+    for item in value:
+        size += _size(item)
+        if size > _MOST:
+            break
+    return size
+
+
+class _Copy:
+    """A copy of a value that has tensors on a device. Making it does not wait for the device."""
+
+    def __init__(self, value: Any):
+        clones = {id(tensor): tensor.clone() for tensor in tensors_in(value)}
+        self.value = copy.deepcopy(value, clones)
+
+    @functools.cached_property
+    def bits(self) -> bytes:
+        """Waits for the device."""
+        return pack(self.value).tobytes()
+
+
+def _bits(value: Any) -> Any:
+    """Returns bytes that change with the content of a list, an array and so on, or a _Copy."""
+    if isinstance(value, torch.Tensor) and value.device.type == "cpu":
+        value = value.numpy() if value.dtype != torch.bfloat16 else value.float().numpy()
+    try:
+        return marshal.dumps(value, 2)
+    except ValueError:  # a tensor in a list, for example
+        on_device = any(tensor.device.type != "cpu" for tensor in tensors_in(value))
+        return _Copy(value) if on_device else pack(value).tobytes()
+
+
+def _bits_of_all(values: List[Any]) -> Optional[bytes]:
+    """Returns the bits of all values in little time, or None if there is a tensor."""
+    try:
+        return marshal.dumps(values, 2)
+    except ValueError:
+        return None
+
+
+def _replace(old: Any, new: Any) -> Any:
+    """Returns the new value. If possible, this is the old object with the new content, because
+    other modules may use the same one."""
+    if isinstance(new, torch.Tensor):
+        return old.copy_(new) if fits(old, new) else new
+    if not isinstance(old, type(new)):
+        old = None
+    if isinstance(new, np.ndarray) and old is not None and old.flags.writeable and \
+            (old.shape, old.dtype) == (new.shape, new.dtype):
+        old[...] = new
+    elif isinstance(new, dict):
+        pairs = {key: _replace((old or {}).get(key), item) for key, item in new.items()}
+        old = new if old is None else old
+        old.clear()
+        old.update(pairs)
+    elif type(new) in (list, collections.deque):
+        items = [_replace(was, item) for was, item in
+                 zip(itertools.chain(old or (), itertools.repeat(None)), new)]
+        old = new if old is None else old
+        old.clear()
+        old.extend(items)
+    else:
+        return new
+    return old
+
+
+def _is_private(part: torch.nn.Module, key: str) -> bool:
+    """True if the attribute belongs to PyTorch, not to the program."""
+    return key in _INTERNAL or key.startswith("_") and type(part).__module__.startswith("torch.")
+
+
+def _may_load(part: torch.nn.Module, key: str) -> bool:
+    """Another process may set only data of the program: no method, module, weight or buffer."""
+    old = inspect.getattr_static(part, key, None)
+    return key in unsaved_buffers(part) or not (
+        _is_private(part, key) or key in own_modules(part) or key in own_parameters(part) or
+        key in own_buffers(part) or inspect.isfunction(old) or inspect.isdatadescriptor(old))
+
+
+def _places_of(name: str, part: torch.nn.Module) -> List[Place]:
+    """The attributes that belong to the program, and the buffers that are not saved."""
+    if type(part).__module__.startswith("torch.nn.parallel"):
+        return []
+    own = [key for key in vars(part) if not _is_private(part, key)]
+    return [*((vars(part), key, name) for key in own),
+            *((own_buffers(part), key, name) for key in unsaved_buffers(part))]
+
+
+def _sample(value: Any) -> Any:
+    """Returns something that probably changes with the content of a large array, tensor or list."""
+    if isinstance(value, np.ndarray):
+        return value[tuple(slice(None, None, size // 8 + 1) for size in value.shape)].tobytes()
+    if isinstance(value, torch.Tensor):
+        return value.data_ptr(), version_of(value)
+    return len(value) if hasattr(value, "__len__") else value
+
+
+def _is_known(value: Any) -> bool:
+    return type(value) in (bytes, _Copy) or _is_plain(value)
+
+
+def _differ(old: Any, new: Any) -> bool:
+    """Waits for the device if both values are copies."""
+    if isinstance(old, _Copy) and isinstance(new, _Copy):
+        return old is not new and old.bits != new.bits
+    return old is not new and not (_is_known(old) and _is_known(new) and old == new)
+
+
+class Attributes:
+    """The attributes of all modules of a model. Numbers, texts and unknown objects stand for
+    themselves, and lists, arrays and so on for their bits, because they can change in place.
+
+    Names that begin with "_" are left out: libraries keep facts of their process there."""
+
+    def __init__(self, module: torch.nn.Module):
+        self._module = module
+        self._objects: List[Any] = []
+        self._replaced: Set[Tuple[str, str]] = set()  # keys and modules that have had a new object
+        self._places: List[Place] = []
+        self._first: List[Any] = []
+        self._large: Dict[int, Any] = {}  # a sample of each value that is too large to be sent
+        self._bits: Optional[bytes] = None
+        self._warned = False  # a warning has named an attribute that is too large
+        self.find()
+
+    def find(self) -> None:
+        """Notes where the attributes are. Called again when there are other modules."""
+        first = {(id(place), key): value
+                 for (place, key, _), value in zip(self._places, self._first)}
+        begins = not self._places
+        self._replaced.update((key, name) for (place, key, name), old in
+                              zip(self._places, self._objects) if place.get(key) is not old)
+        parts = list(self._module.named_modules())
+        self._vars = [vars(part) for _, part in parts]
+        self._count = sum(map(len, self._vars))
+        self._places = [place for name, part in parts for place in _places_of(name, part)]
+        self._objects = [place.get(key) for place, key, _ in self._places]
+        self._values, self._room = list(self._objects), float(_MOST)
+        self._sizes: Dict[int, float] = {}  # bytes of each value that can change in place
+        self._large = {}
+        for i in range(len(self._places)):
+            self._look(i)
+        self._first = list(self._values) if begins else [
+            first.get((id(place), key)) for place, key, _ in self._places]
+
+    def _look(self, i: int) -> None:
+        """Notes a value that is new, or whose content has changed."""
+        value = self._values[i] = self._objects[i]
+        self._room += self._sizes.pop(i, 0)
+        if _is_plain(value) or "_buffers" not in self._places[i][0]:  # buffers: see _variables.py
+            return
+        size = _size(value)
+        if size <= self._room:
+            self._values[i] = _bits(value)
+            if type(value) is not tuple or not all(map(_is_plain, value)):
+                self._sizes[i] = size
+                self._room -= size
+        elif size < math.inf:
+            # A new tensor often has the address of the one that it replaces.
+            is_new = i in self._large and isinstance(value, torch.Tensor)
+            self._large[i] = None if is_new else self._large.get(i, _sample(value))
+
+    def now(self) -> Values:
+        """The present values."""
+        if sum(map(len, self._vars)) != self._count:
+            self.find()
+        before, self._objects = self._objects, [place.get(key) for place, key, _ in self._places]
+        changed = [i for i, (old, new) in enumerate(zip(before, self._objects)) if old is not new]
+        self._replaced.update(self._places[i][1:] for i in changed)
+        bits = _bits_of_all([self._objects[i] for i in self._sizes])
+        if bits is None or bits != self._bits:
+            changed += [i for i in self._sizes if before[i] is self._objects[i] and (
+                type(self._values[i]) is _Copy or self._values[i] != _bits(self._objects[i]))]
+        self._bits = bits
+        for i in changed:
+            self._look(i)
+        return self._places, list(self._values)
+
+    def state(self) -> Dict[str, Any]:
+        """Returns what the program has changed until now, for load(). Lists, arrays and so on are
+        bytes. If the program has replaced the first object, its bytes come with a number for the
+        new object."""
+        places, values = self.now()
+        found = [(i, now, first) for i, (now, first) in enumerate(zip(values, self._first))
+                 if now is not first and (type(now) is _Copy or _differ(now, first))]
+        unknown = {places[i][2] for i, *both in found if not all(map(_is_known, both))}
+        self._tell_large()
+        numbers: Dict[int, int] = {}  # modules may share an object
+        kept = [_Change(*places[i][1:], pack(self._objects[i]) if type(now) is bytes else now,
+                        first, numbers.setdefault(id(self._objects[i]), i)
+                        if places[i][1:] in self._replaced else None)
+                for i, now, first in found if _is_known(now)]
+        return self._describe(kept, unknown)
+
+    def _describe(self, kept: List[_Change], unknown: Set[str]) -> Dict[str, Any]:
+        """unknown: the modules in which the program has replaced an object that is not sent"""
+        kept = [one for one in kept if type(one.now) is not _Copy or _differ(one.now, one.first)]
+        hidden = [one for one in kept if one.key.startswith("_")]
+        unknown = unknown | {one.part for one in hidden if not _is_plain(one.now)}
+        values = {}
+        for key, part, now, _, number in kept:
+            if key.startswith("_"):
+                continue
+            if type(now) is _Copy:
+                now = np.frombuffer(now.bits, np.uint8).copy()
+            if not _is_plain(now):
+                values[f"{part}.{key}"] = now if number is None else (now, number)
+            elif type(now) is float or part not in unknown:
+                values[f"{part}.{key}"] = now
+        return values
+
+    def _tell_large(self) -> None:
+        """Warns once of a large array or list that changes."""
+        for i, sample in self._large.items():
+            if not self._warned and sample != _sample(self._objects[i]):
+                self._warned = True
+                name = "{2}.{1}".format(*self._places[i]).lstrip(".")
+                warn(f"the attribute {name} changes, but is too large to be sent to a restarted "
+                     "process. If results depend on it, make it a buffer")
+
+    def load(self, found: Mapping[str, Any]) -> None:
+        """Takes over what state() has found in another process. An object that the program has
+        replaced there is not filled here: it may be a constant, or belong to other modules, too."""
+        parts = dict(self._module.named_modules())
+        device = device_of(self._module)
+        objects: Dict[int, Any] = {}
+        for name, value in found.items():
+            part, _, key = name.rpartition(".")
+            if part in parts and _may_load(parts[part], key):
+                old = vars(parts[part]).get(key)
+                if isinstance(value, tuple):
+                    if value[1] not in objects:
+                        objects[value[1]] = placed(unpack(value[0]), old, device)
+                    value = objects[value[1]]
+                elif isinstance(value, np.ndarray):
+                    value = _replace(old, placed(unpack(value), old, device))
+                setattr(parts[part], key, value)

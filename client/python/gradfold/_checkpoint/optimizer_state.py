@@ -1,0 +1,133 @@
+"""Saves and loads the state of an optimizer, with the names of its parameters."""
+
+import collections
+import math
+from typing import Any, Dict, List, Mapping
+
+import torch
+
+from gradfold._torch_utils.devices import device_of, placed
+from gradfold._checkpoint.serialization import checked
+
+# What the optimizers of PyTorch keep for a parameter. Fused ones give the first to native code.
+_FUSED = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum")
+_KEPT = (*_FUSED, "acc_delta", "ax", "col_var", "eta", "exp_inf", "grad_avg", "mu", "mu_product",
+         "prev", "row_var", "square_avg", "step", "step_size", "variance")
+
+
+def groups_of(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> List[List[str]]:
+    """Returns the names of the parameters in each group of the optimizer. The name of a parameter
+    that does not belong to the model is "?" and its place."""
+    names = {id(parameter): name for name, parameter in module.named_parameters()}
+    return [[names.get(id(p), f"?{i}.{j}") for j, p in enumerate(group["params"])]
+            for i, group in enumerate(optimizer.param_groups)]
+
+
+def describe_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> Dict[str, Any]:
+    """Returns the state of the optimizer with the names of its parameters, so that a process that
+    has them in another order can load it."""
+    return {"state": optimizer.state_dict(), "groups": groups_of(module, optimizer)}
+
+
+@torch.no_grad()
+def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
+                   found: Mapping[str, Any]) -> None:
+    """Loads a state of describe_optimizer(). Each tensor keeps its dtype: PyTorch would round it to
+    that of the parameter."""
+    state = checked(found["state"], {"state": dict, "param_groups": [{"params": list}]})
+    saved = [dict(zip(names, group["params"]))
+             for names, group in zip(found["groups"], state["param_groups"])]
+    arranged = []
+    for names in groups_of(module, optimizer):
+        number = next((i for i, ids in enumerate(saved) if ids.keys() == set(names)), None)
+        if number is None:
+            theirs = {name for ids in saved for name in ids}
+            other = sorted(theirs.symmetric_difference(names))
+            raise ValueError(
+                "cannot load the state of the optimizer: its groups have other parameters, such as "
+                f"{(other or names)[0]}. If the program changes the model during the training, as "
+                "in pruning, a new process must begin with the changed model")
+        arranged.append({**state["param_groups"][number],
+                         "params": [saved[number][name] for name in names]})
+    check_options(optimizer, arranged)
+    arranged = placed(arranged, optimizer.param_groups, device_of(module))
+    for group, mine, owner in zip(arranged, optimizer.param_groups, _owners(optimizer)):
+        fused = bool(group.get("fused") or mine.get("fused"))
+        if fused or _is_from_pytorch(owner):
+            for number, parameter in zip(group["params"], mine["params"]):
+                _check_shapes(state["state"].get(number, {}), parameter, fused)
+    optimizer.load_state_dict({**state, "param_groups": arranged})
+    states = optimizer.state
+    for group, loaded in zip(arranged, optimizer.param_groups):
+        for number, parameter in zip(group["params"], loaded["params"]):
+            if number in state["state"]:
+                states[parameter] = _exact(states[parameter], state["state"][number])
+
+
+def _owners(optimizer: Any) -> List[Any]:
+    """The optimizer that makes the steps, for each group of parameters."""
+    if hasattr(optimizer, "gradient_state"):  # Accelerate
+        return _owners(optimizer.optimizer)
+    return [optimizer] * len(optimizer.param_groups)
+
+
+def _is_from_pytorch(thing: Any) -> bool:
+    """Other optimizers and schedulers may keep anything, also under the same names."""
+    return type(thing).__module__.startswith("torch.optim")
+
+
+def _check_shapes(state: Mapping[str, Any], parameter: torch.Tensor, fused: bool) -> None:
+    """Another process has chosen the state. Tensors of other shapes broadcast to huge ones."""
+    for key in _KEPT:
+        if isinstance(state.get(key), torch.Tensor):
+            shape = state[key].shape
+            fits = len(shape) <= max(parameter.dim(), 1) and all(
+                size in (1, full) for size, full in zip(shape[::-1], (*parameter.shape[::-1], 1)))
+            if not fits or fused and key in _FUSED and shape != parameter.shape:
+                raise ValueError(f"cannot load the state of the optimizer: its {key} has another "
+                                 "shape than the parameter")
+
+
+def check_options(optimizer: torch.optim.Optimizer, groups: List[Dict[str, Any]]) -> None:
+    """Checks the learning rates and other options that another process has chosen."""
+    for group, owner in zip(groups, _owners(optimizer)):
+        if _is_from_pytorch(owner):
+            _check_numbers(owner, owner.defaults, group)
+
+
+def check_scheduler(stateful: object, state: Mapping[str, Any]) -> None:
+    """Raises ValueError if a scheduler of PyTorch would load a string or a list for a number."""
+    if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler) and _is_from_pytorch(stateful):
+        _check_numbers(stateful, vars(stateful), state)
+
+
+def _check_numbers(owner: Any, mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> None:
+    """Numbers and lists of numbers must stay so. A product with a text or a list repeats it."""
+    def is_number(value: Any) -> bool:
+        return bool(math.prod(value.shape) == 1) if hasattr(value, "shape") else \
+            value is None or isinstance(value, (int, float))
+
+    def is_like(old: Any, new: Any) -> bool:
+        if isinstance(old, (list, tuple)):
+            return all(map(is_like, old, new)) if isinstance(new, (list, tuple)) else \
+                getattr(new, "shape", None) == (len(old),)
+        return old is None or not is_number(old) or is_number(new)
+
+    for key in mine.keys() & theirs.keys():
+        if not is_like(mine[key], theirs[key]):
+            raise ValueError(f"cannot load the state of this {type(owner).__name__}: its {key} "
+                             "has another type")
+
+
+def _exact(loaded: Any, saved: Any) -> Any:
+    """Returns `loaded` with the dtypes, the texts and the limits of deques that `saved` has."""
+    if type(saved) in (list, tuple, collections.deque) and type(loaded) is type(saved) and \
+            len(loaded) == len(saved):
+        limit = [saved.maxlen] if isinstance(saved, collections.deque) else []
+        return type(saved)(map(_exact, loaded, saved), *limit)
+    if isinstance(saved, torch.Tensor) and isinstance(loaded, torch.Tensor):
+        return loaded if loaded.dtype == saved.dtype else saved.to(loaded.device)
+    if isinstance(saved, dict) and isinstance(loaded, dict):
+        for key in saved.keys() & loaded.keys():
+            loaded[key] = _exact(loaded[key], saved[key])
+    return saved if isinstance(saved, str) else loaded

@@ -1,0 +1,1 @@
+"""The NumPy client of the parameter server, on top of libgradfold. It never imports PyTorch."""

@@ -1,0 +1,595 @@
+"""The client: connects, creates jobs, pushes and pulls."""
+
+import contextlib
+import ctypes
+import math
+import os
+import re
+import threading
+import time
+from dataclasses import dataclass
+from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, Optional, Tuple, Union
+
+import numpy as np
+
+from gradfold._client import arrays as arrays_module, job as job_module
+from gradfold import errors
+from gradfold._client.arrays import NO_SCALARS, Into, Key, Place, Scalars, Tensors, milliseconds, pull_arguments, push_arguments, unsigned
+from gradfold._client.guard import Guard, Owned
+from gradfold._client.job import Job, Nodes, Part
+from gradfold._client.kv import KEYS_PART, Put, Read, Values, key_bytes
+from gradfold._client.ffi import NO_TIMEOUT, ROUND_STATES, gf_options, gf_part, gf_put_args, gf_read_args, gf_server_info, lib
+from gradfold._log import warn
+from gradfold._client.operation import Operation, PullResult, PushResult, Result
+
+# Ctrl-C cannot interrupt a call into the library. So long calls are made in several slices.
+_CALL_SLICE_MS = 1000
+_CONNECT_SLICE_MS = 5000
+
+DEFAULT_ADDRESS = "127.0.0.1:7433"
+
+AnyJob = Union[str, Part, Job]
+
+
+@dataclass(frozen=True)
+class ServerInfo:
+    """shared_memory: True if buffers and views share memory with the server, without copies
+    memory_left:   bytes that a new job can reserve
+    started_us:    when the server was started, in microseconds since 1970; shows a restart"""
+
+    version: str
+    max_header_bytes: int
+    max_body_bytes: int
+    shared_memory: bool
+    servers: int = 1
+    memory_left: int = 0
+    started_us: int = 0
+
+
+def _in_slices(call: Callable[[int], None], timeout_ms: int, slice_ms: int, again: int) -> None:
+    """Repeats a call for as long as it fails with the code `again` and the timeout has not expired.
+    call: takes a timeout in milliseconds"""
+    end = math.inf if timeout_ms == NO_TIMEOUT else time.monotonic() + timeout_ms / 1000
+    while True:
+        try:
+            return call(math.ceil(min(max(1.0, (end - time.monotonic()) * 1000), slice_ms)))
+        except errors.Error as error:
+            if error.code != again:
+                raise
+            if time.monotonic() >= end:  # the message has the time of the last slice
+                error.args = (re.sub(r"within \d+ ms", f"within {timeout_ms} ms", str(error)),)
+                raise
+
+
+def _place(job: AnyJob) -> Place:
+    """The arguments `job` and `part` of a function of the library."""
+    if isinstance(job, str):
+        return job.encode(), None
+    part = job.part if isinstance(job, Job) else job
+    return part.job.encode(), gf_part(part.name.encode(), unsigned("number", part.number, 32))
+
+
+def _place_of_keys(job: AnyJob) -> Dict[str, Any]:
+    """The fields `job` and `part` of a put or a read."""
+    name, part = _place(Part(job, KEYS_PART) if isinstance(job, str) else job)
+    return {"job": name, "part": ctypes.pointer(part)}
+
+
+def connect(address: Optional[str] = None, **options: Any) -> "Client":
+    """Connects to a server: `with gradfold.connect("host:7433") as client:`. The options are those
+    of `Client`."""
+    return Client(address, **options)
+
+
+def narrow(token: str, *, role: Optional[str] = None, job: Optional[str] = None,
+           worker: Union[int, str, None] = None, hours: Optional[float] = None,
+           note: Optional[str] = None) -> str:
+    """Returns a token that allows less than the given one. Needs no server.
+
+    role:   "reader" can read jobs and sums, "worker" can also create jobs and push, "admin" can
+            also close rounds and delete jobs
+    job:    the name of a job; "NAME*" for all jobs that begin with NAME
+    worker: the number of a worker, or a range such as "0-3"
+    hours:  the token ends after this time
+    note:   who gets the token, for the server's log
+
+    Raises PermissionDenied if the given token does not allow this."""
+    end = None if hours is None else time.gmtime(time.time() + 3600 * hours)
+    rules = {"job": job, "role": role, "worker": worker,
+             "until": end and time.strftime("%Y-%m-%dT%H:%M:%SZ", end), "note": note}
+    text = ",".join(f"{name}={value}" for name, value in rules.items() if value is not None)
+    narrowed = ctypes.create_string_buffer(4096)
+    errors.checked(lib.gf_token_narrow, token.strip().encode(), text.encode(), narrowed,
+                   len(narrowed))
+    return narrowed.value.decode()
+
+
+class Client:
+    """A client of a gradfold server.
+
+    address:         "host:port", "1.2.3.4:port", "[::1]:port" or "unix:/path"; the default
+                     port is 7433. Several servers: "a:7433,b:7433" or "node{0..3}:7433". The name
+                     of a job decides which server has it, so all clients need the same list. By
+                     default $GRADFOLD_SERVER, or 127.0.0.1:7433
+    connect_timeout: seconds until Unreachable is raised; by default 5, or 1 if the address refuses
+                     connections
+    call_timeout:    timeout in seconds of calls without a `timeout`; may be math.inf
+    name:            name of this client in the server's log
+    token:           says what this client may do. By default the token in $GRADFOLD_TOKEN, or in
+                     the file $GRADFOLD_TOKEN_FILE. Servers on other machines want a token
+    shared_memory:   False disables shared memory with a server on this machine
+    insecure:        True uses neither TLS nor the token, for servers with --insecure; or set
+                     $GRADFOLD_INSECURE to 1
+    ca, cert, key:   files in PEM, if your own authority signs certificates; by default
+                     $GRADFOLD_CA, $GRADFOLD_CERT and $GRADFOLD_KEY
+
+    The client connects again after a lost connection and repeats requests without an answer, until
+    their timeout. The server counts a repeated push once.
+
+    Threads may share a client. A child process after fork() must create its own client.
+
+    Calls raise a subclass of `Error` if the server or the network fails, and TypeError or
+    ValueError for invalid arrays and numbers. Ctrl-C interrupts a push or pull within 0.1 s, other
+    calls within 1 s, and connecting within 5 s.
+    """
+
+    def __init__(self, address: Optional[str] = None, *, connect_timeout: Optional[float] = None,
+                 call_timeout: float = 60.0, name: Optional[str] = None,
+                 token: Optional[str] = None, shared_memory: bool = True, insecure: bool = False,
+                 ca: Optional[str] = None, cert: Optional[str] = None,
+                 key: Optional[str] = None):
+        if address is None:
+            address = os.environ.get("GRADFOLD_SERVER") or DEFAULT_ADDRESS
+        self.address = address
+        self._guard = Guard()
+        self._call_timeout_ms = milliseconds(call_timeout)
+        self._jobs: Dict[Part, Job] = {}
+        self._bfloat16: Dict[bytes, Any] = {}  # for each job, the program's dtype instead of uint16
+        self._writer = threading.local()  # a writer of keys makes one put at a time
+        texts = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
+        options = gf_options(size=ctypes.sizeof(gf_options), call_timeout_ms=self._call_timeout_ms,
+                             no_shared_memory=not shared_memory, insecure=insecure,
+                             **{field: os.fsencode(text) for field, text in texts.items() if text})
+
+        def attempt(slice_ms: int) -> None:
+            options.connect_timeout_ms, handle = slice_ms, ctypes.c_void_p()
+            said = errors.checked(lib.gf_connect, self.address.encode(), options, handle).message
+            self._guard.handle = handle
+            if said:
+                warn(said.decode(errors="replace"))
+
+        try:
+            if connect_timeout is None:
+                attempt(0)
+            else:
+                _in_slices(attempt, milliseconds(connect_timeout), _CONNECT_SLICE_MS,
+                           errors.Unreachable.code)
+        except errors.Unreachable as error:
+            raise errors.Unreachable(f"{error}. Start gradfoldd there, or use its "
+                                     "address") from None
+
+    def close(self) -> None:
+        """Closes the connection. Operations in progress fail with Cancelled. Arrays of buffers and
+        views remain valid. May be called repeatedly."""
+        if self._guard.handle:
+            self._guard.close()
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *_: Any) -> None:
+        self.close()
+
+    def __del__(self) -> None:
+        if hasattr(self, "_guard"):  # missing if __init__() was called with wrong arguments
+            self.close()
+
+    def __repr__(self) -> str:
+        return f"<gradfold.Client {self.address}{' (closed)' if self._guard.closed else ''}>"
+
+    # -- Jobs -------------------------------------------------------------------------------------
+
+    def _call(self, function: Callable[..., int], *arguments: Any, timeout: Optional[float],
+              results: Iterable[Any] = ()) -> None:
+        """Runs function(handle, *arguments, timeout_ms, *results, error)."""
+
+        def attempt(slice_ms: int) -> None:
+            with self._guard as handle:
+                errors.checked(function, handle, *arguments, slice_ms, *results)
+
+        _in_slices(attempt, milliseconds(timeout, self._call_timeout_ms), _CALL_SLICE_MS,
+                   errors.DeadlineExceeded.code)
+
+    def ping(self, timeout: Optional[float] = None, part: Optional[Part] = None) -> ServerInfo:
+        """Checks that all servers answer. part: asks only the server that has it, or would."""
+        info = gf_server_info()
+        if part is None:
+            self._call(lib.gf_ping, timeout=timeout, results=[info])
+        else:
+            self._call(lib.gf_ping_part, *_place(part), timeout=timeout, results=[info])
+        return ServerInfo(info.version.decode(errors="replace"), info.max_header_bytes,
+                          info.max_body_bytes, info.shared_memory, info.servers, info.memory_left,
+                          info.started_us)
+
+    def create_job(self, name: Union[str, Part], nodes: Nodes, world_size: int, *, quorum: int = 0,
+                   grace: float = 0.0, reduction: str = "sum", accumulation: str = "exact",
+                   non_finite: str = "reject", retain_rounds: int = 2, durability: str = "server",
+                   carry: bool = False, helper: bool = False, expendable: bool = False,
+                   round_bytes: int = 0, reserve_bytes: int = 0,
+                   timeout: Optional[float] = None) -> Job:
+        """Creates a job. If a job with the same name and spec exists, returns that job. All workers
+        make the same call.
+
+        name:          name of the job, or one of its parts: see `Part`
+        nodes:         a list of `Node`, or {name: array} to copy names, shapes and dtypes
+        world_size:    number of workers; they are numbered from 0
+        quorum, grace: a round closes when all workers are final, or `grace` seconds after `quorum`
+                       workers are final; quorum 0 means all workers. The grace ends early when all
+                       workers are final that were final in the round before.
+        reduction:     "sum" or "mean" of the contributions, with the weights of their pushes
+        accumulation:  "exact": the order of the pushes does not change the result, not even its
+                       last bit; "in_order": ordinary additions in the order of the pushes
+        non_finite:    "reject" refuses pushes that contain NaN or infinity; "propagate" adds them
+        retain_rounds: number of closed rounds that can still be pulled
+        durability:    "server": the job survives what the server's state directory survives;
+                       "memory": it ends with the server, and its pushes wait for no disk
+        carry:         True: what rounding takes away from the sums of "bf16", "f16", "i8_block"
+                       and "i4_block" is added to those of the next round, so that small values
+                       are not lost
+        helper:        True for a part without sums that people care about: `gradfold status` and
+                       the web page do not show it
+        expendable:    True: the server deletes the part if another part needs the memory
+        round_bytes:   size of all pushes of one round, for which the server reserves memory; 0:
+                       each node gets its `expected` contributions, or else one from each worker
+        reserve_bytes: memory that the server keeps for other parts of the job while this part
+                       exists. A call with a larger number raises the reservation.
+
+        Raises AlreadyExists if the job exists with another spec, and ResourceExhausted if the
+        server cannot reserve the memory of the job: gradfoldd(8) has the formula. `Job.created` may
+        be False for a new job if the connection was lost during the call.
+        """
+        nodes = job_module.nodes_of(nodes)
+        job, part = _place(Part(name) if isinstance(name, str) else name)
+        self._note_dtypes(job, (node._bfloat16 for node in nodes))
+        spec = lib.gf_spec_new(job, unsigned("world_size", world_size, 32))
+        if not spec:
+            raise errors.NoMemory("cannot create a spec: out of memory")
+        try:
+            job_module.set_policies(spec, reduction=reduction, accumulation=accumulation,
+                              non_finite=non_finite, durability=durability)
+            lib.gf_spec_set_quorum(spec, unsigned("quorum", quorum, 32),
+                                   unsigned("grace", round(grace * 1000), 64))
+            lib.gf_spec_set_retain_rounds(spec, unsigned("retain_rounds", retain_rounds, 32))
+            lib.gf_spec_set_carry(spec, carry)
+            job_module.add_nodes(spec, nodes)
+            lib.gf_spec_set_part(spec, part, helper)
+            lib.gf_spec_set_expendable(spec, expendable)
+            lib.gf_spec_set_round_bytes(spec, unsigned("round_bytes", round_bytes, 64))
+            lib.gf_spec_set_reserve_bytes(spec, unsigned("reserve_bytes", reserve_bytes, 64))
+            created, handle = ctypes.c_bool(), ctypes.c_void_p()
+            self._call(lib.gf_job_create, spec, timeout=timeout, results=[created, handle])
+        finally:
+            lib.gf_spec_free(spec)
+        return self._remember(handle, (job, part), nodes, bool(created))
+
+    def describe(self, job: AnyJob, timeout: Optional[float] = None) -> Job:
+        """Returns the current state of a job, or of one of its parts. For the name of a job with
+        several parts, returns the newest one that is no helper. Raises NotFound if there is no such
+        job."""
+        handle, place = ctypes.c_void_p(), _place(job)
+        self._call(lib.gf_job_describe, *place, timeout=timeout, results=[handle])
+        return self._remember(handle, place)
+
+    def _remember(self, handle: Any, place: Place, nodes: Any = None, created: bool = False) -> Job:
+        try:
+            job = job_module.job_of(handle, place, nodes, created)
+        finally:
+            lib.gf_job_free(handle)
+        self._jobs[job.part] = job
+        return job
+
+    def delete_job(self, job: AnyJob, timeout: Optional[float] = None) -> None:
+        """Deletes a job on all servers, or only the given `Part`. Pushes and pulls in progress fail
+        with NotFound. Use a new name for a new run, because late pushes of the old run may still
+        arrive."""
+        self._jobs.clear()
+        started = time.monotonic()
+        try:
+            self._call(lib.gf_job_delete, *_place(job.name if isinstance(job, Job) else job),
+                       timeout=timeout)
+        except errors.NotFound:
+            if time.monotonic() - started < _CALL_SLICE_MS / 1000:
+                raise  # after that time, an earlier slice of this call has deleted the job
+
+    def end_job(self, name: str, timeout: Optional[float] = None) -> None:
+        """Says that a job has ended. Its sums can still be pulled until other jobs need the memory,
+        for at most seven days. While one of its workers is connected and uses no other job, the job
+        stays. A push to the job makes it go on."""
+        self._call(lib.gf_job_end, name.encode(), timeout=timeout)
+
+    def jobs(self, timeout: Optional[float] = None, misplaced: bool = False) -> List[str]:
+        """Returns the names of all jobs.
+
+        misplaced: only jobs that are not on the server where this client looks for them, because
+                   their clients have another list of servers"""
+        return self._names(lib.gf_job_list_misplaced if misplaced else lib.gf_job_list,
+                           timeout=timeout)
+
+    def parts(self, job: AnyJob, timeout: Optional[float] = None) -> List[str]:
+        """Returns the names of the parts of a job. With several servers, asks only the one that has
+        the given `Part`, or would have it."""
+        return self._names(lib.gf_job_list_parts, *_place(job), timeout=timeout)
+
+    def _names(self, function: Any, *arguments: Any, timeout: Optional[float]) -> List[str]:
+        handle = ctypes.c_void_p()
+        self._call(function, *arguments, timeout=timeout, results=[handle])
+        try:
+            return [lib.gf_job_names_get(handle, i).decode()
+                    for i in range(lib.gf_job_names_count(handle))]
+        finally:
+            lib.gf_job_names_free(handle)
+
+    def close_round(self, job: AnyJob, round: int, timeout: Optional[float] = None) -> str:
+        """Closes a round without its missing workers, and opens the next round. Returns the state
+        of the round: "closing" or "closed". Does nothing if the round is closed already."""
+        state = ctypes.c_int()
+        self._call(lib.gf_round_close, *_place(job), unsigned("round", round, 64), timeout=timeout,
+                   results=[state])
+        return ROUND_STATES[state.value]
+
+    # -- Push and pull ----------------------------------------------------------------------------
+
+    def push(self, job: AnyJob, round: Optional[int], worker: int, sequence: int,
+             tensors: Tensors = (), *, final: bool = False, checksum: bool = False,
+             scalars: Scalars = NO_SCALARS, weight: int = 1,
+             timeout: Optional[float] = None) -> PushResult:
+        """Adds arrays to the sums of a round. The server adds all of them or none.
+
+        job:      the name of the job, a `Job`, or a `Part`
+        round:    None selects the round that is open when the push is complete. The result names
+                  the round. The sequence must then be new in the whole job: draw a random number.
+        worker:   number of this worker, from 0 to world_size - 1
+        sequence: number of this push. Each push of a worker in a round needs another number. If a
+                  push is repeated with the same number, the server counts it once.
+        tensors:  {name or id of a node: array}, or a list of such pairs. The arrays must be
+                  C-contiguous, must have the shapes of their nodes, and must not change during the
+                  call. uint16 arrays hold bfloat16.
+        final:    True for the last push of this worker in the round
+        checksum: True to detect arrays that change on their way to the server
+        scalars:  up to 8 numbers for the web page of the server, such as {"loss": 0.5}
+        weight:   how often the arrays are added, such as their number of samples: 1 to 2**24. A
+                  mean is divided by the sum of the weights.
+        """
+        return self._run(self.push_async(job, round, worker, sequence, tensors, final=final,
+                                         checksum=checksum, scalars=scalars, weight=weight,
+                                         timeout=timeout))
+
+    def pull(self, job: AnyJob, round: Optional[int] = None, into: Into = None, *,
+             wait: bool = True, timeout: Optional[float] = None) -> PullResult:
+        """Waits until the sums of a round are complete, and returns them.
+
+        round: None selects the newest closed round, or round 0 if no round is closed yet
+        into:  {name or id of a node: array for its sum}; or a list of names and ids; or None for
+               all nodes. The arrays must be C-contiguous and have the dtype and size of their
+               nodes. New arrays for "bf16" are uint16 with the bits. They have the bfloat16 of
+               ml_dtypes (JAX) if this client has used it in create_job() or a push of the job.
+        wait:  False raises DeadlineExceeded at once if the sums are not complete
+
+        Raises NotFound if the server no longer keeps the round, and FutureRound if the round is not
+        open yet.
+        """
+        return self._run(self.pull_async(job, round, into, wait=wait, timeout=timeout))
+
+    def push_pull(self, job: AnyJob, round: int, worker: int, sequence: int,
+                  tensors: Tensors, into: Into = None, *, final: bool = True,
+                  checksum: bool = False, scalars: Scalars = NO_SCALARS, weight: int = 1,
+                  timeout: Optional[float] = None) -> Tuple[PushResult, PullResult]:
+        """Makes a push and a pull of the same round, faster than one after the other. The arrays of
+        `tensors` and `into` must not share memory."""
+        return self._run(self.push_pull_async(job, round, worker, sequence, tensors, into,
+                                              final=final, checksum=checksum, scalars=scalars,
+                                              weight=weight, timeout=timeout))
+
+    def push_async(self, job: AnyJob, round: Optional[int], worker: int,
+                   sequence: int, tensors: Tensors = (), *, final: bool = False,
+                   checksum: bool = False, scalars: Scalars = NO_SCALARS, weight: int = 1,
+                   timeout: Optional[float] = None) -> Operation[PushResult]:
+        """Starts a push and returns at once. `.wait()` returns the result."""
+        return Operation(self._guard, self._push(job, round, worker, sequence, tensors, final,
+                                                 checksum, timeout, scalars, weight))
+
+    def pull_async(self, job: AnyJob, round: Optional[int] = None, into: Into = None, *,
+                   wait: bool = True, view: bool = False,
+                   timeout: Optional[float] = None) -> Operation[PullResult]:
+        """Starts a pull and returns at once. `.wait()` returns the result.
+
+        view: True returns the sums as pull_view() does, for the nodes in `into`"""
+        return Operation(self._guard, pull=self._pull(job, round, into, wait, view, timeout))
+
+    def push_pull_async(self, job: AnyJob, round: int, worker: int, sequence: int,
+                        tensors: Tensors, into: Into = None, *, final: bool = True,
+                        checksum: bool = False, scalars: Scalars = NO_SCALARS, weight: int = 1,
+                        view: bool = False, timeout: Optional[float] = None
+                        ) -> Operation[Tuple[PushResult, PullResult]]:
+        """Starts push_pull() and returns at once. `.wait()` returns both results.
+
+        view: True returns the sums as pull_view() does, for the nodes in `into`. The program may
+              change them: other processes do not see that."""
+        push = self._push(job, round, worker, sequence, tensors, final, checksum, timeout, scalars,
+                          weight)
+        return Operation(self._guard, push, self._pull(job, round, into, True, view, timeout))
+
+    @contextlib.contextmanager
+    def pull_view(self, job: AnyJob, round: Optional[int] = None,
+                  nodes: Optional[Iterable[Key]] = None, *, wait: bool = True,
+                  timeout: Optional[float] = None) -> Iterator[PullResult]:
+        """Pulls sums without a copy: `with client.pull_view("job", 3) as sums:`. The arrays are
+        read-only and show memory of the server. If the client and the server do not share memory,
+        the arrays are copies.
+
+        The server keeps the memory until the end of the `with` block, or longer if an array is
+        still in use. A client can have 64 views at a time.
+        """
+        result = self._run(self.pull_async(job, round, nodes, wait=wait, view=True,
+                                           timeout=timeout))
+        try:
+            yield result
+        finally:
+            result.arrays.clear()
+
+    def buffer(self, shape: Union[int, Tuple[int, ...]], dtype: Any = "f32") -> Any:
+        """Returns an array of zeros that a server on the same machine can read directly. A push is
+        not copied if all its arrays are such arrays or parts of them."""
+        shape = tuple(shape) if isinstance(shape, Iterable) else (shape,)
+        like, dtype = dtype, arrays_module.dtype_name(dtype)
+        nbytes = arrays_module.outline(shape, dtype).nbytes
+        if nbytes == 0:
+            return arrays_module.empty(shape, dtype)
+        owner = Owned(self._guard, ctypes.c_void_p(), lib.gf_buffer_free)
+        with self._guard as handle:
+            errors.checked(lib.gf_buffer_new, handle, unsigned("bytes", nbytes, 64), owner.handle)
+        address = lib.gf_buffer_data(owner.handle)
+        return arrays_module.lent_array(owner, address, shape, dtype, readonly=False, like=like)
+
+    def is_stale(self, array: Any) -> bool:
+        """Returns True if a new array of `buffer()` would be faster than this one: the connection
+        was lost since, and the server cannot read this array directly any more."""
+        while isinstance(array, np.ndarray):
+            array = array.base
+        with self._guard:
+            return array is not None and lib.gf_buffer_is_stale(array.owner.handle)
+
+    # -- Keys -------------------------------------------------------------------------------------
+
+    def create_keys(self, job: str, *, timeout: Optional[float] = None) -> bool:
+        """Lets a job have keys, and creates the job if there is none. Returns True if the job had
+        no keys. All workers make the same call.
+
+        The keys lie in the helper part "keys". They survive a restart of the server, and end with
+        the job. Any other part can have keys, too: give its `Part` to put() and read()."""
+        return self.create_job(Part(job, KEYS_PART), [], 1, retain_rounds=1, helper=True,
+                               timeout=timeout).created
+
+    def put(self, job: AnyJob, key: str, value: Optional[bytes], *,
+            if_version: Optional[int] = None, lease: Optional[float] = None, exact: bool = False,
+            timeout: Optional[float] = None) -> int:
+        """Sets a key, or deletes keys. Returns the version of the key or of the deletion, or 0 if
+        `if_version` was not met. A put happens once, even if the connection is lost or the server
+        restarts. Versions rise, and no version is used twice.
+
+        key:        1 to 1,024 bytes in UTF-8, without NUL
+        value:      up to 4,000,000 bytes. None deletes all keys that begin with `key`
+        if_version: put only if `key` has this version; 0: only if it is absent
+        lease:      seconds after which the key vanishes. A put with the value and the lease that
+                    the key has renews the lease: the version stays, and no read wakes up. A
+                    restarted server grants all leases anew.
+        exact:      True: a value of None deletes only `key` itself
+
+        Raises NotFound before create_keys() and after the job was deleted, and ResourceExhausted
+        beyond 65,536 keys or 64 MiB. After DeadlineExceeded, the put may still happen.
+        """
+        writer = self._writer
+        if not hasattr(writer, "number"):
+            writer.number, writer.sequence = int.from_bytes(os.urandom(8), "little"), 0
+        writer.sequence += 1
+        return self._run(self.put_async(
+            job, key, value, if_version=if_version, lease=lease, exact=exact, timeout=timeout,
+            writer=writer.number, sequence=writer.sequence))
+
+    def put_async(self, job: AnyJob, key: str, value: Optional[bytes], *,
+                  if_version: Optional[int] = None, lease: Optional[float] = None,
+                  exact: bool = False, timeout: Optional[float] = None, writer: int = 0,
+                  sequence: int = 0) -> Operation[int]:
+        """Starts a put and returns at once. `.wait()` returns the result.
+
+        writer, sequence: for frequent puts, because the server remembers each writer. A writer is a
+                          random number. It makes one put at a time, each with a higher sequence.
+                          0: a new writer"""
+        data = None if value is None else memoryview(value).tobytes()
+        arguments = gf_put_args(
+            ctypes.sizeof(gf_put_args), **_place_of_keys(job), key=key_bytes(key), value=data,
+            bytes=len(data or b""), exact=exact, conditional=if_version is not None,
+            if_version=unsigned("if_version", if_version or 0, 64), lease_ms=milliseconds(lease),
+            writer=unsigned("writer", writer, 64), sequence=unsigned("sequence", sequence, 64),
+            timeout_ms=milliseconds(timeout))
+        return Put(self._guard, other=(lib.gf_put_submit, arguments))
+
+    def read(self, job: AnyJob, prefix: str = "", *, exact: bool = False,
+             after_version: Optional[int] = None, wait: float = 0.0, values: bool = True,
+             timeout: Optional[float] = None) -> Tuple[int, Values]:
+        """Returns the newest version and {key: (version, value)} of all keys that begin with
+        `prefix`, in ascending order.
+
+        exact:         True reads only the key that is equal to `prefix`
+        after_version: the first number that an earlier read has returned. This read then waits up
+                       to `wait` seconds until one of its keys was put, was deleted or has vanished
+                       since. It may return earlier. The end of the wait is no error.
+        values:        False returns None in place of each value
+        timeout:       counts from the end of `wait`
+
+        Raises NotFound as put() does, and ResourceExhausted if the result has more than 16 MiB.
+        """
+        return self._run(self.read_async(job, prefix, exact=exact, after_version=after_version,
+                                         wait=wait, values=values, timeout=timeout))
+
+    def read_async(self, job: AnyJob, prefix: str = "", *, exact: bool = False,
+                   after_version: Optional[int] = None, wait: float = 0.0, values: bool = True,
+                   timeout: Optional[float] = None) -> Operation[Tuple[int, Values]]:
+        """Starts a read and returns at once. `.wait()` returns the result."""
+        arguments = gf_read_args(
+            ctypes.sizeof(gf_read_args), **_place_of_keys(job), prefix=key_bytes(prefix),
+            exact=exact, without_values=not values, timeout_ms=milliseconds(timeout),
+            after_version=unsigned("after_version", after_version or 0, 64),
+            wait_ms=milliseconds(wait) if wait > 0 and after_version is not None else 0)
+        return Read(self._guard, other=(lib.gf_read_submit, arguments))
+
+    # -- Nodes ------------------------------------------------------------------------------------
+
+    def _job(self, job: AnyJob) -> Job:
+        """Asks the server only for a job that this client has not seen yet."""
+        if isinstance(job, Job):
+            return job
+        part = Part(job) if isinstance(job, str) else job
+        return self._jobs.get(part) or self.describe(part)
+
+    def _id_of(self, job: AnyJob) -> Callable[[Key], int]:
+        """A function from the key of a node to its id."""
+        return lambda key: (self._job(job).id(key) if isinstance(key, str)
+                            else unsigned("node", key, 64))
+
+    def _note_dtypes(self, job: bytes, dtypes: Iterable[Any]) -> None:
+        """A program that has a bfloat16, as that of JAX, would take uint16 for integers."""
+        if (found := arrays_module.own_bfloat16(dtypes)) is not None:
+            self._bfloat16[job] = found
+
+    def _push(self, job: AnyJob, *arguments: Any) -> Any:
+        """arguments: of push_arguments(), from the round on"""
+        place = _place(job)
+        push = push_arguments(place, self._id_of(job), *arguments)
+        self._note_dtypes(place[0], (array.dtype for _, array in push.keep))
+        return push
+
+    def _pull(self, job: AnyJob, round: Optional[int], into: Into, wait: bool, view: bool,
+              timeout: Optional[float]) -> Any:
+        """The arguments of a pull into the given arrays or into new ones. A view needs neither."""
+        arrays: Dict[Key, Any]
+        if isinstance(into, Mapping) and not view:
+            arrays = {key: arrays_module.check(array, f"pull: node {key!r}", writeable=True)
+                      for key, array in into.items()}
+        else:
+            known = self._job(job)
+            make: Any = arrays_module.outline if view else arrays_module.empty
+            keys = [node.name or i for i, node in enumerate(known.nodes)] if into is None else into
+            arrays = {key: make(node.shape, node.dtype)
+                      for key in keys for node in [known.node(key)]}
+            if (bfloat16 := self._bfloat16.get(known.name.encode())) is not None:
+                arrays = {key: arrays_module.with_bfloat16(one, bfloat16) for key, one in arrays.items()}
+        return pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout, view)
+
+    @staticmethod
+    def _run(operation: Operation[Result]) -> Result:
+        """Waits for the operation. If anything interrupts the wait, the operation is cancelled."""
+        try:
+            return operation.wait()
+        finally:
+            operation.cancel()

@@ -1,0 +1,195 @@
+"""Starts a server for a training that has none, if all its workers are on this machine.
+
+1. A worker without an address uses the server that answers at the default address, unless it
+   belongs to another person: that server could read the training, and send other weights.
+2. If there is none, the first worker starts one. It listens on a Unix socket that is named after
+   the training, in a folder of the user's own. So the other workers find it, also after a restart.
+   Other users can reach only its web page, which changes nothing and needs a random key.
+3. The server has a session of its own, because torchrun kills the process groups of its workers. It
+   ends when no worker has been connected for a minute.
+
+`gradfold run` has one such server for all trainings of the user. That server keeps its jobs on the
+disk, so that a later command finds the state of a training.
+"""
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import time
+from pathlib import Path
+from socket import AF_UNIX, inet_aton, socket as Socket
+from typing import Iterator, Optional, Sequence, Set
+
+from gradfold import errors
+from gradfold._client.client import DEFAULT_ADDRESS, Client
+from gradfold._log import warn
+
+_PAGE_ADDRESS = "127.0.0.1:0"
+_CONNECT_SECONDS = 0.2
+_START_SECONDS = 30.0
+_FIRST_PERSON = 1000  # users with lower numbers are root and system accounts
+
+
+def _is_above_one(*variables: str) -> bool:
+    """True if one of these environment variables has another count than 1."""
+    return any(os.environ.get(name, "") not in ("", "1") for name in variables)
+
+
+def _may_have_other_machines() -> bool:
+    """True in a Slurm allocation of several machines, and in an indexed Job of Kubernetes."""
+    if os.environ.get("JOB_COMPLETION_INDEX") and not os.environ.get("PET_NNODES"):
+        return True
+    return _is_above_one("SLURM_JOB_NUM_NODES")
+
+
+def choose_server(training: str) -> Optional[str]:
+    """Returns the address for a worker without GRADFOLD_SERVER. None: the default of Client.
+
+    training: a name. Workers with the same name use the same private server."""
+    if _is_above_one("SLURM_STEP_NUM_NODES", "SKYPILOT_NUM_NODES", "PET_NNODES"):
+        raise ValueError("cannot determine the server: this program runs on several machines. Set "
+                         "GRADFOLD_SERVER to the same address on all of them")
+    program = find_program()
+    if program is None or _may_have_other_machines():
+        if stranger := _stranger(_owners(DEFAULT_ADDRESS)):
+            raise PermissionError(f"{stranger}. Set GRADFOLD_SERVER to a server that you trust")
+        return None
+    folder = _private_folder()
+    name = hashlib.sha256(training.encode()).hexdigest()[:16]
+    socket = os.path.join(folder, name)
+    with _lock(folder):
+        if _listens(socket):
+            return f"unix:{socket}"
+        owners = _owners(DEFAULT_ADDRESS)
+        if stranger := _stranger(owners):
+            warn(stranger)
+        elif owners and _answers(DEFAULT_ADDRESS):
+            return None
+        _start(program, folder, socket)
+    return f"unix:{socket}"
+
+
+def lasting_server(is_first_use: bool = False) -> str:
+    """Returns the address of the private server of `gradfold run`, and starts it if necessary.
+
+    is_first_use: True names the web page also of a server that is running"""
+    program, folder = find_program(), _private_folder()
+    if program is None:
+        raise errors.Unreachable("cannot start a private server: gradfoldd is not in PATH. Install "
+                                 "it, or name a server with --server")
+    # Machines may share a home directory, but never a state directory.
+    states = os.path.join(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"),
+                          "gradfold-run", os.uname().nodename)
+    socket = os.path.join(folder, hashlib.sha256(os.fsencode(states)).hexdigest()[:16])
+    with _lock(folder):
+        if not _listens(socket):
+            os.makedirs(states, 0o700, exist_ok=True)
+            _start(program, folder, socket, ["--state-dir", os.path.abspath(states)])
+        elif is_first_use and os.path.exists(f"{socket}.hint"):
+            warn(Path(f"{socket}.hint").read_text("utf-8"))
+    return f"unix:{socket}"
+
+
+def find_program() -> Optional[str]:
+    folders = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
+    return shutil.which("gradfoldd", path=os.pathsep.join(folders))
+
+
+def _owners(address: str) -> Set[int]:
+    """Returns the users whose sockets may accept connections to this IPv4 address and port."""
+    host, port = address.split(":")
+    number = f"{int.from_bytes(inet_aton(host), sys.byteorder):08X}"
+    rows = [line.split() for table in map(Path, ("/proc/net/tcp", "/proc/net/tcp6"))
+            if os.access(table, os.R_OK) for line in table.read_text("ascii").splitlines()]
+    ends = tuple(f"{last}:{int(port):04X}" for last in (number, "0" * 8))  # also of IPv6 addresses
+    return {int(row[7]) for row in rows if row[1].endswith(ends) and row[3] == "0A"}  # 0A: listens
+
+
+def _stranger(owners: Set[int]) -> str:
+    """Says why the default address is not used if it has these owners, or returns ""."""
+    others = [user for user in owners if user >= _FIRST_PERSON and user != os.geteuid()]
+    return f"cannot use {DEFAULT_ADDRESS}: it belongs to user {others[0]}" if others else ""
+
+
+def _private_folder() -> str:
+    """Makes a folder that only this user can use. $XDG_RUNTIME_DIR would end at logout.
+
+    If another user has taken its name, the folder is in the home directory. It stays there, so that
+    he cannot lead workers to different servers by giving the name back."""
+    folder = os.path.join(tempfile.gettempdir(), f"gradfold-{os.getuid()}")
+    at_home = os.path.expanduser(f"~/.gradfold-{os.uname().nodename.partition('.')[0]}")
+    with contextlib.suppress(FileExistsError):
+        os.mkdir(folder, 0o700)
+    if os.path.isdir(at_home) or os.lstat(folder).st_uid != os.getuid():
+        with contextlib.suppress(OSError):  # no home directory: the check below fails
+            os.makedirs(at_home, 0o700, exist_ok=True)
+            folder = at_home
+    found = os.lstat(folder)
+    if found.st_uid != os.getuid() or found.st_mode & 0o170077 != 0o040000:
+        raise PermissionError(f"cannot start a server in '{folder}': other users can write to it. "
+                              "Delete it, set TMPDIR to your own folder, or start gradfoldd")
+    return folder
+
+
+@contextlib.contextmanager
+def _lock(folder: str) -> Iterator[None]:
+    with open(os.path.join(folder, "lock"), "w", encoding="ascii") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            fcntl.flock(file, fcntl.LOCK_UN)  # a fork may have the file, too
+
+
+def _listens(path: str) -> bool:
+    """Returns True if a server has this Unix socket, also if it is too busy to answer."""
+    with Socket(AF_UNIX) as probe:
+        return probe.connect_ex(path) == 0
+
+
+def _answers(address: str) -> bool:
+    try:
+        Client(address, connect_timeout=_CONNECT_SECONDS).close()
+    except (errors.Unreachable, errors.ProtocolError):  # no answer, or not that of gradfoldd
+        return False
+    except errors.Error:  # the worker will get this error, too
+        pass
+    return True
+
+
+def _start(program: str, folder: str, socket: str, options: Sequence[str] = (),
+           has_page: bool = True) -> None:
+    ports, log = f"{socket}.ports", os.path.join(folder, "log")
+    Path(ports).unlink(missing_ok=True)  # a server that was killed has left this file
+    key = os.urandom(16).hex()
+    with open(log, "ab") as file:
+        before = file.tell()
+        server = subprocess.Popen(
+            [program, "--listen", "off", "--admin", _PAGE_ADDRESS if has_page else "off",
+             "--unix", socket, "--port-file", ports, "--idle-exit", "1m", "--log-level", "warn",
+             "--local", "open", *options],
+            env={**os.environ, "GRADFOLDD_ADMIN_KEY": key},  # all users can read a command line
+            stdin=subprocess.DEVNULL, stdout=file, stderr=file, cwd="/", start_new_session=True)
+    end = time.monotonic() + _START_SECONDS
+    while not os.path.exists(ports):
+        has_ended = server.poll() is not None
+        if has_ended and has_page:  # perhaps no port is free
+            _start(program, folder, socket, options, has_page=False)
+            return
+        if has_ended or time.monotonic() > end:
+            said = Path(log).read_bytes()[before:].decode(errors="replace").strip()
+            raise errors.Unreachable(f"cannot start '{program}' for this training: {said}")
+        time.sleep(0.01)
+    server.returncode = 0  # else Popen would warn that the server outlives this process
+    addresses = dict(line.split(" ", 1) for line in Path(ports).read_text("utf-8").splitlines())
+    hint = "this training has a server of its own, for your workers on this machine. " + (
+        f"Watch the training at http://{addresses['admin']}/{key}/" if has_page else
+        f"The server has no web page: '{log}' tells why")
+    Path(f"{socket}.hint").write_text(hint, "utf-8")
+    warn(hint)

@@ -1,0 +1,115 @@
+"""Arrays of the dtypes "i8_block" and "i4_block", with about 8 and 4 bits for an element."""
+
+import math
+from typing import Any, Optional, Tuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradfold._client.ffi import CODES, lib
+
+FORMATS = {"i8_block": (2048, 8), "i4_block": (128, 4)}  # elements of a block, bits of a code
+
+
+class Quantized:
+    """An array with a code for each element, and a float32 scale for each block of elements. The
+    value of an element is its code times its scale. The dtype "i8_block" has codes of 8 bits and
+    blocks of 2,048 elements. The dtype "i4_block" has codes of 4 bits and blocks of 128.
+
+    `quantize()` makes such an array and `dequantize()` reads it. Push and pull take it like any
+    other array.
+    """
+
+    def __init__(self, shape: Tuple[int, ...], memory: Optional[NDArray[Any]] = None,
+                 dtype: str = "i8_block"):
+        """memory: the scales, then the codes, as uint8. By default they are zeros."""
+        if dtype not in FORMATS:
+            raise ValueError(f"dtype must be one of {', '.join(FORMATS)}, not {dtype!r}")
+        self.dtype = dtype
+        self._block, self._bits = FORMATS[dtype]
+        self.shape = tuple(shape)
+        self.size = math.prod(self.shape)
+        self.ndim = len(self.shape)
+        self.nbytes = self.bytes_of(self.shape, dtype)
+        self.memory = np.zeros(self.nbytes, np.uint8) if memory is None else memory
+        if self.memory.shape != (self.nbytes,) or self.memory.dtype != np.uint8:
+            raise ValueError(f"the shape {self.shape} needs {self.nbytes} elements of uint8")
+
+    @staticmethod
+    def bytes_of(shape: Tuple[int, ...], dtype: str = "i8_block") -> int:
+        size = math.prod(shape)
+        block, bits = FORMATS[dtype]
+        return 4 * -(-size // block) + -(-size * bits // 8)
+
+    @property
+    def scales(self) -> NDArray[Any]:
+        return self.memory[:4 * -(-self.size // self._block)].view(np.float32)
+
+    @property
+    def codes(self) -> NDArray[Any]:
+        """An int8 for each element. Of "i4_block", a read-only copy: assign all codes at once."""
+        packed = self.memory[self.scales.nbytes:]
+        if self._bits == 8:
+            return packed.view(np.int8)
+        pairs = packed.astype("<u2")
+        codes: NDArray[Any] = (pairs << 8 | (pairs & 15) << 4).view(np.int8)[:self.size] >> 4
+        codes.flags.writeable = False
+        return codes
+
+    @codes.setter
+    def codes(self, codes: NDArray[Any]) -> None:
+        packed = self.memory[self.scales.nbytes:]
+        codes = np.asarray(codes, np.int8).view(np.uint8)
+        if self._bits == 8:
+            packed[...] = codes
+        else:
+            packed[...] = codes[::2] & 15
+            packed[:self.size // 2] |= codes[1::2] << 4
+
+    @property
+    def flags(self) -> Any:
+        return self.memory.flags
+
+    @property
+    def ctypes(self) -> Any:
+        return self.memory.ctypes
+
+    def __array__(self, dtype: Any = None, copy: Any = None) -> NDArray[Any]:
+        return dequantize(self).astype(dtype or np.float32, copy=False)
+
+    def __repr__(self) -> str:
+        return f"<gradfold.Quantized, {self.dtype}, shape {self.shape}>"
+
+
+def quantize(array: Any, out: Optional[Quantized] = None, dtype: Optional[str] = None) -> Quantized:
+    """Rounds an array by the rule that the server uses for sums. The error of an element is at most
+    1/254 ("i8_block") or 1/14 ("i4_block") of the largest magnitude in its block.
+
+    out:   where the result is stored, for example an array of `Client.buffer()`
+    dtype: "i8_block" or "i4_block"; by default that of `out`, or else "i8_block"
+    """
+    array = np.asarray(array, np.float32)
+    out = Quantized(array.shape, dtype=dtype or "i8_block") if out is None else out
+    if out.shape != array.shape:
+        raise ValueError(f"out has the shape {out.shape}, the array {array.shape}")
+    if dtype not in (None, out.dtype):
+        raise ValueError(f"out has the dtype {out.dtype}, not {dtype}")
+    values, memory = np.ascontiguousarray(array), _memory_of(out)
+    if not memory.flags.writeable:
+        raise ValueError("out is read-only")
+    lib.gf_quantize(CODES[out.dtype], values.ctypes.data, out.size, None, memory.ctypes.data)
+    return out
+
+
+def dequantize(array: Quantized) -> NDArray[Any]:
+    """Returns the values of a quantized array as float32."""
+    values = np.empty(array.shape, np.float32)
+    lib.gf_dequantize(CODES[array.dtype], _memory_of(array).ctypes.data, array.size,
+                      values.ctypes.data)
+    return values
+
+
+def _memory_of(array: Quantized) -> NDArray[Any]:
+    if not array.memory.flags.c_contiguous:
+        raise ValueError("the memory of the quantized array is not contiguous")
+    return array.memory

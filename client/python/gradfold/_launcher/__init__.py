@@ -1,0 +1,1 @@
+"""`gradfold run`: finds the other machines and supervises the workers. Start reading in `cli`."""

@@ -1,0 +1,117 @@
+"""The server that a launcher runs on its machine, for one start of the job.
+
+The server has new secrets and no state directory. If it ends, a thread starts it again with the
+same port and secrets, and the workers repeat what it has lost.
+"""
+
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from pathlib import Path
+from typing import Callable, List, Optional
+
+from gradfold._client.client import narrow
+
+_START_SECONDS = 30.0
+_SOCKET_PATH_MAX = 107
+_AGAIN_SECONDS = 0.5  # between the end of a server and the next attempt
+
+_DIE_WITH_LAUNCHER = """import ctypes, os, sys
+ctypes.CDLL(None).prctl(1, 9)
+if os.getppid() == int(sys.argv[1]): os.execv(sys.argv[2], sys.argv[2:])"""
+
+
+def dying_with_launcher(*command: str) -> List[str]:
+    """Returns arguments with which Python becomes the command. The kernel kills the command when
+    the thread that has started it ends, also if the launcher is killed."""
+    return ["-I", "-S", "-c", _DIE_WITH_LAUNCHER, str(os.getpid()), *command]
+
+
+class MachineServer:
+    """Starts gradfoldd, or raises OSError. `port` and `token` then let workers of the job connect.
+    `unix` is the path of a socket for shared memory, or "" if $TMPDIR is too long for one.
+
+    host: a numeric address, with brackets for IPv6;  port: 0 chooses a free one"""
+
+    def __init__(self, program: str, host: str, port: int, job: str, tell: Callable[[str], None]):
+        self._program, self._host, self.port, self._tell = program, host, port, tell
+        self._temporary = tempfile.TemporaryDirectory(prefix="gradfold-run-")
+        self._folder = Path(self._temporary.name).absolute()
+        unix = str(self._folder / "socket")
+        self.unix = unix if len(os.fsencode(unix)) <= _SOCKET_PATH_MAX else ""
+        self._process: Optional["subprocess.Popen[bytes]"] = None
+        self._error: Optional[OSError] = None
+        self._tried, self._closed = threading.Event(), threading.Event()
+        self._thread = threading.Thread(target=self._keep, daemon=True)
+        self._thread.start()
+        try:
+            self._tried.wait()
+            if self._error:
+                raise self._error
+            root = (self._folder / "root.token").read_text("ascii")
+            self.token = narrow(root, job=job, role="worker")
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        self._closed.set()
+        while self._thread.is_alive():
+            if self._process:
+                self._process.kill()
+            self._thread.join(0.05)
+        self._temporary.cleanup()
+
+    def _keep(self) -> None:
+        try:
+            process = self._start()
+        except OSError as error:
+            self._error = error
+            return
+        finally:
+            self._tried.set()
+        while True:
+            status = process.wait()
+            if self._closed.is_set():
+                return
+            how = f"was killed by signal {-status}" if status < 0 else "has stopped"
+            self._tell(f"the server of this machine {how}, and starts again")
+            said = ""
+            while not self._closed.wait(_AGAIN_SECONDS):
+                try:
+                    process = self._start()
+                    break
+                except OSError as error:
+                    if not said and not self._closed.is_set():
+                        self._tell(said := f"cannot start the server of this machine yet: {error}")
+
+    def _start(self) -> "subprocess.Popen[bytes]":
+        ports, log = self._folder / "ports", self._folder / "log"
+        ports.unlink(missing_ok=True)
+        command = dying_with_launcher(
+            self._program, "--listen", f"{self._host}:{self.port}", "--admin", "off", "--state-dir",
+            "off", "--identity", str(self._folder), "--local", "token", "--port-file", str(ports),
+            "--unix", self.unix or "off", "--log-level", "error")
+        # The variables of gradfoldd are meant for the main server, and may name its secrets.
+        variables = {name: value for name, value in os.environ.items()
+                     if not name.startswith("GRADFOLDD_") and name != "NOTIFY_SOCKET"}
+        with open(log, "wb") as file:  # in a new session, Ctrl-C does not reach the server
+            self._process = process = subprocess.Popen(
+                [sys.executable, *command], env=variables, stdin=subprocess.DEVNULL, stdout=file,
+                stderr=file, start_new_session=True)
+        end = time.monotonic() + _START_SECONDS
+        while not ports.exists():
+            if process.poll() is not None or time.monotonic() > end:
+                process.kill()
+                process.wait()
+                raise OSError(" ".join(log.read_text("utf-8", "replace").split()[-40:]) or
+                              "gradfoldd did not start")
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(0.01)
+        addresses = dict(line.split(" ", 1) for line in ports.read_text("utf-8").splitlines())
+        self.port = int(addresses["listen"].rpartition(":")[2])
+        return process

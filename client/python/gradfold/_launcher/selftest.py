@@ -1,0 +1,122 @@
+"""`gradfold check` continues here, after client/cli/run_command.c has read the options.
+
+1. It starts a server in a temporary folder, and lets `gradfold run` run selftest_worker.py.
+2. The workers write what they have found into this folder. This file needs no PyTorch.
+3. It prints a report with a verdict. If the training has failed, the report has its last output.
+"""
+
+import contextlib
+import json
+import os
+import platform
+import shutil
+import signal
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from pathlib import Path
+from typing import Any, Dict, Iterator, List, Optional, Tuple
+
+from gradfold._version import VERSION
+
+_TOLERANCE = 1e-3  # of the change of the weights; a device may add in any order
+_SLOW = 1.25  # a step is slow if it takes so many times as long as with gloo
+_LOG_LINES = 30
+_STOP_SECONDS = 10  # from SIGTERM to SIGKILL
+_INTERRUPTED = 130  # an exit status of gradfold(1)
+_KEPT = ("GRADFOLD_LIBRARY", "GRADFOLD_TRACE")  # other variables are for the user's own server
+
+
+@contextlib.contextmanager
+def _running(command: List[str], log: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    variables = {name: value for name, value in os.environ.items()
+                 if name in _KEPT or not name.startswith("GRADFOLD")}
+    with open(log, "ab") as file, subprocess.Popen(
+            command, env=variables, stdin=subprocess.DEVNULL, stdout=file, stderr=file) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(_STOP_SECONDS)
+            process.kill()
+
+
+def _train(tool: str, processes: int, seconds: float, folder: Path) -> str:
+    """Returns why the training has failed, or ""."""
+    places = [os.path.dirname(tool), sysconfig.get_path("scripts"), os.environ.get("PATH", "")]
+    server = shutil.which("gradfoldd", path=os.pathsep.join(places))
+    if server is None:
+        return "cannot start a server: gradfoldd is not in PATH. Install it"
+    socket, worker = folder / "socket", Path(__file__).with_name("selftest_worker.py")
+    with _running([server, "--listen", "off", "--admin", "off", "--unix", str(socket),
+                   "--idle-exit", "1m", "--log-level", "warn"], folder / "log"), \
+            _running([tool, "run", "--server", f"unix:{socket}", "--job", "check", "--processes",
+                      str(processes), str(worker), str(folder)], folder / "log") as launcher:
+        try:
+            status = launcher.wait(seconds)
+        except subprocess.TimeoutExpired:
+            return f"the training has not ended within {seconds:g} s. Try a larger --timeout"
+    return f"`gradfold run` has ended with exit status {status}" if status else ""
+
+
+def judge(found: Dict[str, Any]) -> Tuple[bool, List[Tuple[str, str]]]:
+    """Returns whether the results of selftest_worker.py are right, and the lines of the report."""
+    continued = found["first_step"] == found["stored_step"]
+    near = found["error"] <= _TOLERANCE  # False for NaN
+    is_right = continued and near and found["equal"]
+    alone, ours, gloo = (1000 * found["seconds"][way] for way in ("alone", "gradfold", "gloo"))
+    speed = "slow" if ours > _SLOW * gloo else "fast"
+    word = {True: "right", False: "WRONG"}
+    return is_right, [
+        ("restart", f"{word[continued]}: after a killed worker, the training continued in step "
+                    f"{found['first_step']}; its last state was of step {found['stored_step']}"),
+        ("workers", f"{word[found['equal']]}: their weights have "
+                    f"{'the same' if found['equal'] else 'different'} bits"),
+        ("weights", f"{word[near]}: they differ from those of one process by {found['error']:.1e} "
+                    f"of their change; the limit is {_TOLERANCE:.0e}"),
+        ("speed", f"{speed}: a step with {found['bytes'] / 1e6:.0f} MB of gradients takes "
+                  f"{ours:.1f} ms; with gloo {gloo:.1f} ms, without an exchange {alone:.1f} ms"),
+        ("verdict", f"gradfold is right {'and' if speed == 'fast' else 'but'} {speed} here"
+                    if is_right else "gradfold is WRONG here. Do not train with it on this device")]
+
+
+def _read(path: Path) -> Optional[Dict[str, Any]]:
+    with contextlib.suppress(FileNotFoundError, ValueError):  # its writer may have been killed
+        return dict(json.loads(path.read_bytes()))
+    return None
+
+
+def _check(tool: str, processes: int, timeout_ms: int, folder: Path) -> bool:
+    print(f"gradfold check: {processes} processes train, and one is killed. This takes about half "
+          "a minute", file=sys.stderr)
+    failure = _train(tool, processes, timeout_ms / 1000, folder)
+    found = None if failure else _read(folder / "results")
+    is_right, judged = judge(found) if found else (False, [
+        ("verdict", f"the check has FAILED: {failure or 'the training has left no results'}")])
+    lines = [("gradfold", VERSION),
+             ("system", f"{platform.platform()}, {len(os.sched_getaffinity(0))} processors"),
+             ("Python", platform.python_version()), *(_read(folder / "facts") or {}).items(),
+             *judged]
+    print("```", *(f"{name:9}{text}" for name, text in lines), sep="\n")
+    if not is_right and (folder / "log").exists():
+        log = (folder / "log").read_text("utf-8", "replace")
+        print("", "The last output of the training:", *log.splitlines()[-_LOG_LINES:], sep="\n")
+    print("```")
+    return is_right
+
+
+def main() -> int:
+    """sys.argv: the options as JSON. Returns the exit status."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, signal.default_int_handler)
+    try:
+        with tempfile.TemporaryDirectory(prefix="gradfold-") as folder:
+            return 0 if _check(**json.loads(sys.argv[1]), folder=Path(folder)) else 1
+    except KeyboardInterrupt:
+        return _INTERRUPTED
+    except OSError as error:
+        print(f"gradfold check: cannot run the training: {error}", file=sys.stderr)
+        return 1

@@ -1,0 +1,195 @@
+"""send() and recv().
+
+1. Each pair of a sender and a receiver has a route: a channel of two workers, or a link if both are
+   on one machine. A message is its tag and its size, and then its bytes.
+2. The receiver has a thread for each route. The thread takes messages while any recv() waits that
+   could be for its sender.
+3. A message with another tag is kept for a later recv().
+"""
+
+import math
+import threading
+from typing import Any, Dict, List, NamedTuple, Optional, Tuple
+
+import numpy as np
+import torch
+
+from gradfold.distributed._communicator import Bytes, Channel
+from gradfold.distributed._collectives import raw, write
+from gradfold.distributed._hierarchical import Group, bytes_of, host_empty
+from gradfold.distributed._chunking import kind_for
+from gradfold.distributed._ipc import Link
+from gradfold.distributed._watchdog import TICK, Failure, Wait
+from gradfold.distributed._work import Line, Work
+
+
+class _Route:
+    def __init__(self, group: Group, source: int, target: int):
+        members = group.members
+        self._group, self._sends = group, source == group.me
+        self._name = f"{members.name}.{source}.{target}"
+        self._other = members.describe(target if self._sends else source)
+        self._is_local = members.machines[source] == members.machines[target]
+        self._link: Optional[Link] = None
+        self._channel = Channel(members.client(), members.job, self._name, int(not self._sends),
+                                [members.describe(source), members.describe(target)], lanes=1)
+
+    def carry(self, data: Bytes, wait: Wait) -> None:
+        """The sender sends the bytes, and the receiver fills them."""
+        if not self._is_local:
+            self._channel.exchange("send", wait, kind_for("bytes", "i64", "move", data.size),
+                                   [data.size], sent={0: data} if self._sends else None,
+                                   received=None if self._sends else {0: data})
+            return
+        self._link = self._link or Link(self._name, self._sends, self._other, wait)
+        if self._sends:
+            self._link.write(data, wait)
+        else:
+            self._link.read(wait, data)
+
+    def tend(self) -> None:
+        self._channel.tend(lambda: self._group.wait("the repetition of a message"))
+
+    def leave(self) -> None:
+        if self._link:
+            self._link.close()
+        self._group.leave(self._channel)
+
+
+class _Wish(NamedTuple):
+    """A recv() that waits. source: None for any rank"""
+
+    source: Optional[int]
+    tag: int
+    tensor: torch.Tensor
+    work: Work
+
+
+class Messages:
+    def __init__(self, group: Group):
+        self._group = group
+        self._changed = threading.Condition()
+        self._stop = threading.Event()
+        self._senders: Dict[int, Tuple[_Route, Line]] = {}
+        self._receivers: Dict[int, threading.Thread] = {}
+        self._wishes: List[_Wish] = []
+        self._kept: List[Tuple[int, int, torch.Tensor]] = []  # source, tag and bytes
+        self._errors: Dict[int, Exception] = {}  # why no more messages come from a source
+
+    def send(self, work: Work, tensor: torch.Tensor, target: int, tag: int) -> Work:
+        group = self._group
+        with self._changed:
+            if target not in self._senders and target != group.me:
+                made = _Route(group, group.me, target)
+                self._senders[target] = made, Line(made.tend, made.leave)
+        if target == group.me:
+            work.run(lambda: self._arrive(target, tag, raw(tensor).clone()))
+            work.finish()
+            return work
+        route, line = self._senders[target]
+
+        def body() -> None:
+            wait = group.wait(f"send({tensor.nbytes} bytes, tag {tag})")
+            route.carry(np.array([tag, tensor.nbytes], np.int64).view(np.uint8), wait)
+            route.carry(bytes_of(raw(tensor)), wait)
+
+        return line.submit(work, body)
+
+    def receive(self, work: Work, tensor: torch.Tensor, source: Optional[int], tag: int) -> Work:
+        """The timeout begins when the program waits, because a recv() may be started early."""
+        group = self._group
+        waits: List[Wait] = []
+
+        def tick() -> None:
+            waits[:] = waits or [group.wait(f"recv({tensor.nbytes} bytes, tag {tag})")]
+            waits[0].tick(lambda: "any rank" if source is None else group.members.describe(source))
+
+        def give_up(error: Failure) -> bool:
+            """The next message is for the next recv(), unless this one has just got it."""
+            with self._changed:
+                is_open = any(wish.work is work for wish in self._wishes)
+                self._wishes = [wish for wish in self._wishes if wish.work is not work]
+            if is_open:
+                work.error = error
+                work.finish()
+            return True
+
+        work.tick, work.give_up = tick, give_up
+        with self._changed:
+            self._wishes.append(_Wish(source, tag, tensor, work))
+            for rank in self._sources(source) - self._receivers.keys() - {group.me}:
+                self._receivers[rank] = threading.Thread(target=self._listen, args=(rank,),
+                                                         name="gradfold", daemon=True)
+                self._receivers[rank].start()
+            self._changed.notify_all()
+            if self._kept or self._errors:  # the program must not copy a message here
+                threading.Thread(target=self._deliver, name="gradfold").start()
+        return work
+
+    def close(self) -> List[Any]:
+        """Returns the threads, which end soon."""
+        self._stop.set()
+        for _, line in self._senders.values():
+            line.close()
+        return [*(line for _, line in self._senders.values()), *self._receivers.values()]
+
+    def _sources(self, source: Optional[int]) -> Any:
+        return set(self._group.all) - {self._group.me} if source is None else {source}
+
+    def _listen(self, source: int) -> None:
+        route = _Route(self._group, source, self._group.me)
+        wait = Wait(self._group.members.describe(self._group.me), "recv()", math.inf, self._stop)
+        wait.is_quiet = True
+        try:
+            while True:
+                wait.tick(str)
+                with self._changed:
+                    is_wanted = self._changed.wait_for(lambda: any(
+                        wish.source in (source, None) for wish in self._wishes), TICK)
+                if not is_wanted:
+                    route.tend()
+                    continue
+                head = np.empty(2, np.int64)
+                route.carry(head.view(np.uint8), wait)
+                data = host_empty(int(head[1]))
+                route.carry(bytes_of(data), wait)
+                self._arrive(source, int(head[0]), data)
+        except Exception as error:
+            with self._changed:
+                self._errors[source] = error
+            self._deliver()
+        route.leave()
+
+    def _arrive(self, source: int, tag: int, data: torch.Tensor) -> None:
+        with self._changed:
+            self._kept.append((source, tag, data))
+        self._deliver()
+
+    def _deliver(self) -> None:
+        """Ends each recv() that has a message, or that can get none any more."""
+        ended = []
+        with self._changed:
+            wishes, self._wishes = self._wishes, []
+            for wish in wishes:
+                fits = [i for i, (source, tag, _) in enumerate(self._kept)
+                        if tag == wish.tag and wish.source in (source, None)]
+                sources = self._sources(wish.source)
+                if fits:
+                    wish.work.source, _, data = self._kept.pop(fits[0])
+                    wish.work.run(lambda: self._fill(wish, data))
+                elif sources and sources <= self._errors.keys():
+                    wish.work.error = self._errors[min(sources)]
+                else:
+                    self._wishes.append(wish)
+                    continue
+                ended.append(wish.work)
+        for work in ended:
+            work.finish()
+
+    def _fill(self, wish: _Wish, data: torch.Tensor) -> None:
+        if len(data) != wish.tensor.nbytes:
+            describe = self._group.members.describe
+            raise Failure(f"{describe(self._group.me)} cannot finish recv({wish.tensor.nbytes} "
+                          f"bytes, tag {wish.tag}): {describe(wish.work.source)} has sent "
+                          f"{len(data)} bytes")
+        write(wish.tensor, data)

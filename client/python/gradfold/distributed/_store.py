@@ -1,0 +1,134 @@
+"""The Store of torch.distributed, on keys of the server. So it needs no open port."""
+
+import itertools
+import math
+import os
+import time
+from datetime import timedelta
+from typing import Any, Callable, Iterator, List, Optional, Tuple, Union
+from urllib.parse import parse_qsl, urlparse
+
+import torch.distributed as dist
+
+from gradfold import errors
+from gradfold._client.client import Client
+from gradfold._torch_utils import internals
+from gradfold._launcher.rendezvous import store_prefix
+
+_WAIT_SECONDS = 0.5  # of one request
+_stores: List["Store"] = []  # PyTorch does not keep the Python half of a store alive
+
+
+def _bytes(value: Union[str, bytes]) -> bytes:
+    return value.encode() if isinstance(value, str) else bytes(value)
+
+
+class Store(dist.Store):  # type: ignore[misc]
+    """The methods are those of `torch.distributed.Store`. Each waits for an absent server until the
+    timeout of the store, and then raises DistStoreError.
+
+    meanwhile: is called again and again during a wait, which then has no timeout"""
+
+    def __init__(self, client: Client, job: str, prefix: str,
+                 meanwhile: Optional[Callable[[], None]] = None):
+        super().__init__()
+        self._client, self._job, self._prefix, self._meanwhile = client, job, prefix, meanwhile
+        _stores.append(self)
+
+    def _seconds(self, timeout: Optional[timedelta] = None) -> float:
+        seconds = (self.timeout if timeout is None else timeout).total_seconds()
+        return math.inf if self._meanwhile or not seconds else seconds
+
+    def _call(self, method: Callable[..., Any], key: str, *more: Any, **options: Any) -> Any:
+        try:
+            return method(self._job, self._prefix + key, *more, timeout=self._seconds(), **options)
+        except errors.DeadlineExceeded as error:
+            raise dist.DistStoreError(f"cannot use the key '{key}': {error}") from None
+
+    def _read(self, key: str) -> Tuple[int, Optional[bytes]]:
+        """Returns the version and the value, or (0, None)."""
+        found = self._call(self._client.read, key, exact=True)[1]
+        return next(iter(found.values()), (0, None))
+
+    def _change(self, key: str, change: Callable[[Optional[bytes]], Any]) -> Any:
+        while True:
+            version, old = self._read(key)
+            new = change(old)
+            if new == old or self._call(self._client.put, key, new, if_version=version):
+                return new
+
+    def set(self, key: str, value: Union[str, bytes]) -> None:
+        self._call(self._client.put, key, _bytes(value))
+
+    def get(self, key: str) -> bytes:
+        while (value := self._read(key)[1]) is None:
+            self.wait([key])
+        return value
+
+    def add(self, key: str, value: int) -> int:
+        return int(self._change(key, lambda old: b"%d" % (int(old or 0) + value)))
+
+    def append(self, key: str, value: Union[str, bytes]) -> None:
+        self._change(key, lambda old: (old or b"") + _bytes(value))
+
+    def compare_set(self, key: str, expected_value: Any, desired_value: Any) -> bytes:
+        expected, desired = _bytes(expected_value), _bytes(desired_value)
+        value = self._change(key, lambda old: desired if (old or b"") == expected else old)
+        return expected if value is None else bytes(value)
+
+    def check(self, keys: List[str]) -> bool:
+        return all(self._read(key)[0] for key in keys)
+
+    def delete_key(self, key: str) -> bool:
+        while version := self._read(key)[0]:
+            if self._call(self._client.put, key, None, exact=True, if_version=version):
+                return True
+        return False
+
+    def num_keys(self) -> int:
+        return len(self._call(self._client.read, "", values=False)[1])
+
+    deleteKey, getNumKeys = delete_key, num_keys  # the names that C++ asks for
+
+    def wait(self, keys: List[str], timeout: Optional[timedelta] = None) -> None:
+        seconds = self._seconds(timeout)
+        end = time.monotonic() + seconds
+        for key in keys:
+            version, found = self._call(self._client.read, key, exact=True, values=False)
+            while not found:
+                if self._meanwhile:
+                    self._meanwhile()
+                left = end - time.monotonic()
+                if left <= 0:
+                    raise dist.DistStoreError(f"wait timeout after {seconds:g} s: no process has "
+                                              f"set the key '{key}'")
+                version, found = self._call(self._client.read, key, exact=True, values=False,
+                                            after_version=version, wait=min(left, _WAIT_SECONDS))
+
+    def clone(self) -> "Store":
+        made = Store(self._client, self._job, self._prefix, self._meanwhile)
+        made.set_timeout(self.timeout)
+        return made
+
+
+def serve_workers() -> None:
+    """From now on, init_process_group() of all ranks uses a Store on the server.
+
+    Some programs make a tcp:// address of torchrun's variables, so those get this Store, too."""
+    uses = itertools.count()  # a second init_process_group() must not find the keys of the first
+
+    def handler(original: Callable[..., Any], url: str, **options: Any) -> Iterator[Any]:
+        given = dict(parse_qsl(urlparse(url).query))
+        size = os.environ.get("WORLD_SIZE")
+        if size is None or given.get("world_size", size) != size:  # a group of the program's own
+            yield from original(url, **options)
+            return
+        timeout = options.get("timeout") or dist.default_pg_timeout
+        client = Client(connect_timeout=timeout.total_seconds(), shared_memory=False)
+        store = Store(client, os.environ["GRADFOLD_JOB"],
+                      f"{store_prefix(os.environ['GRADFOLD_START'])}{next(uses)}/")
+        store.set_timeout(timeout)
+        yield store, int(given.get("rank") or os.environ["RANK"]), int(size)
+
+    for scheme in ("env", "tcp"):
+        internals.wrap_rendezvous_handler(scheme, handler)

@@ -1,1 +1,0 @@
-"""The commands `gradfold run` and `gradfold check`. This package has no public names."""
