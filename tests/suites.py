@@ -63,12 +63,18 @@ EVERYDAY = [
     Suite("release/integration", 170, INTEGRATION),
     Suite("release/kill", 50, "tests/kill/run $BUILD --kills 100"),
     Suite("release/command-line", 25, "tests/cli/run $BUILD"),
-    Suite("source/style", 10,
-          "tests/tidy/self_test && tests/tidy/run --strict && tests/bugs/run --places"),
+    Suite(
+        "source/style",
+        10,
+        "tests/tidy/self_test && tests/tidy/run --strict && tests/bugs/run --places",
+    ),
     Suite("release/upgrade", 5, "tests/upgrade/run $BUILD"),
 ]
-QUICK = [suite for suite in EVERYDAY
-         if suite.title in ("build", "programs", "integration", "style", "upgrade")]
+QUICK = [
+    suite
+    for suite in EVERYDAY
+    if suite.title in ("build", "programs", "integration", "style", "upgrade")
+]
 GATE = EVERYDAY + [
     Suite("asan/build", 90, BUILD, alone=True),
     Suite("asan/programs", 50, PROGRAMS, alone=True),
@@ -79,13 +85,20 @@ GATE = EVERYDAY + [
     Suite("release/numpy-client", 60, "tests/python/run --short $BUILD"),
     Suite("source/types", 60, "tests/tidy/types"),
     Suite("bugs/sample", 60, "tests/bugs/run --some 2"),
-    Suite("tsan/sample", 50, f"{CONFIGURE} && cmake --build $BUILD --target test_client_threads "
-          f"gradfoldd && {PROGRAMS} -R '^test_client_threads$'"),
+    Suite(
+        "tsan/sample",
+        50,
+        f"{CONFIGURE} && cmake --build $BUILD --target test_client_threads "
+        f"gradfoldd && {PROGRAMS} -R '^test_client_threads$'",
+    ),
     Suite("proof/sample", 20, "tests/proof/run --build $BUILD server/core/slots.c"),
     Suite("release/page-sample", 20, "tests/page/run $BUILD test_killed_worker"),
     Suite("release/install", 20, "tests/integration/install_test.sh $BUILD"),
-    Suite("release/chaos-over-tls", 20,
-          "tests/chaos/run $BUILD --seed 1 --contributions 1000000 --tls"),
+    Suite(
+        "release/chaos-over-tls",
+        20,
+        "tests/chaos/run $BUILD --seed 1 --contributions 1000000 --tls",
+    ),
     Suite("asan/chaos", 20, "tests/chaos/run $BUILD --seed 1 --contributions 100000"),
     Suite("release/deploy-sample", 5, "tests/deploy/files_test.py $BUILD Configuration Template"),
     Suite("release/backward", 15, FULL_SIZE + "tests/backward/run $BUILD"),
@@ -103,10 +116,16 @@ ALL = GATE + [
     Suite("tsan/integration", 400, INTEGRATION),
     Suite("tsan/backward", 20, "tests/backward/run $BUILD"),
     Suite("tsan/chaos", 30, "tests/chaos/run $BUILD --seed 1 --contributions 100000"),
-    Suite("tsan/chaos-over-tls", 40,
-          "tests/chaos/run $BUILD --seed 1 --contributions 100000 --tls"),
-    Suite("tsan/delays", 50, "LD_PRELOAD=$BUILD/bin/tests/libdelays.so "
-          f"{PROGRAMS} -R '^test_(client|net|admin)' -E '^test_client_deadlines$'", alone=True),
+    Suite(
+        "tsan/chaos-over-tls", 40, "tests/chaos/run $BUILD --seed 1 --contributions 100000 --tls"
+    ),
+    Suite(
+        "tsan/delays",
+        50,
+        "LD_PRELOAD=$BUILD/bin/tests/libdelays.so "
+        f"{PROGRAMS} -R '^test_(client|net|admin)' -E '^test_client_deadlines$'",
+        alone=True,
+    ),
     Suite("asan/faults", 60, "tests/faults/run $BUILD --every 40", alone=True),
     Suite("asan/conformance", 20, "tests/conformance/run $BUILD", alone=True),
     Suite("asan/kill", 60, "tests/kill/run $BUILD --kills 50"),
@@ -118,9 +137,14 @@ ALL = GATE + [
     Suite("release/soak", 62, "tests/chaos/soak $BUILD --seconds 60"),
     Suite("release/soak-over-tls", 122, "tests/chaos/soak $BUILD --seconds 120 --tls"),
     Suite("coverage/branches", 60, "tests/coverage/run --build $BUILD", alone=True),
-    Suite("deploy/build", 40, "rm -rf $BUILD/packages && cmake --preset deb -S . -B $BUILD "
-          "-DGRADFOLD_WERROR=${CI:+ON} && cmake --build $BUILD -j $CORES && "
-          "cpack --config $BUILD/CPackConfig.cmake", alone=True),
+    Suite(
+        "deploy/build",
+        40,
+        "rm -rf $BUILD/packages && cmake --preset deb -S . -B $BUILD "
+        "-DGRADFOLD_WERROR=${CI:+ON} && cmake --build $BUILD -j $CORES && "
+        "cpack --config $BUILD/CPackConfig.cmake",
+        alone=True,
+    ),
     Suite("deploy/files", 20, "tests/deploy/files_test.py $BUILD"),
     Suite("deploy/wheels", 400, "deploy/wheels && tests/deploy/wheels_test.py", alone=True),
     Suite("deploy/hosts", 30, "tests/deploy/hosts $BUILD"),
@@ -149,8 +173,14 @@ def choose(names):
     if unknown:
         sys.exit(f"tests/run: cannot find the part or suite '{min(unknown)}': see --list")
     parts = {name.partition("/")[0] for name in names}
-    return [suite for suite in ALL if suite.part in names or suite.name in names
-            or suite.title == "build" and suite.part in parts]
+    return [
+        suite
+        for suite in ALL
+        if suite.part in names
+        or suite.name in names
+        or suite.title == "build"
+        and suite.part in parts
+    ]
 
 
 # -- Counting ------------------------------------------------------------------------------------
@@ -161,7 +191,8 @@ def count_programs(log):
     and so is a program that fails without a failed test."""
     counts = collections.Counter()
     for program, word, number in re.findall(
-            r"^(\d+): \[  (PASSED|FAILED)  \] .*?(\d+) test\(s\)[.,]", log, re.M):
+        r"^(\d+): \[  (PASSED|FAILED)  \] .*?(\d+) test\(s\)[.,]", log, re.M
+    ):
         counts[program, word] += int(number)
     passed = failed = 0
     for program, verdict in re.findall(r"^ *\d+/\d+ Test +#(\d+): .*?(Passed|\*\*\*)", log, re.M):
@@ -209,8 +240,9 @@ class Run:
 
     def seconds_left(self):
         """Estimates the time for the other suites from the speed of this machine so far."""
-        waiting = [s for s in self.chosen if s.name not in self.results
-                   and s.part not in self.broken]
+        waiting = [
+            s for s in self.chosen if s.name not in self.results and s.part not in self.broken
+        ]
         expected = sum(s.seconds for s in self.chosen if s.name in self.results)
         taken = sum(seconds for _, _, seconds in self.results.values())
         pace = taken / expected if expected > 60 else 1
@@ -220,19 +252,30 @@ class Run:
         return {
             "ASAN_OPTIONS": "strict_string_checks=1:quarantine_size_mb=64",  # of 256
             "UBSAN_OPTIONS": "print_stacktrace=1",
-            "TSAN_OPTIONS": "second_deadlock_stack=1", **os.environ,
-            "PART": suite.part, "BUILD": str(self.build / suite.part),
+            "TSAN_OPTIONS": "second_deadlock_stack=1",
+            **os.environ,
+            "PART": suite.part,
+            "BUILD": str(self.build / suite.part),
             "CORES": str(os.cpu_count()),
             "GRADFOLD_TEST_SCALE": str(SCALE.get(suite.part, 1)),
-            **({"GRADFOLDD_IO_THREADS": str(IO_THREADS[suite.part])}
-               if suite.part in IO_THREADS else {})}
+            **(
+                {"GRADFOLDD_IO_THREADS": str(IO_THREADS[suite.part])}
+                if suite.part in IO_THREADS
+                else {}
+            ),
+        }
 
     def execute(self, suite, log):
         """Runs a suite. Returns its exit status, or None if it took ten times too long."""
         limit = time.time() + 60 + 10 * suite.seconds
-        process = subprocess.Popen(["bash", "-c", suite.command], env=self.environment(suite),
-                                   stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT,
-                                   start_new_session=True)
+        process = subprocess.Popen(
+            ["bash", "-c", suite.command],
+            env=self.environment(suite),
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
         self.processes.add(process)
         try:
             while time.time() < limit:
@@ -260,8 +303,10 @@ class Run:
         self.results[suite.name] = passed, failed, seconds
         if failed and suite.title == "build":
             self.broken.add(suite.part)
-        self.say(f"{'FAILED ' if failed else 'ok     '} {suite.name}: {passed} passed, {failed} "
-                 f"failed in {clock(seconds)}; about {clock(self.seconds_left())} left")
+        self.say(
+            f"{'FAILED ' if failed else 'ok     '} {suite.name}: {passed} passed, {failed} "
+            f"failed in {clock(seconds)}; about {clock(self.seconds_left())} left"
+        )
         if skipped := re.search(r"failed: SKIPPED, (.*)", text):
             self.say(f"skipped {suite.name}: {skipped[1]}")
         with self.lock:
@@ -303,8 +348,11 @@ class Run:
 
 def show_failure(text, status, path):
     lines = text.rstrip().split("\n")
-    telling = [line for line in lines[:-40]
-               if re.search(r"[Ee]rror:|ERROR|FAIL|not ok|LINE  |Sanitizer", line)]
+    telling = [
+        line
+        for line in lines[:-40]
+        if re.search(r"[Ee]rror:|ERROR|FAIL|not ok|LINE  |Sanitizer", line)
+    ]
     print("\n".join(["", *telling[:40], "-- the end of the log", *lines[-40:]]))
     how = "took too long" if status is None else f"ended with status {status}"
     print(f"-- the suite {how}; the whole log: {path}\n", flush=True)
@@ -324,8 +372,9 @@ def install(chosen):
 
 
 def main():
-    parser = argparse.ArgumentParser(usage=__doc__.replace("PARTS", ", ".join(PARTS)),
-                                     add_help=False)
+    parser = argparse.ArgumentParser(
+        usage=__doc__.replace("PARTS", ", ".join(PARTS)), add_help=False
+    )
     parser.add_argument("names", nargs="*")
     parser.add_argument("--no-install", action="store_true")
     parser.add_argument("--build", default="build")

@@ -74,11 +74,16 @@ def to_wandb(found, project, job):
 
 
 def main():
-    options = argparse.ArgumentParser(description=__doc__,
-                                      formatter_class=argparse.RawDescriptionHelpFormatter)
+    options = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     options.add_argument("job")
-    options.add_argument("--server", default="127.0.0.1:7434", metavar="HOST:PORT",
-                         help="the HTTP address of the server (default: %(default)s)")
+    options.add_argument(
+        "--server",
+        default="127.0.0.1:7434",
+        metavar="HOST:PORT",
+        help="the HTTP address of the server (default: %(default)s)",
+    )
     options.add_argument("--once", action="store_true", help="end after the newest round")
     target = options.add_mutually_exclusive_group(required=True)
     target.add_argument("--tensorboard", metavar="FOLDER")

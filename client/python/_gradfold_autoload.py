@@ -10,4 +10,5 @@ import os
 def on_import_of_torch() -> None:
     if "GRADFOLD_START" in os.environ:
         from gradfold.distributed import prepare_worker
+
         prepare_worker()

@@ -71,8 +71,9 @@ class Tape:
         elif op in ("leaf", "given"):
             parts = " ".join(words).split(" ;")
             shape, value = self._tensor(parts[0])
-            given = [(int(part.split()[0]), *self._tensor(part.split(None, 1)[1]))
-                     for part in parts[1:]]
+            given = [
+                (int(part.split()[0]), *self._tensor(part.split(None, 1)[1])) for part in parts[1:]
+            ]
             self.nodes.append(Node(op, shape, value, (), frozen, given))
         else:
             parents = tuple(map(int, words))
@@ -143,19 +144,22 @@ class Tape:
     def _vjp_matmul(self, g, a, b):
         (m, k), (_, n) = a.shape, b.shape
         g = Node("", (m, n), g)
-        return ([self._dot(row(g, i), row(b, l)) for i in range(m) for l in range(k)],
-                [self._dot(column(a, l), column(g, j)) for l in range(k) for j in range(n)])
+        return (
+            [self._dot(row(g, i), row(b, l)) for i in range(m) for l in range(k)],
+            [self._dot(column(a, l), column(g, j)) for l in range(k) for j in range(n)],
+        )
 
     def _vjp_relu(self, g, a):
-        return [y if x > 0 else y * 0 for x, y in zip(a.value, g)],
+        return ([y if x > 0 else y * 0 for x, y in zip(a.value, g)],)
 
     def _vjp_sum(self, g, a):
-        return g * len(a.value),
+        return (g * len(a.value),)
 
     def _vjp_mse(self, g, a, b):
         c = self.round(self.round(2 * g[0]) / len(a.value))
-        da = self._each(operator.mul, [c] * len(a.value),
-                        self._each(operator.sub, a.value, b.value))
+        da = self._each(
+            operator.mul, [c] * len(a.value), self._each(operator.sub, a.value, b.value)
+        )
         return da, [-x for x in da]
 
     # -- The pass ----------------------------------------------------------------------------------
@@ -232,5 +236,14 @@ def _tangent(node, of, d):
 
 def _tangent_matmul(of, x, d):
     (m, k), n = of[0].shape, of[1].shape[1]
-    return [sum((x[0][i * k + l] * d[1][l * n + j] + d[0][i * k + l] * x[1][l * n + j]
-                 for l in range(k)), Fraction(0)) for i in range(m) for j in range(n)]
+    return [
+        sum(
+            (
+                x[0][i * k + l] * d[1][l * n + j] + d[0][i * k + l] * x[1][l * n + j]
+                for l in range(k)
+            ),
+            Fraction(0),
+        )
+        for i in range(m)
+        for j in range(n)
+    ]

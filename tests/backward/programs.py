@@ -49,8 +49,10 @@ def difference(tape, found, wanted):
         return f"{len(found)} nodes instead of {len(wanted)}"
     for id, (have, want) in enumerate(zip(found, wanted)):
         if have != want:
-            return (f"node {id}, {tape.lines[1]}: {have[0]} contributions instead of {want[0]}, "
-                    f"bytes {have[1][:64].hex()} instead of {want[1][:64].hex()}")
+            return (
+                f"node {id}, {tape.lines[1]}: {have[0]} contributions instead of {want[0]}, "
+                f"bytes {have[1][:64].hex()} instead of {want[1][:64].hex()}"
+            )
     return None
 
 
@@ -61,8 +63,13 @@ def run_local(texts):
         for path, text in zip(paths, texts):
             with open(path, "w", encoding="ascii") as file:
                 file.write(text)
-        done = subprocess.run([program("backward_local"), *paths], stdin=subprocess.DEVNULL,
-                              capture_output=True, text=True, timeout=SECONDS)
+        done = subprocess.run(
+            [program("backward_local"), *paths],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=SECONDS,
+        )
     if done.returncode != 0:
         raise AssertionError(f"backward_local: {done.returncode}\n{done.stderr[-3000:]}")
     results, slots = [], []
@@ -86,8 +93,12 @@ class Worker:
     def __init__(self, folder, name, arguments):
         self.out, self.err = (os.path.join(folder, f"{name}.{end}") for end in ("out", "err"))
         with open(self.out, "wb") as out, open(self.err, "wb") as err:
-            self.process = subprocess.Popen([program("backward_worker"), *map(str, arguments)],
-                                            stdin=subprocess.DEVNULL, stdout=out, stderr=err)
+            self.process = subprocess.Popen(
+                [program("backward_worker"), *map(str, arguments)],
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=err,
+            )
 
     def ended(self):
         """Returns the exit status, or None while the process runs."""

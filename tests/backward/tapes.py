@@ -35,9 +35,12 @@ class Maker:
         if self.dtype == "i64":
             return [self.random.randint(-9, 9) for _ in range(count)]
         bits = 50 if self.dtype == "f64" else 12
-        return [self.tape.round(math.ldexp(self.random.uniform(-1, 1),
-                                           self.random.randint(-bits, bits)))
-                for _ in range(count)]
+        return [
+            self.tape.round(
+                math.ldexp(self.random.uniform(-1, 1), self.random.randint(-bits, bits))
+            )
+            for _ in range(count)
+        ]
 
     def chance(self, one_in):
         return self.random.randrange(one_in) == 0
@@ -53,8 +56,13 @@ class Maker:
         if op in ("relu", "sum"):
             return (a,)
         if op == "matmul":
-            fit = [i for i, node in enumerate(nodes) if len(node.shape) == 2 and
-                   len(nodes[a].shape) == 2 and node.shape[0] == nodes[a].shape[1]]
+            fit = [
+                i
+                for i, node in enumerate(nodes)
+                if len(node.shape) == 2
+                and len(nodes[a].shape) == 2
+                and node.shape[0] == nodes[a].shape[1]
+            ]
         else:
             fit = [i for i, node in enumerate(nodes) if node.shape == nodes[a].shape]
         if not fit or (op == "mse" and size_of(nodes[a].shape) == 0):
@@ -173,8 +181,9 @@ def network(batches=3, batch=32, hidden=32, dtype="f32"):
     for i in range(batches):
         some = images[i * batch : (i + 1) * batch]
         x = leaf((batch, 64), [p / 16 for image in some for p in image[:64]], "frozen")
-        wanted = leaf((batch, 10), [float(image[64] == c) for image in some for c in range(10)],
-                      "frozen")
+        wanted = leaf(
+            (batch, 10), [float(image[64] == c) for image in some for c in range(10)], "frozen"
+        )
         inner = op("relu", op("add", op("matmul", x, w1), bias1))
         loss = op("mse", op("add", op("matmul", inner, w2), bias2), wanted)
         total = loss if total is None else op("add", total, loss)

@@ -65,11 +65,14 @@ class Distributed(ServerCase):
 
     @classmethod
     def tearDownClass(cls):
-        print(f"figure: {cls.__name__}: {cls.count['passes']} backward passes, by "
-              f"{cls.count['workers']} processes; {cls.count['pushes']} pushes counted once, "
-              f"{cls.count['duplicates']} more sendings answered DUPLICATE; {cls.count['kills']} "
-              f"processes killed and restarted; {cls.count['arrived']} of {cls.count['during']} "
-              f"pushes had arrived whose sender was killed while it sent", flush=True)
+        print(
+            f"figure: {cls.__name__}: {cls.count['passes']} backward passes, by "
+            f"{cls.count['workers']} processes; {cls.count['pushes']} pushes counted once, "
+            f"{cls.count['duplicates']} more sendings answered DUPLICATE; {cls.count['kills']} "
+            f"processes killed and restarted; {cls.count['arrived']} of {cls.count['during']} "
+            f"pushes had arrived whose sender was killed while it sent",
+            flush=True,
+        )
         super().tearDownClass()
 
     def connect(self):
@@ -83,9 +86,12 @@ class Distributed(ServerCase):
         build = os.path.relpath(os.path.dirname(server.BIN[0]))
         test = self.id().split(".", 1)[1]
         text = tape.text()
-        print(f"\nFAILED {test}: tape {tape.name} {tape.lines[1]}; {'; '.join(what)}\n"
-              f"again: GRADFOLD_TEST_SCALE={wire.SCALE:g} tests/backward/run {build} -k {test}\n"
-              f"{text if len(text) < LONG_TAPE else text[:LONG_TAPE] + ' ...'}", flush=True)
+        print(
+            f"\nFAILED {test}: tape {tape.name} {tape.lines[1]}; {'; '.join(what)}\n"
+            f"again: GRADFOLD_TEST_SCALE={wire.SCALE:g} tests/backward/run {build} -k {test}\n"
+            f"{text if len(text) < LONG_TAPE else text[:LONG_TAPE] + ' ...'}",
+            flush=True,
+        )
 
     def run_tape(self, tape, owners, world_size, victim=None, twice=False):
         """Runs the workers and checks their results. Returns them when they have ended."""
@@ -145,8 +151,10 @@ class Distributed(ServerCase):
             known = [verdict for _, verdict in again].count("DUPLICATE")
             # the server has received the last push completely, or not at all
             self.assertIn(known, (push - 1, push) if moment == "during" else (len(done),))
-            self.assertEqual([verdict for _, verdict in again],
-                             ["DUPLICATE"] * known + ["ACCEPTED"] * (counts[rank] - known))
+            self.assertEqual(
+                [verdict for _, verdict in again],
+                ["DUPLICATE"] * known + ["ACCEPTED"] * (counts[rank] - known),
+            )
             self.count.update(kills=1, duplicates=known)
             if moment == "during":
                 self.count.update(during=1, arrived=known - len(done))
@@ -157,8 +165,9 @@ class Distributed(ServerCase):
         for worker in crew.workers + ([crew.restarted] if victim else []):
             for state, id, count, *words in worker.lines("pull"):
                 values = [int(w) if tape.name == "i64" else float.fromhex(w) for w in words]
-                self.assertIsNone(difference(tape, [(int(count), bits(tape.dtype, values))],
-                                             [slots[int(id)]]))
+                self.assertIsNone(
+                    difference(tape, [(int(count), bits(tape.dtype, values))], [slots[int(id)]])
+                )
                 if gives(tape.nodes[int(id)]) and worker is not late:
                     self.assertEqual(state, "OPEN")
 
@@ -195,8 +204,9 @@ class OverTcp(Distributed):
             tape, owners, world_size, generator = self.shares(DTYPES[number % 3], seed)
             counts = pushes_of(tape, owners, world_size)
             rank = generator.randrange(world_size)
-            self.run_tape(tape, owners, world_size,
-                          (rank, moment, generator.randint(1, counts[rank])))
+            self.run_tape(
+                tape, owners, world_size, (rank, moment, generator.randint(1, counts[rank]))
+            )
 
     def test_killed_about_each_push_of_one_tape(self):
         tape, world_size = Tape.read(CHAIN), 3
@@ -222,8 +232,10 @@ class OverTcp(Distributed):
                     crew.finish()
                 self.conn.call("close_round", job=job, round=0)
                 reply = self.conn.call("pull", job=job, round=0, nodes=[0], wait_ms=WAIT_MS)
-                self.assertEqual((reply.code, reply.result.gradients[0].contributions, reply.body),
-                                 (OK, 0, bytes(16)))
+                self.assertEqual(
+                    (reply.code, reply.result.gradients[0].contributions, reply.body),
+                    (OK, 0, bytes(16)),
+                )
 
 
 CHAIN = """tape i64

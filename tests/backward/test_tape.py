@@ -34,8 +34,11 @@ class Local(unittest.TestCase):
         generator = random.Random(1)
         for dtype, seed in itertools.product(DTYPES, range(scaled(100))):
             tape = Tape.read(random_tape(seed, dtype).text(), rational=True)
-            leaves = {id: [generator.randint(-5, 5) for _ in node.value]
-                      for id, node in enumerate(tape.nodes) if node.op == "leaf"}
+            leaves = {
+                id: [generator.randint(-5, 5) for _ in node.value]
+                for id, node in enumerate(tape.nodes)
+                if node.op == "leaf"
+            }
             tangents, slots = tape.tangents(leaves), tape.backward_dense_from()
             into = sum(dot(seed, tangents[id]) for id, seed in tape.seeds)
             out = sum(dot(slots[id][1], leaves[id]) for id in leaves if not tape.nodes[id].frozen)
@@ -54,8 +57,9 @@ class Local(unittest.TestCase):
     def test_a_frozen_node_in_the_middle_stops_its_gradient(self):
         tape = Tape.read("tape i64\nleaf [2] = 1 2\nmul 0 0 frozen\nadd 1 0\nsum 2\nseed 3 = 1\n")
         self.expect_oracle([tape])
-        self.assertEqual([values for _, values in tape.backward_dense_from()],
-                         [[1, 1], [0, 0], [1, 1], [1]])
+        self.assertEqual(
+            [values for _, values in tape.backward_dense_from()], [[1, 1], [0, 0], [1, 1], [1]]
+        )
 
     def test_contributions_of_the_source_s_errors(self):
         head = "tape i64\nleaf [2] = 1 2\nleaf [2] frozen = 1 2\n"
@@ -79,19 +83,27 @@ class Local(unittest.TestCase):
     def test_a_contribution_to_the_node_itself_is_in_its_slot_after_its_step(self):
         """The source allows this. The step at node 1 uses the gradient 3, so node 0 gets 3 from
         node 1."""
-        tape = Tape.read("tape i64\nleaf [] = 1\nsum 0\ngiven [] = 4 ; 2 [] = 5 ; 1 [] = 3\n"
-                         "given [] = 4 ; 3 [] = 7 ; 4 [] = 9\nsum 0\ngiven [] = 4 ; 5 [] = 1\n")
+        tape = Tape.read(
+            "tape i64\nleaf [] = 1\nsum 0\ngiven [] = 4 ; 2 [] = 5 ; 1 [] = 3\n"
+            "given [] = 4 ; 3 [] = 7 ; 4 [] = 9\nsum 0\ngiven [] = 4 ; 5 [] = 1\n"
+        )
         self.expect_oracle([tape])
-        self.assertEqual([values for _, values in tape.backward_dense_from()],
-                         [[3], [3], [5], [7], [9], [1]])
+        self.assertEqual(
+            [values for _, values in tape.backward_dense_from()], [[3], [3], [5], [7], [9], [1]]
+        )
 
     def test_random_contributions_to_any_node(self):
         """Contributions can go to earlier nodes, to the node itself and to later ones. No step is
         repeated."""
         tapes = [any_parents(seed, dtype) for dtype in DTYPES for seed in range(scaled(50))]
         self.expect_oracle(tapes)
-        given = [(parent, id) for tape in tapes for id, node in enumerate(tape.nodes)
-                 for parent, *_ in node.given if not node.frozen]
+        given = [
+            (parent, id)
+            for tape in tapes
+            for id, node in enumerate(tape.nodes)
+            for parent, *_ in node.given
+            if not node.frozen
+        ]
         self.assertTrue(any(parent > id for parent, id in given))
         self.assertTrue(any(parent == id for parent, id in given))
 
@@ -100,9 +112,8 @@ class Local(unittest.TestCase):
         for text, wanted in (
             (f"leaf [] = {big}\nadd 0 0", "node 1: the value of add"),
             (f"leaf [] = {big}\nleaf [] = 3\nsum 0\nmul 2 1", "node 3: the value of mul"),
-            (f"leaf [] = 4\nleaf [] = 3\nmul 0 1\nseed 2 = {big}",
-             "node 2: the gradient of mul"),
-            (f"leaf [] = 4\nsub 0 0\nseed 1 = {-2**63}", "node 1: the gradient of sub"),
+            (f"leaf [] = 4\nleaf [] = 3\nmul 0 1\nseed 2 = {big}", "node 2: the gradient of mul"),
+            (f"leaf [] = 4\nsub 0 0\nseed 1 = {-(2**63)}", "node 1: the gradient of sub"),
             (f"leaf [] = 4\nseed 0 = {big}\nseed 0 = {big}", "node 0: the sum does not fit i64"),
         ):
             [found] = run_local([f"tape i64\n{text}\n"])

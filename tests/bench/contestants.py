@@ -67,8 +67,9 @@ class Gradfold(Contestant):
         address = server.tcp if self.over in ("tcp", "tls") else server.unix
         arguments = [*self.program, f"address={address}", *words]
         self.command = f"{shlex.join(server.command)} & {shlex.join(arguments)}"
-        report = measure(arguments,
-                         {"GRADFOLD_TOKEN_FILE": server.token} if self.over == "tls" else None)
+        report = measure(
+            arguments, {"GRADFOLD_TOKEN_FILE": server.token} if self.over == "tls" else None
+        )
         return {**report, **server.memory()}
 
 
@@ -103,7 +104,8 @@ class Field:
             self.missing["MPI_Accumulate"] = "not installed (deploy/install-deps --bench)"
         if not has_current_pytorch():
             self.missing["gloo all_reduce"] = (
-                f"no current PyTorch for {sys.executable} (use build/venv/bin/python)")
+                f"no current PyTorch for {sys.executable} (use build/venv/bin/python)"
+            )
 
     def _program(self, name):
         return os.path.join(self.binaries, "bench", name)
@@ -112,8 +114,11 @@ class Field:
         daemon = os.path.join(self.binaries, "gradfoldd")
         command = program if isinstance(program, list) else [self._program(program)]
         arguments = (name, (daemon, [*self.server_arguments, *server]), command, over, words)
-        return (LastingGradfold(*arguments, first_words=first_words) if first_words
-                else Gradfold(*arguments))
+        return (
+            LastingGradfold(*arguments, first_words=first_words)
+            if first_words
+            else Gradfold(*arguments)
+        )
 
     def gradfold_round(self, over, words, name="gradfold", server=()):
         transport = "transport=shm" if over == "shm" else "transport=copy"
@@ -126,8 +131,14 @@ class Field:
         return self.program(f"raw sockets {over}", "raw_round", [f"transport={over}", *words])
 
     def mpi(self, over, workers, words):
-        command = [*MPIRUN, "-np", str(workers + 1), *MPI_OVER[over],
-                   self._program("mpi_accumulate"), *words]
+        command = [
+            *MPIRUN,
+            "-np",
+            str(workers + 1),
+            *MPI_OVER[over],
+            self._program("mpi_accumulate"),
+            *words,
+        ]
         return Program(f"MPI_Accumulate {over}", command, MPI_AS_ROOT)
 
     def gloo(self, words):
@@ -137,8 +148,12 @@ class Field:
     def training(self, exchange, workers, parameters, steps):
         """A step of a training with PyTorch. exchange: see training_step.py"""
         command = [sys.executable, os.path.join(HERE, "training_step.py")]
-        words = [f"exchange={exchange}", f"workers={workers}", f"parameters={parameters}",
-                 f"steps={steps}"]
+        words = [
+            f"exchange={exchange}",
+            f"workers={workers}",
+            f"parameters={parameters}",
+            f"steps={steps}",
+        ]
         if exchange != "gradfold":
             return Program(exchange, [*command, *words])
         library = os.path.join(os.path.dirname(self.binaries), "client", "libgradfold.so.0")

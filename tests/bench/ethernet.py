@@ -22,8 +22,12 @@ def _hardware_address(machine):
 
 def start(stack, command, **options):
     """Starts a process that ends with the ExitStack. options: of Popen"""
-    process = subprocess.Popen(command, start_new_session=True, preexec_fn=end_with_parent,
-                               **{"stdin": subprocess.DEVNULL, **options})
+    process = subprocess.Popen(
+        command,
+        start_new_session=True,
+        preexec_fn=end_with_parent,
+        **{"stdin": subprocess.DEVNULL, **options},
+    )
     stack.callback(end_group, process)
     return process
 
@@ -32,9 +36,18 @@ class Host:
     """A network and a host name. A sleeping process keeps them."""
 
     def __init__(self, stack, name):
-        keeper = start(stack, ["unshare", "--net", "--uts", "sh", "-c",
-                               f"hostname {name}; ip link set lo up; echo; exec sleep 1d"],
-                       stdout=subprocess.PIPE)
+        keeper = start(
+            stack,
+            [
+                "unshare",
+                "--net",
+                "--uts",
+                "sh",
+                "-c",
+                f"hostname {name}; ip link set lo up; echo; exec sleep 1d",
+            ],
+            stdout=subprocess.PIPE,
+        )
         with keeper.stdout:
             if not keeper.stdout.readline():
                 raise PermissionError("cannot make a network namespace: run this as root")
@@ -54,8 +67,14 @@ def machines(mbits, round_trip_ms, binaries):
         switch = Host(stack, "switch")
         hosts = [Host(stack, f"host{number}") for number in range(len(mbits))]
         if round_trip_ms:
-            start(stack, [*switch.enter, os.path.join(binaries, "bench", "slow_switch"),
-                          f"delay-us={round(500 * round_trip_ms)}"])
+            start(
+                stack,
+                [
+                    *switch.enter,
+                    os.path.join(binaries, "bench", "slow_switch"),
+                    f"delay-us={round(500 * round_trip_ms)}",
+                ],
+            )
         else:
             switch.shell("ip link add name lan up type bridge")
         for number, (host, mbit) in enumerate(zip(hosts, mbits)):
@@ -63,10 +82,17 @@ def machines(mbits, round_trip_ms, binaries):
             switch.shell(
                 f"ip link add name port{number} index {_FIRST_PORT + number} up "
                 f"{'' if round_trip_ms else 'master lan'} type veth peer name eth0 "
-                f"address {_hardware_address(number)} netns {host.pid}")
-            host.shell(f"ip address add {address(number)}/24 dev eth0", "ip link set eth0 up",
-                       *(f"ip neighbour add {address(other)} lladdr {_hardware_address(other)} "
-                         "dev eth0" for other in range(len(hosts)) if other != number))
+                f"address {_hardware_address(number)} netns {host.pid}"
+            )
+            host.shell(
+                f"ip address add {address(number)}/24 dev eth0",
+                "ip link set eth0 up",
+                *(
+                    f"ip neighbour add {address(other)} lladdr {_hardware_address(other)} dev eth0"
+                    for other in range(len(hosts))
+                    if other != number
+                ),
+            )
             if mbit:
                 switch.shell(f"tc qdisc add dev port{number} {limit}")
                 host.shell(f"tc qdisc add dev eth0 {limit}")

@@ -19,11 +19,11 @@ import tempfile
 import time
 
 os.environ.update(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1")
-import torch                        # noqa: E402: torch reads variables during its import
-import torch.distributed as dist    # noqa: E402
+import torch  # noqa: E402: torch reads variables during its import
+import torch.distributed as dist  # noqa: E402
 
-BARRIER_BYTES = 64      # larger than pthread_barrier_t
-FACTORS = 7             # the elements of a worker are its number times 1 to FACTORS
+BARRIER_BYTES = 64  # larger than pthread_barrier_t
+FACTORS = 7  # the elements of a worker are its number times 1 to FACTORS
 PR_SET_PDEATHSIG = 1
 C = ctypes.CDLL(None, use_errno=True)
 
@@ -41,8 +41,9 @@ def shared_barrier(workers):
 
 def rank(number, bench, barrier, arrival, store):
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", init_method=f"file://{store}", rank=number,
-                            world_size=bench["workers"])
+    dist.init_process_group(
+        "gloo", init_method=f"file://{store}", rank=number, world_size=bench["workers"]
+    )
     gradient = torch.empty(bench["bytes"] // 4)
     words = gradient.view(torch.int64)
     for r in range(bench["warm-up"] + bench["rounds"]):
@@ -90,15 +91,17 @@ def main():
     memory = mmap.mmap(-1, meetings * bench["workers"] * 8)
     arrival = (ctypes.c_double * bench["workers"] * meetings).from_buffer(memory)
     with tempfile.TemporaryDirectory(prefix="gradfold-bench-") as folder:
-        pids = {fork_rank(n, bench, barrier, arrival, os.path.join(folder, "store"))
-                for n in range(bench["workers"])}
+        pids = {
+            fork_rank(n, bench, barrier, arrival, os.path.join(folder, "store"))
+            for n in range(bench["workers"])
+        }
         while pids:
             pid, status = os.wait()
             pids.discard(pid)
-            if status != 0:     # the other workers wait at the barrier and end with this process
+            if status != 0:  # the other workers wait at the barrier and end with this process
                 sys.exit("gloo_allreduce: a worker failed")
     last = [max(workers) for workers in arrival]
-    rounds = [end - start for start, end in zip(last[::2], last[1::2])][bench["warm-up"]:]
+    rounds = [end - start for start, end in zip(last[::2], last[1::2])][bench["warm-up"] :]
     print(json.dumps({"round_ms": statistics.median(rounds) * 1e3, "sum": "right"}))
 
 

@@ -21,21 +21,32 @@ print(urllib.request.urlopen("http://127.0.0.1:7434/metrics").read().decode())""
 
 
 def environment(build, home):
-    inherited = {name: value for name, value in os.environ.items()
-                 if name != "VIRTUAL_ENV" and not name.startswith("XDG_")}
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if name != "VIRTUAL_ENV" and not name.startswith("XDG_")
+    }
     programs = [str(build / "bin"), os.path.dirname(sys.executable), os.environ["PATH"]]
-    return {**inherited, "HOME": home, "TMPDIR": home, "PATH": os.pathsep.join(programs),
-            "PYTHONPATH": str(TOP / "client/python"), "GLOO_SOCKET_IFNAME": "eth0",
-            "GRADFOLD_LIBRARY": str(build / "client/libgradfold.so.0"),
-            "GRADFOLDD_IDENTITY": f"{home}/identity", "OMP_NUM_THREADS": "1",
-            "CUDA_VISIBLE_DEVICES": ""}
+    return {
+        **inherited,
+        "HOME": home,
+        "TMPDIR": home,
+        "PATH": os.pathsep.join(programs),
+        "PYTHONPATH": str(TOP / "client/python"),
+        "GLOO_SOCKET_IFNAME": "eth0",
+        "GRADFOLD_LIBRARY": str(build / "client/libgradfold.so.0"),
+        "GRADFOLDD_IDENTITY": f"{home}/identity",
+        "OMP_NUM_THREADS": "1",
+        "CUDA_VISIBLE_DEVICES": "",
+    }
 
 
 def new_token(variables):
     """Makes the secrets that all servers share, and returns a worker's token."""
     for words in (["init", variables["GRADFOLDD_IDENTITY"]], ["new", "--quiet", "--job", JOB]):
-        done = subprocess.run(["gradfold", "token", *words], env=variables, check=True,
-                              capture_output=True, text=True)
+        done = subprocess.run(
+            ["gradfold", "token", *words], env=variables, check=True, capture_output=True, text=True
+        )
     return done.stdout.strip()
 
 

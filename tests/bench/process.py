@@ -41,15 +41,22 @@ class Server(server.Server):
     wants_token, clients need the token in the file `token`, and so use TLS."""
 
     def __init__(self, program, arguments, serves_unix, wants_token=False):
-        super().__init__("--log-level", "warn", unix=serves_unix, preexec=end_with_parent,
-                         environment={"GRADFOLDD_UNIX": "off"}, program=program)
+        super().__init__(
+            "--log-level",
+            "warn",
+            unix=serves_unix,
+            preexec=end_with_parent,
+            environment={"GRADFOLDD_UNIX": "off"},
+            program=program,
+        )
         self.state = tempfile.TemporaryDirectory(prefix="gradfold-bench-", dir="/dev/shm")
         secrets = os.path.join(self.folder.name, "identity")
         self.token, self.tcp = os.path.join(secrets, "root.token"), None
         if wants_token:
             self.command += ["--local", "token", "--identity", secrets]
-        self.command += [self.state.name if word == FOLDER_IN_MEMORY else word
-                         for word in arguments]
+        self.command += [
+            self.state.name if word == FOLDER_IN_MEMORY else word for word in arguments
+        ]
 
     def __enter__(self):
         try:
@@ -88,9 +95,16 @@ def measure(command, environment=None):
     files."""
     with tempfile.TemporaryDirectory(prefix="gradfold-bench-", ignore_cleanup_errors=True) as tmp:
         variables = {**os.environ, **(environment or {}), "TMPDIR": tmp}
-        process = subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL,
-                                   stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-                                   start_new_session=True, preexec_fn=end_with_parent)
+        process = subprocess.Popen(
+            command,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+            preexec_fn=end_with_parent,
+        )
         try:
             out, err = process.communicate(timeout=RUN_SECONDS)
         except subprocess.TimeoutExpired:

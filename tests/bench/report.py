@@ -32,10 +32,14 @@ def _value_of(path, key, separator):
 
 
 def machine():
-    return {"cpu": _value_of("/proc/cpuinfo", "model name", ":"), "cores": os.cpu_count(),
-            "memory": _value_of("/proc/meminfo", "MemTotal", ":"),
-            "system": _value_of("/etc/os-release", "PRETTY_NAME", "="),
-            "kernel": platform.release(), "load_before": os.getloadavg()[0]}
+    return {
+        "cpu": _value_of("/proc/cpuinfo", "model name", ":"),
+        "cores": os.cpu_count(),
+        "memory": _value_of("/proc/meminfo", "MemTotal", ":"),
+        "system": _value_of("/etc/os-release", "PRETTY_NAME", "="),
+        "kernel": platform.release(),
+        "load_before": os.getloadavg()[0],
+    }
 
 
 def print_row(row):
@@ -43,8 +47,10 @@ def print_row(row):
     last column is the ratio to the first contestant."""
     print(f"\n{row.title}")
     headings = [f"{heading:>11}" for _, heading, _ in row.figures]
-    print(f"  {'':{NAME_COLUMNS}}{headings[0]} {'(min - max)':>23}{''.join(headings[1:])}"
-          f"{'by first':>10}")
+    print(
+        f"  {'':{NAME_COLUMNS}}{headings[0]} {'(min - max)':>23}{''.join(headings[1:])}"
+        f"{'by first':>10}"
+    )
     first = row.spread(row.contestants[0].name, row.figures[0][0])
     for contestant in row.contestants:
         name = contestant.name
@@ -83,16 +89,31 @@ def _named(spread):
 
 def as_json(rows):
     return {
-        "rows": [{
-            "row": row.kind, "title": row.title, "settings": row.settings,
-            "load_after": row.load_after,
-            "contestants": [{
-                "name": c.name, "command": c.command, "failed": row.failures.get(c.name),
-                "figures": {key: _named(row.spread(c.name, key)) for key, _, _ in row.figures
-                            if row.spread(c.name, key)},
-                "runs": row.results[c.name],
-            } for c in row.contestants],
-        } for row in rows],
-        "targets": [{"target": t.what, "wanted": t.wanted, "measured": _named(t.measured),
-                     "met": t.met} for t in targets(rows)],
+        "rows": [
+            {
+                "row": row.kind,
+                "title": row.title,
+                "settings": row.settings,
+                "load_after": row.load_after,
+                "contestants": [
+                    {
+                        "name": c.name,
+                        "command": c.command,
+                        "failed": row.failures.get(c.name),
+                        "figures": {
+                            key: _named(row.spread(c.name, key))
+                            for key, _, _ in row.figures
+                            if row.spread(c.name, key)
+                        },
+                        "runs": row.results[c.name],
+                    }
+                    for c in row.contestants
+                ],
+            }
+            for row in rows
+        ],
+        "targets": [
+            {"target": t.what, "wanted": t.wanted, "measured": _named(t.measured), "met": t.met}
+            for t in targets(rows)
+        ],
     }

@@ -13,10 +13,14 @@ KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 ROUND = (("round_ms", "round ms", 3), ("push_gbps", "push GB/s", 2), ("pull_gbps", "pull GB/s", 2))
 PIPELINED = (("pushes_per_s", "pushes/s", 0),)
 ONE = (("p50_us", "p50 µs", 1), ("p99_us", "p99 µs", 1))
-MEMORY = (("peak_models", "peak, models", 2), ("peak_mib", "peak MiB", 0),
-          ("private_mib", "private MiB", 0), ("shared_mib", "shared MiB", 0))
+MEMORY = (
+    ("peak_models", "peak, models", 2),
+    ("peak_mib", "peak MiB", 0),
+    ("private_mib", "private MiB", 0),
+    ("shared_mib", "shared MiB", 0),
+)
 STEP = (("step_ms", "step ms", 1), ("peak_mib", "peak MiB", 0))
-SMALL_ROUND = 10000     # pushes in a round
+SMALL_ROUND = 10000  # pushes in a round
 
 
 def bytes_text(n):
@@ -33,9 +37,9 @@ class Row:
     settings: dict
     figures: tuple
     contestants: list
-    repeat: int = 1     # short runs are repeated more often
-    results: dict = field(default_factory=dict)     # for each contestant: the reports of its runs
-    failures: dict = field(default_factory=dict)    # for each contestant that failed: the reason
+    repeat: int = 1  # short runs are repeated more often
+    results: dict = field(default_factory=dict)  # for each contestant: the reports of its runs
+    failures: dict = field(default_factory=dict)  # for each contestant that failed: the reason
     load_after: float = 0
 
     def take_turns(self, runs):
@@ -46,8 +50,9 @@ class Row:
             for run in range(runs * self.repeat):
                 for c in self.contestants:
                     self.run_once(c)
-                print(f"bench: {self.title}: run {run + 1} of {runs * self.repeat}",
-                      file=sys.stderr)
+                print(
+                    f"bench: {self.title}: run {run + 1} of {runs * self.repeat}", file=sys.stderr
+                )
         finally:
             for c in self.contestants:
                 c.end()
@@ -75,14 +80,21 @@ class Row:
 
 
 def words(workers, size, rounds, **more):
-    return [f"workers={workers}", f"bytes={size}", f"rounds={rounds}",
-            *(f"{key.replace('_', '-')}={value}" for key, value in more.items())]
+    return [
+        f"workers={workers}",
+        f"bytes={size}",
+        f"rounds={rounds}",
+        *(f"{key.replace('_', '-')}={value}" for key, value in more.items()),
+    ]
 
 
 def rounds_of(chosen, size):
     """Small sizes get more rounds."""
-    return max(chosen.rounds, min(200, chosen.rounds * 64 * MIB // size)) if chosen.rounds > 2 \
+    return (
+        max(chosen.rounds, min(200, chosen.rounds * 64 * MIB // size))
+        if chosen.rounds > 2
         else chosen.rounds
+    )
 
 
 def round_row(bench, chosen, workers, size, touch):
@@ -92,9 +104,13 @@ def round_row(bench, chosen, workers, size, touch):
     contestants += [bench.mpi(over, workers, w) for over in ("tcp", "shm")]
     contestants += [bench.gloo(w)] if workers > 1 else []
     title = f"round, {workers} worker{'s' * (workers > 1)}, {bytes_text(size)} each"
-    return Row("round", title + (", all memory written and read" if touch else ""),
-               {"workers": workers, "bytes": size, "touch": touch}, ROUND,
-               bench.present(contestants))
+    return Row(
+        "round",
+        title + (", all memory written and read" if touch else ""),
+        {"workers": workers, "bytes": size, "touch": touch},
+        ROUND,
+        bench.present(contestants),
+    )
 
 
 def round_rows(bench, chosen, skipped):
@@ -110,15 +126,25 @@ def training_rows(bench, chosen, skipped):
     if "gloo all_reduce" in bench.missing:
         skipped.append("training: no current PyTorch")
         return
-    for parameters, text, steps in (("small", "0.13", 150), ("medium", "3.3", 60),
-                                    ("large", "25", 25)):
+    for parameters, text, steps in (
+        ("small", "0.13", 150),
+        ("medium", "3.3", 60),
+        ("large", "25", 25),
+    ):
         for workers in chosen.workers:
             if workers > 1:
-                yield Row("training", f"a step with {text} million parameters, {workers} workers",
-                          {"workers": workers, "parameters": text}, STEP,
-                          [bench.training(exchange, workers, parameters,
-                                          steps if chosen.rounds > 2 else 2)
-                           for exchange in ("none", "ddp", "gradfold")])
+                yield Row(
+                    "training",
+                    f"a step with {text} million parameters, {workers} workers",
+                    {"workers": workers, "parameters": text},
+                    STEP,
+                    [
+                        bench.training(
+                            exchange, workers, parameters, steps if chosen.rounds > 2 else 2
+                        )
+                        for exchange in ("none", "ddp", "gradfold")
+                    ],
+                )
 
 
 def many_rows(bench, chosen, skipped):
@@ -128,29 +154,45 @@ def many_rows(bench, chosen, skipped):
         w = words(1, size, rounds_of(chosen, size), tensors=tensors)
         one = [*w[:-1], "tensors=1"]
         contestants = [bench.gradfold_round(over, w) for over in chosen.transports]
-        contestants += [bench.gradfold_round(over, one, "gradfold, as one tensor,")
-                        for over in chosen.transports]
+        contestants += [
+            bench.gradfold_round(over, one, "gradfold, as one tensor,")
+            for over in chosen.transports
+        ]
         contestants += [bench.raw("tcp", one)]
         contestants += [bench.mpi(over, 1, w) for over in ("tcp", "shm")]
-        yield Row("many", f"{tensors:,} tensors of 1 KiB in one push, 1 worker",
-                  {"workers": 1, "bytes": size, "tensors": tensors}, ROUND,
-                  bench.present(contestants))
+        yield Row(
+            "many",
+            f"{tensors:,} tensors of 1 KiB in one push, 1 worker",
+            {"workers": 1, "bytes": size, "tensors": tensors},
+            ROUND,
+            bench.present(contestants),
+        )
 
 
 def small_row(bench, chosen, title, mode, pushes, figures):
     w = [f"pushes={pushes}", f"round={min(pushes, SMALL_ROUND)}", f"mode={mode}"]
-    contestants = [bench.gradfold(f"gradfold {over}, {by}", program, over, w)
-                   for over in ("tcp", "unix") if over in chosen.transports
-                   for by, program in (("library", "small_library"), ("frames", "small_frames"))]
+    contestants = [
+        bench.gradfold(f"gradfold {over}, {by}", program, over, w)
+        for over in ("tcp", "unix")
+        if over in chosen.transports
+        for by, program in (("library", "small_library"), ("frames", "small_frames"))
+    ]
     contestants.append(bench.program("echo tcp, frames", "small_frames", ["address=echo", *w]))
     return Row("small", title, {"mode": mode, "pushes": pushes}, figures, contestants)
 
 
 def small_rows(bench, chosen, _):
-    yield small_row(bench, chosen, "64-byte pushes over one connection, 1,024 at once",
-                    "pipelined", chosen.pushes, PIPELINED)
-    yield small_row(bench, chosen, "64-byte pushes, one at a time", "one",
-                    max(chosen.pushes // 20, 100), ONE)
+    yield small_row(
+        bench,
+        chosen,
+        "64-byte pushes over one connection, 1,024 at once",
+        "pipelined",
+        chosen.pushes,
+        PIPELINED,
+    )
+    yield small_row(
+        bench, chosen, "64-byte pushes, one at a time", "one", max(chosen.pushes // 20, 100), ONE
+    )
 
 
 def accumulation_rows(bench, chosen, _):
@@ -160,16 +202,25 @@ def accumulation_rows(bench, chosen, _):
         for how in ("exact", "in-order"):
             w = words(workers, size, rounds_of(chosen, size), accumulation=how)
             contestants.append(bench.gradfold_round(over, w, f"gradfold {how}"))
-    yield Row("accumulation", f"EXACT and IN_ORDER, {workers} workers, {bytes_text(size)} each",
-              {"workers": workers, "bytes": size}, ROUND, contestants)
+    yield Row(
+        "accumulation",
+        f"EXACT and IN_ORDER, {workers} workers, {bytes_text(size)} each",
+        {"workers": workers, "bytes": size},
+        ROUND,
+        contestants,
+    )
 
 
 def tls_rows(bench, chosen, _):
     size = max(chosen.sizes)
     w = words(1, size, rounds_of(chosen, size))
-    yield Row("tls", f"TLS beside plain TCP, 1 worker, {bytes_text(size)}",
-              {"workers": 1, "bytes": size}, ROUND,
-              [bench.gradfold_round(over, w) for over in ("tcp", "tls")])
+    yield Row(
+        "tls",
+        f"TLS beside plain TCP, 1 worker, {bytes_text(size)}",
+        {"workers": 1, "bytes": size},
+        ROUND,
+        [bench.gradfold_round(over, w) for over in ("tcp", "tls")],
+    )
 
 
 def state_rows(bench, chosen, _):
@@ -177,19 +228,39 @@ def state_rows(bench, chosen, _):
     workers, size = max(chosen.workers), max(chosen.sizes)
     state = ("--state-dir", FOLDER_IN_MEMORY)
     w = words(workers, size, rounds_of(chosen, size))
-    yield Row("state", f"state in memory, {workers} workers, {bytes_text(size)} each",
-              {"workers": workers, "bytes": size}, ROUND,
-              [bench.gradfold_round(over, w, name, server) for over in chosen.transports
-               for name, server in (("gradfold", ()), ("with state,", state))])
+    yield Row(
+        "state",
+        f"state in memory, {workers} workers, {bytes_text(size)} each",
+        {"workers": workers, "bytes": size},
+        ROUND,
+        [
+            bench.gradfold_round(over, w, name, server)
+            for over in chosen.transports
+            for name, server in (("gradfold", ()), ("with state,", state))
+        ],
+    )
     # During the first million pushes, a server gets the memory for its log. They are not measured.
     # The difference is small, and other load changes within a second: so there are many short runs.
     pushes = max(chosen.pushes // 10, 1)
     small = [f"round={min(pushes, SMALL_ROUND)}", "mode=pipelined"]
-    yield Row("state", "state in memory, 64-byte pushes", {"pushes": pushes}, PIPELINED,
-              [bench.gradfold(f"{name} tcp", "small_library", "tcp",
-                              [f"pushes={pushes}", *small], server,
-                              first_words=[f"pushes={5 * chosen.pushes}", *small])
-               for name, server in (("gradfold", ()), ("with state,", state))], repeat=100)
+    yield Row(
+        "state",
+        "state in memory, 64-byte pushes",
+        {"pushes": pushes},
+        PIPELINED,
+        [
+            bench.gradfold(
+                f"{name} tcp",
+                "small_library",
+                "tcp",
+                [f"pushes={pushes}", *small],
+                server,
+                first_words=[f"pushes={5 * chosen.pushes}", *small],
+            )
+            for name, server in (("gradfold", ()), ("with state,", state))
+        ],
+        repeat=100,
+    )
 
 
 class Weighed:
@@ -207,8 +278,10 @@ class Weighed:
 
     def once(self):
         report = self.contestant.once()
-        mib = {key.replace("bytes", "mib"): report[key] / MIB
-               for key in ("peak_bytes", "private_bytes", "shared_bytes")}
+        mib = {
+            key.replace("bytes", "mib"): report[key] / MIB
+            for key in ("peak_bytes", "private_bytes", "shared_bytes")
+        }
         return {**report, **mib, "peak_models": report["peak_bytes"] / self.model}
 
 
@@ -218,12 +291,17 @@ def memory_rows(bench, chosen, skipped):
     w = words(workers, size, chosen.rounds)
     memory = max(9 * size, 16 * MIB)  # the job reserves eight models at most
     contestants = [bench.gradfold_round(over, w) for over in chosen.transports]
-    contestants += [bench.gradfold_round(over, w, f"--memory {bytes_text(memory)},",
-                                         ["--memory", str(memory)])
-                    for over in chosen.transports]
-    yield Row("memory", f"peak memory of the server, {workers} workers, {bytes_text(size)} each",
-              {"workers": workers, "bytes": size, "memory": memory}, MEMORY,
-              [Weighed(c, size) for c in contestants])
+    contestants += [
+        bench.gradfold_round(over, w, f"--memory {bytes_text(memory)},", ["--memory", str(memory)])
+        for over in chosen.transports
+    ]
+    yield Row(
+        "memory",
+        f"peak memory of the server, {workers} workers, {bytes_text(size)} each",
+        {"workers": workers, "bytes": size, "memory": memory},
+        MEMORY,
+        [Weighed(c, size) for c in contestants],
+    )
 
 
 def available_bytes():
@@ -237,17 +315,33 @@ def giant_rows(bench, chosen, skipped):
     size = chosen.giant
     need = 5 * size + size // 4
     if available_bytes() < need + 2 * GIB:
-        skipped.append(f"giant: {bytes_text(size)} would need {bytes_text(need)} of free memory "
-                       "and 2 GiB to spare")
+        skipped.append(
+            f"giant: {bytes_text(size)} would need {bytes_text(need)} of free memory "
+            "and 2 GiB to spare"
+        )
         return
     server = ["--max-body-bytes", str(size), "--memory", str(5 * size)]
     w = words(1, size, 3)
-    contestants = [bench.gradfold_round(over, [*w, "retain=1"], server=server)
-                   for over in chosen.transports]
-    yield Row("giant", f"one tensor of {bytes_text(size)}, 1 worker",
-              {"workers": 1, "bytes": size}, ROUND, [*contestants, bench.raw("tcp", w)])
+    contestants = [
+        bench.gradfold_round(over, [*w, "retain=1"], server=server) for over in chosen.transports
+    ]
+    yield Row(
+        "giant",
+        f"one tensor of {bytes_text(size)}, 1 worker",
+        {"workers": 1, "bytes": size},
+        ROUND,
+        [*contestants, bench.raw("tcp", w)],
+    )
 
 
-KINDS = {"training": training_rows, "round": round_rows, "many": many_rows, "small": small_rows,
-         "accumulation": accumulation_rows, "tls": tls_rows, "state": state_rows,
-         "memory": memory_rows, "giant": giant_rows}
+KINDS = {
+    "training": training_rows,
+    "round": round_rows,
+    "many": many_rows,
+    "small": small_rows,
+    "accumulation": accumulation_rows,
+    "tls": tls_rows,
+    "state": state_rows,
+    "memory": memory_rows,
+    "giant": giant_rows,
+}

@@ -8,7 +8,8 @@ import statistics
 
 from rows import MIB, bytes_text
 
-STEADY_PUSHES = 5000    # a shorter run measures mostly the start
+STEADY_PUSHES = 5000  # a shorter run measures mostly the start
+
 
 class Target:
     """One line of the table. measured: (min, median, max). stated: the target is defined for this
@@ -56,80 +57,151 @@ def _is_full(row):
 
 def _of_most_workers(row):
     where, stated = _where(row), _is_full(row) and not row.settings["touch"]
-    yield Target(f"shm round, {where}: times faster than MPI shm", ">= 2.5", at_least(2.5),
-                 inverse(row.ratio("gradfold shm", "MPI_Accumulate shm", "round_ms")), stated)
-    yield Target(f"shm round, {where}: times faster than gloo", ">= 7", at_least(7),
-                 inverse(row.ratio("gradfold shm", "gloo all_reduce", "round_ms")), stated)
-    yield Target(f"TCP round, {where}: gloo's time", "<= 1.2", at_most(1.2),
-                 row.ratio("gradfold tcp", "gloo all_reduce", "round_ms"), stated)
+    yield Target(
+        f"shm round, {where}: times faster than MPI shm",
+        ">= 2.5",
+        at_least(2.5),
+        inverse(row.ratio("gradfold shm", "MPI_Accumulate shm", "round_ms")),
+        stated,
+    )
+    yield Target(
+        f"shm round, {where}: times faster than gloo",
+        ">= 7",
+        at_least(7),
+        inverse(row.ratio("gradfold shm", "gloo all_reduce", "round_ms")),
+        stated,
+    )
+    yield Target(
+        f"TCP round, {where}: gloo's time",
+        "<= 1.2",
+        at_most(1.2),
+        row.ratio("gradfold tcp", "gloo all_reduce", "round_ms"),
+        stated,
+    )
 
 
 def _of_each(row):
     where, stated = _where(row), row.settings["bytes"] == 64 * MIB and not row.settings["touch"]
     for figure in ("push", "pull"):
-        yield Target(f"TCP {figure}, {where}: raw sockets' GB/s", ">= 0.9", at_least(0.9),
-                     row.ratio("gradfold tcp", "raw sockets tcp", f"{figure}_gbps"), stated)
-    yield Target(f"TCP push, {where}: MPI_Accumulate's GB/s over TCP", ">= 2", at_least(2),
-                 row.ratio("gradfold tcp", "MPI_Accumulate tcp", "push_gbps"), stated)
+        yield Target(
+            f"TCP {figure}, {where}: raw sockets' GB/s",
+            ">= 0.9",
+            at_least(0.9),
+            row.ratio("gradfold tcp", "raw sockets tcp", f"{figure}_gbps"),
+            stated,
+        )
+    yield Target(
+        f"TCP push, {where}: MPI_Accumulate's GB/s over TCP",
+        ">= 2",
+        at_least(2),
+        row.ratio("gradfold tcp", "MPI_Accumulate tcp", "push_gbps"),
+        stated,
+    )
 
 
 def _of_training(row):
     """What gradfold adds to a step, compared with what DDP adds."""
     runs = zip(*(row.results[name] for name in ("none", "ddp", "gradfold")))
-    added = sorted((ours["step_ms"] - alone["step_ms"]) / (ddp["step_ms"] - alone["step_ms"])
-                   for alone, ddp, ours in runs if ddp["step_ms"] > alone["step_ms"])
+    added = sorted(
+        (ours["step_ms"] - alone["step_ms"]) / (ddp["step_ms"] - alone["step_ms"])
+        for alone, ddp, ours in runs
+        if ddp["step_ms"] > alone["step_ms"]
+    )
     where = f"{row.settings['parameters']} million parameters, W={row.settings['workers']}"
-    yield Target(f"a step, {where}: added time, of DDP's", "<= 1", at_most(1),
-                 (added[0], statistics.median(added), added[-1]) if added else None, True)
-    yield Target(f"a step, {where}: memory of a worker, of DDP's", "<= 1.1", at_most(1.1),
-                 row.ratio("gradfold", "ddp", "peak_mib"), True)
+    yield Target(
+        f"a step, {where}: added time, of DDP's",
+        "<= 1",
+        at_most(1),
+        (added[0], statistics.median(added), added[-1]) if added else None,
+        True,
+    )
+    yield Target(
+        f"a step, {where}: memory of a worker, of DDP's",
+        "<= 1.1",
+        at_most(1.1),
+        row.ratio("gradfold", "ddp", "peak_mib"),
+        True,
+    )
 
 
 def _of_small(row):
     stated = row.settings["pushes"] >= STEADY_PUSHES
     for by in ("frames", "library"):
         if row.settings["mode"] == "one":
-            yield Target(f"64-byte push, one at a time, TCP, {by}: echo's p50", "<= 1.5",
-                         at_most(1.5), row.ratio(f"gradfold tcp, {by}", "echo tcp, frames",
-                                                 "p50_us"), stated)
+            yield Target(
+                f"64-byte push, one at a time, TCP, {by}: echo's p50",
+                "<= 1.5",
+                at_most(1.5),
+                row.ratio(f"gradfold tcp, {by}", "echo tcp, frames", "p50_us"),
+                stated,
+            )
 
 
 def _of_accumulation(row):
     for over in ("tcp", "unix", "shm"):
         ratio = row.ratio(f"gradfold exact {over}", f"gradfold in-order {over}", "round_ms")
         if ratio:
-            yield Target(f"EXACT round, {over}: IN_ORDER's time", "<= 1.1", at_most(1.1), ratio,
-                         _is_full(row))
+            yield Target(
+                f"EXACT round, {over}: IN_ORDER's time",
+                "<= 1.1",
+                at_most(1.1),
+                ratio,
+                _is_full(row),
+            )
 
 
 def _of_tls(row):
-    yield Target(f"TCP push over TLS, {bytes_text(row.settings['bytes'])}: time without TLS",
-                 "<= 3.5", at_most(3.5), row.ratio("gradfold tcp", "gradfold tls", "push_gbps"),
-                 row.settings["bytes"] == 64 * MIB)
+    yield Target(
+        f"TCP push over TLS, {bytes_text(row.settings['bytes'])}: time without TLS",
+        "<= 3.5",
+        at_most(3.5),
+        row.ratio("gradfold tcp", "gradfold tls", "push_gbps"),
+        row.settings["bytes"] == 64 * MIB,
+    )
 
 
 def _of_state(row):
     if "pushes" in row.settings:
-        yield Target("64-byte pushes with state in memory: a second, of those without", ">= 0.95",
-                     at_least(0.95), row.ratio("with state, tcp", "gradfold tcp", "pushes_per_s"),
-                     row.settings["pushes"] >= STEADY_PUSHES)
+        yield Target(
+            "64-byte pushes with state in memory: a second, of those without",
+            ">= 0.95",
+            at_least(0.95),
+            row.ratio("with state, tcp", "gradfold tcp", "pushes_per_s"),
+            row.settings["pushes"] >= STEADY_PUSHES,
+        )
         return
     for over in ("tcp", "unix", "shm"):
         ratio = row.ratio(f"with state, {over}", f"gradfold {over}", "round_ms")
         if ratio:
-            yield Target(f"round with state in memory, {over}: time without", "<= 1.05",
-                         at_most(1.05), ratio, _is_full(row))
+            yield Target(
+                f"round with state in memory, {over}: time without",
+                "<= 1.05",
+                at_most(1.05),
+                ratio,
+                _is_full(row),
+            )
 
 
 def _of_memory(row):
     for name in row.results:
         if name.startswith("gradfold"):
-            yield Target(f"peak memory of the server, EXACT, {name}: models", "<= 8", at_most(8),
-                         row.spread(name, "peak_models"), _is_full(row))
+            yield Target(
+                f"peak memory of the server, EXACT, {name}: models",
+                "<= 8",
+                at_most(8),
+                row.spread(name, "peak_models"),
+                _is_full(row),
+            )
 
 
-OF_KIND = {"training": _of_training, "small": _of_small, "accumulation": _of_accumulation,
-           "tls": _of_tls, "state": _of_state, "memory": _of_memory}
+OF_KIND = {
+    "training": _of_training,
+    "small": _of_small,
+    "accumulation": _of_accumulation,
+    "tls": _of_tls,
+    "state": _of_state,
+    "memory": _of_memory,
+}
 
 
 def targets(rows):

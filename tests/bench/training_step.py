@@ -24,7 +24,10 @@ import time
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 SIZES = {  # width, layers, length of a text, texts in a batch
-    "small": (64, 2, 32, 8), "medium": (256, 4, 32, 4), "large": (512, 8, 16, 2)}
+    "small": (64, 2, 32, 8),
+    "medium": (256, 4, 32, 4),
+    "large": (512, 8, 16, 2),
+}
 WARM_UP = 5
 
 
@@ -34,7 +37,8 @@ def model_of(torch, width, layers):
     return torch.nn.Sequential(
         torch.nn.Embedding(256, width),
         torch.nn.TransformerEncoder(layer, layers, enable_nested_tensor=False),
-        torch.nn.Linear(width, 256))
+        torch.nn.Linear(width, 256),
+    )
 
 
 def sent_bytes():
@@ -44,14 +48,16 @@ def sent_bytes():
 
 def work(bench, rank, workers, rendezvous):
     """Returns the report. rendezvous: arguments of init_process_group()"""
-    import torch                        # pylint: disable=import-outside-toplevel
+    import torch  # pylint: disable=import-outside-toplevel
+
     torch.set_num_threads(1)
     width, layers, length, texts = SIZES[bench["parameters"]]
     model = trained = model_of(torch, width, layers)
     opt = torch.optim.AdamW(model.parameters(), 1e-4)
     if bench["exchange"] == "gradfold":
         sys.path.insert(0, os.path.join(HERE, "..", "..", "client", "python"))
-        import gradfold.distributed     # pylint: disable=import-outside-toplevel
+        import gradfold.distributed  # pylint: disable=import-outside-toplevel
+
         gradfold.distributed.register()
         os.environ.update(GRADFOLD_SERVER=bench["address"], GROUP_RANK="0")  # one machine
         torch.distributed.init_process_group("gradfold", **rendezvous)
@@ -64,6 +70,7 @@ def work(bench, rank, workers, rendezvous):
         torch.distributed.barrier()
     if bench["exchange"] == "ddp16":
         from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
         trained.register_comm_hook(None, default_hooks.fp16_compress_hook)
     torch.manual_seed(rank)
     x = torch.randint(0, 256, (texts, length + 1))
@@ -72,18 +79,26 @@ def work(bench, rank, workers, rendezvous):
         sent.append(sent_bytes())
         began = time.perf_counter()
         opt.zero_grad(set_to_none=True)
-        torch.nn.functional.cross_entropy(trained(x[:, :-1]).flatten(0, 1),
-                                          x[:, 1:].flatten()).backward()
+        torch.nn.functional.cross_entropy(
+            trained(x[:, :-1]).flatten(0, 1), x[:, 1:].flatten()
+        ).backward()
         opt.step()
         times.append(time.perf_counter() - began)
-    report = {"rank": rank, "step_ms": 1e3 * statistics.median(times[WARM_UP:]),
-              "peak_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
-              "sent_bytes": (sent_bytes() - sent[WARM_UP]) / int(bench["steps"])}
+    report = {
+        "rank": rank,
+        "step_ms": 1e3 * statistics.median(times[WARM_UP:]),
+        "peak_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
+        "sent_bytes": (sent_bytes() - sent[WARM_UP]) / int(bench["steps"]),
+    }
     weights = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
-    return {**report, "parameters": weights.size, "weights": hashlib.sha256(weights).hexdigest(),
-            "torch": torch.__version__}
+    return {
+        **report,
+        "parameters": weights.size,
+        "weights": hashlib.sha256(weights).hexdigest(),
+        "torch": torch.__version__,
+    }
 
 
 def main():
@@ -96,15 +111,20 @@ def main():
     if "rank" in bench:
         os.environ.update(GLOO_SOCKET_IFNAME="lo", GRADFOLD_LIBRARY=bench.get("library", ""))
         rank, workers = int(bench["rank"]), int(bench["workers"])
-        report = work(bench, rank, workers, {"init_method": f"file://{bench['store']}",
-                                             "rank": rank, "world_size": workers})
+        report = work(
+            bench,
+            rank,
+            workers,
+            {"init_method": f"file://{bench['store']}", "rank": rank, "world_size": workers},
+        )
         if rank == 0:
             print(json.dumps(report))
         return 0
     with tempfile.TemporaryDirectory(prefix="gradfold-bench-") as folder:
-        workers = [subprocess.Popen([sys.executable, *sys.argv, f"rank={rank}",
-                                     f"store={folder}/store"])
-                   for rank in range(int(bench["workers"]))]
+        workers = [
+            subprocess.Popen([sys.executable, *sys.argv, f"rank={rank}", f"store={folder}/store"])
+            for rank in range(int(bench["workers"]))
+        ]
         return max(abs(worker.wait()) for worker in workers)
 
 

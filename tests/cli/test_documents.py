@@ -13,16 +13,18 @@ COMMANDS = "run check create describe close delete jobs ping status top page tok
 
 
 def tool(*arguments):
-    return subprocess.run([binary(), *arguments], capture_output=True, text=True, check=True,
-                          timeout=60).stdout
+    return subprocess.run(
+        [binary(), *arguments], capture_output=True, text=True, check=True, timeout=60
+    ).stdout
 
 
 def options_of_help(command):
     """Returns {name: (letter, value, default)}."""
     found = {}
     for item in re.split(r"\n(?=  (?:-\w, |    )--)", tool("help", command))[1:]:
-        letter, name, value = re.match(r"  (?:-(\w), |    )--([a-z0-9-]+)(?: ([A-Z]+))?",
-                                       item).groups()
+        letter, name, value = re.match(
+            r"  (?:-(\w), |    )--([a-z0-9-]+)(?: ([A-Z]+))?", item
+        ).groups()
         default = re.search(r"\[default: ([^],]*)", item)
         found[name] = letter, value, default and default.group(1)
     return found
@@ -40,7 +42,7 @@ def options_of_page(name):
         match = re.match(r"\.It Fl (?:(\w) , Fl )?-([a-z0-9-]+)(?: Ar ([A-Z]+))?\n", item)
         if match:
             letter, option, value = match.groups()
-            found[option] = letter, value, item[match.end():]
+            found[option] = letter, value, item[match.end() :]
     return found
 
 
@@ -49,8 +51,9 @@ class Pages(unittest.TestCase):
         for command in COMMANDS:
             helped, paged = options_of_help(command), options_of_page(f"gradfold-{command}.1")
             self.assertGreater(len(helped), 1)
-            self.assertEqual({n: o[:2] for n, o in helped.items()},
-                             {n: o[:2] for n, o in paged.items()}, command)
+            self.assertEqual(
+                {n: o[:2] for n, o in helped.items()}, {n: o[:2] for n, o in paged.items()}, command
+            )
             for name, (_, _, default) in helped.items():
                 if default and re.fullmatch(r"[\w.:]+", default):
                     self.assertIn(default, paged[name][2], f"{command} --{name}")
@@ -84,8 +87,10 @@ class Pages(unittest.TestCase):
 
     def test_fields_of_a_spec_are_those_that_are_read(self):
         text = page("gradfold-create.1")
-        job, nodes = (re.findall(r"\.It Va (\w+)", part)
-                      for part in text.partition(".Ss Fields of a node")[::2])
+        job, nodes = (
+            re.findall(r"\.It Va (\w+)", part)
+            for part in text.partition(".Ss Fields of a node")[::2]
+        )
         with open(os.path.join(TOP, "client/cli/spec_file.c"), encoding="utf-8") as file:
             source = file.read()
         for table, named in (("job_fields", job), ("node_fields", nodes)):
@@ -95,21 +100,35 @@ class Pages(unittest.TestCase):
     def test_mandoc_and_man_find_nothing(self):
         for name in sorted(os.listdir(PAGES)):
             path = os.path.join(PAGES, name)
-            lint = subprocess.run(["mandoc", "-T", "lint", "-W", "style", path], text=True,
-                                  capture_output=True, check=False, timeout=60)
+            lint = subprocess.run(
+                ["mandoc", "-T", "lint", "-W", "style", path],
+                text=True,
+                capture_output=True,
+                check=False,
+                timeout=60,
+            )
             # The pages are not installed here. The next test checks the references.
-            said = [line for line in (lint.stdout + lint.stderr).splitlines()
-                    if "referenced manual not found" not in line and "mandoc.db" not in line]
+            said = [
+                line
+                for line in (lint.stdout + lint.stderr).splitlines()
+                if "referenced manual not found" not in line and "mandoc.db" not in line
+            ]
             self.assertEqual(said, [], name)
-            man = subprocess.run(["man", "--warnings", "-E", "UTF-8", "-l", "-Tutf8", "-Z", path],
-                                 text=True, capture_output=True, check=False, timeout=60,
-                                 env={**os.environ, "LC_ALL": "C.UTF-8", "MANWIDTH": "80"})
+            man = subprocess.run(
+                ["man", "--warnings", "-E", "UTF-8", "-l", "-Tutf8", "-Z", path],
+                text=True,
+                capture_output=True,
+                check=False,
+                timeout=60,
+                env={**os.environ, "LC_ALL": "C.UTF-8", "MANWIDTH": "80"},
+            )
             self.assertEqual((man.returncode, man.stderr), (0, ""), name)
 
     def test_references_lead_to_our_pages(self):
         for name in os.listdir(PAGES):
-            for title, section in re.findall(r"^\.(?:It )?Xr (gradfold\S*|lib\S*) (\d)", page(name),
-                                             re.M):
+            for title, section in re.findall(
+                r"^\.(?:It )?Xr (gradfold\S*|lib\S*) (\d)", page(name), re.M
+            ):
                 self.assertIn(f"{title}.{section}", os.listdir(PAGES), name)
 
 
@@ -125,9 +144,14 @@ class Examples(Case):
             if command == "cat spec.json":  # the reader writes this file
                 self.write("spec.json", expected)
             done = subprocess.run(
-                ["bash", "-c", command], capture_output=True, text=True, timeout=60, check=False,
+                ["bash", "-c", command],
+                capture_output=True,
+                text=True,
+                timeout=60,
+                check=False,
                 cwd=self.folder,
-                env=self.environment(PATH=f"{os.path.dirname(binary())}:/usr/bin:/bin"))
+                env=self.environment(PATH=f"{os.path.dirname(binary())}:/usr/bin:/bin"),
+            )
             self.assertEqual((done.returncode, done.stderr), (0, ""), command)
             if expected:
                 self.assertEqual(done.stdout, expected, command)
@@ -140,24 +164,36 @@ class Examples(Case):
 class Completion(Case):
     def complete(self, *words):
         """Returns the suggestions of bash for the last of these words."""
-        script = ('source "$1"; shift; COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1)); _gradfold; '
-                  'printf "%s\\n" "${COMPREPLY[@]}"')
-        done = subprocess.run(["bash", "--norc", "-uc", script, "bash", COMPLETION, binary(),
-                               *words], capture_output=True, text=True, cwd=self.folder,
-                              timeout=60, env=self.environment(), check=False)
+        script = (
+            'source "$1"; shift; COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1)); _gradfold; '
+            'printf "%s\\n" "${COMPREPLY[@]}"'
+        )
+        done = subprocess.run(
+            ["bash", "--norc", "-uc", script, "bash", COMPLETION, binary(), *words],
+            capture_output=True,
+            text=True,
+            cwd=self.folder,
+            timeout=60,
+            env=self.environment(),
+            check=False,
+        )
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         return [line for line in done.stdout.splitlines() if line]
 
     def test_commands(self):
-        self.assertEqual(sorted(self.complete("")), sorted(COMMANDS + ["help", "--help",
-                                                                       "--version"]))
+        self.assertEqual(
+            sorted(self.complete("")), sorted(COMMANDS + ["help", "--help", "--version"])
+        )
         self.assertEqual(self.complete("de"), ["describe", "delete"])
         self.assertEqual(sorted(self.complete("help", "")), sorted(COMMANDS + ["help"]))
 
     def test_options_are_those_of_help(self):
         for command in COMMANDS:
-            self.assertEqual(sorted(self.complete(command, "-")),
-                             sorted(f"--{name}" for name in options_of_help(command)), command)
+            self.assertEqual(
+                sorted(self.complete(command, "-")),
+                sorted(f"--{name}" for name in options_of_help(command)),
+                command,
+            )
 
     def test_an_option_with_a_value_is_not_followed_by_an_operand(self):
         self.create([node("a", "f32", [1])])
@@ -177,6 +213,11 @@ class Completion(Case):
 
     def test_is_loaded_by_bash(self):
         script = 'source "$1"; complete -p gradfold'
-        done = subprocess.run(["bash", "--norc", "-c", script, "bash", COMPLETION],
-                              capture_output=True, text=True, check=False, timeout=60)
+        done = subprocess.run(
+            ["bash", "--norc", "-c", script, "bash", COMPLETION],
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=60,
+        )
         self.assertEqual(done.stdout, "complete -F _gradfold gradfold\n")

@@ -6,11 +6,17 @@ import subprocess
 import unittest
 
 from server import Server
-from tool import (DONE, FAILED, FILE, NOBODY, UNREACHABLE, USAGE, Case, binary, node)
+from tool import DONE, FAILED, FILE, NOBODY, UNREACHABLE, USAGE, Case, binary, node
 
 # Valid arguments of each command.
-COMPLETE = (("create", "-"), ("describe", "j"), ("close", "j"), ("delete", "j"), ("jobs",),
-            ("ping",))
+COMPLETE = (
+    ("create", "-"),
+    ("describe", "j"),
+    ("close", "j"),
+    ("delete", "j"),
+    ("jobs",),
+    ("ping",),
+)
 
 
 class Jobs(Case):
@@ -28,27 +34,34 @@ class Jobs(Case):
         self.assertFalse({one, two} & set(self.json("jobs")))
 
     def test_describe(self):
-        nodes = [node("w", "f32", [2, 3]), {"dtype": "i64", "shape": []},
-                 node("e", "f16", [7], expected=3), node("f", "f64", [1], requires_grad=False)]
+        nodes = [
+            node("w", "f32", [2, 3]),
+            {"dtype": "i64", "shape": []},
+            node("e", "f16", [7], expected=3),
+            node("f", "f64", [1], requires_grad=False),
+        ]
         job = self.create(nodes, world_size=3, quorum=3, reduction="mean")
         text = self.output("describe", job)
-        for line in (rf"job {job}: 3 workers, mean, exact, ",
-                     r"0  w +f32 +at the end of a round +\[2,3\]",
-                     r"1 +i64 +at the end of a round +\[\]",
-                     r"2  e +f16 +after 3 contributions +\[7\]",
-                     r"3  f +f64 +never \(frozen\) +\[1\]", r"0 +open +0/3 +0 +0 B"):
+        for line in (
+            rf"job {job}: 3 workers, mean, exact, ",
+            r"0  w +f32 +at the end of a round +\[2,3\]",
+            r"1 +i64 +at the end of a round +\[\]",
+            r"2  e +f16 +after 3 contributions +\[7\]",
+            r"3  f +f64 +never \(frozen\) +\[1\]",
+            r"0 +open +0/3 +0 +0 B",
+        ):
             self.assertRegex(text, line)
         self.push(job, worker=2)
         told = self.json("describe", job)
-        self.assertEqual(told["spec"]["nodes"], [
-            nodes[0], nodes[1], nodes[2], nodes[3]])
+        self.assertEqual(told["spec"]["nodes"], [nodes[0], nodes[1], nodes[2], nodes[3]])
         self.assertEqual(told["rounds"][0]["final_workers"], [2])
         self.assertIn("NOT_FOUND", self.error("describe", "nowhere"))
 
     def test_describe_a_quorum(self):
         job = self.create([node("w", "f32", [1])], world_size=4, quorum=3, grace_ms=2500)
-        self.assertIn("a round closes 2.5 s after 3 workers are final",
-                      self.output("describe", job))
+        self.assertIn(
+            "a round closes 2.5 s after 3 workers are final", self.output("describe", job)
+        )
         job = self.create([node("w", "f32", [1])], world_size=4, quorum=1)
         self.assertIn("a round closes 0 ms after 1 worker is final", self.output("describe", job))
 
@@ -79,13 +92,25 @@ class Jobs(Case):
     def test_ping_names_the_group_that_may_share_memory(self):
         with Server(unix=True) as server:
             os.chmod(server.folder.name, 0o755)
-            advice = (f"only the group 'root' may use '{server.unix}': run 'sudo usermod --append "
-                      "--groups root nobody', and log in again")
-            for address, status in (("%s:%d" % server.address, DONE),
-                                    (f"unix:{server.unix}", UNREACHABLE)):
-                done = subprocess.run([binary(), "ping", "--server", address], user="nobody",
-                                      group="nogroup", extra_groups=[], capture_output=True,
-                                      text=True, check=False, env=self.environment(), cwd="/")
+            advice = (
+                f"only the group 'root' may use '{server.unix}': run 'sudo usermod --append "
+                "--groups root nobody', and log in again"
+            )
+            for address, status in (
+                ("%s:%d" % server.address, DONE),
+                (f"unix:{server.unix}", UNREACHABLE),
+            ):
+                done = subprocess.run(
+                    [binary(), "ping", "--server", address],
+                    user="nobody",
+                    group="nogroup",
+                    extra_groups=[],
+                    capture_output=True,
+                    text=True,
+                    check=False,
+                    env=self.environment(),
+                    cwd="/",
+                )
                 self.assertEqual(done.returncode, status, done.stderr)
                 self.assertIn(advice, done.stderr)
 
@@ -99,8 +124,9 @@ class Common(Case):
     def test_a_server_that_is_away(self):
         spec = '{"name": "j", "world_size": 1, "nodes": []}'
         for arguments in COMPLETE:
-            said = self.error(*arguments, "--server", NOBODY, "--timeout=100ms", stdin=spec,
-                              status=UNREACHABLE)
+            said = self.error(
+                *arguments, "--server", NOBODY, "--timeout=100ms", stdin=spec, status=UNREACHABLE
+            )
             self.assertIn(f"gradfold {arguments[0]}: cannot connect to '{NOBODY}': ", said)
             self.assertIn("CLIENT_UNREACHABLE", said)
             self.assertIn("--server or GRADFOLD_SERVER", said)
@@ -124,26 +150,31 @@ class Common(Case):
 
     def test_wrong_command_lines_are_refused_in_one_sentence(self):
         for arguments, expected in (
-                (("nonsense",), "unknown command 'nonsense'; `gradfold help`"),
-                (("delte",), "unknown command 'delte'; did you mean 'delete'?"),
-                (("help", "nonsense"), "unknown command 'nonsense'"),
-                (("jobs", "x"), "unexpected argument 'x'"), (("describe",), "JOB is missing"),
-                (("describe", "a", "b"), "unexpected argument 'b'"),
-                (("jobs", "--nonsense"), "unknown option '--nonsense'"),
-                (("jobs", "-x"), "unknown option '-x'"),
-                (("jobs", "--jso"), "did you mean --json?"),
-                (("ping", "--cuont=3"), "did you mean --count?"),
-                (("jobs", "--json=2"), "expected on or off"),
-                (("ping", "--count"), "--count needs a value: --count N"),
-                (("ping", "-c", "0"), "from 1 to 1000000"), (("ping", "-c", "1k"), "whole number"),
-                (("ping", "-c", ""), "whole number"), (("ping", "-c", "-1"), "whole number"),
-                (("ping", "-c", "18446744073709551617"), "whole number"),
-                (("ping", "--timeout", "10"), "with its unit"),
-                (("ping", "--timeout", "0s"), "from 1ms to 1d"),
-                (("ping", "--timeout", "25h"), "from 1ms to 1d"),
-                (("ping", "--server", "nonsense:"), "cannot use address 'nonsense:': "),
-                (("ping", "-s", "unix:sock"), "must begin with /"),
-                (("ping", "-s", ""), "ADDRESS"), (("top", "--interval", "1ms"), "from 50ms")):
+            (("nonsense",), "unknown command 'nonsense'; `gradfold help`"),
+            (("delte",), "unknown command 'delte'; did you mean 'delete'?"),
+            (("help", "nonsense"), "unknown command 'nonsense'"),
+            (("jobs", "x"), "unexpected argument 'x'"),
+            (("describe",), "JOB is missing"),
+            (("describe", "a", "b"), "unexpected argument 'b'"),
+            (("jobs", "--nonsense"), "unknown option '--nonsense'"),
+            (("jobs", "-x"), "unknown option '-x'"),
+            (("jobs", "--jso"), "did you mean --json?"),
+            (("ping", "--cuont=3"), "did you mean --count?"),
+            (("jobs", "--json=2"), "expected on or off"),
+            (("ping", "--count"), "--count needs a value: --count N"),
+            (("ping", "-c", "0"), "from 1 to 1000000"),
+            (("ping", "-c", "1k"), "whole number"),
+            (("ping", "-c", ""), "whole number"),
+            (("ping", "-c", "-1"), "whole number"),
+            (("ping", "-c", "18446744073709551617"), "whole number"),
+            (("ping", "--timeout", "10"), "with its unit"),
+            (("ping", "--timeout", "0s"), "from 1ms to 1d"),
+            (("ping", "--timeout", "25h"), "from 1ms to 1d"),
+            (("ping", "--server", "nonsense:"), "cannot use address 'nonsense:': "),
+            (("ping", "-s", "unix:sock"), "must begin with /"),
+            (("ping", "-s", ""), "ADDRESS"),
+            (("top", "--interval", "1ms"), "from 50ms"),
+        ):
             with self.subTest(arguments=arguments):
                 said = self.error(*arguments, status=USAGE)
                 self.assertIn(expected, said)
@@ -165,6 +196,12 @@ class Common(Case):
 
     def test_output_that_cannot_be_written(self):
         with open("/dev/full", "w", encoding="ascii") as full:
-            done = subprocess.run([binary(), "help"], stdout=full, stderr=subprocess.PIPE,
-                                  text=True, check=False, env=self.environment())
+            done = subprocess.run(
+                [binary(), "help"],
+                stdout=full,
+                stderr=subprocess.PIPE,
+                text=True,
+                check=False,
+                env=self.environment(),
+            )
         self.assertEqual((done.returncode, "standard output" in done.stderr), (FILE, True))

@@ -23,8 +23,10 @@ class Several(Case):
 
     def environment(self, **more):
         """A variable with the value None is not set."""
-        lists = {"GRADFOLD_SERVER": ",".join("%s:%d" % one.address for one in self.all),
-                 "GRADFOLD_ADMIN": ",".join("%s:%d" % one.admin for one in self.all)}
+        lists = {
+            "GRADFOLD_SERVER": ",".join("%s:%d" % one.address for one in self.all),
+            "GRADFOLD_ADMIN": ",".join("%s:%d" % one.admin for one in self.all),
+        }
         found = super().environment(**{**lists, **more})
         return {name: value for name, value in found.items() if value is not None}
 
@@ -33,12 +35,17 @@ class Several(Case):
         self.jobs = [self.create([node("a", "f32", [1])]) for _ in range(3)]
         self.wide = self.jobs[-1]  # has a part on each server
         for number, helper in ((1, True), (1, False), (2, False)):
-            self.create_part(self.wide, f"{'helper' if helper else 'part'}-{number}", number,
-                             helper, to=self.server_of(self.wide, number))
+            self.create_part(
+                self.wide,
+                f"{'helper' if helper else 'part'}-{number}",
+                number,
+                helper,
+                to=self.server_of(self.wide, number),
+            )
 
     def server_of(self, job, number=0):
         """The server of a part, as README.md of proto/ says."""
-        value = 0x811c9dc5
+        value = 0x811C9DC5
         for byte in job.encode():
             value = (value ^ byte) * 0x01000193 % (1 << 32)
         return self.all[(value + number) % len(self.all)]
@@ -54,9 +61,10 @@ class Several(Case):
         self.assertEqual([(one["name"], one["part"]) for one in told], [(self.wide, "")])
         self.assertRegex(self.output("status", self.wide), r"0 +open +0/1")
         lines = self.output("status", "--parts", self.wide).splitlines()
-        self.assertEqual(sorted(line.split()[0] for line in lines if line.startswith(self.wide)),
-                         [self.wide] + [f"{self.wide}/{part}" for part in ("helper-1", "part-1",
-                                                                           "part-2")])
+        self.assertEqual(
+            sorted(line.split()[0] for line in lines if line.startswith(self.wide)),
+            [self.wide] + [f"{self.wide}/{part}" for part in ("helper-1", "part-1", "part-2")],
+        )
         self.output("delete", self.wide)
         for one in self.all:
             self.assertNotIn(self.wide, one.http("/v1/jobs?parts=1"))
@@ -73,19 +81,22 @@ class Several(Case):
     def test_status_is_that_of_one_system(self):
         told = self.json("status")
         self.assertLessEqual(set(self.jobs), {job["name"] for job in told["jobs"]})
-        self.assertEqual([one["address"] for one in told["servers"]],
-                         ["%s:%d" % one.admin for one in self.all])
+        self.assertEqual(
+            [one["address"] for one in told["servers"]], ["%s:%d" % one.admin for one in self.all]
+        )
         for command in ("status", "top"):
             text = self.output(command)
-            self.assertEqual((text.count(": ready, "), text.count("memory: "), text.count("JOB ")),
-                             (3, 1, 1))
+            self.assertEqual(
+                (text.count(": ready, "), text.count("memory: "), text.count("JOB ")), (3, 1, 1)
+            )
             for job in self.jobs:
                 self.assertEqual(text.count(f"\n{job} "), 1)
 
     def test_ping_tells_about_each_server(self):
         told = [json.loads(line) for line in self.output("ping", "--json").splitlines()]
-        self.assertEqual([one["server"] for one in told],
-                         ["%s:%d" % one.address for one in self.all])
+        self.assertEqual(
+            [one["server"] for one in told], ["%s:%d" % one.address for one in self.all]
+        )
         self.assertEqual(self.output("ping").count("gradfoldd "), 3)
 
     def test_a_server_that_does_not_answer_is_named_and_the_others_are_shown(self):
@@ -93,8 +104,13 @@ class Several(Case):
         ports = "%s:%d," % self.server.admin + NOBODY
         mine = set(self.json("jobs", "-s", "%s:%d" % self.server.address))
         for command, expected in (("jobs", mine), ("ping", ["gradfoldd"]), ("status", mine)):
-            done = self.run_tool(command, status=UNREACHABLE, GRADFOLD_SERVER=some,
-                                 GRADFOLD_ADMIN=ports, GRADFOLD_TIMEOUT="2s")
+            done = self.run_tool(
+                command,
+                status=UNREACHABLE,
+                GRADFOLD_SERVER=some,
+                GRADFOLD_ADMIN=ports,
+                GRADFOLD_TIMEOUT="2s",
+            )
             for word in expected:
                 self.assertIn(word, done.stdout)
             self.assertIn(NOBODY, done.stderr)
@@ -102,18 +118,25 @@ class Several(Case):
         self.assertIn(f"NO ANSWER: cannot get '/metrics' from '{NOBODY}'", text)
 
     def test_page_answers_like_one_server(self):
-        page = subprocess.Popen([binary(), "page", "--port", "0"], stdout=subprocess.PIPE,
-                                text=True, env=self.environment())
+        page = subprocess.Popen(
+            [binary(), "page", "--port", "0"],
+            stdout=subprocess.PIPE,
+            text=True,
+            env=self.environment(),
+        )
         self.addCleanup(page.stdout.close)
         self.addCleanup(page.kill)  # does nothing at the end of the test
         address = page.stdout.readline().split()[0].rstrip("/")
+
         def get(path, **headers):
             request = urllib.request.Request(address + path, headers=headers)
             with urllib.request.urlopen(request, timeout=SECONDS) as answer:
                 return json.load(answer)
+
         def push(number, part):
             for worker in range(2 if part else 1):
                 self.push(self.wide, worker, to=self.server_of(self.wide, number), part=part)
+
         parts = {(0, ""), (1, "part-1"), (2, "part-2")}
         for number, part in parts:
             push(number, part)
@@ -122,8 +145,14 @@ class Several(Case):
         self.assertEqual([names.count(job) for job in self.jobs], [1] * 3)
         self.assertEqual(found["errors"], [])
         found = get("/v1/jobs?parts=1")["jobs"]
-        self.assertEqual({(one["number"], one["part"]) for one in found
-                          if one["name"] == self.wide and not one["helper"]}, parts)
+        self.assertEqual(
+            {
+                (one["number"], one["part"])
+                for one in found
+                if one["name"] == self.wide and not one["helper"]
+            },
+            parts,
+        )
         for job in self.jobs:
             self.assertEqual([get(f"/v1/jobs/{job}")[key] for key in ("name", "part")], [job, ""])
         wait_until(lambda: len(get(f"/v1/jobs/{self.wide}/rounds")["rounds"]) == 3, "closed rounds")
@@ -131,10 +160,14 @@ class Several(Case):
         self.assertEqual({(one["number"], one["part"]) for one in history["rounds"]}, parts)
         push(2, "part-2")
         [news] = wait_until(
-            lambda: get(f"/v1/jobs/{self.wide}/rounds?after={history['last']}")["rounds"], "news")
+            lambda: get(f"/v1/jobs/{self.wide}/rounds?after={history['last']}")["rounds"], "news"
+        )
         self.assertEqual((news["part"], news["round"]), ("part-2", 1))
-        for path, headers, status in (("/v1/jobs/nothing", {}, 404), ("/other", {}, 404),
-                                      ("/v1/jobs", {"Host": "evil.example"}, 421)):
+        for path, headers, status in (
+            ("/v1/jobs/nothing", {}, 404),
+            ("/other", {}, 404),
+            ("/v1/jobs", {"Host": "evil.example"}, 421),
+        ):
             with self.assertRaises(urllib.error.HTTPError) as caught:
                 get(path, **headers)
             self.assertEqual(caught.exception.code, status)
@@ -148,15 +181,26 @@ class Several(Case):
 
     def test_the_http_addresses_follow_from_the_list(self):
         """Nobody listens on port 7434 of these addresses."""
-        said = self.error("status", GRADFOLD_ADMIN=None, status=UNREACHABLE,
-                          GRADFOLD_SERVER="127.77.0.{1..2}:5,[::1]:5")
+        said = self.error(
+            "status",
+            GRADFOLD_ADMIN=None,
+            status=UNREACHABLE,
+            GRADFOLD_SERVER="127.77.0.{1..2}:5,[::1]:5",
+        )
         for address in ("127.77.0.1:7434", "127.77.0.2:7434", "[::1]:7434"):
             self.assertIn(f"'{address}'", said)
-        said = self.error("status", GRADFOLD_ADMIN=None, status=UNREACHABLE,
-                          GRADFOLD_SERVER="127.77.0.1:5,127.77.0.1:6,unix:/a,127.0.0.1:7")
+        said = self.error(
+            "status",
+            GRADFOLD_ADMIN=None,
+            status=UNREACHABLE,
+            GRADFOLD_SERVER="127.77.0.1:5,127.77.0.1:6,unix:/a,127.0.0.1:7",
+        )
         self.assertEqual((said.count("'127.77.0.1:7434'"), said.count("'127.0.0.1:7434'")), (1, 1))
 
     def test_wrong_lists_are_refused(self):
-        for arguments in (("jobs", "-s", "a{1..0}"), ("ping", "-s", "a,a"),
-                          ("status", "-a", "a{0..99}")):
+        for arguments in (
+            ("jobs", "-s", "a{1..0}"),
+            ("ping", "-s", "a,a"),
+            ("status", "-a", "a{0..99}"),
+        ):
             self.assertIn("cannot use address", self.error(*arguments, status=USAGE))

@@ -20,8 +20,9 @@ class Tokens(Case):
         cls.addClassCleanup(cls.server.stop)
 
     def new(self, *options, identity=None):
-        return self.output("token", "new", "--quiet", "--identity",
-                           identity or self.server.identity, *options).strip()
+        return self.output(
+            "token", "new", "--quiet", "--identity", identity or self.server.identity, *options
+        ).strip()
 
     def show(self, token):
         return self.output("token", "show", GRADFOLD_TOKEN=token)
@@ -53,20 +54,33 @@ class Tokens(Case):
 
     def test_a_token_can_only_be_narrowed(self):
         token = self.new("--job", "a*")
-        reader = self.output("token", "new", "--quiet", "--role", "reader", "--job", "ab",
-                             GRADFOLD_TOKEN=token).strip()
+        reader = self.output(
+            "token", "new", "--quiet", "--role", "reader", "--job", "ab", GRADFOLD_TOKEN=token
+        ).strip()
         self.assertIn("reader of job ab until", self.show(reader))
-        self.assertIn("reader of job ab until", self.show(self.output(
-            "token", "new", "--quiet", GRADFOLD_TOKEN=reader).strip()))
+        self.assertIn(
+            "reader of job ab until",
+            self.show(self.output("token", "new", "--quiet", GRADFOLD_TOKEN=reader).strip()),
+        )
 
     def test_a_token_never_allows_less_than_asked_for(self):
         token = self.new("--job", "a*", "--worker", "0-3", "--for", "2d")
-        for option, value in (("role", "admin"), ("job", "b"), ("job", "*"), ("worker", "4"),
-                              ("worker", "0-7"), ("for", "3d")):
-            said = self.error("token", "new", f"--{option}", value, status=USAGE,
-                              GRADFOLD_TOKEN=token)
-            self.assertRegex(said, "is only for: worker of jobs a\\*, workers 0-3 until .*; it "
-                                   f"does not allow '{option.replace('for', 'until')}=")
+        for option, value in (
+            ("role", "admin"),
+            ("job", "b"),
+            ("job", "*"),
+            ("worker", "4"),
+            ("worker", "0-7"),
+            ("for", "3d"),
+        ):
+            said = self.error(
+                "token", "new", f"--{option}", value, status=USAGE, GRADFOLD_TOKEN=token
+            )
+            self.assertRegex(
+                said,
+                "is only for: worker of jobs a\\*, workers 0-3 until .*; it "
+                f"does not allow '{option.replace('for', 'until')}=",
+            )
             self.assertIn("next: ask for less, or make the token on the server's machine", said)
         default = self.output("token", "new", "--quiet", GRADFOLD_TOKEN=token).strip()
         self.assertEqual(self.may(default), self.may(token))
@@ -76,14 +90,17 @@ class Tokens(Case):
         self.assertIn(",job=a*,memory=8589934592,", wide)
         self.assertIn("\nmemory  8.0 GiB for jobs a* together\n", self.show(wide))
         self.assertIn(" GiB for job a\n", self.show(self.new("-j", "a", "-m", "1G")))
-        self.assertIn(" GiB for all jobs together\n",
-                      self.show(self.new("--job", "*", "-m", "1G")))
+        self.assertIn(" GiB for all jobs together\n", self.show(self.new("--job", "*", "-m", "1G")))
         self.assertNotIn("memory", self.show(self.new()))
         for options, size in (((), "8.0"), (("--memory", "2GiB"), "2.0")):
             narrower = self.output("token", "new", "-q", "-j", "ab", *options, GRADFOLD_TOKEN=wide)
             self.assertIn(f"{size} GiB for jobs a* together", self.show(narrower))
-        self.assertIn("--job", self.error("token", "new", "--identity", self.server.identity,
-                                          "--memory", "1GiB", status=USAGE))
+        self.assertIn(
+            "--job",
+            self.error(
+                "token", "new", "--identity", self.server.identity, "--memory", "1GiB", status=USAGE
+            ),
+        )
         said = self.error("token", "new", "--memory", "9GiB", status=USAGE, GRADFOLD_TOKEN=wide)
         self.assertIn("has 'memory=8589934592'; it does not allow 'memory=9663676416'", said)
 
@@ -94,15 +111,27 @@ class Tokens(Case):
         self.assertIn("is only for: admin of all jobs until", said)
 
     def test_a_token_for_each_worker(self):
-        lines = self.output("token", "new", "--identity", self.server.identity, "--job", "each",
-                            "--worker", "2-4", "--each").splitlines()
+        lines = self.output(
+            "token",
+            "new",
+            "--identity",
+            self.server.identity,
+            "--job",
+            "each",
+            "--worker",
+            "2-4",
+            "--each",
+        ).splitlines()
         tokens = [line.removeprefix("export GRADFOLD_TOKEN=") for line in lines]
-        self.assertEqual([re.search(", (.*) until", self.may(token))[1] for token in tokens],
-                         ["worker 2", "worker 3", "worker 4"])
+        self.assertEqual(
+            [re.search(", (.*) until", self.may(token))[1] for token in tokens],
+            ["worker 2", "worker 3", "worker 4"],
+        )
         spec = '{"name": "each", "world_size": 5, "nodes": [{"dtype": "f32", "shape": [1]}]}'
         self.run_tool("create", "-q", "-", stdin=spec, GRADFOLD_TOKEN=tokens[0])
-        said = self.error("token", "new", "--identity", self.server.identity, "--each",
-                          status=USAGE)
+        said = self.error(
+            "token", "new", "--identity", self.server.identity, "--each", status=USAGE
+        )
         self.assertIn("--each needs the workers, such as --worker 0-3", said)
 
     def test_revoke(self):
@@ -131,15 +160,17 @@ class Tokens(Case):
     def test_pages_of_a_server_whose_certificate_is_from_an_authority(self):
         server = SecureServer()
         ca, ca_key = make_certificate(self.folder, "authority")
-        certificate, key = sign_certificate(self.folder, ca, ca_key, "IP=127.0.0.1", "serverAuth",
-                                            "2")
+        certificate, key = sign_certificate(
+            self.folder, ca, ca_key, "IP=127.0.0.1", "serverAuth", "2"
+        )
         with open(certificate, "a", encoding="ascii") as chain, open(ca, encoding="ascii") as last:
             chain.write(last.read())
         server.command += ["--tls-cert", certificate, "--tls-key", key]
         with server:
             admin = "https://%s:%d" % server.admin
-            self.run_tool("status", GRADFOLD_ADMIN=admin,
-                          GRADFOLD_TOKEN=self.new(identity=server.identity))
+            self.run_tool(
+                "status", GRADFOLD_ADMIN=admin, GRADFOLD_TOKEN=self.new(identity=server.identity)
+            )
             said = self.error("status", GRADFOLD_ADMIN=admin)
             self.assertIn("signed by 'authority', which is not known here", said)
             said = self.error("status", GRADFOLD_ADMIN=admin, GRADFOLD_CA=ca)

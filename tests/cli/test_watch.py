@@ -17,8 +17,7 @@ import termios
 import time
 
 from server import Server, wait_until
-from tool import (DONE, INTERRUPTED, NOBODY, SECONDS, TIMEOUT, UNREACHABLE, USAGE, Case,
-                  binary, node)
+from tool import DONE, INTERRUPTED, NOBODY, SECONDS, TIMEOUT, UNREACHABLE, USAGE, Case, binary, node
 from wire import OK
 
 
@@ -111,19 +110,23 @@ class Status(Case):
         job = self.create([node("a", "f32", [1])], world_size=12)
         for worker in (0, 3, 7):
             self.push(job, worker=worker)
-        self.assertRegex(self.output("status"),
-                         rf"{job} +1 +4 B +[\d.]+ KiB +0 +3/12 .* 1-2,4-6,8-11\n")
+        self.assertRegex(
+            self.output("status"), rf"{job} +1 +4 B +[\d.]+ KiB +0 +3/12 .* 1-2,4-6,8-11\n"
+        )
         told = self.json("status", job)
         self.assertEqual([j["name"] for j in told["jobs"]], [job])
-        self.assertEqual(told["jobs"][0]["rounds"][-1]["missing_workers"],
-                         [1, 2, 4, 5, 6, 8, 9, 10, 11])
+        self.assertEqual(
+            told["jobs"][0]["rounds"][-1]["missing_workers"], [1, 2, 4, 5, 6, 8, 9, 10, 11]
+        )
 
     def test_nobody_is_missing_before_the_first_push_of_a_round(self):
         job = self.create([node("a", "f32", [1])], world_size=2)
         for worker in range(2):
             self.push(job, worker)
-        wait_until(lambda: re.search(rf"{job} .* 0/2 .* running\n", self.output("status")),
-                   "the job runs after its first round has closed")
+        wait_until(
+            lambda: re.search(rf"{job} .* 0/2 .* running\n", self.output("status")),
+            "the job runs after its first round has closed",
+        )
 
     def test_a_job_that_has_ended(self):
         job = self.create([node("a", "f32", [1])], world_size=2)
@@ -145,8 +148,12 @@ class Status(Case):
         for worker in (0, 1, 0):
             self.push(job, worker)
         self.assertNotIn("has sent nothing", self.output("status", job))  # that is normal
-        wait_until(lambda: re.search(r"\nworker 1 has sent nothing for \d.* s\n",
-                                     self.output("status", job)), "the line about worker 1")
+        wait_until(
+            lambda: re.search(
+                r"\nworker 1 has sent nothing for \d.* s\n", self.output("status", job)
+            ),
+            "the line about worker 1",
+        )
 
     def test_a_long_list_of_missing_workers_is_cut(self):
         job = self.create([node("a", "f32", [1])], world_size=101)
@@ -160,8 +167,12 @@ class Status(Case):
             self.run_tool("close", "-q", job)
         wait_until(lambda: "closing" not in self.output("status", job), "both rounds are closed")
         text = self.output("status", job)
-        for line in (rf"{job} +1 +4 B +[\d.]+ KiB +2 +0/2 ",
-                     r"0  closed +0/2", r"1  closed +0/2", r"2  open +0/2"):
+        for line in (
+            rf"{job} +1 +4 B +[\d.]+ KiB +2 +0/2 ",
+            r"0  closed +0/2",
+            r"1  closed +0/2",
+            r"2  open +0/2",
+        ):
             self.assertRegex(text, line)
 
     def test_a_job_whose_workers_meet(self):
@@ -174,8 +185,9 @@ class Status(Case):
 
     def test_the_server(self):
         told = self.json("status")["server"]
-        self.assertEqual((told["metrics"]["ready"], told["address"]),
-                         (1, "%s:%d" % self.server.admin))
+        self.assertEqual(
+            (told["metrics"]["ready"], told["address"]), (1, "%s:%d" % self.server.admin)
+        )
         self.assertGreater(told["metrics"]["memory_limit_bytes"], 1 << 20)
         text = self.output("status")
         self.assertRegex(text, rf"gradfoldd {told['version']} at .*: ready, .* {told['kernels']} ")
@@ -239,8 +251,12 @@ class Top(Case):
 
     def test_ends_when_nobody_reads_its_output(self):
         process = subprocess.Popen(
-            [binary(), "top", "--json", "--interval=50ms", "--count=1000000"], text=True,
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=self.environment())
+            [binary(), "top", "--json", "--interval=50ms", "--count=1000000"],
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            env=self.environment(),
+        )
         self.addCleanup(process.kill)
         self.assertIn("rates", process.stdout.readline())
         process.stdout.close()

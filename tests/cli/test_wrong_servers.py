@@ -35,15 +35,33 @@ class Worker(socketserver.StreamRequestHandler):
             request = wire.SCHEMA.decode("Request", self.rfile.read(size))
             answer = wire.new("Response", id=request.id, status=wire.new("Status", code=0))
             if request.has("hello"):
-                answer.hello = wire.new("HelloResult", protocol=1, server_version=EVIL,
-                                        max_header_bytes=1 << 20, max_body_bytes=1 << 20)
+                answer.hello = wire.new(
+                    "HelloResult",
+                    protocol=1,
+                    server_version=EVIL,
+                    max_header_bytes=1 << 20,
+                    max_body_bytes=1 << 20,
+                )
             if request.has("list_jobs"):
                 answer.list_jobs = wire.new("ListJobsResult", jobs=[EVIL, "$(>ran)", "job"])
             elif request.has("describe_job") and request.describe_job.job == "evil":
-                answer.describe_job = wire.new("DescribeJobResult", job=wire.new(
-                    "JobStatus", rounds=[wire.new("RoundStatus", round=0, state=1)],
-                    spec=wire.new("JobSpec", name=EVIL, world_size=1, reduction=1, accumulation=1,
-                                  non_finite=1, durability=1, nodes=[wire.node(name=EVIL)])))
+                answer.describe_job = wire.new(
+                    "DescribeJobResult",
+                    job=wire.new(
+                        "JobStatus",
+                        rounds=[wire.new("RoundStatus", round=0, state=1)],
+                        spec=wire.new(
+                            "JobSpec",
+                            name=EVIL,
+                            world_size=1,
+                            reduction=1,
+                            accumulation=1,
+                            non_finite=1,
+                            durability=1,
+                            nodes=[wire.node(name=EVIL)],
+                        ),
+                    ),
+                )
             header = answer.encode()
             if request.has("describe_job") and request.describe_job.job != "evil":
                 header += field(5, field(1, field(1, b"\x12\0" * ((8 << 20) - 100))))
@@ -59,8 +77,9 @@ class Admin(http.server.BaseHTTPRequestHandler):
         elif self.path == "/v1/jobs":
             text = json.dumps({"jobs": [{"name": "job"}]})
         else:
-            text = json.dumps({"name": EVIL, "state": EVIL, "rounds": [{"round": 0}],
-                               "error": {"message": EVIL}})
+            text = json.dumps(
+                {"name": EVIL, "state": EVIL, "rounds": [{"round": 0}], "error": {"message": EVIL}}
+            )
         self.send_response(500 if self.path.startswith("/v1/jobs/wrong") else 200)
         self.end_headers()
         self.wfile.write(text.encode())
@@ -72,12 +91,16 @@ class Admin(http.server.BaseHTTPRequestHandler):
 class Counter(Admin):
     """Answers with the largest and the smallest numbers in turn."""
 
-    numbers = itertools.cycle([2**63 - 1, -2**63])
+    numbers = itertools.cycle([2**63 - 1, -(2**63)])
 
     def do_GET(self):
         number = next(self.numbers)
-        job = {"name": "job", "number": 2**63 - 1, "helper": self.path == "/v1/jobs",
-               "rounds": [{"round": number, "pushes": 1, "missing_workers": [2**63 - 1, -2**63]}]}
+        job = {
+            "name": "job",
+            "number": 2**63 - 1,
+            "helper": self.path == "/v1/jobs",
+            "rounds": [{"round": number, "pushes": 1, "missing_workers": [2**63 - 1, -(2**63)]}],
+        }
         self.send_response(200)
         self.end_headers()
         self.wfile.write(json.dumps({**job, "jobs": [job, job]}).encode())
@@ -106,37 +129,59 @@ class WrongServers(Case):
 
     def test_nobody_controls_the_terminal(self):
         worker, admin = self.serve(Worker), self.serve(Admin)
-        said = [self.output("ping", "-s", worker), self.output("jobs", "-s", worker),
-                self.output("describe", "evil", "-s", worker), self.output("status", "-a", admin),
-                self.output("top", "-a", admin), self.error("status", "wrong", "-a", admin)]
+        said = [
+            self.output("ping", "-s", worker),
+            self.output("jobs", "-s", worker),
+            self.output("describe", "evil", "-s", worker),
+            self.output("status", "-a", admin),
+            self.output("top", "-a", admin),
+            self.error("status", "wrong", "-a", admin),
+        ]
         for text in said:
             self.assertIn("?[2J", text)
             self.assertNotIn("\x1b", text)
             self.assertNotIn("\x9b", text)
 
     def test_the_completion_runs_no_command_in_the_name_of_a_job(self):
-        script = ('source "$1"; COMP_WORDS=("$2" delete ""); COMP_CWORD=2; _gradfold; '
-                  'echo "${COMPREPLY[@]}"')
-        command = ["bash", "--norc", "-c", script, "bash", f"{TOP}/deploy/completion/gradfold",
-                   binary()]
+        script = (
+            'source "$1"; COMP_WORDS=("$2" delete ""); COMP_CWORD=2; _gradfold; '
+            'echo "${COMPREPLY[@]}"'
+        )
+        command = [
+            "bash",
+            "--norc",
+            "-c",
+            script,
+            "bash",
+            f"{TOP}/deploy/completion/gradfold",
+            binary(),
+        ]
         environment = self.environment(GRADFOLD_SERVER=self.serve(Worker))
-        offered = wait_until(lambda: subprocess.check_output(
-            command, cwd=self.folder, env=environment, text=True).split(), "the names of jobs")
+        offered = wait_until(
+            lambda: subprocess.check_output(
+                command, cwd=self.folder, env=environment, text=True
+            ).split(),
+            "the names of jobs",
+        )
         self.assertFalse(os.path.exists(self.path("ran")))
         self.assertEqual(offered, ["job"])
 
     def test_large_numbers_do_not_overflow(self):
         said = self.output("top", "-i", "50ms", "-a", self.serve(Counter))
-        self.assertIn(f"{2**63 - 1},{-2**63}", said)
+        self.assertIn(f"{2**63 - 1},{-(2**63)}", said)
 
     def test_an_http_answer_has_a_limit(self):
         said = self.error("status", "-a", self.serve(Talker), "--timeout", "10m")
         self.assertIn("the answer is too long", said)
 
     def test_a_long_answer_takes_little_memory(self):
-        process = subprocess.Popen([binary(), "describe", "job", "-s", self.serve(Worker)],
-                                   stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
-                                   env=self.environment(GRADFOLD_TIMEOUT="5s"))
+        process = subprocess.Popen(
+            [binary(), "describe", "job", "-s", self.serve(Worker)],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            text=True,
+            env=self.environment(GRADFOLD_TIMEOUT="5s"),
+        )
         said = process.stderr.read()
         process.stderr.close()
         _, status, usage = os.wait4(process.pid, 0)

@@ -42,8 +42,14 @@ class Case(unittest.TestCase):
         host, port = self.server.address
         admin = "%s:%d" % self.server.admin
         clean = {k: v for k, v in os.environ.items() if not k.startswith("GRADFOLD")}
-        return {**clean, "GRADFOLD_SERVER": f"{host}:{port}", "GRADFOLD_ADMIN": admin,
-                "GRADFOLD_TIMEOUT": f"{int(SECONDS)}s", "TMPDIR": self.folder, **more}
+        return {
+            **clean,
+            "GRADFOLD_SERVER": f"{host}:{port}",
+            "GRADFOLD_ADMIN": admin,
+            "GRADFOLD_TIMEOUT": f"{int(SECONDS)}s",
+            "TMPDIR": self.folder,
+            **more,
+        }
 
     def path(self, name):
         return os.path.join(self.folder, name)
@@ -55,9 +61,16 @@ class Case(unittest.TestCase):
 
     def run_tool(self, *arguments, stdin="", status=DONE, **environment):
         """Runs gradfold, checks the exit status and returns the finished process."""
-        done = subprocess.run([binary(), *map(str, arguments)], input=stdin, capture_output=True,
-                              text=True, timeout=SECONDS, cwd=self.folder, check=False,
-                              env=self.environment(**environment))
+        done = subprocess.run(
+            [binary(), *map(str, arguments)],
+            input=stdin,
+            capture_output=True,
+            text=True,
+            timeout=SECONDS,
+            cwd=self.folder,
+            check=False,
+            env=self.environment(**environment),
+        )
         said = f"gradfold {' '.join(map(str, arguments))}\n{done.stdout}{done.stderr}"
         self.assertEqual(done.returncode, status, said)
         for word in server.SANITIZER_WORDS:
@@ -85,15 +98,23 @@ class Case(unittest.TestCase):
         one"""
         conn = (to or self.server).connect()
         fields = {"round": None, **fields}
-        message, body = push_message(job, [tensor(0, values)] if len(values) else [],
-                                     worker=worker, final=final, **fields)
+        message, body = push_message(
+            job, [tensor(0, values)] if len(values) else [], worker=worker, final=final, **fields
+        )
         reply = conn.call("push", message, body)
         conn.close()
         self.assertEqual(reply.code, OK, reply)
 
     def create_part(self, job, part, number=0, helper=False, to=None):
-        spec = new("JobSpec", name=job, nodes=[wire_node(F32, [1])], world_size=2, part=part,
-                   number=number, helper=helper)
+        spec = new(
+            "JobSpec",
+            name=job,
+            nodes=[wire_node(F32, [1])],
+            world_size=2,
+            part=part,
+            number=number,
+            helper=helper,
+        )
         conn = (to or self.server).connect()
         reply = conn.call("create_job", spec=spec)
         conn.close()

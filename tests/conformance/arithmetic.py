@@ -63,6 +63,8 @@ ADDITION = {EXACT: exactly, IN_ORDER: in_order}
 
 def read_out(slot, reduction):
     """Returns the bytes of a slot, rounded once. OUT: an integer sum does not fit."""
-    patterns = [x if x is OUT else exact.read_out(slot.dtype, x, slot.contributions, reduction)
-                for x in slot.elements]
+    patterns = [
+        x if x is OUT else exact.read_out(slot.dtype, x, slot.contributions, reduction)
+        for x in slot.elements
+    ]
     return OUT if OUT in patterns else exact.pack_patterns(slot.dtype, patterns)

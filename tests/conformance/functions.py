@@ -64,8 +64,12 @@ def spoilt(case):
     how, id = case.broken
     tape, add = case.job.tape, ADDITION[case.spec.accumulation]
     grads = model.zeros(tape)
-    grads = grads[:id] if how == "missing" else tuple(
-        slot._replace(shape="another") if i == id else slot for i, slot in enumerate(grads)
+    grads = (
+        grads[:id]
+        if how == "missing"
+        else tuple(
+            slot._replace(shape="another") if i == id else slot for i, slot in enumerate(grads)
+        )
     )
     lists, lines = [], []
     for push, _ in case.asked:

@@ -249,9 +249,7 @@ def add_node(rng, dtype, nodes):
     if op in ("leaf", "given"):
         shape = rng.choice(SHAPES)
         given = given_contributions(rng, dtype, nodes) if op == "given" else ()
-        nodes.append(
-            GraphNode(op, (), shape, frozen, random_numbers(rng, dtype, shape), given)
-        )
+        nodes.append(GraphNode(op, (), shape, frozen, random_numbers(rng, dtype, shape), given))
         return
     shapes, inputs = [nodes[p].shape for p in parents], [nodes[p].value for p in parents]
     value = forward(Arithmetic(dtype), op, shapes, *inputs)
@@ -316,9 +314,7 @@ def counts(graph):
 def as_push(graph, sequence, tensors):
     """Returns contributions as a push. The numbers came from bytes, so nothing is rounded."""
     return Push(
-        tuple(
-            Contribution(id, g.dtype, g.shape, read_out(g, SUM)) for id, g in tensors
-        ),
+        tuple(Contribution(id, g.dtype, g.shape, read_out(g, SUM)) for id, g in tensors),
         sequence=sequence,
     )
 
@@ -356,7 +352,6 @@ def make(rng):
     graph = random_graph(rng)
     gets = counts(graph)
     nodes = tuple(
-        NodeSpec(graph.dtype, n.shape, not n.frozen, gets[id])
-        for id, n in enumerate(graph.nodes)
+        NodeSpec(graph.dtype, n.shape, not n.frozen, gets[id]) for id, n in enumerate(graph.nodes)
     )
     return graph, Spec(nodes, non_finite=PROPAGATE), list(as_requests(graph))

@@ -212,6 +212,7 @@ class Job:
         return Answer(kind, round=pull.round, states=states, gradients=tuple(gradients))
 
     def complete(self, current, id):
-        return not self.tape[id].requires_grad or 0 < self.spec.nodes[id].expected <= (
-            current.given[id]
+        return (
+            not self.tape[id].requires_grad
+            or 0 < self.spec.nodes[id].expected <= (current.given[id])
         )

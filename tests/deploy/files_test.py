@@ -72,8 +72,7 @@ class Configuration(unittest.TestCase):
             self.assertRegex(text_of("gradfoldd.conf"), rf"(?m)^# .*\n#?{variable}=", variable)
 
     def test_the_server_takes_all_of_its_values_together(self):
-        with tempfile.TemporaryDirectory() as folder, \
-                tempfile.TemporaryDirectory() as state:
+        with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as state:
             certificate, key = make_certificate(folder, "server")
             here = {
                 "GRADFOLDD_IDENTITY": os.path.join(folder, "identity"),
@@ -99,8 +98,13 @@ class Configuration(unittest.TestCase):
 @unittest.skipUnless(shutil.which("systemd-analyze"), "systemd-analyze is not installed")
 class Service(unittest.TestCase):
     def test_it_is_hardened(self):
-        done = run("systemd-analyze", "security", "--offline=true", "--no-pager",
-                   os.path.join(DEPLOY, "gradfoldd.service"))
+        done = run(
+            "systemd-analyze",
+            "security",
+            "--offline=true",
+            "--no-pager",
+            os.path.join(DEPLOY, "gradfoldd.service"),
+        )
         exposure = re.search(r"Overall exposure level for \S+: ([\d.]+)", done.stdout)
         self.assertTrue(exposure, done.stdout + done.stderr)
         print(f"gradfoldd.service: exposure {exposure[1]} of 10")
@@ -122,26 +126,40 @@ class Template(unittest.TestCase):
     def test_it_differs_from_the_plain_service_only_in_what_each_instance_has_for_itself(self):
         plain, template = map(self.settings, ("gradfoldd.service", "gradfoldd@.service"))
         own = {"Description", "EnvironmentFile", "RuntimeDirectory", "StateDirectory"}
-        self.assertEqual({name for name, _ in set(plain) ^ set(template)},
-                         own | {"Environment", "MemoryMax"})
+        self.assertEqual(
+            {name for name, _ in set(plain) ^ set(template)}, own | {"Environment", "MemoryMax"}
+        )
         for name in own:
             self.assertIn("%i", dict(template)[name])
 
     def test_its_variables_start_a_server_that_wants_a_token_from_local_clients(self):
-        variables = dict(pair.split("=") for name, value in self.settings("gradfoldd@.service")
-                         if name == "Environment" for pair in value.split())
+        variables = dict(
+            pair.split("=")
+            for name, value in self.settings("gradfoldd@.service")
+            if name == "Environment"
+            for pair in value.split()
+        )
         self.assertIn("%i", variables["GRADFOLDD_UNIX"])
         with tempfile.TemporaryDirectory() as folder:
-            variables.update(GRADFOLDD_UNIX=f"{folder}/socket", STATE_DIRECTORY=folder,
-                             GRADFOLDD_PORT_FILE=f"{folder}/ports")
+            variables.update(
+                GRADFOLDD_UNIX=f"{folder}/socket",
+                STATE_DIRECTORY=folder,
+                GRADFOLDD_PORT_FILE=f"{folder}/ports",
+            )
             tool, address = os.path.join(server.BIN[0], "gradfold"), f"unix:{folder}/socket"
-            with subprocess.Popen([server.binary()], env=variables,
-                                  stderr=subprocess.DEVNULL) as process:
+            with subprocess.Popen(
+                [server.binary()], env=variables, stderr=subprocess.DEVNULL
+            ) as process:
                 try:
                     server.wait_until(lambda: os.path.exists(f"{folder}/ports"), "the server")
                     refused = run(tool, "jobs", "--server", address, env={})
-                    served = run(tool, "jobs", "--server", address,
-                                 env={"GRADFOLD_TOKEN_FILE": f"{folder}/root.token"})
+                    served = run(
+                        tool,
+                        "jobs",
+                        "--server",
+                        address,
+                        env={"GRADFOLD_TOKEN_FILE": f"{folder}/root.token"},
+                    )
                 finally:
                     process.terminate()
         self.assertIn("wants a token", refused.stderr)
@@ -182,8 +200,12 @@ class Containers(unittest.TestCase):
 
     def test_every_file_that_is_mounted_is_there(self):
         volumes = self.yaml.safe_load(text_of("compose.yaml"))["volumes"]
-        mounts = [m for s in self.services.values() for m in s.get("volumes", [])
-                  if m.split(":")[0] not in volumes]
+        mounts = [
+            m
+            for s in self.services.values()
+            for m in s.get("volumes", [])
+            if m.split(":")[0] not in volumes
+        ]
         self.assertGreater(len(mounts), 4)
         for mount in mounts:
             self.assertTrue(os.path.isfile(os.path.join(DEPLOY, mount.split(":")[0])), mount)
@@ -201,8 +223,11 @@ class Containers(unittest.TestCase):
 
     def test_workers_reach_only_the_server_and_prometheus_gets_a_narrow_token(self):
         def having(key, start):
-            return {name for name, service in self.services.items()
-                    if any(entry.startswith(start) for entry in service.get(key, []))}
+            return {
+                name
+                for name, service in self.services.items()
+                if any(entry.startswith(start) for entry in service.get(key, []))
+            }
 
         self.assertEqual(having("networks", "workers"), {"gradfoldd", "worker"})
         self.assertEqual(self.services["worker"]["networks"], ["workers"])
@@ -211,8 +236,9 @@ class Containers(unittest.TestCase):
         self.assertEqual(having("volumes", "tokens:"), {"tokens", "prometheus"})
         self.assertIn("--role metrics --for 1h", self.services["tokens"]["command"][0])
         [scrape] = self.yaml.safe_load(text_of("prometheus.yml"))["scrape_configs"]
-        self.assertEqual((scrape["scheme"], set(scrape["tls_config"])),
-                         ("https", {"ca_file", "server_name"}))
+        self.assertEqual(
+            (scrape["scheme"], set(scrape["tls_config"])), ("https", {"ca_file", "server_name"})
+        )
 
     def test_the_dashboard_asks_the_datasource_that_is_provisioned(self):
         uid = self.yaml.safe_load(text_of("grafana", "datasource.yaml"))["datasources"][0]["uid"]
@@ -259,8 +285,9 @@ class Kubernetes(unittest.TestCase):
     def test_prometheus_checks_the_server_and_has_a_narrow_token(self):
         monitor, _, renewal = self.objects("monitor.yaml")[:3]
         [endpoint] = monitor["spec"]["endpoints"]
-        self.assertEqual((endpoint["scheme"], set(endpoint["tlsConfig"])),
-                         ("https", {"ca", "serverName"}))
+        self.assertEqual(
+            (endpoint["scheme"], set(endpoint["tlsConfig"])), ("https", {"ca", "serverName"})
+        )
         self.assertIn("--role metrics --for 1h", json.dumps(renewal))
 
     def test_the_network_policy_covers_the_servers(self):
@@ -272,8 +299,9 @@ class Kubernetes(unittest.TestCase):
     def test_a_network_policy_covers_the_server_of_kubeflow(self):
         runtime, _, policy = self.objects("kubeflow.yaml")
         pod = runtime["spec"]["template"]["spec"]["replicatedJobs"][0]["template"]["spec"]
-        self.assertEqual(policy["spec"]["podSelector"]["matchLabels"],
-                         pod["template"]["metadata"]["labels"])
+        self.assertEqual(
+            policy["spec"]["podSelector"]["matchLabels"], pod["template"]["metadata"]["labels"]
+        )
 
     def test_the_image_has_the_version_of_the_server(self):
         image = self.objects("kustomization.yaml")[0]["images"][0]
@@ -283,8 +311,9 @@ class Kubernetes(unittest.TestCase):
     def test_the_monitor_has_the_schema_of_the_prometheus_operator(self):
         with tempfile.TemporaryDirectory(prefix="gradfold-") as folder:
             script = shutil.copy(os.path.join(HERE, "monitor_schema.mjs"), folder)
-            installed = run("npm", "install", "--prefix", folder,
-                            "@kubernetes-models/prometheus-operator")
+            installed = run(
+                "npm", "install", "--prefix", folder, "@kubernetes-models/prometheus-operator"
+            )
             if installed.returncode != 0:
                 self.skipTest(f"npm cannot install the schema: {installed.stderr[-300:]}")
             checked = run("node", script, input=json.dumps(self.objects("monitor.yaml")[0]))

@@ -31,8 +31,11 @@ FEW = 80  # descriptors
 
 def impatient(rules):
     """Alerts that fire after seconds instead of minutes."""
-    for pattern, short in ((r"for: \w+", "for: 0s"), (r"\[5m\]", "[20s]"),
-                           (r"> (120|300)\b", "> 1")):
+    for pattern, short in (
+        (r"for: \w+", "for: 0s"),
+        (r"\[5m\]", "[20s]"),
+        (r"> (120|300)\b", "> 1"),
+    ):
         rules = re.sub(pattern, short, rules)
     return rules
 
@@ -99,17 +102,24 @@ def tokens(folder, identity):
     commands = commands.replace("/worker-token/", f"{folder}/").replace("sleep 20m", "exit")
     if os.geteuid() != 0:
         commands = re.sub(r"-m 400 -o \d+", "-m 600", commands)
-    subprocess.run(["bash", "-ec", commands], check=True, env={
-        **os.environ, "PATH": f"{server.BIN[0]}:{os.environ['PATH']}",
-        "GRADFOLDD_IDENTITY": identity})
+    subprocess.run(
+        ["bash", "-ec", commands],
+        check=True,
+        env={
+            **os.environ,
+            "PATH": f"{server.BIN[0]}:{os.environ['PATH']}",
+            "GRADFOLDD_IDENTITY": identity,
+        },
+    )
 
 
 def push_rounds(secure_server, worker, stop):
     """Trains as worker of the job "digits", with up to fifty rounds a second."""
     conn = SecureConnection(secure_server)
     for round in itertools.count():
-        message, body = push_message("digits", [tensor(0, [1] * 1000)], worker=worker, round=round,
-                                     final=True)
+        message, body = push_message(
+            "digits", [tensor(0, [1] * 1000)], worker=worker, round=round, final=True
+        )
         conn.call("push", message, body)
         conn.call("pull", job="digits", round=round, nodes=[0], wait_ms=1000)
         if stop.wait(0.02):
@@ -137,8 +147,10 @@ class Monitoring(unittest.TestCase):
         tokens(cls.folder.name, cls.server.identity)
         cls.addClassCleanup(cls.server.kill)
         conn = SecureConnection(cls.server)
-        conn.call("create_job", spec=new("JobSpec", name="digits", nodes=[node(F32, [1000])],
-                                         world_size=WORKERS))
+        conn.call(
+            "create_job",
+            spec=new("JobSpec", name="digits", nodes=[node(F32, [1000])], world_size=WORKERS),
+        )
         conn.close()
         stop = threading.Event()
         for worker in range(WORKERS):
@@ -170,8 +182,9 @@ class Monitoring(unittest.TestCase):
     def test_every_metric_that_is_named_is_served(self):
         with open(f"{self.folder.name}/prometheus", encoding="ascii") as file:
             authorization = f"Bearer {file.read().strip()}"
-        request = urllib.request.Request("https://%s:%d/metrics" % self.server.admin,
-                                         headers={"Authorization": authorization})
+        request = urllib.request.Request(
+            "https://%s:%d/metrics" % self.server.admin, headers={"Authorization": authorization}
+        )
         with urllib.request.urlopen(request, context=any_server()) as answer:
             served = metric_names(answer.read().decode())
         for path in (("grafana", "dashboard.json"), ("alerts.yml",)):
@@ -194,15 +207,28 @@ class FaultyServer(SecureServer):
     """A server with the identity of others, a certificate that ends soon, and a small disk."""
 
     def __init__(self, folder, *options, state=False, **others):
-        super().__init__("--tls-cert", f"{folder}/gradfoldd.crt", "--tls-key",
-                         f"{folder}/gradfoldd.key", *options, **others)
+        super().__init__(
+            "--tls-cert",
+            f"{folder}/gradfoldd.crt",
+            "--tls-key",
+            f"{folder}/gradfoldd.key",
+            *options,
+            **others,
+        )
         self.identity = self.command[-1] = f"{folder}/identity"
         disk = os.path.join(self.folder.name, "disk")
         os.mkdir(disk)
         if state:
             self.command += ["--state-dir", f"{disk}/state"]
-        self.command = ["unshare", "--mount", "sh", "-ec",
-                        'mount -t tmpfs -o size=64m none "$0"; exec "$@"', disk, *self.command]
+        self.command = [
+            "unshare",
+            "--mount",
+            "sh",
+            "-ec",
+            'mount -t tmpfs -o size=64m none "$0"; exec "$@"',
+            disk,
+            *self.command,
+        ]
 
     def disk(self):
         """The folder of the disk, which only the server sees."""
@@ -216,8 +242,10 @@ class FaultyServer(SecureServer):
         return conn
 
 
-@unittest.skipUnless(shutil.which("prometheus") and os.geteuid() == 0,
-                     "needs Prometheus, and root to mount a small disk")
+@unittest.skipUnless(
+    shutil.which("prometheus") and os.geteuid() == 0,
+    "needs Prometheus, and root to mount a small disk",
+)
 class Faults(unittest.TestCase):
     """Faults of real servers."""
 
@@ -228,8 +256,9 @@ class Faults(unittest.TestCase):
         folder = tempfile.TemporaryDirectory(prefix="gradfold-monitoring-")
         self.addCleanup(folder.cleanup)
         self.folder = folder.name
-        make_certificate(self.folder, "gradfoldd", "-days", "7", "-addext",
-                         "subjectAltName=DNS:gradfoldd")
+        make_certificate(
+            self.folder, "gradfoldd", "-days", "7", "-addext", "subjectAltName=DNS:gradfoldd"
+        )
 
     def start(self, *options, **others):
         server = FaultyServer(self.folder, *options, **others)
@@ -241,8 +270,9 @@ class Faults(unittest.TestCase):
         for job, workers, value in (("gone", 2, 1), ("stuck", 1, 1), ("nan", 1, math.nan)):
             conn = server.create(job)
             for worker in range(workers):
-                conn.call("push", *push_message(job, [tensor(0, [value])], worker=worker,
-                                                final=True))
+                conn.call(
+                    "push", *push_message(job, [tensor(0, [value])], worker=worker, final=True)
+                )
             conn.close()
 
     def fill_memory(self, server):
@@ -286,8 +316,10 @@ class Faults(unittest.TestCase):
 
     def fired(self):
         """The alerts that have fired at any time."""
-        return {one["metric"]["alertname"] for one in self.prometheus.ask(
-            "last_over_time(ALERTS{alertstate='firing'}[5m])")}
+        return {
+            one["metric"]["alertname"]
+            for one in self.prometheus.ask("last_over_time(ALERTS{alertstate='firing'}[5m])")
+        }
 
     def test_each_alert_fires(self):
         busy = self.start("--max-connections", "10", state=True)

@@ -29,10 +29,16 @@ from server import Server  # noqa: E402  (after the path is set)
 
 FOLDER = tempfile.TemporaryDirectory(prefix="gradfold-wheels-")
 SCRATCH = pathlib.Path(FOLDER.name)
-CLEAN = {name: value for name, value in os.environ.items()
-         if name not in ("PYTHONPATH", "GRADFOLD_LIBRARY", "LD_LIBRARY_PATH")}
-LISTED = [line.split() for line in (TOP / "deploy/licences.txt").read_text().splitlines()
-          if not line.startswith("#")]
+CLEAN = {
+    name: value
+    for name, value in os.environ.items()
+    if name not in ("PYTHONPATH", "GRADFOLD_LIBRARY", "LD_LIBRARY_PATH")
+}
+LISTED = [
+    line.split()
+    for line in (TOP / "deploy/licences.txt").read_text().splitlines()
+    if not line.startswith("#")
+]
 # Prints a hash of the results for each kind of sum. The values have very different sizes, so the
 # results must be rounded.
 SUMS = """
@@ -60,8 +66,15 @@ with gradfold.connect(sys.argv[1]) as client:
 
 def run(*command, cwd=SCRATCH, **variables):
     """Returns the output of a command, with its warnings."""
-    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                          check=False, cwd=cwd, env={**CLEAN, **variables})
+    done = subprocess.run(
+        command,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+        cwd=cwd,
+        env={**CLEAN, **variables},
+    )
     assert done.returncode == 0, done.stdout
     return done.stdout
 
@@ -75,8 +88,11 @@ def wheel(machine):
 def unpacked(machine):
     """{name: path} of the files in a wheel. Of Python files with equal names, there is only one."""
     with zipfile.ZipFile(wheel(machine)) as archive:
-        paths = [pathlib.Path(archive.extract(name, SCRATCH / machine))
-                 for name in archive.namelist() if not name.endswith("/")]
+        paths = [
+            pathlib.Path(archive.extract(name, SCRATCH / machine))
+            for name in archive.namelist()
+            if not name.endswith("/")
+        ]
     for path in paths:
         path.chmod(0o755)
     return {path.name: path for path in paths}
@@ -105,8 +121,11 @@ def installed(name, what):
 def linked(build):
     """The static libraries of others in the commands that link the contents of a wheel."""
     commands = run("ninja", "-C", build, "-t", "commands", *TARGETS)
-    names = {os.path.basename(word) for word in commands.split()
-             if word.startswith("/") and word.endswith(".a") and not word.startswith(f"{build}/")}
+    names = {
+        os.path.basename(word)
+        for word in commands.split()
+        if word.startswith("/") and word.endswith(".a") and not word.startswith(f"{build}/")
+    }
     return names - {"libdl.a", "libpthread.a", "librt.a"}  # empty since glibc 2.34
 
 
@@ -142,8 +161,10 @@ class Files(unittest.TestCase):
             self.assertEqual([row for row in LISTED if row[4:] and not libraries & set(row)], [])
             commands = run("ninja", "-C", WORK / machine, "-t", "commands", *TARGETS)
             embedded = set(re.findall(r" (/usr/share/\S+)", commands))
-            self.assertEqual({run("dpkg-query", "-S", path).split(":")[0] for path in embedded},
-                             {row[3] for row in LISTED if row[2] == "all"})
+            self.assertEqual(
+                {run("dpkg-query", "-S", path).split(":")[0] for path in embedded},
+                {row[3] for row in LISTED if row[2] == "all"},
+            )
 
     def test_the_wheels_have_every_notice_and_the_sources_are_beside_them(self):
         for machine in MACHINES:
@@ -168,12 +189,24 @@ class Machines(unittest.TestCase):
             expected = sums(programs / "python", server)
         with start(*qemu, files["gradfoldd"]) as server:
             self.assertEqual(sums(programs / "python", server), expected)
-            jobs = run(*qemu, files["gradfold"], "jobs", GRADFOLD_SERVER="%s:%d" % server.address,
-                       GRADFOLD_ADMIN="%s:%d" % server.admin)
+            jobs = run(
+                *qemu,
+                files["gradfold"],
+                "jobs",
+                GRADFOLD_SERVER="%s:%d" % server.address,
+                GRADFOLD_ADMIN="%s:%d" % server.admin,
+            )
             self.assertIn("float32-sum-exact", jobs)
-        self.assertEqual(run(*qemu, "-E", f"LD_PRELOAD={files['libgradfold.so.0']}",
-                             files["gradfold"], "--version"),
-                         run(programs / "gradfold", "--version"))
+        self.assertEqual(
+            run(
+                *qemu,
+                "-E",
+                f"LD_PRELOAD={files['libgradfold.so.0']}",
+                files["gradfold"],
+                "--version",
+            ),
+            run(programs / "gradfold", "--version"),
+        )
 
 
 @unittest.skipUnless(shutil.which("micromamba"), "micromamba is not installed")
@@ -183,8 +216,21 @@ class Conda(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         if not (cls.prefix / "bin/actionlint").exists():
-            run("micromamba", "create", "--yes", "--quiet", "--prefix", cls.prefix, "--channel",
-                "conda-forge", "python=3.11", "numpy", "pip", "actionlint", "sysroot_linux-64=2.28")
+            run(
+                "micromamba",
+                "create",
+                "--yes",
+                "--quiet",
+                "--prefix",
+                cls.prefix,
+                "--channel",
+                "conda-forge",
+                "python=3.11",
+                "numpy",
+                "pip",
+                "actionlint",
+                "sysroot_linux-64=2.28",
+            )
 
     def test_the_wheel_works_in_conda_and_its_server_with_glibc_2_28(self):
         python = self.prefix / "bin/python"
@@ -192,8 +238,9 @@ class Conda(unittest.TestCase):
         old = self.prefix / "x86_64-conda-linux-gnu/sysroot/lib64"
         loader = (old / "ld-linux-x86-64.so.2", "--library-path", old)
         with start(*loader, self.prefix / "bin/gradfoldd") as server:
-            self.assertIn(str(old.resolve()),
-                          pathlib.Path(f"/proc/{server.process.pid}/maps").read_text())
+            self.assertIn(
+                str(old.resolve()), pathlib.Path(f"/proc/{server.process.pid}/maps").read_text()
+            )
             sums(python, server)
         run(*loader, self.prefix / "bin/gradfold", "--version")
 
@@ -214,8 +261,10 @@ def main():
     result = unittest.main(exit=False, verbosity=2).result
     FOLDER.cleanup()
     bad = len(result.failures) + len(result.errors)
-    print(f"{result.testsRun - bad - len(result.skipped)} passed, {bad} failed, "
-          f"{len(result.skipped)} skipped")
+    print(
+        f"{result.testsRun - bad - len(result.skipped)} passed, {bad} failed, "
+        f"{len(result.skipped)} skipped"
+    )
     return 1 if bad else 0
 
 

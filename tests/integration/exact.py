@@ -16,10 +16,12 @@ FORMATS = {
     BF16: (8, -133, 127),
 }
 # The bit pattern of infinity, and the sign bit.
-INFINITY = {dtype: (highest * 2 + 1) << precision - 1
-            for dtype, (precision, _, highest) in FORMATS.items()}
-SIGN = {dtype: INFINITY[dtype] + (1 << precision - 1)
-        for dtype, (precision, _, _) in FORMATS.items()}
+INFINITY = {
+    dtype: (highest * 2 + 1) << precision - 1 for dtype, (precision, _, highest) in FORMATS.items()
+}
+SIGN = {
+    dtype: INFINITY[dtype] + (1 << precision - 1) for dtype, (precision, _, _) in FORMATS.items()
+}
 INTEGER_BITS = {I32: 32, I64: 64}
 PATTERN = {F32: "I", F64: "Q", F16: "H", BF16: "H", I32: "i", I64: "q"}  # formats of struct.pack()
 OUT = "out of range"
@@ -114,8 +116,10 @@ def pack_blocks(dtype, scales, codes):
 
 def draw_blocks(dtype, rng, size, spread):
     """Returns the bytes of random scales and codes. The exponents of the scales span `spread`."""
-    scales = [rng.choice((1, -1)) * rng.randrange(1 << 23, 1 << 24) * 2.0 ** -rng.randrange(spread)
-              for _ in range(blocks(dtype, size))]
+    scales = [
+        rng.choice((1, -1)) * rng.randrange(1 << 23, 1 << 24) * 2.0 ** -rng.randrange(spread)
+        for _ in range(blocks(dtype, size))
+    ]
     codes = rng.randbytes(-(-size * BLOCKS[dtype][1] // 8))
     return struct.pack(f"<{len(scales)}f", *scales) + codes
 
@@ -144,8 +148,10 @@ def encoded(dtype, sums):
     for first in range(0, len(sums), block):
         part = sums[first : first + block]
         scales.append(float32(max(map(abs, part)) / most))
-        codes += [max(-most, min(most, nearest(float32(x / scales[-1])))) if scales[-1] else 0
-                  for x in part]
+        codes += [
+            max(-most, min(most, nearest(float32(x / scales[-1])))) if scales[-1] else 0
+            for x in part
+        ]
     return pack_blocks(dtype, scales, codes)
 
 
@@ -153,8 +159,9 @@ def expected_bytes(dtype, columns, reduction=SUM, weights=None):
     """Returns the expected body of a pull. columns[i]: all contributions to element i. weights: of
     the contributions."""
     count = sum(weights) if weights else max(map(len, columns), default=0)
-    sums = [sum(Fraction(x) * w for x, w in zip(column, weights or [1] * count))
-            for column in columns]
+    sums = [
+        sum(Fraction(x) * w for x, w in zip(column, weights or [1] * count)) for column in columns
+    ]
     if dtype in BLOCKS:
         return encoded(dtype, [x / count for x in sums] if reduction == MEAN and count else sums)
     return pack_patterns(dtype, [read_out(dtype, x, count, reduction) for x in sums])

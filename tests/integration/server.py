@@ -56,13 +56,25 @@ class Server:
     """A gradfoldd: `with Server("--threads", "2") as server:` starts it, and stops it at the
     end."""
 
-    def __init__(self, *options, listen=("127.0.0.1:0",), unix=False, preexec=None,
-                 environment=None, program=None):
+    def __init__(
+        self,
+        *options,
+        listen=("127.0.0.1:0",),
+        unix=False,
+        preexec=None,
+        environment=None,
+        program=None,
+    ):
         self.folder = tempfile.TemporaryDirectory(prefix="gradfold-")
         self.port_file = os.path.join(self.folder.name, "ports")
         self.log_path = os.path.join(self.folder.name, "log")
-        self.command = [program or binary(), "--admin", "127.0.0.1:0",
-                        "--port-file", self.port_file]
+        self.command = [
+            program or binary(),
+            "--admin",
+            "127.0.0.1:0",
+            "--port-file",
+            self.port_file,
+        ]
         for address in listen:
             self.command += ["--listen", address]
         if unix:
@@ -80,10 +92,16 @@ class Server:
                 stdout=log,
                 stderr=log,
                 preexec_fn=self.preexec,
-                env={name: value for name, value in {
-                    "GRADFOLDD_UNIX": "off", **os.environ, "XDG_STATE_HOME": self.folder.name,
-                    **(self.environment or {})}.items()
-                     if value is not None},
+                env={
+                    name: value
+                    for name, value in {
+                        "GRADFOLDD_UNIX": "off",
+                        **os.environ,
+                        "XDG_STATE_HOME": self.folder.name,
+                        **(self.environment or {}),
+                    }.items()
+                    if value is not None
+                },
             )
         try:
             wait_until(self._ready, "the server's port file")

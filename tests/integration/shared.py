@@ -8,6 +8,7 @@ from case import ServerCase
 from server import wait_until
 from wire import F32, OK, Connection, new
 
+
 class Memory:
     """A buffer: memory of the server that this process writes."""
 
@@ -75,8 +76,9 @@ class SharedCase(ServerCase):
         for worker, conn in enumerate(conns):
             memory = self.buffer(4 * size, conn=conn)
             memory.map[:] = exact.pack(F32, [1 << worker]) * size
-            ids.append(self.send_shared(job, [lying(0, 1, 0, [size])], conn, worker=worker,
-                                        final=True))
+            ids.append(
+                self.send_shared(job, [lying(0, 1, 0, [size])], conn, worker=worker, final=True)
+            )
         for conn, id in zip(conns, ids):
             self.expect(conn.wait(id), OK)
 

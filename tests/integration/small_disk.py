@@ -6,9 +6,11 @@ import subprocess
 import tempfile
 import unittest
 
-MOUNTS = {"tmpfs": 'mount -t tmpfs -o "size=$1" none "$2"',
-          "ext4": 'truncate -s "$1" "$2/image" && mkfs.ext4 -q -m 0 -b 4096 "$2/image" && '
-                  'mount -o loop "$2/image" "$2"'}
+MOUNTS = {
+    "tmpfs": 'mount -t tmpfs -o "size=$1" none "$2"',
+    "ext4": 'truncate -s "$1" "$2/image" && mkfs.ext4 -q -m 0 -b 4096 "$2/image" && '
+    'mount -o loop "$2/image" "$2"',
+}
 
 
 class SmallDisk:
@@ -17,14 +19,29 @@ class SmallDisk:
     def __init__(self, kind, size):
         """kind: "tmpfs" or "ext4". size: such as "24M"."""
         self.user = [] if os.geteuid() == 0 else ["--user"]
-        if kind == "ext4" and (self.user or not shutil.which("mkfs.ext4")
-                               or not os.access("/dev/loop-control", os.W_OK)):
+        if kind == "ext4" and (
+            self.user
+            or not shutil.which("mkfs.ext4")
+            or not os.access("/dev/loop-control", os.W_OK)
+        ):
             raise unittest.SkipTest("needs root, mkfs.ext4 and loop devices")
         self.folder = tempfile.TemporaryDirectory(prefix="gradfold-")
         self.holder = subprocess.Popen(
-            ["unshare", *self.user, *(["--map-root-user"] if self.user else []), "--mount",
-             "sh", "-c", f"{MOUNTS[kind]} && echo && exec cat", "sh", size, self.folder.name],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            [
+                "unshare",
+                *self.user,
+                *(["--map-root-user"] if self.user else []),
+                "--mount",
+                "sh",
+                "-c",
+                f"{MOUNTS[kind]} && echo && exec cat",
+                "sh",
+                size,
+                self.folder.name,
+            ],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
         if self.holder.stdout.readline() != b"\n":
             raise AssertionError(f"cannot mount {kind} in a namespace of its own")
         self.state_dir = os.path.join(self.folder.name, "state")
@@ -33,8 +50,14 @@ class SmallDisk:
     def enter(self, server):
         """Makes a server that is not started yet run where the file system is mounted."""
         user = ["--user", "--preserve-credentials"] if self.user else []
-        server.command = ["nsenter", "--target", str(self.holder.pid), *user, "--mount",
-                          *server.command]
+        server.command = [
+            "nsenter",
+            "--target",
+            str(self.holder.pid),
+            *user,
+            "--mount",
+            *server.command,
+        ]
         return server
 
     def fill(self):

@@ -7,8 +7,12 @@ from case import ServerCase, push_message, tensor
 from wire import F32, INVALID_ARGUMENT, OK, PREFIX, node
 
 MIB = 1 << 20
-ACCOUNTS = ("staging_used_bytes", "results_used_bytes", "accumulators_used_bytes",
-            "memory_kept_bytes")
+ACCOUNTS = (
+    "staging_used_bytes",
+    "results_used_bytes",
+    "accumulators_used_bytes",
+    "memory_kept_bytes",
+)
 
 
 class Accounts(ServerCase):
@@ -40,8 +44,11 @@ class Accounts(ServerCase):
         self.expect_accounted(attack)
         port = f":{self.server.address[1]:04X}"
         with open("/proc/net/tcp", encoding="ascii") as file:
-            unsent = [int(fields[4].split(":")[0], 16) for fields in map(str.split, file)
-                      if fields[1].endswith(port)]
+            unsent = [
+                int(fields[4].split(":")[0], 16)
+                for fields in map(str.split, file)
+                if fields[1].endswith(port)
+            ]
         self.assertLess(max(unsent), MIB / 2)  # in the kernel, for each connection
 
     def test_nodes_that_require_no_gradient(self):

@@ -106,14 +106,16 @@ class Admin(ServerCase):
 
         job = self.name()
         for part, number in (("meeting", 0), ("b", 2), ("a", 1)):
-            self.create([node(F32, [1])], name=job, part=part, number=number,
-                        helper=part == "meeting")
+            self.create(
+                [node(F32, [1])], name=job, part=part, number=number, helper=part == "meeting"
+            )
         self.assertEqual(parts("/v1/jobs"), ["a"])
         self.assertEqual(parts("/v1/jobs?parts=1"), ["meeting", "b", "a"])
         for query, part in (("", "a"), ("?part=meeting", "meeting")):
             page = json.loads(self.server.http(f"/v1/jobs/{job}{query}"))
-            self.assertEqual((page["name"], page["part"], page["helper"]),
-                             (job, part, part == "meeting"))
+            self.assertEqual(
+                (page["name"], page["part"], page["helper"]), (job, part, part == "meeting")
+            )
         self.assertEqual(self.status(f"/v1/jobs/{job}?part=none"), 404)
 
     def test_pages_of_a_huge_job_do_not_stall_the_wire(self):

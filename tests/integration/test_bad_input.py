@@ -219,9 +219,12 @@ class BadInput(ServerCase):
         message, body = push_message(job, [tensor(0, [1, 2])], checksum=True)
         yield wire.request_header("push", 1, message), body
         yield wire.request_header("pull", 2, job=waiting, round=0, nodes=[0, 0], wait_ms=50), b""
-        yield wire.request_header(
-            "create_job", 3, spec=self.spec([node(F32, [2, 2], name="w")] * 3, 2)
-        ), b""
+        yield (
+            wire.request_header(
+                "create_job", 3, spec=self.spec([node(F32, [2, 2], name="w")] * 3, 2)
+            ),
+            b"",
+        )
         yield wire.request_header("close_round", 4, job=job, round=1), b""
         yield wire.request_header("describe_job", 5, job=job), b""
 

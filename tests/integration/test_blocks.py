@@ -8,8 +8,20 @@ import wire
 from case import tensor
 from shared import SharedCase, lying
 from wire import (
-    BF16, DTYPE_MISMATCH, EXACT, F32, F64, IN_ORDER, INVALID_ARGUMENT, MALFORMED, MEAN,
-    NON_FINITE, OK, SUM, new, node
+    BF16,
+    DTYPE_MISMATCH,
+    EXACT,
+    F32,
+    F64,
+    IN_ORDER,
+    INVALID_ARGUMENT,
+    MALFORMED,
+    MEAN,
+    NON_FINITE,
+    OK,
+    SUM,
+    new,
+    node,
 )
 
 LARGE = 6 << 20  # elements; the server folds such final pushes in place
@@ -27,9 +39,13 @@ class I8Block(SharedCase):
 
     def expect_sums(self, job, columns, reduction=SUM):
         """Compares the nodes F32, F64 and self.dtype of a job with the exact sums."""
-        want = b"".join((exact.expected_bytes(F32, columns, reduction),
-                         exact.expected_bytes(F64, columns, reduction),
-                         exact.expected_bytes(self.dtype, columns, reduction)))
+        want = b"".join(
+            (
+                exact.expected_bytes(F32, columns, reduction),
+                exact.expected_bytes(F64, columns, reduction),
+                exact.expected_bytes(self.dtype, columns, reduction),
+            )
+        )
         self.assertEqual(self.pull_sums(job), want)
 
     def test_sums_are_exact_in_every_order(self):
@@ -39,28 +55,42 @@ class I8Block(SharedCase):
             columns = list(zip(*(exact.decoded(self.dtype, size, one) for one in data)))
             for reduction in (wire.SUM, MEAN):
                 rng.shuffle(data)
-                job = self.create([node(t, [size]) for t in (F32, F64, self.dtype)],
-                                  reduction=reduction)
+                job = self.create(
+                    [node(t, [size]) for t in (F32, F64, self.dtype)], reduction=reduction
+                )
                 for number, one in enumerate(data):
-                    self.accept(job, [tensor(id, shape=[size], dtype=self.dtype, data=one)
-                                      for id in rng.sample(range(3), 3)], final=number == 4)
+                    self.accept(
+                        job,
+                        [
+                            tensor(id, shape=[size], dtype=self.dtype, data=one)
+                            for id in rng.sample(range(3), 3)
+                        ],
+                        final=number == 4,
+                    )
                 self.expect_sums(job, columns, reduction)
 
     def test_it_can_be_mixed_with_floats_and_averaged(self):
         job = self.create([node(F32, [3])], reduction=MEAN)
-        data = self.packed([.5], [1, -self.most - 1, self.most])
+        data = self.packed([0.5], [1, -self.most - 1, self.most])
         self.accept(job, [tensor(0, dtype=self.dtype, shape=[3], data=data)])
         self.accept(job, [tensor(0, [1, 2, 3], BF16), tensor(0, [3, 3, 3])], final=True)
-        columns = [(.5, 1, 3), ((-self.most - 1) / 2, 2, 3), (self.most / 2, 3, 3)]
+        columns = [(0.5, 1, 3), ((-self.most - 1) / 2, 2, 3), (self.most / 2, 3, 3)]
         self.assertEqual(self.pull_sums(job), exact.expected_bytes(F32, columns, MEAN))
 
     def test_sums_without_contributions_and_empty_tensors(self):
         job = self.create([node(self.dtype, [2, 3]), node(self.dtype, [0]), node(self.dtype)])
-        self.accept(job, [tensor(1, dtype=self.dtype, shape=[0], data=b""),
-                          tensor(2, dtype=self.dtype, shape=[], data=self.packed([2], [5]))],
-                    final=True)
-        self.assertEqual(self.pull_sums(job),
-                         self.packed([0], [0] * 6) + self.packed([10 / self.most], [self.most]))
+        self.accept(
+            job,
+            [
+                tensor(1, dtype=self.dtype, shape=[0], data=b""),
+                tensor(2, dtype=self.dtype, shape=[], data=self.packed([2], [5])),
+            ],
+            final=True,
+        )
+        self.assertEqual(
+            self.pull_sums(job),
+            self.packed([0], [0] * 6) + self.packed([10 / self.most], [self.most]),
+        )
 
     def test_a_scale_that_is_not_finite_is_refused(self):
         size = 5 * self.block
@@ -69,9 +99,11 @@ class I8Block(SharedCase):
             scales = [1.0] * 5
             scales[scale] = bad
             data = self.packed(scales, [-1] * size)
-            reply = self.push(job, [tensor(0, [1, 2, 3]),
-                                    tensor(1, dtype=self.dtype, shape=[size], data=data)],
-                              NON_FINITE)
+            reply = self.push(
+                job,
+                [tensor(0, [1, 2, 3]), tensor(1, dtype=self.dtype, shape=[size], data=data)],
+                NON_FINITE,
+            )
             self.assertRegex(reply.message, rf"node 1\b.*\b{scale * self.block}\b")
 
     def test_what_does_not_fit_is_refused(self):
@@ -87,10 +119,13 @@ class I8Block(SharedCase):
     def test_sums_that_are_not_finite_have_the_scale_nan(self):
         job = self.create([node(self.dtype, [self.block + 1])], non_finite=wire.PROPAGATE)
         data = self.packed([math.inf, 1], [1] * (self.block + 1))
-        self.accept(job, [tensor(0, dtype=self.dtype, shape=[self.block + 1], data=data)],
-                    final=True)
-        self.assertEqual(self.pull_sums(job),
-                         self.packed([math.nan, 1 / self.most], [0] * self.block + [self.most]))
+        self.accept(
+            job, [tensor(0, dtype=self.dtype, shape=[self.block + 1], data=data)], final=True
+        )
+        self.assertEqual(
+            self.pull_sums(job),
+            self.packed([math.nan, 1 / self.most], [0] * self.block + [self.most]),
+        )
 
     def test_final_pushes_in_shared_memory_give_the_same_bytes(self):
         """They are folded in place if they arrive within 20 ms."""
@@ -105,8 +140,17 @@ class I8Block(SharedCase):
         for memory, one in zip(memories, data):
             memory.map[:] = one[:4] * blocks + one[4:] * blocks
         for round in range(2):
-            ids = [self.send_shared(job, [lying(0, 1, 0, [LARGE], self.dtype)], conn, worker=worker,
-                                    final=True, round=round) for worker, conn in enumerate(conns)]
+            ids = [
+                self.send_shared(
+                    job,
+                    [lying(0, 1, 0, [LARGE], self.dtype)],
+                    conn,
+                    worker=worker,
+                    final=True,
+                    round=round,
+                )
+                for worker, conn in enumerate(conns)
+            ]
             bad = round == 1
             for worker, (conn, id) in enumerate(zip(conns, ids)):
                 self.expect(conn.wait(id), NON_FINITE if bad and worker == 1 else OK)

@@ -61,8 +61,12 @@ class Budget(ServerCase):
         self.assertEqual(set(values[0]), {float(count)})
 
     def test_a_push_that_can_never_fit_is_refused_and_its_body_dropped(self):
-        self.expect(self.push(self.job, big() * 2, RESOURCE_EXHAUSTED), RESOURCE_EXHAUSTED,
-                    "larger than planned", r"needs another \d+ bytes")
+        self.expect(
+            self.push(self.job, big() * 2, RESOURCE_EXHAUSTED),
+            RESOURCE_EXHAUSTED,
+            "larger than planned",
+            r"needs another \d+ bytes",
+        )
         self.expect_alive(self.conn)
         self.accept(self.job, big())
         self.close_check(1)

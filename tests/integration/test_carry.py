@@ -21,20 +21,35 @@ class Carry(ServerCase):
         return self.expect(conn.call(*arguments, **fields), OK)
 
     def spec_of_all(self, **fields):
-        nodes = [node(I4_BLOCK, [4 * SIZE]), node(I8_BLOCK, [SIZE]), node(BF16, [7]),
-                 node(F32, [7])]
+        nodes = [
+            node(I4_BLOCK, [4 * SIZE]),
+            node(I8_BLOCK, [SIZE]),
+            node(BF16, [7]),
+            node(F32, [7]),
+        ]
         return self.spec(nodes, 2, retain_rounds=3, carry=True, **fields)
 
     def message(self, job, round, worker):
         rng = random.Random(2 * round + worker)
-        tensors = [tensor(1, dtype=I8_BLOCK, shape=[SIZE],
-                          data=exact.draw_blocks(I8_BLOCK, rng, SIZE, 9)),
-                   tensor(3, [rng.random() for _ in range(7)])]
+        tensors = [
+            tensor(1, dtype=I8_BLOCK, shape=[SIZE], data=exact.draw_blocks(I8_BLOCK, rng, SIZE, 9)),
+            tensor(3, [rng.random() for _ in range(7)]),
+        ]
         if round % 3 != 1:  # without contributions, the rests stay
-            tensors += [tensor(0, dtype=I4_BLOCK, shape=[4 * SIZE],
-                               data=exact.draw_blocks(I4_BLOCK, rng, 4 * SIZE, 9)),
-                        tensor(2, dtype=BF16, shape=[7], data=exact.pack_patterns(
-                            BF16, [0x3f00 + rng.randrange(256) for _ in range(7)]))]
+            tensors += [
+                tensor(
+                    0,
+                    dtype=I4_BLOCK,
+                    shape=[4 * SIZE],
+                    data=exact.draw_blocks(I4_BLOCK, rng, 4 * SIZE, 9),
+                ),
+                tensor(
+                    2,
+                    dtype=BF16,
+                    shape=[7],
+                    data=exact.pack_patterns(BF16, [0x3F00 + rng.randrange(256) for _ in range(7)]),
+                ),
+            ]
         return push_message(job, tensors, sequence=round, round=round, worker=worker, final=True)
 
     def play(self):
@@ -54,8 +69,9 @@ class Carry(ServerCase):
                     server.kill()
                     server = Server("--state-dir", folder).start()
                     conn = server.connect()
-                reply = self.ask(conn, "pull", job=spec.name, round=round,
-                                 wait_ms=int(wire.DEADLINE * 1000))
+                reply = self.ask(
+                    conn, "pull", job=spec.name, round=round, wait_ms=int(wire.DEADLINE * 1000)
+                )
                 sums.append(bytes(reply.body))
             server.stop()
         return sums
@@ -79,9 +95,15 @@ class Carry(ServerCase):
             for round in range(40):  # 1 / 127 is the smallest step beside 1000
                 data = struct.pack("<f2b", 1000 / 127, 127, 0)
                 small = struct.pack("<f2b", 1 / 127, 0, 127)
-                self.accept(job, [tensor(0, dtype=I8_BLOCK, shape=[2], data=data),
-                                  tensor(0, dtype=I8_BLOCK, shape=[2], data=small)],
-                            round=round, final=True)
+                self.accept(
+                    job,
+                    [
+                        tensor(0, dtype=I8_BLOCK, shape=[2], data=data),
+                        tensor(0, dtype=I8_BLOCK, shape=[2], data=small),
+                    ],
+                    round=round,
+                    final=True,
+                )
                 reply = self.pull(job, round=round, wait_ms=int(wire.DEADLINE * 1000))
                 total += exact.decoded(I8_BLOCK, 2, bytes(reply.body))[1]
             self.assertTrue(least <= total <= most, total)
@@ -98,10 +120,22 @@ class Carry(ServerCase):
                 conn = server.connect()
                 self.ask(conn, "create_job", spec=spec)
                 for round in range(rounds + 2):
-                    self.ask(conn, "push", *push_message(spec.name, tensors, sequence=round,
-                                                         round=round, final=True))
-                    sums.append(bytes(self.ask(conn, "pull", job=spec.name, round=round,
-                                               wait_ms=int(wire.DEADLINE * 1000)).body))
+                    self.ask(
+                        conn,
+                        "push",
+                        *push_message(spec.name, tensors, sequence=round, round=round, final=True),
+                    )
+                    sums.append(
+                        bytes(
+                            self.ask(
+                                conn,
+                                "pull",
+                                job=spec.name,
+                                round=round,
+                                wait_ms=int(wire.DEADLINE * 1000),
+                            ).body
+                        )
+                    )
             self.assertLess(sum(f.stat().st_blocks * 512 for f in os.scandir(folder)), 30e6)
             with Server(*options) as server:
                 reply = self.ask(server.connect(), "pull", job=spec.name, round=2)
@@ -110,8 +144,9 @@ class Carry(ServerCase):
     def test_many_workers_retain_fewer_rounds(self):
         for world_size, most in ((1, 128), (65536, 32)):
             spec = self.spec([], world_size, retain_rounds=most + 1)
-            self.expect(self.conn.call("create_job", spec=spec), wire.RESOURCE_EXHAUSTED,
-                        f"at most {most}")
+            self.expect(
+                self.conn.call("create_job", spec=spec), wire.RESOURCE_EXHAUSTED, f"at most {most}"
+            )
 
     def test_it_needs_exact_sums(self):
         spec = self.spec([node(BF16, [1])], carry=True, accumulation=IN_ORDER)

@@ -141,7 +141,7 @@ class Rounding(unittest.TestCase):
 
     def test_overflow_is_the_infinity_and_underflow_is_plus_zero(self):
         self.assertEqual(exact.round_bits(wire.F32, Fraction(2) ** 128), 0x7F800000)
-        self.assertEqual(exact.round_bits(wire.F32, -Fraction(2) ** 128), 0xFF800000)
+        self.assertEqual(exact.round_bits(wire.F32, -(Fraction(2) ** 128)), 0xFF800000)
         self.assertEqual(exact.round_bits(wire.F16, 65520), 0x7C00)
         self.assertEqual(exact.round_bits(wire.F16, 65519), 0x7BFF)
         self.assertEqual(exact.round_bits(wire.F32, -Fraction(1, 2**151)), 0)

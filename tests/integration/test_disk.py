@@ -16,8 +16,8 @@ from server import Server, binary, has_sanitizer, wait_until
 from shared import SharedCase
 from wire import ACCEPTED, DUPLICATE, OK, UNAVAILABLE
 
-SMALL = 64          # elements: the body lies in the log
-LARGE = 64 * 1024   # the body has a place of its own
+SMALL = 64  # elements: the body lies in the log
+LARGE = 64 * 1024  # the body has a place of its own
 
 
 class Disk:
@@ -136,7 +136,11 @@ class FullDisk(Disk, ServerCase):
         """Returns what a server says that cannot use the folder."""
         server = subprocess.run(
             [binary(), "--listen", "127.0.0.1:0", "--admin", "off", "--state-dir", folder],
-            capture_output=True, text=True, timeout=60, check=False)
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
         self.assertEqual(server.returncode, 2, server.stderr)
         return server.stderr + server.stdout
 
@@ -155,13 +159,18 @@ class FullDisk(Disk, ServerCase):
             self.assertRegex(
                 self.refused_start(folder),
                 f"cannot restore the state directory '{folder}': its format is 255, .* start "
-                r"gradfoldd \d+\.\d+\.\d+, which wrote it")
+                r"gradfoldd \d+\.\d+\.\d+, which wrote it",
+            )
 
     def test_a_damaged_state_is_put_aside(self):
         with tempfile.TemporaryDirectory(dir=self.folder.name) as folder:
             with Server("--state-dir", folder) as server:
-                self.assertEqual(server.connect().call(
-                    "create_job", spec=self.spec([wire.node(wire.F32, [LARGE])])).code, OK)
+                self.assertEqual(
+                    server.connect()
+                    .call("create_job", spec=self.spec([wire.node(wire.F32, [LARGE])]))
+                    .code,
+                    OK,
+                )
             with open(os.path.join(folder, "log"), "r+b") as log:
                 log.write(b"PK")
             with Server("--state-dir", folder) as server:
@@ -183,8 +192,7 @@ class FullDisk(Disk, ServerCase):
             self.expect(conn.call("create_job", spec=spec), OK)
             self.expect(conn.call("push", *self.message("job", 16 * LARGE, 0)), OK)
             os.unlink(os.path.join(folder, "tensors"))
-            wait_until(lambda: "directory is deleted" in server.log(),
-                       "a line in the log")
+            wait_until(lambda: "directory is deleted" in server.log(), "a line in the log")
             server.kill()
             with Server("--state-dir", folder) as server:
                 self.assertIn("cannot read the tensors of a job", server.log())
@@ -194,8 +202,9 @@ class FullDisk(Disk, ServerCase):
         folder = tempfile.mkdtemp(dir=self.folder.name)
         with Server("--state-dir", folder) as server:
             shutil.rmtree(folder)
-            wait_until(lambda: "the state directory is deleted" in server.log(),
-                       "a line in the log")
+            wait_until(
+                lambda: "the state directory is deleted" in server.log(), "a line in the log"
+            )
             self.assertEqual(server.connect().call("hello", protocol=1).result.survives, 1)
             self.assertIn("\ngradfoldd_state_deleted 1\n", server.http("/metrics"))
 
@@ -265,8 +274,9 @@ class FullDisk(Disk, ServerCase):
         message, body = self.message(small, SMALL, 0)
         other = self.connect()
         self.set_full(True)
-        self.expect(other.call("push", *self.message(large, LARGE, 0)), UNAVAILABLE,
-                    "state directory")
+        self.expect(
+            other.call("push", *self.message(large, LARGE, 0)), UNAVAILABLE, "state directory"
+        )
         request = self.conn.send("push", message, body)
         self.until_metric("pushes_accepted_total", 1)
         self.assertTrue(self.conn.quiet(0.2))

@@ -73,8 +73,11 @@ class Floods(unittest.TestCase):
 
     def test_newcomers_do_not_replace_a_client_that_has_an_answer(self):
         """Neither few descriptors nor the connections of a token take places from handshakes."""
-        self.start("--max-connections", "1040",
-                   preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096)))
+        self.start(
+            "--max-connections",
+            "1040",
+            preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096)),
+        )
         for _ in range(100):
             self.addCleanup(self.server.connect().close)
         worker = Handshake()
@@ -127,7 +130,7 @@ class Turns(unittest.TestCase):
         """Sends the first request with a TLS record for each byte."""
         with self.server.paused():
             for i in range(len(request)):
-                costly.repeat(costly.tls.write, request[i:i + 1])
+                costly.repeat(costly.tls.write, request[i : i + 1])
             records = costly.sent.read()
             costly.sock.sendall(records)
             wait_until(lambda: unread_bytes(address) >= len(records), "the records")
@@ -142,9 +145,13 @@ class Turns(unittest.TestCase):
         costly.sock = EndingTls(costly.sock)
         self.assertEqual(costly.call("hello", protocol=1, token=self.server.token()).code, OK)
         spec = new("JobSpec", name="job", nodes=[node(F32, [1])] * 200, world_size=1)
-        self.send_both(self.server.address, costly.sock,
-                       wire.frame(wire.request_header("create_job", 7, spec=spec)),
-                       other.sock, wire.frame(wire.request_header("list_jobs", 8)))
+        self.send_both(
+            self.server.address,
+            costly.sock,
+            wire.frame(wire.request_header("create_job", 7, spec=spec)),
+            other.sock,
+            wire.frame(wire.request_header("list_jobs", 8)),
+        )
         self.assertEqual(other.wait(8).result.jobs, [])
         self.assertEqual(costly.wait(7).code, OK)
 
@@ -156,14 +163,19 @@ class Turns(unittest.TestCase):
         health, answer = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n", bytearray(4096)
         for sock in (costly, other):  # then the server has completed both handshakes
             sock.sendall(health + b"\r\n")
-            while b"ok\n" not in answer[:sock.recv_into(answer)]:
+            while b"ok\n" not in answer[: sock.recv_into(answer)]:
                 pass
         metrics = f"GET /metrics HTTP/1.0\r\nAuthorization: Bearer {self.server.token()}\r\n\r\n"
-        self.send_both(self.server.admin, costly, health + b"X: " + b"x" * 2000 + b"\r\n\r\n",
-                       other, metrics.encode())
+        self.send_both(
+            self.server.admin,
+            costly,
+            health + b"X: " + b"x" * 2000 + b"\r\n\r\n",
+            other,
+            metrics.encode(),
+        )
         with other.makefile("rb") as file:
             self.assertIn(b"\ngradfoldd_http_requests_total 3\n", file.read())
-        self.assertIn(b" 200 ", answer[:costly.recv_into(answer)])
+        self.assertIn(b" 200 ", answer[: costly.recv_into(answer)])
 
     def test_many_descriptors_are_counted_only_once_a_second(self):
         """A slow machine only raises the bound."""

@@ -41,15 +41,22 @@ class History(ServerCase):
 
     def test_a_round_has_arrivals_norms_and_scalars(self):
         job = self.create([node(F32, [2], name="w"), node(F32, [3])], 2)
-        self.accept(job, [tensor(0, [3, 4])], worker=1, final=True,
-                    scalars=[scalar("loss", 0.5), scalar("tokens", 7)])
+        self.accept(
+            job,
+            [tensor(0, [3, 4])],
+            worker=1,
+            final=True,
+            scalars=[scalar("loss", 0.5), scalar("tokens", 7)],
+        )
         self.accept(job, [tensor(0, [0, -4])], worker=0)
-        self.accept(job, [tensor(1, [1, 2, 2])], worker=0, final=True,
-                    scalars=[scalar("loss", math.nan)])
+        self.accept(
+            job, [tensor(1, [1, 2, 2])], worker=0, final=True, scalars=[scalar("loss", math.nan)]
+        )
         self.pull_closed(job)
         (entry,) = self.history(job)["rounds"]
-        self.assertEqual((entry["job"], entry["round"], entry["pushes"], entry["bytes"]),
-                         (job, 0, 3, 28))
+        self.assertEqual(
+            (entry["job"], entry["round"], entry["pushes"], entry["bytes"]), (job, 0, 3, 28)
+        )
         self.assertEqual(entry["norms"], [3, 3])
         workers = {worker["worker"]: worker for worker in entry["workers"]}
         self.assertEqual(workers[1]["norm"], 5)
@@ -69,8 +76,9 @@ class History(ServerCase):
         self.duplicate(job, [tensor(0, [1])], sequence=7)
         self.accept(job, round=1, final=True)
         self.pull_closed(job, round=1)
-        self.assertEqual([entry["workers"][0]["repeats"] for entry in self.history(job)["rounds"]],
-                         [1, 2])
+        self.assertEqual(
+            [entry["workers"][0]["repeats"] for entry in self.history(job)["rounds"]], [1, 2]
+        )
 
     def test_a_missing_worker_has_no_arrival(self):
         job = self.vector_job(world_size=3)
@@ -86,8 +94,12 @@ class History(ServerCase):
 
     def test_refused_scalars(self):
         job = self.vector_job()
-        for scalars in ([scalar("a", 1)] * 9, [scalar("", 1)], [scalar("a b", 1)],
-                        [scalar("n" * 32, 1)]):
+        for scalars in (
+            [scalar("a", 1)] * 9,
+            [scalar("", 1)],
+            [scalar("a b", 1)],
+            [scalar("n" * 32, 1)],
+        ):
             self.push(job, code=wire.INVALID_ARGUMENT, scalars=scalars)
         self.accept(job, scalars=[scalar("n" * 31, 1)] * 8)
 
@@ -113,16 +125,21 @@ class History(ServerCase):
 
     def test_a_job_has_the_history_of_its_main_part(self):
         job = self.name()
-        for part, number, helper in (("meeting", 0, True), ("b", 2, False), ("a", 1, False),
-                                     ("later", 1, False)):
+        for part, number, helper in (
+            ("meeting", 0, True),
+            ("b", 2, False),
+            ("a", 1, False),
+            ("later", 1, False),
+        ):
             self.create([node(F32, [1])], name=job, part=part, number=number, helper=helper)
             self.accept(job, [tensor(0, [1])], part=part, final=True)
             self.pull(job, part=part, wait_ms=10000)
             self.push(job, [tensor(0, [1, 2])], wire.SHAPE_MISMATCH, part=part, round=1)
         history = self.history(job)
-        self.assertEqual([(entry["job"], entry["part"], entry["number"])
-                          for entry in history["rounds"]],
-                         [(job, "b", 2), (job, "a", 1), (job, "later", 1)])
+        self.assertEqual(
+            [(entry["job"], entry["part"], entry["number"]) for entry in history["rounds"]],
+            [(job, "b", 2), (job, "a", 1), (job, "later", 1)],
+        )
         self.assertEqual([entry["part"] for entry in history["events"]], ["b", "a", "later"])
 
     def test_wrong_requests(self):
@@ -156,8 +173,18 @@ class RestoredHistory(unittest.TestCase):
                 conn.call("create_job", spec=spec)
                 contribution, data = tensor(0, [2])
                 for round in range(2):
-                    conn.call("push", new("Push", job=job, round=round, sequence=round, final=True,
-                                          contributions=[contribution]), data)
+                    conn.call(
+                        "push",
+                        new(
+                            "Push",
+                            job=job,
+                            round=round,
+                            sequence=round,
+                            final=True,
+                            contributions=[contribution],
+                        ),
+                        data,
+                    )
                 conn.call("pull", job=job, round=1, nodes=[0], wait_ms=10000)
                 conn.call("push", new("Push", job=job, round=2, sequence=0), b"")
                 conn.close()

@@ -146,8 +146,9 @@ class StarvingTest(ServerCase):
     def test_the_alert_fires_when_small_jobs_are_refused(self):
         for job in self.create_until_refused([wire.node(wire.F32, [MIB // 8])], retain_rounds=3):
             self.accept(job, [tensor(0, data=bytes(MIB // 2))], final=True)
-        self.assertGreater(self.metric("memory_used_bytes"),
-                           0.8 * self.metric("memory_limit_bytes"))  # deploy/alerts.yml
+        self.assertGreater(
+            self.metric("memory_used_bytes"), 0.8 * self.metric("memory_limit_bytes")
+        )  # deploy/alerts.yml
 
 
 class HeaderTest(ServerCase):
@@ -204,9 +205,12 @@ class LongHeaderTest(ServerCase):
         with contextlib.closing(self.connect()) as evil:
             self.expect_alive(evil)
             with self.server.paused():  # all requests arrive at once
-                evil.send_raw(b"".join(
-                    wire.frame(wire.request_header("close_round", 10 + i, job=job, round=i))
-                    for i in range(rounds)))
+                evil.send_raw(
+                    b"".join(
+                        wire.frame(wire.request_header("close_round", 10 + i, job=job, round=i))
+                        for i in range(rounds)
+                    )
+                )
                 id = self.conn.send("pull", job=job, round=rounds, nodes=[0])
             self.expect(self.conn.wait(id), wire.FUTURE_ROUND)
             for i in range(rounds):
@@ -234,8 +238,10 @@ class WaitingHeaderTest(ServerCase):
 
         def first_is_a_heartbeat():
             with contextlib.ExitStack() as stack, contextlib.suppress(ConnectionError, EOFError):
-                conns = [stack.enter_context(contextlib.closing(self.server.connect()))
-                         for _ in range(50)]
+                conns = [
+                    stack.enter_context(contextlib.closing(self.server.connect()))
+                    for _ in range(50)
+                ]
                 conns[-1].call("hello", protocol=1, heartbeats=True)
                 for conn in conns:
                     conn.send_raw(request)
@@ -299,8 +305,9 @@ class StrangerTest(unittest.TestCase):
 
 class ZerosTest(ServerCase):
     def test_a_pull_that_skips_many_zeros_does_not_stop_the_server(self):
-        job = self.create([wire.node(wire.F32, [size], requires_grad=False)
-                           for size in (MIB, 1 << 60)])
+        job = self.create(
+            [wire.node(wire.F32, [size], requires_grad=False) for size in (MIB, 1 << 60)]
+        )
         origin = self.conn.call("pull", job=job, round=0, nodes=[0]).result.origin
         pull = wire.new("Pull", job=job, round=0, nodes=[1, 0], origin=origin)
         skip = (4 << 60) + 4 * MIB - 8
@@ -399,9 +406,14 @@ class DescriptorTest(SharedCase):
 def as_before_linux_6_16():
     """Makes setsockopt(SO_PASSRIGHTS) fail in this process, with a seccomp filter."""
     load, equals, give, no_new_privileges, seccomp = 0x20, 0x15, 0x06, 38, 22
-    rules = [(load, 0, 0, 0), (equals, 0, 3, SETSOCKOPT[platform.machine()]),
-             (load, 0, 0, 32), (equals, 0, 1, SO_PASSRIGHTS),  # the third argument
-             (give, 0, 0, 0x50000 | errno.ENOPROTOOPT), (give, 0, 0, 0x7FFF0000)]
+    rules = [
+        (load, 0, 0, 0),
+        (equals, 0, 3, SETSOCKOPT[platform.machine()]),
+        (load, 0, 0, 32),
+        (equals, 0, 1, SO_PASSRIGHTS),  # the third argument
+        (give, 0, 0, 0x50000 | errno.ENOPROTOOPT),
+        (give, 0, 0, 0x7FFF0000),
+    ]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
     prctl, number = ctypes.CDLL(None).prctl, ctypes.c_ulong
     assert prctl(no_new_privileges, number(1), number(0), number(0), number(0)) == 0

@@ -46,7 +46,7 @@ class Loops(SharedCase):
             segments.learn(reply)
             self.assertEqual(set(segments.values(reply.result)[0]), {WORKERS * (1 + round)})
             self.end_view(reply)
-            conns = conns[1:] + conns[:1]       # in the next round, another loop gets the last push
+            conns = conns[1:] + conns[:1]  # in the next round, another loop gets the last push
         segments.close()
 
     def test_who_leaves_before_it_is_shown_leaves_nothing_behind(self):

@@ -13,8 +13,10 @@ class Members(ServerCase):
         others = [self.connect(), self.connect()]
         for worker, host in enumerate(("box-1", "box-2 \x1b[31m")):
             self.assertEqual(others[worker].call("hello", protocol=1, host=host).code, OK)
-            self.assertEqual(others[worker].call(
-                "push", push_message(job, worker=worker, final=True)[0]).code, OK)
+            self.assertEqual(
+                others[worker].call("push", push_message(job, worker=worker, final=True)[0]).code,
+                OK,
+            )
         self.accept(job, worker=2, final=True)
         self.accept(job, worker=0, round=1, final=True)
 

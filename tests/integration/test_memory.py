@@ -71,8 +71,9 @@ class MemoryCase(unittest.TestCase):
         return int(found[1]), int(found[2])
 
     def create(self, conn, job, size, world_size=1, reserve_bytes=None, **fields):
-        spec = new("JobSpec", name=job, nodes=[node(F32, [size // 4])], world_size=world_size,
-                   **fields)
+        spec = new(
+            "JobSpec", name=job, nodes=[node(F32, [size // 4])], world_size=world_size, **fields
+        )
         return conn.call("create_job", spec=spec, reserve_bytes=reserve_bytes)
 
     def push(self, conn, job, size, **fields):
@@ -85,8 +86,11 @@ class MemoryCase(unittest.TestCase):
     def play(self, conn, job, size, round, workers=1, each=1, **fields):
         """A round in which each worker pushes `each` times."""
         for i, worker in itertools.product(range(each), range(workers)):
-            self.ok(self.push(conn, job, size, round=round, worker=worker, final=i == each - 1,
-                              **fields))
+            self.ok(
+                self.push(
+                    conn, job, size, round=round, worker=worker, final=i == each - 1, **fields
+                )
+            )
         self.expect_sum(conn, job, size, workers * each, round=round, **fields)
 
 
@@ -94,9 +98,11 @@ class Admitted(MemoryCase):
     """An admitted job finishes its rounds, whatever comes later."""
 
     # One job folds early, one cannot, and one has grown: each worker pushes twice.
-    JOBS = {"good.early": (MIB, {"world_size": 8}, 1),
-            "good.quorum": (MIB, {"world_size": 8, "quorum": 7, "grace_ms": LONG}, 1),
-            "good.grown": (MIB, {"world_size": 2}, 2)}
+    JOBS = {
+        "good.early": (MIB, {"world_size": 8}, 1),
+        "good.quorum": (MIB, {"world_size": 8, "quorum": 7, "grace_ms": LONG}, 1),
+        "good.grown": (MIB, {"world_size": 2}, 2),
+    }
 
     def admit(self):
         conn = self.connect("job=good*")
@@ -109,8 +115,9 @@ class Admitted(MemoryCase):
         conn, parts = self.connect("job=second"), {}
         names = map(str, itertools.count())
         for size in (2 * MIB, 128 * KIB, 4 * KIB):
-            while (reply := self.create(conn, "second", size, 2, quorum=1,
-                                        part=(part := next(names)))).code == OK:
+            while (
+                reply := self.create(conn, "second", size, 2, quorum=1, part=(part := next(names)))
+            ).code == OK:
                 parts[part] = size
             self.refused(reply)
         for part, size in parts.items():
@@ -157,8 +164,14 @@ class Admitted(MemoryCase):
                 self.ok(self.push(conn, "j", size, round=round, worker=worker, final=True))
                 self.expect_sum(conn, "j", size, workers, round=round)
 
-        for memory, fits in ((32, False), (64, False), (85, False), (86, True), (100, True),
-                             (138, True)):
+        for memory, fits in (
+            (32, False),
+            (64, False),
+            (85, False),
+            (86, True),
+            (100, True),
+            (138, True),
+        ):
             with self.subTest(memory=memory):
                 self.start(memory * MIB)
                 conns = [self.connect() for _ in range(workers)]
@@ -208,8 +221,14 @@ class Helpers(MemoryCase):
         self.conn = self.connect()
 
     def test_a_helper_that_carries_closes_a_round_without_contributions(self):
-        spec = new("JobSpec", name="j", nodes=[node(wire.BF16, [1000])], world_size=1, helper=True,
-                   carry=True)
+        spec = new(
+            "JobSpec",
+            name="j",
+            nodes=[node(wire.BF16, [1000])],
+            world_size=1,
+            helper=True,
+            carry=True,
+        )
         self.ok(self.conn.call("create_job", spec=spec))
         for round, tensors in enumerate(([tensor(0, dtype=wire.BF16, data=bytes(2000))], [])):
             self.ok(self.conn.call("push", *push_message("j", tensors, round=round, final=True)))
@@ -218,8 +237,9 @@ class Helpers(MemoryCase):
     def test_a_push_to_a_helper_can_count_in_a_later_round(self):
         late = self.connect()
         self.ok(self.create(self.conn, "j", 4000, helper=True))
-        message, body = push_message("j", [tensor(0, data=filled(1, 4000))], round=None,
-                                     final=True, any_round=True)
+        message, body = push_message(
+            "j", [tensor(0, data=filled(1, 4000))], round=None, final=True, any_round=True
+        )
         frame = wire.frame(wire.request_header("push", 99, message), body)
         late.send_raw(frame[:-1])
         wait_until(lambda: self.metric("bodies_receiving") == 1, "the offer")
@@ -259,15 +279,24 @@ class Refusals(MemoryCase):
         reply = self.create(conn, "new", 6 * MIB)
         needs, free = self.refused(reply)
         large, small = self.held_by("large"), self.held_by("small")
-        self.assertIn(f"{free} of {60 * MIB} are free (--memory); job 'large' holds {large}; "
-                      f"job 'small' holds {small} without a worker. ", reply.message)
+        self.assertIn(
+            f"{free} of {60 * MIB} are free (--memory); job 'large' holds {large}; "
+            f"job 'small' holds {small} without a worker. ",
+            reply.message,
+        )
         self.assertEqual((free, free), (self.free_bytes(), 60 * MIB - large - small))
         self.assertEqual(self.metric("memory_refusals_total"), 1)
         status = subprocess.run(
-            [os.path.join(BIN[0], "gradfold"), "status"], check=True, capture_output=True,
-            text=True, timeout=wire.DEADLINE,
-            env={"GRADFOLD_SERVER": "%s:%d" % self.server.address,
-                 "GRADFOLD_ADMIN": "%s:%d" % self.server.admin}).stdout
+            [os.path.join(BIN[0], "gradfold"), "status"],
+            check=True,
+            capture_output=True,
+            text=True,
+            timeout=wire.DEADLINE,
+            env={
+                "GRADFOLD_SERVER": "%s:%d" % self.server.address,
+                "GRADFOLD_ADMIN": "%s:%d" % self.server.admin,
+            },
+        ).stdout
         self.assertRegex(status, rf"(?m)^large +1 +8\.0 MiB +{large / MIB:.1f} MiB ")
         self.assertRegex(status, rf"(?m)^small +1 +2\.0 MiB +{small / MIB:.1f} MiB ")
         self.ok(conn.call("delete_job", job="small"))
@@ -281,14 +310,18 @@ class Refusals(MemoryCase):
         reply = self.create(self.connect("job=mine*"), "mine.2", 6 * MIB)
         self.refused(reply)
         self.assertNotIn("secret", reply.message)
-        self.assertIn(f"; job 'mine.1' holds {self.held_by('mine.1')}; "
-                      f"other jobs hold {self.held_by('secret')}", reply.message)
+        self.assertIn(
+            f"; job 'mine.1' holds {self.held_by('mine.1')}; "
+            f"other jobs hold {self.held_by('secret')}",
+            reply.message,
+        )
 
     def test_a_quota_limits_all_jobs_of_a_token_and_their_growth(self):
         self.start(256 * MIB, tokens=True)
         self.ok(self.create(self.connect(), "other", 8 * MIB))
-        first, second = (self.connect("job=a*", f"memory={20 * MIB}", f"job={job}")
-                         for job in ("a1", "a2"))
+        first, second = (
+            self.connect("job=a*", f"memory={20 * MIB}", f"job={job}") for job in ("a1", "a2")
+        )
         self.ok(self.create(first, "a1", 3 * MIB))
         reply = self.create(second, "a2", 3 * MIB)
         self.assertEqual(self.refused(reply)[1], 20 * MIB - self.held_by("a1"))
@@ -322,10 +355,12 @@ class Gone(MemoryCase):
         conns = {job: self.connect() for job, _ in order}
         self.ok(self.create(conns["running"], "running", 4, part="sums"))
         running = self.held_by("running")
-        for job, part, fields in (("silent", "state", {"helper": True}),
-                                  ("running", "cache", {"helper": True, "expendable": True}),
-                                  ("ended", "sums", {}),
-                                  ("silent", "sums", {"durability": wire.IN_MEMORY})):
+        for job, part, fields in (
+            ("silent", "state", {"helper": True}),
+            ("running", "cache", {"helper": True, "expendable": True}),
+            ("ended", "sums", {}),
+            ("silent", "sums", {"durability": wire.IN_MEMORY}),
+        ):
             self.ok(self.create(conns[job], job, size, part=part, **fields))
             self.play(conns[job], job, size, 0, part=part)
         self.ok(conns["ended"].call("delete_job", job="ended", when_needed=True))
@@ -346,8 +381,10 @@ class Gone(MemoryCase):
         self.play(conns["running"], "running", 4, 0, part="sums")
 
         def logged():
-            return re.findall(r"deleted a part of a job to free its memory.* job=(\w+) part=(\w+)",
-                              self.server.log())
+            return re.findall(
+                r"deleted a part of a job to free its memory.* job=(\w+) part=(\w+)",
+                self.server.log(),
+            )
 
         wait_until(lambda: len(logged()) >= len(order), "the lines of the log")
         self.assertEqual(logged(), order)

@@ -23,8 +23,14 @@ class OtherJobs(ServerCase):
 
     def make_round(self, job, round):
         for worker, i in itertools.product(range(WORKERS), range(PUSHES)):
-            self.accept(job, [tensor(0, [1] * 4)], worker=worker, sequence=i, round=round,
-                        final=i == PUSHES - 1)
+            self.accept(
+                job,
+                [tensor(0, [1] * 4)],
+                worker=worker,
+                sequence=i,
+                round=round,
+                final=i == PUSHES - 1,
+            )
         self.pull_closed(job, round, [0])
 
     def test_parts_that_fill_the_memory(self):
@@ -34,9 +40,19 @@ class OtherJobs(ServerCase):
             self.make_round(good, round)
         names, made = map(str, itertools.count()), 0
         for workers, retain in ((65536, 8), (65536, 1), (4096, 1), (256, 1), (1, 1)):
-            while evil.call("create_job", spec=new(
-                    "JobSpec", name="evil", part=next(names), world_size=workers,
-                    retain_rounds=retain)).code == OK:
+            while (
+                evil.call(
+                    "create_job",
+                    spec=new(
+                        "JobSpec",
+                        name="evil",
+                        part=next(names),
+                        world_size=workers,
+                        retain_rounds=retain,
+                    ),
+                ).code
+                == OK
+            ):
                 made += 1
         self.assertGreater(made, 1)
         for round in range(3, 10):
@@ -45,8 +61,9 @@ class OtherJobs(ServerCase):
     def test_pushes_that_never_become_final(self):
         good, evil = self.create([node(F32, [MIB])], 1), self.connect()
         sizes = (4 * MIB, MIB // 2, 16384)
-        spec = new("JobSpec", name="evil", nodes=[node(F32, [n]) for n in sizes], world_size=2,
-                   quorum=1)
+        spec = new(
+            "JobSpec", name="evil", nodes=[node(F32, [n]) for n in sizes], world_size=2, quorum=1
+        )
         self.assertEqual(evil.call("create_job", spec=spec).code, OK)
         for i, size in enumerate(sizes):
             tensors = [tensor(i, data=bytes(4 * size))]
@@ -81,8 +98,11 @@ class SlowFolds(ServerCase):
         for value in range(1, 5):
             job = self.create([node(F64, [count])], 1)
             jobs[job] = struct.pack("<d", value) * count
-            for data in (struct.pack("<d", 1e300) * count, jobs[job],
-                         struct.pack("<d", -1e300) * count):
+            for data in (
+                struct.pack("<d", 1e300) * count,
+                jobs[job],
+                struct.pack("<d", -1e300) * count,
+            ):
                 self.accept(job, [tensor(0, dtype=F64, data=data)])
         with self.server.paused():  # all rounds close at once
             finals = [self.conn.send("push", *push_message(job, final=True)) for job in jobs]
@@ -122,8 +142,10 @@ class Descriptors(ServerCase):
 
     @classmethod
     def setUpClass(cls):
-        cls.server = Server(unix=True, preexec=lambda: resource.setrlimit(
-            resource.RLIMIT_NOFILE, (cls.LIMIT, cls.LIMIT))).start()
+        cls.server = Server(
+            unix=True,
+            preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (cls.LIMIT, cls.LIMIT)),
+        ).start()
 
     def test_sums_leave_descriptors_for_connections(self):
         for part in map(str, range(self.LIMIT)):

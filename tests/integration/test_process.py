@@ -47,8 +47,9 @@ class DefaultState(unittest.TestCase):
         self.home = folder.name
 
     def make(self, home=None, *options):
-        return Server(*options, listen=(self.listen,),
-                      environment={"XDG_STATE_HOME": home or self.home})
+        return Server(
+            *options, listen=(self.listen,), environment={"XDG_STATE_HOME": home or self.home}
+        )
 
     def test_jobs_survive_sigkill_and_nothing_stays_without_jobs(self):
         first = self.make().start()
@@ -99,8 +100,9 @@ class DefaultState(unittest.TestCase):
                 with open(boot, "w", encoding="ascii") as file:
                     file.write("another one\n")
             with self.make() as server:
-                self.assertEqual("the machine stopped before the server" in server.log(),
-                                 loses_power)
+                self.assertEqual(
+                    "the machine stopped before the server" in server.log(), loses_power
+                )
                 jobs = server.connect().call("list_jobs").result.jobs
                 self.assertEqual(len(jobs), 0 if loses_power else 1)
             self.assertEqual(glob.glob(f"{self.home}/gradfold/state/*/boot"), [])
@@ -258,10 +260,15 @@ class Listeners(unittest.TestCase):
 
     def test_only_a_server_for_other_machines_makes_an_identity(self):
         """Clients on this machine need none."""
-        for address, options, made in (("0.0.0.0:0", (), True), ("127.0.0.1:0", (), False),
-                                       ("0.0.0.0:0", ("--insecure",), False)):
-            with tempfile.TemporaryDirectory() as folder, \
-                    Server("--identity", folder, *options, listen=(address,)) as server:
+        for address, options, made in (
+            ("0.0.0.0:0", (), True),
+            ("127.0.0.1:0", (), False),
+            ("0.0.0.0:0", ("--insecure",), False),
+        ):
+            with (
+                tempfile.TemporaryDirectory() as folder,
+                Server("--identity", folder, *options, listen=(address,)) as server,
+            ):
                 self.assertEqual(os.path.exists(os.path.join(folder, "identity.pem")), made)
                 conn = wire.Connection(("127.0.0.1", server.address[1]))
                 self.assertEqual(conn.call("list_jobs").code, OK)
@@ -330,18 +337,22 @@ class Listeners(unittest.TestCase):
         self.assertTrue(any("job" in json.dumps(line) for line in lines))
 
     def test_only_the_debug_log_tells_the_story_of_a_push(self):
-        story = (r"push offered peer=(\S+) id=3 job=job worker=1 sequence=8 final=1 bytes=8\n"
-                 r".*staging granted peer=\1\n.*body received peer=\1\n"
-                 r".*push accepted peer=\1 id=3 job=job round=0\n"
-                 r".*fold started job=job round=0\n.*round closed job=job round=0 "
-                 r".*push is a duplicate peer=\1 id=5 ")
+        story = (
+            r"push offered peer=(\S+) id=3 job=job worker=1 sequence=8 final=1 bytes=8\n"
+            r".*staging granted peer=\1\n.*body received peer=\1\n"
+            r".*push accepted peer=\1 id=3 job=job round=0\n"
+            r".*fold started job=job round=0\n.*round closed job=job round=0 "
+            r".*push is a duplicate peer=\1 id=5 "
+        )
         logs = {}
         for level in ("info", "debug"):
             with Server("--log-level", level) as server:
                 conn = server.connect()
                 make_job(conn)
-                pushes = [push_message("job", [tensor(0, [1, 2])], 8, worker=worker, final=True)
-                          for worker in (0, 1)]
+                pushes = [
+                    push_message("job", [tensor(0, [1, 2])], 8, worker=worker, final=True)
+                    for worker in (0, 1)
+                ]
                 for push in pushes:
                     conn.call("push", *push)
                 conn.call("pull", job="job", round=0, wait_ms=LONG)
@@ -370,6 +381,7 @@ class Listeners(unittest.TestCase):
 
     def test_jobs_that_are_made_and_deleted_do_not_flood_the_log(self):
         with Server() as server, contextlib.closing(server.connect()) as conn:
+
             def is_limited():
                 for _ in range(200):
                     conn.call("create_job", spec=wire.new("JobSpec", name="a", world_size=1))

@@ -14,8 +14,17 @@ LONG_MS = int(wire.DEADLINE * 2000)  # longer than a test waits for a reply
 
 
 def put_message(job, key, value, **fields):
-    return wire.new("Put", **{"job": job, "key": key, "value": value, "writer": 7,
-                              "sequence": next(numbers), **fields})
+    return wire.new(
+        "Put",
+        **{
+            "job": job,
+            "key": key,
+            "value": value,
+            "writer": 7,
+            "sequence": next(numbers),
+            **fields,
+        },
+    )
 
 
 def found(reply):
@@ -56,8 +65,13 @@ class Keys(ServerCase):
     def waiting_read(self, **fields):
         """Returns a function that waits for the reply."""
         conn = self.connect()
-        id = conn.send("read", job=self.job, after_version=self.read().result.version,
-                       wait_ms=LONG_MS, **fields)
+        id = conn.send(
+            "read",
+            job=self.job,
+            after_version=self.read().result.version,
+            wait_ms=LONG_MS,
+            **fields,
+        )
         self.expect_alive(conn)
         self.assertEqual(conn.kept, {})
         return lambda: conn.wait(id)
@@ -68,8 +82,10 @@ class Keys(ServerCase):
         self.assertTrue(found(self.read(prefix="a")) == {"a": (a, b""), "aä": (ab, large)})
         self.assertEqual(found(self.read(prefix="a", exact=True)), {"a": (a, b"")})
         keys = self.read(without_values=True).result.keys
-        self.assertEqual([(one.key, one.has("value")) for one in keys],
-                         [("a", False), ("aä", False), ("b", False)])
+        self.assertEqual(
+            [(one.key, one.has("value")) for one in keys],
+            [("a", False), ("aä", False), ("b", False)],
+        )
         self.put("a", None, exact=True)
         self.assertEqual(list(found(self.read())), ["aä", "b"])
         self.put("a", None)

@@ -98,9 +98,13 @@ class LogFile(unittest.TestCase):
             for job in ("job-of-monday", "job-of-tuesday"):
                 os.rename(server.log_path, f"{server.log_path}.1")
                 server.process.send_signal(signal.SIGHUP)
-                wait_until(lambda: {os.readlink(f"/proc/{server.process.pid}/fd/{fd}")
-                                    for fd in (1, 2)} == {os.path.realpath(server.log_path)},
-                           "both outputs have left the old file")
+                wait_until(
+                    lambda: (
+                        {os.readlink(f"/proc/{server.process.pid}/fd/{fd}") for fd in (1, 2)}
+                        == {os.path.realpath(server.log_path)}
+                    ),
+                    "both outputs have left the old file",
+                )
                 self.log_job(server, job)
                 self.assertEqual(os.stat(server.log_path).st_mode & 0o777, 0o600)
             self.assertNotIn("monday", server.log())
@@ -120,8 +124,9 @@ class Metrics(unittest.TestCase):
         """The alert GradfoldRoundStuck would fire for as long as the server keeps the job."""
         no_age = 'gradfoldd_job_open_round_age_seconds{job="j"} 0\n'
         with Server() as server, contextlib.closing(server.connect()) as conn:
-            conn.call("create_job", spec=new("JobSpec", name="j", nodes=[node(F32, [1])],
-                                             world_size=2))
+            conn.call(
+                "create_job", spec=new("JobSpec", name="j", nodes=[node(F32, [1])], world_size=2)
+            )
             pushed = conn.call("push", *push_message("j", [tensor(0, [1])], final=True))
             self.assertEqual(pushed.code, OK)
             wait_until(lambda: no_age not in server.http("/metrics"), "an age", pause=0.1)

@@ -32,9 +32,18 @@ class Hello(SharedCase):
         self.assertEqual(over_tcp.unix_path, self.server.unix)
         self.assertTrue(os.path.isabs(over_tcp.unix_path))
         self.assertEqual((len(over_tcp.ticket), len(over_tcp.proof)), (32, 32))
-        proofs = [self.hello(ticket) for ticket in
-                  (None, "", "0" * 32, over_tcp.proof, over_tcp.ticket[:-1], over_tcp.ticket,
-                   over_tcp.ticket)]
+        proofs = [
+            self.hello(ticket)
+            for ticket in (
+                None,
+                "",
+                "0" * 32,
+                over_tcp.proof,
+                over_tcp.ticket[:-1],
+                over_tcp.ticket,
+                over_tcp.ticket,
+            )
+        ]
         self.assertEqual(proofs, [None] * 5 + [over_tcp.proof, None])
 
     def hello(self, ticket):
@@ -58,7 +67,6 @@ class Hello(SharedCase):
             self.addCleanup(conn.close)
             self.assertFalse(conn.call("hello", protocol=1).result.has("unix_path"))
 
-
     def test_by_default_the_socket_is_for_the_servers_own_user(self):
         with Server(environment={"GRADFOLDD_UNIX": None}) as other:
             conn = other.connect()
@@ -80,8 +88,9 @@ class Pushes(SharedCase):
 
     def test_unix_connections_take_bodies_too(self):
         job = self.vector_job(3)
-        message, body = push_message(job, [(lying(0, None, None, [3]), exact.pack(F32, [1, 2, 3]))],
-                                     final=True)
+        message, body = push_message(
+            job, [(lying(0, None, None, [3]), exact.pack(F32, [1, 2, 3]))], final=True
+        )
         self.expect(self.local.call("push", message, body), OK)
         self.assertEqual(self.pull_closed(job)[1], [[1, 2, 3]])
 
@@ -117,8 +126,9 @@ class Pushes(SharedCase):
         check = xxh3_64(data)
         self.push_shared(job, [lying(0, 1, 0, [2])], sequence=9, body_checksum=check)
         message, body = push_message(job, [(lying(0, None, None, [2]), data)], 9, checksum=check)
-        self.assertEqual(self.expect(self.conn.call("push", message, body), OK).result.verdict,
-                         DUPLICATE)
+        self.assertEqual(
+            self.expect(self.conn.call("push", message, body), OK).result.verdict, DUPLICATE
+        )
         again = self.push_shared(job, [lying(0, 1, 0, [2])], sequence=9, body_checksum=check)
         self.assertEqual(again.result.verdict, DUPLICATE)
         self.push_shared(job, [lying(0, 1, 0, [2])], wire.CONFLICT, sequence=9)
@@ -127,8 +137,9 @@ class Pushes(SharedCase):
         for size in (2, LARGE):
             job = self.vector_job(size, world_size=2)
             memory = self.buffer(4 * size, size)
-            self.push_shared(job, [lying(0, size, 0, [size])], wire.CHECKSUM_MISMATCH,
-                             body_checksum=1)
+            self.push_shared(
+                job, [lying(0, size, 0, [size])], wire.CHECKSUM_MISMATCH, body_checksum=1
+            )
             memory.write(4 * size - 4, [float("nan")])
             reply = self.push_shared(job, [lying(0, size, 0, [size])], NON_FINITE)
             self.assertRegex(reply.message, r"node 0\b")
@@ -182,8 +193,11 @@ class Pushes(SharedCase):
 
     def test_on_tcp_memory_cannot_be_shared(self):
         job = self.vector_job(2, world_size=2)
-        for op, fields in (("add_buffer", {"buffer": 1, "bytes": 8}),
-                           ("drop_buffer", {"buffer": 1}), ("end_view", {"pull": 1})):
+        for op, fields in (
+            ("add_buffer", {"buffer": 1, "bytes": 8}),
+            ("drop_buffer", {"buffer": 1}),
+            ("end_view", {"pull": 1}),
+        ):
             self.expect(self.conn.call(op, **fields), INVALID_ARGUMENT, "Unix")
         self.push_shared(job, [lying(0, 1, 0, [2])], INVALID_ARGUMENT, conn=self.conn)
         self.expect_alive(self.conn)
@@ -209,8 +223,9 @@ class Buffers(SharedCase):
         self.add(4096, 7)
 
     def test_many_may_be_added_without_waiting(self):
-        ids = [self.local.send("add_buffer", buffer=i, bytes=1 << (10 + i % 11))
-               for i in range(1, 40)]
+        ids = [
+            self.local.send("add_buffer", buffer=i, bytes=1 << (10 + i % 11)) for i in range(1, 40)
+        ]
         for id in ids:
             self.assertIsNotNone(self.expect(self.local.wait(id), OK).fd)
 

@@ -1,5 +1,4 @@
-"""Whatever a client on the Unix socket does, the server frees everything and serves other clients.
-"""
+"""Whatever a client on the Unix socket does, the server frees everything and serves other clients."""
 
 import os
 import resource
@@ -199,7 +198,6 @@ class Neighbours(SharedCase):
             self.expect(self.conn.call("delete_job", job=job), OK)
         self.fail("each copy was over before anybody else was answered")
 
-
     def test_memory_that_nobody_touched_is_not_filled(self):
         """The memory was never written. Reading it must not allocate pages."""
         before = self.server.memory_bytes()
@@ -221,6 +219,7 @@ class Unreceived(unittest.TestCase):
         server = Server(unix=True, preexec=poor)
         os.chmod(server.folder.name, 0o777)
         with server:
+
             def connect():
                 conn = Connection(server.unix)
                 self.addCleanup(conn.close)
@@ -241,6 +240,7 @@ class Unreceived(unittest.TestCase):
         server = Server("--io-threads", "1", unix=True, preexec=lambda: poor(64))
         os.chmod(server.folder.name, 0o777)
         with server:
+
             def connect():
                 conn = Connection(server.unix)
                 self.addCleanup(conn.close)

@@ -42,8 +42,12 @@ class SmallStateDirectory(ServerCase):
     def send(self, job, worker, sequence, **fields):
         """Returns the verdict, or the code of the refusal."""
         message, body = push_message(
-            job, [tensor(0, [worker + sequence + 1] * NODE)], worker=worker, sequence=sequence,
-            **fields)
+            job,
+            [tensor(0, [worker + sequence + 1] * NODE)],
+            worker=worker,
+            sequence=sequence,
+            **fields,
+        )
         reply = self.conn.call("push", message, body)
         if reply.code == OK:
             return reply.result.verdict
@@ -70,8 +74,11 @@ class SmallStateDirectory(ServerCase):
             accepted += 1
         self.assertGreater(accepted, 0)
         self.assertEqual(self.send(job, 0, accepted), UNAVAILABLE)
-        self.expect(self.conn.call("create_job", spec=self.spec([wire.node(F32, [NODE])])),
-                    UNAVAILABLE, "state directory")
+        self.expect(
+            self.conn.call("create_job", spec=self.spec([wire.node(F32, [NODE])])),
+            UNAVAILABLE,
+            "state directory",
+        )
         self.assertRegex(self.server.log(), "Z warn .*the state directory is full")
         # The log has kept room for the end of a round.
         self.assertEqual(self.pull_closed(graced)[1][0][:3], [1, 1, 1])

@@ -32,22 +32,63 @@ def openssl(*arguments, **options):
 def make_certificate(folder, name, *options):
     """Writes NAME.crt and NAME.key, and returns their paths."""
     certificate, key = (os.path.join(folder, f"{name}.{kind}") for kind in ("crt", "key"))
-    openssl("req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
-            "-subj", f"/CN={name}", "-keyout", key, "-out", certificate, *options)
+    openssl(
+        "req",
+        "-x509",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-subj",
+        f"/CN={name}",
+        "-keyout",
+        key,
+        "-out",
+        certificate,
+        *options,
+    )
     return certificate, key
 
 
 def sign_certificate(folder, issuer, issuer_key, name, usage, days):
     """Returns the files of a new certificate that the issuer has signed."""
-    certificate, key, request = (os.path.join(folder, f"signed.{kind}") for kind in (
-        "crt", "key", "csr"))
-    openssl("req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj",
-            "/CN=client", "-keyout", key, "-out", request)
+    certificate, key, request = (
+        os.path.join(folder, f"signed.{kind}") for kind in ("crt", "key", "csr")
+    )
+    openssl(
+        "req",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-subj",
+        "/CN=client",
+        "-keyout",
+        key,
+        "-out",
+        request,
+    )
     with tempfile.NamedTemporaryFile("w", suffix=".cnf") as file:
         file.write(f"extendedKeyUsage={usage}\nsubjectAltName=@names\n[names]\n{name}\n")
         file.flush()
-        openssl("x509", "-req", "-in", request, "-CA", issuer, "-CAkey", issuer_key, "-out",
-                certificate, "-days", days, "-extfile", file.name)
+        openssl(
+            "x509",
+            "-req",
+            "-in",
+            request,
+            "-CA",
+            issuer,
+            "-CAkey",
+            issuer_key,
+            "-out",
+            certificate,
+            "-days",
+            days,
+            "-extfile",
+            file.name,
+        )
     return certificate, key
 
 
@@ -91,8 +132,10 @@ class SecureServer(Server):
         self.command += ["--identity", self.identity]
 
     def metric(self, name):
-        request = urllib.request.Request("https://%s:%d/metrics" % self.admin,
-                                         headers={"Authorization": f"Bearer {self.token()}"})
+        request = urllib.request.Request(
+            "https://%s:%d/metrics" % self.admin,
+            headers={"Authorization": f"Bearer {self.token()}"},
+        )
         with urllib.request.urlopen(request, context=any_server(), timeout=20) as answer:
             return float(re.search(rf"^{name} (.*)$", answer.read().decode(), re.M)[1])
 
@@ -141,8 +184,11 @@ class Tls(unittest.TestCase):
         with SecureServer() as server:
             own = server.token()
             os.rename(server.identity, server.identity + ".old")
-            subprocess.run([os.path.join(BIN[0], "gradfold"), "token", "init", server.identity],
-                           check=True, capture_output=True)
+            subprocess.run(
+                [os.path.join(BIN[0], "gradfold"), "token", "init", server.identity],
+                check=True,
+                capture_output=True,
+            )
             for token, code in ((server.token(), UNAUTHENTICATED), (own, OK)):
                 conn = SecureConnection(server, greets=False)
                 self.addCleanup(conn.close)
@@ -176,8 +222,13 @@ class Tls(unittest.TestCase):
         of the socket tells the server about them."""
         conn = self.secure()
         size = 3 << 20  # elements: the job has room for one push, and none is left to lend
-        spec = wire.new("JobSpec", name="tight", nodes=[wire.node(F32, [size])], world_size=1,
-                        round_bytes=FOLDS_EARLY)
+        spec = wire.new(
+            "JobSpec",
+            name="tight",
+            nodes=[wire.node(F32, [size])],
+            world_size=1,
+            round_bytes=FOLDS_EARLY,
+        )
         self.assertEqual(conn.call("create_job", spec=spec).code, OK)
         self.addCleanup(conn.call, "delete_job", job="tight")
         body = bytes(4 * size)
@@ -210,9 +261,17 @@ class Tls(unittest.TestCase):
 
     def test_only_two_groups_are_accepted_for_the_key_exchange(self):
         """The ssl module cannot ask for groups such as ffdhe8192, the most costly one."""
+
         def is_accepted(group):
-            command = ["openssl", "s_client", "-tls1_3", "-groups", group, "-connect",
-                       "%s:%d" % self.server.address]
+            command = [
+                "openssl",
+                "s_client",
+                "-tls1_3",
+                "-groups",
+                group,
+                "-connect",
+                "%s:%d" % self.server.address,
+            ]
             done = subprocess.run(command, input=b"", capture_output=True, check=False)
             return b"Cipher is TLS_" in done.stdout
 
@@ -292,8 +351,11 @@ class Tls(unittest.TestCase):
         crowd, served = collections.deque(), 0
         while time.monotonic() < until or served <= 20:
             for i in range(16):
-                crowd.append(socket.create_connection(
-                    self.server.address, source_address=(f"127.0.1.{1 + i % 4}", 0)))
+                crowd.append(
+                    socket.create_connection(
+                        self.server.address, source_address=(f"127.0.1.{1 + i % 4}", 0)
+                    )
+                )
             self.secure().close()
             served += 1
             while len(crowd) > 400:
@@ -317,7 +379,11 @@ class Tls(unittest.TestCase):
         self.addCleanup(output.close)
         client = subprocess.Popen(
             ["openssl", "s_client", "-connect", "%s:%d" % self.server.address, "-tls1_3"],
-            stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT, bufsize=0)
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            bufsize=0,
+        )
         self.addCleanup(client.wait)
         self.addCleanup(client.stdin.close)
         self.addCleanup(client.kill)
@@ -326,6 +392,7 @@ class Tls(unittest.TestCase):
             def is_there():
                 with open(output.name, "rb") as file:
                     return file.read().count(text) == times
+
             wait_until(is_there, f"{text} from openssl s_client")
 
         hello = wire.request_header("hello", 1, protocol=1, token=self.server.token())
@@ -405,8 +472,9 @@ class Certificates(unittest.TestCase):
             authority = file.read()
 
         def renew():
-            certificate, key = sign_certificate(folder, ca, ca_key, "IP=127.0.0.1", "serverAuth",
-                                                "2")
+            certificate, key = sign_certificate(
+                folder, ca, ca_key, "IP=127.0.0.1", "serverAuth", "2"
+            )
             with open(certificate, "a", encoding="ascii") as file:
                 file.write(authority)
             self.install(certificate, key, folder)
@@ -416,10 +484,18 @@ class Certificates(unittest.TestCase):
         with server:
             token, first = server.token(), self.served(server)
             for _ in range(2):
-                subprocess.run([os.path.join(BIN[0], "gradfold"), "ping", "--server",
-                                "%s:%d" % server.address], check=True, timeout=60,
-                               stdout=subprocess.DEVNULL,
-                               env={**os.environ, "GRADFOLD_TOKEN": token})
+                subprocess.run(
+                    [
+                        os.path.join(BIN[0], "gradfold"),
+                        "ping",
+                        "--server",
+                        "%s:%d" % server.address,
+                    ],
+                    check=True,
+                    timeout=60,
+                    stdout=subprocess.DEVNULL,
+                    env={**os.environ, "GRADFOLD_TOKEN": token},
+                )
                 renew()
                 self.assertNotEqual(self.served(server), first)
 
@@ -493,8 +569,10 @@ class Certificates(unittest.TestCase):
                 (answer(ca, ca_key, worker, "serverAuth"), "not valid here"),
                 (answer(ca, ca_key, "DNS=x"), "does not say what it may do"),
                 (answer(ca, ca_key, "URI=gradfold:role=king"), "certificate"),
-                (answer(ca, ca_key, "URI.1=gradfold:role=worker\nURI.2=gradfold:job=a"),
-                 "exactly one name"),
+                (
+                    answer(ca, ca_key, "URI.1=gradfold:role=worker\nURI.2=gradfold:job=a"),
+                    "exactly one name",
+                ),
             ):
                 self.assertEqual(wrong[1].code, UNAUTHENTICATED, reason)
                 self.assertIn(reason, wrong[1].message)
@@ -555,8 +633,8 @@ class Certificates(unittest.TestCase):
             (["--identity", open_to_all], "other users can write to it"),
         ):
             result = subprocess.run(
-                [*server.command, *options], stderr=subprocess.PIPE, timeout=60,
-                check=False)
+                [*server.command, *options], stderr=subprocess.PIPE, timeout=60, check=False
+            )
             self.assertEqual(result.returncode, 1)
             self.assertIn(reason, result.stderr.decode())
 
@@ -567,7 +645,10 @@ class Certificates(unittest.TestCase):
         os.chmod(server.folder.name, 0o770)
         result = subprocess.run(
             [*server.command, "--identity", server.folder.name, "--idle-exit", "100ms"],
-            stderr=subprocess.PIPE, timeout=60, check=False)
+            stderr=subprocess.PIPE,
+            timeout=60,
+            check=False,
+        )
         self.assertIn("other users can write to it", result.stderr.decode())
         self.assertNotIn("identity.pem", os.listdir(server.folder.name))
 
@@ -599,8 +680,10 @@ class Attacks(unittest.TestCase):
                 pass
             exchange(client.do_handshake)
             spec = wire.new("JobSpec", name="job", nodes=[wire.node(F32, [4])], world_size=1)
-            for id, op, fields in ((1, "hello", {"protocol": 1, "token": server.token()}),
-                                   (2, "create_job", {"spec": spec})):
+            for id, op, fields in (
+                (1, "hello", {"protocol": 1, "token": server.token()}),
+                (2, "create_job", {"spec": spec}),
+            ):
                 exchange(client.write, wire.frame(wire.request_header(op, id, **fields)))
                 self.assertTrue(exchange(client.read, 4096).startswith(READY))
             sock.close()
@@ -628,9 +711,15 @@ class Attacks(unittest.TestCase):
                 with socket.create_server(("127.0.0.1", 0)) as listener:
                     listener.settimeout(wire.DEADLINE)
                     tool = subprocess.Popen(
-                        [os.path.join(BIN[0], "gradfold"), "ping", "--server",
-                         "127.0.0.1:%d" % listener.getsockname()[1]],
-                        env={**os.environ, "GRADFOLD_TOKEN": token}, stderr=subprocess.PIPE)
+                        [
+                            os.path.join(BIN[0], "gradfold"),
+                            "ping",
+                            "--server",
+                            "127.0.0.1:%d" % listener.getsockname()[1],
+                        ],
+                        env={**os.environ, "GRADFOLD_TOKEN": token},
+                        stderr=subprocess.PIPE,
+                    )
                     sock, _ = listener.accept()
                     sock.settimeout(wire.DEADLINE)
                     if speaks_tls:
@@ -665,9 +754,12 @@ class Https(unittest.TestCase):
                             self.assertTrue(part, answer)
                             answer += part
                         self.assertTrue(answer.startswith(b"HTTP/1.1 200 "), answer)
-                    conn.sendall(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n"
-                                 b"Authorization: Bearer " + server.token().encode() +
-                                 b"\r\nConnection: close\r\n\r\n")
+                    conn.sendall(
+                        b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n"
+                        b"Authorization: Bearer "
+                        + server.token().encode()
+                        + b"\r\nConnection: close\r\n\r\n"
+                    )
                     answer = b""
                     while part := conn.recv(4096):
                         answer += part
@@ -689,8 +781,11 @@ class Https(unittest.TestCase):
                 self.addCleanup(clients[-1].close)
             with server.paused():
                 for conn in clients:
-                    conn.sendall(b"GET /v1/jobs/a HTTP/1.0\r\nAuthorization: Bearer " +
-                                 server.token().encode() + b"\r\n\r\n")
+                    conn.sendall(
+                        b"GET /v1/jobs/a HTTP/1.0\r\nAuthorization: Bearer "
+                        + server.token().encode()
+                        + b"\r\n\r\n"
+                    )
                 clients[1].setblocking(False)
                 self.assertRaises(ssl.SSLWantReadError, clients[1].unwrap)
             wait_until(lambda: server.metric("gradfoldd_http_connections") == 1, "the answers")
@@ -718,13 +813,17 @@ class Https(unittest.TestCase):
             plain.connect(server.admin)
             with any_server().wrap_socket(plain) as conn:
                 with server.paused():
-                    conn.sendall(b"GET /v1/jobs/a HTTP/1.0\r\nAuthorization: Bearer " +
-                                 server.token().encode() + b"\r\n\r\n")
+                    conn.sendall(
+                        b"GET /v1/jobs/a HTTP/1.0\r\nAuthorization: Bearer "
+                        + server.token().encode()
+                        + b"\r\n\r\n"
+                    )
                     conn.setblocking(False)
                     self.assertRaises(ssl.SSLWantReadError, conn.unwrap)
                     conn.shutdown(socket.SHUT_WR)
-                wait_until(lambda: unsent_bytes(server.admin, conn.getsockname()) > 32 << 10,
-                           "the answer")
+                wait_until(
+                    lambda: unsent_bytes(server.admin, conn.getsockname()) > 32 << 10, "the answer"
+                )
             wait_until(lambda: server.held()[0] <= before, "the connection is closed")
 
     def test_the_kernel_keeps_no_answer_for_a_client_that_was_replaced(self):
@@ -737,8 +836,10 @@ class Https(unittest.TestCase):
             plain.connect(server.admin)
             ends = server.admin, plain.getsockname()
             with any_server().wrap_socket(plain) as conn:
-                conn.sendall(b"GET /v1/jobs/a HTTP/1.1\r\nHost: localhost\r\n"
-                             b"Authorization: Bearer " + server.token().encode() + b"\r\n\r\n")
+                conn.sendall(
+                    b"GET /v1/jobs/a HTTP/1.1\r\nHost: localhost\r\n"
+                    b"Authorization: Bearer " + server.token().encode() + b"\r\n\r\n"
+                )
                 wait_until(lambda: unsent_bytes(*ends) > 32 << 10, "the answer")
                 for _ in range(70):
                     self.addCleanup(socket.create_connection(server.admin).close)

@@ -102,7 +102,7 @@ class Hello(TokenCase):
         begin = good.index("role=")  # the pin before it protects only the client
         for at in range(begin, len(good), 3):
             other = "A" if good[at] != "A" else "B"
-            self.greet(good[:at] + other + good[at + 1:], UNAUTHENTICATED)
+            self.greet(good[:at] + other + good[at + 1 :], UNAUTHENTICATED)
 
     def test_a_request_before_hello(self):
         conn = SecureConnection(self.server, greets=False)
@@ -127,8 +127,9 @@ class Hello(TokenCase):
     def test_the_log_says_who_came(self):
         token = narrow(self.root, "role=reader", "note=alice")
         self.greet(token)
-        self.assertIn(f'admitted who=alice token={id_of(token)} may="reader of all jobs',
-                      self.server.log())
+        self.assertIn(
+            f'admitted who=alice token={id_of(token)} may="reader of all jobs', self.server.log()
+        )
 
 
 class Requests(TokenCase):
@@ -160,8 +161,11 @@ class Requests(TokenCase):
             for op, job, worker in cases:
                 reply = self.send(conn, op, job, worker)
                 allowed = self.expected(role, jobs, workers, op, job, worker)
-                self.assertEqual(reply.code != PERMISSION_DENIED, allowed,
-                                 (role, jobs, workers, op, job, worker, reply))
+                self.assertEqual(
+                    reply.code != PERMISSION_DENIED,
+                    allowed,
+                    (role, jobs, workers, op, job, worker, reply),
+                )
 
     def test_workers_that_do_not_overlap_leave_none(self):
         conn, _ = self.greet(narrow(self.root, "worker=0-1", "worker=2-3"))
@@ -170,8 +174,11 @@ class Requests(TokenCase):
 
     def test_jobs_are_created_and_deleted_with_the_right_token_only(self):
         spec = wire.new("JobSpec", name="new", nodes=[wire.node(F32, [2])], world_size=1)
-        for role, created, deleted in (("reader", PERMISSION_DENIED, PERMISSION_DENIED),
-                                       ("worker", OK, PERMISSION_DENIED), ("admin", OK, OK)):
+        for role, created, deleted in (
+            ("reader", PERMISSION_DENIED, PERMISSION_DENIED),
+            ("worker", OK, PERMISSION_DENIED),
+            ("admin", OK, OK),
+        ):
             conn, _ = self.greet(narrow(self.root, f"role={role}", "job=new"))
             self.assertEqual(conn.call("create_job", spec=spec).code, created)
             self.assertEqual(conn.call("delete_job", job="new").code, deleted)
@@ -207,12 +214,18 @@ class Refusals(unittest.TestCase):
     def test_they_name_only_jobs_that_the_client_may_read(self):
         elements = 1 << 20
         with SecureServer("--memory", "64MiB") as server:
+
             def create(job, *rules):
                 conn = SecureConnection(server, greets=False)
                 self.addCleanup(conn.close)
                 conn.call("hello", protocol=1, token=narrow(server.token(), *rules))
-                spec = wire.new("JobSpec", name=job, nodes=[wire.node(F32, [elements])],
-                                world_size=1, retain_rounds=8)
+                spec = wire.new(
+                    "JobSpec",
+                    name=job,
+                    nodes=[wire.node(F32, [elements])],
+                    world_size=1,
+                    retain_rounds=8,
+                )
                 return conn, conn.call("create_job", spec=spec)
 
             conn, reply = create("secret")
@@ -227,12 +240,18 @@ class Refusals(unittest.TestCase):
     def test_a_quota_counts_all_jobs_of_its_token_and_no_others(self):
         """Each job needs a little more than 12 MiB. Anybody can add rules that ask for more."""
         with SecureServer("--memory", "256MiB") as server:
+
             def create(job, *rules):
                 conn = SecureConnection(server, greets=False)
                 self.addCleanup(conn.close)
                 conn.call("hello", protocol=1, token=narrow(server.token(), *rules))
-                spec = wire.new("JobSpec", name=job, nodes=[wire.node(F32, [1 << 20])],
-                                world_size=1, retain_rounds=1)
+                spec = wire.new(
+                    "JobSpec",
+                    name=job,
+                    nodes=[wire.node(F32, [1 << 20])],
+                    world_size=1,
+                    retain_rounds=1,
+                )
                 return conn.call("create_job", spec=spec)
 
             limited = ("job=a*", f"memory={30 << 20}")
@@ -250,6 +269,7 @@ class Refusals(unittest.TestCase):
 class Places(unittest.TestCase):
     def test_a_hello_beyond_max_connections_is_refused_until_a_client_leaves(self):
         with SecureServer("--max-connections", "2") as server:
+
             def greet(job):
                 conn = SecureConnection(server, greets=False)
                 self.addCleanup(conn.close)
@@ -266,8 +286,11 @@ class Places(unittest.TestCase):
     def test_the_server_takes_descriptors_for_all_places_together(self):
         """Workers, strangers, three for each HTTPS client, unsent ones, and an eighth for sums."""
         few = 256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        with Server("--max-connections", "100",
-                    preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, few)) as server:
+        with Server(
+            "--max-connections",
+            "100",
+            preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, few),
+        ) as server:
             limit, _ = resource.prlimit(server.process.pid, resource.RLIMIT_NOFILE)
             self.assertGreater(limit - limit // 8, 100 + 256 + 3 * 64 + 512 + server.held()[0])
 
@@ -304,8 +327,12 @@ class Turns(unittest.TestCase):
         with self.assertRaises(ssl.SSLWantReadError):
             any_server().wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
         hello = sent.read() + bytes(100)
-        strangers = [socket.create_connection(self.server.address, wire.DEADLINE,
-                                              (f"127.0.1.{1 + i % 4}", 0)) for i in range(240)]
+        strangers = [
+            socket.create_connection(
+                self.server.address, wire.DEADLINE, (f"127.0.1.{1 + i % 4}", 0)
+            )
+            for i in range(240)
+        ]
         wait_until(lambda: self.server.metric("gradfoldd_connections_accepted_total") == 241, "all")
         before = len(self.server.log())
         with self.server.paused():
@@ -319,6 +346,7 @@ class Turns(unittest.TestCase):
 
     def test_a_flood_on_the_admin_port_leaves_the_queue_of_the_kernel_before_its_handshakes(self):
         """The port has 64 places. So the first clients are replaced before they get an answer."""
+
         def is_answered(sock):
             with contextlib.suppress(ConnectionResetError):
                 return sock.recv(1) != b""
@@ -341,8 +369,12 @@ class Turns(unittest.TestCase):
             self.assertEqual(conn.getresponse().read(), b"ok\n")
 
         def connect(address):
-            conn = http.client.HTTPSConnection(*self.server.admin, timeout=wire.DEADLINE,
-                                               source_address=(address, 0), context=context)
+            conn = http.client.HTTPSConnection(
+                *self.server.admin,
+                timeout=wire.DEADLINE,
+                source_address=(address, 0),
+                context=context,
+            )
             self.addCleanup(conn.close)
             ask_health(conn)
             return conn
@@ -355,6 +387,7 @@ class Turns(unittest.TestCase):
 
     def test_handshakes_on_the_admin_port_take_turns_with_workers(self):
         """The times at which the kernel has received the answers tell their order."""
+
         def arrival(sock):
             _, (stamp,), _, _ = sock.recvmsg(1, 64)
             return struct.unpack("ll", stamp[2])
@@ -402,8 +435,9 @@ class Turns(unittest.TestCase):
         client.request("GET", "/healthz")
         client.getresponse().read()
         with self.server.paused():
-            client.sock.sendall(f"{request}\r\n".encode() * 19 +
-                                f"{request}Connection: close\r\n\r\n".encode())
+            client.sock.sendall(
+                f"{request}\r\n".encode() * 19 + f"{request}Connection: close\r\n\r\n".encode()
+            )
             for _ in range(16):
                 newcomer = socket.create_connection(self.server.admin)
                 self.addCleanup(newcomer.close)
@@ -433,8 +467,12 @@ class Revoking(TokenCase):
     def test_a_revoked_token_does_not_get_the_rest_of_a_long_reply(self):
         token, size = narrow(self.root, "job=long"), 1 << 40
         conn, _ = self.greet(token)
-        spec = wire.new("JobSpec", name="long", world_size=1,
-                        nodes=[wire.node(F32, [size], requires_grad=False)])
+        spec = wire.new(
+            "JobSpec",
+            name="long",
+            world_size=1,
+            nodes=[wire.node(F32, [size], requires_grad=False)],
+        )
         self.assertEqual(conn.call("create_job", spec=spec).code, OK)
         conn.send("pull", job="long", round=0, nodes=[0])
         self.assertEqual(wire.PREFIX.unpack(conn.read(wire.PREFIX.size))[2], 4 * size)
@@ -488,7 +526,6 @@ class Http(TokenCase):
             self.assertIn('job="a"', metrics)
             self.assertNotIn('job="b"', metrics)
 
-
     def test_prometheus_needs_to_read_metrics_only(self):
         token = narrow(self.root, "role=metrics")
         self.assertIn('job="a"', self.get("/metrics", Authorization=f"Bearer {token}")[1])
@@ -515,8 +552,11 @@ class Http(TokenCase):
     def test_other_sites_cannot_use_a_token_that_the_browser_remembers(self):
         password = base64.b64encode(f"anybody:{self.root}".encode()).decode()
         for dest, status in (("image", 403), ("document", 200)):
-            headers = {"Authorization": f"Basic {password}", "Sec-Fetch-Site": "cross-site",
-                       "Sec-Fetch-Dest": dest}
+            headers = {
+                "Authorization": f"Basic {password}",
+                "Sec-Fetch-Site": "cross-site",
+                "Sec-Fetch-Dest": dest,
+            }
             self.assertEqual(self.get("/v1/jobs", **headers)[0], status)
 
 
@@ -619,14 +659,22 @@ class OtherSites(unittest.TestCase):
     def test_only_names_of_this_machine_lead_to_it(self):
         good = ("localhost:7434", "127.0.0.1", "[::1]:7434")
         bad = ("attacker.example", "127.0.0.1.attacker.example", "localhost.attacker.example:7434")
-        self.expect([*(({"Host": host}, 200) for host in good),
-                     *(({"Host": host}, 421) for host in bad)])
+        self.expect(
+            [*(({"Host": host}, 200) for host in good), *(({"Host": host}, 421) for host in bad)]
+        )
 
     def test_other_sites_may_only_link_to_it(self):
-        self.expect([({"Sec-Fetch-Site": site, "Sec-Fetch-Dest": dest}, status)
-                     for site, dest, status in (
-                         ("cross-site", "object", 403), ("cross-site", "image", 403),
-                         ("cross-site", "document", 200), ("same-origin", "empty", 200))])
+        self.expect(
+            [
+                ({"Sec-Fetch-Site": site, "Sec-Fetch-Dest": dest}, status)
+                for site, dest, status in (
+                    ("cross-site", "object", 403),
+                    ("cross-site", "image", 403),
+                    ("cross-site", "document", 200),
+                    ("same-origin", "empty", 200),
+                )
+            ]
+        )
 
 
 if __name__ == "__main__":

@@ -34,10 +34,14 @@ class Weights(ServerCase):
                 tensors.append(tensor(id, shape=[SIZE], dtype=dtype, data=data))
             self.accept(job, tensors, weight=weight, final=number + 1 == len(weights))
         reply = self.pull(job, wait_ms=int(wire.DEADLINE * 1000))
-        self.assertEqual([(g.contributions, g.weight) for g in reply.result.gradients],
-                         [(len(weights), sum(weights))] * len(DTYPES))
-        want = b"".join(exact.expected_bytes(dtype, list(zip(*values[id])), reduction, weights)
-                        for id, dtype in enumerate(DTYPES))
+        self.assertEqual(
+            [(g.contributions, g.weight) for g in reply.result.gradients],
+            [(len(weights), sum(weights))] * len(DTYPES),
+        )
+        want = b"".join(
+            exact.expected_bytes(dtype, list(zip(*values[id])), reduction, weights)
+            for id, dtype in enumerate(DTYPES)
+        )
         self.assertEqual(bytes(reply.body), want)
 
     def test_sums_and_means_are_exact(self):

@@ -18,8 +18,16 @@ RESPONSE_HEADER_MAX = 16 << 20
 F32, F64, F16, BF16, I32, I64, I8_BLOCK, I4_BLOCK = range(1, 9)
 BLOCKS = {I8_BLOCK: (2048, 8), I4_BLOCK: (128, 4)}  # elements that share a scale, bits of a code
 ITEM_BYTES = {F32: 4, F64: 8, F16: 2, BF16: 2, I32: 4, I64: 8}
-DTYPE_NAMES = {F32: "f32", F64: "f64", F16: "f16", BF16: "bf16", I32: "i32", I64: "i64",
-               I8_BLOCK: "i8_block", I4_BLOCK: "i4_block"}
+DTYPE_NAMES = {
+    F32: "f32",
+    F64: "f64",
+    F16: "f16",
+    BF16: "bf16",
+    I32: "i32",
+    I64: "i64",
+    I8_BLOCK: "i8_block",
+    I4_BLOCK: "i4_block",
+}
 SUM, MEAN = 1, 2
 EXACT, IN_ORDER = 1, 2
 REJECT, PROPAGATE = 1, 2

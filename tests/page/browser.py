@@ -10,8 +10,12 @@ import tempfile
 import urllib.request
 
 KEYS = {"Tab": "\ue004", "Enter": "\ue007"}
-OPTIONS = ["--headless=new", "--disable-dev-shm-usage", "--hide-scrollbars",
-           "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+OPTIONS = [
+    "--headless=new",
+    "--disable-dev-shm-usage",
+    "--hide-scrollbars",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
 if os.geteuid() == 0:  # Chromium does not start with a sandbox then
     OPTIONS.append("--no-sandbox")
 PR_CAPBSET_DROP, CAP_SYS_NICE = 24, 23
@@ -27,9 +31,13 @@ class Browser:
 
     def __init__(self):
         self.folder = tempfile.TemporaryDirectory(prefix="gradfold-", ignore_cleanup_errors=True)
-        self.driver = subprocess.Popen(["chromedriver", "--port=0"], stdout=subprocess.PIPE,
-                                       stderr=subprocess.STDOUT, text=True,
-                                       preexec_fn=stay_polite)
+        self.driver = subprocess.Popen(
+            ["chromedriver", "--port=0"],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            preexec_fn=stay_polite,
+        )
         self.url, self.session = None, ""
 
     def __enter__(self):
@@ -40,9 +48,18 @@ class Browser:
                 raise AssertionError("chromedriver does not start")
             found = re.search(r"started successfully on port (\d+)", line)
         self.url = f"http://127.0.0.1:{found[1]}/session"
-        answer = self.call("POST", "", capabilities={"alwaysMatch": {
-            "goog:chromeOptions": {"args": [*OPTIONS, f"--user-data-dir={self.folder.name}"]},
-            "goog:loggingPrefs": {"browser": "ALL", "performance": "ALL"}}})
+        answer = self.call(
+            "POST",
+            "",
+            capabilities={
+                "alwaysMatch": {
+                    "goog:chromeOptions": {
+                        "args": [*OPTIONS, f"--user-data-dir={self.folder.name}"]
+                    },
+                    "goog:loggingPrefs": {"browser": "ALL", "performance": "ALL"},
+                }
+            },
+        )
         self.session = f"/{answer['sessionId']}"
         return self
 
@@ -58,8 +75,10 @@ class Browser:
 
     def call(self, method, path, **body):
         request = urllib.request.Request(
-            self.url + self.session + path, method=method,
-            data=json.dumps(body).encode() if method == "POST" else None)
+            self.url + self.session + path,
+            method=method,
+            data=json.dumps(body).encode() if method == "POST" else None,
+        )
         try:
             with urllib.request.urlopen(request, timeout=120) as answer:
                 return json.load(answer)["value"]
@@ -84,8 +103,20 @@ class Browser:
         return self.run("return document.querySelector(arguments[0])?.innerText ?? ''", selector)
 
     def press(self, key):
-        self.call("POST", "/actions", actions=[{"type": "key", "id": "keyboard", "actions": [
-            {"type": "keyDown", "value": KEYS[key]}, {"type": "keyUp", "value": KEYS[key]}]}])
+        self.call(
+            "POST",
+            "/actions",
+            actions=[
+                {
+                    "type": "key",
+                    "id": "keyboard",
+                    "actions": [
+                        {"type": "keyDown", "value": KEYS[key]},
+                        {"type": "keyUp", "value": KEYS[key]},
+                    ],
+                }
+            ],
+        )
 
     def log(self, kind):
         """Returns the new entries of a log: "browser" is the console, "performance" the network."""
@@ -93,15 +124,23 @@ class Browser:
 
     def look(self, width, height=900, dark=False):
         """Sets the size of the window in CSS pixels, and the colours that the user prefers."""
-        self.devtools("Emulation.setDeviceMetricsOverride", width=width, height=height,
-                      deviceScaleFactor=1, mobile=False)
-        self.devtools("Emulation.setEmulatedMedia", features=[
-            {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}])
+        self.devtools(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=1,
+            mobile=False,
+        )
+        self.devtools(
+            "Emulation.setEmulatedMedia",
+            features=[{"name": "prefers-color-scheme", "value": "dark" if dark else "light"}],
+        )
 
     def picture(self, path, **clip):
         """Writes a picture of the whole page, or of a part of it."""
         size = self.devtools("Page.getLayoutMetrics")["cssContentSize"]
-        shot = self.devtools("Page.captureScreenshot", captureBeyondViewport=True,
-                             clip={**size, "scale": 1, **clip})
+        shot = self.devtools(
+            "Page.captureScreenshot", captureBeyondViewport=True, clip={**size, "scale": 1, **clip}
+        )
         with open(path, "wb") as file:
             file.write(base64.b64decode(shot["data"]))

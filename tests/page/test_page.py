@@ -72,10 +72,18 @@ def push_rounds(client, name, world_size, rounds):
     """Closes rounds as fast as possible."""
     job = client.create_job(name, {"layer.weight": np.zeros(4, np.float32)}, world_size)
     for round in range(rounds):
-        pushes = [client.push_async(job, round, worker, 0, final=True,
-                                    tensors={"layer.weight": np.full(4, 1 + worker, np.float32)},
-                                    scalars={"loss": (1 + worker / world_size) / (1 + round)})
-                  for worker in range(world_size)]
+        pushes = [
+            client.push_async(
+                job,
+                round,
+                worker,
+                0,
+                final=True,
+                tensors={"layer.weight": np.full(4, 1 + worker, np.float32)},
+                scalars={"loss": (1 + worker / world_size) / (1 + round)},
+            )
+            for worker in range(world_size)
+        ]
         for push in pushes:
             push.wait()
     return job
@@ -143,17 +151,33 @@ class Page(unittest.TestCase):
         self.until_text("ago")
         self.assertNotIn("missing", self.browser.text("tbody"))
         self.assertNotIn("waits", self.browser.text())
-        said = subprocess.run([os.path.join(os.path.dirname(binary()), "gradfold"), "status",
-                               "--admin", "{}:{}".format(*self.server.admin)],
-                              capture_output=True, text=True, check=True).stdout
+        said = subprocess.run(
+            [
+                os.path.join(os.path.dirname(binary()), "gradfold"),
+                "status",
+                "--admin",
+                "{}:{}".format(*self.server.admin),
+            ],
+            capture_output=True,
+            text=True,
+            check=True,
+        ).stdout
         self.assertRegex(said, r"(?m)^finished .* finished .* ago$")
 
     def test_new_job_waits_for_its_workers_and_then_for_a_push(self):
         conn = self.server.connect()
         for part, text in (("meeting", "waits for workers to join"), ("training", "no push yet")):
-            conn.call("create_job", spec=wire.new("JobSpec", name="new", nodes=[wire.node()],
-                                                  world_size=72, part=part,
-                                                  helper=part == "meeting"))
+            conn.call(
+                "create_job",
+                spec=wire.new(
+                    "JobSpec",
+                    name="new",
+                    nodes=[wire.node()],
+                    world_size=72,
+                    part=part,
+                    helper=part == "meeting",
+                ),
+            )
             self.open("new", text)
             self.open("", text=f"new\n{text}")
         conn.close()
@@ -186,10 +210,16 @@ class Page(unittest.TestCase):
 
     def expect_drawn(self, selector):
         """The canvas is not empty."""
-        self.assertGreater(self.browser.run("""
+        self.assertGreater(
+            self.browser.run(
+                """
             const canvas = document.querySelector(arguments[0]);
             const pixels = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
-            return pixels.data.filter((value) => value > 0).length""", selector), 1000)
+            return pixels.data.filter((value) => value > 0).length""",
+                selector,
+            ),
+            1000,
+        )
 
     def test_scalars_are_curves(self):
         self.open("digits", text="loss")
@@ -225,8 +255,9 @@ class Page(unittest.TestCase):
         self.until_text("no answer", "header")
         os.unlink(self.server.port_file)
         places = iter(["{}:{}".format(*a) for a in (self.server.admin, self.server.address)])
-        self.server.command = [next(places) if word == "127.0.0.1:0" else word
-                               for word in self.server.command]
+        self.server.command = [
+            next(places) if word == "127.0.0.1:0" else word for word in self.server.command
+        ]
         self.server.start()
         self.until_text("live", "header")
         wait_until(lambda: self.browser.text(".events") != events, "an event")
@@ -243,8 +274,11 @@ class Page(unittest.TestCase):
             addresses = ",".join("{}:{}".format(*one.admin) for one in (self.server, other))
             with gradfold.connect("{}:{}".format(*other.address)) as client:
                 push_rounds(client, "elsewhere", 2, 3)
-            page = subprocess.Popen([tool, "page", "--port", "0", "--admin", addresses],
-                                    stdout=subprocess.PIPE, text=True)
+            page = subprocess.Popen(
+                [tool, "page", "--port", "0", "--admin", addresses],
+                stdout=subprocess.PIPE,
+                text=True,
+            )
             try:
                 self.browser.open(page.stdout.readline().split()[0])
                 for name in ("digits", "elsewhere"):
@@ -281,10 +315,14 @@ class Page(unittest.TestCase):
     def test_no_other_host_is_asked(self):
         self.browser.log("performance")
         self.open("digits", text="loss")
-        events = [json.loads(entry["message"])["message"]
-                  for entry in self.browser.log("performance")]
-        urls = [event["params"]["request"]["url"] for event in events
-                if event["method"] == "Network.requestWillBeSent"]
+        events = [
+            json.loads(entry["message"])["message"] for entry in self.browser.log("performance")
+        ]
+        urls = [
+            event["params"]["request"]["url"]
+            for event in events
+            if event["method"] == "Network.requestWillBeSent"
+        ]
         self.assertGreater(len(urls), 5)
         own = "http://{}:{}/".format(*self.server.admin)
         self.assertEqual([url for url in urls if not url.startswith((own, "about:"))], [])
@@ -304,8 +342,9 @@ class Page(unittest.TestCase):
     def test_keyboard_reaches_everything(self):
         self.open(text="digits")
         links = self.browser.run("return [...document.links].map((link) => link.innerText)")
-        self.assertEqual([self.focused().split()[0] for _ in links],
-                         [link.split()[0] for link in links])
+        self.assertEqual(
+            [self.focused().split()[0] for _ in links], [link.split()[0] for link in links]
+        )
         self.open(text="digits")
         while not self.focused().startswith("digits"):
             pass
@@ -319,8 +358,11 @@ class Page(unittest.TestCase):
     def test_screen_reader_finds_its_way(self):
         self.open("digits", text="loss")
         tree = self.browser.devtools("Accessibility.getFullAXTree")["nodes"]
-        found = [(node["role"]["value"], node.get("name", {}).get("value", ""))
-                 for node in tree if not node["ignored"]]
+        found = [
+            (node["role"]["value"], node.get("name", {}).get("value", ""))
+            for node in tree
+            if not node["ignored"]
+        ]
         roles = {role for role, _ in found}
         self.assertLessEqual({"banner", "main", "heading", "status", "table", "rowheader"}, roles)
         self.assertIn(("heading", "digits"), found)
@@ -370,8 +412,10 @@ class Page(unittest.TestCase):
         self.make_rounds(most=1 << 30)
         early = self.memory()
         late = self.memory()
-        self.figure("heap after 5,000 and 9,000 rounds",
-                    f"{early[2] / 1e6:.1f} MB and {late[2] / 1e6:.1f} MB")
+        self.figure(
+            "heap after 5,000 and 9,000 rounds",
+            f"{early[2] / 1e6:.1f} MB and {late[2] / 1e6:.1f} MB",
+        )
         for before, after in zip(early, late):
             self.assertLess(after, 1.2 * before)
 
@@ -380,8 +424,10 @@ class Page(unittest.TestCase):
         self.open("many", text="loss")
         self.make_rounds(most=1000)
         frames = sorted(self.browser.run(SCROLL))
-        self.figure("frame with 64 workers and 1,000 rounds",
-                    f"median {frames[len(frames) // 2]:.0f} ms, longest {frames[-1]:.0f} ms")
+        self.figure(
+            "frame with 64 workers and 1,000 rounds",
+            f"median {frames[len(frames) // 2]:.0f} ms, longest {frames[-1]:.0f} ms",
+        )
         self.assertGreaterEqual(self.browser.run("return view.rounds.length"), 1000)
         rows = self.browser.run("return document.querySelectorAll('tbody tr').length")
         self.assertEqual(rows, 64)
@@ -397,7 +443,8 @@ class Page(unittest.TestCase):
                     theme = "dark" if dark else "light"
                     self.browser.picture(os.path.join(FOLDER[0], f"{name}-{width}-{theme}.png"))
                     self.assertLessEqual(
-                        self.browser.run("return document.documentElement.scrollWidth"), width)
+                        self.browser.run("return document.documentElement.scrollWidth"), width
+                    )
 
 
 def take_picture(path):

@@ -17,9 +17,19 @@ OPTIONS = ("wraps", "split")
 TIMEOUT_SECONDS = 60
 SMOKE_SECONDS = 1
 # WP has no name for smoke tests, so all other goals are excluded.
-ONLY_SMOKE = ",".join(f"-@{kind}" for kind in (
-    "requires", "assigns", "ensures", "assert", "invariant", "variant", "complete_behaviors",
-    "disjoint_behaviors"))
+ONLY_SMOKE = ",".join(
+    f"-@{kind}"
+    for kind in (
+        "requires",
+        "assigns",
+        "ensures",
+        "assert",
+        "invariant",
+        "variant",
+        "complete_behaviors",
+        "disjoint_behaviors",
+    )
+)
 HARMLESS = (
     # \from clauses matter only for hypotheses about callers, which WP prints.
     r"No \\from specification for assigned pointer",
@@ -40,6 +50,7 @@ class Problem(Exception):
 @dataclasses.dataclass
 class Entry:
     """A source of the list."""
+
     file: str
     what: str = ""
     prove: list = dataclasses.field(default_factory=list)
@@ -53,9 +64,10 @@ class Entry:
 @dataclasses.dataclass
 class Outcome:
     """The result of the proofs of one source."""
-    goals: dict = dataclasses.field(default_factory=dict)   # function: [proved, total]
-    smoke: dict = dataclasses.field(default_factory=dict)   # function: [passed, total]
-    open: list = dataclasses.field(default_factory=list)    # (function, goal)
+
+    goals: dict = dataclasses.field(default_factory=dict)  # function: [proved, total]
+    smoke: dict = dataclasses.field(default_factory=dict)  # function: [passed, total]
+    open: list = dataclasses.field(default_factory=list)  # (function, goal)
     doomed: list = dataclasses.field(default_factory=list)  # (function, smoke test)
     contracts: set = dataclasses.field(default_factory=set)  # functions that have one
     longest_seconds: float = 0
@@ -102,24 +114,33 @@ def read_line(entries, key, value, where):
 def texts_of(*patterns):
     """{path: text without ordinary comments}"""
     found = {}
-    for path in sorted(p for pattern in patterns
-                       for p in glob.glob(os.path.join(TOP, pattern), recursive=True)):
+    for path in sorted(
+        p for pattern in patterns for p in glob.glob(os.path.join(TOP, pattern), recursive=True)
+    ):
         with open(path, encoding="utf-8") as file:
             found[os.path.relpath(path, TOP)] = COMMENT.sub(" ", file.read())
     return found
 
 
 def sources():
-    return texts_of("server/**/*.[ch]", "common/**/*.[ch]", "proto/*.[ch]", "include/**/*.h",
-                    "tests/proof/definition/*.[ch]")
+    return texts_of(
+        "server/**/*.[ch]",
+        "common/**/*.[ch]",
+        "proto/*.[ch]",
+        "include/**/*.h",
+        "tests/proof/definition/*.[ch]",
+    )
 
 
 def contracts(text):
     """The names of the functions that have a contract in the text."""
     for annotation in ANNOTATION.finditer(text):
         declaration = DECLARATION.match(text, annotation.end())
-        if declaration and re.search(r"\b(ensures|assigns)\b", annotation[0]) and \
-                not re.search(r"\bloop\b", annotation[0]):
+        if (
+            declaration
+            and re.search(r"\b(ensures|assigns)\b", annotation[0])
+            and not re.search(r"\bloop\b", annotation[0])
+        ):
             yield declaration[2]
 
 
@@ -129,17 +150,28 @@ def unlisted(entries):
     listed = {name for entry in entries for name in (*entry.prove, *entry.trust)}
     assumed = {name for entry in entries for name in entry.assume}
     specified, compiled = texts_of("tests/proof/contracts/*.acsl"), sources()
-    found = [f"{path}: {name} has a contract and is not listed in tests/proof/functions"
-             for path, text in specified.items() for name in contracts(text)
-             if name not in listed]
-    found += [f"{path}: the contract of {name} belongs in tests/proof/contracts"
-              for path, text in compiled.items() for name in contracts(text)]
+    found = [
+        f"{path}: {name} has a contract and is not listed in tests/proof/functions"
+        for path, text in specified.items()
+        for name in contracts(text)
+        if name not in listed
+    ]
+    found += [
+        f"{path}: the contract of {name} belongs in tests/proof/contracts"
+        for path, text in compiled.items()
+        for name in contracts(text)
+    ]
     for path, text in {**specified, **compiled}.items():
         annotations = "\n".join(ANNOTATION.findall(text))
-        found += [f"{path}: axiom {name} is not listed in tests/proof/functions"
-                  for name in re.findall(r"\baxiom\s+(\w+)", annotations) if name not in assumed]
-        found += [f"{path}: not proved, but taken for true: {admitted}"
-                  for admitted in re.findall(r"\badmit\b[^\n]*", annotations)]
+        found += [
+            f"{path}: axiom {name} is not listed in tests/proof/functions"
+            for name in re.findall(r"\baxiom\s+(\w+)", annotations)
+            if name not in assumed
+        ]
+        found += [
+            f"{path}: not proved, but taken for true: {admitted}"
+            for admitted in re.findall(r"\badmit\b[^\n]*", annotations)
+        ]
     return found
 
 
@@ -153,7 +185,7 @@ def body(texts, name):
         while depth and end < len(text):
             depth += {"{": 1, "}": -1}.get(text[end], 0)
             end += 1
-        return text[found.end():end]
+        return text[found.end() : end]
     return None
 
 
@@ -186,8 +218,13 @@ def why3_configuration(folder):
     """Writes a file that says where the provers are. The user's own file is not used."""
     path = os.path.join(folder, "why3.conf")
     fresh = f"{path}.{os.getpid()}"
-    done = subprocess.run(["why3", "config", "detect"], env={**os.environ, "WHY3CONFIG": fresh},
-                          capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["why3", "config", "detect"],
+        env={**os.environ, "WHY3CONFIG": fresh},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     if done.returncode != 0 or not os.path.exists(fresh):
         raise Problem(f"why3 config detect: {done.stdout}{done.stderr}")
     os.replace(fresh, path)
@@ -198,23 +235,46 @@ def frama_c(entry, folder, top, extra, report):
     """Runs Frama-C on one source of the tree `top`. Returns its report or None, and its output."""
     if os.path.exists(report):
         os.remove(report)
-    command = ["frama-c", "-c11", "-machdep", "gcc_x86_64",
-               # as in a release build, where must_debug() checks nothing
-               "-cpp-extra-args=-Iserver -Icommon -I. -Iinclude -D_GNU_SOURCE -D__OPTIMIZE__ "
-               "-Itests/proof/contracts -Itests/proof/definition "
-               f"-include {os.path.relpath(CONTRACTS, TOP)}/{entry.contracts}",
-               "-wp", "-wp-rte", "-wp-model", "Typed+Cast", "-wp-cache", "none",
-               "-wp-session", os.path.join(folder, "session"), "-wp-out", report + ".wp",
-               "-wp-par", str(2 * (os.cpu_count() or 2)),  # they often wait
-               "-wp-report-json", report]
+    command = [
+        "frama-c",
+        "-c11",
+        "-machdep",
+        "gcc_x86_64",
+        # as in a release build, where must_debug() checks nothing
+        "-cpp-extra-args=-Iserver -Icommon -I. -Iinclude -D_GNU_SOURCE -D__OPTIMIZE__ "
+        "-Itests/proof/contracts -Itests/proof/definition "
+        f"-include {os.path.relpath(CONTRACTS, TOP)}/{entry.contracts}",
+        "-wp",
+        "-wp-rte",
+        "-wp-model",
+        "Typed+Cast",
+        "-wp-cache",
+        "none",
+        "-wp-session",
+        os.path.join(folder, "session"),
+        "-wp-out",
+        report + ".wp",
+        "-wp-par",
+        str(2 * (os.cpu_count() or 2)),  # they often wait
+        "-wp-report-json",
+        report,
+    ]
     if "wraps" not in entry.options:
         command.append("-warn-unsigned-overflow")
     if "split" in entry.options:
         command.append("-wp-split")
-    done = subprocess.run([*command, *extra, entry.file], cwd=top, capture_output=True, text=True,
-                          env={**os.environ, "PWD": top,  # where Frama-C starts
-                               "WHY3CONFIG": os.path.join(folder, "why3.conf")},
-                          check=False)
+    done = subprocess.run(
+        [*command, *extra, entry.file],
+        cwd=top,
+        capture_output=True,
+        text=True,
+        env={
+            **os.environ,
+            "PWD": top,  # where Frama-C starts
+            "WHY3CONFIG": os.path.join(folder, "why3.conf"),
+        },
+        check=False,
+    )
     shutil.rmtree(report + ".wp", ignore_errors=True)
     with open(report.removesuffix(".json") + ".log", "w", encoding="utf-8") as log:
         log.write(done.stdout + done.stderr)
@@ -239,8 +299,9 @@ def goals_of(report):
 
 def warnings(text, entry):
     """The warnings of Frama-C, without the harmless ones."""
-    known = [*HARMLESS] + [f"No 'assigns' specification for function '{name}'"
-                           for name in entry.unframed]
+    known = [*HARMLESS] + [
+        f"No 'assigns' specification for function '{name}'" for name in entry.unframed
+    ]
     found = re.findall(r"^\[[^\]\n]+\](?: [^\n]*)? ?Warning:[^\n]*(?:\n  [^\n]*)*", text, re.M)
     return [re.sub(r"\s+", " ", w).strip() for w in found if not re.search("|".join(known), w)]
 
@@ -258,8 +319,11 @@ def counted_otherwise(report, text):
     for _, _, valid, total in goals_of(report):
         sums = [sums[0] + valid, sums[1] + total]
     own = [int(n) for n in said.groups()] if said else [0, 0]
-    return [] if own == sums else [f"the report has {sums[0]}/{sums[1]} goals, "
-                                   f"Frama-C says {own[0]}/{own[1]}"]
+    return (
+        []
+        if own == sums
+        else [f"the report has {sums[0]}/{sums[1]} goals, Frama-C says {own[0]}/{own[1]}"]
+    )
 
 
 def prove(entry, folder, top=TOP, timeout=TIMEOUT_SECONDS, smoke=True, lemmas=True):
@@ -303,11 +367,24 @@ def collect(report, outcome):
 def smoke_tests(entry, folder, top, base, outcome):
     """Tries to prove "false" from each contract and at each branch, with one prover only."""
     seconds = str(SMOKE_SECONDS)
-    report, text = frama_c(entry, folder, top,
-                        ["-wp-prover", "cvc4", "-wp-timeout", seconds, "-wp-smoke-tests",
-                         "-wp-smoke-timeout", seconds, "-wp-fct", ",".join(entry.prove),
-                         f"-wp-prop={ONLY_SMOKE}"],
-                        base + ".smoke.json")
+    report, text = frama_c(
+        entry,
+        folder,
+        top,
+        [
+            "-wp-prover",
+            "cvc4",
+            "-wp-timeout",
+            seconds,
+            "-wp-smoke-tests",
+            "-wp-smoke-timeout",
+            seconds,
+            "-wp-fct",
+            ",".join(entry.prove),
+            f"-wp-prop={ONLY_SMOKE}",
+        ],
+        base + ".smoke.json",
+    )
     if report is None:
         outcome.problems.append("Frama-C gives up at the smoke tests")
         return

@@ -12,8 +12,15 @@ from conftest import HERE, die_with_the_tests
 from server import SCALE
 
 TOP = os.path.normpath(os.path.join(HERE, "../.."))
-UNSHARE = ["unshare", "--net", "--uts", "--pid", "--kill-child", "--mount-proc",
-           *(["--map-root-user"] if os.getuid() else [])]
+UNSHARE = [
+    "unshare",
+    "--net",
+    "--uts",
+    "--pid",
+    "--kill-child",
+    "--mount-proc",
+    *(["--map-root-user"] if os.getuid() else []),
+]
 PRELUDE = """
 set -eu
 ip link set lo up
@@ -38,20 +45,36 @@ def run_script(folder, script):
     """Runs a bash script in the folder. Returns its output, and that in its files *.out.
 
     `serve JOB` starts a server and sets a token. `await COMMAND` repeats a failing command."""
-    if not (shutil.which("ip") and shutil.which("unshare")) or \
-            subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:
+    if (
+        not (shutil.which("ip") and shutil.which("unshare"))
+        or subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode
+    ):
         pytest.skip("needs ip, and the right to make namespaces")
     path = [os.path.dirname(sys.executable), os.environ["GRADFOLD_BIN"], os.environ["PATH"]]
     environment = {
-        **os.environ, "PATH": ":".join(path), "PYTHONPATH": f"{TOP}/client/python", "TOP": TOP,
-        "HOME": str(folder), "TMPDIR": str(folder), "XDG_STATE_HOME": str(folder),
-        "OMP_NUM_THREADS": "1", "GRADFOLDD_LOCAL": "token", "GRADFOLDD_UNIX": "off"}
+        **os.environ,
+        "PATH": ":".join(path),
+        "PYTHONPATH": f"{TOP}/client/python",
+        "TOP": TOP,
+        "HOME": str(folder),
+        "TMPDIR": str(folder),
+        "XDG_STATE_HOME": str(folder),
+        "OMP_NUM_THREADS": "1",
+        "GRADFOLDD_LOCAL": "token",
+        "GRADFOLDD_UNIX": "off",
+    }
     with open(folder / "script.out", "wb") as output:
         try:
             status = subprocess.call(
-                [*UNSHARE, "bash", "-c", PRELUDE + script], cwd=folder, env=environment,
-                stdin=subprocess.DEVNULL, stdout=output, stderr=output, timeout=600 * SCALE,
-                preexec_fn=die_with_the_tests)
+                [*UNSHARE, "bash", "-c", PRELUDE + script],
+                cwd=folder,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                timeout=600 * SCALE,
+                preexec_fn=die_with_the_tests,
+            )
         except subprocess.TimeoutExpired:
             status = "timeout"
     said = "".join(file.read_text(errors="replace") for file in sorted(folder.glob("*.out")))

@@ -36,8 +36,9 @@ class Restartable(server.Server):
     def __init__(self, *options):
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.where = "{}:{}".format(*probe.getsockname())
-        super().__init__("--state-dir", "off", *options, listen=[self.where],
-                         preexec=die_with_the_tests)
+        super().__init__(
+            "--state-dir", "off", *options, listen=[self.where], preexec=die_with_the_tests
+        )
 
     def restart(self, meanwhile=lambda: None):
         self.kill()

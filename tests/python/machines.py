@@ -18,10 +18,21 @@ import gradfold
 
 PR_SET_PDEATHSIG = 1
 context = multiprocessing.get_context("forkserver")
-context.set_forkserver_preload([
-    "pytest", "torch", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor",
-    "transformers.trainer", "transformers.models.llama.modeling_llama", "peft",
-    "pytorch_lightning", "gradfold.torch", "gradfold.distributed._backend"])
+context.set_forkserver_preload(
+    [
+        "pytest",
+        "torch",
+        "torch._dynamo",
+        "torch.distributed.fsdp",
+        "torch.distributed.tensor",
+        "transformers.trainer",
+        "transformers.models.llama.modeling_llama",
+        "peft",
+        "pytorch_lightning",
+        "gradfold.torch",
+        "gradfold.distributed._backend",
+    ]
+)
 
 
 class Failure(Exception):
@@ -36,9 +47,15 @@ def die():
 
 def weights_of(model):
     """All weights and buffers as one array."""
-    return np.concatenate([
-        (value.full_tensor() if hasattr(value, "full_tensor") else value).double().numpy().ravel()
-        for value in model.state_dict().values()])
+    return np.concatenate(
+        [
+            (value.full_tensor() if hasattr(value, "full_tensor") else value)
+            .double()
+            .numpy()
+            .ravel()
+            for value in model.state_dict().values()
+        ]
+    )
 
 
 def _process(path, environment, work, options):
@@ -67,19 +84,38 @@ class Machine:
         self.start(again=False)
 
     def start(self, again):
-        self._store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True,
-                                                 wait_for_workers=False)
+        self._store = torch.distributed.TCPStore(
+            "127.0.0.1", 0, is_master=True, wait_for_workers=False
+        )
         port = self._store.port
         self.processes, size = [], len(self._paths)
         for rank, path in enumerate(self._paths):
-            group = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size,
-                     "GROUP_RANK": 0, "GROUP_WORLD_SIZE": 1, "TORCHELASTIC_RUN_ID": port,
-                     "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "GLOO_SOCKET_IFNAME": "lo",
-                     "TORCHELASTIC_USE_AGENT_STORE": True, "TORCHELASTIC_RESTART_COUNT": 0,
-                     "OMP_NUM_THREADS": 1} if size > 1 else {}
+            group = (
+                {
+                    "RANK": rank,
+                    "LOCAL_RANK": rank,
+                    "WORLD_SIZE": size,
+                    "LOCAL_WORLD_SIZE": size,
+                    "GROUP_RANK": 0,
+                    "GROUP_WORLD_SIZE": 1,
+                    "TORCHELASTIC_RUN_ID": port,
+                    "MASTER_ADDR": "127.0.0.1",
+                    "MASTER_PORT": port,
+                    "GLOO_SOCKET_IFNAME": "lo",
+                    "TORCHELASTIC_USE_AGENT_STORE": True,
+                    "TORCHELASTIC_RESTART_COUNT": 0,
+                    "OMP_NUM_THREADS": 1,
+                }
+                if size > 1
+                else {}
+            )
             environment = {key: str(value) for key, value in {**self._environment, **group}.items()}
-            self.processes.append(context.Process(target=_process, args=(
-                path, environment, self._work, {**self._options, "again": again})))
+            self.processes.append(
+                context.Process(
+                    target=_process,
+                    args=(path, environment, self._work, {**self._options, "again": again}),
+                )
+            )
             with pytest.MonkeyPatch.context() as patch:  # so that gradfold can be preloaded
                 patch.setenv("PYTHONPATH", os.path.dirname(*gradfold.__path__), prepend=os.pathsep)
                 self.processes[-1].start()

@@ -39,6 +39,7 @@ def needs_launcher():
     """Skips the test if PyTorch is too old for `gradfold run`."""
     pytest.importorskip("torch")
     from gradfold.distributed import check_pytorch
+
     try:
         check_pytorch()
     except RuntimeError as error:
@@ -47,13 +48,23 @@ def needs_launcher():
 
 def environment(home):
     """The variables of a user who has activated the Python of the tests."""
-    inherited = {name: value for name, value in os.environ.items() if name != "VIRTUAL_ENV" and (
-        name == "GRADFOLD_LIBRARY" or not name.startswith(("GRADFOLD", "XDG_")))}
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if name != "VIRTUAL_ENV"
+        and (name == "GRADFOLD_LIBRARY" or not name.startswith(("GRADFOLD", "XDG_")))
+    }
     paths = [os.path.join(HERE, "../../client/python"), HERE, os.environ.get("PYTHONPATH")]
     programs = [os.environ["GRADFOLD_BIN"], os.path.dirname(sys.executable), os.environ["PATH"]]
-    return {**inherited, "HOME": str(home), "TMPDIR": str(home), "OMP_NUM_THREADS": "1",
-            "CUDA_VISIBLE_DEVICES": "", "PATH": os.pathsep.join(programs),
-            "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    return {
+        **inherited,
+        "HOME": str(home),
+        "TMPDIR": str(home),
+        "OMP_NUM_THREADS": "1",
+        "CUDA_VISIBLE_DEVICES": "",
+        "PATH": os.pathsep.join(programs),
+        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+    }
 
 
 class Command:
@@ -66,8 +77,14 @@ class Command:
     def execute(self, words, folder, variables):
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(
-                words, cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                preexec_fn=die_with_the_tests)
+                words,
+                cwd=folder,
+                env=variables,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                preexec_fn=die_with_the_tests,
+            )
 
     def clear(self):
         self.log.write_bytes(b"")
@@ -78,6 +95,7 @@ class Command:
 
     def wait_for(self, pattern):
         """Waits for output that comes after the last match, and returns the match."""
+
         def found():
             has_ended = self.process.poll() is not None
             match = re.compile(pattern).search(self.output(), self._seen)
@@ -105,8 +123,11 @@ class Command:
         found = []
         for children in Path(f"/proc/{self.process.pid}/task").glob("*/children"):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                found += [int(pid) for pid in children.read_text("ascii").split()
-                          if Path(f"/proc/{pid}/comm").read_text("ascii") == "gradfoldd\n"]
+                found += [
+                    int(pid)
+                    for pid in children.read_text("ascii").split()
+                    if Path(f"/proc/{pid}/comm").read_text("ascii") == "gradfoldd\n"
+                ]
         return found
 
     def kill(self):
@@ -123,8 +144,9 @@ class Host(Command):
         super().__init__(folder / f"{name}.log")
         self.name, self.folder = name, folder / name
         self.folder.mkdir()
-        self.keeper = subprocess.Popen(["unshare", "--net", "--uts", "sleep", "1d"],
-                                       preexec_fn=die_with_the_tests)
+        self.keeper = subprocess.Popen(
+            ["unshare", "--net", "--uts", "sleep", "1d"], preexec_fn=die_with_the_tests
+        )
         comm = Path(f"/proc/{self.keeper.pid}/comm")
         wait_until(lambda: comm.read_text("ascii") == "sleep\n", "a new network")
         self.enter = ["nsenter", "--target", str(self.keeper.pid), "--net", "--uts"]
@@ -132,8 +154,14 @@ class Host(Command):
 
     def shell(self, text):
         """Returns the output of a short command."""
-        return subprocess.run([*self.enter, "bash", "-ec", text], env=environment(self.folder),
-                              check=True, stdout=subprocess.PIPE, text=True, timeout=SECONDS).stdout
+        return subprocess.run(
+            [*self.enter, "bash", "-ec", text],
+            env=environment(self.folder),
+            check=True,
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=SECONDS,
+        ).stdout
 
     def close(self):
         self.kill()
@@ -148,9 +176,12 @@ class Machine(Host):
         near, far = f"10.9.{number + 1}.1", f"10.9.{number + 1}.2"
         network.server.shell(
             f"ip link add cable{number} type veth peer name eth0 netns {self.keeper.pid}\n"
-            f"ip address add {near}/24 dev cable{number}; ip link set cable{number} up")
-        self.shell(f"ip address add {far}/24 dev eth0; ip link set eth0 up\n"
-                   f"ip route add {SERVER} via {near}")  # and no route to the other machines
+            f"ip address add {near}/24 dev cable{number}; ip link set cable{number} up"
+        )
+        self.shell(
+            f"ip address add {far}/24 dev eth0; ip link set eth0 up\n"
+            f"ip route add {SERVER} via {near}"
+        )  # and no route to the other machines
 
     def start(self, name=None):
         """Plugs the cable in, and runs the command. name: a new host name"""
@@ -159,9 +190,15 @@ class Machine(Host):
         self.cable("up")
         self.folder.mkdir(exist_ok=True)
         (self.folder / "train.py").write_text(self._network.program, "utf-8")
-        self.execute([*self.enter, *self.command], self.folder, {
-            **environment(self.folder), **self._network.variables,
-            "HELD_FOLDER": str(self._network.held)})
+        self.execute(
+            [*self.enter, *self.command],
+            self.folder,
+            {
+                **environment(self.folder),
+                **self._network.variables,
+                "HELD_FOLDER": str(self._network.held),
+            },
+        )
 
     def cable(self, state):
         """state: "up" or "down" """
@@ -186,16 +223,22 @@ class Network:
 
     def __init__(self, folder, machines, start_server=True):
         needs_launcher()
-        if subprocess.run("unshare --net --uts ip link add type veth", shell=True,
-                          check=False, capture_output=True).returncode:
+        if subprocess.run(
+            "unshare --net --uts ip link add type veth",
+            shell=True,
+            check=False,
+            capture_output=True,
+        ).returncode:
             pytest.skip("needs root and iproute2 to make networks")
         self.folder, self.held, self.program, self.variables = folder, folder / "held", "", {}
         self.held.mkdir()
         with contextlib.ExitStack() as stack:
             self.server = stack.enter_context(contextlib.closing(Host(folder, "server")))
             self.server.shell(f"ip address add {SERVER}/32 dev lo")
-            self.machines = [stack.enter_context(contextlib.closing(Machine(self, number)))
-                             for number in range(machines)]
+            self.machines = [
+                stack.enter_context(contextlib.closing(Machine(self, number)))
+                for number in range(machines)
+            ]
             if start_server:
                 self.start_server()
             self._stack = stack.pop_all()
@@ -210,9 +253,22 @@ class Network:
         """Also after `server.kill()`: the new server continues with the jobs."""
         ports = self.server.folder / "ports"
         ports.unlink(missing_ok=True)
-        self.server.execute([*self.server.enter, "gradfoldd", "--listen", f"{SERVER}:7433",
-                             "--memory", "1GiB", "--unix", "off", "--port-file", ports],
-                            self.server.folder, environment(self.server.folder))
+        self.server.execute(
+            [
+                *self.server.enter,
+                "gradfoldd",
+                "--listen",
+                f"{SERVER}:7433",
+                "--memory",
+                "1GiB",
+                "--unix",
+                "off",
+                "--port-file",
+                ports,
+            ],
+            self.server.folder,
+            environment(self.server.folder),
+        )
         wait_until(ports.exists, "the server's port file")
 
     def connect_machines(self):
@@ -227,14 +283,27 @@ class Network:
         machines: the value of --machines;  processes: a number for each machine"""
         self.program = program
         self.variables["GRADFOLD_TOKEN"] = self.server.shell(
-            f"gradfold token new --quiet --job {job}").strip()
+            f"gradfold token new --quiet --job {job}"
+        ).strip()
         for path in self.held.glob("result.*"):
             path.unlink()
         for machine, count in zip(self.machines, processes or [1] * len(self.machines)):
             machine.clear()
-            machine.command = ["gradfold", "run", "--server", SERVER, "--job", job, "--machines",
-                               str(machines or len(self.machines)), "--processes", str(count),
-                               *options, "train.py", *arguments]
+            machine.command = [
+                "gradfold",
+                "run",
+                "--server",
+                SERVER,
+                "--job",
+                job,
+                "--machines",
+                str(machines or len(self.machines)),
+                "--processes",
+                str(count),
+                *options,
+                "train.py",
+                *arguments,
+            ]
             machine.start()
 
     def hold(self, *steps):
@@ -251,13 +320,16 @@ class Network:
 
     def finish(self, machines=None):
         """Waits until the commands of all machines, or of the given ones, have ended well."""
-        self._wait(lambda: all(one.process.poll() == 0 for one in machines or self.machines),
-                   "the end of the training")
+        self._wait(
+            lambda: all(one.process.poll() == 0 for one in machines or self.machines),
+            "the end of the training",
+        )
 
     def results(self):
         """{rank: text}"""
-        return {int(path.suffix[1:]): path.read_text("utf-8")
-                for path in self.held.glob("result.*")}
+        return {
+            int(path.suffix[1:]): path.read_text("utf-8") for path in self.held.glob("result.*")
+        }
 
     def _wait(self, condition, what):
         def has_failed():
@@ -266,4 +338,5 @@ class Network:
         with contextlib.suppress(AssertionError):
             wait_until(lambda: condition() or has_failed(), what, SECONDS, 0.05)
         assert condition(), f"waited in vain for {what}\n" + "\n".join(
-            f"-- {one.name}\n{one.output()[-4000:]}" for one in [self.server, *self.machines])
+            f"-- {one.name}\n{one.output()[-4000:]}" for one in [self.server, *self.machines]
+        )

@@ -4,14 +4,21 @@ import re
 from pathlib import Path
 
 TOP = Path(__file__).resolve().parents[2]
-PAGES = ("README.md", "client/python/README.md", "client/python/DISTRIBUTED.md",
-         "client/python/TOOLS.md", "client/README.md", "deploy/README.md")
+PAGES = (
+    "README.md",
+    "client/python/README.md",
+    "client/python/DISTRIBUTED.md",
+    "client/python/TOOLS.md",
+    "client/README.md",
+    "deploy/README.md",
+)
 
 
 def blocks(page, language="sh"):
     found = re.findall(r"^ *```(\w*)\n(.*?)^ *```$", (TOP / page).read_text("utf-8"), re.M | re.S)
     assert {kind for kind, _ in found} <= {"sh", "python", "c", "diff", "text", "yaml"}, (
-        f"{page}: mark blocks of commands with ```sh, and output with ```text")
+        f"{page}: mark blocks of commands with ```sh, and output with ```text"
+    )
     return [text for kind, text in found if kind == language]
 
 

@@ -25,8 +25,11 @@ def fork(body, log):
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     status = 1
     try:
-        with open(log, "a", encoding="utf-8", buffering=1) as file, \
-                contextlib.redirect_stdout(file), contextlib.redirect_stderr(file):
+        with (
+            open(log, "a", encoding="utf-8", buffering=1) as file,
+            contextlib.redirect_stdout(file),
+            contextlib.redirect_stderr(file),
+        ):
             try:
                 body()
                 status = 0

@@ -68,8 +68,12 @@ class Proxy:
                     if self.bytes >= self._forgets:
                         self._forgets = math.inf
                         self.forget()
-                    if pair in self._forgotten or sent >= self._cut or \
-                            self.is_deaf and source is pair[1]:
+                    if (
+                        pair in self._forgotten
+                        or sent >= self._cut
+                        or self.is_deaf
+                        and source is pair[1]
+                    ):
                         continue
                     sent += len(data)
                     self.bytes += len(data)

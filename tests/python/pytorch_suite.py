@@ -18,8 +18,13 @@ from pathlib import Path
 
 RANKS = 3
 SECONDS = 60 * int(os.environ.get("GRADFOLD_TEST_SCALE", "1"))
-os.environ.update(BACKEND="gloo", WORLD_SIZE=str(RANKS), MASTER_ADDR="127.0.0.1",
-                  GRADFOLD_JOB=f"suite-{os.getpid()}", GLOO_SOCKET_IFNAME="lo")
+os.environ.update(
+    BACKEND="gloo",
+    WORLD_SIZE=str(RANKS),
+    MASTER_ADDR="127.0.0.1",
+    GRADFOLD_JOB=f"suite-{os.getpid()}",
+    GLOO_SOCKET_IFNAME="lo",
+)
 
 import processes  # noqa: E402
 import torch  # noqa: E402
@@ -59,13 +64,20 @@ def verdict_of(name):
         (folder / "barrier").mkdir()
         (folder / "test_dir").mkdir()
         os.environ["INIT_METHOD"] = f"file://{folder}/shared_init_file"
-        children = [processes.fork(lambda: as_rank(name, rank, folder), folder / f"log{rank}")
-                    for rank in range(RANKS)]
+        children = [
+            processes.fork(lambda: as_rank(name, rank, folder), folder / f"log{rank}")
+            for rank in range(RANKS)
+        ]
         failed = [rank for rank, child in enumerate(children) if os.waitpid(child, 0)[1]]
         if (folder / "skipped").exists():
             return "skipped", ""
-        errors = [line for rank in failed for line in re.findall(
-            r"(?m)^[\w.]*(?:Error|Failure)\b.*", (folder / f"log{rank}").read_text())[-1:]]
+        errors = [
+            line
+            for rank in failed
+            for line in re.findall(
+                r"(?m)^[\w.]*(?:Error|Failure)\b.*", (folder / f"log{rank}").read_text()
+            )[-1:]
+        ]
         return "failed" if failed else "passed", " | ".join(line[:200] for line in errors)
 
 

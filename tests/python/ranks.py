@@ -27,17 +27,29 @@ from gradfold.distributed import _communicator  # noqa: E402
 
 SECONDS = 60 * SCALE
 _forks = multiprocessing.get_context("forkserver")
-_forks.set_forkserver_preload(["torch", "torch._dynamo", "torch.distributed.fsdp", "pytest",
-                               "torch.distributed.tensor", "gradfold.distributed._backend",
-                               "gradfold.torch"])
+_forks.set_forkserver_preload(
+    [
+        "torch",
+        "torch._dynamo",
+        "torch.distributed.fsdp",
+        "pytest",
+        "torch.distributed.tensor",
+        "gradfold.distributed._backend",
+        "gradfold.torch",
+    ]
+)
 said = []  # the warnings of gradfold in this rank
 
 
 def join(backend, name="store", seconds=SECONDS):
     """Creates the default group in a rank. name: another one for each time"""
-    dist.init_process_group(backend, f"file://{os.environ['FOLDER']}/{name}",
-                            rank=int(os.environ["RANK"]), world_size=int(os.environ["WORLD_SIZE"]),
-                            timeout=datetime.timedelta(seconds=seconds))
+    dist.init_process_group(
+        backend,
+        f"file://{os.environ['FOLDER']}/{name}",
+        rank=int(os.environ["RANK"]),
+        world_size=int(os.environ["WORLD_SIZE"]),
+        timeout=datetime.timedelta(seconds=seconds),
+    )
 
 
 def await_file(path):
@@ -50,8 +62,10 @@ def _die_with_parent():
 
 def fork(target, *arguments):
     """Returns a multiprocessing.Process that has begun to call target(*arguments)."""
-    path = os.pathsep.join(os.path.normpath(os.path.join(HERE, folder))
-                           for folder in (".", "../../client/python", "../integration"))
+    path = os.pathsep.join(
+        os.path.normpath(os.path.join(HERE, folder))
+        for folder in (".", "../../client/python", "../integration")
+    )
     process = _forks.Process(target=target, args=arguments)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", path, prepend=os.pathsep)  # for the process that is forked
@@ -77,8 +91,17 @@ def _rank(body, rank, folder, environment, backend, seconds):
     Path(folder, str(rank)).write_bytes(pickle.dumps(result))
 
 
-def run(body, machines, server, job="job", *, backend="gradfold", seconds=SECONDS, meanwhile=None,
-        **variables):
+def run(
+    body,
+    machines,
+    server,
+    job="job",
+    *,
+    backend="gradfold",
+    seconds=SECONDS,
+    meanwhile=None,
+    **variables,
+):
     """Returns the results of body(rank), with None for a rank that has ended without one.
 
     machines:  the number of ranks of each machine, whose hosts are host0, host1, ...
@@ -86,13 +109,32 @@ def run(body, machines, server, job="job", *, backend="gradfold", seconds=SECOND
     meanwhile: called again and again while ranks run"""
     places = [(machine, local) for machine, size in enumerate(machines) for local in range(size)]
     with tempfile.TemporaryDirectory() as folder:
-        processes = [fork(_rank, body, rank, folder, {
-            "RANK": str(rank), "WORLD_SIZE": str(len(places)), "GROUP_RANK": str(machine),
-            "LOCAL_RANK": str(local), "LOCAL_WORLD_SIZE": str(machines[machine]),
-            "HOST": f"host{machine}", "GRADFOLD_JOB": job, "GLOO_SOCKET_IFNAME": "lo",
-            "GRADFOLD_SERVER": server[machine] if isinstance(server, list) else server or "",
-            "FOLDER": folder, **variables}, backend, seconds)
-            for rank, (machine, local) in enumerate(places)]
+        processes = [
+            fork(
+                _rank,
+                body,
+                rank,
+                folder,
+                {
+                    "RANK": str(rank),
+                    "WORLD_SIZE": str(len(places)),
+                    "GROUP_RANK": str(machine),
+                    "LOCAL_RANK": str(local),
+                    "LOCAL_WORLD_SIZE": str(machines[machine]),
+                    "HOST": f"host{machine}",
+                    "GRADFOLD_JOB": job,
+                    "GLOO_SOCKET_IFNAME": "lo",
+                    "GRADFOLD_SERVER": server[machine]
+                    if isinstance(server, list)
+                    else server or "",
+                    "FOLDER": folder,
+                    **variables,
+                },
+                backend,
+                seconds,
+            )
+            for rank, (machine, local) in enumerate(places)
+        ]
         try:
             for process in processes:
                 while meanwhile and process.is_alive():

@@ -14,8 +14,12 @@ class Model(torch.nn.Module):
     def __init__(self, fail):
         super().__init__()
         torch.manual_seed(0)
-        self.body = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.3),
-                                        torch.nn.Linear(8, 8), torch.nn.Linear(8, 1))
+        self.body = torch.nn.Sequential(
+            torch.nn.Linear(4, 8),
+            torch.nn.Dropout(0.3),
+            torch.nn.Linear(8, 8),
+            torch.nn.Linear(8, 1),
+        )
         self.body[0].requires_grad_(False)
         self.fail, self._batches = fail, 0  # a public number would be part of the state
 
@@ -36,11 +40,21 @@ def with_trainer(model, every, own_checkpoints=False):
     import transformers
 
     import gradfold.transformers
+
     args = transformers.TrainingArguments(
-        "out", use_cpu=True, per_device_train_batch_size=BATCH, num_train_epochs=EPOCHS,
-        gradient_accumulation_steps=ACCUMULATE, learning_rate=0.05, disable_tqdm=True,
-        logging_steps=3, eval_strategy="steps", eval_steps=2, save_steps=2,
-        save_strategy="steps" if own_checkpoints else "no")
+        "out",
+        use_cpu=True,
+        per_device_train_batch_size=BATCH,
+        num_train_epochs=EPOCHS,
+        gradient_accumulation_steps=ACCUMULATE,
+        learning_rate=0.05,
+        disable_tqdm=True,
+        logging_steps=3,
+        eval_strategy="steps",
+        eval_steps=2,
+        save_steps=2,
+        save_strategy="steps" if own_checkpoints else "no",
+    )
     trainer = transformers.Trainer(model, args, train_dataset=samples(), eval_dataset=samples()[:4])
     gradfold.transformers.resume(trainer, every)
     loss = trainer.train(own_checkpoints and os.path.isdir("out/checkpoint-2")).training_loss
@@ -51,11 +65,15 @@ def with_accelerate(model, every):
     import accelerate
 
     import gradfold.accelerate
+
     accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=ACCUMULATE)
     opt = torch.optim.AdamW(model.parameters(), 0.05)
     model, opt, schedule, loader = accelerator.prepare(
-        model, opt, torch.optim.lr_scheduler.ExponentialLR(opt, 0.9),
-        torch.utils.data.DataLoader(samples(), BATCH, shuffle=True))
+        model,
+        opt,
+        torch.optim.lr_scheduler.ExponentialLR(opt, 0.9),
+        torch.utils.data.DataLoader(samples(), BATCH, shuffle=True),
+    )
     sums = {"loss": 0.0}
     for batch in gradfold.accelerate.resume(accelerator, loader, sums, epochs=EPOCHS, every=every):
         with accelerator.accumulate(model):
@@ -94,12 +112,23 @@ def with_lightning(model, every):
 
     stopping, module = lightning.callbacks.EarlyStopping("loss", min_delta=9, patience=2), Module()
     trainer = lightning.Trainer(
-        accelerator="cpu", strategy="ddp", devices=int(os.environ["LOCAL_WORLD_SIZE"]),
-        num_nodes=int(os.environ["GROUP_WORLD_SIZE"]), max_epochs=EPOCHS + 1, logger=False,
-        accumulate_grad_batches=ACCUMULATE, enable_checkpointing=False, enable_progress_bar=False,
-        enable_model_summary=False, callbacks=[stopping, gradfold.lightning.Resume(every)])
-    trainer.fit(module, torch.utils.data.DataLoader(samples(), BATCH, shuffle=True),
-                torch.utils.data.DataLoader(samples()[:4], BATCH))
+        accelerator="cpu",
+        strategy="ddp",
+        devices=int(os.environ["LOCAL_WORLD_SIZE"]),
+        num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
+        max_epochs=EPOCHS + 1,
+        logger=False,
+        accumulate_grad_batches=ACCUMULATE,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=[stopping, gradfold.lightning.Resume(every)],
+    )
+    trainer.fit(
+        module,
+        torch.utils.data.DataLoader(samples(), BATCH, shuffle=True),
+        torch.utils.data.DataLoader(samples()[:4], BATCH),
+    )
     assert trainer.current_epoch == EPOCHS
     return trainer.global_step, module.losses
 
@@ -108,6 +137,7 @@ def with_fsdp2(model, every):
     from torch.distributed.fsdp import fully_shard
 
     import gradfold.torch
+
     torch.distributed.init_process_group("gloo")
     fully_shard(model.body[2])
     fully_shard(model)

@@ -97,8 +97,11 @@ def die():
 
 def sha_of(tensors):
     """A hash of the values of tensors on any device."""
-    return hashlib.sha256(b"".join(tensor.detach().cpu().double().contiguous().numpy().tobytes()
-                                   for tensor in tensors)).hexdigest()[:16]
+    return hashlib.sha256(
+        b"".join(
+            tensor.detach().cpu().double().contiguous().numpy().tobytes() for tensor in tensors
+        )
+    ).hexdigest()[:16]
 
 
 def batch(step, part, device, width=8):

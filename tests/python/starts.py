@@ -15,8 +15,12 @@ import gradfold.distributed
 
 def _rank(program, **options):
     if "RANK" in os.environ:
-        os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", GROUP_RANK=os.environ["RANK"],
-                          GROUP_WORLD_SIZE=os.environ["WORLD_SIZE"])
+        os.environ.update(
+            LOCAL_RANK="0",
+            LOCAL_WORLD_SIZE="1",
+            GROUP_RANK=os.environ["RANK"],
+            GROUP_WORLD_SIZE=os.environ["WORLD_SIZE"],
+        )
     if "GRADFOLD_JOB" in os.environ:
         os.environ["GRADFOLD_START"] = os.getenv("MASTER_PORT", "1")
         gradfold.distributed.register("gloo")
@@ -29,8 +33,9 @@ def start(address, job, size, work, **options):
     variables = {"GRADFOLD_SERVER": address, "GRADFOLD_JOB": job}
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-"))
-        machine = Machine(folder, size, variables if job else {}, _rank,
-                          {"program": work, **options})
+        machine = Machine(
+            folder, size, variables if job else {}, _rank, {"program": work, **options}
+        )
         stack.callback(machine.stop)
         end = time.monotonic() + 120 * SCALE
         while not machine.is_done():

@@ -19,8 +19,9 @@ from torch.distributed import _functional_collectives
 
 import gradfold
 
-PATH = os.pathsep.join(filter(None, [os.path.join(HERE, "../../client/python"),
-                                     os.environ.get("PYTHONPATH")]))
+PATH = os.pathsep.join(
+    filter(None, [os.path.join(HERE, "../../client/python"), os.environ.get("PYTHONPATH")])
+)
 SUM, AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
 
 
@@ -45,8 +46,9 @@ def special_numbers(rank):
 
 def sparse(rank):
     n = 3 if rank else 0
-    rows = torch.sparse_coo_tensor([[rank, 4, 4][:n], [1, 0, 0][:n]], torch.ones(n, 2), (5, 2, 2),
-                                   check_invariants=True)
+    rows = torch.sparse_coo_tensor(
+        [[rank, 4, 4][:n], [1, 0, 0][:n]], torch.ones(n, 2), (5, 2, 2), check_invariants=True
+    )
     dist.all_reduce(rows)
     assert rows.indices().tolist() == [[1, 2, 4], [1, 1, 0]]
     assert rows.values().tolist() == [[1, 1], [1, 1], [4, 4]]
@@ -67,8 +69,11 @@ def asynchronous(rank, folder):
         assert reduced([1]) == [3]
     with torch.profiler.profile(record_shapes=True) as profile:
         dist.all_reduce(torch.ones(2, 5))
-    assert [(event.input_shapes, event.is_async) for event in profile.events()
-            if event.name == "gradfold:all_reduce"] == [([[2, 5]], True)]
+    assert [
+        (event.input_shapes, event.is_async)
+        for event in profile.events()
+        if event.name == "gradfold:all_reduce"
+    ] == [([[2, 5]], True)]
 
 
 def messages(rank):
@@ -131,8 +136,10 @@ def abandon(_):
 def use_parts(rank):
     """Returns the memory that a job with large and small tensors takes of the server."""
     client, job = gradfold.connect(), os.environ["GRADFOLD_JOB"]
-    wait_until(lambda: job not in client.jobs() or not any("f32" in p for p in client.parts(job)),
-               "the end of the earlier parts")
+    wait_until(
+        lambda: job not in client.jobs() or not any("f32" in p for p in client.parts(job)),
+        "the end of the earlier parts",
+    )
     left = client.ping().memory_left
     store = dist.distributed_c10d._get_default_store()
     store.set(f"looked{rank}", "")
@@ -141,8 +148,11 @@ def use_parts(rank):
         dist.all_reduce(torch.ones(length))
         dist.broadcast(torch.full((length,), rank), 0)
     taken, parts = left - client.ping().memory_left, set(client.parts(job))
-    assert {client.describe(gradfold.Part(job, part)).durability for part in parts
-            if part.startswith("c10d.")} == {"memory"}, "a step would wait for a disk"
+    assert {
+        client.describe(gradfold.Part(job, part)).durability
+        for part in parts
+        if part.startswith("c10d.")
+    } == {"memory"}, "a step would wait for a disk"
     dist.barrier()
     for _ in range(3):
         group = dist.new_group()
@@ -158,28 +168,37 @@ def test_a_job_takes_little_memory_and_gives_it_back(far, name):
     ranks.run(abandon, [1, 1], far.where, name)
     assert max(ranks.run(use_parts, [1, 1], far.where, name)) < 48 << 20
     with gradfold.connect(far.where) as client:
-        assert [part.rpartition(".")[2] for part in client.parts(name)
-                if part != "keys"] == ["calls"]
+        assert [part.rpartition(".")[2] for part in client.parts(name) if part != "keys"] == [
+            "calls"
+        ]
     [job] = [job for job in json.loads(far.http("/v1/jobs"))["jobs"] if job["name"] == name]
     assert (job["state"], job["helper"], job["world_size"]) == ("finished", False, 2)
 
 
 # These tests want the name or the words of gloo.
-ONLY_FOR_GLOO = {"test_barrier_timeout_full_group", "test_ddp_logging_data_cpu",
-                 "test_monitored_barrier_gloo", "test_monitored_barrier_gloo_rank_0_timeout",
-                 "test_monitored_barrier_gloo_subgroup"}
+ONLY_FOR_GLOO = {
+    "test_barrier_timeout_full_group",
+    "test_ddp_logging_data_cpu",
+    "test_monitored_barrier_gloo",
+    "test_monitored_barrier_gloo_rank_0_timeout",
+    "test_monitored_barrier_gloo_subgroup",
+}
 
 
 @pytest.mark.training
 def test_the_tests_of_pytorch_pass(far):
     pytest.importorskip("expecttest")
     lines = subprocess.run(
-        [sys.executable, os.path.join(HERE, "pytorch_suite.py")], capture_output=True, text=True,
-        check=True, env={**os.environ, "GRADFOLD_SERVER": far.where, "PYTHONPATH": PATH}
+        [sys.executable, os.path.join(HERE, "pytorch_suite.py")],
+        capture_output=True,
+        text=True,
+        check=True,
+        env={**os.environ, "GRADFOLD_SERVER": far.where, "PYTHONPATH": PATH},
     ).stdout.splitlines()
     print(f"figure: PyTorch's tests for backends: {lines[-1]}")
-    assert [line for line in lines
-            if line.startswith("failed") and line.split()[1] not in ONLY_FOR_GLOO] == []
+    assert [
+        line for line in lines if line.startswith("failed") and line.split()[1] not in ONLY_FOR_GLOO
+    ] == []
     assert int(lines[-1].split()[0]) >= 80
 
 
@@ -200,12 +219,30 @@ def test_plain_torchrun_needs_no_import_and_no_server(tmp_path):
     with tempfile.TemporaryDirectory() as short:
         try:
             done = subprocess.run(
-                [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr",
-                 "127.0.0.1", "--nproc-per-node", "3", tmp_path / "train.py"],
-                capture_output=True, text=True, check=False, timeout=5 * ranks.SECONDS,
-                env={**os.environ, "GRADFOLD_SERVER": "", "TMPDIR": short, "XDG_STATE_HOME": short,
-                     "PATH": f"{BIN[0]}:{os.environ['PATH']}",
-                     "PYTHONPATH": PATH})
+                [
+                    sys.executable,
+                    "-m",
+                    "torch.distributed.run",
+                    "--standalone",
+                    "--local-addr",
+                    "127.0.0.1",
+                    "--nproc-per-node",
+                    "3",
+                    tmp_path / "train.py",
+                ],
+                capture_output=True,
+                text=True,
+                check=False,
+                timeout=5 * ranks.SECONDS,
+                env={
+                    **os.environ,
+                    "GRADFOLD_SERVER": "",
+                    "TMPDIR": short,
+                    "XDG_STATE_HOME": short,
+                    "PATH": f"{BIN[0]}:{os.environ['PATH']}",
+                    "PYTHONPATH": PATH,
+                },
+            )
         finally:
             stop_servers(Path(short))
     assert done.returncode == 0 and done.stdout == "the sum is 1.0\n" * 3, done.stderr

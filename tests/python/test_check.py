@@ -9,8 +9,14 @@ from network import Command, environment, needs_launcher
 
 from gradfold._launcher.selftest import judge
 
-RIGHT = {"first_step": 4, "stored_step": 4, "equal": True, "error": 1e-6, "bytes": 10**7,
-         "seconds": {"alone": 0.01, "gradfold": 0.02, "gloo": 0.03}}
+RIGHT = {
+    "first_step": 4,
+    "stored_step": 4,
+    "equal": True,
+    "error": 1e-6,
+    "bytes": 10**7,
+    "seconds": {"alone": 0.01, "gradfold": 0.02, "gloo": 0.03},
+}
 
 
 def check(home, *words):
@@ -19,8 +25,11 @@ def check(home, *words):
     variables["PYTHONPATH"] = f"{home / 'modules'}:{variables['PYTHONPATH']}"
     # The cache has the compiled simulator.
     variables["XDG_CACHE_HOME"] = os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache"))
-    command.execute(["gradfold", "check", *words], home,
-                    {**variables, "GRADFOLD_SERVER": "unix:/of/another/training"})
+    command.execute(
+        ["gradfold", "check", *words],
+        home,
+        {**variables, "GRADFOLD_SERVER": "unix:/of/another/training"},
+    )
     try:
         status = command.process.wait()
     finally:
@@ -34,9 +43,15 @@ def write(home, name, text):
     (home / "modules" / name).write_text(text, "ascii")
 
 
-@pytest.mark.parametrize("change, line", [
-    ({"first_step": 0}, "restart"), ({"equal": False}, "workers"), ({"error": 0.01}, "weights"),
-    ({"error": math.nan}, "weights")])
+@pytest.mark.parametrize(
+    "change, line",
+    [
+        ({"first_step": 0}, "restart"),
+        ({"equal": False}, "workers"),
+        ({"error": 0.01}, "weights"),
+        ({"error": math.nan}, "weights"),
+    ],
+)
 def test_each_wrong_result_makes_the_verdict_wrong(change, line):
     is_right, lines = judge({**RIGHT, **change})
     assert not is_right and [name for name, text in lines if "WRONG" in text] == [line, "verdict"]
@@ -61,9 +76,14 @@ def test_a_training_that_hangs_is_stopped(tmp_path):
 
 
 @pytest.mark.training
-@pytest.mark.parametrize("device, fault, status, sentence", [
-    ("cpu", "", 0, "gradfold is right"), ("simgpu", "", 0, "gradfold is right"),
-    ("simgpu", "simgpu.set_rng_state = lambda *_: None", 1, "weights  WRONG")])
+@pytest.mark.parametrize(
+    "device, fault, status, sentence",
+    [
+        ("cpu", "", 0, "gradfold is right"),
+        ("simgpu", "", 0, "gradfold is right"),
+        ("simgpu", "simgpu.set_rng_state = lambda *_: None", 1, "weights  WRONG"),
+    ],
+)
 def test_a_device_is_judged(tmp_path, device, fault, status, sentence):
     """PyTorch loads the simulator as it loads the devices of other packages."""
     needs_launcher()

@@ -26,10 +26,21 @@ def job(client, name):
 
 
 def test_a_job_is_created_once_and_described(client, name):
-    nodes = [Node("a", (2, 3)), Node("", (), "f64"), Node("c", (0, 4), np.int32),
-             Node("d", [7], "bf16", requires_grad=False), Node("e", (1,), np.uint16, expected=3)]
-    rules = {"grace": 0.25, "reduction": "mean", "accumulation": "in_order",
-             "non_finite": "propagate", "retain_rounds": 5, "durability": "memory"}
+    nodes = [
+        Node("a", (2, 3)),
+        Node("", (), "f64"),
+        Node("c", (0, 4), np.int32),
+        Node("d", [7], "bf16", requires_grad=False),
+        Node("e", (1,), np.uint16, expected=3),
+    ]
+    rules = {
+        "grace": 0.25,
+        "reduction": "mean",
+        "accumulation": "in_order",
+        "non_finite": "propagate",
+        "retain_rounds": 5,
+        "durability": "memory",
+    }
     created = client.create_job(name, nodes, 3, **rules)
     assert created.created and not client.create_job(name, nodes, 3, **rules).created
     found = client.describe(name)
@@ -146,7 +157,7 @@ class bfloat(np.void):
 
 @pytest.mark.parametrize("where", ["nodes", "push"])
 def test_a_program_with_a_bfloat16_gets_no_integers(client, name, where):
-    bits, bfloat16 = np.uint16([0x3f80, 0x4000]), np.dtype((bfloat, 2))
+    bits, bfloat16 = np.uint16([0x3F80, 0x4000]), np.dtype((bfloat, 2))
     client.create_job(name, [Node("w", (2,), bfloat16 if where == "nodes" else "bf16")], 1)
     client.push(name, 0, 0, 0, {"w": bits.view(bfloat16) if where == "push" else bits}, final=True)
     with client.pull_view(name, 0) as shown:
@@ -156,13 +167,24 @@ def test_a_program_with_a_bfloat16_gets_no_integers(client, name, where):
 
 
 def test_each_dtype_and_those_that_widen(client, name):
-    values = {"f32": np.float32([1.5, -2]), "f64": np.float64([1e300, 3]),
-              "f16": np.float16([0.5, 2]), "bf16": np.uint16([0x3f80, 0x4000]),
-              "i32": np.int32([-5, 7]), "i64": np.int64([2**40, 1])}
+    values = {
+        "f32": np.float32([1.5, -2]),
+        "f64": np.float64([1e300, 3]),
+        "f16": np.float16([0.5, 2]),
+        "bf16": np.uint16([0x3F80, 0x4000]),
+        "i32": np.int32([-5, 7]),
+        "i64": np.int64([2**40, 1]),
+    }
     job = client.create_job(name, values, 1)
     client.push(job, 0, 0, 0, values)
-    client.push(job, 0, 0, 1, {"f32": values["bf16"], "f64": values["f32"],
-                               "i64": values["i32"]}, final=True)
+    client.push(
+        job,
+        0,
+        0,
+        1,
+        {"f32": values["bf16"], "f64": values["f32"], "i64": values["i32"]},
+        final=True,
+    )
     sums = client.pull(job, 0)
     assert sums["f32"].tolist() == [2.5, 0] and sums["f64"].tolist() == [1e300, 1]
     assert sums["i64"].tolist() == [2**40 - 5, 8]
@@ -172,8 +194,10 @@ def test_each_dtype_and_those_that_widen(client, name):
         client.push(job, 1, 0, 0, {"f32": values["f64"]})
 
 
-@pytest.mark.parametrize("dtype, block, nbytes, steps", [("i8_block", 2048, 4503 + 4 * 3, 253),
-                                                         ("i4_block", 128, 2252 + 4 * 36, 13.9)])
+@pytest.mark.parametrize(
+    "dtype, block, nbytes, steps",
+    [("i8_block", 2048, 4503 + 4 * 3, 253), ("i4_block", 128, 2252 + 4 * 36, 13.9)],
+)
 def test_blocks_take_fewer_bytes(client, name, dtype, block, nbytes, steps):
     rng = np.random.default_rng(5)
     arrays = [rng.standard_normal((3, 1501)).astype(np.float32) * 10.0**k for k in range(3)]
@@ -181,16 +205,21 @@ def test_blocks_take_fewer_bytes(client, name, dtype, block, nbytes, steps):
     assert quantized[0].nbytes == nbytes
     for array, small in zip(arrays, quantized):
         assert np.abs(small - array).max() <= np.abs(array).max() / steps
-    job = client.create_job(name, [Node("a", (3, 1501), dtype), Node("b", (3, 1501)),
-                                   Node("c", (), dtype)], 1, retain_rounds=3)
+    job = client.create_job(
+        name,
+        [Node("a", (3, 1501), dtype), Node("b", (3, 1501)), Node("c", (), dtype)],
+        1,
+        retain_rounds=3,
+    )
     for number in range(2):
         for k, small in enumerate(quantized):
             client.push(job, number, 0, k, {"a": small, "b": small}, final=k == 2)
     into = {"a": gradfold.Quantized((3, 1501), dtype=dtype)}
     sums = client.pull(job, 0)
     client.pull(job, 1, into)
-    exact = sum(np.repeat(np.float64(small.scales), block)[:4503] * small.codes
-                for small in quantized)
+    exact = sum(
+        np.repeat(np.float64(small.scales), block)[:4503] * small.codes for small in quantized
+    )
     assert np.array_equal(sums["b"].reshape(-1), exact.astype(np.float32))
     assert bytes(sums["a"].memory) == bytes(gradfold.quantize(sums["b"], dtype=dtype).memory)
     assert bytes(into["a"].memory) == bytes(sums["a"].memory)
@@ -253,8 +282,12 @@ def test_numbers_that_do_not_fit_are_not_cut_off(client, job, name):
 
 def test_errors_have_classes_codes_and_the_servers_words(client, job):
     cases = [
-        (gradfold.NonFinite, "node 0: element 4 is NaN", 0,
-         {"weight": np.where(W == 4, np.nan, W)}),
+        (
+            gradfold.NonFinite,
+            "node 0: element 4 is NaN",
+            0,
+            {"weight": np.where(W == 4, np.nan, W)},
+        ),
         (gradfold.UnknownNode, "node 7", 0, {7: W}),
         (gradfold.UnknownNode, "no node named 'wieght'", 0, {"wieght": W}),
         (gradfold.FutureRound, "round 1 has not begun", 1, {"weight": W}),
@@ -317,11 +350,13 @@ def test_a_wrong_port_is_named_at_once(running):
 
 def test_a_web_server_is_recognized():
     with socket.create_server(("127.0.0.1", 0)) as web:
+
         def answer():
             connection, _ = web.accept()
             with connection:
                 connection.recv(4096)
                 connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
         thread = threading.Thread(target=answer)
         thread.start()
         with pytest.raises(gradfold.ProtocolError, match="Is this the server's port for workers?"):
@@ -331,8 +366,10 @@ def test_a_web_server_is_recognized():
 
 def test_the_message_names_the_whole_timeout(monkeypatch):
     monkeypatch.setattr(gradfold._client.client, "_CONNECT_SLICE_MS", 50)
-    with socket.create_server(("127.0.0.1", 0)) as silent, \
-            pytest.raises(gradfold.Unreachable, match="no connection within 200 ms"):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        pytest.raises(gradfold.Unreachable, match="no connection within 200 ms"),
+    ):
         gradfold.connect("127.0.0.1:%d" % silent.getsockname()[1], connect_timeout=0.2)
 
 
@@ -426,6 +463,11 @@ def test_training_continues_with_a_new_token_in_the_same_file(tmp_path, monkeypa
 def test_a_server_cannot_direct_requests_to_another_job(client, name, monkeypatch):
     lib = gradfold._client.ffi.lib
     client.create_job(f"other-{name}", [], 1)
-    monkeypatch.setattr(lib, "gf_job_describe", lambda handle, _, *rest, real=lib.gf_job_describe:
-                        real(handle, f"other-{name}".encode(), *rest))  # a wrong answer
+    monkeypatch.setattr(
+        lib,
+        "gf_job_describe",
+        lambda handle, _, *rest, real=lib.gf_job_describe: real(
+            handle, f"other-{name}".encode(), *rest
+        ),
+    )  # a wrong answer
     assert client.describe(name).name == name

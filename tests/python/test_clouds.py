@@ -36,10 +36,13 @@ def needs(library):
 def undisturbed(tmp_path_factory):
     """The line with the weights that two processes print without a failure."""
     needs_launcher()
-    output = run_script(tmp_path_factory.mktemp("calm"), """
+    output = run_script(
+        tmp_path_factory.mktemp("calm"),
+        """
         serve calm
         gradfold run --job calm --processes 2 "$TOP/client/examples/ddp.py"
-        """)
+        """,
+    )
     return re.search(WEIGHTS, output)[0]
 
 
@@ -54,6 +57,7 @@ def check(tmp_path, undisturbed):
         output = run_script(tmp_path, script)
         assert (tmp_path / "killed").exists() and output.count("step 0:") == 1, output
         assert re.findall(WEIGHTS, output) == [undisturbed] * 2, output
+
     return run
 
 
@@ -102,10 +106,14 @@ print(f"rank={constants.SKYPILOT_NODE_RANK} run={shlex.quote(task.run)}")""")
     [jobs] = re.findall(r"--job ('.*')", text_of("deploy/skypilot.yaml"))
     (tmp_path / "work").mkdir()
     shutil.copy(f"{TOP}/client/examples/ddp.py", tmp_path / "work")
-    said = run_script(tmp_path, f"""
+    said = run_script(
+        tmp_path,
+        f"""
         serve {jobs}
         SKYPILOT_DISABLE_USAGE_COLLECTION=1 python3 read.py >task
-        . ./task""" + two_nodes("$rank", 'eval "$run"'))
+        . ./task"""
+        + two_nodes("$rank", 'eval "$run"'),
+    )
     zero, one = re.findall(r"^weights \w+$", said, re.M)
     assert zero == one
 
@@ -131,19 +139,23 @@ def pod_script(pod, job):
 def test_kubeflow_trainer(check):
     import yaml
     from kubeflow_trainer_api import models
+
     text = text_of("deploy/kubernetes/kubeflow.yaml")
     runtime, job, _ = yaml.safe_load_all(text)
     for thing in (runtime, job):  # from_dict() drops unknown fields
         schema = getattr(models, f"TrainerV1alpha1{thing['kind']}")
         assert schema.from_dict(thing).to_dict() == thing
     assert job["spec"]["runtimeRef"] == {"kind": runtime["kind"], **runtime["metadata"]}
-    pods = {one["name"]: one["template"]["spec"]["template"]["spec"]
-            for one in runtime["spec"]["template"]["spec"]["replicatedJobs"]}
+    pods = {
+        one["name"]: one["template"]["spec"]["template"]["spec"]
+        for one in runtime["spec"]["template"]["spec"]["replicatedJobs"]
+    }
     assert pods["server"]["containers"][0]["image"] == f"gradfoldd:{gradfold.__version__}"
     commands = "\n".join(re.findall(r"^#   (.*)", text, re.MULTILINE))
     called, trainer = job["metadata"]["name"], job["spec"]["trainer"]
     command = shlex.join(trainer["command"]).replace("$(PET_NNODES)", str(trainer["numNodes"]))
-    check(f"""
+    check(
+        f"""
         kubectl() {{ test $1 = apply || {{ mkdir $4; find $6 -type f -exec cp -t $4 {{}} +; }}; }}
         {commands}
         ({pod_script(pods["server"], called)}; gradfoldd --listen 0.0.0.0:7433 --port-file ports) &
@@ -152,4 +164,6 @@ def test_kubeflow_trainer(check):
         mount --bind hosts /etc/hosts
         {pod_script(pods["node"], called)}
         export PET_NNODES={trainer["numNodes"]}
-        """ + two_nodes("PET_NODE_RANK", command))
+        """
+        + two_nodes("PET_NODE_RANK", command)
+    )

@@ -21,8 +21,11 @@ def numbers(seed, dtype, length=PERIOD):
     """Floats of very different sizes, so that any other way of adding gives other bits."""
     generator = torch.Generator().manual_seed(seed)
     if dtype in INTEGERS:
-        return torch.randint(-2**40, 2**40, (length,), generator=generator).to(dtype) \
-            if dtype != torch.bool else torch.rand(length, generator=generator) < 0.3
+        return (
+            torch.randint(-(2**40), 2**40, (length,), generator=generator).to(dtype)
+            if dtype != torch.bool
+            else torch.rand(length, generator=generator) < 0.3
+        )
     spread = 4 if dtype.itemsize == 1 or dtype == torch.float16 else 14
     sizes = 2.0 ** torch.randint(-spread, spread, (length,), generator=generator)
     wide = torch.complex128 if dtype.is_complex else torch.float64
@@ -37,8 +40,13 @@ def rounded(exact, dtype):
     """The nearest float, or the even one of two."""
     bits = torch.tensor(float(abs(exact)), dtype=dtype).view(SAME_WIDTH[dtype.itemsize])
     near = [one for one in (bits - 1, bits, bits + 1) if one >= 0]
-    best = min(near, key=lambda one: (abs(Fraction(one.view(dtype).item()) - abs(exact)),
-                                      int(one) % 2)).view(dtype).item()
+    best = (
+        min(
+            near, key=lambda one: (abs(Fraction(one.view(dtype).item()) - abs(exact)), int(one) % 2)
+        )
+        .view(dtype)
+        .item()
+    )
     return -best if exact < 0 else best
 
 
@@ -55,16 +63,23 @@ def expected(rows, workers, operation):
     for own in workers:
         total = functools.reduce(torch.add, (rows[rank].double() for rank in own))
         share = Fraction(len(own), len(rows)) if is_mean else 1
-        terms.append([Fraction(x) * share
-                      for x in (total / len(own) if is_mean else total).to(dtype).tolist()])
+        terms.append(
+            [
+                Fraction(x) * share
+                for x in (total / len(own) if is_mean else total).to(dtype).tolist()
+            ]
+        )
     return torch.tensor([rounded(sum(column), dtype) for column in zip(*terms)], dtype=dtype)
 
 
 def same(got, wanted):
     assert got.dtype == wanted.dtype and got.shape == wanted.shape
-    assert not got.numel() or torch.equal(*(
-        torch.empty(one.shape, dtype=one.dtype).copy_(one).view(torch.uint8)
-        for one in (got, wanted))), (got, wanted)
+    assert not got.numel() or torch.equal(
+        *(
+            torch.empty(one.shape, dtype=one.dtype).copy_(one).view(torch.uint8)
+            for one in (got, wanted)
+        )
+    ), (got, wanted)
 
 
 def reduction(rank, size, workers, draw, length):
@@ -74,8 +89,12 @@ def reduction(rank, size, workers, draw, length):
     kind = draw.choice(["all_reduce", "all_reduce", "reduce", "reduce_scatter"])
 
     def wanted(piece):
-        return repeated(expected([numbers(seed + piece * size + one, dtype) for one in range(size)],
-                                 workers, name), length)
+        return repeated(
+            expected(
+                [numbers(seed + piece * size + one, dtype) for one in range(size)], workers, name
+            ),
+            length,
+        )
 
     inputs = [repeated(numbers(seed + piece * size + rank, dtype), length) for piece in range(size)]
     if kind == "reduce_scatter":
@@ -108,8 +127,9 @@ def movement(rank, size, _, draw, length):
     checked = range(size)
     if kind == "broadcast":
         checked, own = [root], wanted[root]
-        got[root][:length if rank == root else rank * length // size] = \
-            own[:length if rank == root else rank * length // size]
+        got[root][: length if rank == root else rank * length // size] = own[
+            : length if rank == root else rank * length // size
+        ]
         dist.broadcast(got[root], root)
     elif kind == "all_gather":
         dist.all_gather(got, wanted[rank])
@@ -118,14 +138,19 @@ def movement(rank, size, _, draw, length):
         dist.gather(wanted[rank], got if rank == root else None, root)
     elif kind == "scatter":
         checked = [root]
-        dist.scatter(got[root], [piece(root, to) for to in range(size)] if rank == root else None,
-                     root)
+        dist.scatter(
+            got[root], [piece(root, to) for to in range(size)] if rank == root else None, root
+        )
     elif kind == "all_to_all":
         dist.all_to_all(got, [piece(rank, to) for to in range(size)])
     else:
         checked = [(rank - 1) % size]
-        for work in dist.batch_isend_irecv([dist.P2POp(dist.isend, wanted[rank], (rank + 1) % size),
-                                            dist.P2POp(dist.irecv, got[checked[0]], checked[0])]):
+        for work in dist.batch_isend_irecv(
+            [
+                dist.P2POp(dist.isend, wanted[rank], (rank + 1) % size),
+                dist.P2POp(dist.irecv, got[checked[0]], checked[0]),
+            ]
+        ):
             work.wait()
     for source in checked:
         same(got[source], wanted[source])
@@ -159,10 +184,12 @@ def test_ranks_beside_the_server_are_its_workers(running, name):
 def test_killed_servers_and_cut_connections_change_no_bit(seed, count):
     machines, draw, harms = [1, 2, 1], random.Random(seed), []
     with ranks.Restartable() as server, Proxy(server.address) as proxy:
+
         def harm():
             """Waits for some traffic, so that the ranks make progress on a slow machine, too."""
             if proxy.bytes > (harms[-1] if harms else 10_000) + draw.choice([2e5, 3e7]) * (
-                    len(harms) % 3 != 1):
+                len(harms) % 3 != 1
+            ):
                 (server.restart if draw.random() < 0.7 else proxy.cut_all)()
                 harms.append(proxy.bytes)
             time.sleep(0.05)

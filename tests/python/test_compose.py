@@ -30,7 +30,8 @@ def test_a_killed_worker_comes_back_and_the_weights_are_the_same(tmp_path):
     source, target, _ = worker["volumes"][0].split(":")
     program = text_of(f"deploy/{source}").replace("    opt.step()\n", DEATH)
     (tmp_path / target.removeprefix("/var/lib/worker/")).write_text(
-        "import contextlib, os\n" + program)
+        "import contextlib, os\n" + program
+    )
 
     def here(text):
         text = re.sub(r"/(tokens|worker-token)/", r"./\1/", text)
@@ -41,7 +42,9 @@ def test_a_killed_worker_comes_back_and_the_weights_are_the_same(tmp_path):
     command = shlex.join([*worker["command"][:-1], "200"])
     policy, restarts = worker["restart"].split(":")
     assert policy == "on-failure"
-    said = run_script(tmp_path, f"""
+    said = run_script(
+        tmp_path,
+        f"""
         export GRADFOLDD_IDENTITY=$PWD/identity
         serve calm
         container() {{
@@ -65,7 +68,8 @@ def test_a_killed_worker_comes_back_and_the_weights_are_the_same(tmp_path):
         await test -s tokens/prometheus
         export {variables}
         up
-        wait $calm""")
+        wait $calm""",
+    )
     assert (tmp_path / "killed").exists() and said.count("step 0:") == 2, said
     weights = re.findall(r"^weights (\w+)$", said, re.M)
     assert len(weights) == 2 * worker["deploy"]["replicas"] and len(set(weights)) == 1, said

@@ -23,8 +23,11 @@ class Average:
     """Keeps the tensors that it loads, as EMAModel of diffusers does. `late` begins without one."""
 
     def __init__(self, model):
-        self.state = {"weights": [one.detach().clone() for one in model.parameters()],
-                      "late": None, "host": torch.zeros(2)}
+        self.state = {
+            "weights": [one.detach().clone() for one in model.parameters()],
+            "late": None,
+            "host": torch.zeros(2),
+        }
 
     def update(self, model):
         for average, one in zip(self.state["weights"], model.parameters()):
@@ -88,8 +91,9 @@ def launched(device, address, job, dies):
 
 def test_attributes_and_averages_are_resumed_on_their_devices(address, name):
     assert simulated.call(launched, DEVICE, address, name, True) is None
-    assert simulated.call(launched, DEVICE, address, name, False) == \
-        simulated.call(launched, "cpu", address, None, False)
+    assert simulated.call(launched, DEVICE, address, name, False) == simulated.call(
+        launched, "cpu", address, None, False
+    )
 
 
 def interrupted(ended, rank):
@@ -106,21 +110,30 @@ def interrupted(ended, rank):
 
 
 def test_ctrl_c_ends_the_wait_of_ddp_for_another_rank(far, name, tmp_path):
-    simulated.with_backend(functools.partial(interrupted, tmp_path / "ended"), [1, 1], far.where,
-                           name, seconds=10 * ranks.SECONDS)
+    simulated.with_backend(
+        functools.partial(interrupted, tmp_path / "ended"),
+        [1, 1],
+        far.where,
+        name,
+        seconds=10 * ranks.SECONDS,
+    )
     assert (tmp_path / "ended").exists()
 
 
 def lazy(address, job):
     import torch._lazy.ts_backend
+
     torch._lazy.ts_backend.init()
     os.environ.update(GRADFOLD_START="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
-    torch.distributed.init_process_group("gradfold", store=torch.distributed.HashStore(), rank=0,
-                                         world_size=1)
+    torch.distributed.init_process_group(
+        "gradfold", store=torch.distributed.HashStore(), rank=0, world_size=1
+    )
     model = nn.Linear(4, 4).to("lazy")
     opt = torch.optim.SGD(model.parameters(), 0.1)
-    for call in (lambda: gt.steps(1, model, opt),
-                 lambda: torch.distributed.all_reduce(model.weight.detach())):
+    for call in (
+        lambda: gt.steps(1, model, opt),
+        lambda: torch.distributed.all_reduce(model.weight.detach()),
+    ):
         with pytest.raises(TypeError, match="cannot use the device 'lazy'"):
             call()
 

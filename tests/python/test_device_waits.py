@@ -16,8 +16,9 @@ STEPS = 7
 def model_of(layers=20):
     """Each pair of layers has 352 bytes of parameters."""
     torch.manual_seed(0)
-    return nn.Sequential(*(nn.BatchNorm1d(8) if i % 2 else nn.Linear(8, 8)
-                           for i in range(layers))).to(DEVICE)
+    return nn.Sequential(
+        *(nn.BatchNorm1d(8) if i % 2 else nn.Linear(8, 8) for i in range(layers))
+    ).to(DEVICE)
 
 
 def sgd(model):
@@ -63,6 +64,7 @@ def test_the_backend_waits_once_for_each_collective(address, name):
 
 def in_streams(rank):
     """Each result is read in another stream than that of its call, without any other wait."""
+
     def late(value, length=999):
         return torch.zeros(length).to(DEVICE).add_(value)
 
@@ -75,8 +77,12 @@ def in_streams(rank):
         while not work.is_completed():
             time.sleep(0.01)
 
-    for wait in (lambda: work.wait(), lambda: work.get_future().wait(), lambda: poll(work),
-                 dist.barrier):
+    for wait in (
+        lambda: work.wait(),
+        lambda: work.get_future().wait(),
+        lambda: poll(work),
+        dist.barrier,
+    ):
         with torch.Stream(DEVICE):
             x = late(rank + 1)
             dist.all_reduce(x, async_op=True)
@@ -113,8 +119,9 @@ def hashes():
     there = values.to(DEVICE)
     with torch.simgpu.counting() as count:
         hash_of(there)
-    return count.kernels, [hash_of(there[:length]) == hash_of(values[:length])
-                           for length in (0, 5, 2**16, len(values))]
+    return count.kernels, [
+        hash_of(there[:length]) == hash_of(values[:length]) for length in (0, 5, 2**16, len(values))
+    ]
 
 
 def test_a_hash_needs_few_kernels_and_is_that_of_the_cpu():

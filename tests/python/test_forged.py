@@ -27,17 +27,20 @@ def nested(depth):
     return functools.reduce(lambda inner, _: [inner], range(depth), 0)
 
 
-@pytest.mark.parametrize("description, why", [
-    ([BLOCK, *[{"same": 0}] * 40], "repeats tensors too often"),
-    ({"tensor": ["torch.uint8", [1 << 22, 0], [0, 1]]}, "too large for the bytes"),
-    ({"composed": ["torch", "Tensor", [1 << 22], [1], None, []]}, "too large for the bytes"),
-    ({"tensor": ["torch.uint8", [1] * 65, list(range(65))]}, "too many dimensions"),
-    ({"tensor": ["torch.uint8", [1], [0, 0]]}, "wrong order"),
-    ({"bounded": [{"tensor": ["torch.uint8", [2], [0]]}, 2]}, "another type"),
-    (["\\", '"]]]', nested(300)], "nested too deeply"),
-    ({"same": 0}, "IndexError"),
-    ({"device": CONTROL}, r"\\x1b"),
-])
+@pytest.mark.parametrize(
+    "description, why",
+    [
+        ([BLOCK, *[{"same": 0}] * 40], "repeats tensors too often"),
+        ({"tensor": ["torch.uint8", [1 << 22, 0], [0, 1]]}, "too large for the bytes"),
+        ({"composed": ["torch", "Tensor", [1 << 22], [1], None, []]}, "too large for the bytes"),
+        ({"tensor": ["torch.uint8", [1] * 65, list(range(65))]}, "too many dimensions"),
+        ({"tensor": ["torch.uint8", [1], [0, 0]]}, "wrong order"),
+        ({"bounded": [{"tensor": ["torch.uint8", [2], [0]]}, 2]}, "another type"),
+        (["\\", '"]]]', nested(300)], "nested too deeply"),
+        ({"same": 0}, "IndexError"),
+        ({"device": CONTROL}, r"\\x1b"),
+    ],
+)
 def test_few_bytes_cannot_stand_for_much(description, why):
     with pytest.raises(ValueError, match=f"^cannot load the state: .*{why}"):
         unpack(forged(description))

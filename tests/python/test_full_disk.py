@@ -25,15 +25,19 @@ def disk(request):
 @pytest.fixture
 def running(disk):
     """A server that sends heartbeats every 0.5 s."""
-    with disk.enter(server.Server("--state-dir", disk.state_dir, "--idle-timeout", "1s",
-                                  preexec=die_with_the_tests)) as started:
+    with disk.enter(
+        server.Server(
+            "--state-dir", disk.state_dir, "--idle-timeout", "1s", preexec=die_with_the_tests
+        )
+    ) as started:
         yield started
 
 
 @pytest.fixture
 def client(running):
-    with gradfold.connect("{}:{}".format(*running.address), shared_memory=False,
-                          call_timeout=30 * server.SCALE) as connected:
+    with gradfold.connect(
+        "{}:{}".format(*running.address), shared_memory=False, call_timeout=30 * server.SCALE
+    ) as connected:
         yield connected
 
 
@@ -71,6 +75,7 @@ def test_sums_that_cannot_be_stored(disk, running, client):
 
 def test_a_reply_that_waits_for_the_log(running, client):
     """The log has kept some space. A limit of file sizes takes that away, too."""
+
     def push(**options):
         client.push("j", 0, 0, 0, SMALL, final=True, **options)
 

@@ -58,8 +58,11 @@ def test_the_wait_of_a_read_is_no_part_of_its_timeout(client, name):
 
 def test_a_put_whose_answer_is_lost_happens_once_and_a_read_waits_on(running, client, name):
     client.create_keys(name)
-    with Proxy(running.address) as proxy, ThreadPoolExecutor() as pool, \
-            gradfold.connect(proxy.address, shared_memory=False) as far:
+    with (
+        Proxy(running.address) as proxy,
+        ThreadPoolExecutor() as pool,
+        gradfold.connect(proxy.address, shared_memory=False) as far,
+    ):
         read = far.read_async(name, "later", after_version=client.put(name, "a", b""), wait=LONG)
         with running.paused():  # the server gets the put on both connections
             put = pool.submit(far.put, name, "lock", bytes(10_000), if_version=0)

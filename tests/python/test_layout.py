@@ -17,10 +17,22 @@ INCLUDE = os.path.join(HERE, "../../include")
 POINTER = "pointer"
 STRUCTURES = [thing for name, thing in vars(ffi).items() if name.startswith("gf_")]
 SCALARS = {
-    "uint32_t": ctypes.c_uint32, "uint64_t": ctypes.c_uint64, "size_t": ctypes.c_size_t,
-    "bool": ctypes.c_bool, "void": None,
-    **dict.fromkeys(("gf_code", "gf_dtype", "gf_accumulation", "gf_reduction", "gf_non_finite",
-                     "gf_durability"), ctypes.c_int),
+    "uint32_t": ctypes.c_uint32,
+    "uint64_t": ctypes.c_uint64,
+    "size_t": ctypes.c_size_t,
+    "bool": ctypes.c_bool,
+    "void": None,
+    **dict.fromkeys(
+        (
+            "gf_code",
+            "gf_dtype",
+            "gf_accumulation",
+            "gf_reduction",
+            "gf_non_finite",
+            "gf_durability",
+        ),
+        ctypes.c_int,
+    ),
 }
 
 
@@ -38,8 +50,10 @@ def compiled(folder, lines):
     """The output of a C program that includes gradfold.h."""
     source, program = folder / "layout.c", folder / "layout"
     body = "\n".join(f"    {line}" for line in lines)
-    source.write_text("#include <gradfold/gradfold.h>\n#include <stdio.h>\n"
-                      f"int main(void)\n{{\n{body}\n    return 0;\n}}\n")
+    source.write_text(
+        "#include <gradfold/gradfold.h>\n#include <stdio.h>\n"
+        f"int main(void)\n{{\n{body}\n    return 0;\n}}\n"
+    )
     subprocess.run(["cc", "-I", INCLUDE, "-o", program, source], check=True)
     return subprocess.run([program], check=True, capture_output=True, text=True).stdout.split()
 
@@ -51,8 +65,9 @@ def test_structures_have_the_sizes_and_offsets_of_the_header(structure, headers,
     members = re.findall(r"(\w+)\s*(?:\[\w+\])?;", body)
     assert [field[0] for field in structure._fields_] == members
     lines = [f'printf("%zu\\n", sizeof({name}));']
-    lines += [f'printf("%zu %zu\\n", offsetof({name}, {m}), sizeof((({name} *)0)->{m}));'
-              for m in members]
+    lines += [
+        f'printf("%zu %zu\\n", offsetof({name}, {m}), sizeof((({name} *)0)->{m}));' for m in members
+    ]
     expected = [ctypes.sizeof(structure)]
     for member in members:
         field = getattr(structure, member)
@@ -85,14 +100,22 @@ def test_functions_have_the_signatures_of_the_header(name, headers):
 
 
 def test_every_code_has_its_exception(headers):
-    codes = dict(re.findall(r"GF_(\w+) = (\d+)", re.search(
-        r"typedef enum gf_code {(.*?)}", headers, re.DOTALL).group(1)))
+    codes = dict(
+        re.findall(
+            r"GF_(\w+) = (\d+)",
+            re.search(r"typedef enum gf_code {(.*?)}", headers, re.DOTALL).group(1),
+        )
+    )
     assert int(codes.pop("OK")) == 0
     spelled = {c.code: c.__name__.upper() for c in errors.BY_CODE.values()}
-    others = {"CLIENT_PROTOCOL": "PROTOCOLERROR", "CLIENT_BUFFER": "BUFFERMISMATCH",
-              "CLIENT_SYSTEM": "SYSTEMFAILURE"}
-    expected = {int(n): others.get(c, c.replace("CLIENT_", "").replace("_", ""))
-                for c, n in codes.items()}
+    others = {
+        "CLIENT_PROTOCOL": "PROTOCOLERROR",
+        "CLIENT_BUFFER": "BUFFERMISMATCH",
+        "CLIENT_SYSTEM": "SYSTEMFAILURE",
+    }
+    expected = {
+        int(n): others.get(c, c.replace("CLIENT_", "").replace("_", "")) for c, n in codes.items()
+    }
     assert spelled == expected
     for code, made in errors.BY_CODE.items():
         assert getattr(gradfold, made.__name__) is made
@@ -102,13 +125,25 @@ def test_every_code_has_its_exception(headers):
 def test_dtypes_states_and_limits_are_those_of_the_header(tmp_path):
     said = compiled(tmp_path, [f'printf("%d\\n", GF_{n.upper()});' for n in arrays.CODES])
     assert [int(word) for word in said] == list(arrays.CODES.values())
-    limits = compiled(tmp_path, [
-        'printf("%llu\\n", (unsigned long long)GF_NEWEST_ROUND);',
-        'printf("%u\\n", GF_NO_TIMEOUT);', 'printf("%d\\n", GF_DUPLICATE);',
-        'printf("%d %d %d\\n", GF_ROUND_OPEN, GF_ROUND_CLOSING, GF_ROUND_CLOSED);',
-        'printf("%d.%d.%d\\n", GF_VERSION_MAJOR, GF_VERSION_MINOR, GF_VERSION_PATCH);'])
-    assert limits == [str(ffi.NEWEST_ROUND), str(ffi.NO_TIMEOUT), "2", "1", "2", "3",
-                      gradfold.__version__]
+    limits = compiled(
+        tmp_path,
+        [
+            'printf("%llu\\n", (unsigned long long)GF_NEWEST_ROUND);',
+            'printf("%u\\n", GF_NO_TIMEOUT);',
+            'printf("%d\\n", GF_DUPLICATE);',
+            'printf("%d %d %d\\n", GF_ROUND_OPEN, GF_ROUND_CLOSING, GF_ROUND_CLOSED);',
+            'printf("%d.%d.%d\\n", GF_VERSION_MAJOR, GF_VERSION_MINOR, GF_VERSION_PATCH);',
+        ],
+    )
+    assert limits == [
+        str(ffi.NEWEST_ROUND),
+        str(ffi.NO_TIMEOUT),
+        "2",
+        "1",
+        "2",
+        "3",
+        gradfold.__version__,
+    ]
     assert {1: "open", 2: "closing", 3: "closed"} == ffi.ROUND_STATES
 
 

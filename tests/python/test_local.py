@@ -74,7 +74,7 @@ def local_without_a_default_server(tmp_path, monkeypatch):
 def test_other_users_reach_only_a_page_that_needs_its_key(local, monkeypatch):
     said = []
     monkeypatch.setattr(local, "warn", said.append)
-    path = local.choose_server("job")[len("unix:"):]
+    path = local.choose_server("job")[len("unix:") :]
     server = server_process(path)
     try:
         with open(f"{path}.ports", encoding="utf-8") as file:
@@ -114,8 +114,11 @@ def test_the_default_server_of_another_person_is_not_used(local, monkeypatch, ho
     monkeypatch.setattr(local, "warn", said.append)
     monkeypatch.setattr(local, "_answers", lambda _: True)
     monkeypatch.setattr(local, "_start", lambda *_: None)
-    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET,
-                              dualstack_ipv6=":" in host) as other:
+    with socket.create_server(
+        (host, 0),
+        family=socket.AF_INET6 if ":" in host else socket.AF_INET,
+        dualstack_ipv6=":" in host,
+    ) as other:
         os.fchown(other.fileno(), user, -1)
         address = f"127.0.0.1:{other.getsockname()[1]}"
         monkeypatch.setattr(local, "DEFAULT_ADDRESS", address)

@@ -14,8 +14,9 @@ BIG = 1 << 18  # elements; smaller sums do not lie in a segment
 @pytest.fixture(params=["unix", "tcp", "tcp, no shared memory"])
 def sharing(request, running, address):
     where = running.unix if request.param == "unix" else address
-    with gradfold.connect(where, call_timeout=20 * SCALE,
-                          shared_memory=request.param != "tcp, no shared memory") as client:
+    with gradfold.connect(
+        where, call_timeout=20 * SCALE, shared_memory=request.param != "tcp, no shared memory"
+    ) as client:
         # A client on the same machine finds the Unix socket over TCP.
         assert client.ping().shared_memory == (request.param != "tcp, no shared memory")
         yield client
@@ -56,8 +57,14 @@ def test_a_buffers_memory_lives_as_long_as_any_part_of_it(sharing, job):
 
 def test_views_show_sums_read_only(sharing, job):
     for number in range(5):
-        sharing.push(job, number, 0, 0, {"a": np.full(BIG, number, np.float32),
-                                         "b": np.ones((2, 2))}, final=True)
+        sharing.push(
+            job,
+            number,
+            0,
+            0,
+            {"a": np.full(BIG, number, np.float32), "b": np.ones((2, 2))},
+            final=True,
+        )
         with sharing.pull_view(job, number) as sums:
             assert sums.contributions == {"a": 1, "b": 1} and sums.round == number
             assert (sums["a"] == number).all() and (sums["b"] == 1).all()
@@ -74,7 +81,7 @@ def test_views_show_sums_read_only(sharing, job):
 def test_a_view_stays_while_an_array_of_it_is_in_use(sharing, job):
     sharing.push(job, 0, 0, 0, {"a": np.full(BIG, 7, np.float32)}, final=True)
     with sharing.pull_view(job, 0, ["a", 1]) as sums:
-        half = sums["a"][BIG // 2:]
+        half = sums["a"][BIG // 2 :]
     for number in range(1, 5):
         sharing.push(job, number, 0, 0, {"a": np.full(BIG, number, np.float32)}, final=True)
     sharing.delete_job(job)

@@ -32,30 +32,39 @@ def different_calls(rank):
     """Each mistake has a group of its own. Rank 2 is alone on its machine."""
     one = torch.ones(4)
     errors = [
-        error_of(dist.all_reduce, one.half() if rank == 2 else one.bfloat16(),
-                 group=dist.new_group()),
+        error_of(
+            dist.all_reduce, one.half() if rank == 2 else one.bfloat16(), group=dist.new_group()
+        ),
         error_of(dist.all_reduce, one[:3] if rank == 1 else one, group=dist.new_group()),
         error_of(dist.broadcast, one, rank // 2, group=dist.new_group()),
-        error_of(dist.all_to_all, list(torch.ones(3, 4)), [one[:4 - rank // 2]] * 3,
-                 group=dist.new_group()),
-        error_of(dist.barrier) if rank == 0 else error_of(dist.all_reduce, one)]
+        error_of(
+            dist.all_to_all,
+            list(torch.ones(3, 4)),
+            [one[: 4 - rank // 2]] * 3,
+            group=dist.new_group(),
+        ),
+        error_of(dist.barrier) if rank == 0 else error_of(dist.all_reduce, one),
+    ]
     assert error_of(dist.barrier) == errors[-1]
     return errors
 
 
 def test_different_calls_are_named_on_all_ranks(far, name):
     begin = "the ranks make different calls in collective 1: "
-    assert ranks.run(different_calls, [2, 1], far.where, name) == 3 * [[
-        f"{begin}all_reduce(bfloat16[4], SUM) by rank 0 on host0, rank 1 on host0; "
-        "all_reduce(float16[4], SUM) by rank 2 on host1",
-        f"{begin}all_reduce(float32[4], SUM) by rank 0 on host0, rank 2 on host1; "
-        "all_reduce(float32[3], SUM) by rank 1 on host0",
-        f"{begin}broadcast(float32[4], root 0) by rank 0 on host0, rank 1 on host0; "
-        "broadcast(float32[4], root 1) by rank 2 on host1",
-        "cannot finish all_to_all(float32): rank 2 on host1 sends 12 bytes to rank 0 on host0, "
-        "which expects 16",
-        f"{begin}barrier() by rank 0 on host0; all_reduce(float32[4], SUM) by rank 1 on host0, "
-        "rank 2 on host1"]]
+    assert ranks.run(different_calls, [2, 1], far.where, name) == 3 * [
+        [
+            f"{begin}all_reduce(bfloat16[4], SUM) by rank 0 on host0, rank 1 on host0; "
+            "all_reduce(float16[4], SUM) by rank 2 on host1",
+            f"{begin}all_reduce(float32[4], SUM) by rank 0 on host0, rank 2 on host1; "
+            "all_reduce(float32[3], SUM) by rank 1 on host0",
+            f"{begin}broadcast(float32[4], root 0) by rank 0 on host0, rank 1 on host0; "
+            "broadcast(float32[4], root 1) by rank 2 on host1",
+            "cannot finish all_to_all(float32): rank 2 on host1 sends 12 bytes to rank 0 on host0, "
+            "which expects 16",
+            f"{begin}barrier() by rank 0 on host0; all_reduce(float32[4], SUM) by rank 1 on host0, "
+            "rank 2 on host1",
+        ]
+    ]
     assert page_of(far, name)["notice"].startswith(f"{begin}all_reduce(bfloat16[4], SUM) by rank 0")
 
 
@@ -64,9 +73,14 @@ def fewer_steps(early, rank):
     return None if rank == early else error_of(dist.all_reduce, torch.ones(1))
 
 
-@pytest.mark.parametrize("early, named", [(2, ["rank 2 on host1"] * 2),
-                                          (1, ["rank 1 on host0", "rank 0 or 1 on host0"]),
-                                          (0, ["rank 0 on host0", "rank 0 or 1 on host0"])])
+@pytest.mark.parametrize(
+    "early, named",
+    [
+        (2, ["rank 2 on host1"] * 2),
+        (1, ["rank 1 on host0", "rank 0 or 1 on host0"]),
+        (0, ["rank 0 on host0", "rank 0 or 1 on host0"]),
+    ],
+)
 def test_a_rank_that_ends_early_is_named_without_a_timeout(far, name, early, named):
     errors = ranks.run(functools.partial(fewer_steps, early), [2, 1], far.where, name)
     for error, who in zip(filter(None, errors), named, strict=True):
@@ -86,14 +100,22 @@ def be_late(folder, late, rank):
     return error
 
 
-@pytest.mark.parametrize("late, named", [(2, ["rank 2 on host1"] * 2),
-                                         (1, ["rank 1 on host0", "rank 0 or 1 on host0"]),
-                                         (0, ["rank 0 on host0", "rank 0 or 1 on host0"])])
+@pytest.mark.parametrize(
+    "late, named",
+    [
+        (2, ["rank 2 on host1"] * 2),
+        (1, ["rank 1 on host0", "rank 0 or 1 on host0"]),
+        (0, ["rank 0 on host0", "rank 0 or 1 on host0"]),
+    ],
+)
 def test_a_missing_rank_is_named_at_the_timeout(far, name, tmp_path, late, named):
     errors = ranks.run(functools.partial(be_late, tmp_path, late), [2, 1], far.where, name)
     for error, who in zip(filter(None, errors), named, strict=True):
-        assert re.fullmatch(rf"timed out: rank . on host. has waited \d+ s for {who} in "
-                            r"collective 2, barrier\(\)", error)
+        assert re.fullmatch(
+            rf"timed out: rank . on host. has waited \d+ s for {who} in "
+            r"collective 2, barrier\(\)",
+            error,
+        )
 
 
 def receive_again(folder, rank):
@@ -152,8 +174,9 @@ def test_the_page_and_a_warning_name_a_late_rank_until_it_comes(far, name, tmp_p
             (tmp_path / "seen").touch()
         time.sleep(0.05)
 
-    said, _ = ranks.run(functools.partial(come_late, tmp_path), [1, 1], far.where, name,
-                        meanwhile=look)
+    said, _ = ranks.run(
+        functools.partial(come_late, tmp_path), [1, 1], far.where, name, meanwhile=look
+    )
     assert re.search(late, said[-1]) and "notice" not in page_of(far, name)
 
 
@@ -189,6 +212,7 @@ def lose_a_result(folder, leaves, rank):
 def test_a_result_that_one_machine_lacks_after_a_restart_is_made_again(tmp_path, leaves):
     """The other machine has the result, and its program makes no further call until then."""
     with ranks.Restartable() as server, Proxy(server.address) as proxy:
+
         def disturb():
             if (tmp_path / "go").exists():
                 return time.sleep(0.05)
@@ -201,6 +225,10 @@ def test_a_result_that_one_machine_lacks_after_a_restart_is_made_again(tmp_path,
             proxy.is_deaf = False
             proxy.cut_all()  # a connection may have lost the answer to its first request
 
-        results = ranks.run(functools.partial(lose_a_result, tmp_path, leaves), [1, 1],
-                            [server.where, proxy.address], meanwhile=disturb)
+        results = ranks.run(
+            functools.partial(lose_a_result, tmp_path, leaves),
+            [1, 1],
+            [server.where, proxy.address],
+            meanwhile=disturb,
+        )
     assert results == [[3.0 if leaves else 6.0]] * 2

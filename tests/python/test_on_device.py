@@ -20,22 +20,38 @@ from gradfold._torch_utils.streams import Copy
 
 nn, optim, dist = torch.nn, torch.optim, torch.distributed
 OPTIMIZERS = "SGD Adam NAdam RAdam Adamax ASGD Adagrad Adadelta RMSprop Rprop Adafactor".split()
-WORDS = {"bf16": ("dtype", torch.bfloat16), "f64": ("dtype", torch.float64),
-         **{name: ("wire", name) for name in ("int4", "int8")},
-         **{name: ("optimizer", name) for name in OPTIMIZERS}}
+WORDS = {
+    "bf16": ("dtype", torch.bfloat16),
+    "f64": ("dtype", torch.float64),
+    **{name: ("wire", name) for name in ("int4", "int8")},
+    **{name: ("optimizer", name) for name in OPTIMIZERS},
+}
 # Mistakes that a row can make on purpose: the method that then does nothing
-MISTAKES = {"no_stream_waits": (Copy, "precede"), "no_host_waits": (Copy, "wait"),
-            "no_caller_waits": (Work, "_show_outputs")}
+MISTAKES = {
+    "no_stream_waits": (Copy, "precede"),
+    "no_host_waits": (Copy, "wait"),
+    "no_caller_waits": (Work, "_show_outputs"),
+}
 
 
 def build(device, o):
     # MPS has no float64. PyTorch's GradScaler needs it.
     torch.simgpu.refuse_float64(o.get("dtype") != torch.float64 and "scaler" not in o)
     torch.manual_seed(0)
-    middle = [nn.Unflatten(1, (4, 7, 7)), nn.Conv2d(4, 4, 3, padding=1), nn.BatchNorm2d(4),
-              nn.Flatten()]
-    model = nn.Sequential(nn.Linear(8, 196), *middle * ("buffers" in o), nn.GELU(),
-                          nn.Linear(196, 196), nn.LayerNorm(196), nn.Linear(196, 8))
+    middle = [
+        nn.Unflatten(1, (4, 7, 7)),
+        nn.Conv2d(4, 4, 3, padding=1),
+        nn.BatchNorm2d(4),
+        nn.Flatten(),
+    ]
+    model = nn.Sequential(
+        nn.Linear(8, 196),
+        *middle * ("buffers" in o),
+        nn.GELU(),
+        nn.Linear(196, 196),
+        nn.LayerNorm(196),
+        nn.Linear(196, 8),
+    )
     model[0].requires_grad_("frozen" not in o)
     model.to(device, o.get("dtype"))
     if "channels_last" in o:
@@ -44,8 +60,10 @@ def build(device, o):
         torch.set_default_device(device)
     lr = torch.tensor(0.01, device=device) if "tensor_lr" in o else 0.01
     return model, getattr(optim, o.get("optimizer", "AdamW"))(
-        [p for p in model.parameters() if p.requires_grad], lr,
-        **{"fused" if "fused" in o else "foreach": True})
+        [p for p in model.parameters() if p.requires_grad],
+        lr,
+        **{"fused" if "fused" in o else "foreach": True},
+    )
 
 
 def loss_of(model, step, part, device, o):
@@ -71,8 +89,10 @@ def in_stream(device, o):
 
 
 def hash_of(model):
-    return sha_of(value.full_tensor() if hasattr(value, "full_tensor") else value
-                  for value in model.state_dict().values())
+    return sha_of(
+        value.full_tensor() if hasattr(value, "full_tensor") else value
+        for value in model.state_dict().values()
+    )
 
 
 def step_of(model, opt, step, rank, device, o):
@@ -89,10 +109,12 @@ def parallel(device, o):
         for part in model[0], model[-3], model:
             fully_shard(part, mesh=mesh)
     else:
-        model = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.005,
-                                                    gradient_as_bucket_view="view" in o)
+        model = nn.parallel.DistributedDataParallel(
+            model, bucket_cap_mb=0.005, gradient_as_bucket_view="view" in o
+        )
     if "hook" in o:
         from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+
         model.register_comm_hook(None, fp16_compress_hook)
     return model, optim.AdamW(model.parameters(), 0.01, foreach=True)
 
@@ -130,9 +152,13 @@ def hashes(row, device, address, name):
     o = dict(WORDS.get(word, (word, True)) for word in words)
     job = f"{name}-{device}"
     if kind == "backend":
-        return simulated.with_backend(functools.partial(backend, device, o),
-                                      [2] if "local" in o else [1, 1], address, job,
-                                      GRADFOLD_WIRE=o.get("wire", "exact"))
+        return simulated.with_backend(
+            functools.partial(backend, device, o),
+            [2] if "local" in o else [1, 1],
+            address,
+            job,
+            GRADFOLD_WIRE=o.get("wire", "exact"),
+        )
     if device == DEVICE:
         assert simulated.call(resumed, device, address, job, o, 4) is None
     return [simulated.call(resumed, device, address, job, o, None)]
@@ -140,16 +166,36 @@ def hashes(row, device, address, name):
 
 SAMPLE = ["backend buffers stream", "backend fsdp2", "resumed buffers stream"]
 OTHERS = [
-    *(f"resumed {words}" for words in (
-        "buffers channels_last fused", "scaler", "bf16 frozen", "f64", "default_device",
-        "tensor_lr fused", *OPTIMIZERS)),
-    *(f"backend {words}" for words in (
-        "plain", "local buffers channels_last", "view bf16 frozen", "hook", "default_device",
-        "int8", "fsdp2 local stream"))]
+    *(
+        f"resumed {words}"
+        for words in (
+            "buffers channels_last fused",
+            "scaler",
+            "bf16 frozen",
+            "f64",
+            "default_device",
+            "tensor_lr fused",
+            *OPTIMIZERS,
+        )
+    ),
+    *(
+        f"backend {words}"
+        for words in (
+            "plain",
+            "local buffers channels_last",
+            "view bf16 frozen",
+            "hook",
+            "default_device",
+            "int8",
+            "fsdp2 local stream",
+        )
+    ),
+]
 
 
-@pytest.mark.parametrize("row", [
-    *SAMPLE, *(pytest.param(row, marks=pytest.mark.training) for row in OTHERS)])
+@pytest.mark.parametrize(
+    "row", [*SAMPLE, *(pytest.param(row, marks=pytest.mark.training) for row in OTHERS)]
+)
 def test_the_device_gives_the_bits_of_the_cpu(row, address, name):
     found = hashes(row, DEVICE, address, name)
     found += hashes(row, "cpu", address, name)
@@ -157,8 +203,9 @@ def test_the_device_gives_the_bits_of_the_cpu(row, address, name):
 
 
 @pytest.mark.training
-@pytest.mark.parametrize("row", [
-    "backend no_stream_waits", "backend no_host_waits", "backend fsdp2 no_caller_waits"])
+@pytest.mark.parametrize(
+    "row", ["backend no_stream_waits", "backend no_host_waits", "backend fsdp2 no_caller_waits"]
+)
 def test_a_missing_wait_is_noticed(row, address, name):
     right = hashes(row, "cpu", address, name)
     try:

@@ -157,13 +157,17 @@ def test_many_threads_may_wait_for_one_operation(client, job):
 @pytest.mark.parametrize("what", ["wait", "pull", "wait_any"])
 def test_an_interrupt_gets_through(client, job, what):
     """The signal handler raises an exception, like the one of Python for Ctrl-C."""
+
     def handler(*_):
         raise Interrupted
 
     previous = signal.signal(signal.SIGALRM, handler)
     operation = client.pull_async(job, 0)
-    calls = {"wait": operation.wait, "pull": lambda: client.pull(job, 0),
-             "wait_any": lambda: gradfold.wait_any([operation])}
+    calls = {
+        "wait": operation.wait,
+        "pull": lambda: client.pull(job, 0),
+        "wait_any": lambda: gradfold.wait_any([operation]),
+    }
     started = time.monotonic()
     try:
         with pytest.raises(Interrupted):
@@ -193,8 +197,13 @@ def test_a_forked_child_is_told_and_harms_nobody(client, job, address):
     operation = client.pull_async(job, 0)
 
     def body():
-        for call in (client.ping, lambda: operation.done, operation.wait, operation.cancel,
-                     lambda: client.pull_async(job, 0)):
+        for call in (
+            client.ping,
+            lambda: operation.done,
+            operation.wait,
+            operation.cancel,
+            lambda: client.pull_async(job, 0),
+        ):
             try:
                 call()
                 return False

@@ -38,13 +38,18 @@ def descend(opt, loss):
 
 def gathered_negatives(rank):
     from torch.distributed.nn.functional import all_gather
+
     model = DistributedDataParallel(network())
     opt = torch.optim.SGD(model.parameters(), lr=0.1)
     for step in range(5):
         x = batch(step, rank)
         left, right = model(torch.cat([x, x + 0.1 * batch(50 + step, rank)])).chunk(2)
-        descend(opt, nn.functional.cross_entropy(left @ torch.cat(all_gather(right)).T,
-                                                 torch.arange(6) + 6 * rank))
+        descend(
+            opt,
+            nn.functional.cross_entropy(
+                left @ torch.cat(all_gather(right)).T, torch.arange(6) + 6 * rank
+            ),
+        )
     return model
 
 
@@ -79,11 +84,16 @@ def sparse_embedding(rank):
 
 def private_training(rank):
     import opacus
-    model = opacus.GradSampleModule(opacus.distributed.DifferentiallyPrivateDistributedDataParallel(
-        network()))
+
+    model = opacus.GradSampleModule(
+        opacus.distributed.DifferentiallyPrivateDistributedDataParallel(network())
+    )
     opt = opacus.optimizers.DistributedDPOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.1), noise_multiplier=0.3, max_grad_norm=0.5,
-        expected_batch_size=6)
+        torch.optim.SGD(model.parameters(), lr=0.1),
+        noise_multiplier=0.3,
+        max_grad_norm=0.5,
+        expected_batch_size=6,
+    )
     for step in range(5):
         descend(opt, error(model, batch(step, rank)))
     return model
@@ -110,9 +120,17 @@ def early_stopping(rank):
     model = Module()
     data = torch.utils.data.DataLoader([batch(step, 0) for step in range(6)], batch_size=None)
     trainer = lightning.Trainer(
-        accelerator="cpu", strategy="ddp", num_nodes=2, devices=1, max_epochs=30, logger=False,
-        plugins=[TorchElasticEnvironment()], enable_checkpointing=False, enable_progress_bar=False,
-        callbacks=[lightning.callbacks.EarlyStopping("loss", stopping_threshold=0.9, patience=30)])
+        accelerator="cpu",
+        strategy="ddp",
+        num_nodes=2,
+        devices=1,
+        max_epochs=30,
+        logger=False,
+        plugins=[TorchElasticEnvironment()],
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        callbacks=[lightning.callbacks.EarlyStopping("loss", stopping_threshold=0.9, patience=30)],
+    )
     trainer.fit(model, data, data)
     assert 1 < trainer.current_epoch < 30
     return model
@@ -121,6 +139,7 @@ def early_stopping(rank):
 def image_model(rank):
     import timm.optim
     import timm.utils
+
     model = DistributedDataParallel(timm.create_model("test_resnet", num_classes=3))
     opt = timm.optim.create_optimizer_v2(model, "lamb", lr=0.01)
     for step in range(3):
@@ -136,24 +155,44 @@ def language_model(kind, config):
     """Returns a folder with a tiny model and its tokenizer."""
     import tokenizers
     import transformers
+
     folder = f"{os.environ['FOLDER']}/{kind}"
-    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(dict(map(reversed, enumerate(WORDS))),
-                                                             "<pad>"))
+    words = tokenizers.Tokenizer(
+        tokenizers.models.WordLevel(dict(map(reversed, enumerate(WORDS))), "<pad>")
+    )
     words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
     if dist.get_rank() == 0:
-        transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>",
-                                             eos_token="<eos>").save_pretrained(folder)
-    getattr(transformers, kind)(getattr(transformers, config)(
-        vocab_size=len(WORDS), hidden_size=8, intermediate_size=8, num_hidden_layers=1,
-        num_attention_heads=2, pad_token_id=0, eos_token_id=1)).save_pretrained(folder)
+        transformers.PreTrainedTokenizerFast(
+            tokenizer_object=words, pad_token="<pad>", eos_token="<eos>"
+        ).save_pretrained(folder)
+    getattr(transformers, kind)(
+        getattr(transformers, config)(
+            vocab_size=len(WORDS),
+            hidden_size=8,
+            intermediate_size=8,
+            num_hidden_layers=1,
+            num_attention_heads=2,
+            pad_token_id=0,
+            eos_token_id=1,
+        )
+    ).save_pretrained(folder)
     dist.barrier()  # only rank 0 writes
     return folder
 
 
 def arguments():
-    return dict(output_dir=f"{os.environ['FOLDER']}/out", use_cpu=True, bf16=False, optim="sgd",
-                learning_rate=0.1, max_steps=3, per_device_train_batch_size=4, report_to=[],
-                save_strategy="no", disable_tqdm=True)
+    return dict(
+        output_dir=f"{os.environ['FOLDER']}/out",
+        use_cpu=True,
+        bf16=False,
+        optim="sgd",
+        learning_rate=0.1,
+        max_steps=3,
+        per_device_train_batch_size=4,
+        report_to=[],
+        save_strategy="no",
+        disable_tqdm=True,
+    )
 
 
 def grpo(_):
@@ -165,9 +204,11 @@ def grpo(_):
         return [float(text.count("a") + len(text) / 10) for text in completions]
 
     trainer = trl.GRPOTrainer(
-        language_model("LlamaForCausalLM", "LlamaConfig"), reward,
+        language_model("LlamaForCausalLM", "LlamaConfig"),
+        reward,
         trl.GRPOConfig(num_generations=2, max_completion_length=20, **arguments()),
-        datasets.Dataset.from_dict({"prompt": WORDS[2:]}))
+        datasets.Dataset.from_dict({"prompt": WORDS[2:]}),
+    )
     trainer.train()
     return trainer.model
 
@@ -177,12 +218,15 @@ def cached_loss(_):
     import datasets
     import sentence_transformers as library
     from sentence_transformers.sentence_transformer import losses
+
     model = library.SentenceTransformer(language_model("BertModel", "BertConfig"), device="cpu")
     pairs = {"anchor": WORDS[2:] * 2, "positive": [f"{word} {word}" for word in WORDS[2:]] * 2}
     library.SentenceTransformerTrainer(
-        model, library.SentenceTransformerTrainingArguments(**arguments()),
+        model,
+        library.SentenceTransformerTrainingArguments(**arguments()),
         train_dataset=datasets.Dataset.from_dict(pairs),
-        loss=losses.CachedMultipleNegativesRankingLoss(model, mini_batch_size=2)).train()
+        loss=losses.CachedMultipleNegativesRankingLoss(model, mini_batch_size=2),
+    ).train()
     return model
 
 
@@ -202,8 +246,15 @@ def twice(programs, rank):
 
 
 def check(server, name, *programs):
-    first, second = ranks.run(functools.partial(twice, programs), [1, 1], server.where, name,
-                              backend=None, MASTER_ADDR="127.0.0.1", MASTER_PORT="1")
+    first, second = ranks.run(
+        functools.partial(twice, programs),
+        [1, 1],
+        server.where,
+        name,
+        backend=None,
+        MASTER_ADDR="127.0.0.1",
+        MASTER_PORT="1",
+    )
     for program, (with_gloo, with_gradfold) in first.items():
         assert with_gradfold == with_gloo and second[program] == [with_gloo] * 2, program
 
@@ -213,9 +264,14 @@ def test_programs_without_libraries(far, name):
 
 
 @pytest.mark.training
-@pytest.mark.parametrize("libraries, programs", [
-    ("opacus pytorch_lightning timm", [private_training, early_stopping, image_model]),
-    ("trl sentence_transformers", [grpo, cached_loss])], ids=["vision and privacy", "language"])
+@pytest.mark.parametrize(
+    "libraries, programs",
+    [
+        ("opacus pytorch_lightning timm", [private_training, early_stopping, image_model]),
+        ("trl sentence_transformers", [grpo, cached_loss]),
+    ],
+    ids=["vision and privacy", "language"],
+)
 def test_programs_with_libraries(far, name, libraries, programs):
     if not all(map(importlib.util.find_spec, libraries.split())):
         pytest.skip(f"needs {libraries}")

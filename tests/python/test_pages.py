@@ -11,14 +11,20 @@ from cluster import run_script
 from pages import PAGES, TOP, blocks, pasted
 
 # A block with one of these programs needs a cluster, or installs something on the machine.
-CANNOT_RUN = re.compile(r"(?m)^[^#\n]*?(?<![\w/.-])(docker|kubectl|srun|sbatch|sky|ray|systemctl|"
-                        r"apt|apt-get|pip|deploy/install-deps)\s")
+CANNOT_RUN = re.compile(
+    r"(?m)^[^#\n]*?(?<![\w/.-])(docker|kubectl|srun|sbatch|sky|ray|systemctl|"
+    r"apt|apt-get|pip|deploy/install-deps)\s"
+)
 
 
 def blocks_that_tests_run():
     calls = re.compile(r'\bpasted\(\s*"([^"]+)",\s*"([^"]+)"\)')
-    return {(page, pasted(page, words)) for path in TOP.glob("tests/*/*") if path.is_file()
-            for page, words in calls.findall(path.read_text("utf-8", errors="replace"))}
+    return {
+        (page, pasted(page, words))
+        for path in TOP.glob("tests/*/*")
+        if path.is_file()
+        for page, words in calls.findall(path.read_text("utf-8", errors="replace"))
+    }
 
 
 def test_each_block_is_run_or_checked():
@@ -41,14 +47,17 @@ def test_links_lead_to_files_and_headings(page):
         assert target.exists(), link
         if anchor:
             headings = re.findall(r"^#+ (.*)", target.read_text("utf-8"), re.M)
-            assert anchor in [re.sub(r"[^\w -]", "", one).lower().replace(" ", "-")
-                              for one in headings], link
+            assert anchor in [
+                re.sub(r"[^\w -]", "", one).lower().replace(" ", "-") for one in headings
+            ], link
 
 
 def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
     several = pasted("deploy/README.md", "gradfold token init")
     token = pasted("deploy/README.md", "--note alice")
-    said = run_script(tmp_path, f"""
+    said = run_script(
+        tmp_path,
+        f"""
         sudo() {{ GRADFOLDD_IDENTITY=identity "$@"; }}
         {{ {several} }} >first
         {{ {token} }} >second
@@ -60,24 +69,30 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
             eval "$(grep ^export $file)"
             gradfold jobs
             gradfold token show
-        done""")
+        done""",
+    )
     assert said.count("digits-1") >= 2 and "alice" in said, said
 
 
-@pytest.mark.skipif(not (shutil.which("cc") and shutil.which("pkg-config")),
-                    reason="needs cc and pkg-config")
+@pytest.mark.skipif(
+    not (shutil.which("cc") and shutil.which("pkg-config")), reason="needs cc and pkg-config"
+)
 def test_the_c_program_is_built_and_adds(tmp_path):
     library = Path(os.environ["GRADFOLD_LIBRARY"])
     (tmp_path / "worker.c").write_text(pasted("client/README.md", "int main", "c"))
     (tmp_path / "gradfold.pc").write_text(
         f"Name: gradfold\nDescription: the build\nVersion: 0\nCflags: -I{TOP}/include\n"
-        f"Libs: {library} -Wl,-rpath,{library.parent}\n")
+        f"Libs: {library} -Wl,-rpath,{library.parent}\n"
+    )
     commands = pasted("client/README.md", "cc -o worker")
-    said = run_script(tmp_path, f"""
+    said = run_script(
+        tmp_path,
+        f"""
         serve example
         export PKG_CONFIG_PATH=$PWD
         {commands}
-        wait $!""")
+        wait $!""",
+    )
     assert said.count("round 2: 5\n") == 2, said
 
 

@@ -37,8 +37,12 @@ def train(model, share):
 
 
 def weights_of(model):
-    return torch.cat([(p.full_tensor() if hasattr(p, "full_tensor") else p).detach().view(-1)
-                      for p in model.parameters()]).tolist()
+    return torch.cat(
+        [
+            (p.full_tensor() if hasattr(p, "full_tensor") else p).detach().view(-1)
+            for p in model.parameters()
+        ]
+    ).tolist()
 
 
 def alone(shares, mean):
@@ -46,8 +50,10 @@ def alone(shares, mean):
     model = new_model()
     opt = torch.optim.AdamW(model.parameters(), lr=0.01, foreach=False)
     for step in range(STEPS):
-        rows = [torch.autograd.grad(loss_of(model, step, share), list(model.parameters()))
-                for share in range(shares)]
+        rows = [
+            torch.autograd.grad(loss_of(model, step, share), list(model.parameters()))
+            for share in range(shares)
+        ]
         for p, column in zip(model.parameters(), zip(*rows)):
             p.grad = mean(torch.stack(column).flatten(1)).float().view_as(p)
         opt.step()
@@ -68,16 +74,18 @@ def three_machines(rank):
     like_ddp = alone(3, lambda rows: exact_sum(rows * (1 / 3)))
     assert like_ddp != alone(3, lambda rows: (rows * (1 / 3)).sum(0)), "any backend would pass"
     for share, megabytes in ((rank, 25), (rank, 1e-4), ((rank + 1) % 3, 25), (2 - rank, 1e-3)):
-        assert train(DistributedDataParallel(new_model(), bucket_cap_mb=megabytes),
-                     share) == like_ddp
+        assert (
+            train(DistributedDataParallel(new_model(), bucket_cap_mb=megabytes), share) == like_ddp
+        )
     mean = alone(3, lambda rows: exact_sum(rows) / 3)
     for share in (rank, (rank + 1) % 3):
         assert train(sharded(new_model()), share) == mean
 
     # This hook waits for a collective in the callback of another one.
     model = DistributedDataParallel(new_model())
-    model.register_comm_hook(powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2),
-                             powerSGD_hook.powerSGD_hook)
+    model.register_comm_hook(
+        powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook.powerSGD_hook
+    )
     return train(model, rank)
 
 
@@ -91,13 +99,16 @@ def two_by_two(rank):
         return exact_sum(rows.double().view(2, 2, -1).sum(1).float()) / 4
 
     for megabytes in (25, 1e-4):
-        assert train(DistributedDataParallel(new_model(), bucket_cap_mb=megabytes),
-                     rank) == alone(4, by_machine)
+        assert train(DistributedDataParallel(new_model(), bucket_cap_mb=megabytes), rank) == alone(
+            4, by_machine
+        )
     assert train(sharded(new_model()), rank) == alone(4, by_machine)
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
     assert train(sharded(new_model(), mesh=mesh), rank) == alone(4, by_machine)
-    return [group._get_backend(torch.device("cpu")).name()
-            for group in (dist.group.WORLD, *mesh.get_all_groups())]
+    return [
+        group._get_backend(torch.device("cpu")).name()
+        for group in (dist.group.WORLD, *mesh.get_all_groups())
+    ]
 
 
 def test_machines_add_first_and_their_own_groups_use_gloo(far, name):
@@ -117,25 +128,36 @@ def one_call(call, rank):
         nn.init.constant_(model[1].weight, rank)
         assert not DistributedDataParallel(model).module[1].weight.any()
     elif call == "sparse":
-        rows = torch.sparse_coo_tensor([[rank]], own[None, :MEGABYTE // 16], (1000, MEGABYTE // 16),
-                                       check_invariants=True)
+        rows = torch.sparse_coo_tensor(
+            [[rank]], own[None, : MEGABYTE // 16], (1000, MEGABYTE // 16), check_invariants=True
+        )
         dist.all_reduce(rows)
         assert rows.values()[:, 0].tolist() == [1, 2, 3, 4]
     else:
-        {"all_reduce": lambda: dist.all_reduce(own),
-         "reduce": lambda: dist.reduce(own, 3),
-         "broadcast": lambda: dist.broadcast(own, 1),
-         "all_gather": lambda: dist.all_gather_single(whole, own),
-         "reduce_scatter": lambda: dist.reduce_scatter_single(own, whole),
-         "all_to_all": lambda: dist.all_to_all_single(torch.empty_like(whole), whole),
-         "send": lambda: (dist.recv if rank % 2 else dist.send)(own, rank ^ 1)}[call]()
+        {
+            "all_reduce": lambda: dist.all_reduce(own),
+            "reduce": lambda: dist.reduce(own, 3),
+            "broadcast": lambda: dist.broadcast(own, 1),
+            "all_gather": lambda: dist.all_gather_single(whole, own),
+            "reduce_scatter": lambda: dist.reduce_scatter_single(own, whole),
+            "all_to_all": lambda: dist.all_to_all_single(torch.empty_like(whole), whole),
+            "send": lambda: (dist.recv if rank % 2 else dist.send)(own, rank ^ 1),
+        }[call]()
 
 
 def test_the_link_of_a_machine_carries_only_what_is_needed(far, name):
     """Megabytes in both directions together, for two machines with two ranks each."""
-    needed = {"all_reduce": [2, 2], "reduce": [1, 2], "broadcast": [1, 1], "all_gather": [4, 4],
-              "reduce_scatter": [6, 6], "all_to_all": [8, 8], "send": [0, 0], "sparse": [2, 2],
-              "frozen": [0, 0]}
+    needed = {
+        "all_reduce": [2, 2],
+        "reduce": [1, 2],
+        "broadcast": [1, 1],
+        "all_gather": [4, 4],
+        "reduce_scatter": [6, 6],
+        "all_to_all": [8, 8],
+        "send": [0, 0],
+        "sparse": [2, 2],
+        "frozen": [0, 0],
+    }
     for call, megabytes in needed.items():
         with Proxy(far.address) as one, Proxy(far.address) as other:
             ranks.run(functools.partial(one_call, call), [2, 2], [one.address, other.address], name)

@@ -1,7 +1,6 @@
 # Tests _buckets.py, _window.py, _wire.py, client/lib/quantize.c.
 """Chunks of a bucket: their compression, their flow control, and a restart of their server."""
 
-
 import numpy as np
 import pytest
 from conftest import Restartable, list_of
@@ -24,7 +23,8 @@ def test_a_worker_rounds_and_carries_by_the_rule_of_the_server(wire):
     rounded, rest = Rounded(lengths, dtype), np.zeros(sum(lengths), np.float32)
     for number in range(4):
         gradient = (draw.normal(size=rest.size) * 10.0 ** draw.integers(-6, 3, rest.size)).astype(
-            np.float32)
+            np.float32
+        )
         gradient[5000] = np.inf if number == 1 else gradient[5000]
         rounded.encode(gradient)
         wanted, got = rest + gradient, np.empty_like(rest)
@@ -45,7 +45,7 @@ def by_the_rule(values, wire):
     block, limit = {"int8": (2048, 127), "int4": (128, 7)}[wire]
     rows = np.pad(values, (0, -values.size % block)).reshape(-1, block)
     scales = np.abs(rows).max(axis=1, keepdims=True) / np.float32(limit)
-    return (np.rint(rows / scales) * scales).reshape(-1)[:values.size]
+    return (np.rint(rows / scales) * scales).reshape(-1)[: values.size]
 
 
 @pytest.mark.parametrize("rate", [1e6, 25e6, 1e9])
@@ -69,11 +69,22 @@ def doomed():
 def test_a_part_that_a_late_worker_creates_anew_is_noticed(servers, doomed, name):
     """The server has accepted the pushes of the early worker, and lost them. No call fails."""
     proxy = Proxy(doomed.address)
-    with proxy, gradfold.connect(proxy.address) as cut_off, gradfold.connect(
-            doomed.where) as direct, gradfold.connect(list_of(servers[:1])) as other:
-        early, late = (Rounds([_pipeline.Server(other), _pipeline.Server(client)],
-                              [Node("", (), "i32")] * 2, worker, 2, [0, 1])
-                       for worker, client in enumerate((cut_off, direct)))
+    with (
+        proxy,
+        gradfold.connect(proxy.address) as cut_off,
+        gradfold.connect(doomed.where) as direct,
+        gradfold.connect(list_of(servers[:1])) as other,
+    ):
+        early, late = (
+            Rounds(
+                [_pipeline.Server(other), _pipeline.Server(client)],
+                [Node("", (), "i32")] * 2,
+                worker,
+                2,
+                [0, 1],
+            )
+            for worker, client in enumerate((cut_off, direct))
+        )
         early.begin(lambda _: Part(name))
         early.finish({1: np.ones((), np.int32)}, {})
         wait_until(lambda: direct.describe(name).rounds[-1].final_workers, "the final push")

@@ -30,7 +30,10 @@ def replaced(rank):
 
 def test_a_replaced_backend_still_serves_the_groups_of_one_machine(far, name):
     assert ranks.run(replaced, [2, 1], far.where, name, backend=None) == [
-        ["gradfold", "gloo"], ["gradfold", "gloo"], ["gradfold"]]
+        ["gradfold", "gloo"],
+        ["gradfold", "gloo"],
+        ["gradfold"],
+    ]
 
 
 def compiled(_):
@@ -61,7 +64,8 @@ def test_an_event_of_the_profiler_has_its_title_and_shapes():
     with torch.autograd.profiler.profile(record_shapes=True) as profile:
         internals.begin_event("title", [torch.empty(2, 3)])()
     assert [event.input_shapes for event in profile.function_events if event.name == "title"] == [
-        [[2, 3]]]
+        [[2, 3]]
+    ]
 
 
 def test_the_handler_of_an_address_can_be_wrapped(monkeypatch):
@@ -88,9 +92,13 @@ def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
 
 
 def test_no_other_file_has_a_private_name_of_a_module_of_pytorch():
-    assert [path.name for path in Path(gradfold.__file__).parent.glob("**/*.py")
-            if re.search(r"(?<![.\w])(torch|dist)(\.\w+)*(\.| import )_[a-zA-Z]",
-                         path.read_text("utf-8"))] == ["internals.py"]
+    assert [
+        path.name
+        for path in Path(gradfold.__file__).parent.glob("**/*.py")
+        if re.search(
+            r"(?<![.\w])(torch|dist)(\.\w+)*(\.| import )_[a-zA-Z]", path.read_text("utf-8")
+        )
+    ] == ["internals.py"]
 
 
 def test_an_older_pytorch_is_refused(monkeypatch):

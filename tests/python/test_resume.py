@@ -21,7 +21,8 @@ from starts import assert_same, start  # noqa: E402
 
 pytestmark = pytest.mark.skipif(
     not all(map(importlib.util.find_spec, ("transformers", "pytorch_lightning"))),
-    reason="needs the libraries of requirements.txt")
+    reason="needs the libraries of requirements.txt",
+)
 
 
 def train(again, tool, every=None, dies=None, stops=None, **options):
@@ -42,15 +43,17 @@ def test_a_new_start_ends_with_the_same_bits(address, name, tool):
         found = start(address, f"{name}-{every}", 2, train, tool=tool, every=every, dies=dies)
         assert_same(found, right)
         assert re.findall("gradfold: job .* (continues.*)", found.said) == [
-            f"continues in step {every}"]
+            f"continues in step {every}"
+        ]
     ended = start(address, f"{name}-{every}", 2, train, tool=tool, dies=0)
     assert_same(ended, right)
     assert "has made all 9 steps" in ended.said
 
 
 def test_the_stored_state_replaces_a_later_checkpoint_of_the_trainer(address, name):
-    found = start(address, name, 2, train, tool=with_trainer, every=5, dies=14,
-                  own_checkpoints=True)
+    found = start(
+        address, name, 2, train, tool=with_trainer, every=5, dies=14, own_checkpoints=True
+    )
     assert_same(found, start(address, None, 2, train, tool=with_trainer))
     assert "continues in step 5" in found.said
 
@@ -67,6 +70,7 @@ def with_a_limit(again, max_steps, stops):
     import accelerate
 
     import gradfold.accelerate
+
     accelerator = accelerate.Accelerator(cpu=True)
     loader = accelerator.prepare(torch.utils.data.DataLoader(range(20), 2))
     batches = gradfold.accelerate.resume(accelerator, loader, max_steps=max_steps, every=2)
@@ -88,8 +92,17 @@ def in_a_shared_folder(again):
                 time.sleep(0.2)
 
     args = transformers.TrainingArguments(
-        "out", use_cpu=True, max_steps=6, learning_rate=0.05, eval_strategy="steps", eval_steps=2,
-        save_steps=2, save_total_limit=1, load_best_model_at_end=True, disable_tqdm=True)
+        "out",
+        use_cpu=True,
+        max_steps=6,
+        learning_rate=0.05,
+        eval_strategy="steps",
+        eval_steps=2,
+        save_steps=2,
+        save_total_limit=1,
+        load_best_model_at_end=True,
+        disable_tqdm=True,
+    )
     model = Model(lambda _: None)
     opposite = [{**one, "labels": -9 * one["labels"]} for one in samples()]  # its loss grows
     SlowDisk(model, args, train_dataset=samples(), eval_dataset=opposite).train()

@@ -24,8 +24,9 @@ def run(tmp_path):
     def start(program, *words, **variables):
         (tmp_path / "train.py").write_text(program, "utf-8")
         made.append(Command(tmp_path / f"{len(made)}.log"))
-        made[-1].execute(["gradfold", "run", *words], tmp_path,
-                         {**environment(tmp_path), **variables})
+        made[-1].execute(
+            ["gradfold", "run", *words], tmp_path, {**environment(tmp_path), **variables}
+        )
         return made[-1]
 
     yield start
@@ -39,13 +40,17 @@ def said(command, status):
     return command.output()
 
 
-@pytest.mark.parametrize("words, status, sentence", [
-    ("", 2, "PROGRAM is missing"),
-    ("--machines 3:2 train.py", 2, "--machines needs a number"),
-    ("--machines 2 --job a train.py", 2, "several machines need --server and --job"),
-    ("--wire int2 train.py", 2, "int4"),
-    ("--listen host:port train.py", 2, "--listen needs HOST"),
-    ("tarin.py", 3, "cannot run 'tarin.py': no such file")])
+@pytest.mark.parametrize(
+    "words, status, sentence",
+    [
+        ("", 2, "PROGRAM is missing"),
+        ("--machines 3:2 train.py", 2, "--machines needs a number"),
+        ("--machines 2 --job a train.py", 2, "several machines need --server and --job"),
+        ("--wire int2 train.py", 2, "int4"),
+        ("--listen host:port train.py", 2, "--listen needs HOST"),
+        ("tarin.py", 3, "cannot run 'tarin.py': no such file"),
+    ],
+)
 def test_a_wrong_command_gets_one_sentence(run, words, status, sentence):
     assert sentence in said(run("", *words.split()), status)
 
@@ -54,13 +59,15 @@ def test_the_active_environment_needs_gradfold_and_pytorch(run, tmp_path):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "env"], check=True)
     python, active = tmp_path / "env/bin/python3", {"VIRTUAL_ENV": str(tmp_path / "env")}
     assert f"cannot load the package gradfold in '{python}'" in said(
-        run("", "train.py", PYTHONPATH="", **active), 1)
+        run("", "train.py", PYTHONPATH="", **active), 1
+    )
     (tmp_path / "only").mkdir()
     numpy = os.path.dirname(sys.modules["numpy"].__file__)
     for path in (numpy, f"{numpy}.libs", os.path.dirname(gradfold.__file__)):
         (tmp_path / "only" / os.path.basename(path)).symlink_to(path)
     assert f"cannot find PyTorch in '{python}'" in said(
-        run("", "train.py", PYTHONPATH=str(tmp_path / "only"), **active), 1)
+        run("", "train.py", PYTHONPATH=str(tmp_path / "only"), **active), 1
+    )
 
 
 @pytest.fixture
@@ -72,8 +79,9 @@ def old_pytorch(tmp_path):
 
 
 def test_an_old_pytorch_is_refused(run, old_pytorch):
-    assert re.search(r"PyTorch 1.13.0a0: it needs \S+ or newer", said(
-        run("", "train.py", **old_pytorch), 1))
+    assert re.search(
+        r"PyTorch 1.13.0a0: it needs \S+ or newer", said(run("", "train.py", **old_pytorch), 1)
+    )
 
 
 def test_an_absent_server_and_a_wrong_token_are_named(run, old_pytorch, tmp_path):
@@ -82,12 +90,24 @@ def test_an_absent_server_and_a_wrong_token_are_named(run, old_pytorch, tmp_path
         address = "{}:{}".format(*closed.getsockname())
         text = said(run("", "-s", address, "-t", "100ms", "train.py", **old_pytorch), 4)
     assert address in text and "Start gradfoldd there" in text
-    with Server("--local", "token", "--identity", str(tmp_path / "identity"),
-                preexec=die_with_the_tests) as server:
+    with Server(
+        "--local", "token", "--identity", str(tmp_path / "identity"), preexec=die_with_the_tests
+    ) as server:
         other = gradfold.narrow((tmp_path / "identity/root.token").read_text("ascii"), job="other")
         for token in ({}, {"GRADFOLD_TOKEN": other}):
-            text = said(run("", "-s", "{}:{}".format(*server.address), "-j", "mine", "train.py",
-                            **old_pytorch, **token), 1)
+            text = said(
+                run(
+                    "",
+                    "-s",
+                    "{}:{}".format(*server.address),
+                    "-j",
+                    "mine",
+                    "train.py",
+                    **old_pytorch,
+                    **token,
+                ),
+                1,
+            )
             assert re.findall("token new.{11}", text) == ["token new --job mine"], text
 
 
@@ -108,8 +128,24 @@ sys.exit(7)
 
 def test_a_program_gets_its_arguments_and_three_tries(run, address, name):
     needs_launcher()
-    text = said(run(FAILING, "-s", address, "-j", name, "-p", "2", "-m", "train", "--fresh", "$$",
-                    "--", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1"), 1)
+    text = said(
+        run(
+            FAILING,
+            "-s",
+            address,
+            "-j",
+            name,
+            "-p",
+            "2",
+            "-m",
+            "train",
+            "--fresh",
+            "$$",
+            "--",
+            TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1",
+        ),
+        1,
+    )
     assert "its own 30 s" not in text
     assert len(set(re.findall(r"^(\S+) \['--fresh', '\$\$', '--'\]$", text, re.M))) == 3, text
     assert re.search("giving up: .* 3 times .* rank 1 on .* ended with exit status 7", text)
@@ -127,11 +163,29 @@ time.sleep(1000)
 
 def test_signals_end_the_command_and_workers_that_ignore_them(run, address, name, client):
     needs_launcher()
-    first = run(STUBBORN, "-s", address, "-j", name, "-n", "2", "train.py",
-                TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1")
+    first = run(
+        STUBBORN,
+        "-s",
+        address,
+        "-j",
+        name,
+        "-n",
+        "2",
+        "train.py",
+        TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1",
+    )
     first.wait_for("waiting for more machines")
-    second = run(STUBBORN, "-s", address, "-j", name, "-n", "2", "train.py",
-                 TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1")
+    second = run(
+        STUBBORN,
+        "-s",
+        address,
+        "-j",
+        name,
+        "-n",
+        "2",
+        "train.py",
+        TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1",
+    )
     first.wait_for("ready"), second.wait_for("ready")
     [worker] = second.workers()
     second.process.terminate()
@@ -182,8 +236,9 @@ def test_the_private_server_keeps_the_state_for_a_second_start(run, tmp_path):
     path = str(ports.with_suffix(""))
     os.kill(server_process(path), signal.SIGKILL)  # the launcher starts it again
     with gradfold.connect(f"unix:{path}", connect_timeout=SECONDS) as client:
-        stored = wait_until(lambda: int(client.read(job, "state/step")[1]["state/step"][1]),
-                            "a state")
+        stored = wait_until(
+            lambda: int(client.read(job, "state/step")[1]["state/step"][1]), "a state"
+        )
     first.process.terminate()
     assert "start 2" not in said(first, 130)
     stop_servers(tmp_path)

@@ -31,21 +31,28 @@ class Cable:
             if self.is_pulled:
                 raise gradfold.DeadlineExceeded("no cable")
             return getattr(self._client, name)(*arguments, **options)
+
         return call
 
 
 class Launcher(threading.Thread):
     """Makes the calls of torchrun. `starts` has (name, rank, machines) of each start."""
 
-    def __init__(self, client, job, host, machines, fresh=False, grace=NEVER, command="",
-                 wire="exact"):
+    def __init__(
+        self, client, job, host, machines, fresh=False, grace=NEVER, command="", wire="exact"
+    ):
         super().__init__(daemon=True)
         least, most = machines if isinstance(machines, tuple) else (machines, machines)
         self.cable, self.said, self.starts, self.end = Cable(client), [], [], None
         self._orders = queue.SimpleQueue()
         self.rendezvous = Rendezvous(
-            self.cable, job, Machine(f"id{next(ids)}", host, 1, least, most, fresh, command, wire),
-            grace, lease=LEASE, tell=self.said.append)
+            self.cable,
+            job,
+            Machine(f"id{next(ids)}", host, 1, least, most, fresh, command, wire),
+            grace,
+            lease=LEASE,
+            tell=self.said.append,
+        )
         self.start()
 
     def run(self):
@@ -106,10 +113,13 @@ def launch(client, name):
 
 def ranks_in_start(number, *launchers):
     """Waits until just these launchers are in the start with this number."""
-    wait_until(lambda: all(one.starts and one.starts[-1][0].startswith(f"{number}-")
-                           for one in launchers), f"start {number}")
-    assert {one.starts[-1][::2] for one in launchers} == {(launchers[0].starts[-1][0],
-                                                           len(launchers))}
+    wait_until(
+        lambda: all(one.starts and one.starts[-1][0].startswith(f"{number}-") for one in launchers),
+        f"start {number}",
+    )
+    assert {one.starts[-1][::2] for one in launchers} == {
+        (launchers[0].starts[-1][0], len(launchers))
+    }
     return [one.starts[-1][1] for one in launchers]
 
 
@@ -154,10 +164,14 @@ def test_a_machine_that_comes_back_after_its_replacement_is_one_too_many(launch)
     assert len(a.starts) == 2
 
 
-@pytest.mark.parametrize("options, sentence", [
-    ({"machines": (2, 3)}, "a has --machines 2, and this machine has --machines 2:3"),
-    ({"machines": 2, "wire": "int8"}, "a has --wire exact, and this machine has --wire int8"),
-    ({"machines": 2, "fresh": True}, "this machine has --fresh, and a has not")])
+@pytest.mark.parametrize(
+    "options, sentence",
+    [
+        ({"machines": (2, 3)}, "a has --machines 2, and this machine has --machines 2:3"),
+        ({"machines": 2, "wire": "int8"}, "a has --wire exact, and this machine has --wire int8"),
+        ({"machines": 2, "fresh": True}, "this machine has --fresh, and a has not"),
+    ],
+)
 def test_the_later_of_two_machines_that_disagree_is_refused(launch, options, sentence):
     a = launch("a", 2)
     a.wait_for("waiting for more machines")
@@ -195,8 +209,11 @@ def test_all_give_up_after_three_failures_without_a_newer_state(launch, client, 
         if step:
             client.put(name, "state/step", b"%d" % step)
         (a if number % 2 else b).order(f"failure {number}")
-    assert a.ending() == b.ending() == ("giving up: the program has failed 3 times without "
-                                        "progress. The last time, failure 6")
+    assert (
+        a.ending()
+        == b.ending()
+        == ("giving up: the program has failed 3 times without progress. The last time, failure 6")
+    )
     assert not a.has_said("start again") and '"finished"' not in running.http(f"/v1/jobs/{name}")
     a, b = launch("a", 2), launch("b", 2)
     assert ranks_in_start(7, a, b) == [0, 1] and b.has_said("a state of step 22")
@@ -214,8 +231,10 @@ def test_all_give_up_at_once_if_the_program_refuses_the_state(launch, client, na
     ranks_in_start(3, a, b)
 
 
-@pytest.mark.parametrize("durations, gives_up", [
-    ([5, 60, 20], True), ([7000, 7100, 6900], True), ([7000, 900, 20000, 5, 3000, 7000], False)])
+@pytest.mark.parametrize(
+    "durations, gives_up",
+    [([5, 60, 20], True), ([7000, 7100, 6900], True), ([7000, 900, 20000, 5, 3000, 7000], False)],
+)
 def test_long_starts_are_progress_unless_they_fail_after_the_same_time(durations, gives_up):
     me, start = Machine("id", "a", 1, 1, 1, False, ""), Start("1-x", 1, ["id"], ["a"])
     for seconds in durations:

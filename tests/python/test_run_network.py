@@ -36,8 +36,10 @@ held.result(model.parameters())
 
 def first_steps(machine):
     """The step with which each start began."""
-    return [int(step) for step in re.findall(r"this is machine(?s:.*?)^step ?(\d+)",
-                                             machine.output(), re.M)]
+    return [
+        int(step)
+        for step in re.findall(r"this is machine(?s:.*?)^step ?(\d+)", machine.output(), re.M)
+    ]
 
 
 @pytest.mark.training
@@ -91,8 +93,9 @@ def test_every_disturbance_is_a_pause(tmp_path):
                 machine.start()
 
         def last_rank_is_killed_after_the_others_have_ended():
-            wait_until(lambda: not first.workers() and not second.workers(), "the others' end",
-                       SECONDS)
+            wait_until(
+                lambda: not first.workers() and not second.workers(), "the others' end", SECONDS
+            )
             third.kill_worker()
 
         def server_is_killed():
@@ -111,8 +114,13 @@ def test_every_disturbance_is_a_pause(tmp_path):
             second.cable("up")
             first.wait_for("all machines answer again")
 
-        restarts = {10: worker_is_killed, 22: machine_0_vanishes, 34: another_host_replaces_it,
-                    46: only_a_launcher_is_killed, 58: all_machines_are_killed}
+        restarts = {
+            10: worker_is_killed,
+            22: machine_0_vanishes,
+            34: another_host_replaces_it,
+            46: only_a_launcher_is_killed,
+            58: all_machines_are_killed,
+        }
         pauses = {65: server_is_killed, 70: cable_is_pulled, 75: server_of_a_machine_is_killed}
         plan = {**restarts, **pauses, "end": last_rank_is_killed_after_the_others_have_ended}
         network.connect_machines()  # now each machine sums a share, which changes no bit
@@ -149,11 +157,22 @@ def test_the_commands_of_the_readme_survive_a_killed_machine(tmp_path):
     with Network(tmp_path, machines=3, start_server=False) as network:
         first, second, _ = network.machines
         network.server.execute(
-            [*network.server.enter, "unshare", "--pid", "--kill-child", "bash", "-c",
-             f"{serve}wait"], network.server.folder, environment(network.server.folder))
+            [
+                *network.server.enter,
+                "unshare",
+                "--pid",
+                "--kill-child",
+                "bash",
+                "-c",
+                f"{serve}wait",
+            ],
+            network.server.folder,
+            environment(network.server.folder),
+        )
         token = network.server.wait_for("export GRADFOLD_TOKEN=.*\n")[0]
-        network.program = re.sub(r"(?m)^(for step .*\n)", r"import held\n\1    held.before(step)\n",
-                                 program)
+        network.program = re.sub(
+            r"(?m)^(for step .*\n)", r"import held\n\1    held.before(step)\n", program
+        )
         network.hold(150)
         for machine in network.machines:
             machine.command = ["bash", "-c", f"{token}exec {train.replace('HOST', SERVER)}"]
@@ -166,7 +185,12 @@ def test_the_commands_of_the_readme_survive_a_killed_machine(tmp_path):
         network.release(150)
         network.finish()
         right = subprocess.run(
-            [*first.enter, "unshare", "--pid", "--kill-child", "bash", "-c", alone], check=True,
-            cwd=first.folder, env={**environment(first.folder), "HELD_FOLDER": os.devnull},
-            stdout=subprocess.PIPE, text=True, timeout=SECONDS).stdout
+            [*first.enter, "unshare", "--pid", "--kill-child", "bash", "-c", alone],
+            check=True,
+            cwd=first.folder,
+            env={**environment(first.folder), "HELD_FOLDER": os.devnull},
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=SECONDS,
+        ).stdout
         assert right.startswith("[[") and right in first.output()

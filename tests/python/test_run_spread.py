@@ -23,12 +23,25 @@ from gradfold._launcher.shard_servers import Spread
 class Launcher:
     def __init__(self, stack, client, job, number, listen):
         self.said, self.entries = [], None
-        self.rendezvous = stack.enter_context(Rendezvous(
-            client, job, Machine(f"id{number}", f"host{number}", 1, 2, 2, False, ""), 1e6,
-            tell=lambda _: None))
-        self.spread = stack.enter_context(contextlib.closing(Spread(
-            self.rendezvous, listen, os.path.join(os.environ["GRADFOLD_BIN"], "gradfoldd"),
-            self.said.append)))
+        self.rendezvous = stack.enter_context(
+            Rendezvous(
+                client,
+                job,
+                Machine(f"id{number}", f"host{number}", 1, 2, 2, False, ""),
+                1e6,
+                tell=lambda _: None,
+            )
+        )
+        self.spread = stack.enter_context(
+            contextlib.closing(
+                Spread(
+                    self.rendezvous,
+                    listen,
+                    os.path.join(os.environ["GRADFOLD_BIN"], "gradfoldd"),
+                    self.said.append,
+                )
+            )
+        )
 
     def start(self):
         self.rendezvous.next_start()
@@ -77,8 +90,9 @@ def test_a_token_is_for_one_job_and_one_start(launch, name, monkeypatch):
         connect(b.entries[0], connect_timeout=0.1)
 
 
-@pytest.mark.parametrize("listen, reason", [("off", "has --listen off"),
-                                            (":{port}", "cannot start a server: .*in use")])
+@pytest.mark.parametrize(
+    "listen, reason", [("off", "has --listen off"), (":{port}", "cannot start a server: .*in use")]
+)
 def test_an_obstacle_on_one_machine_holds_for_all(launch, address, listen, reason):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         a, b = launch("", listen.format(port=taken.getsockname()[1]))
@@ -141,8 +155,10 @@ def test_machines_use_their_servers_in_each_start_in_which_they_reach_them(tmp_p
         first.command[2:2] = ["--listen", ":7500"]
         first.start()
         for machine in machines:
-            machine.wait_for("all gradients go through 10.9.0.1, because host1 cannot reach "
-                             "machine 0 at 10.9.1.2:7500: timed out(?s:.*)has int8\n")
+            machine.wait_for(
+                "all gradients go through 10.9.0.1, because host1 cannot reach "
+                "machine 0 at 10.9.1.2:7500: timed out(?s:.*)has int8\n"
+            )
             assert not machine.servers()
         network.release("end")
         network.finish()
@@ -155,8 +171,20 @@ def test_servers_of_a_list_are_spare_unless_they_are_on_a_machine(tmp_path):
         network.connect_machines()
         identity = network.server.folder / ".local/state/gradfold"
         near = Command(tmp_path / "near.log")
-        near.execute([*first.enter, "gradfoldd", "--listen", "0.0.0.0:7433", "--identity", identity,
-                      "--state-dir", "off"], tmp_path, environment(tmp_path))
+        near.execute(
+            [
+                *first.enter,
+                "gradfoldd",
+                "--listen",
+                "0.0.0.0:7433",
+                "--identity",
+                identity,
+                "--state-dir",
+                "off",
+            ],
+            tmp_path,
+            environment(tmp_path),
+        )
         try:
             network.run("job", PROGRAM, options=["--server", "10.9.0.1,10.9.1.2"])
             network.finish()

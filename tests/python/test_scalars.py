@@ -54,15 +54,28 @@ def test_the_example_reads_the_mean_of_all_workers(client, name, running):
 def test_curves_are_copied(client, name, running, tmp_path, target):
     pytest.importorskip(target)
     log_curve(client, name)
-    subprocess.run([sys.executable, f"{EXAMPLES}/curves.py", name, "--once", "--server",
-                    "{}:{}".format(*running.admin), f"--{target}", "runs"],
-                   check=True, cwd=tmp_path, timeout=120,
-                   env={**os.environ, "WANDB_MODE": "offline", "WANDB_SILENT": "true"})
+    subprocess.run(
+        [
+            sys.executable,
+            f"{EXAMPLES}/curves.py",
+            name,
+            "--once",
+            "--server",
+            "{}:{}".format(*running.admin),
+            f"--{target}",
+            "runs",
+        ],
+        check=True,
+        cwd=tmp_path,
+        timeout=120,
+        env={**os.environ, "WANDB_MODE": "offline", "WANDB_SILENT": "true"},
+    )
     if target == "wandb":
         [record] = tmp_path.glob("wandb/offline-run-*/run-*.wandb")
         assert b"loss" in record.read_bytes()
         return
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
     events = EventAccumulator(str(tmp_path / "runs")).Reload()
     assert [event.value for event in events.Scalars("loss")] == [0.5, 10, 20.5]
 

@@ -43,10 +43,13 @@ def test_parts_are_where_the_documented_rule_says(servers, name):
 
 def test_a_client_with_another_list_is_told(servers, name):
     rule = documented_rule()
-    job = next(job for job in (f"{name}.{i}" for i in range(9))
-               if rule(job, 0, 4) != rule(job, 0, 3))
-    with gradfold.connect(list_of(servers)) as client, \
-            gradfold.connect(list_of(servers[:3])) as other:
+    job = next(
+        job for job in (f"{name}.{i}" for i in range(9)) if rule(job, 0, 4) != rule(job, 0, 3)
+    )
+    with (
+        gradfold.connect(list_of(servers)) as client,
+        gradfold.connect(list_of(servers[:3])) as other,
+    ):
         client.create_job(job, {"a": np.zeros(1, "f4")}, 1)
         with pytest.raises(gradfold.NotFound, match="need the same list of servers"):
             other.push(job, 0, 0, 0, {"a": np.zeros(1, "f4")})

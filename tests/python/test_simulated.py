@@ -22,9 +22,19 @@ def host_cannot_read():
 
 def devices_do_not_mix():
     x, y = torch.ones(4, device=DEVICE), torch.ones(4)
-    return all(map(raises, [lambda: x + y, lambda: y.add_(x), lambda: torch.equal(x, y),
-                            lambda: torch.cat([x, y]), lambda: x @ y,
-                            lambda: torch.rand(2, device=DEVICE, generator=torch.Generator())]))
+    return all(
+        map(
+            raises,
+            [
+                lambda: x + y,
+                lambda: y.add_(x),
+                lambda: torch.equal(x, y),
+                lambda: torch.cat([x, y]),
+                lambda: x @ y,
+                lambda: torch.rand(2, device=DEVICE, generator=torch.Generator()),
+            ],
+        )
+    )
 
 
 def copy_to_host_is_late():
@@ -53,6 +63,7 @@ def streams_need_waits():
             side.wait_stream(torch.accelerator.current_stream())
         with side:
             return x.cpu().sum()
+
     return read(True) == 4 and read(False) == 0
 
 
@@ -77,12 +88,14 @@ def memory_needs_record_stream():
         torch.zeros(999).to(DEVICE)
         side.synchronize()
         return host.sum()
+
     return read(True) == 999 and read(False).isnan()
 
 
 def own_random_numbers():
     def mask():
         return torch.nn.functional.dropout(torch.ones(64, device=DEVICE)).cpu()
+
     torch.manual_seed(1)
     state, first = torch.get_rng_state(), mask()
     untouched = torch.equal(state, torch.get_rng_state())
@@ -119,8 +132,15 @@ def counts():
 
 def trains_like_the_cpu_and_never_waits():
     nn = torch.nn
-    first = nn.Sequential(nn.Embedding(9, 8), nn.Conv1d(4, 4, 3, padding=1), nn.BatchNorm1d(4),
-                          nn.GELU(), nn.LayerNorm(8), nn.Flatten(), nn.Linear(32, 9))
+    first = nn.Sequential(
+        nn.Embedding(9, 8),
+        nn.Conv1d(4, 4, 3, padding=1),
+        nn.BatchNorm1d(4),
+        nn.GELU(),
+        nn.LayerNorm(8),
+        nn.Flatten(),
+        nn.Linear(32, 9),
+    )
     tokens, ends = torch.randint(9, (6, 5)), []
     for device in "cpu", DEVICE:
         model, x = copy.deepcopy(first).to(device), tokens.to(device)
@@ -151,10 +171,22 @@ def autocast_works():
 
 def false_claims():
     claims = [
-        host_cannot_read, devices_do_not_mix, copy_to_host_is_late, copy_to_device_is_late,
-        streams_need_waits, a_lucky_race_is_found, memory_needs_record_stream, own_random_numbers,
-        backward_has_a_thread, is_the_accelerator, can_refuse_float64, counts,
-        trains_like_the_cpu_and_never_waits, moving_keeps_parameters, autocast_works]
+        host_cannot_read,
+        devices_do_not_mix,
+        copy_to_host_is_late,
+        copy_to_device_is_late,
+        streams_need_waits,
+        a_lucky_race_is_found,
+        memory_needs_record_stream,
+        own_random_numbers,
+        backward_has_a_thread,
+        is_the_accelerator,
+        can_refuse_float64,
+        counts,
+        trains_like_the_cpu_and_never_waits,
+        moving_keeps_parameters,
+        autocast_works,
+    ]
     return [claim.__name__ for claim in claims if not claim()]
 
 

@@ -11,7 +11,8 @@ from network import needs_launcher
 pytest.importorskip("torch")
 pytestmark = pytest.mark.skipif(
     os.getuid() != 0 or not all(map(shutil.which, ("slurmctld", "slurmd", "sbatch"))),
-    reason="needs root, and the Debian packages slurmctld, slurmd and slurm-client")
+    reason="needs root, and the Debian packages slurmctld, slurmd and slurm-client",
+)
 
 SLURM = """
 export SLURM_CONF=$PWD/slurm.conf
@@ -44,20 +45,28 @@ serve '*'
 def test_gradfold_run_continues_after_a_requeue(tmp_path_factory):
     needs_launcher()
     folder = tmp_path_factory.mktemp("s")
-    (folder / "train.py").write_text("import os, signal\n" + text_of(
-        "client/examples/ddp.py").replace("    opt.step()\n", """    opt.step()
+    (folder / "train.py").write_text(
+        "import os, signal\n"
+        + text_of("client/examples/ddp.py").replace(
+            "    opt.step()\n",
+            """    opt.step()
     if (rank, step) == (1, 40) and not os.path.exists("waits"):
         os.mkdir("waits")
         signal.pause()
-"""))
+""",
+        )
+    )
     [command] = re.findall(r"^#   sbatch (.*)", text_of("deploy/slurm.sbatch"), re.M)
-    said = run_script(folder, f"""{SLURM}
+    said = run_script(
+        folder,
+        f"""{SLURM}
         GRADFOLD_JOB=ddp sbatch "$TOP"/{command}
         await test -e waits
         scontrol requeue 1
         await is PENDING
         scontrol update JobId=1 StartTime=now+3  # instead of two minutes
         await is ''
-        """)
+        """,
+    )
     zero, one = re.findall(r"^weights \w+$", said, re.M)
     assert zero == one and said.count("step 0:") == 1, said

@@ -44,12 +44,18 @@ def large_mean(rank):
 def test_each_server_sums_its_share(far, servers, name):
     with contextlib.ExitStack() as stack:
         proxies = [stack.enter_context(Proxy(one.address)) for one in servers]
-        listed = [{"address": proxy.address, "token": None, "machine": machine}
-                  for proxy, machine in zip(proxies, [0, 1, 2, None])]
-        assert ranks.run(large_mean, [1, 1, 1], far.where, name,
-                         GRADFOLD_SPREAD=json.dumps(listed)) == [[1.0]] * 3
+        listed = [
+            {"address": proxy.address, "token": None, "machine": machine}
+            for proxy, machine in zip(proxies, [0, 1, 2, None])
+        ]
+        assert (
+            ranks.run(large_mean, [1, 1, 1], far.where, name, GRADFOLD_SPREAD=json.dumps(listed))
+            == [[1.0]] * 3
+        )
     total = sum(proxy.bytes for proxy in proxies)
-    assert [proxy.bytes / total for proxy in proxies] == pytest.approx([.2, .2, .2, .4], abs=0.01)
+    assert [proxy.bytes / total for proxy in proxies] == pytest.approx(
+        [0.2, 0.2, 0.2, 0.4], abs=0.01
+    )
 
 
 @pytest.mark.parametrize("seed, count", [(3, 50), pytest.param(4, 500, marks=pytest.mark.training)])
@@ -74,6 +80,7 @@ def test_collectives_stay_exact_while_any_server_is_killed(seed, count):
 
 
 # -- Few bits -------------------------------------------------------------------------------------
+
 
 class Given(torch.nn.Module):
     """Its gradient is its input."""
@@ -121,8 +128,13 @@ def few_bits(steps, length, rank):
 @pytest.mark.parametrize("wire, step", [("bf16", 1 / 256), ("int8", 1 / 127), ("int4", 1 / 7)])
 def test_ddp_loses_no_small_element_and_rounds_only_gradients(servers, name, wire, step):
     steps, length = 100, 70_001
-    results = ranks.run(functools.partial(few_bits, steps, length), [1, 1], list_of(servers[:2]),
-                        name, GRADFOLD_WIRE=wire)
+    results = ranks.run(
+        functools.partial(few_bits, steps, length),
+        [1, 1],
+        list_of(servers[:2]),
+        name,
+        GRADFOLD_WIRE=wire,
+    )
     mean, last, metric, sha = results[0]
     exact = gradient_of(0, length) + gradient_of(1, length)
     assert sha == results[1][-1] and torch.equal(metric, exact)
@@ -162,8 +174,12 @@ def two_kinds_of_gradients(rank):
 
 
 def test_sparse_gradients_stay_exact_and_machines_count_by_their_ranks(far, name):
-    exact, rounded = (ranks.run(two_kinds_of_gradients, [1, 3], far.where, f"{name}-{wire}",
-                                GRADFOLD_WIRE=wire)[-1] for wire in ("exact", "int8"))
+    exact, rounded = (
+        ranks.run(two_kinds_of_gradients, [1, 3], far.where, f"{name}-{wire}", GRADFOLD_WIRE=wire)[
+            -1
+        ]
+        for wire in ("exact", "int8")
+    )
     assert torch.allclose(exact[0], rounded[0], rtol=1e-6, atol=0)
     assert not torch.allclose(exact[1], rounded[1], rtol=1e-4, atol=0)
     assert (exact[1] - rounded[1]).abs().max() < exact[1].abs().max() / 50
@@ -188,6 +204,7 @@ def with_a_lost_result(rank):
 def test_a_rounded_mean_that_only_some_have_got_is_handed_over(tmp_path):
     """The restarted server has lost its rests. It would round the same pushes to another mean."""
     with ranks.Restartable() as server, Proxy(server.address) as proxy:
+
         def harm():
             if len(list(tmp_path.glob("waits*"))) == 2 and not (tmp_path / "deaf").exists():
                 proxy.is_deaf = True
@@ -197,6 +214,12 @@ def test_a_rounded_mean_that_only_some_have_got_is_handed_over(tmp_path):
                 server.restart(lambda: setattr(proxy, "is_deaf", False) or proxy.cut_all())
             time.sleep(0.02)
 
-        first, second = ranks.run(with_a_lost_result, [1, 1], [server.where, proxy.address],
-                                  meanwhile=harm, GRADFOLD_WIRE="int4", SIGNALS=str(tmp_path))
+        first, second = ranks.run(
+            with_a_lost_result,
+            [1, 1],
+            [server.where, proxy.address],
+            meanwhile=harm,
+            GRADFOLD_WIRE="int4",
+            SIGNALS=str(tmp_path),
+        )
     assert first == second

@@ -17,8 +17,14 @@ from gradfold._checkpoint.optimizer_state import describe_optimizer, load_optimi
 
 
 def test_a_state_comes_back_as_it_was():
-    tensors = [torch.randn(2, 3).t(), torch.zeros(()), torch.zeros(0, 4), torch.tensor([True]),
-               torch.randn(3, dtype=torch.bfloat16), torch.arange(5)]
+    tensors = [
+        torch.randn(2, 3).t(),
+        torch.zeros(()),
+        torch.zeros(0, 4),
+        torch.tensor([True]),
+        torch.randn(3, dtype=torch.bfloat16),
+        torch.arange(5),
+    ]
     values = {"lr": 0.1, 7: (1, None, True, "text"), "nested": [{"inf": math.inf}]}
     found, rest = unpack(pack([tensors, values]))
     assert rest == values and isinstance(rest[7], tuple)
@@ -90,8 +96,9 @@ def test_the_tensors_of_a_state_cannot_be_larger_than_its_bytes():
 
 
 @pytest.mark.parametrize("fused_by", ["program", "state"])
-@pytest.mark.parametrize("key", ["exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer",
-                                 "sum"])
+@pytest.mark.parametrize(
+    "key", ["exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum"]
+)
 def test_a_fused_optimizer_gets_no_state_of_another_shape(fused_by, key):
     """Another worker chooses the state, and the options with it. No step is made."""
     (model, opt), (other, other_opt) = training(), training()

@@ -83,12 +83,14 @@ def everything(again, kind, dies=None):
     """A training that depends on all that a state has. Returns what it ends with."""
     rank = join()
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Dropout(0.3), nn.Linear(5, 5),
-                          nn.Linear(5, 3))
+    model = nn.Sequential(
+        nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Dropout(0.3), nn.Linear(5, 5), nn.Linear(5, 3)
+    )
     model[0].requires_grad_(False)
     last, norm, scale = model[4], model[1], nn.Parameter(torch.ones(()))
     if kind == "fsdp2":
         from torch.distributed.fsdp import fully_shard
+
         mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
         fully_shard(model[3], mesh=mesh)
         fully_shard(model, mesh=mesh)
@@ -96,6 +98,7 @@ def everything(again, kind, dies=None):
         model = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
     if kind == "zero":
         from torch.distributed.optim import ZeroRedundancyOptimizer
+
         opt = ZeroRedundancyOptimizer([*model.parameters()][2:], torch.optim.AdamW, lr=0.05)
     else:
         opt = torch.optim.AdamW([one for one in model.parameters() if one.requires_grad], 0.05)
@@ -104,14 +107,19 @@ def everything(again, kind, dies=None):
     torch.manual_seed(rank), random.seed(rank), np.random.seed(rank)
     noise = [torch.Generator().manual_seed(rank), np.random.default_rng(rank), random.Random(rank)]
     loader, sums = Loader(rank), {"loss": 0.0}
-    for step, shift in zip(steps(12, model, opt, own, schedule, *noise, loader, sums, every=5),
-                           loader):
+    for step, shift in zip(
+        steps(12, model, opt, own, schedule, *noise, loader, sums, every=5), loader
+    ):
         if step == dies and not again:
             die()
         if step == 2:
             norm.eval()
-        x = torch.randn(6, 4) + torch.rand(4, generator=noise[0]) + shift + (
-            random.gauss(0, 1) + np.random.randn() + noise[1].random() + noise[2].random())
+        x = (
+            torch.randn(6, 4)
+            + torch.rand(4, generator=noise[0])
+            + shift
+            + (random.gauss(0, 1) + np.random.randn() + noise[1].random() + noise[2].random())
+        )
         loss = (model(x) * scale - 1).square().mean()
         loss.backward()
         sums["loss"] += loss.item()
@@ -134,9 +142,24 @@ def test_a_new_start_ends_with_the_bits_of_a_plain_range(address, name, kind):
             start(address, name, 3, everything, kind=kind)
 
 
-def simple(again, dies=None, total=6, width=3, frozen=3, rate=0.1, seed=0, base=0, scale=1,
-           arguments=(), drift=0.0, same_data=False, more=None, stops=None, momentum=0.5,
-           adagrad=False):
+def simple(
+    again,
+    dies=None,
+    total=6,
+    width=3,
+    frozen=3,
+    rate=0.1,
+    seed=0,
+    base=0,
+    scale=1,
+    arguments=(),
+    drift=0.0,
+    same_data=False,
+    more=None,
+    stops=None,
+    momentum=0.5,
+    adagrad=False,
+):
     """Each step has the same 6 samples with any number of ranks."""
     rank, size = join(), int(os.environ.get("WORLD_SIZE", 1))
     sys.argv[1:] = arguments
@@ -145,8 +168,11 @@ def simple(again, dies=None, total=6, width=3, frozen=3, rate=0.1, seed=0, base=
     model[0].weight.data *= scale
     model.base = nn.Parameter(torch.full((frozen,), float(base)), requires_grad=False)
     trained = nn.parallel.DistributedDataParallel(model) if size > 1 else model
-    opt = torch.optim.Adagrad(model.parameters(), rate) if adagrad else \
-        torch.optim.SGD(model.parameters(), rate, momentum)
+    opt = (
+        torch.optim.Adagrad(model.parameters(), rate)
+        if adagrad
+        else torch.optim.SGD(model.parameters(), rate, momentum)
+    )
     for step in steps(total, trained, opt, more, every=2):
         if step == dies and not again:
             die()
@@ -154,7 +180,7 @@ def simple(again, dies=None, total=6, width=3, frozen=3, rate=0.1, seed=0, base=
             return None
         x = torch.randn(6, 3, generator=torch.Generator().manual_seed(step))
         opt.zero_grad()
-        trained(x[0 if same_data else rank::size]).square().mean().backward()
+        trained(x[0 if same_data else rank :: size]).square().mean().backward()
         opt.step()
         log(step=torch.tensor(step), rank=rank)
         model[1].weight.data *= 1 + rank * drift
@@ -166,17 +192,22 @@ def test_ddp_goes_on_with_another_number_of_ranks(address, name, size):
     start(address, name, 2, simple, stops=5)
     found = start(address, name, size, simple)
     assert f"continues in step 4, with {size} ranks instead of 2" in found.said
-    np.testing.assert_allclose(found.results, start(address, None, 1, simple).results * size,
-                               atol=1e-6)
+    np.testing.assert_allclose(
+        found.results, start(address, None, 1, simple).results * size, atol=1e-6
+    )
 
 
 def test_the_state_of_another_training_is_refused(address, name):
     start(address, name, 1, simple, stops=3)
     for other, said in [
-            ({"width": 4}, "the parameter 0.bias differs"), ({"rate": 0.2}, "other options"),
-            ({"base": 1}, "frozen parameter base is another one"), ({"seed": 1}, "the seed 0"),
-            ({"arguments": ["--fold=2"]}, r"arguments \[\]"),
-            ({"total": 7}, "planned for 6 steps"), ({"more": {}}, "other objects")]:
+        ({"width": 4}, "the parameter 0.bias differs"),
+        ({"rate": 0.2}, "other options"),
+        ({"base": 1}, "frozen parameter base is another one"),
+        ({"seed": 1}, "the seed 0"),
+        ({"arguments": ["--fold=2"]}, r"arguments \[\]"),
+        ({"total": 7}, "planned for 6 steps"),
+        ({"more": {}}, "other objects"),
+    ]:
         with pytest.raises(Failure, match=f"ValueError: cannot continue job .*{said}.*--fresh"):
             start(address, name, 1, simple, **other)
     said = start(address, name, 1, simple, scale=2).said
@@ -228,8 +259,13 @@ def with_variables(again, dies=None):
     model.register_buffer("count", torch.zeros(()), persistent=False)
     model.register_buffer("cache", torch.zeros(1), persistent=False)
     mean, zero, losses = torch.zeros(1, 2), torch.zeros(()), []
-    variables = {"scale": scale, "deep": [{"mean": mean}], "losses": losses, "sum": zero,
-                 "best": model.state_dict()}
+    variables = {
+        "scale": scale,
+        "deep": [{"mean": mean}],
+        "losses": losses,
+        "sum": zero,
+        "best": model.state_dict(),
+    }
     opt = torch.optim.SGD([*model.parameters(), scale], 0.1)
     for step in steps(6, model, opt, variables, every=2):
         if step == dies and not again:
@@ -242,16 +278,30 @@ def with_variables(again, dies=None):
         mean.lerp_(model.weight.detach(), 0.1), losses.append(loss.item()), model.count.add_(1)
         variables["sum"] = variables["sum"] + loss.detach()
         model.cache = torch.cat([model.cache, model.count[None]])
-    return losses, [one.tolist() for one in (scale, mean, zero, variables["sum"], *model.buffers(),
-                                             variables["best"]["weight"], model.weight)]
+    return losses, [
+        one.tolist()
+        for one in (
+            scale,
+            mean,
+            zero,
+            variables["sum"],
+            *model.buffers(),
+            variables["best"]["weight"],
+            model.weight,
+        )
+    ]
 
 
 def with_replaced_buffers(again, dies=None):
     """Two buffers begin as one tensor, one as the weight, and one is a cache with a size."""
     torch.manual_seed(0)
     model, zero = nn.Linear(2, 1), torch.zeros(2)
-    for key, first in (("one", zero), ("two", zero), ("before", model.weight.detach()),
-                       ("cache", torch.ones(1))):
+    for key, first in (
+        ("one", zero),
+        ("two", zero),
+        ("before", model.weight.detach()),
+        ("cache", torch.ones(1)),
+    ):
         model.register_buffer(key, first, persistent=False)
     model.cached, variables = 1, {"grid": torch.ones(1).expand(2)}
     for step in steps(6, model, variables, every=2):
@@ -285,6 +335,7 @@ def test_tensors_can_be_resized_after_collectives_and_states(address, name):
 
 def overtaken(again):
     """Returns which writes of an old and a new start fail, and the step that a third one finds."""
+
     def opened():
         return Saved(Ranks(), os.environ["GRADFOLD_JOB"], 0)
 
@@ -306,8 +357,11 @@ def test_an_old_start_cannot_replace_the_state_of_a_new_one(address, name):
 def without_seed(again):
     """As Trainer with PEFT: a frozen head has random weights, and the seed comes after them."""
     torch.seed()
-    model = nn.Sequential(nn.Embedding.from_pretrained(torch.ones(500, 2)),
-                          nn.Linear(2, 1).requires_grad_(False), nn.Linear(1, 1))
+    model = nn.Sequential(
+        nn.Embedding.from_pretrained(torch.ones(500, 2)),
+        nn.Linear(2, 1).requires_grad_(False),
+        nn.Linear(1, 1),
+    )
     torch.manual_seed(0)
     for _ in steps(1, model):
         pass
@@ -320,8 +374,12 @@ def test_a_model_that_is_built_without_a_seed_continues(address, name):
 
 def test_one_state_stays_with_shared_weights_once_and_no_frozen_ones(address, client, name):
     start(address, name, 3, simple, width=20_000, frozen=1_000_000, rate=1e-5)
-    stored = sum(8 * np.prod(node.shape) for part in client.parts(name) if part.startswith("saved")
-                 for node in client.describe(gradfold.Part(name, part)).nodes)
+    stored = sum(
+        8 * np.prod(node.shape)
+        for part in client.parts(name)
+        if part.startswith("saved")
+        for node in client.describe(gradfold.Part(name, part)).nodes
+    )
     once = 3 * 4 * 5 * 20_000  # weights, momentum and gradients
     assert once < stored < 1.1 * once
     assert client.read(name, "state/step")[1]["state/step"][1] == b"6"
@@ -350,8 +408,9 @@ def test_equal_data_gets_one_warning(address, name):
 def test_a_state_that_cannot_be_stored_ends_no_training(address, name):
     with server.Server("--memory", "16MiB", preexec=die_with_the_tests) as small:
         for where, more, why in [
-                ("{}:{}".format(*small.address), torch.zeros(5_000_000), "memory"),
-                (address, range(3), "cannot save or send a range")]:
+            ("{}:{}".format(*small.address), torch.zeros(5_000_000), "memory"),
+            (address, range(3), "cannot save or send a range"),
+        ]:
             found = start(where, name, 1, simple, more={"variable": more})
             assert len(re.findall(f"cannot store the state .*{why}.* goes on", found.said)) == 1
 
@@ -460,8 +519,10 @@ def misused(again, how):
         steps(2)
 
 
-@pytest.mark.parametrize("how, said", [("nested", "inside of another one"),
-                                       ("loader", r"call iter\(loader\) after steps")])
+@pytest.mark.parametrize(
+    "how, said",
+    [("nested", "inside of another one"), ("loader", r"call iter\(loader\) after steps")],
+)
 def test_what_a_new_start_would_get_wrong_is_refused(address, name, how, said):
     with pytest.raises(Failure, match=said):
         start(address, name, 1, misused, how=how)

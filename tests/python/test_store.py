@@ -39,11 +39,14 @@ def peak_bytes(call):
 
 
 @pytest.mark.parametrize("shape, requires_grad", [((LARGE,), False), ((LARGE, 0), True)])
-def test_a_version_is_no_larger_than_its_memory_on_the_server(store, client, name, shape,
-                                                              requires_grad):
+def test_a_version_is_no_larger_than_its_memory_on_the_server(
+    store, client, name, shape, requires_grad
+):
     """Another worker makes a node of any size, for which the server needs no memory."""
-    nodes = [gradfold.Node("", (1,), "i64"),
-             gradfold.Node("", shape, "i64", requires_grad=requires_grad)]
+    nodes = [
+        gradfold.Node("", (1,), "i64"),
+        gradfold.Node("", shape, "i64", requires_grad=requires_grad),
+    ]
     job = client.create_job(Parts(name).saved(0)[0], nodes, 1)
     client.push_pull(job, 0, 0, 0, {0: np.array([8 * LARGE])}, [0])
     assert peak_bytes(lambda: store.receive(0)) < LARGE

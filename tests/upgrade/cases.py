@@ -13,8 +13,8 @@ import numpy as np
 import gradfold
 from gradfold import Node, Part, errors
 
-SMALL = 8            # elements: such tensors lie in the log of the state directory
-LARGE = 300 * 1024   # such tensors lie in other files, and clients can map their sums
+SMALL = 8  # elements: such tensors lie in the log of the state directory
+LARGE = 300 * 1024  # such tensors lie in other files, and clients can map their sums
 HOUR = 3600
 
 
@@ -47,8 +47,16 @@ class Rounds:
 
     def push(self, client, round, worker):
         tensors = {"w": self.tensor(client, round + 10 * worker)}
-        return client.push(self.job, round, worker, 7, tensors, final=True, checksum=worker == 1,
-                           scalars={"loss": 0.5})
+        return client.push(
+            self.job,
+            round,
+            worker,
+            7,
+            tensors,
+            final=True,
+            checksum=worker == 1,
+            scalars={"loss": 0.5},
+        )
 
     def expect_sum(self, client, round):
         expect(client.pull(self.job, round)["w"], ramp(self.size, 2 * round + 10))
@@ -67,8 +75,17 @@ class Rounds:
         self.expect_sum(client, 1)
         self.expect_sum(client, 2)
         assert self.push(client, 2, 1).duplicate and self.push(client, 3, 0).duplicate
-        refused(errors.Conflict, client.push, self.job, 3, 0, 7, {"w": ramp(self.size, 99)},
-                final=True, scalars={"loss": 0.5})
+        refused(
+            errors.Conflict,
+            client.push,
+            self.job,
+            3,
+            0,
+            7,
+            {"w": ramp(self.size, 99)},
+            final=True,
+            scalars={"loss": 0.5},
+        )
         assert not self.push(client, 3, 1).duplicate
         self.expect_sum(client, 3)
 
@@ -95,13 +112,28 @@ class SharedRounds(Rounds):
 class Rules:
     """A job in which no rule has its default."""
 
-    nodes = (Node("f64", (2, 4), "f64"), Node("f16", (8,), "f16"), Node("i32", (), "i32"),
-             Node("i64", (8,), "i64", auxiliary=True), Node("frozen", (8,), requires_grad=False))
-    rules = {"quorum": 2, "grace": HOUR, "accumulation": "in_order", "non_finite": "propagate",
-             "retain_rounds": 3, "expendable": True}
-    tensors = {"f64": np.full((2, 4), np.inf), "f16": ramp(8, 1, np.float16),
-               "i32": np.array(-5, np.int32), "i64": ramp(8, 2**40, np.int64),
-               "frozen": ramp(8, 1)}
+    nodes = (
+        Node("f64", (2, 4), "f64"),
+        Node("f16", (8,), "f16"),
+        Node("i32", (), "i32"),
+        Node("i64", (8,), "i64", auxiliary=True),
+        Node("frozen", (8,), requires_grad=False),
+    )
+    rules = {
+        "quorum": 2,
+        "grace": HOUR,
+        "accumulation": "in_order",
+        "non_finite": "propagate",
+        "retain_rounds": 3,
+        "expendable": True,
+    }
+    tensors = {
+        "f64": np.full((2, 4), np.inf),
+        "f16": ramp(8, 1, np.float16),
+        "i32": np.array(-5, np.int32),
+        "i64": ramp(8, 2**40, np.int64),
+        "frozen": ramp(8, 1),
+    }
 
     def before(self, client):
         client.create_job("rules", self.nodes, 3, **self.rules)
@@ -138,8 +170,14 @@ class Carry:
 
     def exchange(self, client, round, values):
         for sequence, value in enumerate(values):
-            client.push("carry", round, 0, sequence, {"w": np.full(SMALL, value, np.float16)},
-                        final=sequence == len(values) - 1)
+            client.push(
+                "carry",
+                round,
+                0,
+                sequence,
+                {"w": np.full(SMALL, value, np.float16)},
+                final=sequence == len(values) - 1,
+            )
         return client.pull("carry", round)["w"]
 
     def before(self, client):
@@ -157,8 +195,9 @@ class Compact:
     one_in_bf16, two_in_bf16 = 0x3F80, 0x4000
 
     def push(self, client, worker):
-        tensors = {dtype: gradfold.quantize(np.ones(300, np.float32), dtype=dtype)
-                   for dtype in self.dtypes}
+        tensors = {
+            dtype: gradfold.quantize(np.ones(300, np.float32), dtype=dtype) for dtype in self.dtypes
+        }
         tensors["bf16"] = np.full(300, self.one_in_bf16, np.uint16)
         client.push("compact", 0, worker, 0, tensors, final=True)
 
@@ -180,8 +219,9 @@ class Parts:
     def before(self, client):
         client.ping()
         for number, name in enumerate(("helper", "main", "deleted")):
-            client.create_job(Part("parts", name, number), [Node("w", (SMALL,))], 1,
-                              helper=name == "helper")
+            client.create_job(
+                Part("parts", name, number), [Node("w", (SMALL,))], 1, helper=name == "helper"
+            )
         client.push_pull(Part("parts", "main", 1), 0, 0, 0, {"w": ramp(SMALL, 3)})
         client.delete_job(Part("parts", "deleted", 2))
         client.end_job("parts")
@@ -207,15 +247,18 @@ class Keys:
         assert not client.put("keys", "kept", b"", if_version=0)
 
 
-CASES = {case.__name__: case for case in
-         (Rounds, LargeRounds, SharedRounds, Rules, Weights, Carry, Compact, Parts, Keys)}
+CASES = {
+    case.__name__: case
+    for case in (Rounds, LargeRounds, SharedRounds, Rules, Weights, Carry, Compact, Parts, Keys)
+}
 
 
 def main(half, address, *names):
     shared = "--no-shared-memory" not in names
     for name in [name for name in names if not name.startswith("--")] or CASES:
-        with gradfold.connect(address, name=name, shared_memory=shared, connect_timeout=60,
-                              call_timeout=120) as client:
+        with gradfold.connect(
+            address, name=name, shared_memory=shared, connect_timeout=60, call_timeout=120
+        ) as client:
             getattr(CASES[name](), half)(client)
 
 

@@ -27,11 +27,29 @@ from server import Server  # noqa: E402
 
 # Fields that depend on the machine, the time or the options. Messages of errors may change, too.
 VARIABLE = {
-    "Request": {"id"}, "Response": {"id"}, "Status": {"message"}, "Hello": {"host"},
-    "HelloResult": {"server_version", "max_header_bytes", "max_body_bytes", "memory_left",
-                    "unix_path", "ticket", "proof", "survives", "heartbeat_ms", "started_us"},
-    "RoundStatus": {"age_ms", "state"}, "Pull": {"wait_ms"}, "PullResult": {"origin"},
-    "Put": {"writer"}, "PutResult": {"version"}, "ReadResult": {"version"}, "KeyValue": {"version"},
+    "Request": {"id"},
+    "Response": {"id"},
+    "Status": {"message"},
+    "Hello": {"host"},
+    "HelloResult": {
+        "server_version",
+        "max_header_bytes",
+        "max_body_bytes",
+        "memory_left",
+        "unix_path",
+        "ticket",
+        "proof",
+        "survives",
+        "heartbeat_ms",
+        "started_us",
+    },
+    "RoundStatus": {"age_ms", "state"},
+    "Pull": {"wait_ms"},
+    "PullResult": {"origin"},
+    "Put": {"writer"},
+    "PutResult": {"version"},
+    "ReadResult": {"version"},
+    "KeyValue": {"version"},
 }
 
 Frame = collections.namedtuple("Frame", "message body")
@@ -65,10 +83,23 @@ class Build:
     def run_cases(self, half, address, *arguments):
         clean = {k: v for k, v in os.environ.items() if not k.startswith("GRADFOLD_")}
         done = subprocess.run(
-            [sys.executable, "-B", os.path.join(HERE, "cases.py"), half, "%s:%d" % address,
-             *arguments], capture_output=True, text=True, check=False,
-            env={**clean, "GRADFOLD_LIBRARY": self.library,
-                 "PYTHONPATH": os.path.join(self.tree, "client", "python")})
+            [
+                sys.executable,
+                "-B",
+                os.path.join(HERE, "cases.py"),
+                half,
+                "%s:%d" % address,
+                *arguments,
+            ],
+            capture_output=True,
+            text=True,
+            check=False,
+            env={
+                **clean,
+                "GRADFOLD_LIBRARY": self.library,
+                "PYTHONPATH": os.path.join(self.tree, "client", "python"),
+            },
+        )
         assert done.returncode == 0, done.stderr
 
 
@@ -94,9 +125,11 @@ def encode(frame, **changes):
 def connect(address):
     """Yields a function that sends a request to a server and returns the reply."""
     with socket.create_connection(address, wire.DEADLINE) as sock, sock.makefile("rb") as file:
+
         def ask(request):
             sock.sendall(encode(request))
             return read_frame(file, "Response")
+
         yield ask
 
 
@@ -135,12 +168,14 @@ class Recording:
     def __init__(self, path):
         self.path = path
         with tempfile.TemporaryDirectory(prefix="gradfold-") as folder:
-            subprocess.run(["tar", "-xzf", path, "-C", folder, "before", "after", "fields.json"],
-                           check=True)
+            subprocess.run(
+                ["tar", "-xzf", path, "-C", folder, "before", "after", "fields.json"], check=True
+            )
             with open(os.path.join(folder, "fields.json"), encoding="ascii") as file:
                 self.fields = json.load(file)
-            self.halves = {half: self._read(os.path.join(folder, half))
-                           for half in ("before", "after")}
+            self.halves = {
+                half: self._read(os.path.join(folder, half)) for half in ("before", "after")
+            }
 
     @staticmethod
     def _read(path):
@@ -154,8 +189,19 @@ class Recording:
         return cases
 
     def unpack_state(self, folder):
-        subprocess.run(["tar", "-xzf", self.path, "-C", folder, "--no-same-owner",
-                        "--strip-components=1", "state"], check=True)
+        subprocess.run(
+            [
+                "tar",
+                "-xzf",
+                self.path,
+                "-C",
+                folder,
+                "--no-same-owner",
+                "--strip-components=1",
+                "state",
+            ],
+            check=True,
+        )
 
     def meaning(self, value):
         """What the recorded release reads in a frame or a message: it skips newer fields."""
@@ -164,7 +210,10 @@ class Recording:
         if not isinstance(value, Message):
             return value
         kind = value._kind
-        return {name: self.meaning(getattr(value, name))
-                for name, field in wire.SCHEMA.by_name[kind].items()
-                if value.has(name) and field.number in self.fields[kind]
-                and name not in VARIABLE.get(kind, ())}
+        return {
+            name: self.meaning(getattr(value, name))
+            for name, field in wire.SCHEMA.by_name[kind].items()
+            if value.has(name)
+            and field.number in self.fields[kind]
+            and name not in VARIABLE.get(kind, ())
+        }

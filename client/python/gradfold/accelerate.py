@@ -2,17 +2,24 @@
 
 import contextlib
 import math
-from typing import Any, Iterator, Optional
+from collections.abc import Iterator
+from typing import Any
 
-from gradfold._checkpoint.rng import Epoch
 from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
+from gradfold._checkpoint.rng import Epoch
 from gradfold._checkpoint.state_dict import check
 
 __all__ = ["resume"]
 
 
-def resume(accelerator: Any, loader: Any, *stateful: Any, epochs: int = 1,
-           max_steps: Optional[int] = None, every: Optional[int] = None) -> Iterator[Any]:
+def resume(
+    accelerator: Any,
+    loader: Any,
+    *stateful: Any,
+    epochs: int = 1,
+    max_steps: int | None = None,
+    every: int | None = None,
+) -> Iterator[Any]:
     """Yields the batches of all epochs. Under `gradfold run`, it stores states on the server, and a
     new start continues with the last one, as after load_state() and skip_first_batches().
 
@@ -31,8 +38,9 @@ def resume(accelerator: Any, loader: Any, *stateful: Any, epochs: int = 1,
     check(stateful)
     check_interval(every)
     if loader not in accelerator._dataloaders:
-        raise ValueError("cannot skip batches of this loader: pass the result of "
-                         "accelerator.prepare(loader)")
+        raise ValueError(
+            "cannot skip batches of this loader: pass the result of accelerator.prepare(loader)"
+        )
     epoch, counter = Epoch(), {"batches": 0}  # the counter is that of accumulate()
     epoch.number = loader.iteration
     end = math.inf if max_steps is not None else epoch.number + epochs
@@ -40,9 +48,24 @@ def resume(accelerator: Any, loader: Any, *stateful: Any, epochs: int = 1,
     total = max_steps
     with contextlib.suppress(TypeError):  # a stream has no length
         total = total or epochs * math.ceil(len(loader) / accelerator.gradient_accumulation_steps)
-    keeper = Keeper([*accelerator._models, *accelerator._optimizers, *accelerator._schedulers,
-                     accelerator.scaler, *accelerator._custom_objects, *stateful, epoch, counter],
-                    total, every) if is_launched() else None
+    keeper = (
+        Keeper(
+            [
+                *accelerator._models,
+                *accelerator._optimizers,
+                *accelerator._schedulers,
+                accelerator.scaler,
+                *accelerator._custom_objects,
+                *stateful,
+                epoch,
+                counter,
+            ],
+            total,
+            every,
+        )
+        if is_launched()
+        else None
+    )
     step, is_own = (keeper.step, keeper.is_own) if keeper else (0, True)
     if keeper and step > 0:
         accelerator.step = counter["batches"]
@@ -72,8 +95,9 @@ def resume(accelerator: Any, loader: Any, *stateful: Any, epochs: int = 1,
             keeper.close()
 
 
-def _rest_of_epoch(accelerator: Any, loader: Any, epoch: Epoch, number: int,
-                   is_own: bool) -> Iterator[Any]:
+def _rest_of_epoch(
+    accelerator: Any, loader: Any, epoch: Epoch, number: int, is_own: bool
+) -> Iterator[Any]:
     loader.set_epoch(number)
     epoch.begin(number, [loader], is_own)
     rest: Any = accelerator.skip_first_batches(loader, epoch.made) if epoch.made else loader

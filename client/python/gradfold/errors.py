@@ -1,6 +1,7 @@
 """One exception class for each error code, all derived from `Error`."""
 
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from gradfold._client.ffi import gf_error, lib
 
@@ -22,131 +23,157 @@ class Error(Exception):
 
 class InvalidArgument(Error, ValueError):
     """An argument is not valid."""
+
     code = 1
 
 
 class Malformed(Error):
     """The server received malformed data."""
+
     code = 2
 
 
 class TooLarge(Error):
     """The request is larger than the server's limit."""
+
     code = 3
 
 
 class NotFound(Error):
     """The job does not exist, or the server no longer keeps the round."""
+
     code = 4
 
 
 class AlreadyExists(Error):
     """A job with this name and another spec exists. The message names the first difference."""
+
     code = 5
 
 
 class UnknownNode(Error):
     """The job has no such node."""
+
     code = 6
 
 
 class ShapeMismatch(Error):
     """An array and its node have different shapes."""
+
     code = 7
 
 
 class DtypeMismatch(Error):
     """The dtype of an array cannot be added to its node."""
+
     code = 8
 
 
 class NonFinite(Error):
     """An array contains NaN or infinity, and the job rejects such values."""
+
     code = 9
 
 
 class StaleRound(Error):
     """The round is closed."""
+
     code = 10
 
 
 class FutureRound(Error):
     """The round is not open yet."""
+
     code = 11
 
 
 class Conflict(Error):
     """Another push has the same job, round, worker and sequence."""
+
     code = 12
 
 
 class ChecksumMismatch(Error):
     """The arrays changed on their way to the server."""
+
     code = 13
 
 
 class ResourceExhausted(Error):
     """The server has reached a limit."""
+
     code = 14
 
 
 class DeadlineExceeded(Error, TimeoutError):
     """The timeout expired. The server may have accepted a push: repeat the push to find out."""
+
     code = 15
 
 
 class Unauthenticated(Error):
     """The server requires a valid token."""
+
     code = 16
 
 
 class PermissionDenied(Error):
     """The client may not make this request."""
+
     code = 17
 
 
 class Unavailable(Error):
     """The server cannot answer now."""
+
     code = 18
 
 
 class OutOfRange(Error):
     """A sum is too large for the integer dtype of its node."""
+
     code = 19
 
 
 class Internal(Error):
     """The server has a bug."""
+
     code = 20
 
 
 class Unreachable(Error, ConnectionError):
     """No server answered at the address."""
+
     code = 100
 
 
 class NoMemory(Error, MemoryError):
     """The library cannot allocate memory."""
+
     code = 101
 
 
 class Cancelled(Error):
     """The client was closed, or the operation was cancelled, before the operation was complete."""
+
     code = 102
 
 
 class ProtocolError(Error):
     """The server sent an invalid answer."""
+
     code = 103
 
 
 class BufferMismatch(Error):
     """A pulled node does not fit the given array."""
+
     code = 104
 
 
 class SystemFailure(Error):
     """The library cannot create a thread or open a file descriptor."""
+
     code = 105
 
 

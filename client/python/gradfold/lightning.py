@@ -8,18 +8,20 @@ import math
 import signal
 import sys
 import threading
-from typing import Any, Dict, Optional
+from typing import Any
 
-from gradfold.torch import average_weights, log
-from gradfold._checkpoint.rng import Epoch
 from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
+from gradfold._checkpoint.rng import Epoch
+from gradfold.torch import average_weights, log
 
 __all__ = ["Resume"]
 
 # Lightning has two packages, and each accepts only its own callbacks.
 _Callback: Any = importlib.import_module(
-    "lightning.pytorch" if "lightning.pytorch" in sys.modules or
-    not importlib.util.find_spec("pytorch_lightning") else "pytorch_lightning").Callback
+    "lightning.pytorch"
+    if "lightning.pytorch" in sys.modules or not importlib.util.find_spec("pytorch_lightning")
+    else "pytorch_lightning"
+).Callback
 
 
 class _Checkpoint:
@@ -28,12 +30,15 @@ class _Checkpoint:
     def __init__(self, trainer: Any):
         self._trainer, self._connector = trainer, trainer._checkpoint_connector
 
-    def state_dict(self) -> Dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         found = self._connector.dump_checkpoint(weights_only=False)
-        return {key: value for key, value in found.items() if "hyper_parameters" not in key and
-                key not in ("optimizer_states", "lr_schedulers")}
+        return {
+            key: value
+            for key, value in found.items()
+            if "hyper_parameters" not in key and key not in ("optimizer_states", "lr_schedulers")
+        }
 
-    def load_state_dict(self, found: Dict[str, Any]) -> None:
+    def load_state_dict(self, found: dict[str, Any]) -> None:
         connector, fit_loop = self._connector, self._trainer.fit_loop
         connector._loaded_checkpoint = dict(found)
         for part in ("model", "datamodule", "callbacks", "precision_plugin_state", "loops"):
@@ -55,10 +60,10 @@ class Resume(_Callback):  # type: ignore[misc]
     fit() raises the errors of gradfold.torch.steps(), and TypeError with DeepSpeed or FSDP1.
     """
 
-    def __init__(self, every: Optional[int] = None):
+    def __init__(self, every: int | None = None):
         check_interval(every)
         self._every, self._is_stopped = every, False
-        self._keeper: Optional[Keeper] = None
+        self._keeper: Keeper | None = None
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         if not is_launched():
@@ -66,9 +71,17 @@ class Resume(_Callback):  # type: ignore[misc]
         self._trainer, self._epoch, fit_loop = trainer, Epoch(), trainer.fit_loop
         plan = {"should_stop": False}
         self._keeper = keeper = Keeper(
-            [_Checkpoint(trainer), trainer.strategy.model, *trainer.optimizers,
-             *(config.scheduler for config in trainer.lr_scheduler_configs), self._epoch, plan],
-            _planned_steps(trainer), self._every)
+            [
+                _Checkpoint(trainer),
+                trainer.strategy.model,
+                *trainer.optimizers,
+                *(config.scheduler for config in trainer.lr_scheduler_configs),
+                self._epoch,
+                plan,
+            ],
+            _planned_steps(trainer),
+            self._every,
+        )
         self._plan, self._skips = plan, keeper.continues
         trainer.should_stop |= plan["should_stop"]
         if self._skips:  # the epoch begins again, and _begin_epoch() then loads all counters
@@ -77,7 +90,10 @@ class Resume(_Callback):  # type: ignore[misc]
         loop = fit_loop.epoch_loop
         self._plain = loop.on_run_start, loop.advance, fit_loop.on_run_end
         loop.on_run_start, loop.advance, fit_loop.on_run_end = (
-            self._begin_epoch, self._advance, self._end)
+            self._begin_epoch,
+            self._advance,
+            self._end,
+        )
         self._plain_save, trainer.save_checkpoint = trainer.save_checkpoint, self._save_checkpoint
         # Lightning's handler makes a collective at any moment, and lets the program exit with 0.
         # _advance() makes one collective for each step in the place of Lightning's own.
@@ -127,8 +143,12 @@ class Resume(_Callback):  # type: ignore[misc]
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
         if self._keeper and _has_made_last_step(trainer):  # before the last validation
             average_weights()
-        if self._keeper and outputs and "loss" in outputs and \
-                trainer.global_step % max(trainer.log_every_n_steps, 1) == 0:
+        if (
+            self._keeper
+            and outputs
+            and "loss" in outputs
+            and trainer.global_step % max(trainer.log_every_n_steps, 1) == 0
+        ):
             log(loss=outputs["loss"] * trainer.accumulate_grad_batches)  # Lightning has divided it
 
     def _save_checkpoint(self, *arguments: Any, **keywords: Any) -> None:
@@ -164,6 +184,6 @@ def _has_made_last_step(trainer: Any) -> bool:
     return bool(is_last_epoch and trainer.fit_loop.epoch_loop._num_ready_batches_reached())
 
 
-def _planned_steps(trainer: Any) -> Optional[int]:
+def _planned_steps(trainer: Any) -> int | None:
     total = trainer.estimated_stepping_batches
     return int(total) if 0 < total < math.inf else None

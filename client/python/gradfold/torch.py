@@ -1,16 +1,17 @@
 """The line that lets a DDP or FSDP2 program continue after a failure, under `gradfold run`."""
 
-from typing import Any, Iterable, Iterator, Optional
+from collections.abc import Iterable, Iterator
+from typing import Any
 
-from gradfold._diloco.registry import registry
 from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
 from gradfold._checkpoint.state_dict import check, lacks_scheduler
 from gradfold._client.metrics import logged
+from gradfold._diloco.registry import registry
 
 __all__ = ["average_weights", "log", "steps"]
 
 
-def steps(total: int, *stateful: Any, every: Optional[int] = None) -> Iterable[int]:
+def steps(total: int, *stateful: Any, every: int | None = None) -> Iterable[int]:
     """Yields the numbers of `total` steps, and stores the state of the training on the server. A
     new start of the program loads the last state in this call, and continues with its step.
 
@@ -44,8 +45,10 @@ def steps(total: int, *stateful: Any, every: Optional[int] = None) -> Iterable[i
         return numbers
     keeper = Keeper(stateful, len(numbers), every)
     if lacks_scheduler(stateful):
-        keeper.ranks.say("warning: the optimizer has a scheduler. If this loop uses it, pass it to "
-                         "steps(), too: otherwise it begins anew after a failure")
+        keeper.ranks.say(
+            "warning: the optimizer has a scheduler. If this loop uses it, pass it to "
+            "steps(), too: otherwise it begins anew after a failure"
+        )
     return _loop(keeper, len(numbers))
 
 
@@ -76,5 +79,9 @@ def log(**scalars: Any) -> None:
     with the next collective. A tensor must have one element, and the call waits for its device.
     Raises ValueError for more than 8 names."""
     if is_launched():
-        logged.add({name: value.item() if hasattr(value, "item") else value
-                    for name, value in scalars.items()})
+        logged.add(
+            {
+                name: value.item() if hasattr(value, "item") else value
+                for name, value in scalars.items()
+            }
+        )

@@ -2,30 +2,41 @@
 
 import importlib
 import os
-from typing import Any, Dict, Mapping, Optional
+from collections.abc import Mapping
+from typing import Any
 
+from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
+from gradfold._checkpoint.rng import Epoch
 from gradfold._log import warn
 from gradfold.torch import average_weights, log
-from gradfold._checkpoint.rng import Epoch
-from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
 
 __all__ = ["resume"]
 
 # A type checker gives the same result with and without the package.
 _Callback: Any = importlib.import_module("transformers").TrainerCallback
 # What a state has of the Trainer's `state`, and of the Trainer itself
-_PROGRESS = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "log_history",
-             "best_metric", "best_global_step", "best_model_checkpoint")
+_PROGRESS = (
+    "epoch",
+    "global_step",
+    "num_input_tokens_seen",
+    "total_flos",
+    "log_history",
+    "best_metric",
+    "best_global_step",
+    "best_model_checkpoint",
+)
 _SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
 
 
 def _check_version(trainer: Any) -> None:
-    if not all(hasattr(trainer, name) for name in (
-            "_init_training_state", "_run_epoch", "_finalize_training")):
+    if not all(
+        hasattr(trainer, name)
+        for name in ("_init_training_state", "_run_epoch", "_finalize_training")
+    ):
         raise TypeError("cannot skip steps in this Trainer: pip install --upgrade transformers")
 
 
-def resume(trainer: Any, every: Optional[int] = None) -> None:
+def resume(trainer: Any, every: int | None = None) -> None:
     """Lets train() store its states on the server, and continue with the last one, as from a
     checkpoint of its own. No disk is used. Without `gradfold run`, this call does nothing.
 
@@ -48,20 +59,28 @@ class _Progress:
 
     def __init__(self, trainer: Any):
         self._trainer = trainer
-        self._callbacks = [one for one in trainer.callback_handler.callbacks
-                           if callable(getattr(one, "state", None))]
+        self._callbacks = [
+            one
+            for one in trainer.callback_handler.callbacks
+            if callable(getattr(one, "state", None))
+        ]
 
-    def state_dict(self) -> Dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
-        return {"state": {name: getattr(trainer.state, name) for name in _PROGRESS},
-                "sums": {name: getattr(trainer, name) for name in _SUMS}, "loss": trainer._tr_loss,
-                "callbacks": [one.state().get("attributes", {}) for one in self._callbacks]}
+        return {
+            "state": {name: getattr(trainer.state, name) for name in _PROGRESS},
+            "sums": {name: getattr(trainer, name) for name in _SUMS},
+            "loss": trainer._tr_loss,
+            "callbacks": [one.state().get("attributes", {}) for one in self._callbacks],
+        }
 
     def load_state_dict(self, found: Mapping[str, Any]) -> None:
         trainer, mine = self._trainer, self.state_dict()
-        for owner, names, values in ((trainer.state, _PROGRESS, found["state"]),
-                                     (trainer, _SUMS, found["sums"]),
-                                     *zip(self._callbacks, mine["callbacks"], found["callbacks"])):
+        for owner, names, values in (
+            (trainer.state, _PROGRESS, found["state"]),
+            (trainer, _SUMS, found["sums"]),
+            *zip(self._callbacks, mine["callbacks"], found["callbacks"]),
+        ):
             for name in names:
                 setattr(owner, name, values[name])
         trainer._tr_loss.copy_(found["loss"])
@@ -75,12 +94,17 @@ class _Resume(_Callback):  # type: ignore[misc]
     """Callbacks can neither skip batches nor act before the Trainer loads its best model. So this
     one wraps some methods. A state belongs to the moment when a step has read its batches."""
 
-    def __init__(self, trainer: Any, every: Optional[int]):
+    def __init__(self, trainer: Any, every: int | None):
         self._trainer, self._every = trainer, every
-        self._keeper: Optional[Keeper] = None
+        self._keeper: Keeper | None = None
         self._plain = {}
-        for name in ("_init_training_state", "_run_epoch", "get_batch_samples",
-                     "_save_checkpoint", "_finalize_training"):
+        for name in (
+            "_init_training_state",
+            "_run_epoch",
+            "get_batch_samples",
+            "_save_checkpoint",
+            "_finalize_training",
+        ):
             self._plain[name] = getattr(trainer, name)
             setattr(trainer, name, getattr(self, name))
 
@@ -93,9 +117,17 @@ class _Resume(_Callback):  # type: ignore[misc]
         trainer, self._epoch = self._trainer, Epoch()
         self._close()
         self._keeper = Keeper(
-            [trainer.model_wrapped, trainer.optimizer, trainer.lr_scheduler,
-             trainer.accelerator.scaler, _Progress(trainer), self._epoch],
-            state.max_steps, self._every)
+            [
+                trainer.model_wrapped,
+                trainer.optimizer,
+                trainer.lr_scheduler,
+                trainer.accelerator.scaler,
+                _Progress(trainer),
+                self._epoch,
+            ],
+            state.max_steps,
+            self._every,
+        )
         self._skips = self._keeper.continues
 
     def _run_epoch(self, **arguments: Any) -> None:

@@ -1,2 +1,1 @@
-"""The rules of tests/tidy. Each function checks one file or the whole tree, and returns findings.
-"""
+"""The rules of tests/tidy. Each function checks one file or the whole tree, and returns findings."""

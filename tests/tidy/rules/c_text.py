@@ -7,7 +7,8 @@ _TOKEN = re.compile(
     r"""/\*.*?\*/ | //[^\n]*
       | "(?:\\.|[^"\\\n])*" | '(?:\\.|[^'\\\n])*'
       | ^[ \t]*\#(?:\\\n|/\*.*?\*/|[^\n])*""",
-    re.VERBOSE | re.DOTALL | re.MULTILINE)
+    re.VERBOSE | re.DOTALL | re.MULTILINE,
+)
 _WORD = re.compile(r"[A-Za-z_]\w*")
 _NOT_FUNCTIONS = {"if", "for", "while", "switch", "return", "sizeof", "__attribute__"}
 
@@ -15,7 +16,7 @@ _NOT_FUNCTIONS = {"if", "for", "while", "switch", "return", "sizeof", "__attribu
 @dataclass(frozen=True)
 class Function:
     name: str
-    line: int       # the first line, including the return type
+    line: int  # the first line, including the return type
     is_static: bool
     body: str
 
@@ -25,6 +26,7 @@ def strip(text):
         token = match.group()
         kept = token[0] if token[0] in "\"'" else ""
         return kept + "\n" * token.count("\n") + kept
+
     return _TOKEN.sub(blank, text)
 
 
@@ -56,7 +58,7 @@ def _declared_name(head):
 
 def functions(bare):
     found = []
-    start = 0           # start of the declaration that is being read
+    start = 0  # start of the declaration that is being read
     at = 0
     while at < len(bare):
         c = bare[at]
@@ -71,9 +73,14 @@ def functions(bare):
                 name = _declared_name(head)
                 if name is not None:
                     first = start + len(head) - len(head.lstrip())
-                    found.append(Function(name, line_of(bare, first),
-                                          re.search(r"\bstatic\b", head) is not None,
-                                          bare[at:end + 1]))
+                    found.append(
+                        Function(
+                            name,
+                            line_of(bare, first),
+                            re.search(r"\bstatic\b", head) is not None,
+                            bare[at : end + 1],
+                        )
+                    )
                     start = end + 1
                 at = end
         elif c == "}":
@@ -90,9 +97,13 @@ def outer_statements(bare):
         if bare[at] == "{":
             end = _closing(bare, at)
             is_function = _declared_name(bare[start:at]) is not None
-            inside = bare[at:end + 1]
-            bare = bare[:at] + ("; " if is_function else "{}") + "\n" * inside.count("\n") + \
-                bare[end + 1:]
+            inside = bare[at : end + 1]
+            bare = (
+                bare[:at]
+                + ("; " if is_function else "{}")
+                + "\n" * inside.count("\n")
+                + bare[end + 1 :]
+            )
             if is_function:
                 continue
             at += 1

@@ -8,7 +8,7 @@ from functools import cached_property
 from rules import c_text
 
 C_SUFFIXES = (".c", ".h")
-DATA_FOLDERS = ("tests/fuzz/corpus/",)    # inputs for the fuzz targets; some look like text
+DATA_FOLDERS = ("tests/fuzz/corpus/",)  # inputs for the fuzz targets; some look like text
 SKIPPED_FOLDERS = {".git", "build", "__pycache__"}
 
 
@@ -78,9 +78,15 @@ class Source:
 def paths(top):
     """Returns all files that git tracks or would add. Without git, returns all files outside build
     folders."""
-    listed = subprocess.run(
-        ["git", "-C", top, "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
-        capture_output=True, check=False) if os.path.exists(os.path.join(top, ".git")) else None
+    listed = (
+        subprocess.run(
+            ["git", "-C", top, "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
+            capture_output=True,
+            check=False,
+        )
+        if os.path.exists(os.path.join(top, ".git"))
+        else None
+    )
     if listed is not None and listed.returncode == 0:
         return sorted(p for p in listed.stdout.decode().split("\0") if p)
     found = []
@@ -95,8 +101,7 @@ def load(top):
     sources = []
     for path in paths(top):
         full = os.path.join(top, path)
-        if (os.path.islink(full) or not os.path.isfile(full)
-                or path.startswith(DATA_FOLDERS)):
+        if os.path.islink(full) or not os.path.isfile(full) or path.startswith(DATA_FOLDERS):
             continue
         with open(full, "rb") as f:
             raw = f.read()

@@ -4,7 +4,7 @@ import collections
 import re
 
 PRODUCT = ("server/", "client/", "common/", "proto/", "include/")
-CIRCLE_FILES = 3        # largest number of files that may call each other in a circle
+CIRCLE_FILES = 3  # largest number of files that may call each other in a circle
 
 _STRUCT = re.compile(r"\bstruct\s+(\w+)\s*\{")
 # Matches calls and names of functions that are used as values.
@@ -79,10 +79,16 @@ def circles(sources):
         by_path = {s.path: s for s in files}
         calls = _calls(files)
         reached = {path: _reached(calls, path) for path in calls}
-        found = {frozenset(other for other in reached[path] if path in reached[other])
-                 for path in calls if path in reached[path]}
+        found = {
+            frozenset(other for other in reached[path] if path in reached[other])
+            for path in calls
+            if path in reached[path]
+        }
         for circle in found:
             if len(circle) > CIRCLE_FILES:
                 names = [path.rpartition("/")[2] for path in sorted(circle)]
-                yield by_path[min(circle)].at(1, "circle", f"{len(circle)} files call each other "
-                                              f"in a circle: {', '.join(names)}")
+                yield by_path[min(circle)].at(
+                    1,
+                    "circle",
+                    f"{len(circle)} files call each other in a circle: {', '.join(names)}",
+                )

@@ -8,7 +8,7 @@ _store.py. A test with another name, or with more subjects, begins with a commen
 import re
 
 PRODUCT = ("server/", "client/", "common/", "proto/")
-WITHOUT_TEST = {"common/base/must.c"}   # it only ends the process
+WITHOUT_TEST = {"common/base/must.c"}  # it only ends the process
 
 _FIRST_LINE = re.compile(r"(?:/\*|#) Tests ((?:[\w/]+\.(?:c|py),? ?)+)\.(?: \*/)?")
 
@@ -38,9 +38,17 @@ def test_subjects(sources):
             found = [path for path in files if ("/" + path).endswith("/" + name)]
             tested.update(found)
             if len(found) != 1:
-                yield test.at(1, "test-subject", f"{len(found)} source files have the name {name}: "
-                              "correct the name, or add its folder")
+                yield test.at(
+                    1,
+                    "test-subject",
+                    f"{len(found)} source files have the name {name}: "
+                    "correct the name, or add its folder",
+                )
         tested.update(_by_name(test, files))
     for path in sorted(set(files) - tested):
-        yield files[path].at(1, "test-subject", "no test has the name of this file: add the name "
-                             "to the first line of a test, as in `Tests offer.c, commit.c.`")
+        yield files[path].at(
+            1,
+            "test-subject",
+            "no test has the name of this file: add the name "
+            "to the first line of a test, as in `Tests offer.c, commit.c.`",
+        )

@@ -5,13 +5,14 @@ import re
 LINE_COLUMNS = 100
 
 # Each word is written in two halves, so that this file passes its own rule.
-_MARKS = re.compile(r"\b(?:" + "|".join(("TO" "DO", "FIX" "ME", "X" "XX", "HA" "CK")) + r")\b")
+_MARKS = re.compile(r"\b(?:" + "|".join(("TODO", "FIXME", "XXX", "HACK")) + r")\b")
 
 _MACHINE_PATH = re.compile(r"(?<![\w.$}/-])/(?:home|root|work|workspace|mnt|Users|build)/[\w.]")
 _REGISTRY_HOST = re.compile(
     r"\b(?:pypi\.(?:org|python)|registry\.\w+\.(?:org|com|io)\b"
     r"|[\w.-]*artifactory[\w.-]*\.\w+|[\w-]+\.pkg\.dev"
-    r"|(?:deb|snapshot|security)\.debian\.(?:org|net)|proxy\.golang|crates\.io|repo\d?\.maven)\b")
+    r"|(?:deb|snapshot|security)\.debian\.(?:org|net)|proxy\.golang|crates\.io|repo\d?\.maven)\b"
+)
 
 
 def left_over_marks(source):

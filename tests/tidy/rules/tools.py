@@ -27,8 +27,9 @@ def clang_format(sources, top):
         places.setdefault(match.group(1), []).append(int(match.group(2)))
     for path, lines in places.items():
         if path in by_path:
-            yield by_path[path].at(lines[0], "clang-format",
-                                   f"{len(lines)} places; mend with: clang-format -i {path}")
+            yield by_path[path].at(
+                lines[0], "clang-format", f"{len(lines)} places; mend with: clang-format -i {path}"
+            )
     if done.returncode != 0 and not done.stderr:
         raise Missing("clang-format failed without a word")
 
@@ -44,13 +45,15 @@ def shellcheck(sources, top):
 
 
 def flake8(sources, top):
-    by_path = {s.path: s for s in sources
-               if s.path.startswith("client/python/") and s.path.endswith(".py")}
+    by_path = {
+        s.path: s for s in sources if s.path.startswith("client/python/") and s.path.endswith(".py")
+    }
     if not by_path:
         return
     # E501: line_columns checks the length of lines.
-    done = _run(["flake8", "--isolated", "--jobs=1", "--extend-ignore=E203,E501",
-                 *sorted(by_path)], top)
+    done = _run(
+        ["flake8", "--isolated", "--jobs=1", "--extend-ignore=E203,E501", *sorted(by_path)], top
+    )
     for match in re.finditer(r"^(.+?):(\d+):\d+: (.*)$", done.stdout, re.MULTILINE):
         path, line, message = match.groups()
         yield by_path[path].at(int(line), "flake8", message)

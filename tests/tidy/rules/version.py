@@ -3,8 +3,11 @@
 import re
 
 HEADER = "include/gradfold/types.h"
-COPIES = ("client/python/gradfold/_version.py", "deploy/kubernetes/kubeflow.yaml",
-          "deploy/kubernetes/kustomization.yaml")
+COPIES = (
+    "client/python/gradfold/_version.py",
+    "deploy/kubernetes/kubeflow.yaml",
+    "deploy/kubernetes/kustomization.yaml",
+)
 
 
 def version_copies(sources):
@@ -13,6 +16,7 @@ def version_copies(sources):
         return
     version = ".".join(re.findall(r"#define GF_VERSION_\w+ (\d+)", by_path[HEADER].text))
     for path in COPIES:
-        if not re.search(rf'(VERSION = "|gradfoldd:|newTag: ){re.escape(version)}\b',
-                         by_path[path].text):
+        if not re.search(
+            rf'(VERSION = "|gradfoldd:|newTag: ){re.escape(version)}\b', by_path[path].text
+        ):
             yield by_path[path].at(1, "version", f"not version {version}: use deploy/release")

@@ -17,7 +17,7 @@ from server import Server  # noqa: E402  (after the path is set)
 
 SECONDS = 60
 ROUNDS = 4
-SIZES = (4096, 256 << 10)    # below and above what a server keeps in segments
+SIZES = (4096, 256 << 10)  # below and above what a server keeps in segments
 
 
 def start(gradfoldd, listen, socket):
@@ -29,8 +29,9 @@ def start(gradfoldd, listen, socket):
 
 def worker(program, address, job, number, world_size, size, mode):
     command = [program, address, job, number, world_size, size, ROUNDS, mode]
-    return subprocess.Popen([str(word) for word in command], stdin=subprocess.PIPE,
-                            stdout=subprocess.PIPE, text=True)
+    return subprocess.Popen(
+        [str(word) for word in command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    )
 
 
 def output(process):
@@ -52,14 +53,23 @@ def same_bits_on_every_way(program, server):
     """Over TCP, changed over from TCP, on the socket, and mixed."""
     expected = {}
     for size in SIZES:
-        ways = {"tcp": [(server.tcp, "tcp")] * 3,
-                "changed": [(server.tcp, "shared")] * 3,
-                "socket": [(f"unix:{server.unix}", "shared")] * 3,
-                "mixed": [(server.tcp, "tcp"), (server.tcp, "shared"),
-                          (f"unix:{server.unix}", "shared")]}
+        ways = {
+            "tcp": [(server.tcp, "tcp")] * 3,
+            "changed": [(server.tcp, "shared")] * 3,
+            "socket": [(f"unix:{server.unix}", "shared")] * 3,
+            "mixed": [
+                (server.tcp, "tcp"),
+                (server.tcp, "shared"),
+                (f"unix:{server.unix}", "shared"),
+            ],
+        }
         for way, workers in ways.items():
-            got = bits([worker(program, address, f"{way}-{size}", i, len(workers), size, mode)
-                        for i, (address, mode) in enumerate(workers)])
+            got = bits(
+                [
+                    worker(program, address, f"{way}-{size}", i, len(workers), size, mode)
+                    for i, (address, mode) in enumerate(workers)
+                ]
+            )
             if expected.setdefault(size, got) != got:
                 sys.exit(f"{way}, {size} bytes: {got!r} instead of {expected[size]!r}")
     return expected
@@ -79,8 +89,9 @@ def a_killed_worker_harms_nobody(program, server, expected):
 
 
 def a_restarted_server_finds_views_and_buffers(program, server, restart):
-    waiting = [worker(program, server.tcp, f"restart-{size}", 0, 1, size, "waits")
-               for size in SIZES]
+    waiting = [
+        worker(program, server.tcp, f"restart-{size}", 0, 1, size, "waits") for size in SIZES
+    ]
     for process in waiting:
         if process.stdout.readline() != "ready\n":
             sys.exit("a worker did not get through its first round")

@@ -20,8 +20,10 @@ EXPECTED = "round 0: 1\nround 1: 3\nround 2: 5\n"
 
 def run(job, *commands):
     """What the workers of a job print."""
-    workers = [subprocess.Popen([program, address, job, str(i)], stdout=subprocess.PIPE, text=True)
-               for i, (program, address) in enumerate(commands)]
+    workers = [
+        subprocess.Popen([program, address, job, str(i)], stdout=subprocess.PIPE, text=True)
+        for i, (program, address) in enumerate(commands)
+    ]
     return [worker.communicate(timeout=SECONDS)[0] for worker in workers]
 
 

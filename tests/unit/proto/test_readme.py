@@ -46,8 +46,10 @@ def talk(connection, lines):
 
 def main():
     gradfoldd, readme = sys.argv[1:]
-    with Server(program=gradfoldd) as server, \
-            socket.create_connection(server.address, SECONDS) as connection:
+    with (
+        Server(program=gradfoldd) as server,
+        socket.create_connection(server.address, SECONDS) as connection,
+    ):
         answers = talk(connection, conversation(readme))
     if answers != 2:
         sys.exit(f"{answers} answers compared instead of 2")

@@ -18,16 +18,23 @@ import inspect
 import itertools
 import marshal
 import math
-from typing import Any, Dict, List, Mapping, NamedTuple, Optional, Set, Tuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
-from gradfold._log import warn
-from gradfold._torch_utils.internals import own_buffers, own_modules, own_parameters, unsaved_buffers, version_of
-from gradfold._torch_utils.devices import device_of, placed, tensors_in
 from gradfold._checkpoint.serialization import pack, unpack
 from gradfold._checkpoint.variables import fits
+from gradfold._log import warn
+from gradfold._torch_utils.devices import device_of, placed, tensors_in
+from gradfold._torch_utils.internals import (
+    own_buffers,
+    own_modules,
+    own_parameters,
+    unsaved_buffers,
+    version_of,
+)
 
 _INTERNAL = frozenset(vars(torch.nn.Module()))
 _PLAIN = (bool, int, float, str, type(None))
@@ -35,8 +42,8 @@ _LISTS = (list, tuple, set, frozenset, collections.deque)
 _MOST = 1 << 20  # bytes of all lists, arrays and so on that are sent
 _ITEM = 64  # bytes that a number in a list counts
 
-Place = Tuple[Dict[str, Any], str, str]  # a dictionary of a module, its key, the name of the module
-Values = Tuple[List[Place], List[Any]]
+Place = tuple[dict[str, Any], str, str]  # a dictionary of a module, its key, the name of the module
+Values = tuple[list[Place], list[Any]]
 
 
 class _Change(NamedTuple):
@@ -46,7 +53,7 @@ class _Change(NamedTuple):
     part: str  # the name of the module
     now: Any
     first: Any
-    number: Optional[int]  # of the object, if the program has replaced the first one
+    number: int | None  # of the object, if the program has replaced the first one
 
 
 def _is_plain(value: Any) -> bool:
@@ -62,7 +69,8 @@ def _size(value: Any) -> float:
         return value.nbytes if value.dtype.kind in "biufc" else math.inf
     if type(value) is torch.Tensor:
         ordinary = value.layout == torch.strided and not (
-            value.requires_grad or value.is_quantized or value.is_meta)
+            value.requires_grad or value.is_quantized or value.is_meta
+        )
         return value.numel() * value.element_size() if ordinary else math.inf
     if isinstance(value, dict):
         value = [*value, *value.values()]
@@ -100,7 +108,7 @@ def _bits(value: Any) -> Any:
         return _Copy(value) if on_device else pack(value).tobytes()
 
 
-def _bits_of_all(values: List[Any]) -> Optional[bytes]:
+def _bits_of_all(values: list[Any]) -> bytes | None:
     """Returns the bits of all values in little time, or None if there is a tensor."""
     try:
         return marshal.dumps(values, 2)
@@ -115,8 +123,12 @@ def _replace(old: Any, new: Any) -> Any:
         return old.copy_(new) if fits(old, new) else new
     if not isinstance(old, type(new)):
         old = None
-    if isinstance(new, np.ndarray) and old is not None and old.flags.writeable and \
-            (old.shape, old.dtype) == (new.shape, new.dtype):
+    if (
+        isinstance(new, np.ndarray)
+        and old is not None
+        and old.flags.writeable
+        and (old.shape, old.dtype) == (new.shape, new.dtype)
+    ):
         old[...] = new
     elif isinstance(new, dict):
         pairs = {key: _replace((old or {}).get(key), item) for key, item in new.items()}
@@ -124,8 +136,10 @@ def _replace(old: Any, new: Any) -> Any:
         old.clear()
         old.update(pairs)
     elif type(new) in (list, collections.deque):
-        items = [_replace(was, item) for was, item in
-                 zip(itertools.chain(old or (), itertools.repeat(None)), new)]
+        items = [
+            _replace(was, item)
+            for was, item in zip(itertools.chain(old or (), itertools.repeat(None)), new)
+        ]
         old = new if old is None else old
         old.clear()
         old.extend(items)
@@ -143,17 +157,24 @@ def _may_load(part: torch.nn.Module, key: str) -> bool:
     """Another process may set only data of the program: no method, module, weight or buffer."""
     old = inspect.getattr_static(part, key, None)
     return key in unsaved_buffers(part) or not (
-        _is_private(part, key) or key in own_modules(part) or key in own_parameters(part) or
-        key in own_buffers(part) or inspect.isfunction(old) or inspect.isdatadescriptor(old))
+        _is_private(part, key)
+        or key in own_modules(part)
+        or key in own_parameters(part)
+        or key in own_buffers(part)
+        or inspect.isfunction(old)
+        or inspect.isdatadescriptor(old)
+    )
 
 
-def _places_of(name: str, part: torch.nn.Module) -> List[Place]:
+def _places_of(name: str, part: torch.nn.Module) -> list[Place]:
     """The attributes that belong to the program, and the buffers that are not saved."""
     if type(part).__module__.startswith("torch.nn.parallel"):
         return []
     own = [key for key in vars(part) if not _is_private(part, key)]
-    return [*((vars(part), key, name) for key in own),
-            *((own_buffers(part), key, name) for key in unsaved_buffers(part))]
+    return [
+        *((vars(part), key, name) for key in own),
+        *((own_buffers(part), key, name) for key in unsaved_buffers(part)),
+    ]
 
 
 def _sample(value: Any) -> Any:
@@ -184,34 +205,41 @@ class Attributes:
 
     def __init__(self, module: torch.nn.Module):
         self._module = module
-        self._objects: List[Any] = []
-        self._replaced: Set[Tuple[str, str]] = set()  # keys and modules that have had a new object
-        self._places: List[Place] = []
-        self._first: List[Any] = []
-        self._large: Dict[int, Any] = {}  # a sample of each value that is too large to be sent
-        self._bits: Optional[bytes] = None
+        self._objects: list[Any] = []
+        self._replaced: set[tuple[str, str]] = set()  # keys and modules that have had a new object
+        self._places: list[Place] = []
+        self._first: list[Any] = []
+        self._large: dict[int, Any] = {}  # a sample of each value that is too large to be sent
+        self._bits: bytes | None = None
         self._warned = False  # a warning has named an attribute that is too large
         self.find()
 
     def find(self) -> None:
         """Notes where the attributes are. Called again when there are other modules."""
-        first = {(id(place), key): value
-                 for (place, key, _), value in zip(self._places, self._first)}
+        first = {
+            (id(place), key): value for (place, key, _), value in zip(self._places, self._first)
+        }
         begins = not self._places
-        self._replaced.update((key, name) for (place, key, name), old in
-                              zip(self._places, self._objects) if place.get(key) is not old)
+        self._replaced.update(
+            (key, name)
+            for (place, key, name), old in zip(self._places, self._objects)
+            if place.get(key) is not old
+        )
         parts = list(self._module.named_modules())
         self._vars = [vars(part) for _, part in parts]
         self._count = sum(map(len, self._vars))
         self._places = [place for name, part in parts for place in _places_of(name, part)]
         self._objects = [place.get(key) for place, key, _ in self._places]
         self._values, self._room = list(self._objects), float(_MOST)
-        self._sizes: Dict[int, float] = {}  # bytes of each value that can change in place
+        self._sizes: dict[int, float] = {}  # bytes of each value that can change in place
         self._large = {}
         for i in range(len(self._places)):
             self._look(i)
-        self._first = list(self._values) if begins else [
-            first.get((id(place), key)) for place, key, _ in self._places]
+        self._first = (
+            list(self._values)
+            if begins
+            else [first.get((id(place), key)) for place, key, _ in self._places]
+        )
 
     def _look(self, i: int) -> None:
         """Notes a value that is new, or whose content has changed."""
@@ -239,30 +267,45 @@ class Attributes:
         self._replaced.update(self._places[i][1:] for i in changed)
         bits = _bits_of_all([self._objects[i] for i in self._sizes])
         if bits is None or bits != self._bits:
-            changed += [i for i in self._sizes if before[i] is self._objects[i] and (
-                type(self._values[i]) is _Copy or self._values[i] != _bits(self._objects[i]))]
+            changed += [
+                i
+                for i in self._sizes
+                if before[i] is self._objects[i]
+                and (type(self._values[i]) is _Copy or self._values[i] != _bits(self._objects[i]))
+            ]
         self._bits = bits
         for i in changed:
             self._look(i)
         return self._places, list(self._values)
 
-    def state(self) -> Dict[str, Any]:
+    def state(self) -> dict[str, Any]:
         """Returns what the program has changed until now, for load(). Lists, arrays and so on are
         bytes. If the program has replaced the first object, its bytes come with a number for the
         new object."""
         places, values = self.now()
-        found = [(i, now, first) for i, (now, first) in enumerate(zip(values, self._first))
-                 if now is not first and (type(now) is _Copy or _differ(now, first))]
+        found = [
+            (i, now, first)
+            for i, (now, first) in enumerate(zip(values, self._first))
+            if now is not first and (type(now) is _Copy or _differ(now, first))
+        ]
         unknown = {places[i][2] for i, *both in found if not all(map(_is_known, both))}
         self._tell_large()
-        numbers: Dict[int, int] = {}  # modules may share an object
-        kept = [_Change(*places[i][1:], pack(self._objects[i]) if type(now) is bytes else now,
-                        first, numbers.setdefault(id(self._objects[i]), i)
-                        if places[i][1:] in self._replaced else None)
-                for i, now, first in found if _is_known(now)]
+        numbers: dict[int, int] = {}  # modules may share an object
+        kept = [
+            _Change(
+                *places[i][1:],
+                pack(self._objects[i]) if type(now) is bytes else now,
+                first,
+                numbers.setdefault(id(self._objects[i]), i)
+                if places[i][1:] in self._replaced
+                else None,
+            )
+            for i, now, first in found
+            if _is_known(now)
+        ]
         return self._describe(kept, unknown)
 
-    def _describe(self, kept: List[_Change], unknown: Set[str]) -> Dict[str, Any]:
+    def _describe(self, kept: list[_Change], unknown: set[str]) -> dict[str, Any]:
         """unknown: the modules in which the program has replaced an object that is not sent"""
         kept = [one for one in kept if type(one.now) is not _Copy or _differ(one.now, one.first)]
         hidden = [one for one in kept if one.key.startswith("_")]
@@ -285,15 +328,17 @@ class Attributes:
             if not self._warned and sample != _sample(self._objects[i]):
                 self._warned = True
                 name = "{2}.{1}".format(*self._places[i]).lstrip(".")
-                warn(f"the attribute {name} changes, but is too large to be sent to a restarted "
-                     "process. If results depend on it, make it a buffer")
+                warn(
+                    f"the attribute {name} changes, but is too large to be sent to a restarted "
+                    "process. If results depend on it, make it a buffer"
+                )
 
     def load(self, found: Mapping[str, Any]) -> None:
         """Takes over what state() has found in another process. An object that the program has
         replaced there is not filled here: it may be a constant, or belong to other modules, too."""
         parts = dict(self._module.named_modules())
         device = device_of(self._module)
-        objects: Dict[int, Any] = {}
+        objects: dict[int, Any] = {}
         for name, value in found.items():
             part, _, key = name.rpartition(".")
             if part in parts and _may_load(parts[part], key):

@@ -17,15 +17,16 @@ import os
 import sys
 import time
 import weakref
-from typing import Any, Dict, Iterable, Optional
+from collections.abc import Iterable
+from typing import Any
 
-from gradfold._diloco.registry import registry
-from gradfold._torch_utils.internals import not_compiled
-from gradfold._checkpoint.state_dict import Objects, with_borrowed
 from gradfold._checkpoint.ranks import Ranks
 from gradfold._checkpoint.replica_check import Inputs, Replicas
-from gradfold._checkpoint.storage import Entry, Saved
 from gradfold._checkpoint.serialization import Pieces, pieces
+from gradfold._checkpoint.state_dict import Objects, with_borrowed
+from gradfold._checkpoint.storage import Entry, Saved
+from gradfold._diloco.registry import registry
+from gradfold._torch_utils.internals import not_compiled
 
 _SHARE = 0.03  # of the time of a training that states may take
 _MANY_LOOPS = 3
@@ -39,7 +40,7 @@ def is_launched() -> bool:
     return bool(os.environ.get("GRADFOLD_START"))
 
 
-def check_interval(every: Optional[int]) -> None:
+def check_interval(every: int | None) -> None:
     if every is not None and every < 1:
         raise ValueError(f"every is {every}, but must be at least 1")
 
@@ -50,7 +51,7 @@ class Interval:
     step: with which this start begins;  every: steps between states, or None to adapt them
     meeting: the step before which the ranks meet next;  since: the step of the last state"""
 
-    def __init__(self, step: int, every: Optional[int]):
+    def __init__(self, step: int, every: int | None):
         self._first, self._every, self.since = step, every, step
         self._cost = self._last_cost = self._pace = 0.0  # seconds for a state, and for a step
         self.meeting = (step // every + 1) * every if every else step + 1
@@ -71,8 +72,11 @@ class Interval:
     def _plan(self, step: int, seconds: float) -> None:
         """The first steps tell little about later ones. So the distance of meetings doubles."""
         steps = math.ceil((self._cost / _SHARE - seconds) / max(self._pace, 1e-9))
-        self.meeting = (step // self._every + 1) * self._every if self._every else \
-            step + max(1, min(steps, step - self._first))
+        self.meeting = (
+            (step // self._every + 1) * self._every
+            if self._every
+            else step + max(1, min(steps, step - self._first))
+        )
 
 
 class Keeper:
@@ -84,11 +88,12 @@ class Keeper:
     ranks_before: the number of ranks that wrote the state;  is_own: this rank is one of them"""
 
     @not_compiled
-    def __init__(self, things: Iterable[Any], total: Optional[int], every: Optional[int]):
+    def __init__(self, things: Iterable[Any], total: int | None, every: int | None):
         if _open:
             raise RuntimeError(
                 "cannot begin a loop with stored states inside of another one: a new start could "
-                "not tell which inner loop a state belongs to. Keep only one of the two")
+                "not tell which inner loop a state belongs to. Keep only one of the two"
+            )
         self.ranks = ranks = Ranks()
         self._objects, self._job = Objects(things), os.environ["GRADFOLD_JOB"]
         self._identity = {**self._objects.identity, "total": total}
@@ -106,47 +111,66 @@ class Keeper:
         self._loaded = self._read(total) if self._saved.entry else None
         self.load()
         if loop + 1 == _MANY_LOOPS:
-            ranks.say("the server keeps the last state of each loop of this program. To save its "
-                      "memory, make one loop of all epochs")
+            ranks.say(
+                "the server keeps the last state of each loop of this program. To save its "
+                "memory, make one loop of all epochs"
+            )
         self._replicas = Replicas(ranks, self._objects.wrapped)
         self._inputs = Inputs(ranks, self._objects.wrapped)
         self._interval, self._trains_since = Interval(self.step, every), time.monotonic()
         self._has_failed = False
         _open.add(self)
 
-    def _download(self) -> tuple[Dict[str, Any], Dict[str, Any]]:
+    def _download(self) -> tuple[dict[str, Any], dict[str, Any]]:
         identity, state = self._saved.read(min(self.ranks.rank, self.ranks_before - 1))
         return identity, with_borrowed(state, lambda rank: self._saved.read(rank)[1])
 
-    def _read(self, total: Optional[int]) -> Dict[str, Any]:
+    def _read(self, total: int | None) -> dict[str, Any]:
         ranks, objects = self.ranks, self._objects
         same_ranks = ranks.size == self.ranks_before
         found, unread = ranks.transfer(self._download)
         identity, state = found or ({}, {})
-        complaint = unread or objects.difference(identity, ranks, self.ranks_before) or \
-            objects.other_frozen(state)
+        complaint = (
+            unread
+            or objects.difference(identity, ranks, self.ranks_before)
+            or objects.other_frozen(state)
+        )
         if not complaint and same_ranks and identity.get("total") != total:
             complaint = f"it was planned for {identity.get('total')} steps, not {total}"
         if complaint := ranks.first_complaint(complaint):
-            refusal = (f"cannot continue job '{self._job}' in step {self.step}: {complaint}. "
-                       "To begin anew, use `gradfold run --fresh`, or another job name")
+            refusal = (
+                f"cannot continue job '{self._job}' in step {self.step}: {complaint}. "
+                "To begin anew, use `gradfold run --fresh`, or another job name"
+            )
             if not unread:  # a transfer may succeed in the next start
                 self._saved.refuse(refusal)
             raise ValueError(refusal)
         if self.has_ended:
-            ranks.say(f"job '{self._job}' has made all {self.step} steps of this loop before. The "
-                      "program goes on with their result; `gradfold run --fresh` begins anew")
+            ranks.say(
+                f"job '{self._job}' has made all {self.step} steps of this loop before. The "
+                "program goes on with their result; `gradfold run --fresh` begins anew"
+            )
         else:
-            ranks.say(f"job '{self._job}' continues in step {self.step}" + (
-                "" if same_ranks else f", with {ranks.size} ranks instead of {self.ranks_before}. "
-                "The learning rate stays, and some data may be repeated or left out"))
+            ranks.say(
+                f"job '{self._job}' continues in step {self.step}"
+                + (
+                    ""
+                    if same_ranks
+                    else f", with {ranks.size} ranks instead of {self.ranks_before}. "
+                    "The learning rate stays, and some data may be repeated or left out"
+                )
+            )
         if identity.get("program") != objects.identity["program"]:
-            ranks.say(f"warning: {sys.argv[0]} has changed since this state was stored. If that "
-                      "changes the training, stop it and use `gradfold run --fresh`")
+            ranks.say(
+                f"warning: {sys.argv[0]} has changed since this state was stored. If that "
+                "changes the training, stop it and use `gradfold run --fresh`"
+            )
         if objects.has_other_weights(identity):
-            ranks.say(f"job '{self._job}' began with other weights than this start has made, and "
-                      "its state replaces them. That is right for a model that is built without a "
-                      "seed. If this is another training, use `gradfold run --fresh`")
+            ranks.say(
+                f"job '{self._job}' began with other weights than this start has made, and "
+                "its state replaces them. That is right for a model that is built without a "
+                "seed. If this is another training, use `gradfold run --fresh`"
+            )
         return state
 
     def load(self) -> None:
@@ -181,12 +205,15 @@ class Keeper:
             data = pieces(self._objects.state())
         except Exception as error:  # also of a state_dict() of the program
             complaint = str(error) or type(error).__name__
-        complaint = self.ranks.first_complaint(complaint) or \
-            self._saved.write(step, is_last, self._identity, data)
+        complaint = self.ranks.first_complaint(complaint) or self._saved.write(
+            step, is_last, self._identity, data
+        )
         if complaint and not self._has_failed:
-            self.ranks.say(f"cannot store the state of job '{self._job}' after {step} steps: "
-                           f"{complaint}. The training goes on, but a new start would repeat "
-                           "these steps")
+            self.ranks.say(
+                f"cannot store the state of job '{self._job}' after {step} steps: "
+                f"{complaint}. The training goes on, but a new start would repeat "
+                "these steps"
+            )
         self._has_failed = bool(complaint)
         self._interval.after_state(step, self._longest(began))
         self._trains_since = time.monotonic()

@@ -2,41 +2,62 @@
 
 import collections
 import math
-from typing import Any, Dict, List, Mapping
+from collections.abc import Mapping
+from typing import Any
 
 import torch
 
-from gradfold._torch_utils.devices import device_of, placed
 from gradfold._checkpoint.serialization import checked
+from gradfold._torch_utils.devices import device_of, placed
 
 # What the optimizers of PyTorch keep for a parameter. Fused ones give the first to native code.
 _FUSED = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum")
-_KEPT = (*_FUSED, "acc_delta", "ax", "col_var", "eta", "exp_inf", "grad_avg", "mu", "mu_product",
-         "prev", "row_var", "square_avg", "step", "step_size", "variance")
+_KEPT = (
+    *_FUSED,
+    "acc_delta",
+    "ax",
+    "col_var",
+    "eta",
+    "exp_inf",
+    "grad_avg",
+    "mu",
+    "mu_product",
+    "prev",
+    "row_var",
+    "square_avg",
+    "step",
+    "step_size",
+    "variance",
+)
 
 
-def groups_of(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> List[List[str]]:
+def groups_of(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[list[str]]:
     """Returns the names of the parameters in each group of the optimizer. The name of a parameter
     that does not belong to the model is "?" and its place."""
     names = {id(parameter): name for name, parameter in module.named_parameters()}
-    return [[names.get(id(p), f"?{i}.{j}") for j, p in enumerate(group["params"])]
-            for i, group in enumerate(optimizer.param_groups)]
+    return [
+        [names.get(id(p), f"?{i}.{j}") for j, p in enumerate(group["params"])]
+        for i, group in enumerate(optimizer.param_groups)
+    ]
 
 
-def describe_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> Dict[str, Any]:
+def describe_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     """Returns the state of the optimizer with the names of its parameters, so that a process that
     has them in another order can load it."""
     return {"state": optimizer.state_dict(), "groups": groups_of(module, optimizer)}
 
 
 @torch.no_grad()
-def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
-                   found: Mapping[str, Any]) -> None:
+def load_optimizer(
+    module: torch.nn.Module, optimizer: torch.optim.Optimizer, found: Mapping[str, Any]
+) -> None:
     """Loads a state of describe_optimizer(). Each tensor keeps its dtype: PyTorch would round it to
     that of the parameter."""
     state = checked(found["state"], {"state": dict, "param_groups": [{"params": list}]})
-    saved = [dict(zip(names, group["params"]))
-             for names, group in zip(found["groups"], state["param_groups"])]
+    saved = [
+        dict(zip(names, group["params"]))
+        for names, group in zip(found["groups"], state["param_groups"])
+    ]
     arranged = []
     for names in groups_of(module, optimizer):
         number = next((i for i, ids in enumerate(saved) if ids.keys() == set(names)), None)
@@ -46,9 +67,11 @@ def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
             raise ValueError(
                 "cannot load the state of the optimizer: its groups have other parameters, such as "
                 f"{(other or names)[0]}. If the program changes the model during the training, as "
-                "in pruning, a new process must begin with the changed model")
-        arranged.append({**state["param_groups"][number],
-                         "params": [saved[number][name] for name in names]})
+                "in pruning, a new process must begin with the changed model"
+            )
+        arranged.append(
+            {**state["param_groups"][number], "params": [saved[number][name] for name in names]}
+        )
     check_options(optimizer, arranged)
     arranged = placed(arranged, optimizer.param_groups, device_of(module))
     for group, mine, owner in zip(arranged, optimizer.param_groups, _owners(optimizer)):
@@ -64,7 +87,7 @@ def load_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer,
                 states[parameter] = _exact(states[parameter], state["state"][number])
 
 
-def _owners(optimizer: Any) -> List[Any]:
+def _owners(optimizer: Any) -> list[Any]:
     """The optimizer that makes the steps, for each group of parameters."""
     if hasattr(optimizer, "gradient_state"):  # Accelerate
         return _owners(optimizer.optimizer)
@@ -82,13 +105,16 @@ def _check_shapes(state: Mapping[str, Any], parameter: torch.Tensor, fused: bool
         if isinstance(state.get(key), torch.Tensor):
             shape = state[key].shape
             fits = len(shape) <= max(parameter.dim(), 1) and all(
-                size in (1, full) for size, full in zip(shape[::-1], (*parameter.shape[::-1], 1)))
+                size in (1, full) for size, full in zip(shape[::-1], (*parameter.shape[::-1], 1))
+            )
             if not fits or fused and key in _FUSED and shape != parameter.shape:
-                raise ValueError(f"cannot load the state of the optimizer: its {key} has another "
-                                 "shape than the parameter")
+                raise ValueError(
+                    f"cannot load the state of the optimizer: its {key} has another "
+                    "shape than the parameter"
+                )
 
 
-def check_options(optimizer: torch.optim.Optimizer, groups: List[Dict[str, Any]]) -> None:
+def check_options(optimizer: torch.optim.Optimizer, groups: list[dict[str, Any]]) -> None:
     """Checks the learning rates and other options that another process has chosen."""
     for group, owner in zip(groups, _owners(optimizer)):
         if _is_from_pytorch(owner):
@@ -103,26 +129,37 @@ def check_scheduler(stateful: object, state: Mapping[str, Any]) -> None:
 
 def _check_numbers(owner: Any, mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> None:
     """Numbers and lists of numbers must stay so. A product with a text or a list repeats it."""
+
     def is_number(value: Any) -> bool:
-        return bool(math.prod(value.shape) == 1) if hasattr(value, "shape") else \
-            value is None or isinstance(value, (int, float))
+        return (
+            bool(math.prod(value.shape) == 1)
+            if hasattr(value, "shape")
+            else value is None or isinstance(value, (int, float))
+        )
 
     def is_like(old: Any, new: Any) -> bool:
         if isinstance(old, (list, tuple)):
-            return all(map(is_like, old, new)) if isinstance(new, (list, tuple)) else \
-                getattr(new, "shape", None) == (len(old),)
+            return (
+                all(map(is_like, old, new))
+                if isinstance(new, (list, tuple))
+                else getattr(new, "shape", None) == (len(old),)
+            )
         return old is None or not is_number(old) or is_number(new)
 
     for key in mine.keys() & theirs.keys():
         if not is_like(mine[key], theirs[key]):
-            raise ValueError(f"cannot load the state of this {type(owner).__name__}: its {key} "
-                             "has another type")
+            raise ValueError(
+                f"cannot load the state of this {type(owner).__name__}: its {key} has another type"
+            )
 
 
 def _exact(loaded: Any, saved: Any) -> Any:
     """Returns `loaded` with the dtypes, the texts and the limits of deques that `saved` has."""
-    if type(saved) in (list, tuple, collections.deque) and type(loaded) is type(saved) and \
-            len(loaded) == len(saved):
+    if (
+        type(saved) in (list, tuple, collections.deque)
+        and type(loaded) is type(saved)
+        and len(loaded) == len(saved)
+    ):
         limit = [saved.maxlen] if isinstance(saved, collections.deque) else []
         return type(saved)(map(_exact, loaded, saved), *limit)
     if isinstance(saved, torch.Tensor) and isinstance(loaded, torch.Tensor):

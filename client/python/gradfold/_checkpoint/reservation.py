@@ -6,10 +6,9 @@ asks for this memory with `reserve_bytes`. It survives a restart of the server. 
 formula of gradfoldd(8).
 """
 
-
+from gradfold._checkpoint.server_store import CHUNK, UNDER_WAY
 from gradfold._client.client import Client
 from gradfold._client.job import Part
-from gradfold._checkpoint.server_store import CHUNK, UNDER_WAY
 
 SMALL = 1 << 20  # bytes for small differences, such as between two versions of a state
 _NODE = 2 << 10  # the most bytes that a node needs in the server's lists
@@ -28,5 +27,6 @@ class Reservation:
 
     def require(self, size: int) -> None:
         """Increases the reservation to so many bytes, or raises ResourceExhausted."""
-        self._client.create_job(self._part, [], 1, retain_rounds=1, helper=True,
-                                reserve_bytes=size + SMALL)
+        self._client.create_job(
+            self._part, [], 1, retain_rounds=1, helper=True, reserve_bytes=size + SMALL
+        )

@@ -5,7 +5,8 @@ that is not disturbed draws the numbers that it draws without gradfold.
 """
 
 import random
-from typing import Any, Dict, Iterable, List, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,8 +21,11 @@ def state_of(generator: Any) -> Any:
         return generator.get_state()
     if isinstance(generator, random.Random):
         return generator.getstate()
-    state = generator.bit_generator.state if isinstance(generator, np.random.Generator) else \
-        generator.get_state(legacy=False)
+    state = (
+        generator.bit_generator.state
+        if isinstance(generator, np.random.Generator)
+        else generator.get_state(legacy=False)
+    )
     return _with_lists(state)
 
 
@@ -45,13 +49,16 @@ def set_state(generator: Any, state: Any) -> None:
         generator.set_state(state)
 
 
-def devices_of(tensors: Iterable[torch.Tensor]) -> List[torch.device]:
+def devices_of(tensors: Iterable[torch.Tensor]) -> list[torch.device]:
     """The accelerators that have these tensors."""
-    return [device for device in dict.fromkeys(tensor.device for tensor in tensors)
-            if hasattr(getattr(torch, device.type, None), "get_rng_state")]
+    return [
+        device
+        for device in dict.fromkeys(tensor.device for tensor in tensors)
+        if hasattr(getattr(torch, device.type, None), "get_rng_state")
+    ]
 
 
-def _named(devices: Sequence[torch.device], unused: bool = False) -> Dict[str, torch.device]:
+def _named(devices: Sequence[torch.device], unused: bool = False) -> dict[str, torch.device]:
     """A restarted process may have devices with other indexes. Without devices, the result has the
     current accelerator. unused: also if this process has not used that accelerator yet"""
     if not devices:
@@ -65,7 +72,7 @@ def _named(devices: Sequence[torch.device], unused: bool = False) -> Dict[str, t
     return {f"device {i}": device for i, device in enumerate(devices)}
 
 
-def process_state(devices: Sequence[torch.device] = ()) -> Dict[str, Any]:
+def process_state(devices: Sequence[torch.device] = ()) -> dict[str, Any]:
     """The states of the generators of Python, NumPy, PyTorch and the devices."""
     state = {
         "python": random.getstate(),
@@ -87,14 +94,17 @@ def set_process_state(state: Mapping[str, Any], devices: Sequence[torch.device] 
             getattr(torch, device.type).set_rng_state(state[name], device)
 
 
-def generators_in(loaders: Iterable[Any]) -> Dict[str, Any]:
+def generators_in(loaders: Iterable[Any]) -> dict[str, Any]:
     """The generators that loaders and their samplers have of their own, by their paths."""
     parts, generators = [(str(i), loader) for i, loader in enumerate(loaders)], {}
     for path, part in parts:  # the list grows
         if isinstance(part, GENERATORS):
             generators[path] = part
-        parts += [(f"{path}.{name}", getattr(part, name))
-                  for name in ("generator", "sampler", "batch_sampler") if hasattr(part, name)]
+        parts += [
+            (f"{path}.{name}", getattr(part, name))
+            for name in ("generator", "sampler", "batch_sampler")
+            if hasattr(part, name)
+        ]
     return generators
 
 
@@ -108,7 +118,7 @@ class Epoch:
 
     def __init__(self) -> None:
         self.number = self.made = 0
-        self._began: Dict[str, Any] = {}
+        self._began: dict[str, Any] = {}
         self._is_loaded = False
 
     def begin(self, number: int, loaders: Iterable[Any], is_own: bool) -> None:
@@ -121,10 +131,12 @@ class Epoch:
                 set_state(generators[path], self._began["loaders"][path])
         self.number, self.made = number, self.made if self._is_loaded else 0
         self._is_loaded = False
-        self._began = {"process": process_state(),
-                       "loaders": {path: state_of(one) for path, one in generators.items()}}
+        self._began = {
+            "process": process_state(),
+            "loaders": {path: state_of(one) for path, one in generators.items()},
+        }
 
-    def state_dict(self) -> Dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         return {"number": self.number, "made": self.made, "began": self._began}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -20,18 +20,19 @@ import math
 import sys
 import types
 import zlib
-from typing import Any, Callable, Dict, Iterator, List
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from gradfold._log import printable
-from gradfold._torch_utils.streams import download, has_streams
 from gradfold._torch_utils.devices import WAS_ON_DEVICE, check_device
 from gradfold._torch_utils.dtensor import is_opaque, local
+from gradfold._torch_utils.streams import download, has_streams
 
-Pieces = List[NDArray[Any]]  # arrays of bytes that follow each other
+Pieces = list[NDArray[Any]]  # arrays of bytes that follow each other
 
 _LENGTH_BYTES = 8
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
@@ -43,12 +44,17 @@ _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _RUN = 1 << 16  # elements whose bits are added to one number of a hash
 _RUNS = 64  # that one kernel of a device adds; it may convert them to int64 first
 _PLAIN = (bool, int, float, str)
-_MAPPINGS: Dict[str, Any] = {kind.__name__: kind for kind in (
-    dict, collections.OrderedDict, collections.Counter, collections.defaultdict)}
+_MAPPINGS: dict[str, Any] = {
+    kind.__name__: kind
+    for kind in (dict, collections.OrderedDict, collections.Counter, collections.defaultdict)
+}
 _SEQUENCES = {kind.__name__: kind for kind in (tuple, set, frozenset, collections.deque)}
-_CONVERSIONS: Dict[str, Callable[[Any], Any]] = {
-    "dtype": _DTYPES.__getitem__, "device": torch.device, "bytes": bytes.fromhex,
-    "complex": lambda pair: complex(*pair)}
+_CONVERSIONS: dict[str, Callable[[Any], Any]] = {
+    "dtype": _DTYPES.__getitem__,
+    "device": torch.device,
+    "bytes": bytes.fromhex,
+    "complex": lambda pair: complex(*pair),
+}
 
 
 def pack(state: Any) -> NDArray[Any]:
@@ -77,8 +83,9 @@ def without_functions(state: Any) -> Any:
     """Returns the state of a scheduler without its functions, also those of schedulers that it
     contains. The scheduler that loads the state has these functions, too."""
     if type(state) is dict:
-        return {key: without_functions(value) for key, value in state.items()
-                if not callable(value)}
+        return {
+            key: without_functions(value) for key, value in state.items() if not callable(value)
+        }
     if type(state) is list:
         return [without_functions(value) for value in state]
     return state
@@ -126,11 +133,15 @@ def _has_form(value: Any, form: Any) -> bool:
     if isinstance(form, list):
         return isinstance(value, list) and all(_has_form(item, form[0]) for item in value)
     if 0 in form:
-        return isinstance(value, list) and len(value) == len(form) and all(
-            map(_has_form, value, form.values()))
+        return (
+            isinstance(value, list)
+            and len(value) == len(form)
+            and all(map(_has_form, value, form.values()))
+        )
     if str in form:
         return isinstance(value, dict) and all(
-            isinstance(key, str) and _has_form(item, form[str]) for key, item in value.items())
+            isinstance(key, str) and _has_form(item, form[str]) for key, item in value.items()
+        )
     return isinstance(value, dict) and all(_has_form(value.get(key), form[key]) for key in form)
 
 
@@ -160,9 +171,18 @@ def memory_of(flat: torch.Tensor) -> NDArray[Any]:
     data = flat.view(torch.uint8)
     if type(data) is not torch.Tensor or data.device.type != "cpu" or not data.data_ptr():
         return np.asarray(data.numpy())  # it is empty, or PyTorch says what is wrong
-    return np.asarray(types.SimpleNamespace(tensor=data, __array_interface__={
-        "version": 3, "typestr": "|u1", "data": (data.data_ptr(), False),
-        "shape": tuple(data.shape), "strides": data.stride()}))
+    return np.asarray(
+        types.SimpleNamespace(
+            tensor=data,
+            __array_interface__={
+                "version": 3,
+                "typestr": "|u1",
+                "data": (data.data_ptr(), False),
+                "shape": tuple(data.shape),
+                "strides": data.stride(),
+            },
+        )
+    )
 
 
 def hash_of(tensor: Any) -> int:
@@ -186,6 +206,7 @@ def hash_of_order(tensor: torch.Tensor) -> int:
 
 def hash_of_settings(state: Any) -> int:
     """A hash of everything in a state but weights and other floating-point tensors."""
+
     def settings(value: Any) -> Any:
         if isinstance(value, torch.Tensor):
             return None if value.is_floating_point() else hash_of(value)
@@ -210,9 +231,9 @@ class _Writer:
     """Describes a state for JSON, and collects the bytes of its tensors."""
 
     def __init__(self) -> None:
-        self.tensors: List[NDArray[Any]] = []
-        self.copies: List[Any] = []  # for download(), which fills some of `tensors`
-        self._known: Dict[Any, int] = {}
+        self.tensors: list[NDArray[Any]] = []
+        self.copies: list[Any] = []  # for download(), which fills some of `tensors`
+        self._known: dict[Any, int] = {}
         self._room = _SPARE  # bytes of repeated tensors that a reader still accepts
 
     def describe(self, value: Any) -> Any:
@@ -238,8 +259,9 @@ class _Writer:
             return [self.describe(item) for item in value]
         if isinstance(value, dict):
             kind = kind if kind in _MAPPINGS else "dict"  # such as the hparams of Lightning
-            return {kind: [[self.describe(key), self.describe(item)]
-                           for key, item in value.items()]}
+            return {
+                kind: [[self.describe(key), self.describe(item)] for key, item in value.items()]
+            }
         if type(value) is collections.deque and value.maxlen is not None:
             return {"bounded": self.describe([list(value), value.maxlen])}
         if isinstance(value, tuple):
@@ -249,18 +271,27 @@ class _Writer:
         for plain in _PLAIN:  # a subclass, such as an IntEnum
             if isinstance(value, plain):
                 return plain(value)
-        raise TypeError(f"cannot save or send a {kind}: the state of a training may contain "
-                        "tensors, numbers and text")
+        raise TypeError(
+            f"cannot save or send a {kind}: the state of a training may contain "
+            "tensors, numbers and text"
+        )
 
     def _tensor(self, value: torch.Tensor) -> Any:
         if hasattr(value, "__tensor_flatten__"):
             return self._composed(value)
         if value.layout != torch.strided or value.is_quantized or value.is_meta:
-            raise TypeError(f"cannot save or send this tensor: dtype {value.dtype}, layout "
-                            f"{value.layout}, device {value.device}")
+            raise TypeError(
+                f"cannot save or send this tensor: dtype {value.dtype}, layout "
+                f"{value.layout}, device {value.device}"
+            )
         check_device(value.device)
-        place = (value.data_ptr(), str(value.device), str(value.dtype), tuple(value.shape),
-                 value.stride())
+        place = (
+            value.data_ptr(),
+            str(value.device),
+            str(value.dtype),
+            tuple(value.shape),
+            value.stride(),
+        )
         size = value.numel() * value.element_size()
         if 0 < size <= self._room and place in self._known:
             self._room -= size
@@ -280,9 +311,16 @@ class _Writer:
         """Describes a tensor that consists of others, such as an 8-bit state with its scales."""
         names, more = value.__tensor_flatten__()
         kind = type(value)
-        return {"composed": [kind.__module__, kind.__qualname__, list(value.shape),
-                             list(value.stride()), self.describe(more),
-                             [[name, self._tensor(getattr(value, name))] for name in names]]}
+        return {
+            "composed": [
+                kind.__module__,
+                kind.__qualname__,
+                list(value.shape),
+                list(value.stride()),
+                self.describe(more),
+                [[name, self._tensor(getattr(value, name))] for name in names],
+            ]
+        }
 
 
 class _Reader:
@@ -292,7 +330,7 @@ class _Reader:
 
     def __init__(self, data: Any, at: int, most: float):
         self._data, self._at, self._most, self._repeated = data, at, most, 0
-        self._tensors: List[torch.Tensor] = []
+        self._tensors: list[torch.Tensor] = []
 
     def read(self, value: Any) -> Any:
         if isinstance(value, list):
@@ -318,14 +356,16 @@ class _Reader:
             return collections.deque(*checked(self.read(content), {0: list, 1: int}))
         return {**_CONVERSIONS, "tensor": self._tensor, "composed": self._composed}[kind](content)
 
-    def _check_shape(self, shape: List[int]) -> None:
+    def _check_shape(self, shape: list[int]) -> None:
         """A tensor without elements needs no bytes, but a loop over it makes each of its rows."""
         _require(len(checked(shape, [int])) <= _DIMENSIONS, "a tensor has too many dimensions")
         _require(min(shape, default=0) >= 0, "a tensor has a negative size")
-        _require(math.prod(itertools.takewhile(bool, shape)) <= self._most,
-                 "a tensor is too large for the bytes of the state")
+        _require(
+            math.prod(itertools.takewhile(bool, shape)) <= self._most,
+            "a tensor is too large for the bytes of the state",
+        )
 
-    def _tensor(self, content: List[Any]) -> torch.Tensor:
+    def _tensor(self, content: list[Any]) -> torch.Tensor:
         name, shape, order, *on_device = content
         self._check_shape(shape)
         _require(sorted(order) == list(range(len(shape))), "a tensor has a wrong order")
@@ -334,22 +374,26 @@ class _Reader:
         size = math.prod(shape) * torch.empty(0, dtype=dtype, device="cpu").element_size()
         memory = np.frombuffer(self._data, np.uint8, size, self._at).copy()
         self._at += size
-        tensor = torch.from_numpy(memory).view(dtype) if size else \
-            torch.empty(0, dtype=dtype, device="cpu")
+        tensor = (
+            torch.from_numpy(memory).view(dtype)
+            if size
+            else torch.empty(0, dtype=dtype, device="cpu")
+        )
         inverse = sorted(range(len(order)), key=order.__getitem__)
         self._tensors.append(tensor.view(stored).permute(inverse))
         if on_device:
             setattr(self._tensors[-1], WAS_ON_DEVICE, True)
         return self._tensors[-1]
 
-    def _composed(self, content: List[Any]) -> Any:
+    def _composed(self, content: list[Any]) -> Any:
         """Only classes of modules that this program has imported itself are used. getattr() could
         import more: some packages load their modules on demand."""
         module, name, shape, stride, more, inner = content
         kind = getattr(sys.modules.get(module), "__dict__", {}).get(name)
         if not (isinstance(kind, type) and issubclass(kind, torch.Tensor)):
-            raise TypeError(f"cannot load a tensor of the type {module}.{name}: import {module} "
-                            "before")
+            raise TypeError(
+                f"cannot load a tensor of the type {module}.{name}: import {module} before"
+            )
         self._check_shape(shape)
         tensors = {key: self.read(tensor) for key, tensor in inner}
         return getattr(kind, "__tensor_unflatten__")(tensors, self.read(more), shape, stride)

@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-from typing import List
 
 from gradfold import errors
 from gradfold._client.client import Client
@@ -18,10 +17,12 @@ class Series:
     def __getitem__(self, number: int) -> Part:
         return Part(self._job, f"{self._head}{number}")
 
-    def numbers(self, client: Client) -> List[int]:
+    def numbers(self, client: Client) -> list[int]:
         """Returns the numbers of the parts that exist, the largest first."""
-        matches = (re.fullmatch(re.escape(self._head) + "(-?[0-9]+)", name)
-                   for name in client.parts(self[0]))
+        matches = (
+            re.fullmatch(re.escape(self._head) + "(-?[0-9]+)", name)
+            for name in client.parts(self[0])
+        )
         return sorted((int(match[1]) for match in matches if match), reverse=True)
 
     def delete(self, client: Client, number: int) -> None:

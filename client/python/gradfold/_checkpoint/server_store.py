@@ -13,27 +13,28 @@ import collections
 import contextlib
 import itertools
 import math
-from typing import Any, Deque, Iterator, List, Optional
+from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradfold import errors
+from gradfold._checkpoint.serialization import Pieces, size_of
+from gradfold._checkpoint.server_parts import Series
 from gradfold._client.client import Client
+from gradfold._client.deadline import Patience, completes
 from gradfold._client.job import Job, Node, Part
 from gradfold._client.operation import Operation
-from gradfold._checkpoint.server_parts import Series
-from gradfold._client.deadline import Patience, completes
-from gradfold._checkpoint.serialization import Pieces, size_of
 
 CHUNK = 1 << 22  # bytes in one push: an interrupted transfer repeats only these
 _WORD = 8  # bytes in an element of a node
 UNDER_WAY = 5  # chunks that travel at the same time
 
 
-def _chunks(data: Pieces) -> List[Pieces]:
+def _chunks(data: Pieces) -> list[Pieces]:
     """Divides bytes into chunks, without a copy."""
-    chunks: List[Pieces] = []
+    chunks: list[Pieces] = []
     room = 0
     for piece in data:
         while piece.size:
@@ -57,8 +58,9 @@ def _is_complete(version: Job) -> bool:
 
 def _require(part: Part, condition: bool) -> None:
     if not condition:
-        raise errors.ProtocolError(f"cannot load the state of job '{part.job}': gradfold.torch did "
-                                   "not write it")
+        raise errors.ProtocolError(
+            f"cannot load the state of job '{part.job}': gradfold.torch did not write it"
+        )
 
 
 class Store:
@@ -81,22 +83,39 @@ class Store:
         under_way = min(_WORD * sum(map(math.prod, shapes)), UNDER_WAY * CHUNK)
         try:
             job = self._client.create_job(
-                self._versions[version], nodes, 1, retain_rounds=1, helper=True,
-                round_bytes=under_way)
+                self._versions[version],
+                nodes,
+                1,
+                retain_rounds=1,
+                helper=True,
+                round_bytes=under_way,
+            )
         except errors.AlreadyExists:
             return
         if not job.created:
             return
         with contextlib.suppress(errors.NotFound, errors.StaleRound):  # deleted, or closed
-            self._transfer("sends", sum(sizes), (
-                self._client.push_pull_async(
-                    job, 0, 0, i, {i: array, len(shapes) + i: empty}, [len(shapes) + i],
-                    final=i == len(sizes), timeout=self._patience)
-                for i, array in enumerate(arrays)))
+            self._transfer(
+                "sends",
+                sum(sizes),
+                (
+                    self._client.push_pull_async(
+                        job,
+                        0,
+                        0,
+                        i,
+                        {i: array, len(shapes) + i: empty},
+                        [len(shapes) + i],
+                        final=i == len(sizes),
+                        timeout=self._patience,
+                    )
+                    for i, array in enumerate(arrays)
+                ),
+            )
 
     def _transfer(self, does: str, length: int, operations: Iterator[Operation[Any]]) -> None:
         """Runs operations, a few at a time. If one fails, cancels the others."""
-        under_way: Deque[Operation[Any]] = collections.deque()
+        under_way: collections.deque[Operation[Any]] = collections.deque()
         patience = Patience(self._patience)
         try:
             for complete in itertools.count():
@@ -104,33 +123,49 @@ class Store:
                 if not under_way:
                     return
                 while not completes(under_way[0], 1.0):
-                    patience.report(f"this process {does} the state of a training: "
-                                    f"{complete * CHUNK // 10**6} of {length // 10**6} MB")
+                    patience.report(
+                        f"this process {does} the state of a training: "
+                        f"{complete * CHUNK // 10**6} of {length // 10**6} MB"
+                    )
                 under_way.popleft().wait()
         finally:
             for operation in under_way:
                 operation.cancel()
 
-    def receive(self, version: int) -> Optional[NDArray[Any]]:
+    def receive(self, version: int) -> NDArray[Any] | None:
         """Returns the bytes of a version. Returns None if they are not complete."""
         part = self._versions[version]
         with contextlib.suppress(errors.NotFound):
             job = self._client.describe(part)
             if _is_complete(job):
                 # Only nodes with sums count for the server's memory. Others can have any size.
-                _require(part, all(node.requires_grad and node.dtype == "i64" for node in job.nodes)
-                         and any(len(node.shape) == 1 and node.shape[0] < len(job.nodes)
-                                 for node in job.nodes[:1]))
+                _require(
+                    part,
+                    all(node.requires_grad and node.dtype == "i64" for node in job.nodes)
+                    and any(
+                        len(node.shape) == 1 and node.shape[0] < len(job.nodes)
+                        for node in job.nodes[:1]
+                    ),
+                )
                 sizes = self._client.pull(job, 0, [0])[0]
                 shapes = [(-(-size // _WORD),) for size in sizes.tolist()]
-                _require(part, shapes == [node.shape for node in job.nodes[1:len(sizes) + 1]]
-                         and not (sizes[:-1] % _WORD).any() and bool((sizes > 0).all()))
+                _require(
+                    part,
+                    shapes == [node.shape for node in job.nodes[1 : len(sizes) + 1]]
+                    and not (sizes[:-1] % _WORD).any()
+                    and bool((sizes > 0).all()),
+                )
                 length = int(sizes.sum())
                 data = np.empty(-(-length // _WORD), np.int64)
                 chunks = np.split(data, sizes.cumsum()[:-1] // _WORD)
-                self._transfer("reads", length, (
-                    self._client.pull_async(part, 0, {node: chunk}, timeout=self._patience)
-                    for node, chunk in enumerate(chunks, 1)))
+                self._transfer(
+                    "reads",
+                    length,
+                    (
+                        self._client.pull_async(part, 0, {node: chunk}, timeout=self._patience)
+                        for node, chunk in enumerate(chunks, 1)
+                    ),
+                )
                 return data.view(np.uint8)[:length]
         return None
 

@@ -12,20 +12,33 @@ import contextlib
 import functools
 import sys
 import zlib
+from collections.abc import Callable, Iterable, Mapping
 from fractions import Fraction
-from typing import Any, Callable, Dict, Iterable, List, Mapping, Optional
+from typing import Any
 
 import torch
 
-from gradfold._diloco.registry import registry
 from gradfold._checkpoint.attributes import Attributes
-from gradfold._torch_utils.devices import check_device, device_of, is_extra, load_state, placed
-from gradfold._checkpoint.rng import GENERATORS, devices_of, process_state, set_process_state, set_state, state_of
+from gradfold._checkpoint.optimizer_state import (
+    check_scheduler,
+    describe_optimizer,
+    groups_of,
+    load_optimizer,
+)
 from gradfold._checkpoint.ranks import Ranks
-from gradfold._torch_utils.dtensor import is_opaque, is_sharded, local
+from gradfold._checkpoint.rng import (
+    GENERATORS,
+    devices_of,
+    process_state,
+    set_process_state,
+    set_state,
+    state_of,
+)
 from gradfold._checkpoint.serialization import hash_of_settings, loading, without_functions
-from gradfold._checkpoint.optimizer_state import check_scheduler, describe_optimizer, groups_of, load_optimizer
 from gradfold._checkpoint.variables import Buffers, Variables, fits, hashes
+from gradfold._diloco.registry import registry
+from gradfold._torch_utils.devices import check_device, device_of, is_extra, load_state, placed
+from gradfold._torch_utils.dtensor import is_opaque, is_sharded, local
 
 # The only key of a dictionary that stands for such a tensor in a state
 _FROZEN, _SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse"
@@ -42,22 +55,35 @@ def check(things: Iterable[Any]) -> None:
     """Raises TypeError for an object whose state cannot be stored."""
     for thing in things:
         kind = type(thing).__name__
-        if not (thing is None or isinstance(thing, (dict, *GENERATORS)) or
-                hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")):
+        if not (
+            thing is None
+            or isinstance(thing, (dict, *GENERATORS))
+            or hasattr(thing, "state_dict")
+            and hasattr(thing, "load_state_dict")
+        ):
             raise TypeError(
                 f"cannot store the state of a {kind}: pass objects with state_dict() and "
-                "load_state_dict(), random generators, and a dict for the variables of the program")
+                "load_state_dict(), random generators, and a dict for the variables of the program"
+            )
 
 
 def lacks_scheduler(things: Iterable[Any]) -> bool:
     """True if one of the optimizers has a scheduler that cannot be among these objects. PyTorch's
     schedulers, except ReduceLROnPlateau, write "initial_lr" into their optimizer."""
     things = [_unwrapped(thing) for thing in things if thing is not None]
-    plain = (torch.nn.Module, torch.optim.Optimizer, torch.amp.GradScaler,
-             collections.abc.Iterable, *GENERATORS)
+    plain = (
+        torch.nn.Module,
+        torch.optim.Optimizer,
+        torch.amp.GradScaler,
+        collections.abc.Iterable,
+        *GENERATORS,
+    )
     return all(isinstance(thing, plain) for thing in things) and any(
-        "initial_lr" in group for thing in things if isinstance(thing, torch.optim.Optimizer)
-        for group in thing.param_groups)
+        "initial_lr" in group
+        for thing in things
+        if isinstance(thing, torch.optim.Optimizer)
+        for group in thing.param_groups
+    )
 
 
 def _hash_of_program() -> int:
@@ -90,7 +116,7 @@ def _name(parameter: str) -> str:
     return parameter.partition(".")[2]
 
 
-def _compared(parameters: Mapping[str, torch.Tensor]) -> Dict[str, torch.Tensor]:
+def _compared(parameters: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """The frozen parameters that a state leaves out. It keeps a hundredth, from the model's end:
     PEFT freezes a copy of a new head, whose random weights are others in each start."""
     frozen = {name: one for name, one in parameters.items() if not one.requires_grad}
@@ -108,15 +134,19 @@ def _is_divided(optimizer: Any) -> bool:
     return hasattr(optimizer, "consolidate_state_dict")
 
 
-def _options(optimizer: Any) -> List[Dict[str, Any]]:
-    return [{key: value for key, value in group.items() if key != "params"}
-            for group in optimizer.param_groups]
+def _options(optimizer: Any) -> list[dict[str, Any]]:
+    return [
+        {key: value for key, value in group.items() if key != "params"}
+        for group in optimizer.param_groups
+    ]
 
 
 def _has_stepped(optimizer: Any) -> bool:
     """Adagrad has a state before its first step."""
-    return any(not isinstance(state, dict) or state and torch.as_tensor(state.get("step", 1)).any()
-               for state in optimizer.state.values())
+    return any(
+        not isinstance(state, dict) or state and torch.as_tensor(state.get("step", 1)).any()
+        for state in optimizer.state.values()
+    )
 
 
 def _load_gradient(parameter: torch.Tensor, saved: torch.Tensor | None) -> None:
@@ -157,8 +187,10 @@ class Objects:
         self._modules = torch.nn.ModuleList(self._of_kind(torch.nn.Module))
         for part in self._modules.modules():
             if type(part).__name__ in _HIDDEN:
-                raise TypeError(f"cannot store the state of a {type(part).__name__}: use DDP or "
-                                "fully_shard(), or its own checkpoints on a shared disk")
+                raise TypeError(
+                    f"cannot store the state of a {type(part).__name__}: use DDP or "
+                    "fully_shard(), or its own checkpoints on a shared disk"
+                )
         self._optimizers = self._of_kind(torch.optim.Optimizer)
         self._variables = {id(one): Variables(one) for one in self._of_kind(dict)}
         self._buffers = [Buffers(module) for module in self._modules]
@@ -169,50 +201,68 @@ class Objects:
             check_device(parameter.device)
         self._devices = devices_of(parameters.values())
         self._frozen = {name: hashes(one) for name, one in _compared(parameters).items()}
-        self.is_sharded = any(map(is_sharded, parameters.values())) or \
-            any(map(_is_divided, self._optimizers))
-        self.identity: Dict[str, Any] = {
-            "kinds": [type(thing).__name__ for thing in self._things], "arguments": sys.argv[1:],
-            "parameters": {name: f"{one.dtype} {list(one.shape)}"
-                           for name, one in parameters.items()},
-            "begin": self._begin(parameters), "program": _hash_of_program()}
+        self.is_sharded = any(map(is_sharded, parameters.values())) or any(
+            map(_is_divided, self._optimizers)
+        )
+        self.identity: dict[str, Any] = {
+            "kinds": [type(thing).__name__ for thing in self._things],
+            "arguments": sys.argv[1:],
+            "parameters": {
+                name: f"{one.dtype} {list(one.shape)}" for name, one in parameters.items()
+            },
+            "begin": self._begin(parameters),
+            "program": _hash_of_program(),
+        }
 
     def refuse_running_loaders(self) -> None:
         """A StatefulDataLoader gives a loaded state only to its next iterator."""
         if any(getattr(thing, "_iterator", None) is not None for thing in self._things):
-            raise ValueError("cannot load the state of a loader whose iterator exists already: "
-                             "call iter(loader) after steps(), as zip(steps(…), loader) does")
+            raise ValueError(
+                "cannot load the state of a loader whose iterator exists already: "
+                "call iter(loader) after steps(), as zip(steps(…), loader) does"
+            )
 
-    def _of_kind(self, kind: Any) -> List[Any]:
+    def _of_kind(self, kind: Any) -> list[Any]:
         return [thing for thing in self._things if isinstance(thing, kind)]
 
-    def _parameters(self) -> Dict[str, torch.Tensor]:
+    def _parameters(self) -> dict[str, torch.Tensor]:
         """All parameters, also those that only an optimizer has, such as a learned temperature."""
         for module in self._modules:
             module.state_dict()  # FSDP2 puts its shards back in the place of whole parameters
-        found: Dict[str, torch.Tensor] = dict(self._modules.named_parameters())
+        found: dict[str, torch.Tensor] = dict(self._modules.named_parameters())
         known = set(map(id, found.values()))
         for i, optimizer in enumerate(self._optimizers):
             for names, group in zip(groups_of(self._modules, optimizer), optimizer.param_groups):
-                found.update((f"?{i}{name}", one) for name, one in zip(names, group["params"])
-                             if id(one) not in known)
+                found.update(
+                    (f"?{i}{name}", one)
+                    for name, one in zip(names, group["params"])
+                    if id(one) not in known
+                )
         return found
 
-    def _begin(self, parameters: Mapping[str, torch.Tensor]) -> Optional[Dict[str, Any]]:
+    def _begin(self, parameters: Mapping[str, torch.Tensor]) -> dict[str, Any] | None:
         """How the training begins. None: a checkpoint or an earlier loop has hidden that."""
         if any(map(_has_stepped, self._optimizers)):
             return None
         schedules = [one.state_dict() for one in self._things if hasattr(one, "get_last_lr")]
-        samples = [local(one).detach().flatten()[:_SAMPLE].real.float().cpu()
-                   for name, one in parameters.items()
-                   if name not in self._frozen and not is_opaque(one)]
+        samples = [
+            local(one).detach().flatten()[:_SAMPLE].real.float().cpu()
+            for name, one in parameters.items()
+            if name not in self._frozen and not is_opaque(one)
+        ]
         options = [group for optimizer in self._optimizers for group in _options(optimizer)]
-        unscaled = [item for group in options for item in group.items()
-                    if not any(word in str(item[0]) for word in _SCALED)]
-        return {"settings": hash_of_settings([options, schedules]),
-                "unscaled": hash_of_settings(unscaled),
-                "seed": torch.initial_seed(),
-                "weights": torch.cat([torch.zeros(1, device="cpu"), *samples])}
+        unscaled = [
+            item
+            for group in options
+            for item in group.items()
+            if not any(word in str(item[0]) for word in _SCALED)
+        ]
+        return {
+            "settings": hash_of_settings([options, schedules]),
+            "unscaled": hash_of_settings(unscaled),
+            "seed": torch.initial_seed(),
+            "weights": torch.cat([torch.zeros(1, device="cpu"), *samples]),
+        }
 
     @loading()
     def difference(self, theirs: Mapping[str, Any], ranks: Ranks, ranks_before: int) -> str:
@@ -233,8 +283,9 @@ class Objects:
             return "its state is divided among another number of ranks"
         if ranks.rank != 0:
             return ""
-        return self._other_begin(mine["begin"], theirs["begin"], "unscaled",
-                                 Fraction(ranks.size, ranks_before))
+        return self._other_begin(
+            mine["begin"], theirs["begin"], "unscaled", Fraction(ranks.size, ranks_before)
+        )
 
     @staticmethod
     def _other_begin(mine: Any, theirs: Any, options: str, growth: Fraction) -> str:
@@ -242,8 +293,10 @@ class Objects:
             return ""
         if mine[options] != theirs[options]:
             return "it began with other options of the optimizer or of a scheduler"
-        if mine["seed"] not in (theirs["seed"], theirs["seed"] * growth) and \
-                max(mine["seed"], theirs["seed"]) < _CHOSEN:
+        if (
+            mine["seed"] not in (theirs["seed"], theirs["seed"] * growth)
+            and max(mine["seed"], theirs["seed"]) < _CHOSEN
+        ):
             return f"it began with the seed {theirs['seed']}"
         return ""
 
@@ -258,39 +311,59 @@ class Objects:
 
     # -- Taking a state ---------------------------------------------------------------------------
 
-    def state(self) -> Dict[str, Any]:
+    def state(self) -> dict[str, Any]:
         """Its tensors are no copies. It has the gradients, because steps may accumulate them."""
         for name in sorted(self._names ^ self._modules.state_dict().keys()):
-            raise ValueError(f"the loop has added or removed {_name(name)}, so a new start could "
-                             "not load it. Change the model before the loop, as with "
-                             "prune.identity()")
+            raise ValueError(
+                f"the loop has added or removed {_name(name)}, so a new start could "
+                "not load it. Change the model before the loop, as with "
+                "prune.identity()"
+            )
         parameters = self._parameters()
-        frozen = {_place(one): name for name, one in parameters.items()
-                  if name in self._frozen and one.numel() and hashes(one) == self._frozen[name]}
-        borrowed = {parameter: {_BORROWED: rank}
-                    for parameter, rank in registry.source_ranks().items()
-                    if rank != torch.distributed.get_rank()}
-        omitted: Dict[Any, Any] = {_place(parameter): mark for parameter, mark in borrowed.items()
-                                   if local(parameter).numel()}
+        frozen = {
+            _place(one): name
+            for name, one in parameters.items()
+            if name in self._frozen and one.numel() and hashes(one) == self._frozen[name]
+        }
+        borrowed = {
+            parameter: {_BORROWED: rank}
+            for parameter, rank in registry.source_ranks().items()
+            if rank != torch.distributed.get_rank()
+        }
+        omitted: dict[Any, Any] = {
+            _place(parameter): mark
+            for parameter, mark in borrowed.items()
+            if local(parameter).numel()
+        }
         omitted.update({place: {_FROZEN: name} for place, name in frozen.items()})
-        state: Dict[str, Any] = self._portable({
-            "things": [self._state_of(thing, borrowed) for thing in self._things],
-            "diloco": registry.state_dict(),
-            "buffers": [buffers.state() for buffers in self._buffers],
-            "attributes": self._attributes.state(),
-            "loose": {name: one for name, one in parameters.items() if name.startswith("?")},
-            "gradients": {name: borrowed.get(one, one.grad) for name, one in parameters.items()},
-            "trained": {name: one.requires_grad for name, one in parameters.items()},
-            "modes": {name: part.training for name, part in self._modules.named_modules()},
-            "random": process_state(self._devices)}, omitted)
+        state: dict[str, Any] = self._portable(
+            {
+                "things": [self._state_of(thing, borrowed) for thing in self._things],
+                "diloco": registry.state_dict(),
+                "buffers": [buffers.state() for buffers in self._buffers],
+                "attributes": self._attributes.state(),
+                "loose": {name: one for name, one in parameters.items() if name.startswith("?")},
+                "gradients": {
+                    name: borrowed.get(one, one.grad) for name, one in parameters.items()
+                },
+                "trained": {name: one.requires_grad for name, one in parameters.items()},
+                "modes": {name: part.training for name, part in self._modules.named_modules()},
+                "random": process_state(self._devices),
+            },
+            omitted,
+        )
         return {**state, "frozen": {name: self._frozen[name] for name in frozen.values()}}
 
     def _state_of(self, thing: Any, borrowed: Mapping[torch.Tensor, Any]) -> Any:
         if isinstance(thing, GENERATORS):
             return state_of(thing)
         if isinstance(thing, torch.optim.Optimizer):
-            trained = [parameter for group in thing.param_groups for parameter in group["params"]
-                       if parameter.requires_grad or parameter in borrowed]
+            trained = [
+                parameter
+                for group in thing.param_groups
+                for parameter in group["params"]
+                if parameter.requires_grad or parameter in borrowed
+            ]
             if trained and all(parameter in borrowed for parameter in trained):
                 return borrowed[trained[0]]
             inner = getattr(thing, "optim") if _is_divided(thing) else thing
@@ -309,14 +382,25 @@ class Objects:
             return value
         tensor: Any = value
         if tensor.is_sparse:  # the gradient of an embedding; a dense one would break its optimizer
-            return {_SPARSE: [tensor.coalesce().indices(), tensor.coalesce().values(),
-                              list(tensor.shape)]}
+            return {
+                _SPARSE: [
+                    tensor.coalesce().indices(),
+                    tensor.coalesce().values(),
+                    list(tensor.shape),
+                ]
+            }
         if omitted and _place(tensor) in omitted:
             return omitted[_place(tensor)]
         if is_sharded(tensor):
-            return {_SHARD: [local(tensor), repr(tensor.device_mesh.mesh.tolist()),
-                             list(map(repr, tensor.placements)), list(tensor.shape),
-                             tensor.stride()]}
+            return {
+                _SHARD: [
+                    local(tensor),
+                    repr(tensor.device_mesh.mesh.tolist()),
+                    list(map(repr, tensor.placements)),
+                    list(tensor.shape),
+                    tensor.stride(),
+                ]
+            }
         return tensor
 
     # -- Loading a state --------------------------------------------------------------------------
@@ -326,8 +410,10 @@ class Objects:
         """Like difference(), for the parameters that the state does not contain."""
         for name, found in state["frozen"].items():
             if self._frozen.get(name) != found:
-                return (f"its frozen parameter {_name(name)} is another one. Frozen parameters "
-                        "are not stored: load them, or set a seed before you build the model")
+                return (
+                    f"its frozen parameter {_name(name)} is another one. Frozen parameters "
+                    "are not stored: load them, or set a seed before you build the model"
+                )
         return ""
 
     @loading()
@@ -368,12 +454,15 @@ class Objects:
                 set_state(thing, found)
 
     @staticmethod
-    def _load_module(module: torch.nn.Module, found: Mapping[str, Any],
-                     device: torch.device) -> None:
+    def _load_module(
+        module: torch.nn.Module, found: Mapping[str, Any], device: torch.device
+    ) -> None:
         state = module.state_dict()  # it also has the versions of the layers
         for name in sorted(state.keys() ^ found.keys()):
-            raise ValueError(f"the program has added or removed {name} during the training. A new "
-                             "start must begin with the changed model")
+            raise ValueError(
+                f"the program has added or removed {name} during the training. A new "
+                "start must begin with the changed model"
+            )
         for name, value in found.items():
             state[name] = placed(value, state[name], device) if is_extra(name) else value
             if isinstance(value, torch.nn.Parameter):  # a frozen one of this model
@@ -383,11 +472,12 @@ class Objects:
     def _load_optimizer(self, optimizer: Any, found: Mapping[str, Any]) -> None:
         parameters = dict(self._modules.named_parameters())
         inner = optimizer.optim if _is_divided(optimizer) else optimizer
-        for names in found["groups"][len(inner.param_groups):]:  # added during the training
+        for names in found["groups"][len(inner.param_groups) :]:  # added during the training
             inner.add_param_group({"params": [parameters[name] for name in names]})
         load_optimizer(self._modules, inner, found)
-        for group, options in zip(optimizer.param_groups if _is_divided(optimizer) else (),
-                                  found["options"]):
+        for group, options in zip(
+            optimizer.param_groups if _is_divided(optimizer) else (), found["options"]
+        ):
             group.update(options, params=group["params"])
 
 
@@ -414,11 +504,22 @@ class _Restorer:
             return make(*value[_SPARSE], check_invariants=True)
         return type(value)((key, self.restore(item)) for key, item in value.items())
 
-    def _sharded(self, shard: Any, mesh: str, places: List[str], shape: Any, stride: Any) -> Any:
+    def _sharded(self, shard: Any, mesh: str, places: list[str], shape: Any, stride: Any) -> Any:
         import torch.distributed.tensor as tensors  # slow, and needed only with FSDP2
 
-        known = {repr(place): place for place in (
-            *self._placements, tensors.Replicate(), tensors.Partial(),
-            *map(tensors.Shard, range(len(shape))))}
-        return tensors.DTensor.from_local(shard, self._meshes[mesh], [known[one] for one in places],
-                                          shape=torch.Size(shape), stride=stride)
+        known = {
+            repr(place): place
+            for place in (
+                *self._placements,
+                tensors.Replicate(),
+                tensors.Partial(),
+                *map(tensors.Shard, range(len(shape))),
+            )
+        }
+        return tensors.DTensor.from_local(
+            shard,
+            self._meshes[mesh],
+            [known[one] for one in places],
+            shape=torch.Size(shape),
+            stride=stride,
+        )

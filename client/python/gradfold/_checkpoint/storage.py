@@ -19,17 +19,18 @@ import hashlib
 import json
 import os
 import secrets
-from typing import Any, Callable, Dict, List, NamedTuple, Tuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from gradfold import errors
-from gradfold._client.client import Client
-from gradfold._checkpoint.server_parts import Parts
 from gradfold._checkpoint.ranks import Ranks
 from gradfold._checkpoint.reservation import SMALL, Reservation, version_bytes
 from gradfold._checkpoint.serialization import Pieces, checked, loading, pieces, size_of, unpack
+from gradfold._checkpoint.server_parts import Parts
 from gradfold._checkpoint.server_store import Store
+from gradfold._client.client import Client
 
 _SECONDS = 300.0  # without progress until a transfer fails
 _LOOPS, _STEP = "state/loop/", "state/step"
@@ -52,9 +53,9 @@ def _entry(value: Any) -> Entry:
     return Entry(*checked(json.loads(value), {0: int, 1: bool, 2: int, 3: int, 4: int}))
 
 
-def _names(data: Pieces) -> List[str]:
+def _names(data: Pieces) -> list[str]:
     """A name for each piece, which is equal on ranks with the same bytes, and unique in a state."""
-    seen: Dict[str, int] = collections.Counter()
+    seen: dict[str, int] = collections.Counter()
     names = []
     for piece in data:
         digest = hashlib.sha256(piece.data).hexdigest()[:32]
@@ -63,12 +64,12 @@ def _names(data: Pieces) -> List[str]:
     return names
 
 
-def _layout(tables: List[Dict[str, int]]) -> Dict[str, List[int]]:
+def _layout(tables: list[dict[str, int]]) -> dict[str, list[int]]:
     """Returns the place of each piece: its version, counted from the first one, its distance from
     the end of this version, and its size. tables: the names and sizes of the pieces of each rank"""
     holders = collections.Counter(name for table in tables for name in table)
-    lengths: Dict[int, int] = collections.Counter()
-    places: Dict[str, List[int]] = {}
+    lengths: dict[int, int] = collections.Counter()
+    places: dict[str, list[int]] = {}
     for rank, table in enumerate(tables):
         for name, size in reversed(table.items()):
             if name not in places:
@@ -78,7 +79,7 @@ def _layout(tables: List[Dict[str, int]]) -> Dict[str, List[int]]:
     return places
 
 
-def _memory(places: Dict[str, List[int]]) -> int:
+def _memory(places: dict[str, list[int]]) -> int:
     """The bytes that a state needs on the server, with room for its records."""
     lengths = {version: distance for version, distance, _ in places.values()}
     return sum(version_bytes(length + SMALL) for length in lengths.values())
@@ -96,7 +97,7 @@ class Saved:
         self._store = Store(self._client, self._versions, _SECONDS)
         self._key_version = 0
         self._unanswered = b""  # the value of a put that may have happened nevertheless
-        self._others: List[Entry] = []  # of the other loops; only rank 0 knows them
+        self._others: list[Entry] = []  # of the other loops; only rank 0 knows them
         value = ranks.gather(self._open() if ranks.rank == 0 else b"", bytes)[0]
         self.entry = _entry(value) if value else None
 
@@ -124,11 +125,11 @@ class Saved:
     def close(self) -> None:
         self._client.close()
 
-    def read(self, rank: int) -> Tuple[Dict[str, Any], Any]:
+    def read(self, rank: int) -> tuple[dict[str, Any], Any]:
         """Returns the identity and the state that a rank has written."""
         assert self.entry
         first = self.entry.first
-        versions: Dict[int, Any] = {}
+        versions: dict[int, Any] = {}
 
         def version(number: int) -> Any:
             if number not in versions:
@@ -138,8 +139,10 @@ class Saved:
             return versions[number]
 
         record = unpack(version(2 * rank), _RECORD)
-        parts = [version(number)[len(version(number)) - distance:][:size]
-                 for number, distance, size in record["places"]]
+        parts = [
+            version(number)[len(version(number)) - distance :][:size]
+            for number, distance, size in record["places"]
+        ]
         if size_of(parts) > size_of(list(versions.values())):
             raise ValueError("gradfold.torch did not write its state")
         data = np.concatenate(parts)
@@ -147,12 +150,13 @@ class Saved:
         versions.clear()
         return record["identity"], unpack(data)
 
-    def write(self, step: int, is_last: bool, identity: Dict[str, Any], data: Pieces) -> str:
+    def write(self, step: int, is_last: bool, identity: dict[str, Any], data: Pieces) -> str:
         """Returns why the state could not be stored, or "". The state before it then stays."""
         ranks, names = self._ranks, _names(data)
         first = secrets.randbits(48)
-        found = ranks.gather([first, dict(zip(names, (one.size for one in data)))],
-                             {0: int, 1: {str: int}})
+        found = ranks.gather(
+            [first, dict(zip(names, (one.size for one in data)))], {0: int, 1: {str: int}}
+        )
         places = _layout([table for _, table in found])
         entry = Entry(step, is_last, ranks.size, found[0][0], _memory(places))
         own = 2 * ranks.rank
@@ -160,8 +164,10 @@ class Saved:
         for name, piece in zip(names, data):
             if places[name][0] in (own, own + 1):
                 versions.setdefault(places[name][0], []).append(piece)
-        complaint = self._lead(lambda: self._prepare(entry)) or \
-            ranks.transfer(lambda: self._send(entry.first, versions))[1]
+        complaint = (
+            self._lead(lambda: self._prepare(entry))
+            or ranks.transfer(lambda: self._send(entry.first, versions))[1]
+        )
         if complaint:
             self._lead(self._keep_newest)
         return complaint or self._lead(lambda: self._commit(entry))
@@ -174,9 +180,10 @@ class Saved:
         self._keep_newest()  # an earlier start may have ended while it sent a state
         with contextlib.suppress(errors.ResourceExhausted):  # this state may fit nevertheless
             Reservation(self._client, Parts(self._job).reservation).require(
-                2 * entry.memory + sum(other.memory for other in self._others))
+                2 * entry.memory + sum(other.memory for other in self._others)
+            )
 
-    def _send(self, first: int, versions: Dict[int, Pieces]) -> None:
+    def _send(self, first: int, versions: dict[int, Pieces]) -> None:
         for number, data in versions.items():
             self._store.send(first + number, data)
             if not self._store.is_complete(first + number):

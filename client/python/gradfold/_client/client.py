@@ -7,20 +7,42 @@ import os
 import re
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Callable, Dict, Iterable, Iterator, List, Mapping, Optional, Tuple, Union
+from typing import Any, Union
 
 import numpy as np
 
-from gradfold._client import arrays as arrays_module, job as job_module
 from gradfold import errors
-from gradfold._client.arrays import NO_SCALARS, Into, Key, Place, Scalars, Tensors, milliseconds, pull_arguments, push_arguments, unsigned
+from gradfold._client import arrays as arrays_module
+from gradfold._client import job as job_module
+from gradfold._client.arrays import (
+    NO_SCALARS,
+    Into,
+    Key,
+    Place,
+    Scalars,
+    Tensors,
+    milliseconds,
+    pull_arguments,
+    push_arguments,
+    unsigned,
+)
+from gradfold._client.ffi import (
+    NO_TIMEOUT,
+    ROUND_STATES,
+    gf_options,
+    gf_part,
+    gf_put_args,
+    gf_read_args,
+    gf_server_info,
+    lib,
+)
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Nodes, Part
 from gradfold._client.kv import KEYS_PART, Put, Read, Values, key_bytes
-from gradfold._client.ffi import NO_TIMEOUT, ROUND_STATES, gf_options, gf_part, gf_put_args, gf_read_args, gf_server_info, lib
-from gradfold._log import warn
 from gradfold._client.operation import Operation, PullResult, PushResult, Result
+from gradfold._log import warn
 
 # Ctrl-C cannot interrupt a call into the library. So long calls are made in several slices.
 _CALL_SLICE_MS = 1000
@@ -69,21 +91,27 @@ def _place(job: AnyJob) -> Place:
     return part.job.encode(), gf_part(part.name.encode(), unsigned("number", part.number, 32))
 
 
-def _place_of_keys(job: AnyJob) -> Dict[str, Any]:
+def _place_of_keys(job: AnyJob) -> dict[str, Any]:
     """The fields `job` and `part` of a put or a read."""
     name, part = _place(Part(job, KEYS_PART) if isinstance(job, str) else job)
     return {"job": name, "part": ctypes.pointer(part)}
 
 
-def connect(address: Optional[str] = None, **options: Any) -> "Client":
+def connect(address: str | None = None, **options: Any) -> "Client":
     """Connects to a server: `with gradfold.connect("host:7433") as client:`. The options are those
     of `Client`."""
     return Client(address, **options)
 
 
-def narrow(token: str, *, role: Optional[str] = None, job: Optional[str] = None,
-           worker: Union[int, str, None] = None, hours: Optional[float] = None,
-           note: Optional[str] = None) -> str:
+def narrow(
+    token: str,
+    *,
+    role: str | None = None,
+    job: str | None = None,
+    worker: int | str | None = None,
+    hours: float | None = None,
+    note: str | None = None,
+) -> str:
     """Returns a token that allows less than the given one. Needs no server.
 
     role:   "reader" can read jobs and sums, "worker" can also create jobs and push, "admin" can
@@ -95,12 +123,18 @@ def narrow(token: str, *, role: Optional[str] = None, job: Optional[str] = None,
 
     Raises PermissionDenied if the given token does not allow this."""
     end = None if hours is None else time.gmtime(time.time() + 3600 * hours)
-    rules = {"job": job, "role": role, "worker": worker,
-             "until": end and time.strftime("%Y-%m-%dT%H:%M:%SZ", end), "note": note}
+    rules = {
+        "job": job,
+        "role": role,
+        "worker": worker,
+        "until": end and time.strftime("%Y-%m-%dT%H:%M:%SZ", end),
+        "note": note,
+    }
     text = ",".join(f"{name}={value}" for name, value in rules.items() if value is not None)
     narrowed = ctypes.create_string_buffer(4096)
-    errors.checked(lib.gf_token_narrow, token.strip().encode(), text.encode(), narrowed,
-                   len(narrowed))
+    errors.checked(
+        lib.gf_token_narrow, token.strip().encode(), text.encode(), narrowed, len(narrowed)
+    )
     return narrowed.value.decode()
 
 
@@ -133,23 +167,36 @@ class Client:
     calls within 1 s, and connecting within 5 s.
     """
 
-    def __init__(self, address: Optional[str] = None, *, connect_timeout: Optional[float] = None,
-                 call_timeout: float = 60.0, name: Optional[str] = None,
-                 token: Optional[str] = None, shared_memory: bool = True, insecure: bool = False,
-                 ca: Optional[str] = None, cert: Optional[str] = None,
-                 key: Optional[str] = None):
+    def __init__(
+        self,
+        address: str | None = None,
+        *,
+        connect_timeout: float | None = None,
+        call_timeout: float = 60.0,
+        name: str | None = None,
+        token: str | None = None,
+        shared_memory: bool = True,
+        insecure: bool = False,
+        ca: str | None = None,
+        cert: str | None = None,
+        key: str | None = None,
+    ):
         if address is None:
             address = os.environ.get("GRADFOLD_SERVER") or DEFAULT_ADDRESS
         self.address = address
         self._guard = Guard()
         self._call_timeout_ms = milliseconds(call_timeout)
-        self._jobs: Dict[Part, Job] = {}
-        self._bfloat16: Dict[bytes, Any] = {}  # for each job, the program's dtype instead of uint16
+        self._jobs: dict[Part, Job] = {}
+        self._bfloat16: dict[bytes, Any] = {}  # for each job, the program's dtype instead of uint16
         self._writer = threading.local()  # a writer of keys makes one put at a time
         texts = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
-        options = gf_options(size=ctypes.sizeof(gf_options), call_timeout_ms=self._call_timeout_ms,
-                             no_shared_memory=not shared_memory, insecure=insecure,
-                             **{field: os.fsencode(text) for field, text in texts.items() if text})
+        options = gf_options(
+            size=ctypes.sizeof(gf_options),
+            call_timeout_ms=self._call_timeout_ms,
+            no_shared_memory=not shared_memory,
+            insecure=insecure,
+            **{field: os.fsencode(text) for field, text in texts.items() if text},
+        )
 
         def attempt(slice_ms: int) -> None:
             options.connect_timeout_ms, handle = slice_ms, ctypes.c_void_p()
@@ -162,11 +209,16 @@ class Client:
             if connect_timeout is None:
                 attempt(0)
             else:
-                _in_slices(attempt, milliseconds(connect_timeout), _CONNECT_SLICE_MS,
-                           errors.Unreachable.code)
+                _in_slices(
+                    attempt,
+                    milliseconds(connect_timeout),
+                    _CONNECT_SLICE_MS,
+                    errors.Unreachable.code,
+                )
         except errors.Unreachable as error:
-            raise errors.Unreachable(f"{error}. Start gradfoldd there, or use its "
-                                     "address") from None
+            raise errors.Unreachable(
+                f"{error}. Start gradfoldd there, or use its address"
+            ) from None
 
     def close(self) -> None:
         """Closes the connection. Operations in progress fail with Cancelled. Arrays of buffers and
@@ -189,34 +241,63 @@ class Client:
 
     # -- Jobs -------------------------------------------------------------------------------------
 
-    def _call(self, function: Callable[..., int], *arguments: Any, timeout: Optional[float],
-              results: Iterable[Any] = ()) -> None:
+    def _call(
+        self,
+        function: Callable[..., int],
+        *arguments: Any,
+        timeout: float | None,
+        results: Iterable[Any] = (),
+    ) -> None:
         """Runs function(handle, *arguments, timeout_ms, *results, error)."""
 
         def attempt(slice_ms: int) -> None:
             with self._guard as handle:
                 errors.checked(function, handle, *arguments, slice_ms, *results)
 
-        _in_slices(attempt, milliseconds(timeout, self._call_timeout_ms), _CALL_SLICE_MS,
-                   errors.DeadlineExceeded.code)
+        _in_slices(
+            attempt,
+            milliseconds(timeout, self._call_timeout_ms),
+            _CALL_SLICE_MS,
+            errors.DeadlineExceeded.code,
+        )
 
-    def ping(self, timeout: Optional[float] = None, part: Optional[Part] = None) -> ServerInfo:
+    def ping(self, timeout: float | None = None, part: Part | None = None) -> ServerInfo:
         """Checks that all servers answer. part: asks only the server that has it, or would."""
         info = gf_server_info()
         if part is None:
             self._call(lib.gf_ping, timeout=timeout, results=[info])
         else:
             self._call(lib.gf_ping_part, *_place(part), timeout=timeout, results=[info])
-        return ServerInfo(info.version.decode(errors="replace"), info.max_header_bytes,
-                          info.max_body_bytes, info.shared_memory, info.servers, info.memory_left,
-                          info.started_us)
+        return ServerInfo(
+            info.version.decode(errors="replace"),
+            info.max_header_bytes,
+            info.max_body_bytes,
+            info.shared_memory,
+            info.servers,
+            info.memory_left,
+            info.started_us,
+        )
 
-    def create_job(self, name: Union[str, Part], nodes: Nodes, world_size: int, *, quorum: int = 0,
-                   grace: float = 0.0, reduction: str = "sum", accumulation: str = "exact",
-                   non_finite: str = "reject", retain_rounds: int = 2, durability: str = "server",
-                   carry: bool = False, helper: bool = False, expendable: bool = False,
-                   round_bytes: int = 0, reserve_bytes: int = 0,
-                   timeout: Optional[float] = None) -> Job:
+    def create_job(
+        self,
+        name: str | Part,
+        nodes: Nodes,
+        world_size: int,
+        *,
+        quorum: int = 0,
+        grace: float = 0.0,
+        reduction: str = "sum",
+        accumulation: str = "exact",
+        non_finite: str = "reject",
+        retain_rounds: int = 2,
+        durability: str = "server",
+        carry: bool = False,
+        helper: bool = False,
+        expendable: bool = False,
+        round_bytes: int = 0,
+        reserve_bytes: int = 0,
+        timeout: float | None = None,
+    ) -> Job:
         """Creates a job. If a job with the same name and spec exists, returns that job. All workers
         make the same call.
 
@@ -255,10 +336,16 @@ class Client:
         if not spec:
             raise errors.NoMemory("cannot create a spec: out of memory")
         try:
-            job_module.set_policies(spec, reduction=reduction, accumulation=accumulation,
-                              non_finite=non_finite, durability=durability)
-            lib.gf_spec_set_quorum(spec, unsigned("quorum", quorum, 32),
-                                   unsigned("grace", round(grace * 1000), 64))
+            job_module.set_policies(
+                spec,
+                reduction=reduction,
+                accumulation=accumulation,
+                non_finite=non_finite,
+                durability=durability,
+            )
+            lib.gf_spec_set_quorum(
+                spec, unsigned("quorum", quorum, 32), unsigned("grace", round(grace * 1000), 64)
+            )
             lib.gf_spec_set_retain_rounds(spec, unsigned("retain_rounds", retain_rounds, 32))
             lib.gf_spec_set_carry(spec, carry)
             job_module.add_nodes(spec, nodes)
@@ -272,7 +359,7 @@ class Client:
             lib.gf_spec_free(spec)
         return self._remember(handle, (job, part), nodes, bool(created))
 
-    def describe(self, job: AnyJob, timeout: Optional[float] = None) -> Job:
+    def describe(self, job: AnyJob, timeout: float | None = None) -> Job:
         """Returns the current state of a job, or of one of its parts. For the name of a job with
         several parts, returns the newest one that is no helper. Raises NotFound if there is no such
         job."""
@@ -288,61 +375,82 @@ class Client:
         self._jobs[job.part] = job
         return job
 
-    def delete_job(self, job: AnyJob, timeout: Optional[float] = None) -> None:
+    def delete_job(self, job: AnyJob, timeout: float | None = None) -> None:
         """Deletes a job on all servers, or only the given `Part`. Pushes and pulls in progress fail
         with NotFound. Use a new name for a new run, because late pushes of the old run may still
         arrive."""
         self._jobs.clear()
         started = time.monotonic()
         try:
-            self._call(lib.gf_job_delete, *_place(job.name if isinstance(job, Job) else job),
-                       timeout=timeout)
+            self._call(
+                lib.gf_job_delete,
+                *_place(job.name if isinstance(job, Job) else job),
+                timeout=timeout,
+            )
         except errors.NotFound:
             if time.monotonic() - started < _CALL_SLICE_MS / 1000:
                 raise  # after that time, an earlier slice of this call has deleted the job
 
-    def end_job(self, name: str, timeout: Optional[float] = None) -> None:
+    def end_job(self, name: str, timeout: float | None = None) -> None:
         """Says that a job has ended. Its sums can still be pulled until other jobs need the memory,
         for at most seven days. While one of its workers is connected and uses no other job, the job
         stays. A push to the job makes it go on."""
         self._call(lib.gf_job_end, name.encode(), timeout=timeout)
 
-    def jobs(self, timeout: Optional[float] = None, misplaced: bool = False) -> List[str]:
+    def jobs(self, timeout: float | None = None, misplaced: bool = False) -> list[str]:
         """Returns the names of all jobs.
 
         misplaced: only jobs that are not on the server where this client looks for them, because
                    their clients have another list of servers"""
-        return self._names(lib.gf_job_list_misplaced if misplaced else lib.gf_job_list,
-                           timeout=timeout)
+        return self._names(
+            lib.gf_job_list_misplaced if misplaced else lib.gf_job_list, timeout=timeout
+        )
 
-    def parts(self, job: AnyJob, timeout: Optional[float] = None) -> List[str]:
+    def parts(self, job: AnyJob, timeout: float | None = None) -> list[str]:
         """Returns the names of the parts of a job. With several servers, asks only the one that has
         the given `Part`, or would have it."""
         return self._names(lib.gf_job_list_parts, *_place(job), timeout=timeout)
 
-    def _names(self, function: Any, *arguments: Any, timeout: Optional[float]) -> List[str]:
+    def _names(self, function: Any, *arguments: Any, timeout: float | None) -> list[str]:
         handle = ctypes.c_void_p()
         self._call(function, *arguments, timeout=timeout, results=[handle])
         try:
-            return [lib.gf_job_names_get(handle, i).decode()
-                    for i in range(lib.gf_job_names_count(handle))]
+            return [
+                lib.gf_job_names_get(handle, i).decode()
+                for i in range(lib.gf_job_names_count(handle))
+            ]
         finally:
             lib.gf_job_names_free(handle)
 
-    def close_round(self, job: AnyJob, round: int, timeout: Optional[float] = None) -> str:
+    def close_round(self, job: AnyJob, round: int, timeout: float | None = None) -> str:
         """Closes a round without its missing workers, and opens the next round. Returns the state
         of the round: "closing" or "closed". Does nothing if the round is closed already."""
         state = ctypes.c_int()
-        self._call(lib.gf_round_close, *_place(job), unsigned("round", round, 64), timeout=timeout,
-                   results=[state])
+        self._call(
+            lib.gf_round_close,
+            *_place(job),
+            unsigned("round", round, 64),
+            timeout=timeout,
+            results=[state],
+        )
         return ROUND_STATES[state.value]
 
     # -- Push and pull ----------------------------------------------------------------------------
 
-    def push(self, job: AnyJob, round: Optional[int], worker: int, sequence: int,
-             tensors: Tensors = (), *, final: bool = False, checksum: bool = False,
-             scalars: Scalars = NO_SCALARS, weight: int = 1,
-             timeout: Optional[float] = None) -> PushResult:
+    def push(
+        self,
+        job: AnyJob,
+        round: int | None,
+        worker: int,
+        sequence: int,
+        tensors: Tensors = (),
+        *,
+        final: bool = False,
+        checksum: bool = False,
+        scalars: Scalars = NO_SCALARS,
+        weight: int = 1,
+        timeout: float | None = None,
+    ) -> PushResult:
         """Adds arrays to the sums of a round. The server adds all of them or none.
 
         job:      the name of the job, a `Job`, or a `Part`
@@ -360,12 +468,30 @@ class Client:
         weight:   how often the arrays are added, such as their number of samples: 1 to 2**24. A
                   mean is divided by the sum of the weights.
         """
-        return self._run(self.push_async(job, round, worker, sequence, tensors, final=final,
-                                         checksum=checksum, scalars=scalars, weight=weight,
-                                         timeout=timeout))
+        return self._run(
+            self.push_async(
+                job,
+                round,
+                worker,
+                sequence,
+                tensors,
+                final=final,
+                checksum=checksum,
+                scalars=scalars,
+                weight=weight,
+                timeout=timeout,
+            )
+        )
 
-    def pull(self, job: AnyJob, round: Optional[int] = None, into: Into = None, *,
-             wait: bool = True, timeout: Optional[float] = None) -> PullResult:
+    def pull(
+        self,
+        job: AnyJob,
+        round: int | None = None,
+        into: Into = None,
+        *,
+        wait: bool = True,
+        timeout: float | None = None,
+    ) -> PullResult:
         """Waits until the sums of a round are complete, and returns them.
 
         round: None selects the newest closed round, or round 0 if no round is closed yet
@@ -380,49 +506,111 @@ class Client:
         """
         return self._run(self.pull_async(job, round, into, wait=wait, timeout=timeout))
 
-    def push_pull(self, job: AnyJob, round: int, worker: int, sequence: int,
-                  tensors: Tensors, into: Into = None, *, final: bool = True,
-                  checksum: bool = False, scalars: Scalars = NO_SCALARS, weight: int = 1,
-                  timeout: Optional[float] = None) -> Tuple[PushResult, PullResult]:
+    def push_pull(
+        self,
+        job: AnyJob,
+        round: int,
+        worker: int,
+        sequence: int,
+        tensors: Tensors,
+        into: Into = None,
+        *,
+        final: bool = True,
+        checksum: bool = False,
+        scalars: Scalars = NO_SCALARS,
+        weight: int = 1,
+        timeout: float | None = None,
+    ) -> tuple[PushResult, PullResult]:
         """Makes a push and a pull of the same round, faster than one after the other. The arrays of
         `tensors` and `into` must not share memory."""
-        return self._run(self.push_pull_async(job, round, worker, sequence, tensors, into,
-                                              final=final, checksum=checksum, scalars=scalars,
-                                              weight=weight, timeout=timeout))
+        return self._run(
+            self.push_pull_async(
+                job,
+                round,
+                worker,
+                sequence,
+                tensors,
+                into,
+                final=final,
+                checksum=checksum,
+                scalars=scalars,
+                weight=weight,
+                timeout=timeout,
+            )
+        )
 
-    def push_async(self, job: AnyJob, round: Optional[int], worker: int,
-                   sequence: int, tensors: Tensors = (), *, final: bool = False,
-                   checksum: bool = False, scalars: Scalars = NO_SCALARS, weight: int = 1,
-                   timeout: Optional[float] = None) -> Operation[PushResult]:
+    def push_async(
+        self,
+        job: AnyJob,
+        round: int | None,
+        worker: int,
+        sequence: int,
+        tensors: Tensors = (),
+        *,
+        final: bool = False,
+        checksum: bool = False,
+        scalars: Scalars = NO_SCALARS,
+        weight: int = 1,
+        timeout: float | None = None,
+    ) -> Operation[PushResult]:
         """Starts a push and returns at once. `.wait()` returns the result."""
-        return Operation(self._guard, self._push(job, round, worker, sequence, tensors, final,
-                                                 checksum, timeout, scalars, weight))
+        return Operation(
+            self._guard,
+            self._push(
+                job, round, worker, sequence, tensors, final, checksum, timeout, scalars, weight
+            ),
+        )
 
-    def pull_async(self, job: AnyJob, round: Optional[int] = None, into: Into = None, *,
-                   wait: bool = True, view: bool = False,
-                   timeout: Optional[float] = None) -> Operation[PullResult]:
+    def pull_async(
+        self,
+        job: AnyJob,
+        round: int | None = None,
+        into: Into = None,
+        *,
+        wait: bool = True,
+        view: bool = False,
+        timeout: float | None = None,
+    ) -> Operation[PullResult]:
         """Starts a pull and returns at once. `.wait()` returns the result.
 
         view: True returns the sums as pull_view() does, for the nodes in `into`"""
         return Operation(self._guard, pull=self._pull(job, round, into, wait, view, timeout))
 
-    def push_pull_async(self, job: AnyJob, round: int, worker: int, sequence: int,
-                        tensors: Tensors, into: Into = None, *, final: bool = True,
-                        checksum: bool = False, scalars: Scalars = NO_SCALARS, weight: int = 1,
-                        view: bool = False, timeout: Optional[float] = None
-                        ) -> Operation[Tuple[PushResult, PullResult]]:
+    def push_pull_async(
+        self,
+        job: AnyJob,
+        round: int,
+        worker: int,
+        sequence: int,
+        tensors: Tensors,
+        into: Into = None,
+        *,
+        final: bool = True,
+        checksum: bool = False,
+        scalars: Scalars = NO_SCALARS,
+        weight: int = 1,
+        view: bool = False,
+        timeout: float | None = None,
+    ) -> Operation[tuple[PushResult, PullResult]]:
         """Starts push_pull() and returns at once. `.wait()` returns both results.
 
         view: True returns the sums as pull_view() does, for the nodes in `into`. The program may
               change them: other processes do not see that."""
-        push = self._push(job, round, worker, sequence, tensors, final, checksum, timeout, scalars,
-                          weight)
+        push = self._push(
+            job, round, worker, sequence, tensors, final, checksum, timeout, scalars, weight
+        )
         return Operation(self._guard, push, self._pull(job, round, into, True, view, timeout))
 
     @contextlib.contextmanager
-    def pull_view(self, job: AnyJob, round: Optional[int] = None,
-                  nodes: Optional[Iterable[Key]] = None, *, wait: bool = True,
-                  timeout: Optional[float] = None) -> Iterator[PullResult]:
+    def pull_view(
+        self,
+        job: AnyJob,
+        round: int | None = None,
+        nodes: Iterable[Key] | None = None,
+        *,
+        wait: bool = True,
+        timeout: float | None = None,
+    ) -> Iterator[PullResult]:
         """Pulls sums without a copy: `with client.pull_view("job", 3) as sums:`. The arrays are
         read-only and show memory of the server. If the client and the server do not share memory,
         the arrays are copies.
@@ -430,14 +618,15 @@ class Client:
         The server keeps the memory until the end of the `with` block, or longer if an array is
         still in use. A client can have 64 views at a time.
         """
-        result = self._run(self.pull_async(job, round, nodes, wait=wait, view=True,
-                                           timeout=timeout))
+        result = self._run(
+            self.pull_async(job, round, nodes, wait=wait, view=True, timeout=timeout)
+        )
         try:
             yield result
         finally:
             result.arrays.clear()
 
-    def buffer(self, shape: Union[int, Tuple[int, ...]], dtype: Any = "f32") -> Any:
+    def buffer(self, shape: int | tuple[int, ...], dtype: Any = "f32") -> Any:
         """Returns an array of zeros that a server on the same machine can read directly. A push is
         not copied if all its arrays are such arrays or parts of them."""
         shape = tuple(shape) if isinstance(shape, Iterable) else (shape,)
@@ -461,18 +650,27 @@ class Client:
 
     # -- Keys -------------------------------------------------------------------------------------
 
-    def create_keys(self, job: str, *, timeout: Optional[float] = None) -> bool:
+    def create_keys(self, job: str, *, timeout: float | None = None) -> bool:
         """Lets a job have keys, and creates the job if there is none. Returns True if the job had
         no keys. All workers make the same call.
 
         The keys lie in the helper part "keys". They survive a restart of the server, and end with
         the job. Any other part can have keys, too: give its `Part` to put() and read()."""
-        return self.create_job(Part(job, KEYS_PART), [], 1, retain_rounds=1, helper=True,
-                               timeout=timeout).created
+        return self.create_job(
+            Part(job, KEYS_PART), [], 1, retain_rounds=1, helper=True, timeout=timeout
+        ).created
 
-    def put(self, job: AnyJob, key: str, value: Optional[bytes], *,
-            if_version: Optional[int] = None, lease: Optional[float] = None, exact: bool = False,
-            timeout: Optional[float] = None) -> int:
+    def put(
+        self,
+        job: AnyJob,
+        key: str,
+        value: bytes | None,
+        *,
+        if_version: int | None = None,
+        lease: float | None = None,
+        exact: bool = False,
+        timeout: float | None = None,
+    ) -> int:
         """Sets a key, or deletes keys. Returns the version of the key or of the deletion, or 0 if
         `if_version` was not met. A put happens once, even if the connection is lost or the server
         restarts. Versions rise, and no version is used twice.
@@ -492,14 +690,33 @@ class Client:
         if not hasattr(writer, "number"):
             writer.number, writer.sequence = int.from_bytes(os.urandom(8), "little"), 0
         writer.sequence += 1
-        return self._run(self.put_async(
-            job, key, value, if_version=if_version, lease=lease, exact=exact, timeout=timeout,
-            writer=writer.number, sequence=writer.sequence))
+        return self._run(
+            self.put_async(
+                job,
+                key,
+                value,
+                if_version=if_version,
+                lease=lease,
+                exact=exact,
+                timeout=timeout,
+                writer=writer.number,
+                sequence=writer.sequence,
+            )
+        )
 
-    def put_async(self, job: AnyJob, key: str, value: Optional[bytes], *,
-                  if_version: Optional[int] = None, lease: Optional[float] = None,
-                  exact: bool = False, timeout: Optional[float] = None, writer: int = 0,
-                  sequence: int = 0) -> Operation[int]:
+    def put_async(
+        self,
+        job: AnyJob,
+        key: str,
+        value: bytes | None,
+        *,
+        if_version: int | None = None,
+        lease: float | None = None,
+        exact: bool = False,
+        timeout: float | None = None,
+        writer: int = 0,
+        sequence: int = 0,
+    ) -> Operation[int]:
         """Starts a put and returns at once. `.wait()` returns the result.
 
         writer, sequence: for frequent puts, because the server remembers each writer. A writer is a
@@ -507,16 +724,32 @@ class Client:
                           0: a new writer"""
         data = None if value is None else memoryview(value).tobytes()
         arguments = gf_put_args(
-            ctypes.sizeof(gf_put_args), **_place_of_keys(job), key=key_bytes(key), value=data,
-            bytes=len(data or b""), exact=exact, conditional=if_version is not None,
-            if_version=unsigned("if_version", if_version or 0, 64), lease_ms=milliseconds(lease),
-            writer=unsigned("writer", writer, 64), sequence=unsigned("sequence", sequence, 64),
-            timeout_ms=milliseconds(timeout))
+            ctypes.sizeof(gf_put_args),
+            **_place_of_keys(job),
+            key=key_bytes(key),
+            value=data,
+            bytes=len(data or b""),
+            exact=exact,
+            conditional=if_version is not None,
+            if_version=unsigned("if_version", if_version or 0, 64),
+            lease_ms=milliseconds(lease),
+            writer=unsigned("writer", writer, 64),
+            sequence=unsigned("sequence", sequence, 64),
+            timeout_ms=milliseconds(timeout),
+        )
         return Put(self._guard, other=(lib.gf_put_submit, arguments))
 
-    def read(self, job: AnyJob, prefix: str = "", *, exact: bool = False,
-             after_version: Optional[int] = None, wait: float = 0.0, values: bool = True,
-             timeout: Optional[float] = None) -> Tuple[int, Values]:
+    def read(
+        self,
+        job: AnyJob,
+        prefix: str = "",
+        *,
+        exact: bool = False,
+        after_version: int | None = None,
+        wait: float = 0.0,
+        values: bool = True,
+        timeout: float | None = None,
+    ) -> tuple[int, Values]:
         """Returns the newest version and {key: (version, value)} of all keys that begin with
         `prefix`, in ascending order.
 
@@ -529,18 +762,40 @@ class Client:
 
         Raises NotFound as put() does, and ResourceExhausted if the result has more than 16 MiB.
         """
-        return self._run(self.read_async(job, prefix, exact=exact, after_version=after_version,
-                                         wait=wait, values=values, timeout=timeout))
+        return self._run(
+            self.read_async(
+                job,
+                prefix,
+                exact=exact,
+                after_version=after_version,
+                wait=wait,
+                values=values,
+                timeout=timeout,
+            )
+        )
 
-    def read_async(self, job: AnyJob, prefix: str = "", *, exact: bool = False,
-                   after_version: Optional[int] = None, wait: float = 0.0, values: bool = True,
-                   timeout: Optional[float] = None) -> Operation[Tuple[int, Values]]:
+    def read_async(
+        self,
+        job: AnyJob,
+        prefix: str = "",
+        *,
+        exact: bool = False,
+        after_version: int | None = None,
+        wait: float = 0.0,
+        values: bool = True,
+        timeout: float | None = None,
+    ) -> Operation[tuple[int, Values]]:
         """Starts a read and returns at once. `.wait()` returns the result."""
         arguments = gf_read_args(
-            ctypes.sizeof(gf_read_args), **_place_of_keys(job), prefix=key_bytes(prefix),
-            exact=exact, without_values=not values, timeout_ms=milliseconds(timeout),
+            ctypes.sizeof(gf_read_args),
+            **_place_of_keys(job),
+            prefix=key_bytes(prefix),
+            exact=exact,
+            without_values=not values,
+            timeout_ms=milliseconds(timeout),
             after_version=unsigned("after_version", after_version or 0, 64),
-            wait_ms=milliseconds(wait) if wait > 0 and after_version is not None else 0)
+            wait_ms=milliseconds(wait) if wait > 0 and after_version is not None else 0,
+        )
         return Read(self._guard, other=(lib.gf_read_submit, arguments))
 
     # -- Nodes ------------------------------------------------------------------------------------
@@ -554,8 +809,9 @@ class Client:
 
     def _id_of(self, job: AnyJob) -> Callable[[Key], int]:
         """A function from the key of a node to its id."""
-        return lambda key: (self._job(job).id(key) if isinstance(key, str)
-                            else unsigned("node", key, 64))
+        return lambda key: (
+            self._job(job).id(key) if isinstance(key, str) else unsigned("node", key, 64)
+        )
 
     def _note_dtypes(self, job: bytes, dtypes: Iterable[Any]) -> None:
         """A program that has a bfloat16, as that of JAX, would take uint16 for integers."""
@@ -569,21 +825,33 @@ class Client:
         self._note_dtypes(place[0], (array.dtype for _, array in push.keep))
         return push
 
-    def _pull(self, job: AnyJob, round: Optional[int], into: Into, wait: bool, view: bool,
-              timeout: Optional[float]) -> Any:
+    def _pull(
+        self,
+        job: AnyJob,
+        round: int | None,
+        into: Into,
+        wait: bool,
+        view: bool,
+        timeout: float | None,
+    ) -> Any:
         """The arguments of a pull into the given arrays or into new ones. A view needs neither."""
-        arrays: Dict[Key, Any]
+        arrays: dict[Key, Any]
         if isinstance(into, Mapping) and not view:
-            arrays = {key: arrays_module.check(array, f"pull: node {key!r}", writeable=True)
-                      for key, array in into.items()}
+            arrays = {
+                key: arrays_module.check(array, f"pull: node {key!r}", writeable=True)
+                for key, array in into.items()
+            }
         else:
             known = self._job(job)
             make: Any = arrays_module.outline if view else arrays_module.empty
             keys = [node.name or i for i, node in enumerate(known.nodes)] if into is None else into
-            arrays = {key: make(node.shape, node.dtype)
-                      for key in keys for node in [known.node(key)]}
+            arrays = {
+                key: make(node.shape, node.dtype) for key in keys for node in [known.node(key)]
+            }
             if (bfloat16 := self._bfloat16.get(known.name.encode())) is not None:
-                arrays = {key: arrays_module.with_bfloat16(one, bfloat16) for key, one in arrays.items()}
+                arrays = {
+                    key: arrays_module.with_bfloat16(one, bfloat16) for key, one in arrays.items()
+                }
         return pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout, view)
 
     @staticmethod

@@ -4,8 +4,8 @@ import time
 from typing import Any
 
 from gradfold import errors
-from gradfold._log import warn
 from gradfold._client.operation import Operation, wait_any
+from gradfold._log import warn
 
 FIRST_REPORT = 10.0  # seconds until a process says what it waits for
 POLL = 0.02  # seconds between two questions to the server

@@ -8,8 +8,17 @@ import ctypes
 import os
 import struct
 from ctypes import (
-    POINTER, Structure, c_bool, c_char, c_char_p, c_double, c_int, c_size_t, c_uint32, c_uint64,
-    c_void_p
+    POINTER,
+    Structure,
+    c_bool,
+    c_char,
+    c_char_p,
+    c_double,
+    c_int,
+    c_size_t,
+    c_uint32,
+    c_uint64,
+    c_void_p,
 )
 
 from gradfold._version import VERSION
@@ -235,12 +244,10 @@ FUNCTIONS = {
     "gf_dequantize": (c_bool, (c_int, c_void_p, c_size_t, c_void_p)),
     "gf_close": (None, (_handle,)),
     "gf_ping": (_code, (_handle, c_uint32, POINTER(gf_server_info), _error)),
-    "gf_ping_part": (
-        _code, (_handle, c_char_p, _part, c_uint32, POINTER(gf_server_info), _error)),
+    "gf_ping_part": (_code, (_handle, c_char_p, _part, c_uint32, POINTER(gf_server_info), _error)),
     "gf_spec_new": (c_void_p, (c_char_p, c_uint32)),
     "gf_spec_free": (None, (_handle,)),
-    "gf_spec_add_node": (
-        c_uint64, (_handle, c_char_p, c_int, POINTER(c_uint64), c_size_t)),
+    "gf_spec_add_node": (c_uint64, (_handle, c_char_p, c_int, POINTER(c_uint64), c_size_t)),
     "gf_spec_set_part": (None, (_handle, _part, c_bool)),
     "gf_spec_mark_auxiliary": (None, (_handle, c_uint64)),
     "gf_spec_freeze_node": (None, (_handle, c_uint64)),
@@ -266,7 +273,9 @@ FUNCTIONS = {
     "gf_job_names_get": (c_char_p, (_handle, c_size_t)),
     "gf_job_names_free": (None, (_handle,)),
     "gf_round_close": (
-        _code, (_handle, c_char_p, _part, c_uint64, c_uint32, POINTER(c_int), _error)),
+        _code,
+        (_handle, c_char_p, _part, c_uint64, c_uint32, POINTER(c_int), _error),
+    ),
     "gf_job_free": (None, (_handle,)),
     "gf_job_part": (c_char_p, (_handle,)),
     "gf_job_world_size": (c_uint32, (_handle,)),
@@ -291,7 +300,9 @@ FUNCTIONS = {
     "gf_push_submit": (_code, (_handle, POINTER(gf_push_args), _out, _error)),
     "gf_pull_submit": (_code, (_handle, POINTER(gf_pull_args), _out, _error)),
     "gf_push_pull_submit": (
-        _code, (_handle, POINTER(gf_push_args), POINTER(gf_pull_args), _out, _error)),
+        _code,
+        (_handle, POINTER(gf_push_args), POINTER(gf_pull_args), _out, _error),
+    ),
     "gf_put_submit": (_code, (_handle, POINTER(gf_put_args), _out, _error)),
     "gf_read_submit": (_code, (_handle, POINTER(gf_read_args), _out, _error)),
     "gf_keys_free": (None, (POINTER(gf_keys),)),
@@ -309,7 +320,9 @@ FUNCTIONS = {
 def _open() -> ctypes.CDLL:
     """Opens the library in GRADFOLD_LIBRARY, or else the one in this package or the system's."""
     chosen, failures = os.environ.get("GRADFOLD_LIBRARY"), ""
-    for path in [chosen] if chosen else [os.path.join(os.path.dirname(__file__), "..", SONAME), SONAME]:
+    for path in (
+        [chosen] if chosen else [os.path.join(os.path.dirname(__file__), "..", SONAME), SONAME]
+    ):
         try:
             return ctypes.CDLL(path)
         except OSError as failure:
@@ -317,7 +330,8 @@ def _open() -> ctypes.CDLL:
     raise ImportError(
         f"cannot load the C library of gradfold:\n{failures}"
         "Install the library with `cmake --install build/release` and `ldconfig`, or set "
-        f"GRADFOLD_LIBRARY to its path, for example build/release/client/{SONAME}")
+        f"GRADFOLD_LIBRARY to its path, for example build/release/client/{SONAME}"
+    )
 
 
 def _load() -> ctypes.CDLL:
@@ -326,8 +340,10 @@ def _load() -> ctypes.CDLL:
         try:
             function = getattr(library, name)
         except AttributeError:
-            raise ImportError(f"{library._name} has no function {name}(): the library is older "
-                              f"than this package, gradfold {VERSION}") from None
+            raise ImportError(
+                f"{library._name} has no function {name}(): the library is older "
+                f"than this package, gradfold {VERSION}"
+            ) from None
         function.restype = result
         function.argtypes = arguments
     found = library.gf_version().decode()

@@ -2,7 +2,8 @@
 
 import os
 import threading
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from gradfold._client.ffi import lib
 

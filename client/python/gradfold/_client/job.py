@@ -1,11 +1,20 @@
 """Jobs, their nodes and their rounds."""
 
 import functools
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Dict, Iterable, Iterator, Mapping, Optional, Tuple, Union
+from typing import Any, Union
 
 from gradfold import errors
-from gradfold._client.arrays import NAMES, Array, Place, dtype_name, own_bfloat16, shape_array, unsigned
+from gradfold._client.arrays import (
+    NAMES,
+    Array,
+    Place,
+    dtype_name,
+    own_bfloat16,
+    shape_array,
+    unsigned,
+)
 from gradfold._client.ffi import CODES, ROUND_STATES, gf_node, gf_round, lib
 
 
@@ -38,7 +47,7 @@ class Node:
     """
 
     name: str
-    shape: Tuple[int, ...]
+    shape: tuple[int, ...]
     dtype: Any = "f32"
     requires_grad: bool = True
     expected: int = 0
@@ -66,7 +75,7 @@ class Round:
 
     round: int
     state: str
-    final_workers: Tuple[int, ...]
+    final_workers: tuple[int, ...]
     pushes: int
     bytes: int
     age: float
@@ -78,7 +87,7 @@ class Job:
 
     part: Part
     world_size: int
-    nodes: Tuple[Node, ...]
+    nodes: tuple[Node, ...]
     quorum: int
     grace: float
     reduction: str
@@ -86,13 +95,13 @@ class Job:
     non_finite: str
     durability: str
     retain_rounds: int
-    rounds: Tuple[Round, ...]
+    rounds: tuple[Round, ...]
     carry: bool = False
     created: bool = False
     round_bytes: int = 0
 
     @functools.cached_property
-    def _ids(self) -> Dict[str, int]:
+    def _ids(self) -> dict[str, int]:
         return {node.name: i for i, node in enumerate(self.nodes) if node.name}
 
     @property
@@ -104,7 +113,7 @@ class Job:
         """The round in which a worker that starts again continues."""
         return self.rounds[-1].round
 
-    def id(self, key: Union[int, str]) -> int:
+    def id(self, key: int | str) -> int:
         """Returns the id of a node. key: its name or id."""
         if isinstance(key, str):
             if key not in self._ids:
@@ -112,7 +121,7 @@ class Job:
             return self._ids[key]
         return int(key)
 
-    def node(self, key: Union[int, str]) -> Node:
+    def node(self, key: int | str) -> Node:
         """Returns a node. key: its name or id."""
         i = self.id(key)
         if not 0 <= i < len(self.nodes):
@@ -123,21 +132,26 @@ class Job:
 Nodes = Union[Iterable[Node], Mapping[str, Array]]
 
 # The values of each policy, in the order of its C enum, which begins at 1.
-_POLICIES = {"reduction": ("sum", "mean"), "accumulation": ("exact", "in_order"),
-             "non_finite": ("reject", "propagate"), "durability": ("server", "memory")}
+_POLICIES = {
+    "reduction": ("sum", "mean"),
+    "accumulation": ("exact", "in_order"),
+    "non_finite": ("reject", "propagate"),
+    "durability": ("server", "memory"),
+}
 
 
-def nodes_of(nodes: Nodes) -> Tuple[Node, ...]:
+def nodes_of(nodes: Nodes) -> tuple[Node, ...]:
     """Makes nodes from named arrays. Other nodes are returned unchanged."""
     if isinstance(nodes, Mapping):
         return tuple(Node(name, array.shape, array.dtype) for name, array in nodes.items())
     return tuple(nodes)
 
 
-def add_nodes(spec: int, nodes: Tuple[Node, ...]) -> None:
+def add_nodes(spec: int, nodes: tuple[Node, ...]) -> None:
     for node in nodes:
-        i = lib.gf_spec_add_node(spec, node.name.encode(), CODES[node.dtype],
-                                 shape_array(node.shape), len(node.shape))
+        i = lib.gf_spec_add_node(
+            spec, node.name.encode(), CODES[node.dtype], shape_array(node.shape), len(node.shape)
+        )
         if not node.requires_grad:
             lib.gf_spec_freeze_node(spec, i)
         if unsigned(f"node {node.name!r}: expected", node.expected, 32):
@@ -158,29 +172,45 @@ def _nodes(handle: Any) -> Iterator[Node]:
     found = gf_node()
     for i in range(lib.gf_job_node_count(handle)):
         lib.gf_job_node(handle, i, found)
-        yield Node(found.name.decode(), found.shape[:found.ndim], NAMES[found.dtype],
-                   found.requires_grad, found.expected)
+        yield Node(
+            found.name.decode(),
+            found.shape[: found.ndim],
+            NAMES[found.dtype],
+            found.requires_grad,
+            found.expected,
+        )
 
 
 def _rounds(handle: Any) -> Iterator[Round]:
     found = gf_round()
     for i in range(lib.gf_job_round_count(handle)):
         lib.gf_job_round(handle, i, found)
-        final = tuple(found.final_workers[:found.n_final_workers])
-        yield Round(found.round, ROUND_STATES[found.state], final, found.pushes, found.bytes,
-                    found.age_ms / 1000)
+        final = tuple(found.final_workers[: found.n_final_workers])
+        yield Round(
+            found.round,
+            ROUND_STATES[found.state],
+            final,
+            found.pushes,
+            found.bytes,
+            found.age_ms / 1000,
+        )
 
 
-def job_of(handle: Any, place: Place, nodes: Optional[Tuple[Node, ...]], created: bool) -> Job:
+def job_of(handle: Any, place: Place, nodes: tuple[Node, ...] | None, created: bool) -> Job:
     """Copies a gf_job. After gf_job_create(), the gf_job has no nodes: the caller passes them.
 
     place: of the request. The answer must not direct later requests to another job."""
     job, part = place
-    rules = {name: getattr(lib, f"gf_job_{name}")(handle)
-             for name in ("world_size", "quorum", "retain_rounds", "carry", "round_bytes",
-                          *_POLICIES)}
+    rules = {
+        name: getattr(lib, f"gf_job_{name}")(handle)
+        for name in ("world_size", "quorum", "retain_rounds", "carry", "round_bytes", *_POLICIES)
+    }
     rules.update((name, values[rules[name] - 1]) for name, values in _POLICIES.items())
-    return Job(Part(job.decode(), lib.gf_job_part(handle).decode(), part.number if part else 0),
-               nodes=tuple(_nodes(handle)) if nodes is None else nodes,
-               grace=lib.gf_job_grace_ms(handle) / 1000, rounds=tuple(_rounds(handle)),
-               created=created, **rules)
+    return Job(
+        Part(job.decode(), lib.gf_job_part(handle).decode(), part.number if part else 0),
+        nodes=tuple(_nodes(handle)) if nodes is None else nodes,
+        grace=lib.gf_job_grace_ms(handle) / 1000,
+        rounds=tuple(_rounds(handle)),
+        created=created,
+        **rules,
+    )

@@ -1,14 +1,13 @@
 """Puts and reads of keys, as operations."""
 
 import ctypes
-from typing import Dict, Optional, Tuple
 
 from gradfold._client.ffi import gf_keys, lib
 from gradfold._client.operation import Operation
 
 KEYS_PART = "keys"  # the helper part that has the keys of a whole job
 
-Values = Dict[str, Tuple[int, Optional[bytes]]]  # {key: (version, value)}
+Values = dict[str, tuple[int, bytes | None]]  # {key: (version, value)}
 
 
 def key_bytes(key: str) -> bytes:
@@ -25,15 +24,18 @@ class Put(Operation[int]):
         return version.value
 
 
-class Read(Operation[Tuple[int, Values]]):
-    def _read_result(self) -> Tuple[int, Values]:
+class Read(Operation[tuple[int, Values]]):
+    def _read_result(self) -> tuple[int, Values]:
         pointer = ctypes.POINTER(gf_keys)()
         lib.gf_op_read_result(self._handle, pointer)
         try:
             keys = pointer.contents
             return keys.version, {
-                one.key.decode(errors="replace"):
-                (one.version, ctypes.string_at(one.value, one.bytes) if one.value else None)
-                for one in keys.list[:keys.n]}
+                one.key.decode(errors="replace"): (
+                    one.version,
+                    ctypes.string_at(one.value, one.bytes) if one.value else None,
+                )
+                for one in keys.list[: keys.n]
+            }
         finally:
             lib.gf_keys_free(pointer)

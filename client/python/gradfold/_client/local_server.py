@@ -22,9 +22,10 @@ import sys
 import sysconfig
 import tempfile
 import time
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from socket import AF_UNIX, inet_aton, socket as Socket
-from typing import Iterator, Optional, Sequence, Set
+from socket import AF_UNIX, inet_aton
+from socket import socket as Socket
 
 from gradfold import errors
 from gradfold._client.client import DEFAULT_ADDRESS, Client
@@ -48,13 +49,15 @@ def _may_have_other_machines() -> bool:
     return _is_above_one("SLURM_JOB_NUM_NODES")
 
 
-def choose_server(training: str) -> Optional[str]:
+def choose_server(training: str) -> str | None:
     """Returns the address for a worker without GRADFOLD_SERVER. None: the default of Client.
 
     training: a name. Workers with the same name use the same private server."""
     if _is_above_one("SLURM_STEP_NUM_NODES", "SKYPILOT_NUM_NODES", "PET_NNODES"):
-        raise ValueError("cannot determine the server: this program runs on several machines. Set "
-                         "GRADFOLD_SERVER to the same address on all of them")
+        raise ValueError(
+            "cannot determine the server: this program runs on several machines. Set "
+            "GRADFOLD_SERVER to the same address on all of them"
+        )
     program = find_program()
     if program is None or _may_have_other_machines():
         if stranger := _stranger(_owners(DEFAULT_ADDRESS)):
@@ -81,11 +84,16 @@ def lasting_server(is_first_use: bool = False) -> str:
     is_first_use: True names the web page also of a server that is running"""
     program, folder = find_program(), _private_folder()
     if program is None:
-        raise errors.Unreachable("cannot start a private server: gradfoldd is not in PATH. Install "
-                                 "it, or name a server with --server")
+        raise errors.Unreachable(
+            "cannot start a private server: gradfoldd is not in PATH. Install "
+            "it, or name a server with --server"
+        )
     # Machines may share a home directory, but never a state directory.
-    states = os.path.join(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"),
-                          "gradfold-run", os.uname().nodename)
+    states = os.path.join(
+        os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"),
+        "gradfold-run",
+        os.uname().nodename,
+    )
     socket = os.path.join(folder, hashlib.sha256(os.fsencode(states)).hexdigest()[:16])
     with _lock(folder):
         if not _listens(socket):
@@ -96,22 +104,26 @@ def lasting_server(is_first_use: bool = False) -> str:
     return f"unix:{socket}"
 
 
-def find_program() -> Optional[str]:
+def find_program() -> str | None:
     folders = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
     return shutil.which("gradfoldd", path=os.pathsep.join(folders))
 
 
-def _owners(address: str) -> Set[int]:
+def _owners(address: str) -> set[int]:
     """Returns the users whose sockets may accept connections to this IPv4 address and port."""
     host, port = address.split(":")
     number = f"{int.from_bytes(inet_aton(host), sys.byteorder):08X}"
-    rows = [line.split() for table in map(Path, ("/proc/net/tcp", "/proc/net/tcp6"))
-            if os.access(table, os.R_OK) for line in table.read_text("ascii").splitlines()]
+    rows = [
+        line.split()
+        for table in map(Path, ("/proc/net/tcp", "/proc/net/tcp6"))
+        if os.access(table, os.R_OK)
+        for line in table.read_text("ascii").splitlines()
+    ]
     ends = tuple(f"{last}:{int(port):04X}" for last in (number, "0" * 8))  # also of IPv6 addresses
     return {int(row[7]) for row in rows if row[1].endswith(ends) and row[3] == "0A"}  # 0A: listens
 
 
-def _stranger(owners: Set[int]) -> str:
+def _stranger(owners: set[int]) -> str:
     """Says why the default address is not used if it has these owners, or returns ""."""
     others = [user for user in owners if user >= _FIRST_PERSON and user != os.geteuid()]
     return f"cannot use {DEFAULT_ADDRESS}: it belongs to user {others[0]}" if others else ""
@@ -132,8 +144,10 @@ def _private_folder() -> str:
             folder = at_home
     found = os.lstat(folder)
     if found.st_uid != os.getuid() or found.st_mode & 0o170077 != 0o040000:
-        raise PermissionError(f"cannot start a server in '{folder}': other users can write to it. "
-                              "Delete it, set TMPDIR to your own folder, or start gradfoldd")
+        raise PermissionError(
+            f"cannot start a server in '{folder}': other users can write to it. "
+            "Delete it, set TMPDIR to your own folder, or start gradfoldd"
+        )
     return folder
 
 
@@ -163,19 +177,40 @@ def _answers(address: str) -> bool:
     return True
 
 
-def _start(program: str, folder: str, socket: str, options: Sequence[str] = (),
-           has_page: bool = True) -> None:
+def _start(
+    program: str, folder: str, socket: str, options: Sequence[str] = (), has_page: bool = True
+) -> None:
     ports, log = f"{socket}.ports", os.path.join(folder, "log")
     Path(ports).unlink(missing_ok=True)  # a server that was killed has left this file
     key = os.urandom(16).hex()
     with open(log, "ab") as file:
         before = file.tell()
         server = subprocess.Popen(
-            [program, "--listen", "off", "--admin", _PAGE_ADDRESS if has_page else "off",
-             "--unix", socket, "--port-file", ports, "--idle-exit", "1m", "--log-level", "warn",
-             "--local", "open", *options],
+            [
+                program,
+                "--listen",
+                "off",
+                "--admin",
+                _PAGE_ADDRESS if has_page else "off",
+                "--unix",
+                socket,
+                "--port-file",
+                ports,
+                "--idle-exit",
+                "1m",
+                "--log-level",
+                "warn",
+                "--local",
+                "open",
+                *options,
+            ],
             env={**os.environ, "GRADFOLDD_ADMIN_KEY": key},  # all users can read a command line
-            stdin=subprocess.DEVNULL, stdout=file, stderr=file, cwd="/", start_new_session=True)
+            stdin=subprocess.DEVNULL,
+            stdout=file,
+            stderr=file,
+            cwd="/",
+            start_new_session=True,
+        )
     end = time.monotonic() + _START_SECONDS
     while not os.path.exists(ports):
         has_ended = server.poll() is not None
@@ -189,7 +224,9 @@ def _start(program: str, folder: str, socket: str, options: Sequence[str] = (),
     server.returncode = 0  # else Popen would warn that the server outlives this process
     addresses = dict(line.split(" ", 1) for line in Path(ports).read_text("utf-8").splitlines())
     hint = "this training has a server of its own, for your workers on this machine. " + (
-        f"Watch the training at http://{addresses['admin']}/{key}/" if has_page else
-        f"The server has no web page: '{log}' tells why")
+        f"Watch the training at http://{addresses['admin']}/{key}/"
+        if has_page
+        else f"The server has no web page: '{log}' tells why"
+    )
     Path(f"{socket}.hint").write_text(hint, "utf-8")
     warn(hint)

@@ -2,7 +2,6 @@
 
 import re
 import threading
-from typing import Dict, Tuple
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,31}")
 _MAX_NAMES = 8  # that a push can carry
@@ -12,19 +11,21 @@ class Scalars:
     """Collects numbers until the next push takes them to the server."""
 
     def __init__(self) -> None:
-        self._sums: Dict[str, Tuple[float, int]] = {}  # the sum and the count of each name
+        self._sums: dict[str, tuple[float, int]] = {}  # the sum and the count of each name
         self._lock = threading.Lock()  # the backend takes the numbers in its own thread
 
-    def add(self, scalars: Dict[str, float]) -> None:
+    def add(self, scalars: dict[str, float]) -> None:
         if len({*self._sums, *scalars}) > _MAX_NAMES or not all(map(_NAME.fullmatch, scalars)):
-            raise ValueError(f"log() takes up to {_MAX_NAMES} numbers. A name has 1 to 31 of the "
-                             "characters A-Z a-z 0-9 . _ -")
+            raise ValueError(
+                f"log() takes up to {_MAX_NAMES} numbers. A name has 1 to 31 of the "
+                "characters A-Z a-z 0-9 . _ -"
+            )
         for name, value in [(name, float(value)) for name, value in scalars.items()]:
             with self._lock:
                 total, n = self._sums.get(name, (0.0, 0))
                 self._sums[name] = total + value, n + 1
 
-    def take(self) -> Dict[str, float]:
+    def take(self) -> dict[str, float]:
         """Returns the mean of each number since the last call."""
         with self._lock:
             sums, self._sums = self._sums, {}

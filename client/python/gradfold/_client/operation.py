@@ -6,13 +6,21 @@ import ctypes
 import math
 import time
 import warnings
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Dict, Generic, Iterable, Optional, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 from gradfold import errors
 from gradfold._client.arrays import Key, view_arrays
+from gradfold._client.ffi import (
+    GRADIENT_FIELDS,
+    ROUND_STATES,
+    gf_error,
+    gf_pull_result,
+    gf_push_result,
+    lib,
+)
 from gradfold._client.guard import Guard
-from gradfold._client.ffi import GRADIENT_FIELDS, ROUND_STATES, gf_error, gf_pull_result, gf_push_result, lib
 
 _SLICE_MS = 100  # the longest wait in the library, so that Ctrl-C and close() take effect
 _DUPLICATE = 2  # GF_DUPLICATE
@@ -47,9 +55,9 @@ class PullResult:
 
     round: int
     state: str
-    arrays: Dict[Key, Any]
-    contributions: Dict[Key, int]
-    weights: Dict[Key, int]
+    arrays: dict[Key, Any]
+    contributions: dict[Key, int]
+    weights: dict[Key, int]
 
     def __getitem__(self, key: Key) -> Any:
         return self.arrays[key]
@@ -70,9 +78,14 @@ class Operation(Generic[Result]):
         self._waiting = 0  # the number of threads that wait for this operation
         self._complete = False
         self._result: Any = None
-        self._failure: Optional[Exception] = None
-        submit = (lib.gf_push_pull_submit if push and pull else
-                  lib.gf_push_submit if push else lib.gf_pull_submit)
+        self._failure: Exception | None = None
+        submit = (
+            lib.gf_push_pull_submit
+            if push and pull
+            else lib.gf_push_submit
+            if push
+            else lib.gf_pull_submit
+        )
         submit, *arguments = other or (submit, *filter(None, (push, pull)))
         with guard as client:
             errors.checked(submit, client, *arguments, self._handle)
@@ -84,7 +97,7 @@ class Operation(Generic[Result]):
         with self._guard.lock:
             return not self._handle or bool(lib.gf_op_test(self._handle))
 
-    def wait(self, timeout: Optional[float] = None) -> Result:
+    def wait(self, timeout: float | None = None) -> Result:
         """Waits until the operation is complete, and returns a PushResult, a PullResult, or both as
         a pair. Raises an `Error` if the operation failed. May be called repeatedly.
 
@@ -142,21 +155,31 @@ class Operation(Generic[Result]):
         if self._pull.view:
             arrays = view_arrays(self._guard, raw.view, arrays, entries, readonly=not self._push)
         *_, counts, weights = zip(*entries)
-        return PullResult(raw.round, ROUND_STATES[raw.state], arrays, dict(zip(arrays, counts)),
-                          dict(zip(arrays, weights)))
+        return PullResult(
+            raw.round,
+            ROUND_STATES[raw.state],
+            arrays,
+            dict(zip(arrays, counts)),
+            dict(zip(arrays, weights)),
+        )
 
     def __del__(self) -> None:
         if not self._handle or self._guard.forked:
             return
         with self._guard.lock:
             if not lib.gf_op_test(self._handle):
-                warnings.warn("a gradfold operation was deleted before it was complete",
-                              ResourceWarning, stacklevel=2, source=self)
+                warnings.warn(
+                    "a gradfold operation was deleted before it was complete",
+                    ResourceWarning,
+                    stacklevel=2,
+                    source=self,
+                )
             lib.gf_op_free(self._handle)
 
 
-def wait_any(operations: Iterable[Operation[Result]],
-             timeout: Optional[float] = None) -> Operation[Result]:
+def wait_any(
+    operations: Iterable[Operation[Result]], timeout: float | None = None
+) -> Operation[Result]:
     """Waits until one of the operations is complete, and returns it. All operations must belong to
     the same client. timeout: seconds after which TimeoutError is raised."""
     operations = list(operations)

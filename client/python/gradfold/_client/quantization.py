@@ -1,7 +1,7 @@
 """Arrays of the dtypes "i8_block" and "i4_block", with about 8 and 4 bits for an element."""
 
 import math
-from typing import Any, Optional, Tuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,8 +20,9 @@ class Quantized:
     other array.
     """
 
-    def __init__(self, shape: Tuple[int, ...], memory: Optional[NDArray[Any]] = None,
-                 dtype: str = "i8_block"):
+    def __init__(
+        self, shape: tuple[int, ...], memory: NDArray[Any] | None = None, dtype: str = "i8_block"
+    ):
         """memory: the scales, then the codes, as uint8. By default they are zeros."""
         if dtype not in FORMATS:
             raise ValueError(f"dtype must be one of {', '.join(FORMATS)}, not {dtype!r}")
@@ -36,35 +37,35 @@ class Quantized:
             raise ValueError(f"the shape {self.shape} needs {self.nbytes} elements of uint8")
 
     @staticmethod
-    def bytes_of(shape: Tuple[int, ...], dtype: str = "i8_block") -> int:
+    def bytes_of(shape: tuple[int, ...], dtype: str = "i8_block") -> int:
         size = math.prod(shape)
         block, bits = FORMATS[dtype]
         return 4 * -(-size // block) + -(-size * bits // 8)
 
     @property
     def scales(self) -> NDArray[Any]:
-        return self.memory[:4 * -(-self.size // self._block)].view(np.float32)
+        return self.memory[: 4 * -(-self.size // self._block)].view(np.float32)
 
     @property
     def codes(self) -> NDArray[Any]:
         """An int8 for each element. Of "i4_block", a read-only copy: assign all codes at once."""
-        packed = self.memory[self.scales.nbytes:]
+        packed = self.memory[self.scales.nbytes :]
         if self._bits == 8:
             return packed.view(np.int8)
         pairs = packed.astype("<u2")
-        codes: NDArray[Any] = (pairs << 8 | (pairs & 15) << 4).view(np.int8)[:self.size] >> 4
+        codes: NDArray[Any] = (pairs << 8 | (pairs & 15) << 4).view(np.int8)[: self.size] >> 4
         codes.flags.writeable = False
         return codes
 
     @codes.setter
     def codes(self, codes: NDArray[Any]) -> None:
-        packed = self.memory[self.scales.nbytes:]
+        packed = self.memory[self.scales.nbytes :]
         codes = np.asarray(codes, np.int8).view(np.uint8)
         if self._bits == 8:
             packed[...] = codes
         else:
             packed[...] = codes[::2] & 15
-            packed[:self.size // 2] |= codes[1::2] << 4
+            packed[: self.size // 2] |= codes[1::2] << 4
 
     @property
     def flags(self) -> Any:
@@ -81,7 +82,7 @@ class Quantized:
         return f"<gradfold.Quantized, {self.dtype}, shape {self.shape}>"
 
 
-def quantize(array: Any, out: Optional[Quantized] = None, dtype: Optional[str] = None) -> Quantized:
+def quantize(array: Any, out: Quantized | None = None, dtype: str | None = None) -> Quantized:
     """Rounds an array by the rule that the server uses for sums. The error of an element is at most
     1/254 ("i8_block") or 1/14 ("i4_block") of the largest magnitude in its block.
 
@@ -104,8 +105,9 @@ def quantize(array: Any, out: Optional[Quantized] = None, dtype: Optional[str] =
 def dequantize(array: Quantized) -> NDArray[Any]:
     """Returns the values of a quantized array as float32."""
     values = np.empty(array.shape, np.float32)
-    lib.gf_dequantize(CODES[array.dtype], _memory_of(array).ctypes.data, array.size,
-                      values.ctypes.data)
+    lib.gf_dequantize(
+        CODES[array.dtype], _memory_of(array).ctypes.data, array.size, values.ctypes.data
+    )
     return values
 
 

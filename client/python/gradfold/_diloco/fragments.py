@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 import torch
 import torch.distributed as dist
 
-from gradfold._torch_utils.streams import Copy, has_streams, host_empty, started
 from gradfold._torch_utils.dtensor import local
+from gradfold._torch_utils.streams import Copy, has_streams, host_empty, started
 
 BUCKET_ELEMENTS = 1 << 21  # three such tensors of float32 fit into DDP's bucket of 25 MiB
 

@@ -15,15 +15,15 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from gradfold._log import warn
-from gradfold._torch_utils import internals
-from gradfold._torch_utils.streams import has_streams
-from gradfold._torch_utils.dtensor import is_sharded
 from gradfold._diloco.config import Config
 from gradfold._diloco.registry import registry
 from gradfold._diloco.synchronizer import Model, Synchronizer
 from gradfold._diloco.topology import Topology, current_topology
 from gradfold._diloco.weight_copies import has_detached_copy, parameters_of
+from gradfold._log import warn
+from gradfold._torch_utils import internals
+from gradfold._torch_utils.dtensor import is_sharded
+from gradfold._torch_utils.streams import has_streams
 
 _CHECK_STEP = 5  # the optimizer step by which a script has shown how it trains
 

@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 
 from gradfold._torch_utils import internals
-from gradfold.distributed._error_feedback import Bucket
 from gradfold._torch_utils.streams import Copy
+from gradfold.distributed._error_feedback import Bucket
 
 _BLOCK_ELEMENTS = 1 << 18  # the operands of a block stay in the CPU's cache
 

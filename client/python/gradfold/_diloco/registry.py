@@ -7,9 +7,9 @@ from typing import TypedDict
 import torch
 import torch.distributed as dist
 
-from gradfold._torch_utils.internals import not_compiled
 from gradfold._diloco.synchronizer import Synchronizer
 from gradfold._diloco.weight_copies import WeightCopies
+from gradfold._torch_utils.internals import not_compiled
 
 
 class State(TypedDict):

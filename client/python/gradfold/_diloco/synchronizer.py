@@ -16,14 +16,14 @@ from dataclasses import dataclass, field
 import torch
 import torch.distributed as dist
 
-from gradfold._torch_utils import internals
-from gradfold.distributed._error_feedback import Bucket
-from gradfold._torch_utils.dtensor import is_opaque
 from gradfold._diloco.config import Config
 from gradfold._diloco.fragments import BUCKET_ELEMENTS, Fragments, real_data
 from gradfold._diloco.outer_optimizer import OuterOptimizer
 from gradfold._diloco.topology import Groups
 from gradfold._diloco.weight_copies import WeightCopies
+from gradfold._torch_utils import internals
+from gradfold._torch_utils.dtensor import is_opaque
+from gradfold.distributed._error_feedback import Bucket
 
 MAX_FRAGMENTS = 10
 

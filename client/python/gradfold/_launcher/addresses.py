@@ -4,7 +4,7 @@ import contextlib
 import ipaddress
 import re
 import socket
-from typing import List, NamedTuple, Tuple
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 LOOPBACK = "127.0.0.1"
@@ -18,18 +18,21 @@ class Route(NamedTuple):
     is_here: bool = False  # the server is on this machine
 
 
-def servers_of(text: str) -> List[str]:
+def servers_of(text: str) -> list[str]:
     """Returns the addresses of a list that Client has accepted, such as "a,node{08..10}:7433"."""
     if "," in text:
         return [one for part in text.split(",") for one in servers_of(part)]
     found = re.search(r"\{(\d+)\.\.(\d+)\}", text)
     if not found:
         return [text.strip()]
-    return [one for number in range(int(found[1]), int(found[2]) + 1) for one in
-            servers_of(text.replace(found[0], str(number).zfill(len(found[1])), 1))]
+    return [
+        one
+        for number in range(int(found[1]), int(found[2]) + 1)
+        for one in servers_of(text.replace(found[0], str(number).zfill(len(found[1])), 1))
+    ]
 
 
-def split(address: str) -> Tuple[str, int]:
+def split(address: str) -> tuple[str, int]:
     """Returns the host or "", and the port or 0. Raises ValueError."""
     parts = urlsplit(f"//{address}")
     if parts.netloc != address:
@@ -69,10 +72,14 @@ def route_to(server: str) -> Route:
     return Route()
 
 
-def host_of(mine: List[Route], everybody: List[List[Route]]) -> str:
+def host_of(mine: list[Route], everybody: list[list[Route]]) -> str:
     """Returns the address with which a machine reaches the servers. If it reaches them only through
     loopback, returns the address at which another machine reaches them."""
     sources = [route.source for route in mine]
-    seen = [theirs.destination for routes in everybody for route, theirs in zip(mine, routes)
-            if route.is_here]
+    seen = [
+        theirs.destination
+        for routes in everybody
+        for route, theirs in zip(mine, routes)
+        if route.is_here
+    ]
     return next(filter(None, sources + seen), LOOPBACK)

@@ -15,7 +15,7 @@ import os
 import signal
 import socket
 import sys
-from typing import Any, List
+from typing import Any
 
 import torch
 from torch.distributed.elastic import rendezvous as elastic
@@ -23,11 +23,11 @@ from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalEx
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
-from gradfold._torch_utils import internals
-from gradfold._launcher.rendezvous import Finished, Left, Rendezvous, store_prefix
-from gradfold.distributed._store import Store
 from gradfold._launcher.machine_server import dying_with_launcher
+from gradfold._launcher.rendezvous import Finished, Left, Rendezvous, store_prefix
 from gradfold._launcher.shard_servers import VARIABLE, Spread
+from gradfold._torch_utils import internals
+from gradfold.distributed._store import Store
 
 _STOP_SECONDS = 5  # from SIGTERM to SIGKILL. Lightning catches SIGTERM, and waits for dead ranks
 
@@ -43,8 +43,9 @@ class _Handler(elastic.RendezvousHandler):
         os.environ.pop(VARIABLE, None)
         if servers := self._spread.decide():
             os.environ[VARIABLE] = servers
-        store = Store(mine.client, mine.job, f"{store_prefix(mine.start.name)}torchrun/",
-                      self._check)
+        store = Store(
+            mine.client, mine.job, f"{store_prefix(mine.start.name)}torchrun/", self._check
+        )
         with socket.socket() as probe:  # for libraries that open MASTER_PORT themselves
             probe.bind(("", 0))
             master = elastic.RendezvousStoreInfo("127.0.0.1", probe.getsockname()[1])
@@ -81,12 +82,15 @@ def count_processes() -> int:
 def _describe(error: ChildFailedError) -> str:
     """Names the worker that failed. torchrun has ended the others with SIGTERM or SIGKILL."""
     rank, failure = next(iter(error.failures.items()))
-    how = (f"ended with exit status {failure.exitcode}" if failure.exitcode > 0 else
-           f"was killed by {failure.signal_name()}")
+    how = (
+        f"ended with exit status {failure.exitcode}"
+        if failure.exitcode > 0
+        else f"was killed by {failure.signal_name()}"
+    )
     return f"rank {rank} on {socket.gethostname()} {how}"
 
 
-def supervise(rendezvous: Rendezvous, spread: Spread, processes: int, program: List[str]) -> None:
+def supervise(rendezvous: Rendezvous, spread: Spread, processes: int, program: list[str]) -> None:
     """Runs the program until it has ended well on all machines. A signal raises KeyboardInterrupt.
 
     program: the arguments of Python"""
@@ -98,17 +102,24 @@ def supervise(rendezvous: Rendezvous, spread: Spread, processes: int, program: L
             if name.startswith("torch.distributed."):
                 logging.getLogger(name).setLevel(logging.CRITICAL)
     internals.limit_wait_for_stopped_workers(
-        int(os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", _STOP_SECONDS)))
+        int(os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", _STOP_SECONDS))
+    )
     handler = _Handler(rendezvous, spread)
     elastic.rendezvous_handler_registry.register("gradfold", lambda _: handler)
     config: Any = LaunchConfig(
-        min_nodes=1, max_nodes=1,  # only the handler would read these
-        nproc_per_node=processes, run_id=rendezvous.job, rdzv_backend="gradfold", max_restarts=0,
-        logs_specs=DefaultLogsSpecs(os.devnull))
+        min_nodes=1,
+        max_nodes=1,  # only the handler would read these
+        nproc_per_node=processes,
+        run_id=rendezvous.job,
+        rdzv_backend="gradfold",
+        max_restarts=0,
+        logs_specs=DefaultLogsSpecs(os.devnull),
+    )
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup
         config.signals_to_handle = "SIGTERM,SIGINT,SIGQUIT"
     arguments = dying_with_launcher(  # torchrun expands ${local_rank}
-        sys.executable, "-u", *(word.replace("$", "$$") for word in program))
+        sys.executable, "-u", *(word.replace("$", "$$") for word in program)
+    )
     try:
         while not _launch(rendezvous, config, arguments):
             pass
@@ -119,7 +130,7 @@ def supervise(rendezvous: Rendezvous, spread: Spread, processes: int, program: L
             signal.signal(number, signal.default_int_handler)
 
 
-def _launch(rendezvous: Rendezvous, config: Any, arguments: List[str]) -> bool:
+def _launch(rendezvous: Rendezvous, config: Any, arguments: list[str]) -> bool:
     """Calls torchrun once. Returns True if the program has ended well on all machines."""
     try:
         elastic_launch(config, sys.executable)(*arguments)

@@ -11,8 +11,8 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable, List, Optional
 
 from gradfold._client.client import narrow
 
@@ -25,7 +25,7 @@ ctypes.CDLL(None).prctl(1, 9)
 if os.getppid() == int(sys.argv[1]): os.execv(sys.argv[2], sys.argv[2:])"""
 
 
-def dying_with_launcher(*command: str) -> List[str]:
+def dying_with_launcher(*command: str) -> list[str]:
     """Returns arguments with which Python becomes the command. The kernel kills the command when
     the thread that has started it ends, also if the launcher is killed."""
     return ["-I", "-S", "-c", _DIE_WITH_LAUNCHER, str(os.getpid()), *command]
@@ -43,8 +43,8 @@ class MachineServer:
         self._folder = Path(self._temporary.name).absolute()
         unix = str(self._folder / "socket")
         self.unix = unix if len(os.fsencode(unix)) <= _SOCKET_PATH_MAX else ""
-        self._process: Optional["subprocess.Popen[bytes]"] = None
-        self._error: Optional[OSError] = None
+        self._process: "subprocess.Popen[bytes]" | None = None
+        self._error: OSError | None = None
         self._tried, self._closed = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._keep, daemon=True)
         self._thread.start()
@@ -93,23 +93,48 @@ class MachineServer:
         ports, log = self._folder / "ports", self._folder / "log"
         ports.unlink(missing_ok=True)
         command = dying_with_launcher(
-            self._program, "--listen", f"{self._host}:{self.port}", "--admin", "off", "--state-dir",
-            "off", "--identity", str(self._folder), "--local", "token", "--port-file", str(ports),
-            "--unix", self.unix or "off", "--log-level", "error")
+            self._program,
+            "--listen",
+            f"{self._host}:{self.port}",
+            "--admin",
+            "off",
+            "--state-dir",
+            "off",
+            "--identity",
+            str(self._folder),
+            "--local",
+            "token",
+            "--port-file",
+            str(ports),
+            "--unix",
+            self.unix or "off",
+            "--log-level",
+            "error",
+        )
         # The variables of gradfoldd are meant for the main server, and may name its secrets.
-        variables = {name: value for name, value in os.environ.items()
-                     if not name.startswith("GRADFOLDD_") and name != "NOTIFY_SOCKET"}
+        variables = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith("GRADFOLDD_") and name != "NOTIFY_SOCKET"
+        }
         with open(log, "wb") as file:  # in a new session, Ctrl-C does not reach the server
             self._process = process = subprocess.Popen(
-                [sys.executable, *command], env=variables, stdin=subprocess.DEVNULL, stdout=file,
-                stderr=file, start_new_session=True)
+                [sys.executable, *command],
+                env=variables,
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+                start_new_session=True,
+            )
         end = time.monotonic() + _START_SECONDS
         while not ports.exists():
             if process.poll() is not None or time.monotonic() > end:
                 process.kill()
                 process.wait()
-                raise OSError(" ".join(log.read_text("utf-8", "replace").split()[-40:]) or
-                              "gradfoldd did not start")
+                raise OSError(
+                    " ".join(log.read_text("utf-8", "replace").split()[-40:])
+                    or "gradfoldd did not start"
+                )
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(0.01)
         addresses = dict(line.split(" ", 1) for line in ports.read_text("utf-8").splitlines())

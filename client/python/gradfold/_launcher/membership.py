@@ -13,8 +13,9 @@
 
 import itertools
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Callable, Dict, List, Optional
+from typing import Any
 
 FINISHED = "finished"
 FAILURES_MAX = 3  # in a row, without progress
@@ -50,14 +51,14 @@ class Start:
     goes_on: bool = False  # a member of the start before this one is a member again
     fresh: bool = False  # the job begins anew with this start
     must_clear: bool = False  # machine 0 has not yet deleted the state for --fresh
-    step: Optional[int] = None  # of the stored state; None: the program stores no states
+    step: int | None = None  # of the stored state; None: the program stores no states
     failures: int = 0  # in a row before this start, without progress
     seconds: float = 0.0  # how long the workers ran before the last failure
     end: str = ""  # FINISHED, or why the launchers give up
     origin: str = ""  # the name of the first start; a job that is made again gets another one
 
     @property
-    def members(self) -> List[str]:
+    def members(self) -> list[str]:
         """The ids of the machines, in the order of their ranks."""
         return [one for one in self.ids if one]
 
@@ -68,27 +69,31 @@ class View:
 
     me: Machine
     start: Start
-    leases: List[Machine]
+    leases: list[Machine]
     version: int = 0  # of the key of the start
 
     @property
-    def present(self) -> List[Machine]:
+    def present(self) -> list[Machine]:
         """The members, and then the other machines in the order of arrival."""
-        return sorted((one for one in self.leases if not (self.start.end and self.has(one))),
-                      key=lambda one: (not self.has(one), one.arrived))
+        return sorted(
+            (one for one in self.leases if not (self.start.end and self.has(one))),
+            key=lambda one: (not self.has(one), one.arrived),
+        )
 
     @property
-    def members(self) -> List[Machine]:
+    def members(self) -> list[Machine]:
         return [one for one in self.present if self.has(one)]
 
     @property
-    def missing(self) -> Dict[int, str]:
+    def missing(self) -> dict[int, str]:
         """The numbers and hosts of members without a lease, unless the host has a new launcher."""
         ids = [one.id for one in self.leases]
         new = [one.host for one in self.present if not self.has(one)]
-        return {self.start.members.index(one): host
-                for one, host in zip(self.start.ids, self.start.hosts)
-                if one and one not in ids and host not in new and not self.start.end}
+        return {
+            self.start.members.index(one): host
+            for one, host in zip(self.start.ids, self.start.hosts)
+            if one and one not in ids and host not in new and not self.start.end
+        }
 
     def has(self, machine: Machine) -> bool:
         return machine.id in self.start.ids
@@ -99,17 +104,25 @@ class View:
     def difference(self, other: Machine) -> str:
         """Says in which option another machine disagrees with this one, or returns ""."""
         if (other.least, other.most) != (self.me.least, self.me.most):
-            return (f"{other.host} has --machines {_count(other)}, and this machine has --machines "
-                    f"{_count(self.me)}")
+            return (
+                f"{other.host} has --machines {_count(other)}, and this machine has --machines "
+                f"{_count(self.me)}"
+            )
         if other.diloco != self.me.diloco:
-            return (f"{other.host} has {other.diloco or 'no --sync-every'}, and this machine has "
-                    f"{self.me.diloco or 'no --sync-every'}")
+            return (
+                f"{other.host} has {other.diloco or 'no --sync-every'}, and this machine has "
+                f"{self.me.diloco or 'no --sync-every'}"
+            )
         if other.wire != self.me.wire:
-            return (f"{other.host} has --wire {other.wire}, and this machine has --wire "
-                    f"{self.me.wire}")
+            return (
+                f"{other.host} has --wire {other.wire}, and this machine has --wire {self.me.wire}"
+            )
         if other.fresh != self.me.fresh and not self.members:
-            return (f"{other.host} has --fresh, and this machine has not" if other.fresh else
-                    f"this machine has --fresh, and {other.host} has not")
+            return (
+                f"{other.host} has --fresh, and this machine has not"
+                if other.fresh
+                else f"this machine has --fresh, and {other.host} has not"
+            )
         return ""
 
 
@@ -119,15 +132,20 @@ def _count(machine: Machine) -> str:
 
 def refusal(view: View) -> str:
     """Says why a machine that is no member cannot join, or returns ""."""
-    ahead = [one for one in view.present if one.sees >= view.me.arrived and
-             (view.has(one) or one.arrived < view.me.arrived)]
+    ahead = [
+        one
+        for one in view.present
+        if one.sees >= view.me.arrived and (view.has(one) or one.arrived < view.me.arrived)
+    ]
     for one in ahead:
         if difference := view.difference(one):
             return f"{difference}. Use the same options on all machines"
     members = [one.host for one in ahead if view.has(one)]
     if len(members) >= view.me.most:
-        return (f"it has all its machines ({', '.join(members)}). Stop one of them first, or use "
-                "another --job")
+        return (
+            f"it has all its machines ({', '.join(members)}). Stop one of them first, or use "
+            "another --job"
+        )
     return ""
 
 
@@ -148,9 +166,9 @@ def reason_to_leave(view: View, is_grace_over: bool) -> str:
     return f"{left[0].host} has stopped its processes" if left else ""
 
 
-def gathered(view: View, is_grace_over: bool) -> List[Machine]:
+def gathered(view: View, is_grace_over: bool) -> list[Machine]:
     """Returns the members of the next start, or [] if it is too early for that start."""
-    chosen = view.present[:view.me.most]
+    chosen = view.present[: view.me.most]
     newest = max((one.arrived for one in view.present), default=0)
     if any(view.difference(one) or not view.waits(one) or one.sees < newest for one in chosen):
         return []
@@ -158,8 +176,9 @@ def gathered(view: View, is_grace_over: bool) -> List[Machine]:
     return chosen if len(chosen) >= (view.me.least if is_grace_over else enough) else []
 
 
-def following(view: View, chosen: List[Machine], step: Optional[int], unique: str,
-              refused: str = "") -> Start:
+def following(
+    view: View, chosen: list[Machine], step: int | None, unique: str, refused: str = ""
+) -> Start:
     """Returns the start after that of the view, or that start with an end.
 
     step: of the state that is stored now;  unique: a random text
@@ -177,29 +196,42 @@ def following(view: View, chosen: List[Machine], step: Optional[int], unique: st
         is_rare = seconds >= LONG_SECONDS and abs(seconds - before) > seconds / 10
         failures = 1 if is_rare else failures + 1
         if failures >= FAILURES_MAX:
-            return replace(last, end=f"the program has failed {failures} times without progress. "
-                                     f"The last time, {failed[0].failure}")
+            return replace(
+                last,
+                end=f"the program has failed {failures} times without progress. "
+                f"The last time, {failed[0].failure}",
+            )
     fresh = last.must_clear or not goes_on and view.me.fresh
     places = _places(last if not fresh else Start(), chosen)
     name = f"{last.number + 1}-{unique}"
     return Start(
-        name=name, number=last.number + 1, origin=last.origin or name,
+        name=name,
+        number=last.number + 1,
+        origin=last.origin or name,
         ids=[one and one.id for one in places],
         hosts=[one.host if one else last.hosts[at] for at, one in enumerate(places)],
         processes=sum(one.processes for one in chosen),
-        is_restart=bool(last.name) and last.end != FINISHED and not fresh, goes_on=goes_on,
-        fresh=fresh, must_clear=fresh, step=None if fresh else step, failures=failures,
-        seconds=seconds)
+        is_restart=bool(last.name) and last.end != FINISHED and not fresh,
+        goes_on=goes_on,
+        fresh=fresh,
+        must_clear=fresh,
+        step=None if fresh else step,
+        failures=failures,
+        seconds=seconds,
+    )
 
 
-def _places(last: Start, chosen: List[Machine]) -> List[Optional[Machine]]:
+def _places(last: Start, chosen: list[Machine]) -> list[Machine | None]:
     """A machine gets its own place, else that of its host, else the first free one."""
-    places: List[Optional[Machine]] = [None] * max(len(last.ids), len(chosen))
-    rest = sorted(chosen, key=lambda one: (re.sub(r"\d+", lambda n: n[0].zfill(9), one.host),
-                                           one.arrived))
-    rules: List[Callable[[Machine, int], bool]] = [
-        lambda one, at: one.id in last.ids[at:at + 1],
-        lambda one, at: one.host in last.hosts[at:at + 1], lambda one, at: True]
+    places: list[Machine | None] = [None] * max(len(last.ids), len(chosen))
+    rest = sorted(
+        chosen, key=lambda one: (re.sub(r"\d+", lambda n: n[0].zfill(9), one.host), one.arrived)
+    )
+    rules: list[Callable[[Machine, int], bool]] = [
+        lambda one, at: one.id in last.ids[at : at + 1],
+        lambda one, at: one.host in last.hosts[at : at + 1],
+        lambda one, at: True,
+    ]
     for fits in rules:
         for at, one in itertools.product(range(len(places)), list(rest)):
             if places[at] is None and fits(one, at) and one in rest:

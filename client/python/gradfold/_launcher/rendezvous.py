@@ -22,20 +22,25 @@ import secrets
 import sys
 import threading
 import time
-from typing import Any, Callable, Dict, List, Optional
+from collections.abc import Callable
+from typing import Any
 
 from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._client.job import Part
-from gradfold._log import printable
 from gradfold._launcher import membership
 from gradfold._launcher.membership import FINISHED, Machine, Start, View
+from gradfold._log import printable
 
 LEASE_SECONDS = 5.0
 _ARRIVAL, _NOW, _START, _LEASES = "run/arrival", "run/now/", "run/now/start", "run/now/lease/"
 _STORES, _REFUSAL, _STEP = "start/", "refusal", "state/step"
-_NO_ANSWER = (errors.DeadlineExceeded, errors.Unavailable, errors.Unreachable,
-              errors.ResourceExhausted)
+_NO_ANSWER = (
+    errors.DeadlineExceeded,
+    errors.Unavailable,
+    errors.Unreachable,
+    errors.ResourceExhausted,
+)
 _KEYS_PART = "keys"
 _LINE = "for step in gradfold.torch.steps(STEPS, model, optimizer):"
 
@@ -74,8 +79,10 @@ def _decode(kind: Any, value: Any) -> Any:
     try:
         return kind(**json.loads(value))
     except (TypeError, ValueError):
-        raise Failure("cannot read the keys of the job: another version of gradfold has written "
-                      "them. Use one version on all machines, or another --job") from None
+        raise Failure(
+            "cannot read the keys of the job: another version of gradfold has written "
+            "them. Use one version on all machines, or another --job"
+        ) from None
 
 
 class Rendezvous:
@@ -86,16 +93,25 @@ class Rendezvous:
     revive:      is called again and again while the server does not answer
     always_ends: True ends the job on the server also if the training has not finished"""
 
-    def __init__(self, client: Client, job: str, me: Machine, grace: float, *,
-                 revive: Callable[[], Any] = lambda: None, always_ends: bool = False,
-                 lease: float = LEASE_SECONDS, tell: Callable[[str], None] = say):
+    def __init__(
+        self,
+        client: Client,
+        job: str,
+        me: Machine,
+        grace: float,
+        *,
+        revive: Callable[[], Any] = lambda: None,
+        always_ends: bool = False,
+        lease: float = LEASE_SECONDS,
+        tell: Callable[[str], None] = say,
+    ):
         self.client, self.job, self.start = client, job, Start()
         self._me, self._grace, self._revive = me, grace, revive
         self._lease, self._tell = lease, tell
         self._always_ends, self._has_ended = always_ends, False
-        self._view: Optional[View] = None  # None: the server does not answer
-        self._step: Optional[int] = None  # of the last state that this machine has heard of
-        self._error: Optional[Exception] = None
+        self._view: View | None = None  # None: the server does not answer
+        self._step: int | None = None  # of the last state that this machine has heard of
+        self._error: Exception | None = None
         self._changed, self._gone = threading.Event(), threading.Event()
         self._writing, self._version = threading.Lock(), 0  # of the key with the lease
         self._began = self._stable_since = time.monotonic()
@@ -131,8 +147,14 @@ class Rendezvous:
         with self._writing:
             self._me = dataclasses.replace(self._me, **changes)
             if not self._gone.is_set():
-                put = functools.partial(self.client.put, self.job, _LEASES + self._me.id,
-                                        _encode(self._me), lease=self._lease, timeout=self._lease)
+                put = functools.partial(
+                    self.client.put,
+                    self.job,
+                    _LEASES + self._me.id,
+                    _encode(self._me),
+                    lease=self._lease,
+                    timeout=self._lease,
+                )
                 # A renewal that names the version does not wait for the server's disk.
                 self._version = put(if_version=self._version) or put()
 
@@ -142,8 +164,14 @@ class Rendezvous:
             try:
                 self._publish(sees=sees)
                 step = self._stored_step()
-                newest, _ = self.client.read(self.job, _NOW, values=False, after_version=version,
-                                             wait=self._lease / 5, timeout=self._lease)
+                newest, _ = self.client.read(
+                    self.job,
+                    _NOW,
+                    values=False,
+                    after_version=version,
+                    wait=self._lease / 5,
+                    timeout=self._lease,
+                )
                 if newest != version:
                     version, found = self.client.read(self.job, _NOW, timeout=self._lease)
                     sees = max([sees, *(one.arrived for one in self._see(found).leases)])
@@ -160,10 +188,14 @@ class Rendezvous:
             self._changed.set()
             self._gone.wait(self._lease / 100)
 
-    def _see(self, found: Dict[str, Any]) -> View:
+    def _see(self, found: dict[str, Any]) -> View:
         version, value = found.pop(_START, (0, b"{}"))
-        view = View(self._me, _decode(Start, value),
-                    [_decode(Machine, value) for _, value in found.values()], version)
+        view = View(
+            self._me,
+            _decode(Start, value),
+            [_decode(Machine, value) for _, value in found.values()],
+            version,
+        )
         if self.start.name and view.start.origin != self.start.origin:
             raise errors.NotFound("the job was made again")  # as workers do when they connect
         if not self._view or [m.id for m in view.leases] != [m.id for m in self._view.leases]:
@@ -173,13 +205,15 @@ class Rendezvous:
 
     # -- Decisions --------------------------------------------------------------------------------
 
-    def _look(self) -> Optional[View]:
+    def _look(self) -> View | None:
         """Returns the newest view, or None while the server does not answer."""
         if isinstance(self._error, errors.NotFound):
             state = f", which had a state of step {self._step}" * bool(self._step)
-            raise Failure(f"the server no longer has job '{self.job}'{state}. Unless the job was "
-                          "deleted, start the server with its old --state-dir. Then give the "
-                          "command again on all machines; without the old job, it begins anew")
+            raise Failure(
+                f"the server no longer has job '{self.job}'{state}. Unless the job was "
+                "deleted, start the server with its old --state-dir. Then give the "
+                "command again on all machines; without the old job, it begins anew"
+            )
         if self._error:
             raise self._error
         view = self._view
@@ -204,14 +238,20 @@ class Rendezvous:
             return ""
         if view.missing:
             fewer = f", or all go on without it after {self._grace:g} s" * (
-                len(view.present) >= self._me.least)
+                len(view.present) >= self._me.least
+            )
             lost = ("machine {} was" if len(view.missing) == 1 else "machines {} were").format(
-                ", ".join(map(str, view.missing)))
-            return (f"{lost} lost: waiting for {', '.join(view.missing.values())}. Start the same "
-                    f"command there or on another machine{fewer}")
+                ", ".join(map(str, view.missing))
+            )
+            return (
+                f"{lost} lost: waiting for {', '.join(view.missing.values())}. Start the same "
+                f"command there or on another machine{fewer}"
+            )
         if not view.members:
-            return (f"waiting for more machines: job '{self.job}' has {len(view.present)} of "
-                    f"{self._me.most} ({', '.join(one.host for one in view.present)})")
+            return (
+                f"waiting for more machines: job '{self.job}' has {len(view.present)} of "
+                f"{self._me.most} ({', '.join(one.host for one in view.present)})"
+            )
         return ""
 
     def must_leave(self) -> bool:
@@ -219,9 +259,11 @@ class Rendezvous:
         view = self._look()
         if view is None:
             return False
-        reason = "the other machines went on without this one" if \
-            view.start.name != self.start.name else \
-            membership.reason_to_leave(view, self._is_grace_over())
+        reason = (
+            "the other machines went on without this one"
+            if view.start.name != self.start.name
+            else membership.reason_to_leave(view, self._is_grace_over())
+        )
         if reason:
             self.leave(reason)
         elif len(view.members) == len(view.start.members):
@@ -235,8 +277,11 @@ class Rendezvous:
         if self._me.left != self.start.name:
             self._tell(f"{reason}, so all processes stop until the next start")
             with contextlib.suppress(errors.Error):  # the thread tries again
-                self._publish(left=self.start.name, failure=reason * has_failed,
-                              seconds=time.monotonic() - self._began)
+                self._publish(
+                    left=self.start.name,
+                    failure=reason * has_failed,
+                    seconds=time.monotonic() - self._began,
+                )
 
     def next_start(self) -> None:
         """Waits for a new start with this machine. Machine 0 then deletes what the start must not
@@ -256,16 +301,18 @@ class Rendezvous:
         if self.rank == 0:
             self._clear()
 
-    def exchange(self, name: str, value: Any) -> List[Any]:
+    def exchange(self, name: str, value: Any) -> list[Any]:
         """Returns the values of all members of the start, in the order of their ranks. Raises Left
         if must_leave() becomes True first. value: anything that JSON can hold"""
         prefix, version = f"{store_prefix(self.start.name)}{name}/", None
-        self.client.put(self.job, prefix + self._me.id, json.dumps(value).encode(),
-                        timeout=math.inf)
+        self.client.put(
+            self.job, prefix + self._me.id, json.dumps(value).encode(), timeout=math.inf
+        )
         while True:
             found: Any
-            version, found = self.client.read(self.job, prefix, after_version=version,
-                                              wait=self._lease / 10, timeout=math.inf)
+            version, found = self.client.read(
+                self.job, prefix, after_version=version, wait=self._lease / 10, timeout=math.inf
+            )
             if all(prefix + one in found for one in self.start.members):
                 return [json.loads(found[prefix + one][1]) for one in self.start.members]
             if self.must_leave():
@@ -281,15 +328,16 @@ class Rendezvous:
         elif any(one.id == self._me.id for one in chosen):
             with contextlib.suppress(*_NO_ANSWER, errors.NotFound):
                 refused = self._text(store_prefix(view.start.name) + _REFUSAL)
-                start = membership.following(view, chosen, self._stored_step(), secrets.token_hex(4),
-                                         refused)
+                start = membership.following(
+                    view, chosen, self._stored_step(), secrets.token_hex(4), refused
+                )
                 self.client.put(self.job, _START, _encode(start), if_version=view.version)
 
     def _text(self, key: str) -> str:
         found: Any = self.client.read(self.job, key, exact=True, timeout=self._lease)[1]
         return str(found[key][1], "utf-8", "replace") if found else ""
 
-    def _stored_step(self) -> Optional[int]:
+    def _stored_step(self) -> int | None:
         text = self._text(_STEP)
         return int(text) if text else None
 
@@ -299,19 +347,25 @@ class Rendezvous:
             others = [one.host for one in view.members if one.command != self._me.command]
             if others:
                 self._tell(f"warning: the program or its arguments differ on {', '.join(others)}")
-        self._tell(f"start {start.number} of job '{self.job}': this is machine "
-                   f"{start.members.index(self._me.id)} of {len(start.members)}, with "
-                   f"{self._me.processes} of {start.processes} processes")
+        self._tell(
+            f"start {start.number} of job '{self.job}': this is machine "
+            f"{start.members.index(self._me.id)} of {len(start.members)}, with "
+            f"{self._me.processes} of {start.processes} processes"
+        )
         if self._me.fresh and not start.fresh:
             self._tell("--fresh has no effect, because the training runs on other machines")
         if start.fresh:
             self._tell("the training begins anew, because of --fresh")
         elif start.step:
-            self._tell(f"the job has a state of step {start.step}, from which the program tries "
-                       "to continue" + ". --fresh begins anew" * (not start.goes_on))
+            self._tell(
+                f"the job has a state of step {start.step}, from which the program tries "
+                "to continue" + ". --fresh begins anew" * (not start.goes_on)
+            )
         elif start.is_restart and start.step is None:
-            self._tell("the job has no state, so the program begins with whatever it loads itself. "
-                       f"With this line it would continue: {_LINE}")
+            self._tell(
+                "the job has no state, so the program begins with whatever it loads itself. "
+                f"With this line it would continue: {_LINE}"
+            )
 
     # -- Deleting ---------------------------------------------------------------------------------
 
@@ -324,17 +378,22 @@ class Rendezvous:
             if start.name != self.start.name:
                 return False
             if not changes or self.client.put(
-                    self.job, _START, _encode(dataclasses.replace(start, **changes)),
-                    if_version=version, timeout=math.inf):
+                self.job,
+                _START,
+                _encode(dataclasses.replace(start, **changes)),
+                if_version=version,
+                timeout=math.inf,
+            ):
                 return True
 
     def _clear(self) -> None:
         """Deletes the Stores of earlier starts. For --fresh, deletes all else of the job, too."""
-        keys = self.client.read(self.job, "" if self.start.must_clear else _STORES, values=False,
-                                timeout=math.inf)[1]
+        keys = self.client.read(
+            self.job, "" if self.start.must_clear else _STORES, values=False, timeout=math.inf
+        )[1]
         stores = {store_prefix(key.split("/")[1]) for key in keys if key.startswith(_STORES)}
         others = [key for key in keys if not key.startswith((_STORES, _NOW, _ARRIVAL))]
-        parts: List[str] = self.client.parts(self.job, math.inf) if self.start.must_clear else []
+        parts: list[str] = self.client.parts(self.job, math.inf) if self.start.must_clear else []
         if not self._change_start():  # the lists may have things of a newer start
             return
         for prefix in stores - {store_prefix(self.start.name)}:

@@ -15,8 +15,9 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Dict, Iterator, List, Optional, Tuple
+from typing import Any
 
 from gradfold._version import VERSION
 
@@ -29,11 +30,18 @@ _KEPT = ("GRADFOLD_LIBRARY", "GRADFOLD_TRACE")  # other variables are for the us
 
 
 @contextlib.contextmanager
-def _running(command: List[str], log: Path) -> Iterator["subprocess.Popen[bytes]"]:
-    variables = {name: value for name, value in os.environ.items()
-                 if name in _KEPT or not name.startswith("GRADFOLD")}
-    with open(log, "ab") as file, subprocess.Popen(
-            command, env=variables, stdin=subprocess.DEVNULL, stdout=file, stderr=file) as process:
+def _running(command: list[str], log: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    variables = {
+        name: value
+        for name, value in os.environ.items()
+        if name in _KEPT or not name.startswith("GRADFOLD")
+    }
+    with (
+        open(log, "ab") as file,
+        subprocess.Popen(
+            command, env=variables, stdin=subprocess.DEVNULL, stdout=file, stderr=file
+        ) as process,
+    ):
         try:
             yield process
         finally:
@@ -50,10 +58,39 @@ def _train(tool: str, processes: int, seconds: float, folder: Path) -> str:
     if server is None:
         return "cannot start a server: gradfoldd is not in PATH. Install it"
     socket, worker = folder / "socket", Path(__file__).with_name("selftest_worker.py")
-    with _running([server, "--listen", "off", "--admin", "off", "--unix", str(socket),
-                   "--idle-exit", "1m", "--log-level", "warn"], folder / "log"), \
-            _running([tool, "run", "--server", f"unix:{socket}", "--job", "check", "--processes",
-                      str(processes), str(worker), str(folder)], folder / "log") as launcher:
+    with (
+        _running(
+            [
+                server,
+                "--listen",
+                "off",
+                "--admin",
+                "off",
+                "--unix",
+                str(socket),
+                "--idle-exit",
+                "1m",
+                "--log-level",
+                "warn",
+            ],
+            folder / "log",
+        ),
+        _running(
+            [
+                tool,
+                "run",
+                "--server",
+                f"unix:{socket}",
+                "--job",
+                "check",
+                "--processes",
+                str(processes),
+                str(worker),
+                str(folder),
+            ],
+            folder / "log",
+        ) as launcher,
+    ):
         try:
             status = launcher.wait(seconds)
         except subprocess.TimeoutExpired:
@@ -61,7 +98,7 @@ def _train(tool: str, processes: int, seconds: float, folder: Path) -> str:
     return f"`gradfold run` has ended with exit status {status}" if status else ""
 
 
-def judge(found: Dict[str, Any]) -> Tuple[bool, List[Tuple[str, str]]]:
+def judge(found: dict[str, Any]) -> tuple[bool, list[tuple[str, str]]]:
     """Returns whether the results of selftest_worker.py are right, and the lines of the report."""
     continued = found["first_step"] == found["stored_step"]
     near = found["error"] <= _TOLERANCE  # False for NaN
@@ -70,35 +107,64 @@ def judge(found: Dict[str, Any]) -> Tuple[bool, List[Tuple[str, str]]]:
     speed = "slow" if ours > _SLOW * gloo else "fast"
     word = {True: "right", False: "WRONG"}
     return is_right, [
-        ("restart", f"{word[continued]}: after a killed worker, the training continued in step "
-                    f"{found['first_step']}; its last state was of step {found['stored_step']}"),
-        ("workers", f"{word[found['equal']]}: their weights have "
-                    f"{'the same' if found['equal'] else 'different'} bits"),
-        ("weights", f"{word[near]}: they differ from those of one process by {found['error']:.1e} "
-                    f"of their change; the limit is {_TOLERANCE:.0e}"),
-        ("speed", f"{speed}: a step with {found['bytes'] / 1e6:.0f} MB of gradients takes "
-                  f"{ours:.1f} ms; with gloo {gloo:.1f} ms, without an exchange {alone:.1f} ms"),
-        ("verdict", f"gradfold is right {'and' if speed == 'fast' else 'but'} {speed} here"
-                    if is_right else "gradfold is WRONG here. Do not train with it on this device")]
+        (
+            "restart",
+            f"{word[continued]}: after a killed worker, the training continued in step "
+            f"{found['first_step']}; its last state was of step {found['stored_step']}",
+        ),
+        (
+            "workers",
+            f"{word[found['equal']]}: their weights have "
+            f"{'the same' if found['equal'] else 'different'} bits",
+        ),
+        (
+            "weights",
+            f"{word[near]}: they differ from those of one process by {found['error']:.1e} "
+            f"of their change; the limit is {_TOLERANCE:.0e}",
+        ),
+        (
+            "speed",
+            f"{speed}: a step with {found['bytes'] / 1e6:.0f} MB of gradients takes "
+            f"{ours:.1f} ms; with gloo {gloo:.1f} ms, without an exchange {alone:.1f} ms",
+        ),
+        (
+            "verdict",
+            f"gradfold is right {'and' if speed == 'fast' else 'but'} {speed} here"
+            if is_right
+            else "gradfold is WRONG here. Do not train with it on this device",
+        ),
+    ]
 
 
-def _read(path: Path) -> Optional[Dict[str, Any]]:
+def _read(path: Path) -> dict[str, Any] | None:
     with contextlib.suppress(FileNotFoundError, ValueError):  # its writer may have been killed
         return dict(json.loads(path.read_bytes()))
     return None
 
 
 def _check(tool: str, processes: int, timeout_ms: int, folder: Path) -> bool:
-    print(f"gradfold check: {processes} processes train, and one is killed. This takes about half "
-          "a minute", file=sys.stderr)
+    print(
+        f"gradfold check: {processes} processes train, and one is killed. This takes about half "
+        "a minute",
+        file=sys.stderr,
+    )
     failure = _train(tool, processes, timeout_ms / 1000, folder)
     found = None if failure else _read(folder / "results")
-    is_right, judged = judge(found) if found else (False, [
-        ("verdict", f"the check has FAILED: {failure or 'the training has left no results'}")])
-    lines = [("gradfold", VERSION),
-             ("system", f"{platform.platform()}, {len(os.sched_getaffinity(0))} processors"),
-             ("Python", platform.python_version()), *(_read(folder / "facts") or {}).items(),
-             *judged]
+    is_right, judged = (
+        judge(found)
+        if found
+        else (
+            False,
+            [("verdict", f"the check has FAILED: {failure or 'the training has left no results'}")],
+        )
+    )
+    lines = [
+        ("gradfold", VERSION),
+        ("system", f"{platform.platform()}, {len(os.sched_getaffinity(0))} processors"),
+        ("Python", platform.python_version()),
+        *(_read(folder / "facts") or {}).items(),
+        *judged,
+    ]
     print("```", *(f"{name:9}{text}" for name, text in lines), sep="\n")
     if not is_right and (folder / "log").exists():
         log = (folder / "log").read_text("utf-8", "replace")

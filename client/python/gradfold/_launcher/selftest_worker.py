@@ -14,7 +14,7 @@ import statistics
 import sys
 import time
 from pathlib import Path
-from typing import Any, Dict, List, Tuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -26,7 +26,7 @@ _STEPS, _STORED_STEP = 8, 4
 _TIMED_STEPS = 7
 
 
-def _choose_device() -> Tuple[Any, str]:
+def _choose_device() -> tuple[Any, str]:
     """Returns the device of this rank, and its description. Ranks may share a device."""
     accelerator = torch.accelerator.current_accelerator(check_available=True)
     if accelerator is None:
@@ -38,7 +38,7 @@ def _choose_device() -> Tuple[Any, str]:
     return device, f"{device.type}, {count} x {name(device.index)}"
 
 
-def _build(device: Any) -> Tuple[Any, Any]:
+def _build(device: Any) -> tuple[Any, Any]:
     torch.manual_seed(0)
     model = torch.nn.Sequential()
     for _ in range(_LAYERS):
@@ -59,14 +59,17 @@ def _flat(model: Any) -> Any:
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()]).cpu()
 
 
-def _train_together(device: Any, folder: Path) -> Tuple[Any, int]:
+def _train_together(device: Any, folder: Path) -> tuple[Any, int]:
     """Returns the model, and the step with which this start has begun."""
     model, opt = _build(device)
     model, made = torch.nn.parallel.DistributedDataParallel(model), 0
     torch.manual_seed(1 + dist.get_rank())
     for step in gradfold.torch.steps(_STEPS, model, opt, every=_STORED_STEP):
-        if step == _STORED_STEP + 2 and dist.get_rank() == dist.get_world_size() - 1 and \
-                not (folder / "killed").exists():
+        if (
+            step == _STORED_STEP + 2
+            and dist.get_rank() == dist.get_world_size() - 1
+            and not (folder / "killed").exists()
+        ):
             (folder / "killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         opt.zero_grad()
@@ -76,7 +79,7 @@ def _train_together(device: Any, folder: Path) -> Tuple[Any, int]:
     return model, _STEPS - made
 
 
-def _train_alone(device: Any) -> Tuple[Any, Any]:
+def _train_alone(device: Any) -> tuple[Any, Any]:
     """Returns the model, and its first weights."""
     model, opt = _build(device)
     first, data = _flat(model), []
@@ -91,10 +94,10 @@ def _train_alone(device: Any) -> Tuple[Any, Any]:
     return model, first
 
 
-def _measure(wrapped: Any, plain: Any, device: Any, gloo: Any) -> Dict[str, float]:
+def _measure(wrapped: Any, plain: Any, device: Any, gloo: Any) -> dict[str, float]:
     """Returns the median seconds of a forward and a backward pass, for each way to exchange."""
     batch = _draw(device)
-    seconds: Dict[str, List[float]] = {}
+    seconds: dict[str, list[float]] = {}
     for way in ("alone", "gradfold", "gloo") * _TIMED_STEPS:
         model = wrapped if way == "gradfold" else plain
         model.zero_grad()
@@ -117,8 +120,12 @@ def main(folder: Path) -> None:
     device, description = _choose_device()
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     if rank == 0:
-        (folder / "facts").write_text(json.dumps(
-            {"PyTorch": torch.__version__, "device": f"{description}; {size} processes"}), "utf-8")
+        (folder / "facts").write_text(
+            json.dumps(
+                {"PyTorch": torch.__version__, "device": f"{description}; {size} processes"}
+            ),
+            "utf-8",
+        )
     dist.init_process_group("gradfold")
     wrapped, first_step = _train_together(device, folder)
     plain, first = _train_alone(device)
@@ -128,10 +135,13 @@ def main(folder: Path) -> None:
     store = dist.FileStore(str(folder / f"store-{os.environ['GRADFOLD_START']}"), -1)
     store.set(f"bits/{rank}", hashlib.sha256(weights.numpy()).hexdigest())
     results = {
-        "first_step": first_step, "stored_step": _STORED_STEP, "bytes": weights.nbytes,
+        "first_step": first_step,
+        "stored_step": _STORED_STEP,
+        "bytes": weights.nbytes,
         "equal": len({store.get(f"bits/{other}") for other in range(size)}) == 1,
         "error": float((weights - expected).norm() / (expected - first).norm()),
-        "seconds": _measure(wrapped, plain, device, dist.ProcessGroupGloo(store, rank, size))}
+        "seconds": _measure(wrapped, plain, device, dist.ProcessGroupGloo(store, rank, size)),
+    }
     if rank == 0:
         (folder / "results").write_text(json.dumps(results), "utf-8")
     dist.destroy_process_group()

@@ -16,15 +16,16 @@ on none of the machines. Only the address of a machine's own server can differ b
 import json
 import os
 import socket
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Callable, Dict, List, Optional
+from typing import Any
 
 from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._launcher import addresses
 from gradfold._launcher.addresses import LOOPBACK, Route, bracketed
-from gradfold._launcher.rendezvous import Rendezvous, say
 from gradfold._launcher.machine_server import MachineServer
+from gradfold._launcher.rendezvous import Rendezvous, say
 
 VARIABLE = "GRADFOLD_SPREAD"
 OFF = "off"
@@ -42,18 +43,23 @@ class Spread:
 
     listen: the value of --listen, or "";  program: the path of gradfoldd, if it is installed"""
 
-    def __init__(self, rendezvous: Rendezvous, listen: str, program: Optional[str],
-                 tell: Callable[[str], None] = say):
+    def __init__(
+        self,
+        rendezvous: Rendezvous,
+        listen: str,
+        program: str | None,
+        tell: Callable[[str], None] = say,
+    ):
         self._rendezvous, self._listen, self._tell = rendezvous, listen, tell
         self._program = program or ""
-        self._server: Optional[MachineServer] = None
+        self._server: MachineServer | None = None
 
     def close(self) -> None:
         if self._server:
             self._server.close()
             self._server = None
 
-    def decide(self) -> Optional[str]:
+    def decide(self) -> str | None:
         """Returns the value of GRADFOLD_SPREAD for the present start, or None. Raises Left."""
         self.close()
         if len(self._rendezvous.start.members) == 1:
@@ -62,14 +68,17 @@ class Spread:
             return json.dumps(self._agree())
         except _Obstacle as obstacle:
             self.close()
-            self._tell(f"all gradients go through {self._rendezvous.client.address}, because "
-                       f"{obstacle}")
+            self._tell(
+                f"all gradients go through {self._rendezvous.client.address}, because {obstacle}"
+            )
             return None
 
-    def _exchange(self, step: str, obstacle: str, **values: Any) -> List[Dict[str, Any]]:
+    def _exchange(self, step: str, obstacle: str, **values: Any) -> list[dict[str, Any]]:
         """obstacle: the rest of a sentence that begins with this machine's name, or "" """
-        told = self._rendezvous.exchange(f"spread/{step}", {
-            "obstacle": obstacle and f"{socket.gethostname()} {obstacle}", **values})
+        told = self._rendezvous.exchange(
+            f"spread/{step}",
+            {"obstacle": obstacle and f"{socket.gethostname()} {obstacle}", **values},
+        )
         for one in told:
             if one["obstacle"]:
                 raise _Obstacle(one["obstacle"])
@@ -86,11 +95,12 @@ class Spread:
             return f"is one of more than {MACHINES_MAX} machines"
         return ""
 
-    def _agree(self) -> List[Dict[str, Any]]:
+    def _agree(self) -> list[dict[str, Any]]:
         rank = self._rendezvous.rank
         listed = addresses.servers_of(self._rendezvous.client.address)
-        machines = self._exchange("routes", self._obstacle(),
-                                  routes=[addresses.route_to(one) for one in listed])
+        machines = self._exchange(
+            "routes", self._obstacle(), routes=[addresses.route_to(one) for one in listed]
+        )
         routes = [[Route(*route) for route in one["routes"]] for one in machines]
 
         host, port = addresses.split(self._listen)
@@ -99,15 +109,20 @@ class Spread:
         everywhere = "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"  # for names and NAT
         try:
             self._server = server = MachineServer(
-                self._program, bracketed(host) if is_own else everywhere, port,
-                self._rendezvous.job, self._tell)
+                self._program,
+                bracketed(host) if is_own else everywhere,
+                port,
+                self._rendezvous.job,
+                self._tell,
+            )
             offer = {"address": f"{bracketed(host)}:{server.port}", "token": server.token}
         except OSError as error:
             obstacle = f"cannot start a server: {error}"
         offers = self._exchange("servers", obstacle, **offer)
-        entries: List[Dict[str, Any]] = [
+        entries: list[dict[str, Any]] = [
             {"address": one["address"], "machine": number, "token": one["token"]}
-            for number, one in enumerate(offers)]
+            for number, one in enumerate(offers)
+        ]
         if not is_own:
             entries[rank]["address"] = f"{LOOPBACK}:{server.port}"
 
@@ -115,22 +130,33 @@ class Spread:
             self._exchange("reached", next(filter(None, pool.map(_probe, entries)), ""))
         if server.unix:
             entries[rank]["address"] = f"unix:{server.unix}"
-        spare = [address for address, *towards in zip(listed, *routes)
-                 if len(listed) > 1 and not any(route.is_here for route in towards)]
-        self._tell(f"the spare servers sum all gradients: {', '.join(spare)}"
-                   if len(spare) >= len(entries) else
-                   f"each machine sums a share of the gradients, this one with a server at "
-                   f"{offer['address']}" + f". Spare servers: {', '.join(spare)}" * bool(spare))
+        spare = [
+            address
+            for address, *towards in zip(listed, *routes)
+            if len(listed) > 1 and not any(route.is_here for route in towards)
+        ]
+        self._tell(
+            f"the spare servers sum all gradients: {', '.join(spare)}"
+            if len(spare) >= len(entries)
+            else f"each machine sums a share of the gradients, this one with a server at "
+            f"{offer['address']}" + f". Spare servers: {', '.join(spare)}" * bool(spare)
+        )
         return entries + [{"address": one, "machine": None, "token": None} for one in spare]
 
 
-def _probe(entry: Dict[str, Any]) -> str:
+def _probe(entry: dict[str, Any]) -> str:
     """Returns "" if the server accepts its token, or else an obstacle."""
     try:
         socket.create_connection(addresses.split(entry["address"]), _CONNECT_SECONDS).close()
-        Client(entry["address"], token=entry["token"], connect_timeout=_HANDSHAKE_SECONDS,
-               shared_memory=False).close()
+        Client(
+            entry["address"],
+            token=entry["token"],
+            connect_timeout=_HANDSHAKE_SECONDS,
+            shared_memory=False,
+        ).close()
     except (OSError, ValueError, errors.Error) as error:
-        return (f"cannot reach machine {entry['machine']} at {entry['address']}: "
-                f"{getattr(error, 'strerror', None) or error}. --listen sets the address and port")
+        return (
+            f"cannot reach machine {entry['machine']} at {entry['address']}: "
+            f"{getattr(error, 'strerror', None) or error}. --listen sets the address and port"
+        )
     return ""

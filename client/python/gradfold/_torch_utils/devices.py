@@ -1,7 +1,8 @@
 """Which devices can work, and on which device a loaded tensor belongs."""
 
 import collections
-from typing import Any, Iterator
+from collections.abc import Iterator
+from typing import Any
 
 import torch
 
@@ -14,8 +15,10 @@ def check_device(device: torch.device) -> None:
     """Raises TypeError for a device that only records operations. Its tensors have no addresses, by
     which gradfold tells them apart."""
     if device.type in RECORDING:
-        raise TypeError(f"cannot use the device '{device.type}': its tensors have no memory that "
-                        "gradfold can read. Use a CPU or a GPU")
+        raise TypeError(
+            f"cannot use the device '{device.type}': its tensors have no memory that "
+            "gradfold can read. Use a CPU or a GPU"
+        )
 
 
 def tensors_in(value: Any) -> Iterator[torch.Tensor]:
@@ -29,8 +32,10 @@ def tensors_in(value: Any) -> Iterator[torch.Tensor]:
 
 def device_of(module: torch.nn.Module) -> torch.device:
     """The device of the first parameter that is not in host memory, or the CPU."""
-    return next((one.device for one in module.parameters()
-                 if one.device.type not in ("cpu", "meta")), torch.device("cpu"))
+    return next(
+        (one.device for one in module.parameters() if one.device.type not in ("cpu", "meta")),
+        torch.device("cpu"),
+    )
 
 
 def placed(value: Any, old: Any, device: torch.device) -> Any:
@@ -51,8 +56,9 @@ def placed(value: Any, old: Any, device: torch.device) -> Any:
     if type(value) in _SEQUENCES:
         olds = dict(enumerate(old)) if isinstance(old, _SEQUENCES) else {}
         limit = [value.maxlen] if isinstance(value, collections.deque) else []
-        return type(value)([placed(item, olds.get(i), device) for i, item in enumerate(value)],
-                           *limit)
+        return type(value)(
+            [placed(item, olds.get(i), device) for i, item in enumerate(value)], *limit
+        )
     return value
 
 

@@ -7,7 +7,8 @@ import inspect
 import operator
 import threading
 import weakref
-from typing import TYPE_CHECKING, Any, Callable, Dict, Sequence, TypeVar, cast
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -39,7 +40,7 @@ def not_compiled(function: Function) -> Function:
 
 _Work: Any = _distributed_c10d.Work
 _Backend: Any = _distributed_c10d.Backend
-_replaced: Dict[str, Any] = {}  # PyTorch's own backends, by their names
+_replaced: dict[str, Any] = {}  # PyTorch's own backends, by their names
 _asked = threading.local()  # .work: refers to the last Work whose future this thread has asked for
 
 
@@ -103,8 +104,9 @@ def refuse_collectives(device: str, refuse: Callable[[torch.device], None]) -> A
     dispatch_key: Any = torch._C._dispatch_key_for_device(device)
     library = cast(Any, torch.library).Library("c10d", "IMPL")
     for name in torch._C._dispatch_get_all_op_names():
-        if name.startswith("c10d::") and \
-                not torch._C._dispatch_has_kernel_for_dispatch_key(name, dispatch_key):
+        if name.startswith("c10d::") and not torch._C._dispatch_has_kernel_for_dispatch_key(
+            name, dispatch_key
+        ):
             library.impl(name, lambda *_, **__: refuse(torch.device(device)), dispatch_key)
     return library
 

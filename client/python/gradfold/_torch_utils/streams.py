@@ -12,14 +12,15 @@ Copies are complete at once on the CPU, and on devices without streams.
 
 import contextlib
 import functools
-from typing import Any, Dict, Iterable, Iterator, List, Sequence, Tuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
 import torch
 
-Pairs = Iterable[Tuple[torch.Tensor, torch.Tensor]]  # each has a target and its source
+Pairs = Iterable[tuple[torch.Tensor, torch.Tensor]]  # each has a target and its source
 
 _BATCH = 32 << 20  # bytes for which download() waits once
-_streams: Dict[torch.device, Any] = {}  # the side stream of each device
+_streams: dict[torch.device, Any] = {}  # the side stream of each device
 
 
 @functools.cache
@@ -61,10 +62,11 @@ class Copy:
             torch.accelerator.current_stream(device).wait_event(event)
 
 
-def streams_of(devices: Iterable[torch.device]) -> List[Any]:
+def streams_of(devices: Iterable[torch.device]) -> list[Any]:
     """The caller's streams on these devices."""
-    return [torch.accelerator.current_stream(device) for device in set(devices)
-            if has_streams(device)]
+    return [
+        torch.accelerator.current_stream(device) for device in set(devices) if has_streams(device)
+    ]
 
 
 def started(devices: Iterable[torch.device]) -> Copy:
@@ -76,7 +78,7 @@ def to_host(pairs: Pairs) -> Copy:
     """Starts copies into tensors of host_empty(), or into contiguous parts of such tensors.
 
     A source may be freed at once. Before anybody writes to a source, call precede() or wait()."""
-    late: Dict[torch.device, List[Any]] = {}
+    late: dict[torch.device, list[Any]] = {}
     for target, source in pairs:
         if has_streams(source.device):
             late.setdefault(source.device, []).append((target, source.detach()))
@@ -92,17 +94,21 @@ def to_host(pairs: Pairs) -> Copy:
     return Copy(map(_side_stream, late))
 
 
-def on_host(tensors: Sequence[torch.Tensor]) -> Tuple[List[torch.Tensor], Copy]:
+def on_host(tensors: Sequence[torch.Tensor]) -> tuple[list[torch.Tensor], Copy]:
     """Like to_host(), into new tensors. Those of devices without streams stand for themselves."""
-    hosts = [host_empty(one.shape, one.dtype, one.device)
-             if has_streams(one.device) and not one.is_sparse else one for one in tensors]
+    hosts = [
+        host_empty(one.shape, one.dtype, one.device)
+        if has_streams(one.device) and not one.is_sparse
+        else one
+        for one in tensors
+    ]
     return hosts, to_host((host, one) for host, one in zip(hosts, tensors) if host is not one)
 
 
 def download(pairs: Pairs) -> None:
     """Copies into any tensors of the host. Waits once for each batch, and needs pinned memory for
     two batches."""
-    batches: List[List[Any]] = []
+    batches: list[list[Any]] = []
     room = 0
     for target, source in pairs:
         if not has_streams(source.device):
@@ -135,8 +141,11 @@ def upload(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
 
 def _cut(target: torch.Tensor, source: torch.Tensor) -> Pairs:
     """Divides a large copy, if the tensors allow that."""
-    if _nbytes(source) <= _BATCH or target.shape != source.shape or not (
-            target.is_contiguous() and source.is_contiguous()):
+    if (
+        _nbytes(source) <= _BATCH
+        or target.shape != source.shape
+        or not (target.is_contiguous() and source.is_contiguous())
+    ):
         return [(target, source)]
     length = _BATCH // source.element_size()
     return zip(torch.split(target.detach().view(-1), length), torch.split(source.view(-1), length))
@@ -154,8 +163,9 @@ def aside(devices: Iterable[torch.device]) -> Iterator[None]:
             # Otherwise the end of the block would start CUDA on the first GPU, in a new thread.
             stack.enter_context(torch.accelerator.device_index(device.index))
             stream = _side_stream(device)  # two threads cannot enter one object
-            stack.enter_context(torch.Stream(stream.stream_id, stream.device_index,
-                                             stream.device_type))
+            stack.enter_context(
+                torch.Stream(stream.stream_id, stream.device_index, stream.device_type)
+            )
         yield
 
 

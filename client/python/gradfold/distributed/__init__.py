@@ -12,11 +12,13 @@ OLDEST_PYTORCH = (2, 14)
 def check_pytorch() -> None:
     """Raises RuntimeError if the backend cannot work with this PyTorch."""
     import torch
+
     version = tuple(map(int, re.findall("[0-9]+", torch.__version__)[:2]))
     if version < OLDEST_PYTORCH:
         raise RuntimeError(
             f"cannot use gradfold as a backend of PyTorch {torch.__version__}: it needs "
-            f"{'.'.join(map(str, OLDEST_PYTORCH))} or newer. Upgrade PyTorch")
+            f"{'.'.join(map(str, OLDEST_PYTORCH))} or newer. Upgrade PyTorch"
+        )
 
 
 def register(name: str = "gradfold") -> None:
@@ -28,7 +30,10 @@ def register(name: str = "gradfold") -> None:
     from gradfold._torch_utils import internals
 
     def create(options: Any, own_options: Any) -> Any:
-        from gradfold.distributed import _backend  # only now, because register() may run during `import torch`
+        from gradfold.distributed import (
+            _backend,  # only now, because register() may run during `import torch`
+        )
+
         return _backend.create(name, options, own_options)
 
     device = torch.accelerator.current_accelerator()
@@ -42,6 +47,7 @@ def prepare_worker() -> None:
     except RuntimeError:  # the program has started another Python: `import torch` must not fail
         return
     from gradfold.distributed._store import serve_workers
+
     register("gloo")
     register("nccl")
     serve_workers()

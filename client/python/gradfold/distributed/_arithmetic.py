@@ -1,14 +1,21 @@
 """The arithmetic of reductions that the server does not do, and the dtypes in which it adds."""
 
-from typing import Any, Iterable, List
+from collections.abc import Iterable
+from typing import Any
 
 import torch
 
 _FLOATS = {torch.float32: "f32", torch.float64: "f64", torch.float16: "f16", torch.bfloat16: "bf16"}
 _NAMES = {**_FLOATS, torch.int32: "i32", torch.int64: "i64"}
 _BLOCK = 1 << 16  # elements that are widened at a time, so that they stay in the cache
-OTHER_OPERATIONS = {"MAX": torch.maximum, "MIN": torch.minimum, "PRODUCT": torch.mul,
-                    "BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}
+OTHER_OPERATIONS = {
+    "MAX": torch.maximum,
+    "MIN": torch.minimum,
+    "PRODUCT": torch.mul,
+    "BAND": torch.bitwise_and,
+    "BOR": torch.bitwise_or,
+    "BXOR": torch.bitwise_xor,
+}
 
 
 def summed_as(dtype: torch.dtype) -> torch.dtype:
@@ -48,7 +55,7 @@ def combine(operation: str, tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     if operation == "PRODUCT" and rows[0].is_floating_point():
         rows = torch.stack(rows).sort(0).values
     result: torch.Tensor = rows[0]
-    others: List[torch.Tensor] = rows[1:]
+    others: list[torch.Tensor] = rows[1:]
     for row in others:
         result = OTHER_OPERATIONS[operation](result, row)
     return result

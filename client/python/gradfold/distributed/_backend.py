@@ -5,26 +5,27 @@ import datetime
 import itertools
 import os
 import sys
-from typing import Any, Callable, List, Optional, Sequence, Set
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from gradfold._diloco import config
-from gradfold.distributed._compression import chosen_wire
+from gradfold._torch_utils import internals
 from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold.distributed import _collectives as collectives
-from gradfold._torch_utils import internals
-from gradfold.distributed._error_feedback import Bucket
-from gradfold.distributed._collectives import Operation, Tensors
-from gradfold.distributed._hierarchical import Group
-from gradfold.distributed._comm_hook import watch_ddp
-from gradfold.distributed._interrupt import interrupt
 from gradfold.distributed._bootstrap import Members, meet
+from gradfold.distributed._collectives import Operation, Tensors
+from gradfold.distributed._comm_hook import watch_ddp
+from gradfold.distributed._compression import chosen_wire
+from gradfold.distributed._error_feedback import Bucket
+from gradfold.distributed._hierarchical import Group
+from gradfold.distributed._interrupt import interrupt
 from gradfold.distributed._p2p import Messages
 from gradfold.distributed._work import Line, Work
 
-_living: List["Backend"] = []
+_living: list["Backend"] = []
 
 
 def create(name: str, options: Any, own_options: Any) -> Any:
@@ -38,6 +39,7 @@ def create(name: str, options: Any, own_options: Any) -> Any:
     seconds = options.timeout.total_seconds()
     if config.is_enabled():
         from gradfold._diloco import hooks  # which imports FSDP
+
         hooks.install()
     elif chosen_wire() != "exact":
         watch_ddp()
@@ -73,15 +75,18 @@ def _check(name: str, tensors: Tensors, count: int, like: torch.Tensor, times: i
         raise ValueError(f"cannot start {name}: it needs {count} tensors, not {len(tensors)}")
     for tensor in tensors:
         if tensor.dtype != like.dtype or times and tensor.numel() != times * like.numel():
-            raise ValueError(f"cannot start {name}: a tensor has {tensor.numel()} elements of "
-                             f"{tensor.dtype}, but needs {times * like.numel() or 'any'} of "
-                             f"{like.dtype}")
+            raise ValueError(
+                f"cannot start {name}: a tensor has {tensor.numel()} elements of "
+                f"{tensor.dtype}, but needs {times * like.numel() or 'any'} of "
+                f"{like.dtype}"
+            )
 
 
 def _only(tensors: Sequence[Any]) -> Any:
     if len(tensors) != 1:
-        raise ValueError(f"cannot use {len(tensors)} tensors of one rank: start a process for each "
-                         "device")
+        raise ValueError(
+            f"cannot use {len(tensors)} tensors of one rank: start a process for each device"
+        )
     return tensors[0]
 
 
@@ -95,8 +100,8 @@ class Backend(internals.Backend):
         self._group = Group(members, seconds, is_shown=is_default)
         self._line = Line(self._group.tend, self._group.leave)
         self._messages = Messages(self._group)
-        self._ending: List[Any] = []  # the threads, once they were told to end
-        self._devices: Set[torch.device] = set()  # with streams, of all calls so far
+        self._ending: list[Any] = []  # the threads, once they were told to end
+        self._devices: set[torch.device] = set()  # with streams, of all calls so far
         _living.append(self)
         interrupt.watch()
 
@@ -152,8 +157,14 @@ class Backend(internals.Backend):
         self._devices |= work.devices
         return work
 
-    def _start(self, title: str, inputs: Tensors, outputs: Tensors, collective: Callable[..., None],
-               *calls: Sequence[Any]) -> Work:
+    def _start(
+        self,
+        title: str,
+        inputs: Tensors,
+        outputs: Tensors,
+        collective: Callable[..., None],
+        *calls: Sequence[Any],
+    ) -> Work:
         """calls: the arguments that follow the group, for each call of the collective"""
 
         def body() -> None:
@@ -180,13 +191,21 @@ class Backend(internals.Backend):
     def allreduce_coalesced(self, tensors: Tensors, options: Any) -> Work:
         operation = _operation(options, tensors)
         title = "sparse_all_reduce" if any(one.is_sparse for one in tensors) else "all_reduce"
-        return self._start(title, tensors, tensors, collectives.all_reduce,
-                           *((tensor, operation) for tensor in tensors))
+        return self._start(
+            title,
+            tensors,
+            tensors,
+            collectives.all_reduce,
+            *((tensor, operation) for tensor in tensors),
+        )
 
-    def average(self, tensor: torch.Tensor, bucket: Optional[Bucket]) -> Work:
+    def average(self, tensor: torch.Tensor, bucket: Bucket | None) -> Work:
         """The mean of all ranks, in place. With a bucket, the tensor is sent compressed."""
-        how: Any = (collectives.average, (tensor, bucket)) if bucket else (
-            collectives.all_reduce, (tensor, Operation("AVG")))
+        how: Any = (
+            (collectives.average, (tensor, bucket))
+            if bucket
+            else (collectives.all_reduce, (tensor, Operation("AVG")))
+        )
         return self._start("all_reduce", [tensor], [tensor], *how)
 
     def reduce(self, tensors: Tensors, options: Any) -> Work:
@@ -197,20 +216,28 @@ class Backend(internals.Backend):
         output, rows, operation = _only(outputs), _only(inputs), _operation(options, outputs)
         _check("reduce_scatter", rows, self._size, output, times=0)
         _check("reduce_scatter", [rows[self._group.me]], 1, output)
-        return self._start("reduce_scatter", rows, outputs, collectives.reduce_scatter,
-                           (output, rows, operation))
+        return self._start(
+            "reduce_scatter", rows, outputs, collectives.reduce_scatter, (output, rows, operation)
+        )
 
-    def reduce_scatter_single(self, output: torch.Tensor, tensor: torch.Tensor,
-                              options: Any) -> Work:
+    def reduce_scatter_single(
+        self, output: torch.Tensor, tensor: torch.Tensor, options: Any
+    ) -> Work:
         return self.reduce_scatter_single_coalesced([output], [tensor], options)
 
-    def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors,
-                                        options: Any) -> Work:
+    def reduce_scatter_single_coalesced(
+        self, outputs: Tensors, inputs: Tensors, options: Any
+    ) -> Work:
         operation = _operation(options, outputs)
         for output, tensor in zip(outputs, inputs):
             _check("reduce_scatter", [tensor], 1, output, times=self._size)
-        return self._start("reduce_scatter", inputs, outputs, collectives.reduce_scatter_single,
-                           *((*pair, operation) for pair in zip(outputs, inputs)))
+        return self._start(
+            "reduce_scatter",
+            inputs,
+            outputs,
+            collectives.reduce_scatter_single,
+            *((*pair, operation) for pair in zip(outputs, inputs)),
+        )
 
     # -- Bytes ------------------------------------------------------------------------------------
 
@@ -219,8 +246,9 @@ class Backend(internals.Backend):
         return self._start("broadcast", tensors, tensors, collectives.broadcast, arguments)
 
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, options: Any) -> Work:
-        return self.allgather_coalesced([[output] for output in _only(outputs)], [_only(inputs)],
-                                        options)
+        return self.allgather_coalesced(
+            [[output] for output in _only(outputs)], [_only(inputs)], options
+        )
 
     def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, _: Any) -> Work:
         """outputs: for each rank, a tensor for each input"""
@@ -228,8 +256,13 @@ class Backend(internals.Backend):
         for column, tensor in zip(columns, inputs):
             _check("all_gather", column, self._size, tensor, times=0)
             _check("all_gather", [column[self._group.me]], 1, tensor)
-        return self._start("all_gather", inputs, [one for row in outputs for one in row],
-                           collectives.all_gather, *zip(columns, inputs))
+        return self._start(
+            "all_gather",
+            inputs,
+            [one for row in outputs for one in row],
+            collectives.all_gather,
+            *zip(columns, inputs),
+        )
 
     def all_gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Work:
         return self.all_gather_single_coalesced([output], [tensor], options)
@@ -237,8 +270,9 @@ class Backend(internals.Backend):
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, _: Any) -> Work:
         for output, tensor in zip(outputs, inputs):
             _check("all_gather", [output], 1, tensor, times=self._size)
-        return self._start("all_gather", inputs, outputs, collectives.all_gather_single,
-                           *zip(outputs, inputs))
+        return self._start(
+            "all_gather", inputs, outputs, collectives.all_gather_single, *zip(outputs, inputs)
+        )
 
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, options: Any) -> Work:
         tensor, root = _only(inputs), self._root(options)
@@ -263,20 +297,34 @@ class Backend(internals.Backend):
             _check("all_to_all", tensors, self._size, inputs[0], times=0)
         return self._start("all_to_all", inputs, outputs, collectives.all_to_all, (outputs, inputs))
 
-    def all_to_all_single(self, output: torch.Tensor, tensor: torch.Tensor,
-                          output_rows: List[int], input_rows: List[int], _: Any) -> Work:
-        outputs, inputs = (whole.data.split(rows or [len(whole) // self._size] * self._size)
-                           for whole, rows in ((output, output_rows), (tensor, input_rows)))
+    def all_to_all_single(
+        self,
+        output: torch.Tensor,
+        tensor: torch.Tensor,
+        output_rows: list[int],
+        input_rows: list[int],
+        _: Any,
+    ) -> Work:
+        outputs, inputs = (
+            whole.data.split(rows or [len(whole) // self._size] * self._size)
+            for whole, rows in ((output, output_rows), (tensor, input_rows))
+        )
         for tensors in (outputs, inputs):
             _check("all_to_all", tensors, self._size, tensor, times=0)
-        return self._start("all_to_all", [tensor], [output], collectives.all_to_all,
-                           (outputs, inputs))
+        return self._start(
+            "all_to_all", [tensor], [output], collectives.all_to_all, (outputs, inputs)
+        )
 
     def barrier(self, options: Any) -> Work:
         """The options have a negative timeout if the program has given none."""
         seconds = options.timeout.total_seconds()
-        return self._start("barrier", [], [], collectives.barrier,
-                           (seconds if seconds >= 0 else None, list(self._devices)))
+        return self._start(
+            "barrier",
+            [],
+            [],
+            collectives.barrier,
+            (seconds if seconds >= 0 else None, list(self._devices)),
+        )
 
     def monitored_barrier(self, options: Any, _wait_all_ranks: bool = False) -> None:
         self.barrier(options).wait()
@@ -284,16 +332,19 @@ class Backend(internals.Backend):
     # -- Two ranks --------------------------------------------------------------------------------
 
     def send(self, tensors: Tensors, target: int, tag: int) -> Work:
-        return self._messages.send(self._work("send", tensors, []), _only(tensors),
-                                   self._rank(target), tag)
+        return self._messages.send(
+            self._work("send", tensors, []), _only(tensors), self._rank(target), tag
+        )
 
     def recv(self, tensors: Tensors, source: int, tag: int) -> Work:
-        return self._messages.receive(self._work("recv", tensors, tensors), _only(tensors),
-                                      self._rank(source), tag)
+        return self._messages.receive(
+            self._work("recv", tensors, tensors), _only(tensors), self._rank(source), tag
+        )
 
     def recv_anysource(self, tensors: Tensors, tag: int) -> Work:
-        return self._messages.receive(self._work("recvAnySource", tensors, tensors), _only(tensors),
-                                      None, tag)
+        return self._messages.receive(
+            self._work("recvAnySource", tensors, tensors), _only(tensors), None, tag
+        )
 
 
 internals.hide_from_compiler(Backend, Work)

@@ -14,20 +14,21 @@ import secrets
 import socket
 import threading
 import time
-from typing import Any, Dict, List, NamedTuple, Optional, Sequence
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from gradfold import errors
-from gradfold.distributed._pipeline import Server
 from gradfold._client.client import Client
+from gradfold._client.deadline import POLL
 from gradfold._client.job import Part
 from gradfold._client.local_server import choose_server
-from gradfold._client.deadline import POLL
 from gradfold.distributed._communicator import PREFIX
+from gradfold.distributed._pipeline import Server
 from gradfold.distributed._sharding import client_of, summing_servers
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
 _NOTICE = "notice"  # the key that the web page shows
-_default: Dict[str, Any] = {}  # the job and the server of the default group
+_default: dict[str, Any] = {}  # the job and the server of the default group
 
 
 class Members(NamedTuple):
@@ -39,17 +40,17 @@ class Members(NamedTuple):
     server:   None: that of the environment"""
 
     me: int
-    ranks: List[int]
-    hosts: List[str]
-    machines: List[str]
+    ranks: list[int]
+    hosts: list[str]
+    machines: list[str]
     name: str
     job: str
-    server: Optional[str]
+    server: str | None
     is_near: bool
 
-    def workers(self) -> List[List[int]]:
+    def workers(self) -> list[list[int]]:
         """The ranks of each worker of the server. Without a link to spare, each rank is one."""
-        found: Dict[Any, List[int]] = {}
+        found: dict[Any, list[int]] = {}
         is_alone = self.is_near and len(set(self.machines)) == 1
         for rank, machine in enumerate(self.machines):
             found.setdefault(rank if is_alone else machine, []).append(rank)
@@ -59,12 +60,18 @@ class Members(NamedTuple):
         """Names ranks of one machine."""
         return f"rank {' or '.join(str(self.ranks[r]) for r in ranks)} on {self.hosts[ranks[0]]}"
 
-    def show(self, text: Optional[str], if_version: Optional[int] = None) -> None:
+    def show(self, text: str | None, if_version: int | None = None) -> None:
         """Sets or removes the text that the web page shows for the job."""
         if text:
             self.client().create_keys(self.job, timeout=CALL_SECONDS)
-        self.client().put(self.job, _NOTICE, text.encode() if text else None, exact=not text,
-                          if_version=if_version, timeout=CALL_SECONDS)
+        self.client().put(
+            self.job,
+            _NOTICE,
+            text.encode() if text else None,
+            exact=not text,
+            if_version=if_version,
+            timeout=CALL_SECONDS,
+        )
 
     def client(self) -> Client:
         return client_of(self.server or os.environ.get("GRADFOLD_SERVER"))
@@ -77,8 +84,9 @@ def meet(store: Any, me: int, ranks: Sequence[int], is_default: bool, seconds: f
     stem = f"gradfold/{start}/{store.add(f'gradfold/{start}/count/{me}', 1)}/"
     host, node = socket.gethostname(), os.environ.get("GROUP_RANK")
     store.set(f"{stem}{me}", json.dumps([host, f"{host}/{node}" if node else str(me)]))
-    wait = Wait(f"rank {ranks[me]} on {host}", "the creation of a process group", seconds,
-                threading.Event())
+    wait = Wait(
+        f"rank {ranks[me]} on {host}", "the creation of a process group", seconds, threading.Event()
+    )
 
     def missing() -> str:
         absent = [rank for i, rank in enumerate(ranks) if not store.check([f"{stem}{i}"])]
@@ -106,7 +114,7 @@ def meet(store: Any, me: int, ranks: Sequence[int], is_default: bool, seconds: f
     return Members(me, list(ranks), **chosen)
 
 
-def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> Dict[str, Any]:
+def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> dict[str, Any]:
     name = secrets.token_hex(6)
     run = os.environ.get("TORCHELASTIC_RUN_ID", "none")  # stays the same after a restart
     job = os.environ.get("GRADFOLD_JOB") or (f"torch-{name}" if run == "none" else run)
@@ -115,8 +123,10 @@ def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> 
         job, server = _default["job"], _default["server"]
     elif not os.environ.get("GRADFOLD_SERVER"):
         if len(set(hosts)) > 1:
-            raise ValueError("cannot determine the server: this program runs on several machines. "
-                             "Set GRADFOLD_SERVER to the same address on all of them")
+            raise ValueError(
+                "cannot determine the server: this program runs on several machines. "
+                "Set GRADFOLD_SERVER to the same address on all of them"
+            )
         server = choose_server(job)
     client = client_of(server or os.environ.get("GRADFOLD_SERVER"))
     if is_default:
@@ -124,8 +134,14 @@ def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> 
             _delete_parts(one, job)
         with contextlib.suppress(errors.NotFound):
             client.put(job, _NOTICE, None, exact=True)
-    return {"hosts": hosts, "machines": machines, "name": name, "job": job, "server": server,
-            "is_near": len(set(hosts)) == 1 and client.ping().shared_memory}
+    return {
+        "hosts": hosts,
+        "machines": machines,
+        "name": name,
+        "job": job,
+        "server": server,
+        "is_near": len(set(hosts)) == 1 and client.ping().shared_memory,
+    }
 
 
 def _delete_parts(server: Server, job: str) -> None:

@@ -10,11 +10,11 @@ created when they are first needed, and small collectives have small parts.
 
 import collections
 import functools
-from typing import Dict, List, NamedTuple, Tuple
+from typing import NamedTuple
 
 from gradfold._client.arrays import NUMPY
-from gradfold.distributed._pipeline import PIECE_BYTES
 from gradfold._client.job import Node
+from gradfold.distributed._pipeline import PIECE_BYTES
 
 SMALL_BYTES = 64 << 10  # of a small collective
 ROUND_BYTES = 4 << 20  # of the large nodes on one server
@@ -57,10 +57,15 @@ def kind_for(name: str, dtype: str, reduction: str, nbytes: int) -> Kind:
     return Kind(f"{name}.{reduction}{'.small' * is_small}", dtype, reduction, is_small)
 
 
-def node_bytes(kind: Kind, layout: Layout) -> List[int]:
+def node_bytes(kind: Kind, layout: Layout) -> list[int]:
     """The size of each node, the smallest first."""
-    total = (SMALL_BYTES if kind.is_small else
-             NEAR_ROUND_BYTES if layout.is_near else ROUND_BYTES * layout.servers)
+    total = (
+        SMALL_BYTES
+        if kind.is_small
+        else NEAR_ROUND_BYTES
+        if layout.is_near
+        else ROUND_BYTES * layout.servers
+    )
     large = total // _BLOCKS if kind.is_small or layout.servers == 1 else PIECE_BYTES
     sizes, size = [], NUMPY[kind.dtype].itemsize
     while size < large:
@@ -69,20 +74,23 @@ def node_bytes(kind: Kind, layout: Layout) -> List[int]:
     return sizes + [large] * (total // large)
 
 
-def nodes_of(kind: Kind, layout: Layout, expected: int) -> List[Node]:
+def nodes_of(kind: Kind, layout: Layout, expected: int) -> list[Node]:
     itemsize = NUMPY[kind.dtype].itemsize
-    return [Node("", (size // itemsize,), kind.dtype, expected=expected, auxiliary=True)
-            for size in node_bytes(kind, layout)]
+    return [
+        Node("", (size // itemsize,), kind.dtype, expected=expected, auxiliary=True)
+        for size in node_bytes(kind, layout)
+    ]
 
 
 @functools.lru_cache(maxsize=256)
-def rounds_of(kind: Kind, layout: Layout, lengths: Tuple[int, ...]) -> List[List[Cut]]:
+def rounds_of(kind: Kind, layout: Layout, lengths: tuple[int, ...]) -> list[list[Cut]]:
     """Cuts pieces of so many bytes. The pieces take turns, so that all their senders are busy. A
     cut can end behind its piece, if the length is no multiple of the size of an element. The cuts
     of a round begin with the last node."""
     itemsize, sizes = NUMPY[kind.dtype].itemsize, node_bytes(kind, layout)
-    waiting: Dict[int, collections.deque[Tuple[int, int]]] = {
-        size: collections.deque() for size in reversed(sizes)}  # (piece, begin) for each size
+    waiting: dict[int, collections.deque[tuple[int, int]]] = {
+        size: collections.deque() for size in reversed(sizes)
+    }  # (piece, begin) for each size
 
     def queue(piece: int, begin: int) -> None:
         rest = -(-lengths[piece] // itemsize) * itemsize - begin

@@ -5,7 +5,8 @@ outputs may share memory. Ranks are numbered within the group.
 """
 
 import hashlib
-from typing import Any, List, NamedTuple, Optional, Sequence
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import torch
 
@@ -25,7 +26,7 @@ class Operation(NamedTuple):
     factor: Any = None
 
 
-def _on_host(tensors: Tensors) -> List[torch.Tensor]:
+def _on_host(tensors: Tensors) -> list[torch.Tensor]:
     """Waits once for all tensors of a device."""
     hosts, copy = on_host(tensors)
     copy.wait()
@@ -45,8 +46,12 @@ def raw(tensor: torch.Tensor) -> torch.Tensor:
 def write(tensor: torch.Tensor, data: torch.Tensor) -> None:
     """Copies the bytes of a flat tensor. `.data` keeps the version counter, as gloo does."""
     # The data may lie in the tensor already. copy_() raises then, if the two have other strides.
-    is_in_place = (tensor.device == data.device and tensor.data_ptr() == data.data_ptr()
-                   and tensor.is_contiguous() and tensor.nbytes == data.nbytes)
+    is_in_place = (
+        tensor.device == data.device
+        and tensor.data_ptr() == data.data_ptr()
+        and tensor.is_contiguous()
+        and tensor.nbytes == data.nbytes
+    )
     if (tensor.numel() or data.numel()) and not is_in_place:
         upload(tensor.data, data.view(torch.uint8).view(tensor.dtype).view(tensor.shape))
         if has_streams(tensor.device):  # the program may free the tensor before the copy ends
@@ -67,14 +72,22 @@ def _root(group: Group, rank: int) -> str:
 
 # -- Reductions -----------------------------------------------------------------------------------
 
-def _reduce(group: Group, call: str, operation: Operation, inputs: Tensors,
-            targets: Sequence[Sequence[int]], output: torch.Tensor) -> None:
+
+def _reduce(
+    group: Group,
+    call: str,
+    operation: Operation,
+    inputs: Tensors,
+    targets: Sequence[Sequence[int]],
+    output: torch.Tensor,
+) -> None:
     tensors = [flat(tensor) for tensor in _on_host(inputs)]
     if operation.factor is not None:
         factor = flat(operation.factor) if torch.is_tensor(operation.factor) else operation.factor
         tensors = [(tensor * factor).to(tensor.dtype) for tensor in tensors]
-    tensors = [torch.view_as_real(tensor).view(-1) if tensor.is_complex() else tensor
-               for tensor in tensors]
+    tensors = [
+        torch.view_as_real(tensor).view(-1) if tensor.is_complex() else tensor for tensor in tensors
+    ]
     for result in group.reduce(call, operation.name, tensors, targets).values():
         write(output, result)
 
@@ -83,8 +96,14 @@ def all_reduce(group: Group, tensor: torch.Tensor, operation: Operation) -> None
     if tensor.is_sparse:
         _all_reduce_sparse(group, tensor, operation)
     else:
-        _reduce(group, _call("all_reduce", [tensor], operation.name), operation, [tensor],
-                [group.all], tensor)
+        _reduce(
+            group,
+            _call("all_reduce", [tensor], operation.name),
+            operation,
+            [tensor],
+            [group.all],
+            tensor,
+        )
 
 
 def average(group: Group, tensor: torch.Tensor, bucket: Bucket) -> None:
@@ -93,18 +112,32 @@ def average(group: Group, tensor: torch.Tensor, bucket: Bucket) -> None:
 
 
 def reduce(group: Group, tensor: torch.Tensor, operation: Operation, root: int) -> None:
-    _reduce(group, _call("reduce", [tensor], operation.name, _root(group, root)), operation,
-            [tensor], [[root]], tensor)
+    _reduce(
+        group,
+        _call("reduce", [tensor], operation.name, _root(group, root)),
+        operation,
+        [tensor],
+        [[root]],
+        tensor,
+    )
 
 
-def reduce_scatter(group: Group, output: torch.Tensor, inputs: Tensors,
-                   operation: Operation) -> None:
-    _reduce(group, _call("reduce_scatter", inputs, operation.name), operation, inputs,
-            [[rank] for rank in group.all], output)
+def reduce_scatter(
+    group: Group, output: torch.Tensor, inputs: Tensors, operation: Operation
+) -> None:
+    _reduce(
+        group,
+        _call("reduce_scatter", inputs, operation.name),
+        operation,
+        inputs,
+        [[rank] for rank in group.all],
+        output,
+    )
 
 
-def reduce_scatter_single(group: Group, output: torch.Tensor, tensor: torch.Tensor,
-                          operation: Operation) -> None:
+def reduce_scatter_single(
+    group: Group, output: torch.Tensor, tensor: torch.Tensor, operation: Operation
+) -> None:
     rows = flat(tensor).view(len(group.all), output.numel()).unbind()
     reduce_scatter(group, output, rows, operation)
 
@@ -112,27 +145,41 @@ def reduce_scatter_single(group: Group, output: torch.Tensor, tensor: torch.Tens
 def _all_reduce_sparse(group: Group, tensor: torch.Tensor, operation: Operation) -> None:
     """The ranks gather their indices, and sum the rows that any of them has."""
     own = tensor.detach().cpu().coalesce()
-    shape = own.shape[:own.sparse_dim()]
-    call = (f"all_reduce(sparse {str(own.dtype)[6:]}{list(own.shape)} with {len(shape)} sparse "
-            f"dimensions, {operation.name})")
+    shape = own.shape[: own.sparse_dim()]
+    call = (
+        f"all_reduce(sparse {str(own.dtype)[6:]}{list(own.shape)} with {len(shape)} sparse "
+        f"dimensions, {operation.name})"
+    )
     places = torch.zeros(own.indices().shape[1], dtype=torch.int64, device="cpu")
     for size, index in zip(shape, own.indices()):
         places = places * size + index
     counts = _gather_numbers(group, call, [len(places)])
-    union = torch.cat([typed(row, torch.int64) for row in _gather_bytes(
-        group, call, places, [8 * count for count, in counts])]).unique()
-    values = own.values().new_zeros((len(union), *own.shape[len(shape):]))
+    union = torch.cat(
+        [
+            typed(row, torch.int64)
+            for row in _gather_bytes(group, call, places, [8 * count for (count,) in counts])
+        ]
+    ).unique()
+    values = own.values().new_zeros((len(union), *own.shape[len(shape) :]))
     values[torch.searchsorted(union, places)] = own.values()
     _reduce(group, call, operation, [values], [group.all], values)
     indices = union.new_empty((len(shape), len(union)))
     for i in reversed(range(len(shape))):
         indices[i], union = union % shape[i], union // shape[i]
-    tensor.detach_().copy_(torch.sparse_coo_tensor(
-        indices, values, own.shape, device=tensor.device, is_coalesced=True,
-        check_invariants=False))
+    tensor.detach_().copy_(
+        torch.sparse_coo_tensor(
+            indices,
+            values,
+            own.shape,
+            device=tensor.device,
+            is_coalesced=True,
+            check_invariants=False,
+        )
+    )
 
 
 # -- Bytes ----------------------------------------------------------------------------------------
+
 
 def _gather_bytes(group: Group, call: str, tensor: torch.Tensor, lengths: Sequence[int]) -> Tensors:
     pieces = [Piece([rank], group.all, length) for rank, length in enumerate(lengths)]
@@ -142,11 +189,13 @@ def _gather_bytes(group: Group, call: str, tensor: torch.Tensor, lengths: Sequen
 def _gather_numbers(group: Group, call: str, numbers: Sequence[int]) -> Any:
     """Returns the lists of all ranks."""
     mine = torch.tensor(numbers, dtype=torch.int64, device="cpu")
-    return [row.view(torch.int64).tolist()
-            for row in _gather_bytes(group, call, mine, [mine.nbytes] * len(group.all))]
+    return [
+        row.view(torch.int64).tolist()
+        for row in _gather_bytes(group, call, mine, [mine.nbytes] * len(group.all))
+    ]
 
 
-def barrier(group: Group, seconds: Optional[float], devices: Sequence[torch.device]) -> None:
+def barrier(group: Group, seconds: float | None, devices: Sequence[torch.device]) -> None:
     """seconds: another timeout than that of the group; devices: of earlier calls, whose results
     the program may read after a barrier"""
     with aside(devices):
@@ -165,12 +214,22 @@ def broadcast(group: Group, tensor: torch.Tensor, root: int) -> None:
     targets = [[rank for rank in group.all if rank != root]]
     if len(parts) > 1:
         digests = b"".join(hashlib.sha256(part.numpy().data).digest()[:16] for part in parts)
-        rows = torch.stack(list(_gather_bytes(
-            group, call, torch.frombuffer(bytearray(digests), dtype=torch.uint8),
-            [len(digests)] * len(group.all)))).view(len(group.all), len(parts), -1)
+        rows = torch.stack(
+            list(
+                _gather_bytes(
+                    group,
+                    call,
+                    torch.frombuffer(bytearray(digests), dtype=torch.uint8),
+                    [len(digests)] * len(group.all),
+                )
+            )
+        ).view(len(group.all), len(parts), -1)
         targets = [differs.nonzero().view(-1).tolist() for differs in (rows != rows[root]).any(2).T]
-    got = group.move(call, [Piece([root] if to else [], to, len(part))
-                            for part, to in zip(parts, targets)], dict(enumerate(parts)))
+    got = group.move(
+        call,
+        [Piece([root] if to else [], to, len(part)) for part, to in zip(parts, targets)],
+        dict(enumerate(parts)),
+    )
     for i, part in got.items():
         parts[i].copy_(part)
     if got and (data.data_ptr() != tensor.data_ptr() or tensor.device.type != "cpu"):
@@ -178,30 +237,46 @@ def broadcast(group: Group, tensor: torch.Tensor, root: int) -> None:
 
 
 def all_gather(group: Group, outputs: Tensors, tensor: torch.Tensor) -> None:
-    rows = _gather_bytes(group, _call("all_gather", outputs), flat(tensor).clone(),
-                         [output.nbytes for output in outputs])
+    rows = _gather_bytes(
+        group,
+        _call("all_gather", outputs),
+        flat(tensor).clone(),
+        [output.nbytes for output in outputs],
+    )
     for output, row in zip(outputs, rows):
         write(output, row)
 
 
 def all_gather_single(group: Group, output: torch.Tensor, tensor: torch.Tensor) -> None:
     size = len(group.all)
-    write(output, torch.cat(list(_gather_bytes(group, _call("all_gather", [tensor] * size), tensor,
-                                               [tensor.nbytes] * size))))
+    write(
+        output,
+        torch.cat(
+            list(
+                _gather_bytes(
+                    group, _call("all_gather", [tensor] * size), tensor, [tensor.nbytes] * size
+                )
+            )
+        ),
+    )
 
 
 def gather(group: Group, outputs: Tensors, tensor: torch.Tensor, root: int) -> None:
-    rows = group.move(_call("gather", [tensor], _root(group, root)),
-                      [Piece([rank], [root], tensor.nbytes) for rank in group.all],
-                      {group.me: raw(tensor).clone()})
+    rows = group.move(
+        _call("gather", [tensor], _root(group, root)),
+        [Piece([rank], [root], tensor.nbytes) for rank in group.all],
+        {group.me: raw(tensor).clone()},
+    )
     for rank, row in rows.items():
         write(outputs[rank], row)
 
 
 def scatter(group: Group, output: torch.Tensor, inputs: Tensors, root: int) -> None:
-    rows = group.move(_call("scatter", [output], _root(group, root)),
-                      [Piece([root], [rank], output.nbytes) for rank in group.all],
-                      dict(enumerate(map(raw, _on_host(inputs)))))
+    rows = group.move(
+        _call("scatter", [output], _root(group, root)),
+        [Piece([root], [rank], output.nbytes) for rank in group.all],
+        dict(enumerate(map(raw, _on_host(inputs)))),
+    )
     write(output, rows[group.me].clone())
 
 
@@ -213,11 +288,17 @@ def all_to_all(group: Group, outputs: Tensors, inputs: Tensors) -> None:
     for source, target in pairs:
         sent, expected = table[source][target], table[target][size + source]
         if sent != expected:
-            raise Failure(f"cannot finish {call}: {group.members.describe(source)} sends {sent} "
-                          f"bytes to {group.members.describe(target)}, which expects {expected}")
+            raise Failure(
+                f"cannot finish {call}: {group.members.describe(source)} sends {sent} "
+                f"bytes to {group.members.describe(target)}, which expects {expected}"
+            )
     rows = group.move(
-        call, [Piece([source], [target], table[source][target]) for source, target in pairs],
-        {target * size + group.me: raw(tensor).clone()
-         for target, tensor in enumerate(_on_host(inputs))})
+        call,
+        [Piece([source], [target], table[source][target]) for source, target in pairs],
+        {
+            target * size + group.me: raw(tensor).clone()
+            for target, tensor in enumerate(_on_host(inputs))
+        },
+    )
     for output, row in zip(outputs, rows.values()):
         write(output, row)

@@ -25,22 +25,23 @@ import hashlib
 import math
 import os
 import time
-from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradfold import errors
 from gradfold._client.arrays import NUMPY
-from gradfold.distributed._pipeline import Arrays, Memory, Piece, Rounds, Server, place
 from gradfold._client.client import Client
-from gradfold._client.job import Node, Part, Round
-from gradfold._client.operation import Operation
-from gradfold.distributed._flow_control import Window
 from gradfold._client.deadline import NO_ANSWER, POLL
+from gradfold._client.job import Node, Part, Round
 from gradfold._client.metrics import logged
-from gradfold.distributed._error_feedback import Bucket, Buckets
+from gradfold._client.operation import Operation
 from gradfold.distributed._chunking import Cut, Kind, Layout, node_bytes, nodes_of, rounds_of
+from gradfold.distributed._error_feedback import Bucket, Buckets
+from gradfold.distributed._flow_control import Window
+from gradfold.distributed._pipeline import Arrays, Memory, Piece, Rounds, Server, place
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
 PREFIX = "c10d."  # of the names of all parts
@@ -67,7 +68,7 @@ class _Round(NamedTuple):
     weight: int = 1
     scalars: Mapping[str, float] = {}  # for the web page
     nodes: Sequence[Node] = ()  # by default those of _layout
-    result: Optional[NDArray[np.int32]] = None  # the memory of `pull`, if the sums are carried
+    result: NDArray[np.int32] | None = None  # the memory of `pull`, if the sums are carried
 
 
 class Channel:
@@ -81,31 +82,47 @@ class Channel:
     servers:  for large steps; by default the main server
     is_near:  all workers share memory with the servers"""
 
-    def __init__(self, client: Client, job: str, name: str, worker: int, names: Sequence[str],
-                 lanes: int, is_shown: bool = False, servers: Sequence[Server] = (),
-                 is_near: bool = False):
+    def __init__(
+        self,
+        client: Client,
+        job: str,
+        name: str,
+        worker: int,
+        names: Sequence[str],
+        lanes: int,
+        is_shown: bool = False,
+        servers: Sequence[Server] = (),
+        is_near: bool = False,
+    ):
         self._client, self._worker, self._names = client, worker, names
         self._servers = servers or [Server(client)]
         self._is_shown, self._is_near = is_shown, is_near and len(self._servers) == 1
         self._layout, self._window = Layout(lanes, len(self._servers), self._is_near), Window()
         self._meeting = Part(job, f"{PREFIX}{name}.meeting")
         self._stem, self._suffix = f"{PREFIX}{name}", ""
-        self._parts: Dict[Kind, Rounds] = {}  # those that this worker has used since the meeting
+        self._parts: dict[Kind, Rounds] = {}  # those that this worker has used since the meeting
         self._memory = Memory(client)
         self._buckets = Buckets(len(self._servers), len(names))
         self._steps = 0
-        self._last: List[_Round] = []
-        self._row: Optional[List[int]] = None  # for the meeting to which this worker is going
+        self._last: list[_Round] = []
+        self._row: list[int] | None = None  # for the meeting to which this worker is going
         self._deletes = False  # the part of the last meeting may still exist
-        self._watch: Optional[Operation[Any]] = None
-        self._ahead: List[int] = []  # the workers that have made the step that is repeated now
-        self._left: List[int] = []  # the workers that have left
+        self._watch: Operation[Any] | None = None
+        self._ahead: list[int] = []  # the workers that have made the step that is repeated now
+        self._left: list[int] = []  # the workers that have left
 
     # -- Collectives ------------------------------------------------------------------------------
 
-    def exchange(self, call: str, wait: Wait, kind: Kind = _CALLS, lengths: Sequence[int] = (),
-                 sent: Optional[Mapping[int, Bytes]] = None,
-                 received: Optional[Mapping[int, Bytes]] = None, weight: int = 1) -> None:
+    def exchange(
+        self,
+        call: str,
+        wait: Wait,
+        kind: Kind = _CALLS,
+        lengths: Sequence[int] = (),
+        sent: Mapping[int, Bytes] | None = None,
+        received: Mapping[int, Bytes] | None = None,
+        weight: int = 1,
+    ) -> None:
         """Sums the pieces that the workers send. Raises Mismatch or Failure.
 
         call:           must be equal on all workers, and must determine `kind` and `lengths`
@@ -118,15 +135,27 @@ class Channel:
         if first:
             self._step(first, wait)
 
-    def average(self, call: str, wait: Wait, bucket: Bucket, gradient: NDArray[np.float32],
-                weight: int) -> None:
+    def average(
+        self, call: str, wait: Wait, bucket: Bucket, gradient: NDArray[np.float32], weight: int
+    ) -> None:
         """Replaces a gradient by the mean of all workers, with few bits. Raises as exchange()."""
         carried, unused = self._buckets.use(bucket, gradient.size)
         rounded, order = carried.rounded, range(len(carried.nodes) - 1, -1, -1)
         rounded.encode(gradient)
-        self._step([self._round_of(call), _Round(
-            carried.kind, dict(zip(order, rounded.sent)), dict(zip(order, rounded.received)),
-            weight, nodes=carried.nodes, result=rounded.result)], wait)
+        self._step(
+            [
+                self._round_of(call),
+                _Round(
+                    carried.kind,
+                    dict(zip(order, rounded.sent)),
+                    dict(zip(order, rounded.received)),
+                    weight,
+                    nodes=carried.nodes,
+                    result=rounded.result,
+                ),
+            ],
+            wait,
+        )
         rounded.decode(gradient)
         carried.is_spoiled = carried.spikes.see([gradient])
         for kind in unused:  # only now have all workers left these parts
@@ -134,19 +163,31 @@ class Channel:
 
     def _round_of(self, call: str) -> _Round:
         digest = int.from_bytes(hashlib.sha256(call.encode()).digest()[:5], "little")
-        return _Round(_CALLS, {0: np.array([digest])}, {0: np.empty(1, np.int64)},
-                      scalars=logged.take() if self._is_shown else {},
-                      nodes=[Node("calls", (1,), "i64", auxiliary=True)])
+        return _Round(
+            _CALLS,
+            {0: np.array([digest])},
+            {0: np.empty(1, np.int64)},
+            scalars=logged.take() if self._is_shown else {},
+            nodes=[Node("calls", (1,), "i64", auxiliary=True)],
+        )
 
-    def _move(self, first: List[_Round], kind: Kind, cuts: List[Cut], sent: Mapping[int, Bytes],
-              received: Mapping[int, Bytes], weight: int, wait: Wait) -> None:
+    def _move(
+        self,
+        first: list[_Round],
+        kind: Kind,
+        cuts: list[Cut],
+        sent: Mapping[int, Bytes],
+        received: Mapping[int, Bytes],
+        weight: int,
+        wait: Wait,
+    ) -> None:
         dtype = NUMPY[kind.dtype]
         push, pull, ends = {}, {}, []
         room = self._room(kind, sum(end - begin for piece, begin, end, _ in cuts if piece in sent))
         for piece, begin, end, node in cuts:
             if piece in sent:
-                data, copy, room = sent[piece][begin:end], room[:end - begin], room[end - begin:]
-                copy[:data.size], copy[data.size:] = data, 0
+                data, copy, room = sent[piece][begin:end], room[: end - begin], room[end - begin :]
+                copy[: data.size], copy[data.size :] = data, 0
                 push[node] = copy.view(dtype)
             if piece in received:
                 target = received[piece][begin:end]
@@ -156,7 +197,7 @@ class Channel:
                 pull[node] = target.view(dtype)
         self._step([*first, _Round(kind, push, pull, weight)], wait)
         for target, padded in ends:
-            target[:] = padded[:target.size]
+            target[:] = padded[: target.size]
 
     def _room(self, kind: Kind, nbytes: int) -> Bytes:
         """Memory for the pushes of a step. They are copies, because they must outlive the call."""
@@ -165,27 +206,34 @@ class Channel:
         largest = sum(node_bytes(kind._replace(dtype="f16"), self._layout))  # has the most nodes
         return self._memory.take(largest // 4 + 1).view(np.uint8)
 
-    def _step(self, rounds: List[_Round], wait: Wait) -> None:
+    def _step(self, rounds: list[_Round], wait: Wait) -> None:
         while True:
             with contextlib.suppress(_Lost):
                 while not self._catch_up(wait):
-                    wait.tick(lambda: self._missing(
-                        lambda: self._client.describe(self._meeting, CALL_SECONDS).rounds[-1:], 0))
+                    wait.tick(
+                        lambda: self._missing(
+                            lambda: self._client.describe(self._meeting, CALL_SECONDS).rounds[-1:],
+                            0,
+                        )
+                    )
                 if self._left:
                     raise Failure(
                         f"{wait.who} cannot finish {wait.call}: {self._list(self._left)} has ended "
                         "or has destroyed the process group. Its output tells whether it has "
-                        "failed or was stopped. If not, it makes fewer calls than this rank")
+                        "failed or was stopped. If not, it makes fewer calls than this rank"
+                    )
                 is_same = self._run(rounds, wait)
                 break
         self._steps += 1
-        self._last = [one._replace(pull=one.pull if one.kind == _CALLS else {})
-                      for one in (rounds if is_same else rounds[:1])]
+        self._last = [
+            one._replace(pull=one.pull if one.kind == _CALLS else {})
+            for one in (rounds if is_same else rounds[:1])
+        ]
         wait.progress()
         if not is_same:
             raise Mismatch
 
-    def _run(self, rounds: List[_Round], wait: Wait) -> bool:
+    def _run(self, rounds: list[_Round], wait: Wait) -> bool:
         """Makes one step. Returns False if the calls differ."""
         rounds = [self._handover(one) if self._ahead else one for one in rounds]
         try:
@@ -209,15 +257,18 @@ class Channel:
         """See step 7."""
         if one.result is None:
             return one
-        return _Round(Kind(f"{one.kind.name}.result", "i32", "move", is_small=True),
-                      {0: one.result} if self._worker == self._ahead[0] else {},
-                      {} if self._worker in self._ahead else {0: one.result},
-                      nodes=[Node("", one.result.shape, "i32", auxiliary=True)])
+        return _Round(
+            Kind(f"{one.kind.name}.result", "i32", "move", is_small=True),
+            {0: one.result} if self._worker == self._ahead[0] else {},
+            {} if self._worker in self._ahead else {0: one.result},
+            nodes=[Node("", one.result.shape, "i32", auxiliary=True)],
+        )
 
     def _is_streamed(self, one: _Round) -> bool:
         """True: the sums of the first nodes arrive while the last ones are pushed."""
         return one.result is not None or not (
-            one.kind.is_small or one.kind.reduction == "move" or self._is_near)
+            one.kind.is_small or one.kind.reduction == "move" or self._is_near
+        )
 
     def _is_viewed(self, one: _Round) -> bool:
         """True: the sums are copied from memory of the server, not through a socket."""
@@ -225,12 +276,19 @@ class Channel:
 
     def _send(self, one: _Round, part: Rounds) -> None:
         if self._is_streamed(one):
-            part.send((Piece(node, array, one.pull.get(node)) for node, array in one.push.items()),
-                      one.weight)
+            part.send(
+                (Piece(node, array, one.pull.get(node)) for node, array in one.push.items()),
+                one.weight,
+            )
             part.finish({}, {})
         else:
-            part.finish(one.push, one.pull, weight=one.weight, scalars=one.scalars,
-                        view=self._is_viewed(one))
+            part.finish(
+                one.push,
+                one.pull,
+                weight=one.weight,
+                scalars=one.scalars,
+                view=self._is_viewed(one),
+            )
 
     def _receive(self, one: _Round, part: Rounds, wait: Wait) -> None:
         assert self._watch
@@ -243,8 +301,9 @@ class Channel:
                 wait.progress()
             wait.tick(lambda: self._missing(lambda: part.newest(CALL_SECONDS), part.round))
         sums = part.results()
-        if self._is_streamed(one) and any(sums.contributions[node] != len(self._names)
-                                          for node in one.pull):
+        if self._is_streamed(one) and any(
+            sums.contributions[node] != len(self._names) for node in one.pull
+        ):
             raise _Lost  # a restarted server has lost the first pushes of a worker
         for node, target in one.pull.items() if self._is_viewed(one) else ():
             np.copyto(target, sums.arrays[node])  # type: ignore[arg-type]
@@ -258,16 +317,26 @@ class Channel:
             nodes = one.nodes or nodes_of(kind, self._layout, workers * self._is_streamed(one))
             servers = [Server(self._client)] if kind.is_small else self._servers
             made = Rounds(
-                servers, nodes, self._worker, workers,
-                place(nodes, reversed(range(len(nodes))), servers), self._window,
-                pushed_once=kind.reduction == "move", non_finite="propagate",
+                servers,
+                nodes,
+                self._worker,
+                workers,
+                place(nodes, reversed(range(len(nodes))), servers),
+                self._window,
+                pushed_once=kind.reduction == "move",
+                non_finite="propagate",
                 reduction="mean" if kind.reduction == "mean" else "sum",
-                carry=one.result is not None, helper=not (self._is_shown and kind == _CALLS),
-                reserve_bytes=1)  # so that the part does not use the memory kept for states
+                carry=one.result is not None,
+                helper=not (self._is_shown and kind == _CALLS),
+                reserve_bytes=1,
+            )  # so that the part does not use the memory kept for states
             try:
-                made.begin(lambda number: Part(
-                    self._meeting.job, f"{self._stem}.{self._suffix}.{kind.name}", number),
-                    CALL_SECONDS)
+                made.begin(
+                    lambda number: Part(
+                        self._meeting.job, f"{self._stem}.{self._suffix}.{kind.name}", number
+                    ),
+                    CALL_SECONDS,
+                )
                 self._parts[kind] = made
             except NO_ANSWER:
                 wait.tick(self._silent)
@@ -287,8 +356,12 @@ class Channel:
         """newest: asks the servers for their open rounds; number: the round of this worker"""
         with contextlib.suppress(errors.Error):
             others = set(range(len(self._names))) - {self._worker}
-            if absent := {worker for one in newest() if one.round == number
-                          for worker in others.difference(one.final_workers)}:
+            if absent := {
+                worker
+                for one in newest()
+                if one.round == number
+                for worker in others.difference(one.final_workers)
+            }:
                 return self._list(sorted(absent))
         return self._silent()
 
@@ -376,11 +449,18 @@ class Channel:
         table = np.zeros((len(self._names), 3), np.int64)
         assert self._row is not None
         table[self._worker] = self._row
-        self._client.create_job(self._meeting, [Node("rows", table.shape, "i64")], len(table),
-                                retain_rounds=1, durability="memory", helper=True,
-                                timeout=CALL_SECONDS)
-        self._client.push(self._meeting, 0, self._worker, 0, {0: table}, final=True,
-                          timeout=CALL_SECONDS)
+        self._client.create_job(
+            self._meeting,
+            [Node("rows", table.shape, "i64")],
+            len(table),
+            retain_rounds=1,
+            durability="memory",
+            helper=True,
+            timeout=CALL_SECONDS,
+        )
+        self._client.push(
+            self._meeting, 0, self._worker, 0, {0: table}, final=True, timeout=CALL_SECONDS
+        )
         self._client.pull(self._meeting, 0, {0: table}, timeout=_MEETING_SECONDS)
         return table
 
@@ -395,15 +475,17 @@ class Channel:
             for part in self._parts.values():
                 part.delete(CALL_SECONDS)
             if self._left:  # the last worker that has read the table deletes it
-                self._client.push(self._meeting, 1, self._worker, 0, final=True,
-                                  timeout=CALL_SECONDS)
+                self._client.push(
+                    self._meeting, 1, self._worker, 0, final=True, timeout=CALL_SECONDS
+                )
                 if self._client.describe(self._meeting, CALL_SECONDS).open_round > 1:
                     self._delete(self._meeting)
         self._parts, self._suffix = {}, hashlib.sha256(table.tobytes()).hexdigest()[:12]
         if not self._left:
             self._ahead = np.flatnonzero(steps > steps.min()).tolist()
-            self._watch = self._client.pull_async(self._meeting, 1, {0: np.empty_like(table)},
-                                                  timeout=math.inf)
+            self._watch = self._client.pull_async(
+                self._meeting, 1, {0: np.empty_like(table)}, timeout=math.inf
+            )
 
 
 def _number(arrays: Any) -> int:

@@ -10,14 +10,15 @@ could be far larger than their gradients. So all rests are dropped after a spike
 """
 
 import os
-from typing import Any, Iterable, List, Sequence
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradfold._client.arrays import Array, outline
-from gradfold._client.quantization import FORMATS, Quantized
 from gradfold._client.ffi import CODES, lib
+from gradfold._client.quantization import FORMATS, Quantized
 
 DTYPES = {"bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # of the nodes, for each wire
 _SPIKE = 16  # times the usual magnitude. The rests of a smaller one are no larger than a gradient
@@ -74,18 +75,23 @@ class Rounded:
         self._pushed, self.result = np.zeros(word, np.int32), np.zeros(word, np.int32)
         self.sent, self.received = self._arrays(self._pushed), self._arrays(self.result)
 
-    def _arrays(self, words: NDArray[Any]) -> List[Array]:
-        parts = [(n, words[word:].view(np.uint8)[:outline((n,), self._dtype).nbytes])
-                 for _, n, word in self._pieces]
-        return [Quantized((n,), part, self._dtype) if self._dtype in FORMATS
-                else part.view(np.uint16) for n, part in parts]
+    def _arrays(self, words: NDArray[Any]) -> list[Array]:
+        parts = [
+            (n, words[word:].view(np.uint8)[: outline((n,), self._dtype).nbytes])
+            for _, n, word in self._pieces
+        ]
+        return [
+            Quantized((n,), part, self._dtype) if self._dtype in FORMATS else part.view(np.uint16)
+            for n, part in parts
+        ]
 
     def encode(self, gradient: NDArray[np.float32]) -> None:
         """Rounds the gradient into `sent`."""
         values, rest, pushed = self._address(gradient), self._rest.ctypes.data, self._pushed.ctypes
         for first, n, word in self._pieces:
-            lib.gf_quantize(CODES[self._dtype], values + 4 * first, n, rest + 4 * first,
-                            pushed.data + 4 * word)
+            lib.gf_quantize(
+                CODES[self._dtype], values + 4 * first, n, rest + 4 * first, pushed.data + 4 * word
+            )
 
     def decode(self, mean: NDArray[np.float32]) -> None:
         """Writes the values of `received`."""

@@ -6,7 +6,6 @@ during a round trip and a short queue. Below the rate of the links, each measure
 """
 
 import math
-from typing import Dict, Optional
 
 SMALLEST = 128 << 10  # bytes
 _QUEUE_SECONDS = 0.03
@@ -19,8 +18,8 @@ class Window:
 
     def __init__(self) -> None:
         self.bytes = 2 * SMALLEST
-        self._round_trips: Dict[int, float] = {}  # the shortest one to each server
-        self._since: Optional[float] = None  # the last arrival, if the window was full then
+        self._round_trips: dict[int, float] = {}  # the shortest one to each server
+        self._since: float | None = None  # the last arrival, if the window was full then
         self._carried, self._during = 0, 0.0  # since the last change of the window
         self._rate = math.inf  # bytes in a second
 
@@ -45,8 +44,9 @@ class Window:
         delay = _QUEUE_SECONDS + _ROUND_TRIPS * self._round_trip
         if self._during >= 2 * delay:
             self._rate = max(1, self._carried) / self._during
-            self.bytes = int(max(SMALLEST, 0.8 * self.bytes,
-                                 min(self._rate * delay, 2 * self.bytes)))
+            self.bytes = int(
+                max(SMALLEST, 0.8 * self.bytes, min(self._rate * delay, 2 * self.bytes))
+            )
             self._carried, self._during = 0, 0.0
 
     def pause(self) -> None:

@@ -10,7 +10,8 @@ A machine is one worker of the server. Its first rank is its leader:
 import contextlib
 import json
 import threading
-from typing import Any, Callable, Dict, Iterator, List, Mapping, NamedTuple, Optional, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -18,18 +19,18 @@ import torch
 from gradfold import errors
 from gradfold._checkpoint.serialization import memory_of
 from gradfold.distributed import _arithmetic
-from gradfold.distributed._error_feedback import Bucket
-from gradfold.distributed._communicator import Bytes, Channel, Mismatch
-from gradfold.distributed._chunking import kind_for
-from gradfold.distributed._ipc import Link, readable
 from gradfold.distributed._bootstrap import Members
+from gradfold.distributed._chunking import kind_for
+from gradfold.distributed._communicator import Bytes, Channel, Mismatch
+from gradfold.distributed._error_feedback import Bucket
+from gradfold.distributed._ipc import Link, readable
 from gradfold.distributed._sharding import summing_servers
 from gradfold.distributed._watchdog import CALL_SECONDS, Failure, Wait
 
 _CALL_CHARACTERS = 200  # of a call in the message about different calls
 _LEAVING_SECONDS = 60.0  # how long the end of a group waits for a server that does not answer
 
-Pieces = Dict[int, torch.Tensor]
+Pieces = dict[int, torch.Tensor]
 Given = Callable[[int], Iterator[torch.Tensor]]  # the tensors of a machine's ranks for one piece
 
 
@@ -67,18 +68,26 @@ class Group:
         self._leader = self._local[0]
         sums = self.me == self._leader and len(workers) > 1
         self._channel = Channel(
-            members.client(), members.job, members.name, self._worker,
-            [members.describe(*ranks) for ranks in workers], len(self.all), is_shown,
-            summing_servers(members.client()) if sums else (), members.is_near)
+            members.client(),
+            members.job,
+            members.name,
+            self._worker,
+            [members.describe(*ranks) for ranks in workers],
+            len(self.all),
+            is_shown,
+            summing_servers(members.client()) if sums else (),
+            members.is_near,
+        )
         leads, wait = self.me == self._leader, self.wait("the creation of a process group")
         self._links = {
             rank: Link(f"{members.name}-{max(rank, self.me)}", leads, members.describe(rank), wait)
-            for rank in (self._local[1:] if leads else [self._leader])}
+            for rank in (self._local[1:] if leads else [self._leader])
+        }
 
     def wait(self, call: str) -> Wait:
         return Wait(self.members.describe(self.me), call, self.seconds, self.stop, self.show)
 
-    def show(self, text: Optional[str]) -> None:
+    def show(self, text: str | None) -> None:
         """Puts a warning on the web page of the job, or removes it."""
         with contextlib.suppress(errors.Error):
             self.members.show(text)
@@ -87,12 +96,16 @@ class Group:
         """Must be called often while the group has no work."""
         self._channel.tend(lambda: self.wait(f"the repetition of collective {self.calls}"))
 
-    def leave(self, channel: Optional[Channel] = None) -> None:
+    def leave(self, channel: Channel | None = None) -> None:
         """Ends the group, or another channel of its ranks."""
         for link in () if channel else self._links.values():
             link.close()
-        wait = Wait(self.members.describe(self.me), "the end of a process group",
-                    min(self.seconds, _LEAVING_SECONDS), threading.Event())
+        wait = Wait(
+            self.members.describe(self.me),
+            "the end of a process group",
+            min(self.seconds, _LEAVING_SECONDS),
+            threading.Event(),
+        )
         (channel or self._channel).leave(wait)
 
     # -- The collectives. `call` is a text that must be equal on all ranks, and that determines all
@@ -105,13 +118,23 @@ class Group:
         def between(given: Given, wait: Wait) -> Pieces:
             here = {i: tensor for i in range(len(pieces)) for tensor in given(i)}
             lengths = [piece.length if self._crosses(piece) else 0 for piece in pieces]
-            return self._move(call, wait, lengths, here, [
-                i for i, piece in enumerate(pieces) if self._is_wanted(piece) and i not in here])
+            return self._move(
+                call,
+                wait,
+                lengths,
+                here,
+                [i for i, piece in enumerate(pieces) if self._is_wanted(piece) and i not in here],
+            )
 
         return self._run(call, pieces, torch.uint8, mine, between)
 
-    def reduce(self, call: str, operation: str, tensors: Sequence[torch.Tensor],
-               targets: Sequence[Sequence[int]]) -> Pieces:
+    def reduce(
+        self,
+        call: str,
+        operation: str,
+        tensors: Sequence[torch.Tensor],
+        targets: Sequence[Sequence[int]],
+    ) -> Pieces:
         """Reduces each tensor over all ranks. Returns {number of a tensor: result} for the tensors
         that have this rank among their targets. A single tensor may be reduced in place.
 
@@ -119,8 +142,13 @@ class Group:
         dtype = tensors[0].dtype
         pieces = [Piece(self.all, to, tensor.numel()) for tensor, to in zip(tensors, targets)]
         way = self._combine if operation in _arithmetic.OTHER_OPERATIONS else self._sum
-        return self._run(call, pieces, dtype, dict(enumerate(tensors)),
-                         lambda given, wait: way(call, operation, pieces, dtype, given, wait))
+        return self._run(
+            call,
+            pieces,
+            dtype,
+            dict(enumerate(tensors)),
+            lambda given, wait: way(call, operation, pieces, dtype, given, wait),
+        )
 
     def average(self, call: str, bucket: Bucket, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the mean of gradients, which travel between machines with few bits. The result
@@ -136,14 +164,18 @@ class Group:
                 self._channel.average(call, wait, bucket, mean.numpy(), count)
             return {0: mean.to(tensor.dtype)}
 
-        return self._run(call, [Piece(self.all, self.all, tensor.numel())], tensor.dtype,
-                         {0: tensor}, between)[0]
+        return self._run(
+            call, [Piece(self.all, self.all, tensor.numel())], tensor.dtype, {0: tensor}, between
+        )[0]
 
     # -- Between machines -------------------------------------------------------------------------
 
     def _crosses(self, piece: Piece) -> bool:
-        return any(self._worker_of[rank] != self._worker_of[source]
-                   for source in piece.sources for rank in piece.targets)
+        return any(
+            self._worker_of[rank] != self._worker_of[source]
+            for source in piece.sources
+            for rank in piece.targets
+        )
 
     def _is_wanted(self, piece: Piece) -> bool:
         return any(rank in piece.targets for rank in self._local)
@@ -152,53 +184,109 @@ class Group:
         """True: the only result replaces the only tensor of this rank."""
         return len(pieces) == 1 and self.me in pieces[0].targets
 
-    def _move(self, call: str, wait: Wait, lengths: Sequence[int], here: Pieces,
-              wanted: Sequence[int], name: str = "bytes") -> Pieces:
+    def _move(
+        self,
+        call: str,
+        wait: Wait,
+        lengths: Sequence[int],
+        here: Pieces,
+        wanted: Sequence[int],
+        name: str = "bytes",
+    ) -> Pieces:
         """Returns the pieces of `here` and those that are wanted. Bytes travel as int64."""
         got = {i: host_empty(lengths[i]) for i in wanted}
-        self._channel.exchange(call, wait, kind_for(name, "i64", "move", sum(lengths)), lengths,
-                               _arrays(here), _arrays(got))
+        self._channel.exchange(
+            call,
+            wait,
+            kind_for(name, "i64", "move", sum(lengths)),
+            lengths,
+            _arrays(here),
+            _arrays(got),
+        )
         return {**here, **got}
 
-    def _sum(self, call: str, operation: str, pieces: Sequence[Piece], dtype: torch.dtype,
-             given: Given, wait: Wait) -> Pieces:
+    def _sum(
+        self,
+        call: str,
+        operation: str,
+        pieces: Sequence[Piece],
+        dtype: torch.dtype,
+        given: Given,
+        wait: Wait,
+    ) -> Pieces:
         """For a mean, each machine sends its own mean, with its number of ranks as the weight."""
         is_mean, count = operation == "AVG" and dtype.is_floating_point, len(self._local)
-        own = {i: _arithmetic.sum_of_machine(given(i), is_mean, self._is_in_place(pieces))
-               for i in range(len(pieces))}
+        own = {
+            i: _arithmetic.sum_of_machine(given(i), is_mean, self._is_in_place(pieces))
+            for i in range(len(pieces))
+        }
         if self._workers == 1:
             self._channel.exchange(call, wait)
             sums = own
         else:
-            sums = {i: own[i] if len(own) == 1 else torch.empty_like(own[i])
-                    for i in own if self._is_wanted(pieces[i])}
+            sums = {
+                i: own[i] if len(own) == 1 else torch.empty_like(own[i])
+                for i in own
+                if self._is_wanted(pieces[i])
+            }
             lengths, name = [own[i].nbytes for i in own], _arithmetic.name_of(own[0].dtype)
             kind = kind_for(name, name, "mean" if is_mean else "sum", sum(lengths))
-            self._channel.exchange(call, wait, kind, lengths, _arrays(own), _arrays(sums),
-                                   count if is_mean else 1)
+            self._channel.exchange(
+                call, wait, kind, lengths, _arrays(own), _arrays(sums), count if is_mean else 1
+            )
         if operation == "AVG" and not is_mean:
             sums = {i: total.div(len(self.all), rounding_mode="trunc") for i, total in sums.items()}
         return {i: total.to(dtype) for i, total in sums.items()}
 
-    def _combine(self, call: str, operation: str, pieces: Sequence[Piece], dtype: torch.dtype,
-                 given: Given, wait: Wait) -> Pieces:
+    def _combine(
+        self,
+        call: str,
+        operation: str,
+        pieces: Sequence[Piece],
+        dtype: torch.dtype,
+        given: Given,
+        wait: Wait,
+    ) -> Pieces:
         """The server only adds. So the targets get the result of each machine."""
         n = self._workers
-        here = {i * n + self._worker: torch.from_numpy(bytes_of(
-            _arithmetic.combine(operation, given(i)))) for i in range(len(pieces))}
-        lengths = [piece.length * dtype.itemsize
-                   if any(self._worker_of[rank] != worker for rank in piece.targets) else 0
-                   for piece in pieces for worker in range(n)]
+        here = {
+            i * n + self._worker: torch.from_numpy(
+                bytes_of(_arithmetic.combine(operation, given(i)))
+            )
+            for i in range(len(pieces))
+        }
+        lengths = [
+            piece.length * dtype.itemsize
+            if any(self._worker_of[rank] != worker for rank in piece.targets)
+            else 0
+            for piece in pieces
+            for worker in range(n)
+        ]
         wanted = [i for i, piece in enumerate(pieces) if self._is_wanted(piece)]
-        rows = self._move(call, wait, lengths, here, [
-            row for i in wanted for row in range(i * n, i * n + n) if row not in here])
-        return {i: _arithmetic.combine(operation, (
-            typed(rows[i * n + worker], dtype) for worker in range(n))) for i in wanted}
+        rows = self._move(
+            call,
+            wait,
+            lengths,
+            here,
+            [row for i in wanted for row in range(i * n, i * n + n) if row not in here],
+        )
+        return {
+            i: _arithmetic.combine(
+                operation, (typed(rows[i * n + worker], dtype) for worker in range(n))
+            )
+            for i in wanted
+        }
 
     # -- Within a machine -------------------------------------------------------------------------
 
-    def _run(self, call: str, pieces: Sequence[Piece], dtype: torch.dtype,
-             mine: Mapping[int, torch.Tensor], between: Callable[[Given, Wait], Pieces]) -> Pieces:
+    def _run(
+        self,
+        call: str,
+        pieces: Sequence[Piece],
+        dtype: torch.dtype,
+        mine: Mapping[int, torch.Tensor],
+        between: Callable[[Given, Wait], Pieces],
+    ) -> Pieces:
         self.calls += 1
         wait = self.wait(f"collective {self.calls}, {call[:_CALL_CHARACTERS]}")
         if self.me != self._leader:
@@ -226,8 +314,14 @@ class Group:
                 link.write(b"", wait)
         return {i: results[i] for i, piece in enumerate(pieces) if self.me in piece.targets}
 
-    def _follow(self, call: str, pieces: Sequence[Piece], dtype: torch.dtype,
-                mine: Mapping[int, torch.Tensor], wait: Wait) -> Pieces:
+    def _follow(
+        self,
+        call: str,
+        pieces: Sequence[Piece],
+        dtype: torch.dtype,
+        mine: Mapping[int, torch.Tensor],
+        wait: Wait,
+    ) -> Pieces:
         link = self._links[self._leader]
         with contextlib.suppress(Failure):  # the leader may have left the reason
             link.write(call.encode(), wait)
@@ -240,8 +334,11 @@ class Group:
             for i, piece in enumerate(pieces):
                 if self.me in piece.sources:
                     link.write(bytes_of(mine[i]), wait)
-        results = {i: _read(link, piece.length, dtype, wait)
-                   for i, piece in enumerate(pieces) if self.me in piece.targets}
+        results = {
+            i: _read(link, piece.length, dtype, wait)
+            for i, piece in enumerate(pieces)
+            if self.me in piece.targets
+        }
         link.read(wait)  # the collective is complete
         return results
 
@@ -265,17 +362,33 @@ class Group:
     def _difference(self, calls: Mapping[int, str], wait: Wait) -> Failure:
         """Asks all machines for the calls of their ranks."""
         size = 2 * _CALL_CHARACTERS
-        here = {rank: torch.frombuffer(bytearray(json.dumps(call[:_CALL_CHARACTERS]).encode().ljust(
-            size)), dtype=torch.uint8) for rank, call in calls.items()}
-        texts = self._move("texts", wait, [size] * len(self.all), here,
-                           [rank for rank in self.all if rank not in here], name="texts")
-        ranks: Dict[str, List[str]] = {}
+        here = {
+            rank: torch.frombuffer(
+                bytearray(json.dumps(call[:_CALL_CHARACTERS]).encode().ljust(size)),
+                dtype=torch.uint8,
+            )
+            for rank, call in calls.items()
+        }
+        texts = self._move(
+            "texts",
+            wait,
+            [size] * len(self.all),
+            here,
+            [rank for rank in self.all if rank not in here],
+            name="texts",
+        )
+        ranks: dict[str, list[str]] = {}
         for rank in self.all:
             ranks.setdefault(json.loads(bytes_of(texts[rank]).tobytes()), []).append(
-                self.members.describe(rank))
-        return Failure(f"the ranks make different calls in collective {self.calls}: " + "; ".join(
-            f"{call} by {', '.join(who[:8])}{' and others' * (len(who) > 8)}"
-            for call, who in ranks.items()))
+                self.members.describe(rank)
+            )
+        return Failure(
+            f"the ranks make different calls in collective {self.calls}: "
+            + "; ".join(
+                f"{call} by {', '.join(who[:8])}{' and others' * (len(who) > 8)}"
+                for call, who in ranks.items()
+            )
+        )
 
     @contextlib.contextmanager
     def _failing(self, wait: Wait) -> Iterator[None]:
@@ -283,8 +396,11 @@ class Group:
         try:
             yield
         except Exception as error:
-            text = str(error) if isinstance(error, Failure) else (
-                f"{wait.who} cannot finish {wait.call}: {error}")
+            text = (
+                str(error)
+                if isinstance(error, Failure)
+                else (f"{wait.who} cannot finish {wait.call}: {error}")
+            )
             for link in self._links.values():
                 link.fail(text)
             if not self.stop.is_set():
@@ -307,7 +423,7 @@ def typed(data: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     return data.view(dtype) if data.numel() else host_empty(0, dtype)
 
 
-def _arrays(tensors: Mapping[int, torch.Tensor]) -> Dict[int, Any]:
+def _arrays(tensors: Mapping[int, torch.Tensor]) -> dict[int, Any]:
     return {i: bytes_of(tensor) for i, tensor in tensors.items()}
 
 

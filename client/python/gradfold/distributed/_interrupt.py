@@ -51,8 +51,10 @@ class Interrupt:
 
     def _read(self, reader: int) -> None:
         while numbers := os.read(reader, 256):
-            if signal.SIGINT in numbers and \
-                    signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            if (
+                signal.SIGINT in numbers
+                and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+            ):
                 self._follow_main_thread()
 
     def _follow_main_thread(self) -> None:

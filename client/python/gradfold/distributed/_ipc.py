@@ -6,7 +6,8 @@ import select
 import socket
 import struct
 import time
-from typing import Any, Iterator, Optional
+from collections.abc import Iterator
+from typing import Any
 
 from gradfold._client.deadline import POLL
 from gradfold.distributed._watchdog import TICK, Failure, Wait
@@ -43,18 +44,19 @@ class Link:
         for rest in (memoryview(_HEAD.pack(len(data))), memoryview(data)):
             while rest:
                 with self._attempt(wait):
-                    rest = rest[self._socket.send(rest, socket.MSG_NOSIGNAL):]
+                    rest = rest[self._socket.send(rest, socket.MSG_NOSIGNAL) :]
 
     def fail(self, text: str) -> None:
         """Makes the other process raise Failure with this text, and closes the connection."""
         with contextlib.suppress(OSError):
-            self._socket.sendall(_HEAD.pack(-len(text.encode())) + text.encode(),
-                                 socket.MSG_NOSIGNAL)
+            self._socket.sendall(
+                _HEAD.pack(-len(text.encode())) + text.encode(), socket.MSG_NOSIGNAL
+            )
         self.close()
 
     def read(self, wait: Wait, into: Any = None) -> Any:
         """Returns one frame. into: a flat array of uint8 with the size of the frame"""
-        size, = _HEAD.unpack(self._fill(bytearray(_HEAD.size), wait))
+        (size,) = _HEAD.unpack(self._fill(bytearray(_HEAD.size), wait))
         if size < 0:
             raise Failure(self._fill(bytearray(-size), wait).decode())
         assert into is None or len(into) == size
@@ -76,8 +78,10 @@ class Link:
         except socket.timeout:
             wait.tick(lambda: self.other)
         except ConnectionError:
-            raise Failure(f"{wait.who} cannot finish {wait.call}: {self.other} has ended or has "
-                          "destroyed the process group") from None
+            raise Failure(
+                f"{wait.who} cannot finish {wait.call}: {self.other} has ended or has "
+                "destroyed the process group"
+            ) from None
 
 
 def readable(links: Any) -> Any:
@@ -89,11 +93,11 @@ def readable(links: Any) -> Any:
     return [link for link in links if link.fileno() in ready]
 
 
-def _accept(listener: socket.socket) -> Optional[socket.socket]:
+def _accept(listener: socket.socket) -> socket.socket | None:
     return _of_this_user(listener.accept()[0]) if readable([listener]) else None
 
 
-def _connect(address: str) -> Optional[socket.socket]:
+def _connect(address: str) -> socket.socket | None:
     made = socket.socket(socket.AF_UNIX)
     if made.connect_ex(address) != 0:
         made.close()
@@ -103,10 +107,11 @@ def _connect(address: str) -> Optional[socket.socket]:
     return None
 
 
-def _of_this_user(connection: socket.socket) -> Optional[socket.socket]:
+def _of_this_user(connection: socket.socket) -> socket.socket | None:
     """All users of the machine can use the address."""
-    _, user, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED,
-                                                            12))
+    _, user, _ = struct.unpack(
+        "iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    )
     if user == os.geteuid():
         return connection
     connection.close()

@@ -9,15 +9,15 @@
 
 import math
 import threading
-from typing import Any, Dict, List, NamedTuple, Optional, Tuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
-from gradfold.distributed._communicator import Bytes, Channel
-from gradfold.distributed._collectives import raw, write
-from gradfold.distributed._hierarchical import Group, bytes_of, host_empty
 from gradfold.distributed._chunking import kind_for
+from gradfold.distributed._collectives import raw, write
+from gradfold.distributed._communicator import Bytes, Channel
+from gradfold.distributed._hierarchical import Group, bytes_of, host_empty
 from gradfold.distributed._ipc import Link
 from gradfold.distributed._watchdog import TICK, Failure, Wait
 from gradfold.distributed._work import Line, Work
@@ -30,16 +30,27 @@ class _Route:
         self._name = f"{members.name}.{source}.{target}"
         self._other = members.describe(target if self._sends else source)
         self._is_local = members.machines[source] == members.machines[target]
-        self._link: Optional[Link] = None
-        self._channel = Channel(members.client(), members.job, self._name, int(not self._sends),
-                                [members.describe(source), members.describe(target)], lanes=1)
+        self._link: Link | None = None
+        self._channel = Channel(
+            members.client(),
+            members.job,
+            self._name,
+            int(not self._sends),
+            [members.describe(source), members.describe(target)],
+            lanes=1,
+        )
 
     def carry(self, data: Bytes, wait: Wait) -> None:
         """The sender sends the bytes, and the receiver fills them."""
         if not self._is_local:
-            self._channel.exchange("send", wait, kind_for("bytes", "i64", "move", data.size),
-                                   [data.size], sent={0: data} if self._sends else None,
-                                   received=None if self._sends else {0: data})
+            self._channel.exchange(
+                "send",
+                wait,
+                kind_for("bytes", "i64", "move", data.size),
+                [data.size],
+                sent={0: data} if self._sends else None,
+                received=None if self._sends else {0: data},
+            )
             return
         self._link = self._link or Link(self._name, self._sends, self._other, wait)
         if self._sends:
@@ -59,7 +70,7 @@ class _Route:
 class _Wish(NamedTuple):
     """A recv() that waits. source: None for any rank"""
 
-    source: Optional[int]
+    source: int | None
     tag: int
     tensor: torch.Tensor
     work: Work
@@ -70,11 +81,11 @@ class Messages:
         self._group = group
         self._changed = threading.Condition()
         self._stop = threading.Event()
-        self._senders: Dict[int, Tuple[_Route, Line]] = {}
-        self._receivers: Dict[int, threading.Thread] = {}
-        self._wishes: List[_Wish] = []
-        self._kept: List[Tuple[int, int, torch.Tensor]] = []  # source, tag and bytes
-        self._errors: Dict[int, Exception] = {}  # why no more messages come from a source
+        self._senders: dict[int, tuple[_Route, Line]] = {}
+        self._receivers: dict[int, threading.Thread] = {}
+        self._wishes: list[_Wish] = []
+        self._kept: list[tuple[int, int, torch.Tensor]] = []  # source, tag and bytes
+        self._errors: dict[int, Exception] = {}  # why no more messages come from a source
 
     def send(self, work: Work, tensor: torch.Tensor, target: int, tag: int) -> Work:
         group = self._group
@@ -95,10 +106,10 @@ class Messages:
 
         return line.submit(work, body)
 
-    def receive(self, work: Work, tensor: torch.Tensor, source: Optional[int], tag: int) -> Work:
+    def receive(self, work: Work, tensor: torch.Tensor, source: int | None, tag: int) -> Work:
         """The timeout begins when the program waits, because a recv() may be started early."""
         group = self._group
-        waits: List[Wait] = []
+        waits: list[Wait] = []
 
         def tick() -> None:
             waits[:] = waits or [group.wait(f"recv({tensor.nbytes} bytes, tag {tag})")]
@@ -118,22 +129,23 @@ class Messages:
         with self._changed:
             self._wishes.append(_Wish(source, tag, tensor, work))
             for rank in self._sources(source) - self._receivers.keys() - {group.me}:
-                self._receivers[rank] = threading.Thread(target=self._listen, args=(rank,),
-                                                         name="gradfold", daemon=True)
+                self._receivers[rank] = threading.Thread(
+                    target=self._listen, args=(rank,), name="gradfold", daemon=True
+                )
                 self._receivers[rank].start()
             self._changed.notify_all()
             if self._kept or self._errors:  # the program must not copy a message here
                 threading.Thread(target=self._deliver, name="gradfold").start()
         return work
 
-    def close(self) -> List[Any]:
+    def close(self) -> list[Any]:
         """Returns the threads, which end soon."""
         self._stop.set()
         for _, line in self._senders.values():
             line.close()
         return [*(line for _, line in self._senders.values()), *self._receivers.values()]
 
-    def _sources(self, source: Optional[int]) -> Any:
+    def _sources(self, source: int | None) -> Any:
         return set(self._group.all) - {self._group.me} if source is None else {source}
 
     def _listen(self, source: int) -> None:
@@ -144,8 +156,9 @@ class Messages:
             while True:
                 wait.tick(str)
                 with self._changed:
-                    is_wanted = self._changed.wait_for(lambda: any(
-                        wish.source in (source, None) for wish in self._wishes), TICK)
+                    is_wanted = self._changed.wait_for(
+                        lambda: any(wish.source in (source, None) for wish in self._wishes), TICK
+                    )
                 if not is_wanted:
                     route.tend()
                     continue
@@ -171,8 +184,11 @@ class Messages:
         with self._changed:
             wishes, self._wishes = self._wishes, []
             for wish in wishes:
-                fits = [i for i, (source, tag, _) in enumerate(self._kept)
-                        if tag == wish.tag and wish.source in (source, None)]
+                fits = [
+                    i
+                    for i, (source, tag, _) in enumerate(self._kept)
+                    if tag == wish.tag and wish.source in (source, None)
+                ]
                 sources = self._sources(wish.source)
                 if fits:
                     wish.work.source, _, data = self._kept.pop(fits[0])
@@ -189,7 +205,9 @@ class Messages:
     def _fill(self, wish: _Wish, data: torch.Tensor) -> None:
         if len(data) != wish.tensor.nbytes:
             describe = self._group.members.describe
-            raise Failure(f"{describe(self._group.me)} cannot finish recv({wish.tensor.nbytes} "
-                          f"bytes, tag {wish.tag}): {describe(wish.work.source)} has sent "
-                          f"{len(data)} bytes")
+            raise Failure(
+                f"{describe(self._group.me)} cannot finish recv({wish.tensor.nbytes} "
+                f"bytes, tag {wish.tag}): {describe(wish.work.source)} has sent "
+                f"{len(data)} bytes"
+            )
         write(wish.tensor, data)

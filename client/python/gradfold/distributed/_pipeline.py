@@ -22,8 +22,11 @@ import contextlib
 import math
 import sys
 import time
-from typing import Any, Callable, Deque, Dict, Iterable, List, Mapping, NamedTuple, Optional
-from typing import Sequence, Tuple
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import (
+    Any,
+    NamedTuple,
+)
 
 from numpy.typing import NDArray
 
@@ -63,25 +66,26 @@ def piece_bytes(total_bytes: int, servers: int) -> int:
     return max(PIECE_BYTES, total_bytes // (_PIECES * servers))
 
 
-def cut(elements: int, dtype: str, nbytes: int) -> List[int]:
+def cut(elements: int, dtype: str, nbytes: int) -> list[int]:
     """The lengths of the pieces of an array. A piece has about so many bytes."""
     length = _ALIGNMENT * max(1, round(nbytes / outline((_ALIGNMENT,), dtype).nbytes))
     return [min(length, elements - first) for first in range(0, max(1, elements), length)]
 
 
-def place(nodes: Sequence[Node], order: Iterable[int], servers: Sequence[Server]) -> List[int]:
+def place(nodes: Sequence[Node], order: Iterable[int], servers: Sequence[Server]) -> list[int]:
     """Returns the server of each node. In the order of sending, each server always has about its
     share of the bytes. Nodes that the order omits are on the first server."""
     places, given = [0] * len(nodes), [0] * len(servers)
     for node in order:
         size = bytes_of(nodes[node])
-        _, places[node] = min(((given[i] + size) / server.share, i)
-                              for i, server in enumerate(servers))
+        _, places[node] = min(
+            ((given[i] + size) / server.share, i) for i, server in enumerate(servers)
+        )
         given[places[node]] += size
     return places
 
 
-def _references(buffers: List[Any], i: int) -> int:
+def _references(buffers: list[Any], i: int) -> int:
     return sys.getrefcount(buffers[i])
 
 
@@ -93,7 +97,7 @@ class Memory:
 
     def __init__(self, client: Client):
         self._client = client
-        self._buffers: List[NDArray[Any]] = []
+        self._buffers: list[NDArray[Any]] = []
 
     def take(self, words: int) -> NDArray[Any]:
         """Returns so many int32 that no array or tensor uses any more. Their values are unknown."""
@@ -109,8 +113,8 @@ class Piece(NamedTuple):
     """The array that is pushed to a node, and the array for its sum. Either may be None."""
 
     node: int
-    push: Optional[Array]
-    into: Optional[Array]
+    push: Array | None
+    into: Array | None
 
 
 class _Share:
@@ -124,12 +128,13 @@ class _Share:
         if all(node.expected for node in self.nodes):
             self.nodes.append(Node("", (), "i32", auxiliary=True))
         # The sum of this node is complete only when the round is closed.
-        _, self.end = min((math.prod(node.shape), i) for i, node in enumerate(self.nodes)
-                          if not node.expected)
+        _, self.end = min(
+            (math.prod(node.shape), i) for i, node in enumerate(self.nodes) if not node.expected
+        )
         self.part: Any = None
         self.started_us = 0
 
-    def own(self, arrays: Arrays) -> Dict[int, Array]:
+    def own(self, arrays: Arrays) -> dict[int, Array]:
         return {self.ids[node]: array for node, array in arrays.items() if node in self.ids}
 
 
@@ -137,7 +142,7 @@ class _Stripe(NamedTuple):
     """Pieces that are sent at the same time, in one operation for each server."""
 
     nbytes: int
-    operations: List[Operation[Any]]
+    operations: list[Operation[Any]]
 
 
 class Rounds:
@@ -147,30 +152,42 @@ class Rounds:
     pushed_once: only one worker pushes to each node, so that the parts need less memory
     rules:       of Client.create_job()"""
 
-    def __init__(self, servers: Sequence[Server], nodes: Sequence[Node], worker: int,
-                 world_size: int, places: Optional[Sequence[int]] = None,
-                 window: Optional[Window] = None, pushed_once: bool = False, **rules: Any):
+    def __init__(
+        self,
+        servers: Sequence[Server],
+        nodes: Sequence[Node],
+        worker: int,
+        world_size: int,
+        places: Sequence[int] | None = None,
+        window: Window | None = None,
+        pushed_once: bool = False,
+        **rules: Any,
+    ):
         self._pushed_once = pushed_once
         self._worker, self._world_size, self._rules = worker, world_size, rules
         self._places = places or [0] * len(nodes)
-        self.shares = [_Share(server, nodes, [n for n, at in enumerate(self._places) if at == i])
-                       for i, server in enumerate(servers)]
+        self.shares = [
+            _Share(server, nodes, [n for n, at in enumerate(self._places) if at == i])
+            for i, server in enumerate(servers)
+        ]
         self._window = window or Window()
-        self._waiting: Deque[Piece] = collections.deque()
+        self._waiting: collections.deque[Piece] = collections.deque()
         self._weight = 1
         self._most_bytes = sys.maxsize  # of a push
-        self._in_window: Deque[_Stripe] = collections.deque()
-        self._outside: Deque[Operation[Any]] = collections.deque()  # not complete, as far as known
-        self._sent: List[Tuple[_Share, Operation[Any]]] = []
-        self._unpushed: Dict[int, Array] = {}  # arrays for the sums of nodes that were not pushed
-        self._last: Optional[Callable[[], None]] = None  # sends the final pushes
+        self._in_window: collections.deque[_Stripe] = collections.deque()
+        self._outside: collections.deque[Operation[Any]] = (
+            collections.deque()
+        )  # not complete, as far as known
+        self._sent: list[tuple[_Share, Operation[Any]]] = []
+        self._unpushed: dict[int, Array] = {}  # arrays for the sums of nodes that were not pushed
+        self._last: Callable[[], None] | None = None  # sends the final pushes
         self._stalls = 0  # since the last sum; each doubles the window
         self._last_sum = self._asked = -math.inf
         self._quiet_since = 0.0  # the last sum, or the first push after a pause
-        self._failure: Optional[errors.Error] = None
+        self._failure: errors.Error | None = None
         self.round = 0
 
-    def begin(self, part_of: Callable[[int], Part], timeout: Optional[float] = None) -> None:
+    def begin(self, part_of: Callable[[int], Part], timeout: float | None = None) -> None:
         """Cancels all buckets, and continues with round 0 of parts that are created if needed.
 
         part_of: takes the number of a server"""
@@ -182,9 +199,15 @@ class Rounds:
             self._most_bytes = min(self._most_bytes, server.max_body_bytes)
             self._window.see_round_trip(i, time.monotonic() - began)
             share.part = share.client.create_job(
-                part, share.nodes, self._world_size, retain_rounds=1, durability="memory",
-                round_bytes=self._pushed_once * sum(map(bytes_of, share.nodes)), timeout=timeout,
-                **self._rules)
+                part,
+                share.nodes,
+                self._world_size,
+                retain_rounds=1,
+                durability="memory",
+                round_bytes=self._pushed_once * sum(map(bytes_of, share.nodes)),
+                timeout=timeout,
+                **self._rules,
+            )
         self.round = 0
 
     def delete(self, timeout: float) -> None:
@@ -218,9 +241,15 @@ class Rounds:
                 is_whole = len(self.shares) == 1
                 mine = into if is_whole else share.own(into)
                 end = share.nodes[share.end]
-                self._outside.append(self._start(
-                    share, push if is_whole else share.own(push),
-                    mine or {share.end: empty(end.shape, end.dtype)}, final=True, **options))
+                self._outside.append(
+                    self._start(
+                        share,
+                        push if is_whole else share.own(push),
+                        mine or {share.end: empty(end.shape, end.dtype)},
+                        final=True,
+                        **options,
+                    )
+                )
 
         self._last, self._asked = last, time.monotonic()
         self.advance()
@@ -230,8 +259,9 @@ class Rounds:
         try:
             while self._in_window and all(one.done for one in self._in_window[0].operations):
                 self._see_sum()
-                self._window.see_arrival(self._in_window.popleft().nbytes, self._quiet_since,
-                                         is_full=bool(self._waiting))
+                self._window.see_arrival(
+                    self._in_window.popleft().nbytes, self._quiet_since, is_full=bool(self._waiting)
+                )
             room = self._limit - sum(stripe.nbytes for stripe in self._in_window)
             while self._waiting and room > 0:
                 room -= self._send_stripe()
@@ -248,7 +278,7 @@ class Rounds:
 
     def _send_stripe(self) -> int:
         """Returns the pushed bytes."""
-        arrays: Dict[int, Any] = collections.defaultdict(lambda: ({}, {}))
+        arrays: dict[int, Any] = collections.defaultdict(lambda: ({}, {}))
         nbytes = 0
         while self._waiting and nbytes < self._limit // _STRIPES:
             node, push, into = self._waiting[0]
@@ -264,9 +294,15 @@ class Rounds:
             nbytes += push.nbytes
         if not self._in_window:
             self._quiet_since = time.monotonic()
-        self._in_window.append(_Stripe(nbytes, [
-            self._start(self.shares[share], *both, final=False, weight=self._weight)
-            for share, both in arrays.items()]))
+        self._in_window.append(
+            _Stripe(
+                nbytes,
+                [
+                    self._start(self.shares[share], *both, final=False, weight=self._weight)
+                    for share, both in arrays.items()
+                ],
+            )
+        )
         return nbytes
 
     def _start(self, share: _Share, push: Arrays, into: Arrays, **options: Any) -> Operation[Any]:
@@ -327,7 +363,8 @@ class Rounds:
                     server = share.client.ping(_ASK_SECONDS, share.part.part)
                     if server.started_us != share.started_us:
                         self._failure = errors.NotFound(
-                            "a server was restarted, and has lost the round")
+                            "a server was restarted, and has lost the round"
+                        )
             self._asked = time.monotonic()
 
     # -- Results ----------------------------------------------------------------------------------
@@ -339,7 +376,7 @@ class Rounds:
         results = [(share, operation.wait()) for share, operation in self._sent]
         return self._joined([(share, both[1]) for share, both in results if type(both) is tuple])
 
-    def _joined(self, pulls: List[Tuple[_Share, Any]]) -> PullResult:
+    def _joined(self, pulls: list[tuple[_Share, Any]]) -> PullResult:
         if len(pulls) == len(self.shares) == 1:
             return pulls[0][1]  # type: ignore[no-any-return]
         joined = PullResult(self.round, "closed", {}, {}, {})
@@ -350,9 +387,9 @@ class Rounds:
                 joined.contributions[node] = pulled.contributions[i]
         return joined
 
-    def newest(self, timeout: float) -> List[Round]:
+    def newest(self, timeout: float) -> list[Round]:
         """Asks each server for its open round."""
-        jobs: List[Job] = [share.client.describe(share.part, timeout) for share in self.shares]
+        jobs: list[Job] = [share.client.describe(share.part, timeout) for share in self.shares]
         return [job.rounds[-1] for job in jobs]
 
     def cancel(self) -> None:

@@ -4,22 +4,23 @@ import itertools
 import math
 import os
 import time
+from collections.abc import Callable, Iterator
 from datetime import timedelta
-from typing import Any, Callable, Iterator, List, Optional, Tuple, Union
+from typing import Any
 from urllib.parse import parse_qsl, urlparse
 
 import torch.distributed as dist
 
 from gradfold import errors
 from gradfold._client.client import Client
-from gradfold._torch_utils import internals
 from gradfold._launcher.rendezvous import store_prefix
+from gradfold._torch_utils import internals
 
 _WAIT_SECONDS = 0.5  # of one request
-_stores: List["Store"] = []  # PyTorch does not keep the Python half of a store alive
+_stores: list["Store"] = []  # PyTorch does not keep the Python half of a store alive
 
 
-def _bytes(value: Union[str, bytes]) -> bytes:
+def _bytes(value: str | bytes) -> bytes:
     return value.encode() if isinstance(value, str) else bytes(value)
 
 
@@ -29,13 +30,14 @@ class Store(dist.Store):  # type: ignore[misc]
 
     meanwhile: is called again and again during a wait, which then has no timeout"""
 
-    def __init__(self, client: Client, job: str, prefix: str,
-                 meanwhile: Optional[Callable[[], None]] = None):
+    def __init__(
+        self, client: Client, job: str, prefix: str, meanwhile: Callable[[], None] | None = None
+    ):
         super().__init__()
         self._client, self._job, self._prefix, self._meanwhile = client, job, prefix, meanwhile
         _stores.append(self)
 
-    def _seconds(self, timeout: Optional[timedelta] = None) -> float:
+    def _seconds(self, timeout: timedelta | None = None) -> float:
         seconds = (self.timeout if timeout is None else timeout).total_seconds()
         return math.inf if self._meanwhile or not seconds else seconds
 
@@ -45,19 +47,19 @@ class Store(dist.Store):  # type: ignore[misc]
         except errors.DeadlineExceeded as error:
             raise dist.DistStoreError(f"cannot use the key '{key}': {error}") from None
 
-    def _read(self, key: str) -> Tuple[int, Optional[bytes]]:
+    def _read(self, key: str) -> tuple[int, bytes | None]:
         """Returns the version and the value, or (0, None)."""
         found = self._call(self._client.read, key, exact=True)[1]
         return next(iter(found.values()), (0, None))
 
-    def _change(self, key: str, change: Callable[[Optional[bytes]], Any]) -> Any:
+    def _change(self, key: str, change: Callable[[bytes | None], Any]) -> Any:
         while True:
             version, old = self._read(key)
             new = change(old)
             if new == old or self._call(self._client.put, key, new, if_version=version):
                 return new
 
-    def set(self, key: str, value: Union[str, bytes]) -> None:
+    def set(self, key: str, value: str | bytes) -> None:
         self._call(self._client.put, key, _bytes(value))
 
     def get(self, key: str) -> bytes:
@@ -68,7 +70,7 @@ class Store(dist.Store):  # type: ignore[misc]
     def add(self, key: str, value: int) -> int:
         return int(self._change(key, lambda old: b"%d" % (int(old or 0) + value)))
 
-    def append(self, key: str, value: Union[str, bytes]) -> None:
+    def append(self, key: str, value: str | bytes) -> None:
         self._change(key, lambda old: (old or b"") + _bytes(value))
 
     def compare_set(self, key: str, expected_value: Any, desired_value: Any) -> bytes:
@@ -76,7 +78,7 @@ class Store(dist.Store):  # type: ignore[misc]
         value = self._change(key, lambda old: desired if (old or b"") == expected else old)
         return expected if value is None else bytes(value)
 
-    def check(self, keys: List[str]) -> bool:
+    def check(self, keys: list[str]) -> bool:
         return all(self._read(key)[0] for key in keys)
 
     def delete_key(self, key: str) -> bool:
@@ -90,7 +92,7 @@ class Store(dist.Store):  # type: ignore[misc]
 
     deleteKey, getNumKeys = delete_key, num_keys  # the names that C++ asks for
 
-    def wait(self, keys: List[str], timeout: Optional[timedelta] = None) -> None:
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         seconds = self._seconds(timeout)
         end = time.monotonic() + seconds
         for key in keys:
@@ -100,10 +102,17 @@ class Store(dist.Store):  # type: ignore[misc]
                     self._meanwhile()
                 left = end - time.monotonic()
                 if left <= 0:
-                    raise dist.DistStoreError(f"wait timeout after {seconds:g} s: no process has "
-                                              f"set the key '{key}'")
-                version, found = self._call(self._client.read, key, exact=True, values=False,
-                                            after_version=version, wait=min(left, _WAIT_SECONDS))
+                    raise dist.DistStoreError(
+                        f"wait timeout after {seconds:g} s: no process has set the key '{key}'"
+                    )
+                version, found = self._call(
+                    self._client.read,
+                    key,
+                    exact=True,
+                    values=False,
+                    after_version=version,
+                    wait=min(left, _WAIT_SECONDS),
+                )
 
     def clone(self) -> "Store":
         made = Store(self._client, self._job, self._prefix, self._meanwhile)
@@ -125,8 +134,11 @@ def serve_workers() -> None:
             return
         timeout = options.get("timeout") or dist.default_pg_timeout
         client = Client(connect_timeout=timeout.total_seconds(), shared_memory=False)
-        store = Store(client, os.environ["GRADFOLD_JOB"],
-                      f"{store_prefix(os.environ['GRADFOLD_START'])}{next(uses)}/")
+        store = Store(
+            client,
+            os.environ["GRADFOLD_JOB"],
+            f"{store_prefix(os.environ['GRADFOLD_START'])}{next(uses)}/",
+        )
         store.set_timeout(timeout)
         yield store, int(given.get("rank") or os.environ["RANK"]), int(size)
 

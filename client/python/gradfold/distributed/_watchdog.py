@@ -1,12 +1,12 @@
 """How long a rank waits for others, and what it says meanwhile."""
 
 import threading
-from typing import Callable, Optional
+from collections.abc import Callable
 
 import torch.distributed as dist
 
-from gradfold._log import warn
 from gradfold._client.deadline import Patience
+from gradfold._log import warn
 from gradfold.distributed._interrupt import interrupt
 
 TICK = 0.2  # seconds after which a waiting thread checks its timeout
@@ -24,8 +24,14 @@ class Wait:
     stop:      ends the wait from another thread
     show:      puts a text on the server's web page, or removes it for None"""
 
-    def __init__(self, who: str, call: str, seconds: float, stop: threading.Event,
-                 show: Callable[[Optional[str]], None] = lambda text: None):
+    def __init__(
+        self,
+        who: str,
+        call: str,
+        seconds: float,
+        stop: threading.Event,
+        show: Callable[[str | None], None] = lambda text: None,
+    ):
         self.who, self.call, self.seconds = who, call, seconds
         self.is_quiet = False  # True: no warnings
         self._stop, self._show, self._is_shown = stop, show, False
@@ -39,8 +45,10 @@ class Wait:
             raise Failure(f"{self.who} has stopped {self.call} because of Ctrl-C")
         is_over = self._patience.is_over
         if is_over or not self.is_quiet and self._patience.start_report():
-            text = (f"{self.who} has waited {self._patience.waited:.0f} s for {missing()} in "
-                    f"{self.call}")
+            text = (
+                f"{self.who} has waited {self._patience.waited:.0f} s for {missing()} in "
+                f"{self.call}"
+            )
             if is_over:
                 raise Failure(f"timed out: {text}")
             warn(text)

@@ -10,12 +10,13 @@ With tensors of a device, the program waits as it does with NCCL:
 import datetime
 import queue
 import threading
-from typing import Any, Callable, List, Optional, Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 
-from gradfold._torch_utils.streams import aside, has_streams, started
 from gradfold._torch_utils import internals
+from gradfold._torch_utils.streams import aside, has_streams, started
 from gradfold.distributed._watchdog import TICK, Failure
 
 
@@ -26,12 +27,12 @@ class Work(internals.Work):
     def __init__(self, title: str, inputs: Sequence[torch.Tensor], outputs: Sequence[torch.Tensor]):
         super().__init__()
         self.source = -1  # the rank from which a message came
-        self.error: Optional[Exception] = None
+        self.error: Exception | None = None
         self.tick: Callable[[], None] = lambda: None  # called again and again during wait()
         self.give_up: Callable[[Failure], bool] = lambda error: False  # True: the call will end
         self._outputs = list(outputs)
         self._done = threading.Event()
-        self._finisher: Optional[int] = None  # the thread that runs the callbacks of the future
+        self._finisher: int | None = None  # the thread that runs the callbacks of the future
         self.devices = {one.device for one in (*inputs, *outputs) if has_streams(one.device)}
         self._ready = started(self.devices)
         self._inner: Any = torch.futures.Future(devices=list(self.devices))
@@ -41,8 +42,11 @@ class Work(internals.Work):
 
     def run(self, body: Callable[[], Any]) -> None:
         try:
-            with torch.inference_mode(any(map(torch.is_inference, self._outputs))), \
-                    torch.no_grad(), aside(self.devices):
+            with (
+                torch.inference_mode(any(map(torch.is_inference, self._outputs))),
+                torch.no_grad(),
+                aside(self.devices),
+            ):
                 self._ready.precede()
                 body()
         except Exception as error:
@@ -58,7 +62,7 @@ class Work(internals.Work):
                 self._inner.set_result(self._outputs)
         self._done.set()
 
-    def wait(self, timeout: Optional[datetime.timedelta] = None) -> bool:
+    def wait(self, timeout: datetime.timedelta | None = None) -> bool:
         if self._finisher != threading.get_ident():
             try:
                 if timeout and not self._done.wait(timeout.total_seconds()):
@@ -85,7 +89,7 @@ class Work(internals.Work):
         if self.devices and not self.error:
             self._inner.wait()
 
-    def result(self) -> List[torch.Tensor]:
+    def result(self) -> list[torch.Tensor]:
         return self._outputs
 
     def source_rank(self) -> int:
@@ -100,7 +104,7 @@ class Line:
     def __init__(self, idle: Callable[[], None], end: Callable[[], None]):
         self._idle, self._end = idle, end
         self._queue: Any = queue.SimpleQueue()
-        self._error: Optional[Exception] = None
+        self._error: Exception | None = None
         self._is_closed = False
         self._thread = threading.Thread(target=self._serve, name="gradfold", daemon=True)
         self._thread.start()
