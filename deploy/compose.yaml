@@ -42,8 +42,8 @@ services:
       args:
         PIP_PACKAGES: torch==2.16.0 # add the libraries of your program
     image: gradfold-worker
-    # The arguments of `gradfold run`. --machines and replicas must be equal.
-    command: [--machines, "3", train.py, "10000"]
+    # The arguments of `gradfold run`. --nnodes and replicas must be equal.
+    command: [--nnodes, "3", train.py, "10000"]
     deploy:
       replicas: 3
     environment:

@@ -10,4 +10,4 @@ workdir: client/examples
 envs: {GRADFOLD_SERVER: null}
 secrets: {GRADFOLD_TOKEN: null}
 setup: pip install torch==2.16.0 gradfold-*.whl
-run: gradfold run --job $SKYPILOT_TASK_ID --machines $SKYPILOT_NUM_NODES ddp.py
+run: gradfold run --job $SKYPILOT_TASK_ID --nnodes $SKYPILOT_NUM_NODES ddp.py

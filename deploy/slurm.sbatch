@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs a command once on each node. Set GRADFOLD_SERVER, GRADFOLD_TOKEN and GRADFOLD_JOB, and then:
 #
-#   sbatch deploy/slurm.sbatch gradfold run --machines 2 train.py
+#   sbatch deploy/slurm.sbatch gradfold run --nnodes 2 train.py
 #
 # The server runs outside of the Slurm job. So a requeued job resumes without a shared disk.
 #SBATCH --nodes=2

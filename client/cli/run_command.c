@@ -13,7 +13,7 @@ enum {
     MACHINES_MAX = 4096
 };
 
-static const char *const wire_words[] = {"exact", "bf16", "int8", "int4", NULL};
+static const char *const wire_words[] = {"none", "bf16", "int8", "int4", NULL};
 
 const struct command_option run_options[] = {
     {.name = "server",
@@ -30,13 +30,13 @@ const struct command_option run_options[] = {
      .variable = "GRADFOLD_JOB",
      .help = "name of the training, the same on all machines; one machine makes a\n"
              "name from the command and its folder"},
-    {.name = "machines",
+    {.name = "nnodes",
      .letter = 'n',
      .value = "N",
      .kind = OPTION_TEXT,
      .default_text = "1",
      .help = "number of machines; MIN:MAX lets the training go on with fewer"},
-    {.name = "processes",
+    {.name = "nproc-per-node",
      .letter = 'p',
      .value = "N",
      .kind = OPTION_COUNT,
@@ -44,11 +44,11 @@ const struct command_option run_options[] = {
      .max = 1024,
      .help = "number of processes on this machine\n"
              "[default: one for each GPU, or one without a GPU]"},
-    {.name = "wire",
+    {.name = "compression",
      .value = "TYPE",
      .kind = OPTION_WORD,
      .words = wire_words,
-     .variable = "GRADFOLD_WIRE",
+     .variable = "GRADFOLD_COMPRESSION",
      .help = "how DDP's gradients travel to the servers and back: exact, or rounded\n"
              "to bf16, int8 or int4; the same on all machines\n"
              "[default: exact, or int4 with --sync-every]"},
@@ -97,7 +97,7 @@ const struct command_option run_options[] = {
 };
 
 const struct command_option check_options[] = {
-    {.name = "processes",
+    {.name = "nproc-per-node",
      .letter = 'p',
      .value = "N",
      .kind = OPTION_COUNT,
@@ -167,11 +167,11 @@ static char *options_as_json(const struct command_line *line, uint64_t least, ui
         json_pack("{ss? ss? sI sI sI sb sb sI sI ss? ss? sI ss?}", "server",
                   command_line_text(line, "server"), "job", command_line_text(line, "job"), "least",
                   (json_int_t)least, "most", (json_int_t)most, "processes",
-                  (json_int_t)command_line_number(line, "processes"), "fresh",
+                  (json_int_t)command_line_number(line, "nproc-per-node"), "fresh",
                   command_line_on(line, "fresh"), "module", command_line_on(line, "module"),
                   "grace_ms", (json_int_t)command_line_number(line, "grace"), "timeout_ms",
                   (json_int_t)command_line_number(line, "timeout"), "wire",
-                  command_line_text(line, "wire"), "listen", command_line_text(line, "listen"),
+                  command_line_text(line, "compression"), "listen", command_line_text(line, "listen"),
                   "sync_every", (json_int_t)command_line_number(line, "sync-every"),
                   "outer_momentum", command_line_text(line, "outer-momentum"));
     char *text = json_dumps(options, JSON_COMPACT | JSON_ENSURE_ASCII);
@@ -201,8 +201,8 @@ static enum exit_status become_python(const struct command_line *line, const cha
 enum exit_status run_command(const struct command_line *line)
 {
     uint64_t least, most;
-    if (!read_machines(command_line_text(line, "machines"), &least, &most))
-        return print_failure(STATUS_USAGE, "--machines needs a number such as 3, or a range such "
+    if (!read_machines(command_line_text(line, "nnodes"), &least, &most))
+        return print_failure(STATUS_USAGE, "--nnodes needs a number such as 3, or a range such "
                                            "as 2:4");
     char *options = options_as_json(line, least, most);
     if (options == NULL)
@@ -218,7 +218,7 @@ enum exit_status check_command(const struct command_line *line)
     if (readlink("/proc/self/exe", self, sizeof self - 1) < 0)
         return print_failure(STATUS_FAILED, "cannot read '/proc/self/exe': %s", strerror(errno));
     json_t *fields = json_pack("{ss sI sI}", "tool", self, "processes",
-                               (json_int_t)command_line_number(line, "processes"), "timeout_ms",
+                               (json_int_t)command_line_number(line, "nproc-per-node"), "timeout_ms",
                                (json_int_t)command_line_number(line, "timeout"));
     char *options = json_dumps(fields, JSON_COMPACT | JSON_ENSURE_ASCII);
     json_decref(fields);

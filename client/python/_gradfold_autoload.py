@@ -8,7 +8,7 @@ import os
 
 
 def on_import_of_torch() -> None:
-    if "GRADFOLD_START" in os.environ:
+    if "GRADFOLD_ATTEMPT_ID" in os.environ:
         from gradfold.distributed import prepare_worker
 
         prepare_worker()

@@ -22,7 +22,7 @@ spec:
       containers:
         - name: worker
           image: training:1
-          command: [gradfold, run, --job, digits-1, --machines, "4", train.py]
+          command: [gradfold, run, --job, digits-1, --nnodes, "4", train.py]
           env:
             - {name: GRADFOLD_TOKEN_FILE, value: /secrets/token}
             - {name: HOME, value: /tmp}

@@ -135,7 +135,7 @@ def show_parameter_server(cluster: Cluster) -> None:
 
 
 def start_machines(cluster: Cluster, job: str) -> list[Process]:
-    options = ["--server", cluster.address, "--job", job, "--machines", str(MACHINES)]
+    options = ["--server", cluster.address, "--job", job, "--nnodes", str(MACHINES)]
     print("  gradfold run", *options, "train.py")
     command = ["gradfold", "run", *options, str(HERE / "train.py")]
     return [cluster.start(*command) for _ in range(MACHINES)]

@@ -69,7 +69,7 @@ def through_one_server(hosts, build, words):
 
         start(hosts[0], "gradfoldd", "--listen=0.0.0.0:7433", "--state-dir=off", "--unix=off")
         command = ["gradfold", "run", "--server", ethernet.address(0), "--job", JOB]
-        command += ["--listen", "off", "--machines", str(len(hosts)), *words]
+        command += ["--listen", "off", "--nnodes", str(len(hosts)), *words]
         launchers = [start(host, *command) for host in hosts]
         deadline = time.monotonic() + _MAX_SECONDS
         statuses = [launcher.wait(deadline - time.monotonic()) for launcher in launchers]

@@ -280,7 +280,7 @@ class Network:
     def run(self, job, program, *arguments, machines=None, processes=None, options=()):
         """Starts a training on all machines, and forgets the output of earlier ones.
 
-        machines: the value of --machines;  processes: a number for each machine"""
+        machines: the value of --nnodes;  processes: a number for each machine"""
         self.program = program
         self.variables["GRADFOLD_TOKEN"] = self.server.shell(
             f"gradfold token new --quiet --job {job}"
@@ -296,9 +296,9 @@ class Network:
                 SERVER,
                 "--job",
                 job,
-                "--machines",
+                "--nnodes",
                 str(machines or len(self.machines)),
-                "--processes",
+                "--nproc-per-node",
                 str(count),
                 *options,
                 "train.py",

@@ -22,7 +22,7 @@ def _rank(program, **options):
             GROUP_WORLD_SIZE=os.environ["WORLD_SIZE"],
         )
     if "GRADFOLD_JOB" in os.environ:
-        os.environ["GRADFOLD_START"] = os.getenv("MASTER_PORT", "1")
+        os.environ["GRADFOLD_ATTEMPT_ID"] = os.getenv("MASTER_PORT", "1")
         gradfold.distributed.register("gloo")
     return program(**options)
 

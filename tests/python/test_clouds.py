@@ -40,7 +40,7 @@ def undisturbed(tmp_path_factory):
         tmp_path_factory.mktemp("calm"),
         """
         serve calm
-        gradfold run --job calm --processes 2 "$TOP/client/examples/ddp.py"
+        gradfold run --job calm --nproc-per-node 2 "$TOP/client/examples/ddp.py"
         """,
     )
     return re.search(WEIGHTS, output)[0]

@@ -74,7 +74,7 @@ def outcome(model, average):
 
 def launched(device, address, job, dies):
     if job:
-        os.environ.update(GRADFOLD_START="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+        os.environ.update(GRADFOLD_ATTEMPT_ID="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
     model, opt, average = tempered(device)
     variables = {"hidden": None}
     for step in gt.steps(7, model, opt, average, variables, every=2):
@@ -124,7 +124,7 @@ def lazy(address, job):
     import torch._lazy.ts_backend
 
     torch._lazy.ts_backend.init()
-    os.environ.update(GRADFOLD_START="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+    os.environ.update(GRADFOLD_ATTEMPT_ID="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
     torch.distributed.init_process_group(
         "gradfold", store=torch.distributed.HashStore(), rank=0, world_size=1
     )

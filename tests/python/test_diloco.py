@@ -36,7 +36,7 @@ def run(far, name):
             far.where,
             name,
             GRADFOLD_SYNC_EVERY=str(every),
-            GRADFOLD_WIRE=compression,
+            GRADFOLD_COMPRESSION=compression,
             GRADFOLD_OUTER_MOMENTUM=momentum,
         )
 
@@ -155,7 +155,7 @@ class MasterWeights(torch.optim.Optimizer):
     ids=["ddp", "every-step", "unequal-machines", "master-weights", "fsdp2"],
 )
 def test_the_weights_match_an_independent_calculation(run, machines, every, arguments):
-    weights = the_same(run(plain_sgd, machines, every, "exact", **arguments))
+    weights = the_same(run(plain_sgd, machines, every, "none", **arguments))
     shards = 2 if "wrap" in arguments else 1
     (expected,) = run(reference, [1], sizes=machines, sync_every=every, shards=shards)
     torch.testing.assert_close(weights, expected, rtol=0, atol=1e-6)

@@ -130,7 +130,7 @@ def backend(device, o, rank):
 
 def resumed(device, address, job, o, last_step):
     """One rank with steps(), which is killed in `last_step`."""
-    os.environ.update(GRADFOLD_START="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+    os.environ.update(GRADFOLD_ATTEMPT_ID="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
     model, opt = build(device, o)
     scheduler = optim.lr_scheduler.StepLR(opt, 2, 0.9)
     scaler = torch.amp.GradScaler(device, growth_interval=2, enabled="scaler" in o)
@@ -157,7 +157,7 @@ def hashes(row, device, address, name):
             [2] if "local" in o else [1, 1],
             address,
             job,
-            GRADFOLD_WIRE=o.get("wire", "exact"),
+            GRADFOLD_COMPRESSION=o.get("wire", "none"),
         )
     if device == DEVICE:
         assert simulated.call(resumed, device, address, job, o, 4) is None

@@ -14,13 +14,13 @@ from gradfold import Node, Part  # noqa: E402
 from gradfold.distributed import _pipeline  # noqa: E402
 from gradfold.distributed._pipeline import Rounds  # noqa: E402
 from gradfold.distributed._flow_control import SMALLEST, Window  # noqa: E402
-from gradfold.distributed._compression import DTYPES, Rounded, chosen_wire  # noqa: E402
+from gradfold.distributed._compression import DTYPES, Compressor, chosen_compression  # noqa: E402
 
 
 @pytest.mark.parametrize("wire", DTYPES)
 def test_a_worker_rounds_and_carries_by_the_rule_of_the_server(wire):
     dtype, lengths, draw = DTYPES[wire], [4096, 2048, 131], np.random.default_rng(1)
-    rounded, rest = Rounded(lengths, dtype), np.zeros(sum(lengths), np.float32)
+    rounded, rest = Compressor(lengths, dtype), np.zeros(sum(lengths), np.float32)
     for number in range(4):
         gradient = (draw.normal(size=rest.size) * 10.0 ** draw.integers(-6, 3, rest.size)).astype(
             np.float32
@@ -99,6 +99,6 @@ def test_a_part_that_a_late_worker_creates_anew_is_noticed(servers, doomed, name
 
 
 def test_an_unknown_wire_is_refused(monkeypatch):
-    monkeypatch.setenv("GRADFOLD_WIRE", "int3")
+    monkeypatch.setenv("GRADFOLD_COMPRESSION", "int3")
     with pytest.raises(ValueError, match="choose exact, bf16, int8, int4"):
-        chosen_wire()
+        chosen_compression()

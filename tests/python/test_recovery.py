@@ -20,7 +20,7 @@ from scripts import SCRIPTS, Buffers, MasterWeights, RandomNumbers, Script  # no
 from starts import start  # noqa: E402
 
 from gradfold.torch import steps  # noqa: E402
-from gradfold._checkpoint.storage import Entry, Saved  # noqa: E402
+from gradfold._checkpoint.storage import Entry, CheckpointStorage  # noqa: E402
 
 STEPS = 12
 CHECKPOINT_EVERY = 4
@@ -63,11 +63,11 @@ def train(again: bool, script_class: type[Script], mode: str, failure: Failure) 
             marker.touch()
             die()
 
-    def commit(saved: Saved, entry: Entry) -> None:
+    def commit(saved: CheckpointStorage, entry: Entry) -> None:
         reach(f"checkpoint {entry.step}")
         original_commit(saved, entry)
 
-    original_commit, Saved._commit = Saved._commit, commit
+    original_commit, CheckpointStorage._commit = CheckpointStorage._commit, commit
     if mode == "diloco":
         os.environ["GRADFOLD_SYNC_EVERY"] = str(SYNC_EVERY)
     torch.distributed.init_process_group("gloo")

@@ -44,9 +44,9 @@ def said(command, status):
     "words, status, sentence",
     [
         ("", 2, "PROGRAM is missing"),
-        ("--machines 3:2 train.py", 2, "--machines needs a number"),
-        ("--machines 2 --job a train.py", 2, "several machines need --server and --job"),
-        ("--wire int2 train.py", 2, "int4"),
+        ("--nnodes 3:2 train.py", 2, "--nnodes needs a number"),
+        ("--nnodes 2 --job a train.py", 2, "several machines need --server and --job"),
+        ("--compression int2 train.py", 2, "int4"),
         ("--listen host:port train.py", 2, "--listen needs HOST"),
         ("tarin.py", 3, "cannot run 'tarin.py': no such file"),
     ],
@@ -113,7 +113,7 @@ def test_an_absent_server_and_a_wrong_token_are_named(run, old_pytorch, tmp_path
 
 FAILING = """
 import os, signal, sys, time
-start = os.environ["GRADFOLD_START"]
+start = os.environ["GRADFOLD_ATTEMPT_ID"]
 if os.environ["RANK"] == "0":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     os.mkdir(start)

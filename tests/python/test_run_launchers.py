@@ -39,7 +39,7 @@ class Launcher(threading.Thread):
     """Makes the calls of torchrun. `starts` has (name, rank, machines) of each start."""
 
     def __init__(
-        self, client, job, host, machines, fresh=False, grace=NEVER, command="", wire="exact"
+        self, client, job, host, machines, fresh=False, grace=NEVER, command="", wire="none"
     ):
         super().__init__(daemon=True)
         least, most = machines if isinstance(machines, tuple) else (machines, machines)
@@ -167,8 +167,11 @@ def test_a_machine_that_comes_back_after_its_replacement_is_one_too_many(launch)
 @pytest.mark.parametrize(
     "options, sentence",
     [
-        ({"machines": (2, 3)}, "a has --machines 2, and this machine has --machines 2:3"),
-        ({"machines": 2, "wire": "int8"}, "a has --wire exact, and this machine has --wire int8"),
+        ({"machines": (2, 3)}, "a has --nnodes 2, and this machine has --nnodes 2:3"),
+        (
+            {"machines": 2, "wire": "int8"},
+            "a has --compression none, and this machine has --compression int8",
+        ),
         ({"machines": 2, "fresh": True}, "this machine has --fresh, and a has not"),
     ],
 )

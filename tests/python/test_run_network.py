@@ -151,7 +151,7 @@ def is_running(pid):
 def test_the_commands_of_the_readme_survive_a_killed_machine(tmp_path):
     readme = text_of("README.md")
     [program] = re.findall(r"```python\n([^`]*gradfold.torch.steps[^`]*)```", readme)
-    alone = pasted("README.md", "gradfold run --processes")
+    alone = pasted("README.md", "gradfold run --nproc-per-node")
     serve = pasted("README.md", "gradfold token new")
     train = pasted("README.md", "gradfold run --server")
     with Network(tmp_path, machines=3, start_server=False) as network:

@@ -120,9 +120,9 @@ def test_a_machine_with_the_server_on_loopback_announces_the_address_that_others
 
 PROGRAM = """
 import json, os, gradfold, held
-entries = json.loads(os.environ.get("GRADFOLD_SPREAD", "[]"))
+entries = json.loads(os.environ.get("GRADFOLD_SHARD_SERVERS", "[]"))
 clients = [gradfold.connect(one["address"], token=one["token"]) for one in entries]
-print("has", os.environ["GRADFOLD_WIRE"], *(
+print("has", os.environ["GRADFOLD_COMPRESSION"], *(
     f"{one['machine']}@{'shared' if client.ping().shared_memory else one['address'].split(':')[0]}"
     for one, client in zip(entries, clients)))
 held.before("ping")
@@ -137,7 +137,7 @@ def test_machines_use_their_servers_in_each_start_in_which_they_reach_them(tmp_p
         machines = first, second = network.machines
         network.connect_machines()
         network.hold("ping", "end")
-        network.run("job", PROGRAM, options=["--wire", "int8"])
+        network.run("job", PROGRAM, options=["--compression", "int8"])
         first.wait_for("has int8 0@shared 1@10.9.2.2\n")
         second.wait_for("has int8 0@10.9.1.2 1@shared\n")
         network.wait_until_held("ping")

@@ -49,7 +49,9 @@ def test_each_server_sums_its_share(far, servers, name):
             for proxy, machine in zip(proxies, [0, 1, 2, None])
         ]
         assert (
-            ranks.run(large_mean, [1, 1, 1], far.where, name, GRADFOLD_SPREAD=json.dumps(listed))
+            ranks.run(
+                large_mean, [1, 1, 1], far.where, name, GRADFOLD_SHARD_SERVERS=json.dumps(listed)
+            )
             == [[1.0]] * 3
         )
     total = sum(proxy.bytes for proxy in proxies)
@@ -120,7 +122,7 @@ def few_bits(steps, length, rank):
         scaler.step(opt)
         scaler.update()
     assert sha_of(model) != before and model.module.weight.isfinite().all()
-    with pytest.raises(RuntimeError, match="--wire"):
+    with pytest.raises(RuntimeError, match="--compression"):
         model.register_comm_hook(None, lambda state, bucket: None)
     return mean, last, metric, sha_of(model)
 
@@ -133,7 +135,7 @@ def test_ddp_loses_no_small_element_and_rounds_only_gradients(servers, name, wir
         [1, 1],
         list_of(servers[:2]),
         name,
-        GRADFOLD_WIRE=wire,
+        GRADFOLD_COMPRESSION=wire,
     )
     mean, last, metric, sha = results[0]
     exact = gradient_of(0, length) + gradient_of(1, length)
@@ -162,7 +164,7 @@ def with_a_bad_batch(rank):
 
 
 def test_a_skipped_batch_does_not_reach_later_steps(far, name):
-    largest, _ = ranks.run(with_a_bad_batch, [1, 1], far.where, name, GRADFOLD_WIRE="int4")
+    largest, _ = ranks.run(with_a_bad_batch, [1, 1], far.where, name, GRADFOLD_COMPRESSION="int4")
     assert math.isnan(largest.pop(4)) and max(largest) < 1.2
 
 
@@ -175,10 +177,10 @@ def two_kinds_of_gradients(rank):
 
 def test_sparse_gradients_stay_exact_and_machines_count_by_their_ranks(far, name):
     exact, rounded = (
-        ranks.run(two_kinds_of_gradients, [1, 3], far.where, f"{name}-{wire}", GRADFOLD_WIRE=wire)[
-            -1
-        ]
-        for wire in ("exact", "int8")
+        ranks.run(
+            two_kinds_of_gradients, [1, 3], far.where, f"{name}-{wire}", GRADFOLD_COMPRESSION=wire
+        )[-1]
+        for wire in ("none", "int8")
     )
     assert torch.allclose(exact[0], rounded[0], rtol=1e-6, atol=0)
     assert not torch.allclose(exact[1], rounded[1], rtol=1e-4, atol=0)
@@ -219,7 +221,7 @@ def test_a_rounded_mean_that_only_some_have_got_is_handed_over(tmp_path):
             [1, 1],
             [server.where, proxy.address],
             meanwhile=harm,
-            GRADFOLD_WIRE="int4",
+            GRADFOLD_COMPRESSION="int4",
             SIGNALS=str(tmp_path),
         )
     assert first == second

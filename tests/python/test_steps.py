@@ -23,7 +23,7 @@ import gradfold  # noqa: E402
 from gradfold.torch import log, steps  # noqa: E402
 from gradfold._checkpoint.manager import Interval  # noqa: E402
 from gradfold._checkpoint.ranks import Ranks  # noqa: E402
-from gradfold._checkpoint.storage import Saved  # noqa: E402
+from gradfold._checkpoint.storage import CheckpointStorage  # noqa: E402
 from gradfold._checkpoint.serialization import pieces  # noqa: E402
 
 dist, nn = torch.distributed, torch.nn
@@ -337,7 +337,7 @@ def overtaken(again):
     """Returns which writes of an old and a new start fail, and the step that a third one finds."""
 
     def opened():
-        return Saved(Ranks(), os.environ["GRADFOLD_JOB"], 0)
+        return CheckpointStorage(Ranks(), os.environ["GRADFOLD_JOB"], 0)
 
     def write(saved, step):
         return saved.write(step, False, {}, pieces(step))

@@ -5,7 +5,7 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
-from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
+from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
 from gradfold._checkpoint.rng import Epoch
 from gradfold._checkpoint.state_dict import check
 
@@ -49,7 +49,7 @@ def resume(
     with contextlib.suppress(TypeError):  # a stream has no length
         total = total or epochs * math.ceil(len(loader) / accelerator.gradient_accumulation_steps)
     keeper = (
-        Keeper(
+        CheckpointManager(
             [
                 *accelerator._models,
                 *accelerator._optimizers,

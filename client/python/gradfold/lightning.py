@@ -10,7 +10,7 @@ import sys
 import threading
 from typing import Any
 
-from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
+from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
 from gradfold._checkpoint.rng import Epoch
 from gradfold.torch import average_weights, log
 
@@ -63,14 +63,14 @@ class Resume(_Callback):  # type: ignore[misc]
     def __init__(self, every: int | None = None):
         check_interval(every)
         self._every, self._is_stopped = every, False
-        self._keeper: Keeper | None = None
+        self._keeper: CheckpointManager | None = None
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         if not is_launched():
             return
         self._trainer, self._epoch, fit_loop = trainer, Epoch(), trainer.fit_loop
         plan = {"should_stop": False}
-        self._keeper = keeper = Keeper(
+        self._keeper = keeper = CheckpointManager(
             [
                 _Checkpoint(trainer),
                 trainer.strategy.model,

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
+from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
 from gradfold._checkpoint.state_dict import check, lacks_scheduler
 from gradfold._client.metrics import logged
 from gradfold._diloco.registry import registry
@@ -43,7 +43,7 @@ def steps(total: int, *stateful: Any, every: int | None = None) -> Iterable[int]
     check_interval(every)
     if not is_launched():
         return numbers
-    keeper = Keeper(stateful, len(numbers), every)
+    keeper = CheckpointManager(stateful, len(numbers), every)
     if lacks_scheduler(stateful):
         keeper.ranks.say(
             "warning: the optimizer has a scheduler. If this loop uses it, pass it to "
@@ -52,7 +52,7 @@ def steps(total: int, *stateful: Any, every: int | None = None) -> Iterable[int]
     return _loop(keeper, len(numbers))
 
 
-def _loop(keeper: Keeper, total: int) -> Iterator[int]:
+def _loop(keeper: CheckpointManager, total: int) -> Iterator[int]:
     try:
         for step in () if keeper.has_ended else range(keeper.step, total):
             keeper.before_step(step)

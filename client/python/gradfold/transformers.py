@@ -5,7 +5,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from gradfold._checkpoint.manager import Keeper, check_interval, is_launched
+from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
 from gradfold._checkpoint.rng import Epoch
 from gradfold._log import warn
 from gradfold.torch import average_weights, log
@@ -96,7 +96,7 @@ class _Resume(_Callback):  # type: ignore[misc]
 
     def __init__(self, trainer: Any, every: int | None):
         self._trainer, self._every = trainer, every
-        self._keeper: Keeper | None = None
+        self._keeper: CheckpointManager | None = None
         self._plain = {}
         for name in (
             "_init_training_state",
@@ -116,7 +116,7 @@ class _Resume(_Callback):  # type: ignore[misc]
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         trainer, self._epoch = self._trainer, Epoch()
         self._close()
-        self._keeper = Keeper(
+        self._keeper = CheckpointManager(
             [
                 trainer.model_wrapped,
                 trainer.optimizer,

@@ -24,7 +24,7 @@ from gradfold._checkpoint.ranks import Ranks
 from gradfold._checkpoint.replica_check import Inputs, Replicas
 from gradfold._checkpoint.serialization import Pieces, pieces
 from gradfold._checkpoint.state_dict import Objects, with_borrowed
-from gradfold._checkpoint.storage import Entry, Saved
+from gradfold._checkpoint.storage import Entry, CheckpointStorage
 from gradfold._diloco.registry import registry
 from gradfold._torch_utils.internals import not_compiled
 
@@ -32,12 +32,12 @@ _SHARE = 0.03  # of the time of a training that states may take
 _MANY_LOOPS = 3
 
 _numbers = itertools.count()
-_open: "weakref.WeakSet[Keeper]" = weakref.WeakSet()
+_open: "weakref.WeakSet[CheckpointManager]" = weakref.WeakSet()
 
 
 def is_launched() -> bool:
     """True under `gradfold run`."""
-    return bool(os.environ.get("GRADFOLD_START"))
+    return bool(os.environ.get("GRADFOLD_ATTEMPT_ID"))
 
 
 def check_interval(every: int | None) -> None:
@@ -79,7 +79,7 @@ class Interval:
         )
 
 
-class Keeper:
+class CheckpointManager:
     """All ranks make the same calls. Raises ValueError if the stored state is of another training.
 
     total: the steps that this rank plans, if it knows them
@@ -103,7 +103,7 @@ class Keeper:
         loop = next(_numbers)
         if loop == 0:
             self._objects.refuse_running_loaders()
-        self._saved = Saved(ranks, self._job, loop)
+        self._saved = CheckpointStorage(ranks, self._job, loop)
         entry = self._saved.entry or Entry(0, False, ranks.size, 0, 0)
         self.step, self.has_ended, self.ranks_before = entry.step, entry.is_last, entry.ranks
         self.continues = self._saved.entry is not None and not self.has_ended

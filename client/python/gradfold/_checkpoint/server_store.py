@@ -23,7 +23,7 @@ from gradfold import errors
 from gradfold._checkpoint.serialization import Pieces, size_of
 from gradfold._checkpoint.server_parts import Series
 from gradfold._client.client import Client
-from gradfold._client.deadline import Patience, completes
+from gradfold._client.deadline import Deadline, completes
 from gradfold._client.job import Job, Node, Part
 from gradfold._client.operation import Operation
 
@@ -116,7 +116,7 @@ class Store:
     def _transfer(self, does: str, length: int, operations: Iterator[Operation[Any]]) -> None:
         """Runs operations, a few at a time. If one fails, cancels the others."""
         under_way: collections.deque[Operation[Any]] = collections.deque()
-        patience = Patience(self._patience)
+        patience = Deadline(self._patience)
         try:
             for complete in itertools.count():
                 under_way.extend(itertools.islice(operations, UNDER_WAY - len(under_way)))

@@ -85,7 +85,7 @@ def _memory(places: dict[str, list[int]]) -> int:
     return sum(version_bytes(length + SMALL) for length in lengths.values())
 
 
-class Saved:
+class CheckpointStorage:
     """All ranks make the same calls. `entry` tells of the state that the server had at first.
 
     loop: the number of the loop in the program"""
@@ -119,7 +119,7 @@ class Saved:
 
     def refuse(self, why: str) -> None:
         """Makes `gradfold run` give up if the program fails in this start."""
-        key = f"start/{os.environ['GRADFOLD_START']}/refusal"
+        key = f"start/{os.environ['GRADFOLD_ATTEMPT_ID']}/refusal"
         self._lead(lambda: self._client.put(self._job, key, why.encode(errors="replace")))
 
     def close(self) -> None:

@@ -20,7 +20,7 @@ def completes(operation: Operation[Any], seconds: float) -> bool:
         return False
 
 
-class Patience:
+class Deadline:
     """Measures a wait. After `seconds`, `is_over` is True."""
 
     def __init__(self, seconds: float):

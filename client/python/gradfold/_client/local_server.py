@@ -58,7 +58,7 @@ def choose_server(training: str) -> str | None:
             "cannot determine the server: this program runs on several machines. Set "
             "GRADFOLD_SERVER to the same address on all of them"
         )
-    program = find_program()
+    program = find_gradfoldd()
     if program is None or _may_have_other_machines():
         if stranger := _stranger(_owners(DEFAULT_ADDRESS)):
             raise PermissionError(f"{stranger}. Set GRADFOLD_SERVER to a server that you trust")
@@ -78,11 +78,11 @@ def choose_server(training: str) -> str | None:
     return f"unix:{socket}"
 
 
-def lasting_server(is_first_use: bool = False) -> str:
+def persistent_server(is_first_use: bool = False) -> str:
     """Returns the address of the private server of `gradfold run`, and starts it if necessary.
 
     is_first_use: True names the web page also of a server that is running"""
-    program, folder = find_program(), _private_folder()
+    program, folder = find_gradfoldd(), _private_folder()
     if program is None:
         raise errors.Unreachable(
             "cannot start a private server: gradfoldd is not in PATH. Install "
@@ -104,7 +104,7 @@ def lasting_server(is_first_use: bool = False) -> str:
     return f"unix:{socket}"
 
 
-def find_program() -> str | None:
+def find_gradfoldd() -> str | None:
     folders = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
     return shutil.which("gradfoldd", path=os.pathsep.join(folders))
 

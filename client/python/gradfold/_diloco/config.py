@@ -3,7 +3,7 @@
 import os
 from dataclasses import dataclass
 
-from gradfold.distributed._compression import chosen_wire
+from gradfold.distributed._compression import chosen_compression
 
 MOMENTUM_WARMUP_STEPS = 300
 
@@ -29,7 +29,7 @@ class Config:
         momentum = os.environ.get("GRADFOLD_OUTER_MOMENTUM")
         return cls(
             sync_every=int(os.environ["GRADFOLD_SYNC_EVERY"]),
-            compression=chosen_wire(default="int4"),
+            compression=chosen_compression(default="int4"),
             outer_momentum=float(momentum) if momentum else None,
         )
 

@@ -39,7 +39,7 @@ class _Handler(elastic.RendezvousHandler):
     def next_rendezvous(self) -> elastic.RendezvousInfo:
         mine = self._rendezvous
         mine.next_start()
-        os.environ["GRADFOLD_START"] = mine.start.name  # workers inherit the environment
+        os.environ["GRADFOLD_ATTEMPT_ID"] = mine.start.name  # workers inherit the environment
         os.environ.pop(VARIABLE, None)
         if servers := self._spread.decide():
             os.environ[VARIABLE] = servers

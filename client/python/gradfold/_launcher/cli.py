@@ -80,7 +80,7 @@ def _connect(address: str, job: str, seconds: float) -> Client:
 
 
 def _import_torch() -> None:
-    os.environ.pop("GRADFOLD_START", None)  # this process is no worker
+    os.environ.pop("GRADFOLD_ATTEMPT_ID", None)  # this process is no worker
     import torch  # noqa: F401
 
     from gradfold.distributed import check_pytorch
@@ -132,7 +132,7 @@ def _run(options: Options, program: list[str]) -> None:
             _USAGE,
         ) from None
     diloco = _export_diloco(options)
-    wire = options.wire or ("int4" if diloco else "exact")
+    wire = options.wire or ("int4" if diloco else "none")
     if importlib.util.find_spec("torch") is None:
         raise Failure(
             f"cannot find PyTorch in '{sys.executable}': activate the environment of "
@@ -141,14 +141,14 @@ def _run(options: Options, program: list[str]) -> None:
     job = options.job or _default_job(program)
     client = _connect(options.server, job, options.timeout_ms / 1000) if options.server else None
     _import_torch()
-    from gradfold._client.local_server import find_program, lasting_server
+    from gradfold._client.local_server import find_gradfoldd, persistent_server
     from gradfold._launcher import agent
 
     revive: Callable[[], Any] = lambda: None
     if client is None:
-        client = _connect(lasting_server(is_first_use=True), job, options.timeout_ms / 1000)
-        revive = lasting_server
-    os.environ.update(GRADFOLD_SERVER=client.address, GRADFOLD_JOB=job, GRADFOLD_WIRE=wire)
+        client = _connect(persistent_server(is_first_use=True), job, options.timeout_ms / 1000)
+        revive = persistent_server
+    os.environ.update(GRADFOLD_SERVER=client.address, GRADFOLD_JOB=job, GRADFOLD_COMPRESSION=wire)
     me = Machine(
         id=secrets.token_hex(8),
         host=socket.gethostname(),
@@ -166,7 +166,7 @@ def _run(options: Options, program: list[str]) -> None:
         Rendezvous(
             client, job, me, options.grace_ms / 1000, revive=revive, always_ends=not options.server
         ) as rendezvous,
-        contextlib.closing(Spread(rendezvous, options.listen or "", find_program())) as spread,
+        contextlib.closing(Spread(rendezvous, options.listen or "", find_gradfoldd())) as spread,
     ):
         agent.supervise(rendezvous, spread, me.processes, ["-m"] * options.module + program)
 

@@ -27,11 +27,11 @@ class Machine:
     id: str  # new for each `gradfold run`
     host: str
     processes: int
-    least: int  # --machines MIN:MAX
+    least: int  # --nnodes MIN:MAX
     most: int
     fresh: bool  # --fresh, until the first start of this machine
     command: str  # a hash of the program's name and arguments
-    wire: str = "exact"  # --wire
+    wire: str = "none"  # --compression
     diloco: str = ""  # --sync-every and --outer-momentum with their values
     arrived: int = 0  # a number that rises with each arrival at the job
     sees: int = 0  # the highest `arrived` that this machine has seen
@@ -42,7 +42,7 @@ class Machine:
 
 @dataclass(frozen=True)
 class Start:
-    name: str = ""  # GRADFOLD_START; "": the job has had no start
+    name: str = ""  # GRADFOLD_ATTEMPT_ID; "": the job has had no start
     number: int = 0
     ids: Any = ()  # of the member in each place; None: the place is free
     hosts: Any = ()  # that had each place last
@@ -105,7 +105,7 @@ class View:
         """Says in which option another machine disagrees with this one, or returns ""."""
         if (other.least, other.most) != (self.me.least, self.me.most):
             return (
-                f"{other.host} has --machines {_count(other)}, and this machine has --machines "
+                f"{other.host} has --nnodes {_count(other)}, and this machine has --nnodes "
                 f"{_count(self.me)}"
             )
         if other.diloco != self.me.diloco:
@@ -114,9 +114,7 @@ class View:
                 f"{self.me.diloco or 'no --sync-every'}"
             )
         if other.wire != self.me.wire:
-            return (
-                f"{other.host} has --wire {other.wire}, and this machine has --wire {self.me.wire}"
-            )
+            return f"{other.host} has --compression {other.wire}, and this machine has --compression {self.me.wire}"
         if other.fresh != self.me.fresh and not self.members:
             return (
                 f"{other.host} has --fresh, and this machine has not"

@@ -83,7 +83,7 @@ def _train(tool: str, processes: int, seconds: float, folder: Path) -> str:
                 f"unix:{socket}",
                 "--job",
                 "check",
-                "--processes",
+                "--nproc-per-node",
                 str(processes),
                 str(worker),
                 str(folder),

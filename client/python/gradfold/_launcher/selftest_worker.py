@@ -132,7 +132,7 @@ def main(folder: Path) -> None:
     weights, expected = _flat(wrapped), _flat(plain)
     # The comparison of the ranks must not depend on gradfold. Its launcher replaces "gloo".
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    store = dist.FileStore(str(folder / f"store-{os.environ['GRADFOLD_START']}"), -1)
+    store = dist.FileStore(str(folder / f"store-{os.environ['GRADFOLD_ATTEMPT_ID']}"), -1)
     store.set(f"bits/{rank}", hashlib.sha256(weights.numpy()).hexdigest())
     results = {
         "first_step": first_step,

@@ -7,7 +7,7 @@ one of them names an obstacle, all stop their servers, and the gradients go thro
 2. Each starts a server. It tells the address and the token. Only workers of the job can read keys.
 3. Each connects to all these servers, and tells which one it cannot reach.
 
-The workers get the result in GRADFOLD_SPREAD, as a list in JSON. An entry has the "address" of a
+The workers get the result in GRADFOLD_SHARD_SERVERS, as a list in JSON. An entry has the "address" of a
 server, its "token", and the number of its "machine". The machines' servers come first. Spare
 servers follow, with null as token and machine: they are the servers of a list in --server that are
 on none of the machines. Only the address of a machine's own server can differ between machines.
@@ -27,7 +27,7 @@ from gradfold._launcher.addresses import LOOPBACK, Route, bracketed
 from gradfold._launcher.machine_server import MachineServer
 from gradfold._launcher.rendezvous import Rendezvous, say
 
-VARIABLE = "GRADFOLD_SPREAD"
+VARIABLE = "GRADFOLD_SHARD_SERVERS"
 OFF = "off"
 MACHINES_MAX = 64  # each machine has connections to all others
 _CONNECT_SECONDS = 2.0  # the wait behind a firewall. The kernel answers, however busy a machine is
@@ -60,7 +60,7 @@ class Spread:
             self._server = None
 
     def decide(self) -> str | None:
-        """Returns the value of GRADFOLD_SPREAD for the present start, or None. Raises Left."""
+        """Returns the value of GRADFOLD_SHARD_SERVERS for the present start, or None. Raises Left."""
         self.close()
         if len(self._rendezvous.start.members) == 1:
             return None

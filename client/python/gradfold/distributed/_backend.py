@@ -18,12 +18,12 @@ from gradfold.distributed import _collectives as collectives
 from gradfold.distributed._bootstrap import Members, meet
 from gradfold.distributed._collectives import Operation, Tensors
 from gradfold.distributed._comm_hook import watch_ddp
-from gradfold.distributed._compression import chosen_wire
+from gradfold.distributed._compression import chosen_compression
 from gradfold.distributed._error_feedback import Bucket
 from gradfold.distributed._hierarchical import Group
 from gradfold.distributed._interrupt import interrupt
 from gradfold.distributed._p2p import Messages
-from gradfold.distributed._work import Line, Work
+from gradfold.distributed._work import WorkQueue, Work
 
 _living: list["Backend"] = []
 
@@ -41,7 +41,7 @@ def create(name: str, options: Any, own_options: Any) -> Any:
         from gradfold._diloco import hooks  # which imports FSDP
 
         hooks.install()
-    elif chosen_wire() != "exact":
+    elif chosen_compression() != "none":
         watch_ddp()
     members = meet(options.store, options.group_rank, ranks, is_default, seconds)
     if not is_default and len(ranks) < dist.get_world_size() and len(set(members.machines)) == 1:
@@ -96,9 +96,9 @@ class Backend(internals.Backend):
         self.process = os.getpid()
         self.models = itertools.count(1)  # numbers for those that get a hook
         self._name, self._size = name, len(members.ranks)
-        self._ends_job = is_default and "GRADFOLD_START" not in os.environ
+        self._ends_job = is_default and "GRADFOLD_ATTEMPT_ID" not in os.environ
         self._group = Group(members, seconds, is_shown=is_default)
-        self._line = Line(self._group.tend, self._group.leave)
+        self._line = WorkQueue(self._group.poll, self._group.leave)
         self._messages = Messages(self._group)
         self._ending: list[Any] = []  # the threads, once they were told to end
         self._devices: set[torch.device] = set()  # with streams, of all calls so far

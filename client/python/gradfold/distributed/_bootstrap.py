@@ -36,7 +36,7 @@ class Members(NamedTuple):
 
     ranks:    the numbers in the default group
     machines: equal for the ranks of one machine
-    is_near:  all ranks and the servers are on one host, and share memory
+    is_colocated:  all ranks and the servers are on one host, and share memory
     server:   None: that of the environment"""
 
     me: int
@@ -46,12 +46,12 @@ class Members(NamedTuple):
     name: str
     job: str
     server: str | None
-    is_near: bool
+    is_colocated: bool
 
     def workers(self) -> list[list[int]]:
         """The ranks of each worker of the server. Without a link to spare, each rank is one."""
         found: dict[Any, list[int]] = {}
-        is_alone = self.is_near and len(set(self.machines)) == 1
+        is_alone = self.is_colocated and len(set(self.machines)) == 1
         for rank, machine in enumerate(self.machines):
             found.setdefault(rank if is_alone else machine, []).append(rank)
         return list(found.values())
@@ -80,7 +80,7 @@ class Members(NamedTuple):
 def meet(store: Any, me: int, ranks: Sequence[int], is_default: bool, seconds: float) -> Members:
     """Waits for all ranks of the group. Raises Failure after `seconds`."""
     # The store may have the keys of an earlier start, or of an earlier group with the same name.
-    start = os.environ.get("GRADFOLD_START") or os.environ.get("TORCHELASTIC_RESTART_COUNT")
+    start = os.environ.get("GRADFOLD_ATTEMPT_ID") or os.environ.get("TORCHELASTIC_RESTART_COUNT")
     stem = f"gradfold/{start}/{store.add(f'gradfold/{start}/count/{me}', 1)}/"
     host, node = socket.gethostname(), os.environ.get("GROUP_RANK")
     store.set(f"{stem}{me}", json.dumps([host, f"{host}/{node}" if node else str(me)]))
@@ -140,7 +140,7 @@ def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> 
         "name": name,
         "job": job,
         "server": server,
-        "is_near": len(set(hosts)) == 1 and client.ping().shared_memory,
+        "is_colocated": len(set(hosts)) == 1 and client.ping().shared_memory,
     }
 
 

@@ -35,11 +35,11 @@ class Kind(NamedTuple):
 class Layout(NamedTuple):
     """lanes:   how many short pieces fit into a round
     servers: for collectives that are not small
-    is_near: all workers share memory with the server"""
+    is_colocated: all workers share memory with the server"""
 
     lanes: int
     servers: int
-    is_near: bool
+    is_colocated: bool
 
 
 class Cut(NamedTuple):
@@ -63,7 +63,7 @@ def node_bytes(kind: Kind, layout: Layout) -> list[int]:
         SMALL_BYTES
         if kind.is_small
         else NEAR_ROUND_BYTES
-        if layout.is_near
+        if layout.is_colocated
         else ROUND_BYTES * layout.servers
     )
     large = total // _BLOCKS if kind.is_small or layout.servers == 1 else PIECE_BYTES

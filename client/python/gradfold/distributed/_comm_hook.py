@@ -1,4 +1,4 @@
-"""Gives DDP a communication hook that sends gradients with few bits, if $GRADFOLD_WIRE asks for it.
+"""Gives DDP a communication hook that sends gradients with few bits, if $GRADFOLD_COMPRESSION asks for it.
 
 Only DDP knows which of its collectives carry gradients. All others stay exact.
 """
@@ -11,7 +11,7 @@ from typing import Any
 from torch.nn.parallel import DistributedDataParallel
 
 from gradfold._torch_utils import internals
-from gradfold.distributed._compression import chosen_wire, saves_bytes
+from gradfold.distributed._compression import chosen_compression, saves_bytes
 from gradfold.distributed._error_feedback import Bucket
 
 
@@ -19,7 +19,7 @@ class _Hook:
     """The hook of one model. backend: has average(), and counts its `models`"""
 
     def __init__(self, ddp: Any, backend: Any):
-        self._ddp, self._wire = weakref.proxy(ddp), chosen_wire()
+        self._ddp, self._wire = weakref.proxy(ddp), chosen_compression()
         self._number = next(backend.models)
         self._buckets: dict[int, tuple[list[int], Bucket]] = {}  # with the ids of the parameters
         self._versions = itertools.count()
@@ -27,7 +27,7 @@ class _Hook:
     def __call__(self, _state: None, bucket: Any) -> Any:
         if internals.divides_by_active_ranks(self._ddp):
             raise RuntimeError(
-                "cannot use --wire with join(divide_by_initial_world_size=False): "
+                "cannot use --compression with join(divide_by_initial_world_size=False): "
                 "remove one of them"
             )
         gradients = bucket.buffer()
@@ -53,7 +53,9 @@ class _Hook:
 
 
 def _needs_hook(ddp: Any) -> bool:
-    return chosen_wire() != "exact" and hasattr(internals.backend_of(ddp.process_group), "average")
+    return chosen_compression() != "none" and hasattr(
+        internals.backend_of(ddp.process_group), "average"
+    )
 
 
 def _add_hook(ddp: DistributedDataParallel) -> None:
@@ -64,7 +66,7 @@ def _add_hook(ddp: DistributedDataParallel) -> None:
 def _reject_other_hook(ddp: DistributedDataParallel) -> None:
     if _needs_hook(ddp):
         raise RuntimeError(
-            "cannot register a communication hook: the option --wire needs that "
+            "cannot register a communication hook: the option --compression needs that "
             "of gradfold. Remove the option, or the program's hook"
         )
 

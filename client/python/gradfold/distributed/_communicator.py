@@ -71,8 +71,8 @@ class _Round(NamedTuple):
     result: NDArray[np.int32] | None = None  # the memory of `pull`, if the sums are carried
 
 
-class Channel:
-    """One thread at a time may use a channel. It must call tend() often while it has no work.
+class Communicator:
+    """One thread at a time may use a channel. It must call poll() often while it has no work.
 
     client:   of the main server
     name:     the same on all workers, and never used before in the job
@@ -80,7 +80,7 @@ class Channel:
     lanes:    see Layout
     is_shown: the web page shows the collectives of this channel
     servers:  for large steps; by default the main server
-    is_near:  all workers share memory with the servers"""
+    is_colocated:  all workers share memory with the servers"""
 
     def __init__(
         self,
@@ -92,12 +92,12 @@ class Channel:
         lanes: int,
         is_shown: bool = False,
         servers: Sequence[Server] = (),
-        is_near: bool = False,
+        is_colocated: bool = False,
     ):
         self._client, self._worker, self._names = client, worker, names
         self._servers = servers or [Server(client)]
-        self._is_shown, self._is_near = is_shown, is_near and len(self._servers) == 1
-        self._layout, self._window = Layout(lanes, len(self._servers), self._is_near), Window()
+        self._is_shown, self._is_colocated = is_shown, is_colocated and len(self._servers) == 1
+        self._layout, self._window = Layout(lanes, len(self._servers), self._is_colocated), Window()
         self._meeting = Part(job, f"{PREFIX}{name}.meeting")
         self._stem, self._suffix = f"{PREFIX}{name}", ""
         self._parts: dict[Kind, Rounds] = {}  # those that this worker has used since the meeting
@@ -267,12 +267,12 @@ class Channel:
     def _is_streamed(self, one: _Round) -> bool:
         """True: the sums of the first nodes arrive while the last ones are pushed."""
         return one.result is not None or not (
-            one.kind.is_small or one.kind.reduction == "move" or self._is_near
+            one.kind.is_small or one.kind.reduction == "move" or self._is_colocated
         )
 
     def _is_viewed(self, one: _Round) -> bool:
         """True: the sums are copied from memory of the server, not through a socket."""
-        return self._is_near and not one.kind.is_small and not self._is_streamed(one)
+        return self._is_colocated and not one.kind.is_small and not self._is_streamed(one)
 
     def _send(self, one: _Round, part: Rounds) -> None:
         if self._is_streamed(one):
@@ -385,7 +385,7 @@ class Channel:
         """True if others need the last step of this worker."""
         return self._worker in self._ahead
 
-    def tend(self, wait: Callable[[], Wait]) -> None:
+    def poll(self, wait: Callable[[], Wait]) -> None:
         """Helps the other workers after a loss. Returns within seconds if they are not there."""
         if self._row or self._is_ahead or self._watch and self._watch.done:
             with contextlib.suppress(_Lost):

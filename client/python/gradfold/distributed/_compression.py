@@ -25,17 +25,17 @@ _SPIKE = 16  # times the usual magnitude. The rests of a smaller one are no larg
 _FADING = 0.9  # of the usual magnitude, in each step
 
 
-def chosen_wire(default: str = "exact") -> str:
-    """Returns the wire of $GRADFOLD_WIRE. Raises ValueError for unknown ones."""
-    wire = os.environ.get("GRADFOLD_WIRE") or default
-    if wire != "exact" and wire not in DTYPES:
-        raise ValueError(f"cannot use the wire {wire!r}: choose exact, {', '.join(DTYPES)}")
+def chosen_compression(default: str = "none") -> str:
+    """Returns the wire of $GRADFOLD_COMPRESSION. Raises ValueError for unknown ones."""
+    wire = os.environ.get("GRADFOLD_COMPRESSION") or default
+    if wire != "none" and wire not in DTYPES:
+        raise ValueError(f"cannot use the wire {wire!r}: choose none, {', '.join(DTYPES)}")
     return wire
 
 
 def saves_bytes(wire: str, itemsize: int) -> bool:
     """False if elements of so many bytes travel as they are."""
-    return wire != "exact" and (wire != "bf16" or itemsize > 2)
+    return wire != "none" and (wire != "bf16" or itemsize > 2)
 
 
 class Spikes:
@@ -59,7 +59,7 @@ def _largest_finite(values: NDArray[np.float32]) -> float:
     return float(np.abs(finite).max(initial=0))
 
 
-class Rounded:
+class Compressor:
     """One flat gradient, as pieces with so many elements. dtype: one of DTYPES
 
     sent, received: an array for each piece; result: the memory of all received ones, as int32"""

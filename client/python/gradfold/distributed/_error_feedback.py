@@ -10,7 +10,7 @@ from typing import NamedTuple
 from gradfold._client.arrays import outline
 from gradfold._client.job import Node
 from gradfold.distributed._chunking import Kind
-from gradfold.distributed._compression import DTYPES, Rounded, Spikes
+from gradfold.distributed._compression import DTYPES, Compressor, Spikes
 from gradfold.distributed._pipeline import cut, piece_bytes
 
 _IDLE_CALLS = 16  # after these, and four for each bucket, a new bucket replaces an unused one
@@ -29,7 +29,7 @@ class Carried:
     bucket: Bucket
     kind: Kind
     nodes: list[Node]  # the last one has the first piece
-    rounded: Rounded
+    rounded: Compressor
     spikes: Spikes
     is_spoiled: bool = False  # the rests are those of a spike
     used: int = 0  # the number of the last call
@@ -72,6 +72,6 @@ class Buckets:
                 Node("", (length,), dtype, expected=self._workers, auxiliary=True)
                 for length in reversed(lengths)
             ],
-            Rounded(lengths, dtype),
+            Compressor(lengths, dtype),
             spikes,
         )

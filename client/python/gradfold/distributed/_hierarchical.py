@@ -21,7 +21,7 @@ from gradfold._checkpoint.serialization import memory_of
 from gradfold.distributed import _arithmetic
 from gradfold.distributed._bootstrap import Members
 from gradfold.distributed._chunking import kind_for
-from gradfold.distributed._communicator import Bytes, Channel, Mismatch
+from gradfold.distributed._communicator import Bytes, Communicator, Mismatch
 from gradfold.distributed._error_feedback import Bucket
 from gradfold.distributed._ipc import Link, readable
 from gradfold.distributed._sharding import summing_servers
@@ -67,7 +67,7 @@ class Group:
         self._local = workers[self._worker]
         self._leader = self._local[0]
         sums = self.me == self._leader and len(workers) > 1
-        self._channel = Channel(
+        self._channel = Communicator(
             members.client(),
             members.job,
             members.name,
@@ -76,7 +76,7 @@ class Group:
             len(self.all),
             is_shown,
             summing_servers(members.client()) if sums else (),
-            members.is_near,
+            members.is_colocated,
         )
         leads, wait = self.me == self._leader, self.wait("the creation of a process group")
         self._links = {
@@ -92,11 +92,11 @@ class Group:
         with contextlib.suppress(errors.Error):
             self.members.show(text)
 
-    def tend(self) -> None:
+    def poll(self) -> None:
         """Must be called often while the group has no work."""
-        self._channel.tend(lambda: self.wait(f"the repetition of collective {self.calls}"))
+        self._channel.poll(lambda: self.wait(f"the repetition of collective {self.calls}"))
 
-    def leave(self, channel: Channel | None = None) -> None:
+    def leave(self, channel: Communicator | None = None) -> None:
         """Ends the group, or another channel of its ranks."""
         for link in () if channel else self._links.values():
             link.close()
@@ -350,7 +350,7 @@ class Group:
                 calls[absent.pop(link)] = link.read(wait).decode()
                 link.write(b"", wait)
             if absent:
-                self.tend()  # the absent rank may wait for a machine that needs help
+                self.poll()  # the absent rank may wait for a machine that needs help
                 wait.tick(lambda: " and ".join(link.other for link in absent))
         if len(set(calls.values())) > 1:
             with contextlib.suppress(Mismatch):  # which the other machines get, too

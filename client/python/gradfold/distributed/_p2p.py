@@ -16,11 +16,11 @@ import torch
 
 from gradfold.distributed._chunking import kind_for
 from gradfold.distributed._collectives import raw, write
-from gradfold.distributed._communicator import Bytes, Channel
+from gradfold.distributed._communicator import Bytes, Communicator
 from gradfold.distributed._hierarchical import Group, bytes_of, host_empty
 from gradfold.distributed._ipc import Link
 from gradfold.distributed._watchdog import TICK, Failure, Wait
-from gradfold.distributed._work import Line, Work
+from gradfold.distributed._work import WorkQueue, Work
 
 
 class _Route:
@@ -31,7 +31,7 @@ class _Route:
         self._other = members.describe(target if self._sends else source)
         self._is_local = members.machines[source] == members.machines[target]
         self._link: Link | None = None
-        self._channel = Channel(
+        self._channel = Communicator(
             members.client(),
             members.job,
             self._name,
@@ -58,8 +58,8 @@ class _Route:
         else:
             self._link.read(wait, data)
 
-    def tend(self) -> None:
-        self._channel.tend(lambda: self._group.wait("the repetition of a message"))
+    def poll(self) -> None:
+        self._channel.poll(lambda: self._group.wait("the repetition of a message"))
 
     def leave(self) -> None:
         if self._link:
@@ -81,7 +81,7 @@ class Messages:
         self._group = group
         self._changed = threading.Condition()
         self._stop = threading.Event()
-        self._senders: dict[int, tuple[_Route, Line]] = {}
+        self._senders: dict[int, tuple[_Route, WorkQueue]] = {}
         self._receivers: dict[int, threading.Thread] = {}
         self._wishes: list[_Wish] = []
         self._kept: list[tuple[int, int, torch.Tensor]] = []  # source, tag and bytes
@@ -92,7 +92,7 @@ class Messages:
         with self._changed:
             if target not in self._senders and target != group.me:
                 made = _Route(group, group.me, target)
-                self._senders[target] = made, Line(made.tend, made.leave)
+                self._senders[target] = made, WorkQueue(made.poll, made.leave)
         if target == group.me:
             work.run(lambda: self._arrive(target, tag, raw(tensor).clone()))
             work.finish()
@@ -160,7 +160,7 @@ class Messages:
                         lambda: any(wish.source in (source, None) for wish in self._wishes), TICK
                     )
                 if not is_wanted:
-                    route.tend()
+                    route.poll()
                     continue
                 head = np.empty(2, np.int64)
                 route.carry(head.view(np.uint8), wait)

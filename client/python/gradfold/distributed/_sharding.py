@@ -34,7 +34,7 @@ def shares_of(is_spare: Sequence[bool]) -> list[int]:
 
 def summing_servers(main: Client) -> list[Server]:
     """Those that `gradfold run` has chosen, or else all servers of the main client."""
-    listed = json.loads(os.environ.get("GRADFOLD_SPREAD") or "[]")
+    listed = json.loads(os.environ.get("GRADFOLD_SHARD_SERVERS") or "[]")
     shares = shares_of([one["machine"] is None for one in listed])
     return [
         Server(client_of(one["address"], one["token"]), share=share)

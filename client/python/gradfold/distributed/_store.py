@@ -137,7 +137,7 @@ def serve_workers() -> None:
         store = Store(
             client,
             os.environ["GRADFOLD_JOB"],
-            f"{store_prefix(os.environ['GRADFOLD_START'])}{next(uses)}/",
+            f"{store_prefix(os.environ['GRADFOLD_ATTEMPT_ID'])}{next(uses)}/",
         )
         store.set_timeout(timeout)
         yield store, int(given.get("rank") or os.environ["RANK"]), int(size)

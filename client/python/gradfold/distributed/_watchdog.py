@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import torch.distributed as dist
 
-from gradfold._client.deadline import Patience
+from gradfold._client.deadline import Deadline
 from gradfold._log import warn
 from gradfold.distributed._interrupt import interrupt
 
@@ -35,7 +35,7 @@ class Wait:
         self.who, self.call, self.seconds = who, call, seconds
         self.is_quiet = False  # True: no warnings
         self._stop, self._show, self._is_shown = stop, show, False
-        self._patience = Patience(seconds)
+        self._patience = Deadline(seconds)
 
     def tick(self, missing: Callable[[], str]) -> None:
         """Warns from time to time. Raises Failure if the time is over. missing: names the others"""
@@ -57,7 +57,7 @@ class Wait:
 
     def progress(self) -> None:
         """Something has arrived: the time begins anew."""
-        self._patience = Patience(self.seconds)
+        self._patience = Deadline(self.seconds)
         if self._is_shown:
             self._show(None)
             self._is_shown = False

@@ -96,7 +96,7 @@ class Work(internals.Work):
         return self.source
 
 
-class Line:
+class WorkQueue:
     """A thread that makes calls in their order. After an error, all calls fail.
 
     idle: called again and again while there is no call; end: called last"""
