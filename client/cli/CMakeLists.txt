@@ -11,7 +11,7 @@ add_executable(gradfold
     main.c
     output.c
     page_command.c
-    run_command.c
+    python_command.c
     snapshot.c
     spec_file.c
     token_command.c

@@ -10,8 +10,6 @@
 #include "output.h"
 
 #define COMMANDS(X) \
-    X(run)          \
-    X(check)        \
     X(create)       \
     X(describe)     \
     X(close)        \
@@ -28,6 +26,9 @@
     enum exit_status name##_command(const struct command_line *line);
 COMMANDS(X)
 #undef X
+
+/* Continues as Python, which parses the arguments. Returns only after a failure. */
+enum exit_status python_command(const char *name, int argc, char **argv);
 
 /* Rows that several commands have. */
 #define OPTION_SERVER                                                             \

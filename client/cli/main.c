@@ -15,21 +15,14 @@ struct command {
     int operands_max;
     const char *about;
     const struct command_option *options;
-    enum exit_status (*run)(const struct command_line *line);
-    bool takes_program; /* the words after the first operand are no options of the command */
+    enum exit_status (*run)(const struct command_line *line); /* NULL: see python_command() */
 };
 
 #define RUN(name) .options = name##_options, .run = name##_command
 
 static const struct command commands[] = {
-    {"run", "run a distributed PyTorch program", "PROGRAM [ARGUMENT]...", "PROGRAM", INT_MAX,
-     "Runs a Python program that was written for torchrun, and starts it again after\n"
-     "failures. Give the same command on each machine. One machine needs no option.",
-     RUN(run), .takes_program = true},
-    {"check", "test whether gradfold is right and fast on this device", "", NULL, 0,
-     "Trains a small model on your GPU or CPU, kills a process meanwhile, and compares\n"
-     "the weights with those of one process. Prints a report for an issue.",
-     RUN(check)},
+    {.name = "run", .summary = "run a PyTorch training script with fault tolerance"},
+    {.name = "check", .summary = "test whether gradfold is right and fast on this device"},
     {"create", "create a job from a JSON file", "FILE", "FILE", 1,
      "Creates the job that FILE describes in JSON; - reads standard input. If the job\n"
      "exists with the same spec, the command succeeds. gradfold-create(1) explains\n"
@@ -139,9 +132,7 @@ static enum exit_status read_and_run(const struct command *command, int argc, ch
     struct command_line line;
     enum exit_status status = STATUS_DONE;
     print_errors_of(command->name);
-    enum command_line_outcome outcome =
-        command->takes_program ? command_line_read_program(&line, command->options, argc, argv)
-                               : command_line_read(&line, command->options, argc, argv);
+    enum command_line_outcome outcome = command_line_read(&line, command->options, argc, argv);
     if (outcome == COMMAND_LINE_READ && line.n_operands > command->operands_max)
         outcome = command_line_unexpected(&line, command->operands_max);
     if (outcome == COMMAND_LINE_PRINT)
@@ -172,6 +163,10 @@ int main(int argc, char **argv)
         printf("gradfold %s\n", gf_version());
     else if ((command = find_command(help ? argv[2] : name)) == NULL)
         status = STATUS_USAGE;
+    else if (command->run == NULL && help)
+        status = python_command(command->name, 1, (char *[]){"--help"});
+    else if (command->run == NULL)
+        status = python_command(command->name, argc - 2, argv + 2);
     else if (help)
         print_command_help(command);
     else

@@ -290,9 +290,9 @@ static enum command_line_outcome read_elsewhere(struct command_line *line,
     return COMMAND_LINE_READ;
 }
 
-static enum command_line_outcome read_arguments(struct command_line *line,
-                                                const struct command_option *options, int argc,
-                                                char *const *argv, bool operand_ends_options)
+enum command_line_outcome command_line_read(struct command_line *line,
+                                            const struct command_option *options, int argc,
+                                            char *const *argv)
 {
     enum command_line_outcome outcome = COMMAND_LINE_READ;
     bool operands_only = false;
@@ -304,7 +304,6 @@ static enum command_line_outcome read_arguments(struct command_line *line,
     if (line->given == NULL || line->operands == NULL)
         return line_is_wrong(line, "not enough memory");
     for (int i = 0; i < argc && outcome == COMMAND_LINE_READ; i++) {
-        operands_only |= operand_ends_options && line->n_operands > 0;
         if (operands_only || argv[i][0] != '-' || argv[i][1] == '\0')
             line->operands[line->n_operands++] = argv[i];
         else if (strcmp(argv[i], "--") == 0)
@@ -316,20 +315,6 @@ static enum command_line_outcome read_arguments(struct command_line *line,
          outcome == COMMAND_LINE_READ && option->name != NULL; option++)
         outcome = read_elsewhere(line, option);
     return outcome;
-}
-
-enum command_line_outcome command_line_read(struct command_line *line,
-                                            const struct command_option *options, int argc,
-                                            char *const *argv)
-{
-    return read_arguments(line, options, argc, argv, false);
-}
-
-enum command_line_outcome command_line_read_program(struct command_line *line,
-                                                    const struct command_option *options, int argc,
-                                                    char *const *argv)
-{
-    return read_arguments(line, options, argc, argv, true);
 }
 
 void command_line_free(struct command_line *line)

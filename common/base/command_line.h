@@ -69,10 +69,6 @@ enum command_line_outcome {
 enum command_line_outcome command_line_read(struct command_line *line,
                                             const struct command_option *options, int argc,
                                             char *const *argv);
-/* As command_line_read(), but the first operand is a program: all later words are its arguments. */
-enum command_line_outcome command_line_read_program(struct command_line *line,
-                                                    const struct command_option *options, int argc,
-                                                    char *const *argv);
 void command_line_free(struct command_line *line);
 
 /* The value of an option. `name` must be in the table. */

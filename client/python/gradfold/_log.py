@@ -1,6 +1,9 @@
 """The warnings of the package. They go to the logger "gradfold"."""
 
 import logging
+import os
+
+from gradfold._client import env
 
 
 def printable(text: str) -> str:
@@ -10,3 +13,19 @@ def printable(text: str) -> str:
 
 def warn(text: str) -> None:
     logging.getLogger("gradfold").warning("gradfold: %s", printable(text))
+
+
+class _EscapingFormatter(logging.Formatter):
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return printable(super().formatMessage(record))
+
+
+def log_to_stderr(prefix: str) -> None:
+    """Prints the package's log in a process of `gradfold run`, by default from level INFO on."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(_EscapingFormatter(f"{prefix}: %(message)s"))
+    logger = logging.getLogger("gradfold")
+    logger.handlers = [handler]
+    logger.propagate = False
+    level = logging.getLevelName(os.environ.get(env.LOG_LEVEL, "INFO").upper())
+    logger.setLevel(level if isinstance(level, int) else logging.INFO)

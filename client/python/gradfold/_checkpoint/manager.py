@@ -24,7 +24,7 @@ from gradfold._checkpoint.ranks import Ranks
 from gradfold._checkpoint.replica_check import Inputs, Replicas
 from gradfold._checkpoint.serialization import Pieces, pieces
 from gradfold._checkpoint.state_dict import Objects, with_borrowed
-from gradfold._checkpoint.storage import Entry, CheckpointStorage
+from gradfold._checkpoint.storage import CheckpointStorage, Entry
 from gradfold._diloco.registry import registry
 from gradfold._torch_utils.internals import not_compiled
 

@@ -9,7 +9,7 @@
 4. Rank 0 deletes all other versions. So the server has two states at most, and rank 0 reserves
    the memory for both.
 
-The key `state/step` tells `gradfold run` how far the program is. The key `start/NAME/refusal` tells
+The key `state/step` tells `gradfold run` how far the program is. The key `attempt/ID/fatal` tells
 it that another start would be of no use.
 """
 
@@ -30,6 +30,7 @@ from gradfold._checkpoint.reservation import SMALL, Reservation, version_bytes
 from gradfold._checkpoint.serialization import Pieces, checked, loading, pieces, size_of, unpack
 from gradfold._checkpoint.server_parts import Parts
 from gradfold._checkpoint.server_store import Store
+from gradfold._client import env, job_keys
 from gradfold._client.client import Client
 
 _SECONDS = 300.0  # without progress until a transfer fails
@@ -119,7 +120,7 @@ class CheckpointStorage:
 
     def refuse(self, why: str) -> None:
         """Makes `gradfold run` give up if the program fails in this start."""
-        key = f"start/{os.environ['GRADFOLD_ATTEMPT_ID']}/refusal"
+        key = job_keys.fatal_error(os.environ[env.ATTEMPT_ID])
         self._lead(lambda: self._client.put(self._job, key, why.encode(errors="replace")))
 
     def close(self) -> None:

@@ -18,17 +18,17 @@ class Route(NamedTuple):
     is_here: bool = False  # the server is on this machine
 
 
-def servers_of(text: str) -> list[str]:
+def servers_of(servers: str) -> list[str]:
     """Returns the addresses of a list that Client has accepted, such as "a,node{08..10}:7433"."""
-    if "," in text:
-        return [one for part in text.split(",") for one in servers_of(part)]
-    found = re.search(r"\{(\d+)\.\.(\d+)\}", text)
-    if not found:
-        return [text.strip()]
+    if "," in servers:
+        return [address for part in servers.split(",") for address in servers_of(part)]
+    match = re.search(r"\{(\d+)\.\.(\d+)\}", servers)
+    if not match:
+        return [servers.strip()]
     return [
-        one
-        for number in range(int(found[1]), int(found[2]) + 1)
-        for one in servers_of(text.replace(found[0], str(number).zfill(len(found[1])), 1))
+        address
+        for number in range(int(match[1]), int(match[2]) + 1)
+        for address in servers_of(servers.replace(match[0], str(number).zfill(len(match[1])), 1))
     ]
 
 
@@ -59,10 +59,10 @@ def route_to(server: str) -> Route:
     if server.startswith("unix:/"):
         return Route(is_here=True)
     try:
-        found = socket.getaddrinfo(split(server)[0], 1, type=socket.SOCK_DGRAM)
+        infos = socket.getaddrinfo(split(server)[0], 1, type=socket.SOCK_DGRAM)
     except (OSError, ValueError):
         return Route()
-    for family, kind, _, _, address in sorted(found, key=lambda one: one[0] != socket.AF_INET):
+    for family, kind, _, _, address in sorted(infos, key=lambda info: info[0] != socket.AF_INET):
         with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
             probe.connect(address)
             source, destination = probe.getsockname()[0], probe.getpeername()[0]

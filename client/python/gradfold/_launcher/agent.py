@@ -1,59 +1,105 @@
-"""Lets torchrun start, watch and stop the workers of this machine.
+"""Lets torchrun's elastic agent start, monitor and stop the workers of this machine.
 
-1. torchrun asks the handler for a start, and exchanges the ranks through the Store. No machine gets
-   its ranks before machine 0 has cleared the job.
+1. torchrun asks the handler for a rendezvous, and assigns the ranks through the Store. No machine
+   gets its ranks before machine 0 has cleared the job.
 2. While the workers run, torchrun asks whether machines wait. If so, it stops the workers, and
    goes back to step 1.
 3. If a worker fails, torchrun returns. It is called again, because all machines together decide
    when to give up.
-4. When the workers have ended well, torchrun waits in the Store for the other machines. It has no
-   way from such a wait to step 1. So the Store raises an exception, and torchrun is called again.
+4. When the workers have succeeded, torchrun waits in the Store for the other machines. It has no
+   way from that wait to step 1. So the Store raises an exception, and torchrun is called again.
 """
 
+import dataclasses
 import logging
 import os
 import signal
 import socket
 import sys
-from typing import Any
+from collections.abc import Callable
 
 import torch
+from torch.distributed import run as torchrun
 from torch.distributed.elastic import rendezvous as elastic
-from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException
+from torch.distributed.elastic.multiprocessing import LogsDest, LogsSpecs, SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
+from gradfold._client import env, job_keys
+from gradfold._launcher.errors import AttemptAborted, ExitStatus, JobFinished, LaunchError
 from gradfold._launcher.machine_server import dying_with_launcher
-from gradfold._launcher.rendezvous import Finished, Left, Rendezvous, store_prefix
-from gradfold._launcher.shard_servers import VARIABLE, Spread
+from gradfold._launcher.options import RunOptions
+from gradfold._launcher.rendezvous import Rendezvous
+from gradfold._launcher.shard_servers import ShardServers
 from gradfold._torch_utils import internals
 from gradfold.distributed._store import Store
 
-_STOP_SECONDS = 5  # from SIGTERM to SIGKILL. Lightning catches SIGTERM, and waits for dead ranks
+
+class Agent:
+    """The workers of this machine. Raises LaunchError if torchrun rejects an option."""
+
+    def __init__(self, options: RunOptions, job: str) -> None:
+        _silence_torchrun()
+        self._options = options
+        try:
+            self._config, self._command = _configure_torchrun(options, job)
+        except ValueError as error:
+            raise LaunchError(f"torchrun rejects an option: {error}", ExitStatus.USAGE) from None
+
+    @property
+    def workers(self) -> int:
+        return self._config.nproc_per_node
+
+    def run(self, rendezvous: Rendezvous, servers: ShardServers) -> None:
+        """Runs the script until it succeeds on all machines. A signal raises KeyboardInterrupt."""
+        os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # it would skip the Store in step 1
+        internals.limit_wait_for_stopped_workers(self._options.shutdown_timeout)
+        handler = _RendezvousHandler(rendezvous, servers)
+        elastic.rendezvous_handler_registry.register("gradfold", lambda _: handler)
+        assert self._config.logs_specs
+        self._config.logs_specs = _RestartCounter(
+            self._config.logs_specs, lambda: rendezvous.attempt.restarts, self._options.max_restarts
+        )
+        try:
+            while not self._launch(rendezvous):
+                pass
+        except SignalException:
+            raise KeyboardInterrupt from None
+        finally:  # torchrun has set its own handlers
+            for number in (signal.SIGINT, signal.SIGTERM):
+                signal.signal(number, signal.default_int_handler)
+
+    def _launch(self, rendezvous: Rendezvous) -> bool:
+        """Calls torchrun once. Returns True if the script has succeeded on all machines."""
+        try:
+            elastic_launch(self._config, sys.executable)(*dying_with_launcher(*self._command))
+        except ChildFailedError as error:
+            rendezvous.leave(_describe(error), has_failed=True)
+            return False
+        except AttemptAborted:
+            return False
+        except JobFinished:
+            return True
+        rendezvous.finish()
+        return True
 
 
-class _Handler(elastic.RendezvousHandler):
-    def __init__(self, rendezvous: Rendezvous, spread: Spread):
-        self._rendezvous, self._spread = rendezvous, spread
+class _RendezvousHandler(elastic.RendezvousHandler):
+    def __init__(self, rendezvous: Rendezvous, servers: ShardServers) -> None:
+        self._rendezvous = rendezvous
+        self._servers = servers
 
     def next_rendezvous(self) -> elastic.RendezvousInfo:
-        mine = self._rendezvous
-        mine.next_start()
-        os.environ["GRADFOLD_ATTEMPT_ID"] = mine.start.name  # workers inherit the environment
-        os.environ.pop(VARIABLE, None)
-        if servers := self._spread.decide():
-            os.environ[VARIABLE] = servers
-        store = Store(
-            mine.client, mine.job, f"{store_prefix(mine.start.name)}torchrun/", self._check
-        )
+        rendezvous = self._rendezvous
+        attempt = rendezvous.next_attempt()
+        os.environ[env.ATTEMPT_ID] = attempt.id  # workers inherit the environment
+        os.environ[env.SHARD_SERVERS] = self._servers.negotiate()
+        prefix = f"{job_keys.attempt_prefix(attempt.id)}torchrun/"
+        store = Store(rendezvous.client, rendezvous.job, prefix, rendezvous.raise_if_aborted)
         with socket.socket() as probe:  # for libraries that open MASTER_PORT themselves
             probe.bind(("", 0))
             master = elastic.RendezvousStoreInfo("127.0.0.1", probe.getsockname()[1])
-        return elastic.RendezvousInfo(store, mine.rank, len(mine.start.members), master)
-
-    def _check(self) -> None:
-        if self._rendezvous.must_leave():
-            raise Left
+        return elastic.RendezvousInfo(store, rendezvous.rank, len(attempt.members), master)
 
     def num_nodes_waiting(self) -> int:
         return int(self._rendezvous.must_leave())
@@ -74,72 +120,60 @@ class _Handler(elastic.RendezvousHandler):
         return True
 
 
-def count_processes() -> int:
-    """One process for each GPU, or one if there is no GPU."""
-    return torch.accelerator.device_count() if torch.accelerator.is_available() else 1
+class _RestartCounter(LogsSpecs):
+    """Gives the job's restart count to workers and log directories. torchrun's own stays 0."""
+
+    def __init__(self, inner: LogsSpecs, restarts: Callable[[], int], limit: int | None) -> None:
+        super().__init__()
+        self._inner = inner
+        self._restarts = restarts
+        self._limit = limit
+
+    @property
+    def root_log_dir(self) -> str:
+        return self._inner.root_log_dir
+
+    def reify(self, envs: dict[int, dict[str, str]]) -> LogsDest:
+        for variables in envs.values():
+            variables["TORCHELASTIC_RESTART_COUNT"] = str(self._restarts())
+            variables["TORCHELASTIC_MAX_RESTARTS"] = str(self._limit or 0)
+        return self._inner.reify(envs)
+
+
+def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, list[str]]:
+    """Returns torchrun's configuration, and the command of a worker."""
+    script, *script_args = options.command
+    args = torchrun.parse_args([*options.torchrun_args, "--", script])
+    args.training_script_args = script_args
+    args.module, args.no_python, args.run_path = options.module, options.no_python, False
+    args.nproc_per_node = options.nproc_per_node
+    if args.nproc_per_node is None:
+        args.nproc_per_node = "auto" if torch.accelerator.is_available() else "1"
+    if (
+        not (args.log_dir or args.logs_specs or args.local_ranks_filter)
+        and args.redirects == args.tee == "0"
+    ):
+        args.log_dir = os.devnull  # torchrun would leave a temporary directory behind
+    config, executable, arguments = torchrun.config_from_args(args)
+    config = dataclasses.replace(config, run_id=job, rdzv_backend="gradfold", max_restarts=0)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup
+        names = config.signals_to_handle.split(",")
+        config.signals_to_handle = ",".join(name for name in names if name != "SIGHUP")
+    # torchrun would expand ${local_rank} and $$.
+    return config, [word.replace("$", "$$") for word in (str(executable), *arguments)]
+
+
+def _silence_torchrun() -> None:
+    if "LOGLEVEL" not in os.environ:  # torchrun's variable
+        for name in list(logging.root.manager.loggerDict):
+            if name.startswith("torch.distributed."):
+                logging.getLogger(name).setLevel(logging.CRITICAL)
 
 
 def _describe(error: ChildFailedError) -> str:
     """Names the worker that failed. torchrun has ended the others with SIGTERM or SIGKILL."""
     rank, failure = next(iter(error.failures.items()))
-    how = (
-        f"ended with exit status {failure.exitcode}"
-        if failure.exitcode > 0
-        else f"was killed by {failure.signal_name()}"
-    )
-    return f"rank {rank} on {socket.gethostname()} {how}"
-
-
-def supervise(rendezvous: Rendezvous, spread: Spread, processes: int, program: list[str]) -> None:
-    """Runs the program until it has ended well on all machines. A signal raises KeyboardInterrupt.
-
-    program: the arguments of Python"""
-    os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # it would skip the exchange of step 1
-    if processes > 1:
-        os.environ.setdefault("OMP_NUM_THREADS", "1")
-    if "LOGLEVEL" not in os.environ:  # torchrun's variable
-        for name in list(logging.root.manager.loggerDict):
-            if name.startswith("torch.distributed."):
-                logging.getLogger(name).setLevel(logging.CRITICAL)
-    internals.limit_wait_for_stopped_workers(
-        int(os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", _STOP_SECONDS))
-    )
-    handler = _Handler(rendezvous, spread)
-    elastic.rendezvous_handler_registry.register("gradfold", lambda _: handler)
-    config: Any = LaunchConfig(
-        min_nodes=1,
-        max_nodes=1,  # only the handler would read these
-        nproc_per_node=processes,
-        run_id=rendezvous.job,
-        rdzv_backend="gradfold",
-        max_restarts=0,
-        logs_specs=DefaultLogsSpecs(os.devnull),
-    )
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup
-        config.signals_to_handle = "SIGTERM,SIGINT,SIGQUIT"
-    arguments = dying_with_launcher(  # torchrun expands ${local_rank}
-        sys.executable, "-u", *(word.replace("$", "$$") for word in program)
-    )
-    try:
-        while not _launch(rendezvous, config, arguments):
-            pass
-    except SignalException:
-        raise KeyboardInterrupt from None
-    finally:  # torchrun has set its own handlers
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, signal.default_int_handler)
-
-
-def _launch(rendezvous: Rendezvous, config: Any, arguments: list[str]) -> bool:
-    """Calls torchrun once. Returns True if the program has ended well on all machines."""
-    try:
-        elastic_launch(config, sys.executable)(*arguments)
-    except ChildFailedError as error:
-        rendezvous.leave(_describe(error), has_failed=True)
-        return False
-    except Left:
-        return False
-    except Finished:
-        return True
-    rendezvous.finish()
-    return True
+    worker = f"rank {rank} on {socket.gethostname()}"
+    if failure.exitcode > 0:
+        return f"{worker} ended with exit status {failure.exitcode}"
+    return f"{worker} was killed by {failure.signal_name()}"

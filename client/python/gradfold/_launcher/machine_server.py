@@ -1,20 +1,22 @@
-"""The server that a launcher runs on its machine, for one start of the job.
+"""The server that a launcher runs on its machine, for one attempt of the job.
 
 The server has new secrets and no state directory. If it ends, a thread starts it again with the
 same port and secrets, and the workers repeat what it has lost.
 """
 
 import contextlib
+import logging
 import os
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from gradfold._client.client import narrow
+
+logger = logging.getLogger(__name__)
 
 _START_SECONDS = 30.0
 _SOCKET_PATH_MAX = 107
@@ -22,7 +24,7 @@ _AGAIN_SECONDS = 0.5  # between the end of a server and the next attempt
 
 _DIE_WITH_LAUNCHER = """import ctypes, os, sys
 ctypes.CDLL(None).prctl(1, 9)
-if os.getppid() == int(sys.argv[1]): os.execv(sys.argv[2], sys.argv[2:])"""
+if os.getppid() == int(sys.argv[1]): os.execvp(sys.argv[2], sys.argv[2:])"""
 
 
 def dying_with_launcher(*command: str) -> list[str]:
@@ -37,11 +39,11 @@ class MachineServer:
 
     host: a numeric address, with brackets for IPv6;  port: 0 chooses a free one"""
 
-    def __init__(self, program: str, host: str, port: int, job: str, tell: Callable[[str], None]):
-        self._program, self._host, self.port, self._tell = program, host, port, tell
+    def __init__(self, gradfoldd: str, host: str, port: int, job: str) -> None:
+        self._gradfoldd, self._host, self.port = gradfoldd, host, port
         self._temporary = tempfile.TemporaryDirectory(prefix="gradfold-run-")
-        self._folder = Path(self._temporary.name).absolute()
-        unix = str(self._folder / "socket")
+        self._directory = Path(self._temporary.name).absolute()
+        unix = str(self._directory / "socket")
         self.unix = unix if len(os.fsencode(unix)) <= _SOCKET_PATH_MAX else ""
         self._process: "subprocess.Popen[bytes]" | None = None
         self._error: OSError | None = None
@@ -52,7 +54,7 @@ class MachineServer:
             self._tried.wait()
             if self._error:
                 raise self._error
-            root = (self._folder / "root.token").read_text("ascii")
+            root = (self._directory / "root.token").read_text("ascii")
             self.token = narrow(root, job=job, role="worker")
         except BaseException:
             self.close()
@@ -79,21 +81,22 @@ class MachineServer:
             if self._closed.is_set():
                 return
             how = f"was killed by signal {-status}" if status < 0 else "has stopped"
-            self._tell(f"the server of this machine {how}, and starts again")
-            said = ""
+            logger.warning("the server of this machine %s, and starts again", how)
+            has_warned = False
             while not self._closed.wait(_AGAIN_SECONDS):
                 try:
                     process = self._start()
                     break
                 except OSError as error:
-                    if not said and not self._closed.is_set():
-                        self._tell(said := f"cannot start the server of this machine yet: {error}")
+                    if not has_warned and not self._closed.is_set():
+                        logger.warning("cannot start the server of this machine yet: %s", error)
+                        has_warned = True
 
     def _start(self) -> "subprocess.Popen[bytes]":
-        ports, log = self._folder / "ports", self._folder / "log"
+        ports, log = self._directory / "ports", self._directory / "log"
         ports.unlink(missing_ok=True)
         command = dying_with_launcher(
-            self._program,
+            self._gradfoldd,
             "--listen",
             f"{self._host}:{self.port}",
             "--admin",
@@ -101,7 +104,7 @@ class MachineServer:
             "--state-dir",
             "off",
             "--identity",
-            str(self._folder),
+            str(self._directory),
             "--local",
             "token",
             "--port-file",

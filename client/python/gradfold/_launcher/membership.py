@@ -1,66 +1,74 @@
-"""What a launcher does next. These functions use no server, no clock and no PyTorch.
+"""Decides which machines take part in an attempt. These functions use no server and no clock.
 
-1. Each launcher describes its `Machine` in a key with a lease. One more key has the newest `Start`.
-2. A machine waits if it is no member of the start, or has left the start. When enough machines
-   wait, any of them writes the next start. Members keep their ranks, and so do hosts that return.
-3. Members leave a start when one of them has left it, or when a new machine can take a free place.
-   A missing member alone causes no restart, because its network may come back.
+1. Each launcher describes its `Machine` in a key with a lease. One more key has the newest
+   `Attempt`.
+2. A machine waits if it is no member of the attempt, or has left it. When enough machines wait, any
+   of them writes the next attempt. Members keep their ranks, and so do hosts that return.
+3. Members leave an attempt when one of them has left it, or when a new machine can take a free
+   slot. A missing member alone causes no restart, because its network may come back.
 4. A killed launcher keeps its lease for some seconds. So a machine counts as alive only when it has
-   confirmed the newest arrival, in `sees`.
-5. A start has an `end` when the program has finished, has failed again and again, or has
-   refused the state.
+   acknowledged the newest arrival.
+5. The job ends when the script has succeeded, has failed too often, or has rejected the checkpoint.
 """
 
-import itertools
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import dataclass, field, replace
 
-FINISHED = "finished"
-FAILURES_MAX = 3  # in a row, without progress
-LONG_SECONDS = 600.0  # a program that runs so long may make progress that no state shows
+from gradfold._launcher.errors import LaunchError
+
+MAX_FAILURES = 3  # in a row without progress, unless --max-restarts is given
+LONG_ATTEMPT_SECONDS = 600.0  # a script that runs so long may make progress without a checkpoint
 
 
 @dataclass(frozen=True)
 class Machine:
     id: str  # new for each `gradfold run`
     host: str
-    processes: int
-    least: int  # --nnodes MIN:MAX
-    most: int
-    fresh: bool  # --fresh, until the first start of this machine
-    command: str  # a hash of the program's name and arguments
-    wire: str = "none"  # --compression
-    diloco: str = ""  # --sync-every and --outer-momentum with their values
-    arrived: int = 0  # a number that rises with each arrival at the job
-    sees: int = 0  # the highest `arrived` that this machine has seen
-    left: str = ""  # the name of the last start whose workers this machine has stopped
-    failure: str = ""  # how a worker of this machine failed in the start `left`
-    seconds: float = 0.0  # how long the workers of the start `left` ran
+    workers: int
+    min_nodes: int
+    max_nodes: int
+    node_rank: int | None = None
+    max_restarts: int | None = None
+    fresh: bool = False  # --fresh, until the first attempt of this machine
+    shared_options: dict[str, str] = field(default_factory=dict)  # see RunOptions.shared()
+    command_hash: str = ""  # of the script's name and arguments
+    arrival: int = 0  # a number that rises with each arrival at the job
+    acknowledged: int = 0  # the highest `arrival` that this machine has seen
+    left_attempt: str = ""  # the id of the last attempt whose workers this machine has stopped
+    failure: str = ""  # how a worker of this machine failed in `left_attempt`
+    runtime_seconds: float = 0.0  # of the workers of `left_attempt`
 
 
 @dataclass(frozen=True)
-class Start:
-    name: str = ""  # GRADFOLD_ATTEMPT_ID; "": the job has had no start
+class Attempt:
+    """One start of all workers on all machines."""
+
+    id: str = ""  # empty before the first attempt of a job
     number: int = 0
-    ids: Any = ()  # of the member in each place; None: the place is free
-    hosts: Any = ()  # that had each place last
-    processes: int = 0  # of all members
-    is_restart: bool = False  # the start before this one was interrupted
-    goes_on: bool = False  # a member of the start before this one is a member again
-    fresh: bool = False  # the job begins anew with this start
-    must_clear: bool = False  # machine 0 has not yet deleted the state for --fresh
-    step: int | None = None  # of the stored state; None: the program stores no states
-    failures: int = 0  # in a row before this start, without progress
-    seconds: float = 0.0  # how long the workers ran before the last failure
-    end: str = ""  # FINISHED, or why the launchers give up
-    origin: str = ""  # the name of the first start; a job that is made again gets another one
+    slots: list[str | None] = field(default_factory=list)  # the ids of machines; None is free
+    hosts: list[str] = field(default_factory=list)  # the last host in each slot
+    world_size: int = 0
+    is_restart: bool = False  # the attempt before this one was interrupted
+    has_survivor: bool = False  # a member of the attempt before this one is a member again
+    fresh: bool = False  # the job starts from scratch with this attempt
+    must_clear: bool = False  # machine 0 has not yet deleted the checkpoint for --fresh
+    step: int | None = None  # of the checkpoint; None if the script saves none
+    restarts: int = 0  # after failed workers, since the command was given
+    failures: int = 0  # in a row before this attempt, without progress
+    failed_after_seconds: float = 0.0  # how long the workers ran before the last failure
+    is_finished: bool = False  # the script has succeeded on all machines
+    fatal_error: str = ""  # why the launchers give up
+    first_id: str = ""  # of the job's first attempt; a job that is created again gets another one
 
     @property
     def members(self) -> list[str]:
         """The ids of the machines, in the order of their ranks."""
-        return [one for one in self.ids if one]
+        return [machine_id for machine_id in self.slots if machine_id]
+
+    @property
+    def has_ended(self) -> bool:
+        return self.is_finished or bool(self.fatal_error)
 
 
 @dataclass(frozen=True)
@@ -68,171 +76,206 @@ class View:
     """What one machine sees of the job."""
 
     me: Machine
-    start: Start
+    attempt: Attempt
     leases: list[Machine]
-    version: int = 0  # of the key of the start
+    version: int = 0  # of the key of the attempt
 
     @property
     def present(self) -> list[Machine]:
         """The members, and then the other machines in the order of arrival."""
-        return sorted(
-            (one for one in self.leases if not (self.start.end and self.has(one))),
-            key=lambda one: (not self.has(one), one.arrived),
-        )
+        machines = self.leases
+        if self.attempt.has_ended:
+            machines = [machine for machine in machines if not self.is_member(machine)]
+        return sorted(machines, key=lambda machine: (not self.is_member(machine), machine.arrival))
 
     @property
     def members(self) -> list[Machine]:
-        return [one for one in self.present if self.has(one)]
+        return [machine for machine in self.present if self.is_member(machine)]
+
+    @property
+    def newcomers(self) -> list[Machine]:
+        return [machine for machine in self.present if not self.is_member(machine)]
 
     @property
     def missing(self) -> dict[int, str]:
-        """The numbers and hosts of members without a lease, unless the host has a new launcher."""
-        ids = [one.id for one in self.leases]
-        new = [one.host for one in self.present if not self.has(one)]
+        """The ranks and hosts of members without a lease, unless the host has a new launcher."""
+        if self.attempt.has_ended:
+            return {}
+        alive = {machine.id for machine in self.leases}
+        returned = {machine.host for machine in self.newcomers}
         return {
-            self.start.members.index(one): host
-            for one, host in zip(self.start.ids, self.start.hosts)
-            if one and one not in ids and host not in new and not self.start.end
+            self.attempt.members.index(machine_id): host
+            for machine_id, host in zip(self.attempt.slots, self.attempt.hosts, strict=True)
+            if machine_id and machine_id not in alive and host not in returned
         }
 
-    def has(self, machine: Machine) -> bool:
-        return machine.id in self.start.ids
+    def is_member(self, machine: Machine) -> bool:
+        return machine.id in self.attempt.slots
 
-    def waits(self, machine: Machine) -> bool:
-        return not self.has(machine) or machine.left == self.start.name
+    def is_waiting(self, machine: Machine) -> bool:
+        return not self.is_member(machine) or machine.left_attempt == self.attempt.id
 
-    def difference(self, other: Machine) -> str:
-        """Says in which option another machine disagrees with this one, or returns ""."""
-        if (other.least, other.most) != (self.me.least, self.me.most):
-            return (
-                f"{other.host} has --nnodes {_count(other)}, and this machine has --nnodes "
-                f"{_count(self.me)}"
-            )
-        if other.diloco != self.me.diloco:
-            return (
-                f"{other.host} has {other.diloco or 'no --sync-every'}, and this machine has "
-                f"{self.me.diloco or 'no --sync-every'}"
-            )
-        if other.wire != self.me.wire:
-            return f"{other.host} has --compression {other.wire}, and this machine has --compression {self.me.wire}"
-        if other.fresh != self.me.fresh and not self.members:
-            return (
-                f"{other.host} has --fresh, and this machine has not"
-                if other.fresh
-                else f"this machine has --fresh, and {other.host} has not"
-            )
-        return ""
+    def options_of(self, machine: Machine) -> dict[str, str]:
+        """The options that must be equal. A running job ignores --fresh."""
+        if self.members:
+            return machine.shared_options
+        return machine.shared_options | {"--fresh": "--fresh" if machine.fresh else "no --fresh"}
+
+    def is_compatible(self, machine: Machine) -> bool:
+        ahead = self.present[: self.present.index(machine)]
+        has_free_rank = not any(_claim_one_rank(machine, other) for other in ahead)
+        return has_free_rank and self.options_of(machine) == self.options_of(self.me)
 
 
-def _count(machine: Machine) -> str:
-    return str(machine.most) if machine.least == machine.most else f"{machine.least}:{machine.most}"
+def _claim_one_rank(machine: Machine, other: Machine) -> bool:
+    return machine.node_rank is not None and machine.node_rank == other.node_rank
 
 
-def refusal(view: View) -> str:
-    """Says why a machine that is no member cannot join, or returns ""."""
+def check_admission(view: View, job: str) -> None:
+    """Raises LaunchError if this machine, which is no member, cannot join the job."""
+    me, prefix = view.me, f"cannot join job '{job}'"
+    alive = [machine for machine in view.present if machine.acknowledged >= me.arrival]
     ahead = [
-        one
-        for one in view.present
-        if one.sees >= view.me.arrived and (view.has(one) or one.arrived < view.me.arrived)
+        machine for machine in alive if view.is_member(machine) or machine.arrival < me.arrival
     ]
-    for one in ahead:
-        if difference := view.difference(one):
-            return f"{difference}. Use the same options on all machines"
-    members = [one.host for one in ahead if view.has(one)]
-    if len(members) >= view.me.most:
-        return (
-            f"it has all its machines ({', '.join(members)}). Stop one of them first, or use "
-            "another --job"
+    for other in ahead:
+        for name, mine in view.options_of(me).items():
+            if (theirs := view.options_of(other).get(name)) != mine:
+                raise LaunchError(
+                    f"{prefix}: {other.host} has {theirs}, and this machine has {mine}. Use the "
+                    "same options on all machines"
+                )
+        if _claim_one_rank(me, other):
+            raise LaunchError(f"{prefix}: {other.host} has --node-rank {me.node_rank}, too")
+    hosts = [machine.host for machine in ahead if view.is_member(machine)]
+    if len(hosts) >= me.max_nodes:
+        raise LaunchError(
+            f"{prefix}: it has all its machines ({', '.join(hosts)}). Stop one of them first, or "
+            "use another --job"
         )
-    return ""
 
 
-def reason_to_leave(view: View, is_grace_over: bool) -> str:
-    """Says why a member must stop its workers, or returns "".
+def reason_to_leave(view: View, is_grace_over: bool) -> str | None:
+    """Returns why a member must stop its workers now, if it must.
 
-    is_grace_over: no machine has come or gone for the time of --grace"""
-    left = [one for one in view.members if view.waits(one)]
-    for one in left:
-        if one.failure:
-            return one.failure
-    new = [one for one in view.present if not view.has(one) and not view.difference(one)]
-    there = len(view.members)
-    if new and there < view.me.most and there + len(new) >= view.me.least:
-        return f"{new[0].host} has come"
-    if view.me.least <= there < len(view.start.members) and is_grace_over:
+    Args:
+        is_grace_over: No machine has come or gone for the time of --grace.
+    """
+    stopped = [machine for machine in view.members if view.is_waiting(machine)]
+    for machine in stopped:
+        if machine.failure:
+            return machine.failure
+    newcomers = [machine for machine in view.newcomers if view.is_compatible(machine)]
+    count = len(view.members)
+    if newcomers and count < view.me.max_nodes and count + len(newcomers) >= view.me.min_nodes:
+        return f"{newcomers[0].host} has joined"
+    if view.me.min_nodes <= count < len(view.attempt.members) and is_grace_over:
         return f"{', '.join(view.missing.values())} did not come back"
-    return f"{left[0].host} has stopped its processes" if left else ""
+    if stopped:
+        return f"{stopped[0].host} has stopped its workers"
+    return None
 
 
-def gathered(view: View, is_grace_over: bool) -> list[Machine]:
-    """Returns the members of the next start, or [] if it is too early for that start."""
-    chosen = view.present[: view.me.most]
-    newest = max((one.arrived for one in view.present), default=0)
-    if any(view.difference(one) or not view.waits(one) or one.sees < newest for one in chosen):
-        return []
-    enough = len(view.start.members) if view.members else view.me.most
-    return chosen if len(chosen) >= (view.me.least if is_grace_over else enough) else []
+def next_members(view: View, is_grace_over: bool) -> list[Machine]:
+    """Returns the members of the next attempt, or [] if it is too early for that attempt."""
+    candidates = view.present[: view.me.max_nodes]
+    newest = max((machine.arrival for machine in view.present), default=0)
+    for machine in candidates:
+        is_alive = machine.acknowledged >= newest
+        if not (is_alive and view.is_waiting(machine) and view.is_compatible(machine)):
+            return []
+    if is_grace_over:
+        needed = view.me.min_nodes
+    elif view.members:
+        needed = len(view.attempt.members)
+    else:
+        needed = view.me.max_nodes
+    return candidates if len(candidates) >= needed else []
 
 
-def following(
-    view: View, chosen: list[Machine], step: int | None, unique: str, refused: str = ""
-) -> Start:
-    """Returns the start after that of the view, or that start with an end.
+def next_attempt(
+    view: View, members: list[Machine], step: int | None, nonce: str, fatal_error: str = ""
+) -> Attempt:
+    """Returns the attempt after that of the view, or that attempt with a fatal error.
 
-    step: of the state that is stored now;  unique: a random text
-    refused: why the program has not taken the state in the start of the view"""
-    last, goes_on = view.start, bool(view.members)
-    failures, seconds = (last.failures, last.seconds) if goes_on else (0, 0.0)
-    if (step or 0) > (last.step or 0) + 1:  # every start stores a state after its first step
-        failures = 0
-    failed = [one for one in view.members if one.failure]
-    if failed and refused:
-        return replace(last, end=refused)
-    if failed and len(view.members) == len(last.members):  # else a lost machine is the cause
-        before, seconds = seconds, failed[0].seconds
-        # A mistake in a program that begins anew comes again after the same time.
-        is_rare = seconds >= LONG_SECONDS and abs(seconds - before) > seconds / 10
-        failures = 1 if is_rare else failures + 1
-        if failures >= FAILURES_MAX:
-            return replace(
-                last,
-                end=f"the program has failed {failures} times without progress. "
-                f"The last time, {failed[0].failure}",
-            )
-    fresh = last.must_clear or not goes_on and view.me.fresh
-    places = _places(last if not fresh else Start(), chosen)
-    name = f"{last.number + 1}-{unique}"
-    return Start(
-        name=name,
+    Args:
+        step: Of the newest checkpoint.
+        nonce: A random string.
+        fatal_error: What a worker has reported in the attempt of the view.
+    """
+    last, has_survivor = view.attempt, bool(view.members)
+    counted = _count_failure(view, step, fatal_error) if has_survivor else Attempt()
+    if counted.fatal_error:
+        return counted
+    fresh = last.must_clear or (view.me.fresh and not has_survivor)
+    slots = _assign_slots(Attempt() if fresh else last, members)
+    hosts = dict(enumerate(last.hosts))
+    attempt_id = f"{last.number + 1}-{nonce}"
+    return replace(
+        counted,
+        id=attempt_id,
         number=last.number + 1,
-        origin=last.origin or name,
-        ids=[one and one.id for one in places],
-        hosts=[one.host if one else last.hosts[at] for at, one in enumerate(places)],
-        processes=sum(one.processes for one in chosen),
-        is_restart=bool(last.name) and last.end != FINISHED and not fresh,
-        goes_on=goes_on,
+        first_id=last.first_id or attempt_id,
+        slots=[machine.id if machine else None for machine in slots],
+        hosts=[machine.host if machine else hosts.get(i, "") for i, machine in enumerate(slots)],
+        world_size=sum(machine.workers for machine in members),
+        is_restart=bool(last.id) and not last.is_finished and not fresh,
+        has_survivor=has_survivor,
         fresh=fresh,
         must_clear=fresh,
         step=None if fresh else step,
-        failures=failures,
-        seconds=seconds,
     )
 
 
-def _places(last: Start, chosen: list[Machine]) -> list[Machine | None]:
-    """A machine gets its own place, else that of its host, else the first free one."""
-    places: list[Machine | None] = [None] * max(len(last.ids), len(chosen))
-    rest = sorted(
-        chosen, key=lambda one: (re.sub(r"\d+", lambda n: n[0].zfill(9), one.host), one.arrived)
+def _count_failure(view: View, step: int | None, fatal_error: str) -> Attempt:
+    """Returns the attempt of the view with new counts, and with a fatal error if they are high."""
+    attempt = view.attempt
+    if (step or 0) > (
+        attempt.step or 0
+    ) + 1:  # each attempt saves a checkpoint after its first step
+        attempt = replace(attempt, failures=0)
+    failed = next((machine for machine in view.members if machine.failure), None)
+    if failed and fatal_error:
+        return replace(attempt, fatal_error=fatal_error)
+    if failed is None or len(view.members) < len(attempt.members):  # a lost machine is the cause
+        return attempt
+
+    # A bug in a script that starts from scratch comes again after the same time.
+    seconds = failed.runtime_seconds
+    is_repeated = abs(seconds - attempt.failed_after_seconds) <= seconds / 10
+    failures = attempt.failures + 1 if seconds < LONG_ATTEMPT_SECONDS or is_repeated else 1
+    max_restarts = view.me.max_restarts
+    if max_restarts is None and failures >= MAX_FAILURES:
+        message = f"the script has failed {failures} times without progress"
+        return replace(attempt, fatal_error=f"{message}. The last time, {failed.failure}")
+    if max_restarts is not None and attempt.restarts >= max_restarts:
+        message = f"{failed.failure}, and --max-restarts {max_restarts} allows no further restart"
+        return replace(attempt, fatal_error=message)
+    return replace(
+        attempt, restarts=attempt.restarts + 1, failures=failures, failed_after_seconds=seconds
     )
-    rules: list[Callable[[Machine, int], bool]] = [
-        lambda one, at: one.id in last.ids[at : at + 1],
-        lambda one, at: one.host in last.hosts[at : at + 1],
-        lambda one, at: True,
+
+
+def _assign_slots(last: Attempt, members: list[Machine]) -> list[Machine | None]:
+    """A machine gets its --node-rank, else its old slot, else its host's, else the first free."""
+    count = max(len(last.slots), len(members), *((m.node_rank or 0) + 1 for m in members))
+    slots: list[Machine | None] = [None] * count
+    claims: list[Callable[[Machine, int], bool]] = [
+        lambda machine, slot: machine.node_rank == slot,
+        lambda machine, slot: machine.id in last.slots[slot : slot + 1],
+        lambda machine, slot: machine.host in last.hosts[slot : slot + 1],
+        lambda machine, slot: True,
     ]
-    for fits in rules:
-        for at, one in itertools.product(range(len(places)), list(rest)):
-            if places[at] is None and fits(one, at) and one in rest:
-                places[at] = one
-                rest.remove(one)
-    return places
+    unassigned = sorted(members, key=lambda machine: (_natural(machine.host), machine.arrival))
+    for has_claim in claims:
+        for slot in range(count):
+            claimants = [machine for machine in unassigned if has_claim(machine, slot)]
+            if claimants and slots[slot] is None:
+                slots[slot] = claimants[0]
+                unassigned.remove(claimants[0])
+    return slots
+
+
+def _natural(host: str) -> str:
+    """Returns a key that sorts node9 before node10."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(9), host)

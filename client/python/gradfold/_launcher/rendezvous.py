@@ -1,14 +1,10 @@
-"""The launchers of a job find each other through its keys. `membership` has their decisions.
+"""The launchers of a job find each other through its key-value store. `membership` decides.
 
-The keys of a job:
+The keys of the launchers, beside those of `job_keys`:
 
     run/arrival         its versions number the machines in the order of arrival
-    run/now/start       the newest `Start`
+    run/now/attempt     the newest `Attempt`
     run/now/lease/ID    a `Machine`, for as long as its launcher renews the lease
-    start/NAME/         the Store of one start
-    start/NAME/spread/  what the launchers exchange in `_spread`
-    start/NAME/refusal  why the program has not taken the state in this start
-    state/step          the step of the stored state, from `gradfold.torch.steps()`
 
 A thread renews the lease and reads the keys. All decisions are made in the main thread.
 """
@@ -17,81 +13,64 @@ import contextlib
 import dataclasses
 import functools
 import json
+import logging
 import math
 import secrets
-import sys
 import threading
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
 
 from gradfold import errors
+from gradfold._client import job_keys
 from gradfold._client.client import Client
 from gradfold._client.job import Part
 from gradfold._launcher import membership
-from gradfold._launcher.membership import FINISHED, Machine, Start, View
-from gradfold._log import printable
+from gradfold._launcher.errors import AttemptAborted, JobFinished, LaunchError
+from gradfold._launcher.membership import Attempt, Machine, View
+
+logger = logging.getLogger(__name__)
 
 LEASE_SECONDS = 5.0
-_ARRIVAL, _NOW, _START, _LEASES = "run/arrival", "run/now/", "run/now/start", "run/now/lease/"
-_STORES, _REFUSAL, _STEP = "start/", "refusal", "state/step"
+_ARRIVAL = "run/arrival"
+_NOW = "run/now/"
+_ATTEMPT = "run/now/attempt"
+_LEASES = "run/now/lease/"
+_KEYS_PART = "keys"
 _NO_ANSWER = (
     errors.DeadlineExceeded,
     errors.Unavailable,
     errors.Unreachable,
     errors.ResourceExhausted,
 )
-_KEYS_PART = "keys"
-_LINE = "for step in gradfold.torch.steps(STEPS, model, optimizer):"
+
+Record = TypeVar("Record")
 
 
-def store_prefix(start: str) -> str:
-    return f"{_STORES}{start}/"
+def _encode(record: object) -> bytes:
+    return json.dumps(vars(record)).encode()
 
 
-def say(text: str) -> None:
-    with contextlib.suppress(OSError):  # a closed terminal must not prevent the cleanup
-        sys.stderr.write(f"gradfold run: {printable(text)}\n")
-        sys.stderr.flush()
-
-
-class Failure(Exception):
-    """Ends the command with a message and an exit status of gradfold(1)."""
-
-    def __init__(self, text: str, status: int = 1):
-        super().__init__(text)
-        self.status = status
-
-
-class Finished(BaseException):
-    """The program has ended well on all machines. torchrun would swallow an Exception."""
-
-
-class Left(BaseException):
-    """Ends a wait, because this machine has left the start. torchrun would swallow an Exception."""
-
-
-def _encode(thing: Any) -> bytes:
-    return json.dumps(dataclasses.asdict(thing)).encode()
-
-
-def _decode(kind: Any, value: Any) -> Any:
+def _decode(record_type: type[Record], value: bytes | None) -> Record:
     try:
-        return kind(**json.loads(value))
+        return record_type(**json.loads(value or b"{}"))
     except (TypeError, ValueError):
-        raise Failure(
-            "cannot read the keys of the job: another version of gradfold has written "
-            "them. Use one version on all machines, or another --job"
+        raise LaunchError(
+            "cannot read the keys of the job: another version of gradfold has written them. Use "
+            "one version on all machines, or another --job"
         ) from None
 
 
 class Rendezvous:
-    """One machine in a job: `with Rendezvous(...) as rendezvous:`. Methods raise Failure if this
-    machine must give up, and Finished if the training is complete.
+    """The membership of this machine in a job, as a context manager.
 
-    grace:       seconds to wait for more machines than the least number
-    revive:      is called again and again while the server does not answer
-    always_ends: True ends the job on the server also if the training has not finished"""
+    Methods raise LaunchError if this machine must give up, and JobFinished after the job's success.
+
+    Args:
+        grace: Seconds to wait for more machines than the minimum.
+        restart_server: Given for a local server. Is called while that server does not answer.
+        lease: Seconds of silence after which a machine counts as lost.
+    """
 
     def __init__(
         self,
@@ -99,315 +78,311 @@ class Rendezvous:
         job: str,
         me: Machine,
         grace: float,
-        *,
-        revive: Callable[[], Any] = lambda: None,
-        always_ends: bool = False,
+        restart_server: Callable[[], object] | None = None,
         lease: float = LEASE_SECONDS,
-        tell: Callable[[str], None] = say,
-    ):
-        self.client, self.job, self.start = client, job, Start()
-        self._me, self._grace, self._revive = me, grace, revive
-        self._lease, self._tell = lease, tell
-        self._always_ends, self._has_ended = always_ends, False
-        self._view: View | None = None  # None: the server does not answer
-        self._step: int | None = None  # of the last state that this machine has heard of
-        self._error: Exception | None = None
-        self._changed, self._gone = threading.Event(), threading.Event()
-        self._writing, self._version = threading.Lock(), 0  # of the key with the lease
-        self._began = self._stable_since = time.monotonic()
+    ) -> None:
+        self.client = client
+        self.job = job
+        self.attempt = Attempt()
+        self._me = me
+        self._grace = grace
+        self._restart_server = restart_server
+        self._lease = lease
+        self._lease_lock = threading.Lock()
+        self._lease_version = 0
+        self._view: View | None = None  # None while the server does not answer
+        self._step: int | None = None  # of the last checkpoint that this machine has heard of
+        self._error: Exception | None = None  # of the thread
+        self._changed = threading.Event()
+        self._closed = threading.Event()
+        self._attempt_start = self._stable_since = time.monotonic()
+        self._is_finished = False
         self._status = ""
 
     def __enter__(self) -> "Rendezvous":
         self.client.create_keys(self.job)
-        arrived = self.client.put(self.job, _ARRIVAL, self._me.id.encode())
-        self._me = dataclasses.replace(self._me, arrived=arrived, sees=arrived)
-        threading.Thread(target=self._watch, daemon=True).start()
+        arrival = self.client.put(self.job, _ARRIVAL, self._me.id.encode())
+        self._me = dataclasses.replace(self._me, arrival=arrival, acknowledged=arrival)
+        threading.Thread(target=self._watch, name=self._me.id, daemon=True).start()
         return self
 
-    def __exit__(self, *_: Any) -> None:
-        """Gives the lease back, so that the other machines notice it at once. After the end of
-        the training, the server may give the job's memory to other jobs."""
-        self._gone.set()
-        with contextlib.suppress(errors.Error):
-            if self._writing.acquire(timeout=1):
-                self._writing.release()
+    def __exit__(self, *_: object) -> None:
+        """Releases the lease, so that the other machines notice the exit at once."""
+        self._closed.set()
+        try:
+            if self._lease_lock.acquire(timeout=1):
+                self._lease_lock.release()
                 self.client.put(self.job, _LEASES + self._me.id, None, exact=True, timeout=1)
-            if self._has_ended or self._always_ends and self.start.name:
+            # Nobody else can continue a job on a local server, so Ctrl-C ends that job, too.
+            if self._is_finished or (self._restart_server and self.attempt.id):
                 self.client.end_job(self.job, 1)
+        except errors.Error as error:
+            logger.debug("cannot leave job '%s': %s", self.job, error)
 
     @property
     def rank(self) -> int:
-        """The number of this machine in the present start."""
-        return self.start.members.index(self._me.id)
+        """The number of this machine in the current attempt."""
+        return self.attempt.members.index(self._me.id)
+
+    def next_attempt(self) -> Attempt:
+        """Waits for a new attempt with this machine.
+
+        Machine 0 then deletes old keys. So no worker may run before machine 0 has returned.
+        """
+        while True:
+            self._changed.clear()
+            view = self._current_view()
+            if view and view.is_member(self._me) and view.attempt.id != self.attempt.id:
+                break
+            if view:
+                self._propose_attempt(view)
+            self._changed.wait(self._lease / 5)
+        self._announce(view)
+        self.attempt, self._attempt_start, self._status = view.attempt, time.monotonic(), ""
+        with contextlib.suppress(errors.Error):  # the thread retries, and reports the error
+            self._publish(fresh=False)
+        if self.rank == 0:
+            self._clear()
+        return self.attempt
+
+    def must_leave(self) -> bool:
+        """Returns True if this machine must stop its workers and call next_attempt()."""
+        view = self._current_view()
+        if view is None:
+            return False
+        reason = membership.reason_to_leave(view, self._is_grace_over())
+        if view.attempt.id != self.attempt.id:
+            reason = "the other machines went on without this one"
+        if reason:
+            self.leave(reason)
+        elif len(view.members) == len(view.attempt.members):
+            self._report("")
+        else:
+            self._report_missing(view)
+        return bool(reason)
+
+    def raise_if_aborted(self) -> None:
+        if self.must_leave():
+            raise AttemptAborted
+
+    def leave(self, reason: str, has_failed: bool = False) -> None:
+        """Tells the other machines that the current attempt cannot go on."""
+        if self._me.left_attempt != self.attempt.id:
+            logger.warning("%s, so all workers stop until the next attempt", reason)
+            with contextlib.suppress(errors.Error):  # the thread retries, and reports the error
+                self._publish(
+                    left_attempt=self.attempt.id,
+                    failure=reason if has_failed else "",
+                    runtime_seconds=time.monotonic() - self._attempt_start,
+                )
+
+    def all_gather(self, name: str, record: Record) -> list[Record]:
+        """Returns a dataclass of JSON values from each member, by rank. Raises AttemptAborted."""
+        prefix, version = f"{job_keys.attempt_prefix(self.attempt.id)}{name}/", None
+        keys = [prefix + member for member in self.attempt.members]
+        self.client.put(self.job, prefix + self._me.id, _encode(record), timeout=math.inf)
+        while True:
+            version, entries = self.client.read(
+                self.job, prefix, after_version=version, wait=self._lease / 10, timeout=math.inf
+            )
+            if all(key in entries for key in keys):
+                return [_decode(type(record), entries[key][1]) for key in keys]
+            self.raise_if_aborted()
+
+    def finish(self) -> None:
+        """Records that the workers of all machines have succeeded. The checkpoint stays."""
+        if self._update_attempt(is_finished=True):
+            self._is_finished = True
+            prefix = job_keys.attempt_prefix(self.attempt.id)
+            self.client.put(self.job, prefix, None, timeout=math.inf)
 
     # -- The thread -------------------------------------------------------------------------------
 
     def _publish(self, **changes: Any) -> None:
         """Changes the description of this machine, and renews its lease."""
-        with self._writing:
+        with self._lease_lock:
             self._me = dataclasses.replace(self._me, **changes)
-            if not self._gone.is_set():
+            if not self._closed.is_set():
+                key, value = _LEASES + self._me.id, _encode(self._me)
                 put = functools.partial(
-                    self.client.put,
-                    self.job,
-                    _LEASES + self._me.id,
-                    _encode(self._me),
-                    lease=self._lease,
-                    timeout=self._lease,
+                    self.client.put, self.job, key, value, lease=self._lease, timeout=self._lease
                 )
                 # A renewal that names the version does not wait for the server's disk.
-                self._version = put(if_version=self._version) or put()
+                self._lease_version = put(if_version=self._lease_version) or put()
 
     def _watch(self) -> None:
-        version, sees = None, self._me.sees
-        while not self._gone.is_set() and not self._error:
+        version, acknowledged = None, self._me.acknowledged
+        while not self._closed.is_set() and not self._error:
             try:
-                self._publish(sees=sees)
-                step = self._stored_step()
-                newest, _ = self.client.read(
-                    self.job,
-                    _NOW,
-                    values=False,
-                    after_version=version,
-                    wait=self._lease / 5,
-                    timeout=self._lease,
-                )
-                if newest != version:
-                    version, found = self.client.read(self.job, _NOW, timeout=self._lease)
-                    sees = max([sees, *(one.arrived for one in self._see(found).leases)])
+                self._publish(acknowledged=acknowledged)
+                step = self._checkpoint_step()
+                read = functools.partial(self.client.read, self.job, _NOW, timeout=self._lease)
+                if read(values=False, after_version=version, wait=self._lease / 5)[0] != version:
+                    version, entries = read()
+                    leases = self._update_view(entries).leases
+                    acknowledged = max([acknowledged, *(machine.arrival for machine in leases)])
                 self._step = step
             except _NO_ANSWER as error:
-                if self._view and not self._gone.is_set():
-                    self._tell(f"waiting for the server at {self.client.address}: {error}")
-                    self._status = "waiting for the server"
-                self._view, version = None, None
-                with contextlib.suppress(errors.Error, OSError):
-                    self._revive()
+                version = None
+                self._on_silent_server(error)
             except Exception as error:  # the main thread raises it
                 self._error = error
             self._changed.set()
-            self._gone.wait(self._lease / 100)
+            self._closed.wait(self._lease / 100)
 
-    def _see(self, found: dict[str, Any]) -> View:
-        version, value = found.pop(_START, (0, b"{}"))
-        view = View(
-            self._me,
-            _decode(Start, value),
-            [_decode(Machine, value) for _, value in found.values()],
-            version,
-        )
-        if self.start.name and view.start.origin != self.start.origin:
-            raise errors.NotFound("the job was made again")  # as workers do when they connect
-        if not self._view or [m.id for m in view.leases] != [m.id for m in self._view.leases]:
+    def _on_silent_server(self, error: errors.Error) -> None:
+        if self._view and not self._closed.is_set():
+            self._report(f"waiting for the server at {self.client.address}: {error}")
+        self._view = None
+        if self._restart_server:
+            try:
+                self._restart_server()
+            except (errors.Error, OSError) as failure:
+                logger.debug("cannot restart the local server: %s", failure)
+
+    def _update_view(self, entries: Mapping[str, tuple[int, bytes | None]]) -> View:
+        version, attempt = entries.get(_ATTEMPT, (0, None))
+        leases = [_decode(Machine, value) for key, (_, value) in entries.items() if key != _ATTEMPT]
+        view = View(self._me, _decode(Attempt, attempt), leases, version)
+        if self.attempt.id and view.attempt.first_id != self.attempt.first_id:
+            raise errors.NotFound("the job was created again")  # as workers do when they connect
+        if not self._view or [m.id for m in leases] != [m.id for m in self._view.leases]:
             self._stable_since = time.monotonic()
         self._view = view
         return view
 
     # -- Decisions --------------------------------------------------------------------------------
 
-    def _look(self) -> View | None:
-        """Returns the newest view, or None while the server does not answer."""
+    def _current_view(self) -> View | None:
+        """Returns None while the server does not answer."""
         if isinstance(self._error, errors.NotFound):
-            state = f", which had a state of step {self._step}" * bool(self._step)
-            raise Failure(
-                f"the server no longer has job '{self.job}'{state}. Unless the job was "
-                "deleted, start the server with its old --state-dir. Then give the "
-                "command again on all machines; without the old job, it begins anew"
+            loss = f"the server no longer has job '{self.job}'"
+            if self._step:
+                loss += f", which had a checkpoint of step {self._step}"
+            raise LaunchError(
+                f"{loss}. Unless the job was deleted, start the server with its old --state-dir. "
+                "Then repeat the command on all machines. Without the old job, it starts from scratch"
             )
         if self._error:
             raise self._error
         view = self._view
-        if view and view.start.end and view.has(self._me):
-            if view.start.end == FINISHED:
-                self._has_ended = True
-                raise Finished
-            raise Failure(f"giving up: {view.start.end}")
-        return view and dataclasses.replace(view, me=self._me)
+        if view is None:
+            return None
+        if view.is_member(self._me) and view.attempt.is_finished:
+            self._is_finished = True
+            raise JobFinished
+        if view.is_member(self._me) and view.attempt.fatal_error:
+            raise LaunchError(f"giving up: {view.attempt.fatal_error}")
+        return dataclasses.replace(view, me=self._me)
 
     def _is_grace_over(self) -> bool:
         return time.monotonic() > self._stable_since + self._grace
 
-    def _report(self, status: str) -> None:
-        """Says for whom this machine waits, whenever that changes."""
-        if status != self._status:
-            self._status = status
-            self._tell(status or "all machines answer again")
-
-    def _waiting_for(self, view: View) -> str:
-        if len(view.present) >= self._me.most:
-            return ""
-        if view.missing:
-            fewer = f", or all go on without it after {self._grace:g} s" * (
-                len(view.present) >= self._me.least
-            )
-            lost = ("machine {} was" if len(view.missing) == 1 else "machines {} were").format(
-                ", ".join(map(str, view.missing))
-            )
-            return (
-                f"{lost} lost: waiting for {', '.join(view.missing.values())}. Start the same "
-                f"command there or on another machine{fewer}"
-            )
-        if not view.members:
-            return (
-                f"waiting for more machines: job '{self.job}' has {len(view.present)} of "
-                f"{self._me.most} ({', '.join(one.host for one in view.present)})"
-            )
-        return ""
-
-    def must_leave(self) -> bool:
-        """Returns True if this machine must stop its workers and call next_start()."""
-        view = self._look()
-        if view is None:
-            return False
-        reason = (
-            "the other machines went on without this one"
-            if view.start.name != self.start.name
-            else membership.reason_to_leave(view, self._is_grace_over())
-        )
-        if reason:
-            self.leave(reason)
-        elif len(view.members) == len(view.start.members):
-            self._report("")
-        elif status := self._waiting_for(view):
-            self._report(status)
-        return bool(reason)
-
-    def leave(self, reason: str, has_failed: bool = False) -> None:
-        """Tells the other machines that the present start cannot go on."""
-        if self._me.left != self.start.name:
-            self._tell(f"{reason}, so all processes stop until the next start")
-            with contextlib.suppress(errors.Error):  # the thread tries again
-                self._publish(
-                    left=self.start.name,
-                    failure=reason * has_failed,
-                    seconds=time.monotonic() - self._began,
+    def _propose_attempt(self, view: View) -> None:
+        if not view.is_member(self._me):
+            membership.check_admission(view, self.job)
+        members = membership.next_members(view, self._is_grace_over())
+        if not members:
+            self._report_missing(view)
+        elif any(machine.id == self._me.id for machine in members):
+            with contextlib.suppress(*_NO_ANSWER, errors.NotFound):  # the thread reports these
+                fatal_error = self._read_string(job_keys.fatal_error(view.attempt.id))
+                attempt = membership.next_attempt(
+                    view, members, self._checkpoint_step(), secrets.token_hex(4), fatal_error
                 )
+                self.client.put(self.job, _ATTEMPT, _encode(attempt), if_version=view.version)
 
-    def next_start(self) -> None:
-        """Waits for a new start with this machine. Machine 0 then deletes what the start must not
-        find, so no worker may run before machine 0 has returned."""
+    def _read_string(self, key: str) -> str:
+        _, entries = self.client.read(self.job, key, exact=True, timeout=self._lease)
+        _, value = entries.get(key, (0, None))
+        return (value or b"").decode(errors="replace")
+
+    def _checkpoint_step(self) -> int | None:
+        step = self._read_string(job_keys.CHECKPOINT_STEP)
+        return int(step) if step else None
+
+    def _update_attempt(self, **changes: Any) -> bool:
+        """Returns False if the current attempt is no longer the newest one."""
         while True:
-            self._changed.clear()
-            view = self._look()
-            if view and view.has(self._me) and view.start.name != self.start.name:
-                break
-            if view:
-                self._gather(view)
-            self._changed.wait(self._lease / 5)
-        self._announce(view)
-        self.start, self._began, self._status = view.start, time.monotonic(), ""
-        with contextlib.suppress(errors.Error):  # the thread tries again
-            self._publish(fresh=False)
-        if self.rank == 0:
-            self._clear()
-
-    def exchange(self, name: str, value: Any) -> list[Any]:
-        """Returns the values of all members of the start, in the order of their ranks. Raises Left
-        if must_leave() becomes True first. value: anything that JSON can hold"""
-        prefix, version = f"{store_prefix(self.start.name)}{name}/", None
-        self.client.put(
-            self.job, prefix + self._me.id, json.dumps(value).encode(), timeout=math.inf
-        )
-        while True:
-            found: Any
-            version, found = self.client.read(
-                self.job, prefix, after_version=version, wait=self._lease / 10, timeout=math.inf
-            )
-            if all(prefix + one in found for one in self.start.members):
-                return [json.loads(found[prefix + one][1]) for one in self.start.members]
-            if self.must_leave():
-                raise Left
-
-    def _gather(self, view: View) -> None:
-        if not view.has(self._me) and (why := membership.refusal(view)):
-            raise Failure(f"cannot join job '{self.job}': {why}")
-        chosen = membership.gathered(view, self._is_grace_over())
-        if not chosen:
-            if status := self._waiting_for(view):
-                self._report(status)
-        elif any(one.id == self._me.id for one in chosen):
-            with contextlib.suppress(*_NO_ANSWER, errors.NotFound):
-                refused = self._text(store_prefix(view.start.name) + _REFUSAL)
-                start = membership.following(
-                    view, chosen, self._stored_step(), secrets.token_hex(4), refused
-                )
-                self.client.put(self.job, _START, _encode(start), if_version=view.version)
-
-    def _text(self, key: str) -> str:
-        found: Any = self.client.read(self.job, key, exact=True, timeout=self._lease)[1]
-        return str(found[key][1], "utf-8", "replace") if found else ""
-
-    def _stored_step(self) -> int | None:
-        text = self._text(_STEP)
-        return int(text) if text else None
-
-    def _announce(self, view: View) -> None:
-        start = view.start
-        if not self.start.name:
-            others = [one.host for one in view.members if one.command != self._me.command]
-            if others:
-                self._tell(f"warning: the program or its arguments differ on {', '.join(others)}")
-        self._tell(
-            f"start {start.number} of job '{self.job}': this is machine "
-            f"{start.members.index(self._me.id)} of {len(start.members)}, with "
-            f"{self._me.processes} of {start.processes} processes"
-        )
-        if self._me.fresh and not start.fresh:
-            self._tell("--fresh has no effect, because the training runs on other machines")
-        if start.fresh:
-            self._tell("the training begins anew, because of --fresh")
-        elif start.step:
-            self._tell(
-                f"the job has a state of step {start.step}, from which the program tries "
-                "to continue" + ". --fresh begins anew" * (not start.goes_on)
-            )
-        elif start.is_restart and start.step is None:
-            self._tell(
-                "the job has no state, so the program begins with whatever it loads itself. "
-                f"With this line it would continue: {_LINE}"
-            )
-
-    # -- Deleting ---------------------------------------------------------------------------------
-
-    def _change_start(self, **changes: Any) -> bool:
-        """Returns False if the present start is no longer the newest one."""
-        while True:
-            found: Any = self.client.read(self.job, _START, exact=True, timeout=math.inf)[1]
-            version, value = found.get(_START, (0, b"{}"))
-            start = _decode(Start, value)
-            if start.name != self.start.name:
+            _, entries = self.client.read(self.job, _ATTEMPT, exact=True, timeout=math.inf)
+            version, value = entries.get(_ATTEMPT, (0, None))
+            attempt = _decode(Attempt, value)
+            if attempt.id != self.attempt.id:
                 return False
+            value = _encode(dataclasses.replace(attempt, **changes))
             if not changes or self.client.put(
-                self.job,
-                _START,
-                _encode(dataclasses.replace(start, **changes)),
-                if_version=version,
-                timeout=math.inf,
+                self.job, _ATTEMPT, value, if_version=version, timeout=math.inf
             ):
                 return True
 
     def _clear(self) -> None:
-        """Deletes the Stores of earlier starts. For --fresh, deletes all else of the job, too."""
-        keys = self.client.read(
-            self.job, "" if self.start.must_clear else _STORES, values=False, timeout=math.inf
-        )[1]
-        stores = {store_prefix(key.split("/")[1]) for key in keys if key.startswith(_STORES)}
-        others = [key for key in keys if not key.startswith((_STORES, _NOW, _ARRIVAL))]
-        parts: list[str] = self.client.parts(self.job, math.inf) if self.start.must_clear else []
-        if not self._change_start():  # the lists may have things of a newer start
+        """Deletes the keys of earlier attempts. For --fresh, deletes the checkpoint, too."""
+        must_clear, attempts = self.attempt.must_clear, job_keys.ATTEMPTS
+        prefix = "" if must_clear else attempts
+        _, keys = self.client.read(self.job, prefix, values=False, timeout=math.inf)
+        parts = self.client.parts(self.job, math.inf) if must_clear else []
+        if not self._update_attempt():  # the lists may have entries of a newer attempt
             return
-        for prefix in stores - {store_prefix(self.start.name)}:
-            self.client.put(self.job, prefix, None, timeout=math.inf)
-        for key in others:
-            self.client.put(self.job, key, None, exact=True, timeout=math.inf)
+        attempt_ids = {key.split("/")[1] for key in keys if key.startswith(attempts)}
+        for attempt_id in attempt_ids - {self.attempt.id}:
+            self.client.put(self.job, job_keys.attempt_prefix(attempt_id), None, timeout=math.inf)
+        for key in keys:
+            if not key.startswith((attempts, _NOW, _ARRIVAL)):
+                self.client.put(self.job, key, None, exact=True, timeout=math.inf)
         for part in set(parts) - {_KEYS_PART}:
             with contextlib.suppress(errors.NotFound):
                 self.client.delete_job(Part(self.job, part), math.inf)
-        if self.start.must_clear:
-            self._change_start(must_clear=False)
+        if must_clear:
+            self._update_attempt(must_clear=False)
 
-    def finish(self) -> None:
-        """Call this when the workers of all machines have ended well. The state stays."""
-        if self._change_start(end=FINISHED):
-            self._has_ended = True
-            self.client.put(self.job, store_prefix(self.start.name), None, timeout=math.inf)
+    # -- Messages ---------------------------------------------------------------------------------
+
+    def _report(self, status: str) -> None:
+        """Logs for whom this machine waits, whenever that changes."""
+        if status != self._status:
+            self._status = status
+            logger.info("%s", status or "all machines answer again")
+
+    def _report_missing(self, view: View) -> None:
+        present, missing = view.present, view.missing
+        if len(present) >= self._me.max_nodes:
+            return
+        if missing:
+            ranks = ", ".join(map(str, missing))
+            lost = f"machine {ranks} was" if len(missing) == 1 else f"machines {ranks} were"
+            status = (
+                f"{lost} lost: waiting for {', '.join(missing.values())}. Start the same command "
+                "there or on another machine"
+            )
+            if len(present) >= self._me.min_nodes:
+                status += f", or all go on without it after {self._grace:g} s"
+            self._report(status)
+        elif not view.members:
+            self._report(
+                f"waiting for more machines: job '{self.job}' has {len(present)} of "
+                f"{self._me.max_nodes} ({', '.join(machine.host for machine in present)})"
+            )
+
+    def _announce(self, view: View) -> None:
+        attempt, me = view.attempt, self._me
+        hosts = [other.host for other in view.members if other.command_hash != me.command_hash]
+        if hosts and not self.attempt.id:
+            logger.warning("warning: the script or its arguments differ on %s", ", ".join(hosts))
+        logger.info(
+            f"attempt {attempt.number} of job '{self.job}': this is machine "
+            f"{attempt.members.index(me.id)} of {len(attempt.members)}, with {me.workers} of "
+            f"{attempt.world_size} workers"
+        )
+        if me.fresh and not attempt.fresh:
+            logger.warning("--fresh has no effect, because the job runs on other machines")
+        if attempt.fresh:
+            logger.info("the job starts from scratch, because of --fresh")
+        elif attempt.step:
+            logger.info("the job has a checkpoint of step %d, and tries to resume", attempt.step)
+            if not attempt.has_survivor:
+                logger.info("use --fresh to start from scratch")
+        elif attempt.is_restart and attempt.step is None:
+            logger.warning(
+                "the job has no checkpoint, so the script starts with whatever it loads itself. "
+                "For automatic checkpoints: for step in gradfold.torch.steps(N, model, optimizer)"
+            )

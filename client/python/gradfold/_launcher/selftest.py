@@ -1,4 +1,4 @@
-"""`gradfold check` continues here, after client/cli/run_command.c has read the options.
+"""`gradfold check` tests whether gradfold is right and fast on this device.
 
 1. It starts a server in a temporary folder, and lets `gradfold run` run selftest_worker.py.
 2. The workers write what they have found into this folder. This file needs no PyTorch.
@@ -10,22 +10,21 @@ import json
 import os
 import platform
 import shutil
-import signal
 import subprocess
 import sys
 import sysconfig
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from gradfold._launcher.options import Parser, duration, integer_from
 from gradfold._version import VERSION
 
 _TOLERANCE = 1e-3  # of the change of the weights; a device may add in any order
 _SLOW = 1.25  # a step is slow if it takes so many times as long as with gloo
 _LOG_LINES = 30
 _STOP_SECONDS = 10  # from SIGTERM to SIGKILL
-_INTERRUPTED = 130  # an exit status of gradfold(1)
 _KEPT = ("GRADFOLD_LIBRARY", "GRADFOLD_TRACE")  # other variables are for the user's own server
 
 
@@ -51,8 +50,9 @@ def _running(command: list[str], log: Path) -> Iterator["subprocess.Popen[bytes]
             process.kill()
 
 
-def _train(tool: str, processes: int, seconds: float, folder: Path) -> str:
+def _train(processes: int, seconds: float, folder: Path) -> str:
     """Returns why the training has failed, or ""."""
+    tool = sys.argv[0]  # the program `gradfold`
     places = [os.path.dirname(tool), sysconfig.get_path("scripts"), os.environ.get("PATH", "")]
     server = shutil.which("gradfoldd", path=os.pathsep.join(places))
     if server is None:
@@ -142,13 +142,13 @@ def _read(path: Path) -> dict[str, Any] | None:
     return None
 
 
-def _check(tool: str, processes: int, timeout_ms: int, folder: Path) -> bool:
+def _check(processes: int, seconds: float, folder: Path) -> bool:
     print(
         f"gradfold check: {processes} processes train, and one is killed. This takes about half "
         "a minute",
         file=sys.stderr,
     )
-    failure = _train(tool, processes, timeout_ms / 1000, folder)
+    failure = _train(processes, seconds, folder)
     found = None if failure else _read(folder / "results")
     is_right, judged = (
         judge(found)
@@ -173,16 +173,27 @@ def _check(tool: str, processes: int, timeout_ms: int, folder: Path) -> bool:
     return is_right
 
 
-def main() -> int:
-    """sys.argv: the options as JSON. Returns the exit status."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:
-            signal.signal(number, signal.default_int_handler)
-    try:
-        with tempfile.TemporaryDirectory(prefix="gradfold-") as folder:
-            return 0 if _check(**json.loads(sys.argv[1]), folder=Path(folder)) else 1
-    except KeyboardInterrupt:
-        return _INTERRUPTED
-    except OSError as error:
-        print(f"gradfold check: cannot run the training: {error}", file=sys.stderr)
-        return 1
+def main(argv: Sequence[str]) -> int:
+    parser = Parser(
+        "check",
+        "",
+        "Trains a small model on your GPU or CPU, kills a worker meanwhile, and compares the "
+        "weights with those of one process. Prints a report for an issue.",
+    )
+    parser.add(
+        "--nproc-per-node",
+        type=integer_from(2),
+        default=2,
+        metavar="N",
+        help="number of workers; they share GPUs if there are too few [default: 2]",
+    )
+    parser.add(
+        "-t --timeout",
+        type=duration,
+        default="5m",
+        metavar="TIME",
+        help="time after which the check fails [default: 5m]",
+    )
+    args = parser.parse_args(argv)
+    with tempfile.TemporaryDirectory(prefix="gradfold-") as directory:
+        return 0 if _check(args.nproc_per_node, args.timeout, Path(directory)) else 1

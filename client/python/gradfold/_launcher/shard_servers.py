@@ -1,57 +1,71 @@
-"""Before each start, the launchers decide whether each machine sums a share of the gradients.
+"""Before each attempt, the launchers decide whether each machine sums a shard of the gradients.
 
-In each step, all launchers exchange a value through the keys of the start. So they decide alike. If
-one of them names an obstacle, all stop their servers, and the gradients go through --server.
+In each step, the launchers all-gather an offer. So they decide alike. If one of them reports a
+problem, all stop their servers, and the gradients go through --server.
 
-1. Each launcher tells its routes to the servers of --server.
-2. Each starts a server. It tells the address and the token. Only workers of the job can read keys.
-3. Each connects to all these servers, and tells which one it cannot reach.
+1. Each launcher offers its routes to the servers of --server.
+2. Each starts a server, and offers its address and token. Only workers of the job can read these.
+3. Each connects to all these servers, and reports which one it cannot reach.
 
-The workers get the result in GRADFOLD_SHARD_SERVERS, as a list in JSON. An entry has the "address" of a
-server, its "token", and the number of its "machine". The machines' servers come first. Spare
-servers follow, with null as token and machine: they are the servers of a list in --server that are
-on none of the machines. Only the address of a machine's own server can differ between machines.
+The machines' servers come first in the result. Dedicated servers follow: those of a list in
+--server that are on none of the machines. Only the address of a machine's own server can differ
+between machines.
 """
 
+import dataclasses
 import json
+import logging
 import os
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 from gradfold import errors
+from gradfold._client import env
 from gradfold._client.client import Client
 from gradfold._launcher import addresses
 from gradfold._launcher.addresses import LOOPBACK, Route, bracketed
 from gradfold._launcher.machine_server import MachineServer
-from gradfold._launcher.rendezvous import Rendezvous, say
+from gradfold._launcher.rendezvous import Rendezvous
 
-VARIABLE = "GRADFOLD_SHARD_SERVERS"
-OFF = "off"
-MACHINES_MAX = 64  # each machine has connections to all others
+logger = logging.getLogger(__name__)
+
+MAX_MACHINES = 64  # each machine has connections to all others
 _CONNECT_SECONDS = 2.0  # the wait behind a firewall. The kernel answers, however busy a machine is
 _HANDSHAKE_SECONDS = 20.0
 
 
-class _Obstacle(Exception):
-    """Why the machines' servers are not used. All launchers raise it in the same step."""
+class _ShardingError(Exception):
+    """Why the machines' servers cannot be used."""
 
 
-class Spread:
-    """The server of this machine, in all starts. close() ends the server.
+@dataclasses.dataclass(frozen=True)
+class _Offer:
+    problem: str = ""
+    routes: list[Route] = dataclasses.field(default_factory=list)
+    address: str = ""
+    token: str = ""
 
-    listen: the value of --listen, or "";  program: the path of gradfoldd, if it is installed"""
 
-    def __init__(
-        self,
-        rendezvous: Rendezvous,
-        listen: str,
-        program: str | None,
-        tell: Callable[[str], None] = say,
-    ):
-        self._rendezvous, self._listen, self._tell = rendezvous, listen, tell
-        self._program = program or ""
+@dataclasses.dataclass
+class _Server:
+    address: str
+    token: str | None = None
+    machine: int | None = None  # None for a dedicated server
+
+
+class ShardServers:
+    """The shard server of this machine, in all attempts.
+
+    Args:
+        listen: The value of --listen.
+        gradfoldd: The path of the server, if it is installed.
+    """
+
+    def __init__(self, rendezvous: Rendezvous, listen: str, gradfoldd: str | None) -> None:
+        self._rendezvous = rendezvous
+        self._listen = listen
+        self._gradfoldd = gradfoldd
         self._server: MachineServer | None = None
 
     def close(self) -> None:
@@ -59,104 +73,102 @@ class Spread:
             self._server.close()
             self._server = None
 
-    def decide(self) -> str | None:
-        """Returns the value of GRADFOLD_SHARD_SERVERS for the present start, or None. Raises Left."""
+    def negotiate(self) -> str:
+        """Returns GRADFOLD_SHARD_SERVERS for the current attempt. Raises AttemptAborted."""
         self.close()
-        if len(self._rendezvous.start.members) == 1:
-            return None
-        try:
-            return json.dumps(self._agree())
-        except _Obstacle as obstacle:
-            self.close()
-            self._tell(
-                f"all gradients go through {self._rendezvous.client.address}, because {obstacle}"
-            )
-            return None
+        servers = []
+        if len(self._rendezvous.attempt.members) > 1:
+            try:
+                servers = self._agree()
+            except _ShardingError as error:
+                self.close()
+                address = self._rendezvous.client.address
+                logger.info("all gradients go through %s, because %s", address, error)
+        return json.dumps([vars(server) for server in servers])
 
-    def _exchange(self, step: str, obstacle: str, **values: Any) -> list[dict[str, Any]]:
-        """obstacle: the rest of a sentence that begins with this machine's name, or "" """
-        told = self._rendezvous.exchange(
-            f"spread/{step}",
-            {"obstacle": obstacle and f"{socket.gethostname()} {obstacle}", **values},
-        )
-        for one in told:
-            if one["obstacle"]:
-                raise _Obstacle(one["obstacle"])
-        return told
-
-    def _obstacle(self) -> str:
-        if self._listen == OFF:
-            return "has --listen off"
-        if not self._program:
-            return "has no gradfoldd in PATH"
-        if os.environ.get("GRADFOLD_INSECURE") in ("1", "on", "true", "yes"):
-            return "has GRADFOLD_INSECURE, and the servers of the machines need TLS"
-        if len(self._rendezvous.start.members) > MACHINES_MAX:
-            return f"is one of more than {MACHINES_MAX} machines"
-        return ""
-
-    def _agree(self) -> list[dict[str, Any]]:
+    def _agree(self) -> list[_Server]:
         rank = self._rendezvous.rank
         listed = addresses.servers_of(self._rendezvous.client.address)
-        machines = self._exchange(
-            "routes", self._obstacle(), routes=[addresses.route_to(one) for one in listed]
-        )
-        routes = [[Route(*route) for route in one["routes"]] for one in machines]
+        offers = self._all_gather("routes", lambda: self._offer_routes(listed))
+        routes = [[Route(*route) for route in offer.routes] for offer in offers]
 
         host, port = addresses.split(self._listen)
         host = host or addresses.host_of(routes[rank], routes)
-        is_own, obstacle, offer = addresses.is_own(host), "", {}
-        everywhere = "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"  # for names and NAT
-        try:
-            self._server = server = MachineServer(
-                self._program,
-                bracketed(host) if is_own else everywhere,
-                port,
-                self._rendezvous.job,
-                self._tell,
-            )
-            offer = {"address": f"{bracketed(host)}:{server.port}", "token": server.token}
-        except OSError as error:
-            obstacle = f"cannot start a server: {error}"
-        offers = self._exchange("servers", obstacle, **offer)
-        entries: list[dict[str, Any]] = [
-            {"address": one["address"], "machine": number, "token": one["token"]}
-            for number, one in enumerate(offers)
-        ]
-        if not is_own:
-            entries[rank]["address"] = f"{LOOPBACK}:{server.port}"
+        offers = self._all_gather("servers", lambda: self._start_server(host, port))
+        servers = [_Server(offer.address, offer.token, i) for i, offer in enumerate(offers)]
+        assert self._server
+        if not addresses.is_own(host):
+            servers[rank].address = f"{LOOPBACK}:{self._server.port}"
 
-        with ThreadPoolExecutor(len(entries)) as pool:
-            self._exchange("reached", next(filter(None, pool.map(_probe, entries)), ""))
-        if server.unix:
-            entries[rank]["address"] = f"unix:{server.unix}"
-        spare = [
+        self._all_gather("reached", lambda: _probe_all(servers))
+        if self._server.unix:
+            servers[rank].address = f"unix:{self._server.unix}"
+        dedicated = [
             address
-            for address, *towards in zip(listed, *routes)
+            for address, *towards in zip(listed, *routes, strict=False)
             if len(listed) > 1 and not any(route.is_here for route in towards)
         ]
-        self._tell(
-            f"the spare servers sum all gradients: {', '.join(spare)}"
-            if len(spare) >= len(entries)
-            else f"each machine sums a share of the gradients, this one with a server at "
-            f"{offer['address']}" + f". Spare servers: {', '.join(spare)}" * bool(spare)
-        )
-        return entries + [{"address": one, "machine": None, "token": None} for one in spare]
+        if len(dedicated) < len(servers):
+            logger.info(
+                "each machine sums a shard of the gradients, this one with a server at %s",
+                offers[rank].address,
+            )
+        if dedicated:
+            logger.info("dedicated servers sum gradients: %s", ", ".join(dedicated))
+        return servers + [_Server(address) for address in dedicated]
+
+    def _all_gather(self, step: str, make_offer: Callable[[], _Offer]) -> list[_Offer]:
+        """Raises _ShardingError on all machines if make_offer() raises it on one."""
+        try:
+            offer = make_offer()
+        except _ShardingError as error:
+            offer = _Offer(problem=f"{socket.gethostname()} {error}")
+        offers = self._rendezvous.all_gather(f"sharding/{step}", offer)
+        for offer in offers:
+            if offer.problem:
+                raise _ShardingError(offer.problem)
+        return offers
+
+    def _offer_routes(self, listed: list[str]) -> _Offer:
+        if self._listen == "off":
+            raise _ShardingError("has --listen off")
+        if not self._gradfoldd:
+            raise _ShardingError("has no gradfoldd in PATH")
+        if os.environ.get(env.INSECURE) in ("1", "on", "true", "yes"):
+            raise _ShardingError(f"has {env.INSECURE}, and the servers of the machines need TLS")
+        if len(self._rendezvous.attempt.members) > MAX_MACHINES:
+            raise _ShardingError(f"is one of more than {MAX_MACHINES} machines")
+        return _Offer(routes=[addresses.route_to(address) for address in listed])
+
+    def _start_server(self, host: str, port: int) -> _Offer:
+        assert self._gradfoldd
+        everywhere = "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"  # for names and NAT
+        interface = bracketed(host) if addresses.is_own(host) else everywhere
+        try:
+            self._server = MachineServer(self._gradfoldd, interface, port, self._rendezvous.job)
+        except OSError as error:
+            raise _ShardingError(f"cannot start a server: {error}") from None
+        return _Offer(address=f"{bracketed(host)}:{self._server.port}", token=self._server.token)
 
 
-def _probe(entry: dict[str, Any]) -> str:
-    """Returns "" if the server accepts its token, or else an obstacle."""
+def _probe_all(servers: list[_Server]) -> _Offer:
+    with ThreadPoolExecutor(len(servers)) as pool:
+        list(pool.map(_probe, servers))
+    return _Offer()
+
+
+def _probe(server: _Server) -> None:
+    """Raises _ShardingError unless the server accepts its token."""
     try:
-        socket.create_connection(addresses.split(entry["address"]), _CONNECT_SECONDS).close()
+        socket.create_connection(addresses.split(server.address), _CONNECT_SECONDS).close()
         Client(
-            entry["address"],
-            token=entry["token"],
+            server.address,
+            token=server.token,
             connect_timeout=_HANDSHAKE_SECONDS,
             shared_memory=False,
         ).close()
     except (OSError, ValueError, errors.Error) as error:
-        return (
-            f"cannot reach machine {entry['machine']} at {entry['address']}: "
+        raise _ShardingError(
+            f"cannot reach machine {server.machine} at {server.address}: "
             f"{getattr(error, 'strerror', None) or error}. --listen sets the address and port"
-        )
-    return ""
+        ) from None

@@ -23,7 +23,7 @@ from gradfold.distributed._error_feedback import Bucket
 from gradfold.distributed._hierarchical import Group
 from gradfold.distributed._interrupt import interrupt
 from gradfold.distributed._p2p import Messages
-from gradfold.distributed._work import WorkQueue, Work
+from gradfold.distributed._work import Work, WorkQueue
 
 _living: list["Backend"] = []
 

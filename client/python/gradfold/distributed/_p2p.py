@@ -20,7 +20,7 @@ from gradfold.distributed._communicator import Bytes, Communicator
 from gradfold.distributed._hierarchical import Group, bytes_of, host_empty
 from gradfold.distributed._ipc import Link
 from gradfold.distributed._watchdog import TICK, Failure, Wait
-from gradfold.distributed._work import WorkQueue, Work
+from gradfold.distributed._work import Work, WorkQueue
 
 
 class _Route:

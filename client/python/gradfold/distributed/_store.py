@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from gradfold import errors
 from gradfold._client.client import Client
-from gradfold._launcher.rendezvous import store_prefix
+from gradfold._client.job_keys import attempt_prefix
 from gradfold._torch_utils import internals
 
 _WAIT_SECONDS = 0.5  # of one request
@@ -137,7 +137,7 @@ def serve_workers() -> None:
         store = Store(
             client,
             os.environ["GRADFOLD_JOB"],
-            f"{store_prefix(os.environ['GRADFOLD_ATTEMPT_ID'])}{next(uses)}/",
+            f"{attempt_prefix(os.environ['GRADFOLD_ATTEMPT_ID'])}{next(uses)}/",
         )
         store.set_timeout(timeout)
         yield store, int(given.get("rank") or os.environ["RANK"]), int(size)

@@ -1,0 +1,29 @@
+"""The exceptions that end a command or an attempt."""
+
+import enum
+
+
+class ExitStatus(enum.IntEnum):
+    """As in the manual page gradfold(1)."""
+
+    FAILED = 1
+    USAGE = 2
+    FILE = 3
+    UNREACHABLE = 4
+    INTERRUPTED = 130
+
+
+class LaunchError(Exception):
+    """Ends the command with a message and without a traceback."""
+
+    def __init__(self, message: str, status: ExitStatus = ExitStatus.FAILED) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class JobFinished(BaseException):
+    """The script has succeeded on all machines. torchrun would swallow an Exception."""
+
+
+class AttemptAborted(BaseException):
+    """Ends a wait, because this machine has left the attempt. torchrun would swallow an Exception."""

@@ -1,0 +1,341 @@
+"""The command line of `gradfold run`: torchrun's options, and those of gradfold.
+
+torchrun's own parser needs `import torch`, which takes seconds. So this parser checks the options
+first, and `agent` passes those about processes and logs on to torchrun.
+"""
+
+import argparse
+import os
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, NoReturn
+
+from gradfold._client import env
+from gradfold._launcher import addresses
+from gradfold._launcher.errors import ExitStatus, LaunchError
+
+_MAX_NODES = 4096
+_COMPRESSIONS = ("none", "bf16", "int8", "int4")
+_SECONDS = {"ms": 0.001, "s": 1, "": 1, "m": 60, "h": 3600}
+
+# Options that torchrun handles alone: the name of the value, and the help
+_FORWARDED = {
+    "--log-dir": ("DIR", "directory for the workers' log files"),
+    "-r --redirects": ("STREAMS", "write to log files: 1 stdout, 2 stderr, 3 both"),
+    "-t --tee": ("STREAMS", "write to log files and to the console"),
+    "--local-ranks-filter": ("RANKS", "show only the output of these local ranks"),
+    "--log-line-prefix-template": ("TEXT", "prefix of the lines that --tee shows"),
+    "--duplicate-stdout-filters": ("WORDS", "copy matching lines of stdout to a file"),
+    "--duplicate-stderr-filters": ("WORDS", "copy matching lines of stderr to a file"),
+    "--logs-specs": ("NAME", "entry point that chooses the log files"),
+    "--event-log-handler": ("NAME", "handler for torchrun's events"),
+    "--role": ("NAME", "name of the workers in logs"),
+    "--monitor-interval": ("SECONDS", "time between two checks of the workers"),
+    "--numa-binding": ("MODE", "bind workers to the CPUs near their GPU"),
+    "--signals-to-handle": ("NAMES", "signals that are passed on to the workers"),
+    "--virtual-local-rank": (None, "show each worker only its own GPU"),
+}
+
+# Options of torchrun that make no sense here, with what to do instead
+_REPLACED = {
+    "--master-addr": "use --server HOST",
+    "--master-port": "use --server HOST:PORT. One machine needs no port",
+    "--rdzv-endpoint": "use --server HOST:PORT",
+    "--rdzv-backend": "remove it, because machines find each other through --server",
+    "--rdzv-id": "use --job NAME",
+    "--rdzv-conf": "use --grace and --timeout",
+    "--local-addr": "use --listen HOST",
+    "--exit-barrier-timeout": "remove it, because machines wait for each other without a limit",
+    "--run-path": "pass the script alone, or use -m",
+    "--start-method": "remove it, because each worker is a new process",
+    "--print-completion": "use gradfold's completion file for bash",
+}
+
+
+class NodeRange(NamedTuple):
+    min: int
+    max: int
+
+
+@dataclass(frozen=True)
+class RunOptions:
+    """The values of the options. `gradfold run --help` describes them."""
+
+    command: list[str]  # the script and its arguments
+    nnodes: NodeRange
+    nproc_per_node: str | None
+    node_rank: int | None
+    max_restarts: int | None
+    standalone: bool
+    module: bool
+    no_python: bool
+    shutdown_timeout: int
+    torchrun_args: list[str]
+    server: str | None
+    job: str | None
+    listen: str
+    fresh: bool
+    grace: float  # seconds
+    timeout: float  # seconds
+    compression: str
+    sync_every: int | None
+    outer_momentum: float | None
+
+    def shared(self) -> dict[str, str]:
+        """Returns the options that all machines must agree on, as a user would write them."""
+        min_nodes, max_nodes = self.nnodes
+        values = {
+            "--nnodes": max_nodes if min_nodes == max_nodes else f"{min_nodes}:{max_nodes}",
+            "--max-restarts": self.max_restarts,
+            "--sync-every": self.sync_every,
+            "--outer-momentum": self.outer_momentum,
+            "--compression": self.compression,
+        }
+        return {
+            name: f"no {name}" if value is None else f"{name} {value}"
+            for name, value in values.items()
+        }
+
+
+class Parser(argparse.ArgumentParser):
+    """Raises LaunchError in place of printing the usage."""
+
+    def __init__(self, command: str, operands: str, description: str) -> None:
+        super().__init__(
+            prog=f"gradfold {command}",
+            usage=f"%(prog)s [OPTION]... {operands}".strip(),
+            description=description,
+            epilog=f"The manual page gradfold-{command}(1) explains more.",
+            allow_abbrev=False,
+        )
+
+    def error(self, message: str) -> NoReturn:
+        raise LaunchError(message, ExitStatus.USAGE)
+
+    def add(self, names: str, variable: str = "", **settings: Any) -> None:
+        """Adds an option in both of torchrun's spellings, with a default from the environment."""
+        if os.environ.get(variable):
+            settings["default"] = os.environ[variable]
+        self.add_argument(*names.split(), **settings)
+        name = names.rpartition("--")[2]
+        if "-" in name:
+            hidden = {"help": argparse.SUPPRESS, "default": argparse.SUPPRESS}
+            self.add_argument(f"--{name.replace('-', '_')}", **settings | hidden)
+
+
+class _Forward(argparse.Action):
+    def __call__(self, _: object, args: argparse.Namespace, value: object, *__: object) -> None:
+        name = self.option_strings[-1]
+        args.torchrun_args.append(name if self.nargs == 0 else f"{name}={value}")
+
+
+class _Reject(argparse.Action):
+    def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
+        parser.error(f"cannot use torchrun's {self.option_strings[0]}: {self.const}")
+
+
+def integer_from(minimum: int) -> Callable[[str], int]:
+    def parse(string: str) -> int:
+        if not string.isdecimal() or int(string) < minimum:
+            raise argparse.ArgumentTypeError(f"needs a whole number of at least {minimum}")
+        return int(string)
+
+    return parse
+
+
+def duration(string: str) -> float:
+    """Returns seconds."""
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s|m|h|)", string)
+    if not match or float(match[1]) == 0:
+        raise argparse.ArgumentTypeError("needs a time such as 500ms, 30s, 5m or 1h")
+    return float(match[1]) * _SECONDS[match[2]]
+
+
+def _node_range(string: str) -> NodeRange:
+    match = re.fullmatch(r"(\d+)(?::(\d+))?", string)
+    if not match or not 1 <= int(match[1]) <= int(match[2] or match[1]) <= _MAX_NODES:
+        raise argparse.ArgumentTypeError("needs a number such as 3, or a range such as 2:4")
+    return NodeRange(int(match[1]), int(match[2] or match[1]))
+
+
+def _process_count(string: str) -> str:
+    return string if string.isidentifier() else str(integer_from(1)(string))
+
+
+def _compression(string: str) -> str:
+    if string not in _COMPRESSIONS:
+        raise argparse.ArgumentTypeError(f"needs one of {', '.join(_COMPRESSIONS)}")
+    return string
+
+
+def _momentum(string: str) -> float:
+    if not re.fullmatch(r"0|0?\.\d+", string):
+        raise argparse.ArgumentTypeError("needs a number from 0 to less than 1, such as 0.5")
+    return float(string)
+
+
+def _listen_address(string: str) -> str:
+    try:
+        addresses.split(string)
+    except ValueError:
+        raise argparse.ArgumentTypeError(
+            "needs HOST, HOST:PORT, :PORT or off, and brackets around an IPv6 address"
+        ) from None
+    return string
+
+
+def _add_process_options(parser: Parser) -> None:
+    parser.add(
+        "--nnodes",
+        "PET_NNODES",
+        type=_node_range,
+        default="1",
+        metavar="N",
+        help="number of machines; MIN:MAX for elastic training [default: 1]",
+    )
+    parser.add(
+        "--nproc-per-node",
+        "PET_NPROC_PER_NODE",
+        type=_process_count,
+        metavar="N",
+        help="workers on this machine, or gpu, cpu or auto [default: one for each GPU, or 1]",
+    )
+    parser.add(
+        "--node-rank",
+        "PET_NODE_RANK",
+        type=integer_from(0),
+        metavar="N",
+        help="number of this machine [default: in the order of the host names]",
+    )
+    parser.add(
+        "--max-restarts",
+        "PET_MAX_RESTARTS",
+        type=integer_from(0),
+        metavar="N",
+        help="restarts after failed workers; a lost machine never counts "
+        "[default: until three attempts in a row make no progress]",
+    )
+    parser.add("--standalone", action="store_true", help="train alone, with a local server")
+    parser.add("-m --module", action="store_true", help="SCRIPT is a module, as for python -m")
+    parser.add("--no-python", action="store_true", help="SCRIPT is an executable")
+    # The default is shorter than torchrun's: Lightning catches SIGTERM, and waits for dead ranks.
+    parser.add(
+        "--shutdown-timeout",
+        "TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
+        type=integer_from(0),
+        default=5,
+        metavar="SECONDS",
+        help="time from SIGTERM to SIGKILL for workers [default: 5]",
+    )
+
+
+def _add_job_options(parser: Parser) -> None:
+    parser.add(
+        "-s --server",
+        metavar="ADDRESS",
+        help="HOST[:PORT] of the parameter server [default: a local server]",
+    )
+    parser.add(
+        "-j --job",
+        env.JOB,
+        metavar="NAME",
+        help="name of the training run [default: from the command and its directory]",
+    )
+    parser.add(
+        "--listen",
+        type=_listen_address,
+        default="",
+        metavar="ADDRESS",
+        help="HOST, HOST:PORT or :PORT of this machine's shard server; off: no sharding "
+        "[default: the address that reaches --server, and a free port]",
+    )
+    parser.add("--fresh", action="store_true", help="delete the checkpoint, and start from scratch")
+    parser.add(
+        "--grace",
+        type=duration,
+        default="30s",
+        metavar="TIME",
+        help="with --nnodes MIN:MAX, how long to wait for a missing machine [default: 30s]",
+    )
+    parser.add(
+        "--timeout",
+        env.TIMEOUT,
+        type=duration,
+        default="30s",
+        metavar="TIME",
+        help="how long to wait for the server at the start [default: 30s]",
+    )
+
+
+def _add_bandwidth_options(parser: Parser) -> None:
+    parser.add(
+        "--compression",
+        env.COMPRESSION,
+        type=_compression,
+        metavar="FORMAT",
+        help="gradient compression: none, bf16, int8 or int4 "
+        "[default: none, or int4 with --sync-every]",
+    )
+    parser.add(
+        "--sync-every",
+        env.SYNC_EVERY,
+        type=integer_from(1),
+        metavar="N",
+        help="train with DiLoCo: synchronize the weights every N steps, "
+        "not the gradients in every step",
+    )
+    parser.add(
+        "--outer-momentum",
+        env.OUTER_MOMENTUM,
+        type=_momentum,
+        metavar="X",
+        help="momentum of DiLoCo's outer optimizer [default: 1 - 1/sqrt(machines), after a warm-up]",
+    )
+
+
+def run_parser() -> Parser:
+    parser = Parser(
+        "run",
+        "SCRIPT [ARGUMENT]...",
+        "Runs a training script as torchrun does, with fault tolerance. Give the same command on "
+        "each machine. One machine needs no option. Options may also be spelled with underscores.",
+    )
+    _add_process_options(parser)
+    _add_job_options(parser)
+    _add_bandwidth_options(parser)
+    unset = argparse.SUPPRESS
+    for names, (metavar, summary) in _FORWARDED.items():
+        nargs = None if metavar else 0
+        parser.add(
+            names, action=_Forward, nargs=nargs, metavar=metavar, default=unset, help=summary
+        )
+    for name, remedy in _REPLACED.items():
+        parser.add(name, action=_Reject, nargs="?", const=remedy, default=unset, help=unset)
+    parser.add_argument("command", nargs=argparse.REMAINDER, help=unset)
+    return parser
+
+
+def parse_run_options(argv: Sequence[str]) -> RunOptions:
+    """Raises LaunchError for a wrong command line."""
+    parser = run_parser()
+    args = parser.parse_args(argv, argparse.Namespace(torchrun_args=[]))
+    if args.command[:1] == ["--"]:
+        del args.command[0]
+    if not args.command:
+        parser.error("SCRIPT is missing: gradfold run SCRIPT [ARGUMENT]...")
+    if args.module and args.no_python:
+        parser.error("cannot use -m with --no-python: remove one of them")
+    if args.standalone and (args.nnodes.max > 1 or args.server):
+        parser.error("cannot use --standalone with --server or several machines")
+    if not args.standalone:
+        args.server = args.server or os.environ.get(env.SERVER)
+    if args.nnodes.max > 1 and not (args.server and args.job):
+        parser.error("several machines need --server and --job, with the same values on all")
+    if args.node_rank is not None and args.node_rank >= args.nnodes.max:
+        parser.error(f"--node-rank must be less than --nnodes, which is {args.nnodes.max}")
+    if args.outer_momentum is not None and not args.sync_every:
+        parser.error("--outer-momentum needs --sync-every")
+    if args.compression is None:
+        args.compression = "int4" if args.sync_every else "none"
+    return RunOptions(**vars(args))
