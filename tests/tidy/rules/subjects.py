@@ -1,6 +1,6 @@
 """The tests of a source file are found by their name, or by their first line.
 
-tests/unit/core/test_round.c tests server/core/round.c, and tests/python/test_store.py tests
+tests/unit/core/test_round.c tests server/core/round.c, and tests/python/checkpoint/test_server_store.py tests
 _store.py. A test with another name, or with more subjects, begins with a comment such as
 `Tests offer.c, core/reply.c.`
 """

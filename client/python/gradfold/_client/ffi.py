@@ -1,6 +1,6 @@
 """Loads the C library libgradfold and declares its structures and functions for ctypes.
 
-The declarations repeat those in include/gradfold. tests/python/test_layout.py compiles a C program
+The declarations repeat those in include/gradfold. tests/python/client/test_ffi.py compiles a C program
 and compares every size, offset and signature.
 """
 

@@ -1,0 +1,233 @@
+"""Ranks that make different calls, that are missing, or that lack a result after a restart."""
+
+import datetime
+import functools
+import json
+import re
+import time
+
+import pytest
+import ranks
+from proxy import Proxy
+from ranks import dist, torch
+
+from gradfold.distributed import _hierarchical
+from gradfold._client import deadline
+
+
+def error_of(call, *arguments, **keywords):
+    with pytest.raises(dist.DistBackendError) as raised:
+        call(*arguments, **keywords)
+    return str(raised.value)
+
+
+def page_of(server, name):
+    """What the web page gets about the job."""
+    jobs = json.loads(server.http("/v1/jobs"))["jobs"]
+    return next((job for job in jobs if job["name"] == name), {})
+
+
+def different_calls(rank):
+    """Each mistake has a group of its own. Rank 2 is alone on its machine."""
+    one = torch.ones(4)
+    errors = [
+        error_of(
+            dist.all_reduce, one.half() if rank == 2 else one.bfloat16(), group=dist.new_group()
+        ),
+        error_of(dist.all_reduce, one[:3] if rank == 1 else one, group=dist.new_group()),
+        error_of(dist.broadcast, one, rank // 2, group=dist.new_group()),
+        error_of(
+            dist.all_to_all,
+            list(torch.ones(3, 4)),
+            [one[: 4 - rank // 2]] * 3,
+            group=dist.new_group(),
+        ),
+        error_of(dist.barrier) if rank == 0 else error_of(dist.all_reduce, one),
+    ]
+    assert error_of(dist.barrier) == errors[-1]
+    return errors
+
+
+def test_different_calls_are_named_on_all_ranks(far, name):
+    begin = "the ranks make different calls in collective 1: "
+    assert ranks.run(different_calls, [2, 1], far.where, name) == 3 * [
+        [
+            f"{begin}all_reduce(bfloat16[4], SUM) by rank 0 on host0, rank 1 on host0; "
+            "all_reduce(float16[4], SUM) by rank 2 on host1",
+            f"{begin}all_reduce(float32[4], SUM) by rank 0 on host0, rank 2 on host1; "
+            "all_reduce(float32[3], SUM) by rank 1 on host0",
+            f"{begin}broadcast(float32[4], root 0) by rank 0 on host0, rank 1 on host0; "
+            "broadcast(float32[4], root 1) by rank 2 on host1",
+            "cannot finish all_to_all(float32): rank 2 on host1 sends 12 bytes to rank 0 on host0, "
+            "which expects 16",
+            f"{begin}barrier() by rank 0 on host0; all_reduce(float32[4], SUM) by rank 1 on host0, "
+            "rank 2 on host1",
+        ]
+    ]
+    assert page_of(far, name)["notice"].startswith(f"{begin}all_reduce(bfloat16[4], SUM) by rank 0")
+
+
+def fewer_steps(early, rank):
+    dist.barrier()
+    return None if rank == early else error_of(dist.all_reduce, torch.ones(1))
+
+
+@pytest.mark.parametrize(
+    "early, named",
+    [
+        (2, ["rank 2 on host1"] * 2),
+        (1, ["rank 1 on host0", "rank 0 or 1 on host0"]),
+        (0, ["rank 0 on host0", "rank 0 or 1 on host0"]),
+    ],
+)
+def test_a_rank_that_ends_early_is_named_without_a_timeout(far, name, early, named):
+    errors = ranks.run(functools.partial(fewer_steps, early), [2, 1], far.where, name)
+    for error, who in zip(filter(None, errors), named, strict=True):
+        assert f"cannot finish collective 2, all_reduce(float32[1], SUM): {who} has ended" in error
+
+
+def be_late(folder, late, rank):
+    dist.barrier()
+    if rank == late:
+        for other in {0, 1, 2} - {late}:
+            ranks.await_file(folder / str(other))
+        return None
+    error = error_of(dist.barrier, timeout=datetime.timedelta(seconds=2))
+    (folder / str(rank)).touch()
+    for other in {0, 1, 2} - {late}:
+        ranks.await_file(folder / str(other))
+    return error
+
+
+@pytest.mark.parametrize(
+    "late, named",
+    [
+        (2, ["rank 2 on host1"] * 2),
+        (1, ["rank 1 on host0", "rank 0 or 1 on host0"]),
+        (0, ["rank 0 on host0", "rank 0 or 1 on host0"]),
+    ],
+)
+def test_a_missing_rank_is_named_at_the_timeout(far, name, tmp_path, late, named):
+    errors = ranks.run(functools.partial(be_late, tmp_path, late), [2, 1], far.where, name)
+    for error, who in zip(filter(None, errors), named, strict=True):
+        assert re.fullmatch(
+            rf"timed out: rank . on host. has waited \d+ s for {who} in "
+            r"collective 2, barrier\(\)",
+            error,
+        )
+
+
+def receive_again(folder, rank):
+    if rank == 1:
+        ranks.await_file(folder / "over")
+        dist.send(torch.ones(1), 0)
+        return ranks.await_file(folder / "got")
+    old, new = torch.zeros(1), torch.zeros(1)
+    assert "timed out" in error_of(dist.irecv(old, 1).wait, datetime.timedelta(seconds=0.1))
+    work = dist.irecv(new, 1)
+    (folder / "over").touch()
+    work.wait()
+    (folder / "got").touch()
+    return old.item(), new.item()
+
+
+def test_a_recv_that_has_timed_out_takes_no_message(far, name, tmp_path):
+    got, _ = ranks.run(functools.partial(receive_again, tmp_path), [1, 1], far.where, name)
+    assert got == (0, 1)
+
+
+def hang_as_leader(folder, rank):
+    dist.barrier()
+    if rank == 0:
+        _hierarchical.Group._sum = lambda *_: ranks.await_file(folder / "over") or 1 / 0
+        _hierarchical.Group._move = _hierarchical.Group._sum
+        (folder / "ready").touch()
+        return error_of(dist.barrier)
+    _hierarchical.CALL_SECONDS = 1.0
+    ranks.await_file(folder / "ready")
+    error = error_of(dist.barrier, timeout=datetime.timedelta(seconds=ranks.SCALE))
+    (folder / "over").touch()
+    return error
+
+
+def test_a_leader_that_hangs_within_a_collective_is_named(far, name, tmp_path):
+    _, error = ranks.run(functools.partial(hang_as_leader, tmp_path), [2], far.where, name)
+    assert re.match(r"timed out: rank 1 on host0 has waited \d+ s for rank 0 on host0", error)
+
+
+def come_late(folder, rank):
+    deadline.FIRST_REPORT = 0.1 if rank == 0 else 1e6
+    dist.barrier()
+    if rank == 1:
+        ranks.await_file(folder / "seen")
+    dist.all_reduce(torch.ones(1))
+    return ranks.said
+
+
+def test_the_page_and_a_warning_name_a_late_rank_until_it_comes(far, name, tmp_path):
+    late = r"rank 0 on host0 has waited \d+ s for rank 1 on host1 in collective 2, all_reduce\("
+
+    def look():
+        job = page_of(far, name)
+        if re.match(late, job.get("notice", "")) and job.get("missing_workers") == [1]:
+            (tmp_path / "seen").touch()
+        time.sleep(0.05)
+
+    said, _ = ranks.run(
+        functools.partial(come_late, tmp_path), [1, 1], far.where, name, meanwhile=look
+    )
+    assert re.search(late, said[-1]) and "notice" not in page_of(far, name)
+
+
+def never_come(rank):
+    return None if rank == 1 else error_of(ranks.join, "gradfold", seconds=1)
+
+
+def test_a_rank_that_never_comes_is_named(far, name):
+    error, _ = ranks.run(never_come, [1, 1], far.where, name, backend=None)
+    assert error.endswith("s for rank 1 in the creation of a process group")
+
+
+def test_several_hosts_need_a_server():
+    with pytest.raises(AssertionError, match="(?s)Set GRADFOLD_SERVER.*Set GRADFOLD_SERVER"):
+        ranks.run(print, [1, 1], None)
+
+
+def lose_a_result(folder, leaves, rank):
+    dist.all_reduce(torch.ones(1000))
+    (folder / f"ready{rank}").touch()
+    ranks.await_file(folder / "go")
+    total = torch.full((1000,), rank + 1.0)
+    dist.all_reduce(total)
+    (folder / f"got{rank}").touch()
+    if rank == 0:
+        ranks.await_file(folder / ("killed" if leaves else "got1"))
+    if not leaves:
+        dist.all_reduce(total)
+    return total.unique().tolist()
+
+
+@pytest.mark.parametrize("leaves", [False, True], ids=["is busy", "leaves"])
+def test_a_result_that_one_machine_lacks_after_a_restart_is_made_again(tmp_path, leaves):
+    """The other machine has the result, and its program makes no further call until then."""
+    with ranks.Restartable() as server, Proxy(server.address) as proxy:
+
+        def disturb():
+            if (tmp_path / "go").exists():
+                return time.sleep(0.05)
+            for rank in range(2):
+                ranks.await_file(tmp_path / f"ready{rank}")
+            proxy.is_deaf = True
+            (tmp_path / "go").touch()
+            ranks.await_file(tmp_path / "got0")
+            server.restart((tmp_path / "killed").touch)
+            proxy.is_deaf = False
+            proxy.cut_all()  # a connection may have lost the answer to its first request
+
+        results = ranks.run(
+            functools.partial(lose_a_result, tmp_path, leaves),
+            [1, 1],
+            [server.where, proxy.address],
+            meanwhile=disturb,
+        )
+    assert results == [[3.0 if leaves else 6.0]] * 2

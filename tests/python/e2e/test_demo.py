@@ -1,0 +1,59 @@
+"""Runs deploy/demo with the programs of the build."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from xml.etree import ElementTree
+
+import pytest
+from network import needs_launcher
+from pages import TOP
+from server import SCALE
+
+
+def run_demo(*options, root=TOP, **variables):
+    build = os.path.dirname(os.environ["GRADFOLD_BIN"])
+    return subprocess.run(
+        [root / "deploy/demo", "--build-dir", build, *options],
+        env={**os.environ, **variables},
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        timeout=300 * SCALE,
+    )
+
+
+def test_the_numpy_part_ignores_the_settings_of_the_user():
+    demo = run_demo("--numpy-only", GRADFOLDD_LOCAL="token")
+    assert demo.returncode == 0, demo.stdout
+    assert demo.stdout.count("test accuracy 9") == 4 and "Part 2" not in demo.stdout
+
+
+@pytest.mark.slow
+def test_a_killed_machine_ends_with_the_weights_of_an_undisturbed_run(tmp_path, tmp_path_factory):
+    needs_launcher()
+    picture = tmp_path / "training.svg"
+    temporary = tmp_path_factory.mktemp("t")  # short, for Unix sockets
+    demo = run_demo("--out", picture, TMPDIR=str(temporary), GRADFOLD_TEST_VENV=sys.prefix)
+    assert demo.returncode == 0, demo.stdout
+    assert "download" not in demo.stdout
+    assert int(re.search(r"checkpoint of step (\d+)", demo.stdout)[1]) >= 100
+    hashes = re.findall(r"machine \d: weights (\w+)", demo.stdout)
+    assert hashes == [hashes[0]] * 6
+    labels = [element.text for element in ElementTree.parse(picture).iter()]
+    assert labels.count(hashes[0][:8]) == 4
+    assert not list(temporary.iterdir())
+
+
+@pytest.mark.slow
+def test_an_old_pytorch_leads_to_an_announced_download(tmp_path):
+    """pip has no index here, so the installation fails."""
+    for directory in ("deploy", "client/python", "client/examples", "tests/data"):
+        shutil.copytree(TOP / directory, tmp_path / directory)
+    (tmp_path / "client/python/torch.py").write_text("__version__ = '1.13.0'")
+    demo = run_demo(root=tmp_path, PIP_NO_INDEX="1", PIP_FIND_LINKS=str(tmp_path))
+    assert demo.returncode == 1, demo.stdout
+    assert re.search(r"identical.*download of .* GB.*cannot install PyTorch", demo.stdout, re.S)
+    assert (tmp_path / "build/venv/pyvenv.cfg").exists()

@@ -1,0 +1,104 @@
+"""Each block of commands on the user's pages is run by a test, or checked here."""
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from cluster import run_script
+from pages import PAGES, TOP, blocks, pasted
+
+# A block with one of these programs needs a cluster, or installs something on the machine.
+CANNOT_RUN = re.compile(
+    r"(?m)^[^#\n]*?(?<![\w/.-])(docker|kubectl|srun|sbatch|sky|ray|systemctl|"
+    r"apt|apt-get|pip|deploy/install-deps)\s"
+)
+
+
+def blocks_that_tests_run():
+    calls = re.compile(r'\bpasted\(\s*"([^"]+)",\s*"([^"]+)"\)')
+    return {
+        (page, pasted(page, words))
+        for path in TOP.glob("tests/*/*")
+        if path.is_file()
+        for page, words in calls.findall(path.read_text("utf-8", errors="replace"))
+    }
+
+
+def test_each_block_is_run_or_checked():
+    others = {(page, text) for page in PAGES for text in blocks(page)} - blocks_that_tests_run()
+    presets = (TOP / "CMakePresets.json").read_text("utf-8")
+    for page, text in sorted(others):
+        assert CANNOT_RUN.search(text), f"{page}: run this block in a test, with pasted():\n{text}"
+        subprocess.run(["bash", "-n"], input=text, text=True, check=True)
+        for path in re.findall(r"(?<![\w/])(?:\./)?((?:deploy|client|tests)/[\w./-]*\w)", text):
+            assert (TOP / path).exists(), f"{page} names the missing file {path}"
+        for preset in re.findall(r"--preset (\S+)", text):
+            assert f'"{preset}"' in presets, f"{page} names the missing preset {preset}"
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_links_lead_to_files_and_headings(page):
+    for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", (TOP / page).read_text("utf-8")):
+        name, _, anchor = link.partition("#")
+        target = (TOP / page).parent / name if name else TOP / page
+        assert target.exists(), link
+        if anchor:
+            headings = re.findall(r"^#+ (.*)", target.read_text("utf-8"), re.M)
+            assert anchor in [
+                re.sub(r"[^\w -]", "", one).lower().replace(" ", "-") for one in headings
+            ], link
+
+
+def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
+    several = pasted("deploy/README.md", "gradfold token init")
+    token = pasted("deploy/README.md", "--note alice")
+    said = run_script(
+        tmp_path,
+        f"""
+        sudo() {{ GRADFOLDD_IDENTITY=identity "$@"; }}
+        {{ {several} }} >first
+        {{ {token} }} >second
+        export GRADFOLD_SERVER=10.9.0.1:7433
+        is_listening() {{ ss -ltn | grep -q :7433; }}
+        await is_listening
+        ip address add 10.9.0.1/32 dev lo
+        for file in first second; do
+            eval "$(grep ^export $file)"
+            gradfold jobs
+            gradfold token show
+        done""",
+    )
+    assert said.count("digits-1") >= 2 and "alice" in said, said
+
+
+@pytest.mark.skipif(
+    not (shutil.which("cc") and shutil.which("pkg-config")), reason="needs cc and pkg-config"
+)
+def test_the_c_program_is_built_and_adds(tmp_path):
+    library = Path(os.environ["GRADFOLD_LIBRARY"])
+    (tmp_path / "worker.c").write_text(pasted("client/README.md", "int main", "c"))
+    (tmp_path / "gradfold.pc").write_text(
+        f"Name: gradfold\nDescription: the build\nVersion: 0\nCflags: -I{TOP}/include\n"
+        f"Libs: {library} -Wl,-rpath,{library.parent}\n"
+    )
+    commands = pasted("client/README.md", "cc -o worker")
+    said = run_script(
+        tmp_path,
+        f"""
+        serve example
+        export PKG_CONFIG_PATH=$PWD
+        {commands}
+        wait $!""",
+    )
+    assert said.count("round 2: 5\n") == 2, said
+
+
+@pytest.mark.slow
+def test_gradfold_run_passes_the_arguments_on(tmp_path):
+    pytest.importorskip("torch", minversion="2.14")
+    (tmp_path / "train.py").write_text("import sys; print(sys.argv[1:])")
+    said = run_script(tmp_path, pasted("client/python/DISTRIBUTED.md", "train.py --epochs"))
+    assert "['--epochs', '3']" in said

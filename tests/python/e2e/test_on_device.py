@@ -1,0 +1,215 @@
+"""Trainings on the simulated accelerator end with the bits of the same trainings on the CPU.
+
+A row of the table names a training and its options. The simulator runs work as late as it may, so a
+missing wait for a stream changes the bits.
+"""
+
+import contextlib
+import functools
+import os
+
+import pytest
+import simulated
+from simulated import DEVICE, batch, die, sha_of, torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import gradfold.torch
+from gradfold.distributed._work import Work
+from gradfold._torch_utils.streams import Copy
+
+nn, optim, dist = torch.nn, torch.optim, torch.distributed
+OPTIMIZERS = "SGD Adam NAdam RAdam Adamax ASGD Adagrad Adadelta RMSprop Rprop Adafactor".split()
+WORDS = {
+    "bf16": ("dtype", torch.bfloat16),
+    "f64": ("dtype", torch.float64),
+    **{name: ("wire", name) for name in ("int4", "int8")},
+    **{name: ("optimizer", name) for name in OPTIMIZERS},
+}
+# Mistakes that a row can make on purpose: the method that then does nothing
+MISTAKES = {
+    "no_stream_waits": (Copy, "precede"),
+    "no_host_waits": (Copy, "wait"),
+    "no_caller_waits": (Work, "_show_outputs"),
+}
+
+
+def build(device, o):
+    # MPS has no float64. PyTorch's GradScaler needs it.
+    torch.simgpu.refuse_float64(o.get("dtype") != torch.float64 and "scaler" not in o)
+    torch.manual_seed(0)
+    middle = [
+        nn.Unflatten(1, (4, 7, 7)),
+        nn.Conv2d(4, 4, 3, padding=1),
+        nn.BatchNorm2d(4),
+        nn.Flatten(),
+    ]
+    model = nn.Sequential(
+        nn.Linear(8, 196),
+        *middle * ("buffers" in o),
+        nn.GELU(),
+        nn.Linear(196, 196),
+        nn.LayerNorm(196),
+        nn.Linear(196, 8),
+    )
+    model[0].requires_grad_("frozen" not in o)
+    model.to(device, o.get("dtype"))
+    if "channels_last" in o:
+        model.to(memory_format=torch.channels_last)
+    if "default_device" in o:
+        torch.set_default_device(device)
+    lr = torch.tensor(0.01, device=device) if "tensor_lr" in o else 0.01
+    return model, getattr(optim, o.get("optimizer", "AdamW"))(
+        [p for p in model.parameters() if p.requires_grad],
+        lr,
+        **{"fused" if "fused" in o else "foreach": True},
+    )
+
+
+def loss_of(model, step, part, device, o):
+    if step >= 2:  # before, DDP exchanges sizes, and wrong ones would end in a timeout
+        for mistake in MISTAKES.keys() & o.keys():
+            setattr(*MISTAKES[mistake], lambda _: None)
+    x = batch(step, part, device).to(o.get("dtype", torch.float32))
+    return (model(x) - x.sin()).square().mean()
+
+
+@contextlib.contextmanager
+def in_stream(device, o):
+    """With the option "stream", the block works in a new stream. The host does not wait."""
+    if "stream" not in o or device == "cpu":
+        yield
+        return
+    torch.autograd.graph.set_warn_on_accumulate_grad_stream_mismatch(False)
+    usual, stream = torch.accelerator.current_stream(), torch.Stream(device)
+    stream.wait_stream(usual)
+    with stream:
+        yield
+    usual.wait_stream(stream)
+
+
+def hash_of(model):
+    return sha_of(
+        value.full_tensor() if hasattr(value, "full_tensor") else value
+        for value in model.state_dict().values()
+    )
+
+
+def step_of(model, opt, step, rank, device, o):
+    opt.zero_grad()
+    with in_stream(device, o):
+        loss_of(model, step, rank, device, o).backward()
+    opt.step()
+
+
+def parallel(device, o):
+    model, _ = build(device, o)
+    if "fsdp2" in o:
+        mesh = init_device_mesh(device, (2,))
+        for part in model[0], model[-3], model:
+            fully_shard(part, mesh=mesh)
+    else:
+        model = nn.parallel.DistributedDataParallel(
+            model, bucket_cap_mb=0.005, gradient_as_bucket_view="view" in o
+        )
+    if "hook" in o:
+        from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+
+        model.register_comm_hook(None, fp16_compress_hook)
+    return model, optim.AdamW(model.parameters(), 0.01, foreach=True)
+
+
+def backend(device, o, rank):
+    model, opt = parallel(device, o)
+    for step in range(6):
+        step_of(model, opt, step, rank, device, o)
+    for buffer in model.buffers():  # as DDP does before the next step
+        dist.broadcast(buffer, 0)
+    return hash_of(model)
+
+
+def resumed(device, address, job, o, last_step):
+    """One rank with steps(), which is killed in `last_step`."""
+    os.environ.update(GRADFOLD_ATTEMPT_ID="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+    model, opt = build(device, o)
+    scheduler = optim.lr_scheduler.StepLR(opt, 2, 0.9)
+    scaler = torch.amp.GradScaler(device, growth_interval=2, enabled="scaler" in o)
+    for step in gradfold.torch.steps(8, model, opt, scheduler, scaler, every=3):
+        if step == last_step:
+            die()
+        opt.zero_grad()
+        with in_stream(device, o):
+            scaler.scale(loss_of(model, step, 0, device, o)).backward()
+        scaler.step(opt)
+        scaler.update()
+        scheduler.step()
+    return hash_of(model)
+
+
+def hashes(row, device, address, name):
+    """The hashes of the trained models."""
+    kind, *words = row.split()
+    o = dict(WORDS.get(word, (word, True)) for word in words)
+    job = f"{name}-{device}"
+    if kind == "backend":
+        return simulated.with_backend(
+            functools.partial(backend, device, o),
+            [2] if "local" in o else [1, 1],
+            address,
+            job,
+            GRADFOLD_COMPRESSION=o.get("wire", "none"),
+        )
+    if device == DEVICE:
+        assert simulated.call(resumed, device, address, job, o, 4) is None
+    return [simulated.call(resumed, device, address, job, o, None)]
+
+
+SAMPLE = ["backend buffers stream", "backend fsdp2", "resumed buffers stream"]
+OTHERS = [
+    *(
+        f"resumed {words}"
+        for words in (
+            "buffers channels_last fused",
+            "scaler",
+            "bf16 frozen",
+            "f64",
+            "default_device",
+            "tensor_lr fused",
+            *OPTIMIZERS,
+        )
+    ),
+    *(
+        f"backend {words}"
+        for words in (
+            "plain",
+            "local buffers channels_last",
+            "view bf16 frozen",
+            "hook",
+            "default_device",
+            "int8",
+            "fsdp2 local stream",
+        )
+    ),
+]
+
+
+@pytest.mark.parametrize(
+    "row", [*SAMPLE, *(pytest.param(row, marks=pytest.mark.slow) for row in OTHERS)]
+)
+def test_the_device_gives_the_bits_of_the_cpu(row, address, name):
+    found = hashes(row, DEVICE, address, name)
+    found += hashes(row, "cpu", address, name)
+    assert len(set(found)) == 1, found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "row", ["backend no_stream_waits", "backend no_host_waits", "backend fsdp2 no_caller_waits"]
+)
+def test_a_missing_wait_is_noticed(row, address, name):
+    right = hashes(row, "cpu", address, name)
+    try:
+        assert hashes(row, DEVICE, address, name) == right
+    except AssertionError:  # other bits, or gradfold has refused NaN
+        return
+    pytest.fail("the training has ended with the right bits")

@@ -1,0 +1,127 @@
+"""The training scripts of scripts.py survive failures in each mode, on two machines.
+
+With DDP and FSDP2, the result is bitwise identical to that of gloo without gradfold. A restart of
+DiLoCo changes bits. There, all ranks must end with equal weights, near those of an undisturbed run.
+"""
+
+import dataclasses
+import functools
+import os
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from machines import die, weights_of  # noqa: E402
+from scripts import SCRIPTS, Buffers, MasterWeights, RandomNumbers, Script  # noqa: E402
+from starts import start  # noqa: E402
+
+from gradfold.torch import steps  # noqa: E402
+from gradfold._checkpoint.storage import Entry, CheckpointStorage  # noqa: E402
+
+STEPS = 12
+CHECKPOINT_EVERY = 4
+SYNC_EVERY = 3
+# A restart of DiLoCo may move the result by this part of the distance that the training covers.
+DILOCO_TOLERANCE = 0.25
+
+
+@dataclasses.dataclass(frozen=True)
+class Failure:
+    """The moments at which rank 0 is killed, and the first step of the last attempt."""
+
+    moments: tuple[str, ...] = ()
+    resumed_step: int = 0
+
+
+FAILURES = {
+    "killed_twice": Failure(("step 5", "step 10"), 8),
+    "killed_while_saving": Failure(("checkpoint 8",), 4),
+    "killed_after_the_loop": Failure(("end",), STEPS),
+}
+
+
+@dataclasses.dataclass
+class Result:
+    """What one rank has at the end of the last attempt."""
+
+    steps: list[int]
+    initial_parameters: np.ndarray
+    parameters: np.ndarray
+    model_state: np.ndarray
+    learning_rates: list[float]
+    next_batch: list[list[float]]
+
+
+def train(again: bool, script_class: type[Script], mode: str, failure: Failure) -> Result:
+    def reach(moment: str) -> None:
+        marker = Path(moment)  # all attempts have one working directory
+        if script.rank == 0 and moment in failure.moments and not marker.exists():
+            marker.touch()
+            die()
+
+    def commit(saved: CheckpointStorage, entry: Entry) -> None:
+        reach(f"checkpoint {entry.step}")
+        original_commit(saved, entry)
+
+    original_commit, CheckpointStorage._commit = CheckpointStorage._commit, commit
+    if mode == "diloco":
+        os.environ["GRADFOLD_SYNC_EVERY"] = str(SYNC_EVERY)
+    torch.distributed.init_process_group("gloo")
+    script = script_class(mode)
+    trained = torch.nn.ParameterList(p for p in script.module.parameters() if p.requires_grad)
+    initial_parameters = weights_of(trained)
+    stateful = [script.model, *script.optimizers, *script.stateful]
+    made_steps = []
+    for step in steps(STEPS, *stateful, every=CHECKPOINT_EVERY):
+        script.step(step)
+        made_steps.append(step)
+        reach(f"step {step}")
+    reach("end")
+    return Result(
+        steps=made_steps,
+        initial_parameters=initial_parameters,
+        parameters=weights_of(trained),
+        model_state=weights_of(script.model),
+        learning_rates=[group["lr"] for opt in script.optimizers for group in opt.param_groups],
+        next_batch=script.batch().tolist(),
+    )
+
+
+@functools.cache
+def undisturbed(address: str, script: type[Script], mode: str) -> list[Result]:
+    job = f"undisturbed-{script.__name__}" if mode == "diloco" else None
+    return start(address, job, 2, train, script_class=script, mode=mode, failure=Failure()).results
+
+
+def cases():
+    """All scripts are killed twice. The other failures depend little on the script."""
+    for script in SCRIPTS:
+        for mode in script.modes:
+            for name, failure in FAILURES.items():
+                if name != "killed_twice" and script not in (RandomNumbers, Buffers, MasterWeights):
+                    continue
+                marks = [] if mode == "ddp" or script is Buffers else [pytest.mark.slow]
+                title = f"{script.__name__}-{name}-{mode}"
+                yield pytest.param(script, failure, mode, id=title, marks=marks)
+
+
+@pytest.mark.parametrize("script, failure, mode", list(cases()))
+def test_training_resumes(address, name, script, failure, mode):
+    expected_results = undisturbed(address, script, mode)
+    run = start(address, name, 2, train, script_class=script, mode=mode, failure=failure)
+    for result, expected in zip(run.results, expected_results, strict=True):
+        assert result.steps == list(range(failure.resumed_step, STEPS)), run.said
+        assert result.learning_rates == expected.learning_rates
+        assert result.next_batch == expected.next_batch
+        assert np.array_equal(result.parameters, run.results[0].parameters)
+        if mode != "diloco":
+            np.testing.assert_array_equal(result.model_state, expected.model_state)
+        elif failure.resumed_step == STEPS:
+            np.testing.assert_array_equal(result.parameters, expected.parameters)
+        else:
+            distance = np.linalg.norm(expected.parameters - expected.initial_parameters)
+            error = np.linalg.norm(result.parameters - expected.parameters)
+            assert error / distance < DILOCO_TOLERANCE

@@ -1,0 +1,253 @@
+"""`gradfold run` on one machine, and its mistakes."""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+
+import pytest
+from harness import die_with_the_tests
+from network import SECONDS, Command, environment, needs_launcher
+from server import Server, wait_until
+from test_local_server import server_process, stop_servers
+
+import gradfold
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Starts `gradfold run` with the given text as train.py."""
+    made = []
+
+    def start(program, *words, **variables):
+        (tmp_path / "train.py").write_text(program, "utf-8")
+        made.append(Command(tmp_path / f"{len(made)}.log"))
+        made[-1].execute(
+            ["gradfold", "run", *words], tmp_path, {**environment(tmp_path), **variables}
+        )
+        return made[-1]
+
+    yield start
+    for command in made:
+        command.kill()
+    stop_servers(tmp_path)
+
+
+def said(command, status):
+    assert command.status() == status and "Traceback" not in command.output(), command.output()
+    return command.output()
+
+
+@pytest.mark.parametrize(
+    "words, status, sentence",
+    [
+        ("", 2, "PROGRAM is missing"),
+        ("--nnodes 3:2 train.py", 2, "--nnodes needs a number"),
+        ("--nnodes 2 --job a train.py", 2, "several machines need --server and --job"),
+        ("--compression int2 train.py", 2, "int4"),
+        ("--listen host:port train.py", 2, "--listen needs HOST"),
+        ("tarin.py", 3, "cannot run 'tarin.py': no such file"),
+    ],
+)
+def test_a_wrong_command_gets_one_sentence(run, words, status, sentence):
+    assert sentence in said(run("", *words.split()), status)
+
+
+def test_the_active_environment_needs_gradfold_and_pytorch(run, tmp_path):
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "env"], check=True)
+    python, active = tmp_path / "env/bin/python3", {"VIRTUAL_ENV": str(tmp_path / "env")}
+    assert f"cannot load the package gradfold in '{python}'" in said(
+        run("", "train.py", PYTHONPATH="", **active), 1
+    )
+    (tmp_path / "only").mkdir()
+    numpy = os.path.dirname(sys.modules["numpy"].__file__)
+    for path in (numpy, f"{numpy}.libs", os.path.dirname(gradfold.__file__)):
+        (tmp_path / "only" / os.path.basename(path)).symlink_to(path)
+    assert f"cannot find PyTorch in '{python}'" in said(
+        run("", "train.py", PYTHONPATH=str(tmp_path / "only"), **active), 1
+    )
+
+
+@pytest.fixture
+def old_pytorch(tmp_path):
+    """Variables with which Python finds a PyTorch that has only a version."""
+    (tmp_path / "old").mkdir()
+    (tmp_path / "old/torch.py").write_text('__version__ = "1.13.0a0"', "ascii")
+    return {"PYTHONPATH": f"{tmp_path / 'old'}:{environment(tmp_path)['PYTHONPATH']}"}
+
+
+def test_an_old_pytorch_is_refused(run, old_pytorch):
+    assert re.search(
+        r"PyTorch 1.13.0a0: it needs \S+ or newer", said(run("", "train.py", **old_pytorch), 1)
+    )
+
+
+def test_an_absent_server_and_a_wrong_token_are_named(run, old_pytorch, tmp_path):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = "{}:{}".format(*closed.getsockname())
+        text = said(run("", "-s", address, "-t", "100ms", "train.py", **old_pytorch), 4)
+    assert address in text and "Start gradfoldd there" in text
+    with Server(
+        "--local", "token", "--identity", str(tmp_path / "identity"), preexec=die_with_the_tests
+    ) as server:
+        other = gradfold.narrow((tmp_path / "identity/root.token").read_text("ascii"), job="other")
+        for token in ({}, {"GRADFOLD_TOKEN": other}):
+            text = said(
+                run(
+                    "",
+                    "-s",
+                    "{}:{}".format(*server.address),
+                    "-j",
+                    "mine",
+                    "train.py",
+                    **old_pytorch,
+                    **token,
+                ),
+                1,
+            )
+            assert re.findall("token new.{11}", text) == ["token new --job mine"], text
+
+
+FAILING = """
+import os, signal, sys, time
+start = os.environ["GRADFOLD_ATTEMPT_ID"]
+if os.environ["RANK"] == "0":
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    os.mkdir(start)
+    time.sleep(25)
+    sys.exit("torchrun has waited its own 30 s")
+while not os.path.exists(start):
+    time.sleep(0.01)
+print(start, sys.argv[1:])
+sys.exit(7)
+"""
+
+
+def test_a_program_gets_its_arguments_and_three_tries(run, address, name):
+    needs_launcher()
+    text = said(
+        run(
+            FAILING,
+            "-s",
+            address,
+            "-j",
+            name,
+            "-p",
+            "2",
+            "-m",
+            "train",
+            "--fresh",
+            "$$",
+            "--",
+            TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1",
+        ),
+        1,
+    )
+    assert "its own 30 s" not in text
+    assert len(set(re.findall(r"^(\S+) \['--fresh', '\$\$', '--'\]$", text, re.M))) == 3, text
+    assert re.search("giving up: .* 3 times .* rank 1 on .* ended with exit status 7", text)
+    assert text.count("whatever it loads itself") == 2 and "gradfold.torch.steps(" in text
+
+
+STUBBORN = """
+import os, signal, time
+for number in signal.SIGTERM, signal.SIGINT:
+    signal.signal(number, lambda number, _: print("got", signal.Signals(number).name))
+os.write(1, b"ready\\n")
+time.sleep(1000)
+"""
+
+
+def test_signals_end_the_command_and_workers_that_ignore_them(run, address, name, client):
+    needs_launcher()
+    first = run(
+        STUBBORN,
+        "-s",
+        address,
+        "-j",
+        name,
+        "-n",
+        "2",
+        "train.py",
+        TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1",
+    )
+    first.wait_for("waiting for more machines")
+    second = run(
+        STUBBORN,
+        "-s",
+        address,
+        "-j",
+        name,
+        "-n",
+        "2",
+        "train.py",
+        TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1",
+    )
+    first.wait_for("ready"), second.wait_for("ready")
+    [worker] = second.workers()
+    second.process.terminate()
+    assert "got SIGTERM" in said(second, 130) and not os.path.exists(f"/proc/{worker}")
+    assert len(client.read(name, "run/now/lease/")[1]) <= 1
+    first.wait_for(f"waiting for {socket.gethostname()}")
+    first.process.send_signal(signal.SIGINT)
+    assert "got SIGINT\ngradfold run: stopped by a signal" in said(first, 130)
+
+
+BACKENDS = """
+import os, torch, torch.distributed as dist
+rank = int(os.environ["RANK"])
+address = {"init_method": "tcp://{MASTER_ADDR}:{MASTER_PORT}".format(**os.environ), "rank": rank,
+           "world_size": 3}
+for backend, options in (("nccl", {}), ("gloo", address), (None, {})):
+    dist.init_process_group(backend, **options)
+    assert dist.group.WORLD.get_group_store().add(f"uses of {rank}", 1) == 1
+    dist.all_reduce(x := torch.tensor([1e30, 1, -1e30]).roll(rank))
+    assert x.tolist() == [1, 1, 1], (backend, x)  # only an exact sum has the 1 everywhere
+    dist.destroy_process_group()
+"""
+
+
+def test_nccl_gloo_and_no_backend_are_gradfold(run, address, name):
+    needs_launcher()
+    text = said(run(BACKENDS, "-s", address, "-j", name, "-p", "3", "train.py"), 0)
+    assert text.count('asks for "nccl" or "gloo"') == 1 and "start 2" not in text
+
+
+STEPS = """
+import os, time, torch, gradfold.torch
+torch.distributed.init_process_group()
+for step in gradfold.torch.steps(4, torch.nn.Linear(1, 1), every=1):
+    print("step", step)
+    while step == 3 and os.path.exists("hold"):
+        time.sleep(0.05)
+"""
+
+
+def test_the_private_server_keeps_the_state_for_a_second_start(run, tmp_path):
+    needs_launcher()
+    (tmp_path / "hold").touch()
+    first = run(STEPS, "train.py")
+    job = first.wait_for(r"start 1 of job '(train-\w+)'")[1]
+    first.wait_for("step 3")
+    [ports] = tmp_path.glob("*/*.ports")
+    path = str(ports.with_suffix(""))
+    os.kill(server_process(path), signal.SIGKILL)  # the launcher starts it again
+    with gradfold.connect(f"unix:{path}", connect_timeout=SECONDS) as client:
+        stored = wait_until(
+            lambda: int(client.read(job, "state/step")[1]["state/step"][1]), "a state"
+        )
+    first.process.terminate()
+    assert "start 2" not in said(first, 130)
+    stop_servers(tmp_path)
+    (tmp_path / "hold").unlink()
+    text = said(run(STEPS, "train.py"), 0)
+    steps = list(map(int, re.findall(r"^step (\d)", text, re.M)))
+    assert steps[0] >= stored and f"has a state of step {steps[0]}," in text, text
+    other = run(STEPS.replace("Linear(1, 1)", "Linear(2, 1)"), "train.py")
+    assert other.status() == 1 and other.output().count("gradfold run: start ") == 1
+    assert "giving up: cannot continue job" in other.output().splitlines()[-1]
+    text = said(run(STEPS, "--fresh", "train.py"), 0)
+    assert re.findall(r"^step (\d)", text, re.M) == list("0123") and "http://127.0.0.1:" in text

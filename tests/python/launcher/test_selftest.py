@@ -1,0 +1,94 @@
+"""`gradfold check` on the CPU and on the simulated accelerator, which may be broken."""
+
+import math
+import os
+
+import pytest
+from network import Command, environment, needs_launcher
+
+from gradfold._launcher.selftest import judge
+
+RIGHT = {
+    "first_step": 4,
+    "stored_step": 4,
+    "equal": True,
+    "error": 1e-6,
+    "bytes": 10**7,
+    "seconds": {"alone": 0.01, "gradfold": 0.02, "gloo": 0.03},
+}
+
+
+def check(home, *words):
+    """Returns the exit status and the output. Modules in home/modules come first."""
+    variables, command = environment(home), Command(home / "log")
+    variables["PYTHONPATH"] = f"{home / 'modules'}:{variables['PYTHONPATH']}"
+    # The cache has the compiled simulator.
+    variables["XDG_CACHE_HOME"] = os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache"))
+    command.execute(
+        ["gradfold", "check", *words],
+        home,
+        {**variables, "GRADFOLD_SERVER": "unix:/of/another/training"},
+    )
+    try:
+        status = command.process.wait()
+    finally:
+        command.kill()
+    assert not list(home.glob("gradfold-*/log")), "its folder remains"
+    return status, command.output()
+
+
+def write(home, name, text):
+    (home / "modules" / name).parent.mkdir(parents=True, exist_ok=True)
+    (home / "modules" / name).write_text(text, "ascii")
+
+
+@pytest.mark.parametrize(
+    "change, line",
+    [
+        ({"first_step": 0}, "restart"),
+        ({"equal": False}, "workers"),
+        ({"error": 0.01}, "weights"),
+        ({"error": math.nan}, "weights"),
+    ],
+)
+def test_each_wrong_result_makes_the_verdict_wrong(change, line):
+    is_right, lines = judge({**RIGHT, **change})
+    assert not is_right and [name for name, text in lines if "WRONG" in text] == [line, "verdict"]
+
+
+@pytest.mark.parametrize("seconds, verdict", [(0.03, "right and fast"), (0.05, "right but slow")])
+def test_the_speed_is_compared_with_gloo(seconds, verdict):
+    is_right, lines = judge({**RIGHT, "seconds": {**RIGHT["seconds"], "gradfold": seconds}})
+    assert is_right and verdict in dict(lines)["verdict"]
+
+
+def test_a_training_that_fails_is_reported_with_its_reason(tmp_path):
+    write(tmp_path, "torch.py", '__version__ = "1.13.0a0"')
+    status, text = check(tmp_path)
+    assert status == 1 and "FAILED" in text and "PyTorch 1.13.0a0: it needs" in text, text
+
+
+def test_a_training_that_hangs_is_stopped(tmp_path):
+    write(tmp_path, "torch.py", "import signal; signal.pause()")
+    status, text = check(tmp_path, "--timeout", "200ms")
+    assert status == 1 and "has not ended within 0.2 s" in text, text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "device, fault, status, sentence",
+    [
+        ("cpu", "", 0, "gradfold is right"),
+        ("simgpu", "", 0, "gradfold is right"),
+        ("simgpu", "simgpu.set_rng_state = lambda *_: None", 1, "weights  WRONG"),
+    ],
+)
+def test_a_device_is_judged(tmp_path, device, fault, status, sentence):
+    """PyTorch loads the simulator as it loads the devices of other packages."""
+    needs_launcher()
+    if device == "simgpu":
+        write(tmp_path, "device.py", f"def load():\n    import simgpu\n    {fault}\n")
+        write(tmp_path, "device.dist-info/METADATA", "Name: device\n")
+        write(tmp_path, "device.dist-info/entry_points.txt", "[torch.backends]\nd = device:load\n")
+    found, text = check(tmp_path)
+    assert found == status and sentence in text and f"device   {device}" in text, text

@@ -1,0 +1,195 @@
+"""The servers that `gradfold run` starts on its machines. At first, threads play the launchers."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from network import SECONDS, Command, Network, environment
+from server import wait_until
+from test_fault_tolerance import is_running
+
+import gradfold
+from gradfold._launcher.addresses import Route, host_of, route_to, servers_of
+from gradfold._launcher.rendezvous import Left, Rendezvous
+from gradfold._launcher.membership import Machine
+from gradfold._launcher.shard_servers import Spread
+
+
+class Launcher:
+    def __init__(self, stack, client, job, number, listen):
+        self.said, self.entries = [], None
+        self.rendezvous = stack.enter_context(
+            Rendezvous(
+                client,
+                job,
+                Machine(f"id{number}", f"host{number}", 1, 2, 2, False, ""),
+                1e6,
+                tell=lambda _: None,
+            )
+        )
+        self.spread = stack.enter_context(
+            contextlib.closing(
+                Spread(
+                    self.rendezvous,
+                    listen,
+                    os.path.join(os.environ["GRADFOLD_BIN"], "gradfoldd"),
+                    self.said.append,
+                )
+            )
+        )
+
+    def start(self):
+        self.rendezvous.next_start()
+        self.entries = json.loads(self.spread.decide() or "null")
+
+
+@pytest.fixture
+def launch(client, name):
+    """Makes two launchers, with these values of --listen."""
+    with contextlib.ExitStack() as stack:
+        yield lambda *listen: [Launcher(stack, client, name, *one) for one in enumerate(listen)]
+
+
+def together(*calls):
+    with ThreadPoolExecutor(len(calls)) as pool:
+        for future in [pool.submit(call) for call in calls]:
+            future.result(SECONDS)
+
+
+def connect(entry, **options):
+    return gradfold.connect(entry["address"], **{"token": entry["token"], **options})
+
+
+def test_a_token_is_for_one_job_and_one_start(launch, name, monkeypatch):
+    monkeypatch.setenv("GRADFOLDD_INSECURE", "1")  # meant for the main server
+    a, b = launch("", "")
+    together(a.start, b.start)
+    first, second = b.entries[0], a.entries[1]  # as the other machine sees them
+    assert (first["machine"], second["machine"]) == (0, 1)
+    assert [one["token"] for one in a.entries] == [one["token"] for one in b.entries]
+    assert len(b.said) == 1 and b.said[0].endswith(f"a server at {second['address']}")
+    with connect(a.entries[0]) as near:
+        assert near.create_keys(name) and near.ping().shared_memory
+        with pytest.raises(gradfold.PermissionDenied):
+            near.create_keys("other")
+    for token in (second["token"], None):
+        with pytest.raises(gradfold.Unauthenticated), connect(first, token=token) as stranger:
+            stranger.jobs()
+
+    a.rendezvous.leave("a test"), b.rendezvous.leave("a test")
+    together(a.start, b.start)
+    with pytest.raises(gradfold.Unauthenticated):
+        connect(b.entries[0], token=first["token"])
+    a.spread.close()
+    with pytest.raises(gradfold.Unreachable):
+        connect(b.entries[0], connect_timeout=0.1)
+
+
+@pytest.mark.parametrize(
+    "listen, reason", [("off", "has --listen off"), (":{port}", "cannot start a server: .*in use")]
+)
+def test_an_obstacle_on_one_machine_holds_for_all(launch, address, listen, reason):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        a, b = launch("", listen.format(port=taken.getsockname()[1]))
+        together(a.start, b.start)
+    assert a.entries is None and b.entries is None and a.said == b.said
+    [line] = a.said
+    assert re.match(f"all gradients go through {address}, because .* {reason}", line)
+
+
+def test_a_machine_that_leaves_ends_the_wait_of_the_others(launch):
+    a, b = launch("", "")
+    together(a.rendezvous.next_start, b.rendezvous.next_start)
+    b.rendezvous.leave("a test")
+    with pytest.raises(Left):
+        a.spread.decide()
+
+
+def test_a_machine_with_the_server_on_loopback_announces_the_address_that_others_use():
+    here, far = route_to("localhost:7433"), Route("10.0.0.2", "10.0.0.1")
+    assert here == route_to("unix:/socket") == Route(is_here=True)
+    assert [host_of([one], [[here], [far]]) for one in (here, far)] == ["10.0.0.1", "10.0.0.2"]
+    assert host_of([here], [[here], [here]]) == "127.0.0.1"
+    assert servers_of("a:1, n{09..10}-{0..1}") == ["a:1", "n09-0", "n09-1", "n10-0", "n10-1"]
+
+
+PROGRAM = """
+import json, os, gradfold, held
+entries = json.loads(os.environ.get("GRADFOLD_SHARD_SERVERS", "[]"))
+clients = [gradfold.connect(one["address"], token=one["token"]) for one in entries]
+print("has", os.environ["GRADFOLD_COMPRESSION"], *(
+    f"{one['machine']}@{'shared' if client.ping().shared_memory else one['address'].split(':')[0]}"
+    for one, client in zip(entries, clients)))
+held.before("ping")
+print("reaches", len([client.jobs() for client in clients]))
+held.before("end")
+"""
+
+
+@pytest.mark.slow
+def test_machines_use_their_servers_in_each_start_in_which_they_reach_them(tmp_path):
+    with Network(tmp_path, machines=2) as network:
+        machines = first, second = network.machines
+        network.connect_machines()
+        network.hold("ping", "end")
+        network.run("job", PROGRAM, options=["--compression", "int8"])
+        first.wait_for("has int8 0@shared 1@10.9.2.2\n")
+        second.wait_for("has int8 0@10.9.1.2 1@shared\n")
+        network.wait_until_held("ping")
+        os.kill(*first.servers(), signal.SIGKILL)
+        first.wait_for("was killed by signal 9, and starts again")
+        network.release("ping")
+        second.wait_for("reaches 2")
+        assert first.starts() == [0]
+
+        [server] = first.servers()
+        first.kill()
+        wait_until(lambda: not is_running(server), "the end of the server")
+        # Only one direction is closed, and no packet says so.
+        network.server.shell("ip rule add to 10.9.1.2 ipproto tcp dport 7500 blackhole")
+        first.command[2:2] = ["--listen", ":7500"]
+        first.start()
+        for machine in machines:
+            machine.wait_for(
+                "all gradients go through 10.9.0.1, because host1 cannot reach "
+                "machine 0 at 10.9.1.2:7500: timed out(?s:.*)has int8\n"
+            )
+            assert not machine.servers()
+        network.release("end")
+        network.finish()
+
+
+@pytest.mark.slow
+def test_servers_of_a_list_are_spare_unless_they_are_on_a_machine(tmp_path):
+    with Network(tmp_path, machines=2) as network:
+        first, second = network.machines
+        network.connect_machines()
+        identity = network.server.folder / ".local/state/gradfold"
+        near = Command(tmp_path / "near.log")
+        near.execute(
+            [
+                *first.enter,
+                "gradfoldd",
+                "--listen",
+                "0.0.0.0:7433",
+                "--identity",
+                identity,
+                "--state-dir",
+                "off",
+            ],
+            tmp_path,
+            environment(tmp_path),
+        )
+        try:
+            network.run("job", PROGRAM, options=["--server", "10.9.0.1,10.9.1.2"])
+            network.finish()
+        finally:
+            near.kill()
+        first.wait_for("has exact 0@shared 1@10.9.2.2 None@10.9.0.1\n")
+        second.wait_for("has exact 0@10.9.1.2 1@shared None@10.9.0.1\n")
+        assert not list(first.folder.glob("gradfold-run-*"))

@@ -1,0 +1,106 @@
+"""PyTorch still has the private names that the package uses, and they do what the package needs."""
+
+import importlib
+import re
+import warnings
+from pathlib import Path
+
+import pytest
+import ranks
+from ranks import dist, torch
+from torch.nn.parallel import DistributedDataParallel
+
+import gradfold.distributed
+from gradfold._torch_utils import internals
+
+
+def replaced(rank):
+    gradfold.distributed.register("gloo")
+    ranks.join("gloo")
+    groups = [dist.group.WORLD, dist.new_group([0, 1])]
+    if rank == 2:
+        groups.pop()
+    for group in groups:
+        work = dist.all_reduce(total := torch.ones(1), group=group, async_op=True)
+        assert work.wait() and work.is_completed() and total == group.size()
+    assert groups[0]._get_sequence_number_for_group() == 1
+    return [group._get_backend(torch.device("cpu")).name() for group in groups]
+
+
+def test_a_replaced_backend_still_serves_the_groups_of_one_machine(far, name):
+    assert ranks.run(replaced, [2, 1], far.where, name, backend=None) == [
+        ["gradfold", "gloo"],
+        ["gradfold", "gloo"],
+        ["gradfold"],
+    ]
+
+
+def compiled(_):
+    model = torch.compile(DistributedDataParallel(torch.nn.BatchNorm1d(2)), backend="eager")
+    with warnings.catch_warnings(record=True) as caught:
+        for _ in range(2):
+            model(torch.randn(3, 2)).sum().backward()
+    return [str(one.message) for one in caught if "Dynamo" in str(one.message)]
+
+
+def test_the_compiler_does_not_trace_the_backend(far, name):
+    """The forward pass of DDP broadcasts buffers."""
+    assert ranks.run(compiled, [1, 1], far.where, name) == [[], []]
+
+
+def test_the_insides_of_tensors_and_modules():
+    model = torch.nn.Sequential(inner := torch.nn.BatchNorm1d(2))
+    inner.register_buffer("cache", torch.ones(1), persistent=False)
+    assert list(internals.own_modules(model).values()) == [inner]
+    assert not internals.own_parameters(model) and not internals.own_buffers(model)
+    assert internals.own_parameters(inner)["bias"] is inner.bias
+    assert internals.own_buffers(inner)["cache"] is inner.cache
+    assert internals.unsaved_buffers(inner) == {"cache"}
+    assert internals.version_of(inner.cache) < internals.version_of(inner.cache.add_(1))
+
+
+def test_an_event_of_the_profiler_has_its_title_and_shapes():
+    with torch.autograd.profiler.profile(record_shapes=True) as profile:
+        internals.begin_event("title", [torch.empty(2, 3)])()
+    assert [event.input_shapes for event in profile.function_events if event.name == "title"] == [
+        [[2, 3]]
+    ]
+
+
+def test_the_handler_of_an_address_can_be_wrapped(monkeypatch):
+    handlers = importlib.import_module("torch.distributed.rendezvous")._rendezvous_handlers
+    original = handlers["env"]
+    monkeypatch.setitem(handlers, "env", original)
+    internals.wrap_rendezvous_handler("env", lambda inner, url, **_: (inner, url))
+    assert dist.rendezvous("env://") == (original, "env://")
+
+
+def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
+    context = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
+    monkeypatch.setattr(context, "close", context.close)
+    internals.limit_wait_for_stopped_workers(7)
+    closed = {}
+
+    class Workers:
+        filtered_stdout = filtered_stderr = None
+        _tail_logs = ()
+        _close = staticmethod(closed.update)
+
+    context.close(Workers())
+    assert closed["timeout"] == 7
+
+
+def test_no_other_file_has_a_private_name_of_a_module_of_pytorch():
+    assert [
+        path.name
+        for path in Path(gradfold.__file__).parent.glob("**/*.py")
+        if re.search(
+            r"(?<![.\w])(torch|dist)(\.\w+)*(\.| import )_[a-zA-Z]", path.read_text("utf-8")
+        )
+    ] == ["internals.py"]
+
+
+def test_an_older_pytorch_is_refused(monkeypatch):
+    monkeypatch.setattr(torch, "__version__", "2.13.1+cu130")
+    with pytest.raises(RuntimeError, match="PyTorch 2.13.1.* needs 2.14 or newer"):
+        gradfold.distributed.register()

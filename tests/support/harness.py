@@ -1,0 +1,40 @@
+"""The paths of the source tree and of the C build, and servers that end with the tests."""
+
+import ctypes
+import os
+import signal
+import socket
+
+import server
+
+SUPPORT = os.path.dirname(os.path.abspath(__file__))
+ROOT = os.path.dirname(os.path.dirname(SUPPORT))
+BUILD = os.path.abspath(os.environ.get("GRADFOLD_BUILD") or f"{ROOT}/build/release")
+PR_SET_PDEATHSIG = 1
+
+
+def die_with_the_tests():
+    """Runs in a new process. The kernel kills the process if the tests crash."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+class Restartable(server.Server):
+    """A server without a state directory that comes back on the same port."""
+
+    def __init__(self, *options):
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            self.where = "{}:{}".format(*probe.getsockname())
+        super().__init__(
+            "--state-dir", "off", *options, listen=[self.where], preexec=die_with_the_tests
+        )
+
+    def restart(self, meanwhile=lambda: None):
+        self.kill()
+        os.unlink(self.port_file)
+        meanwhile()
+        self.start()
+
+
+def list_of(some):
+    """The addresses of servers, as one text."""
+    return ",".join("{}:{}".format(*one.address) for one in some)
