@@ -181,7 +181,7 @@ def test_the_commands_of_the_readme_survive_a_killed_machine(tmp_path):
         first.vanish()
         second.wait_for("waiting for host0")
         first.start()
-        second.wait_for("start 2 .*\n.* has a state of step")
+        second.wait_for("attempt 2 .*\n.* has a checkpoint of step")
         network.release(150)
         network.finish()
         right = subprocess.run(

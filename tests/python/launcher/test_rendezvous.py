@@ -11,9 +11,12 @@ import pytest
 from server import wait_until
 
 import gradfold
+from gradfold._client import job_keys
 from gradfold._launcher import membership
-from gradfold._launcher.rendezvous import Failure, Finished, Rendezvous, store_prefix
-from gradfold._launcher.membership import Machine, Start, View
+from gradfold._launcher.errors import JobFinished, LaunchError
+from gradfold._launcher.membership import Attempt, Machine, View
+from gradfold._launcher.options import parse_run_options
+from gradfold._launcher.rendezvous import Rendezvous
 
 LEASE = 1.0
 NEVER = 1e6  # a grace
@@ -36,46 +39,42 @@ class Cable:
 
 
 class Launcher(threading.Thread):
-    """Makes the calls of torchrun. `starts` has (name, rank, machines) of each start."""
+    """Makes the calls of torchrun. `attempts` has (name, rank, machines) of each attempt."""
 
-    def __init__(
-        self, client, job, host, machines, fresh=False, grace=NEVER, command="", wire="none"
-    ):
-        super().__init__(daemon=True)
-        least, most = machines if isinstance(machines, tuple) else (machines, machines)
-        self.cable, self.said, self.starts, self.end = Cable(client), [], [], None
-        self._orders = queue.SimpleQueue()
-        self.rendezvous = Rendezvous(
-            self.cable,
-            job,
-            Machine(f"id{next(ids)}", host, 1, least, most, fresh, command, wire),
-            grace,
-            lease=LEASE,
-            tell=self.said.append,
-        )
+    def __init__(self, client, job, log, host, machines, grace=NEVER, compression="none", **fields):
+        super().__init__(name=f"id{next(ids)}", daemon=True)  # as the rendezvous names its thread
+        nodes = machines if isinstance(machines, tuple) else (machines, machines)
+        self.cable, self.attempts, self.end = Cable(client), [], None
+        self._log, self._orders = log, queue.SimpleQueue()
+        words = f"-s x -j x --nnodes {nodes[0]}:{nodes[1]} --compression {compression} train.py"
+        shared = parse_run_options(words.split()).shared()
+        machine = Machine(self.name, host, 1, *nodes, shared_options=shared, **fields)
+        self.rendezvous = Rendezvous(self.cable, job, machine, grace, lease=LEASE)
         self.start()
 
     def run(self):
         try:
-            with self.rendezvous as mine:
-                while self._one_start(mine):
+            with self.rendezvous as rendezvous:
+                while self._run_attempt(rendezvous):
                     pass
             self.end = "finished"
-        except Finished:
+        except JobFinished:
             self.end = "finished"
-        except (Failure, gradfold.Error) as error:
+        except (LaunchError, gradfold.Error) as error:
             self.end = str(error)
 
-    def _one_start(self, mine):
-        mine.next_start()
-        self.starts.append((mine.start.name, mine.rank, len(mine.start.members)))
-        while not mine.must_leave():
+    def _run_attempt(self, rendezvous):
+        rendezvous.next_attempt()
+        self.attempts.append(
+            (rendezvous.attempt.id, rendezvous.rank, len(rendezvous.attempt.members))
+        )
+        while not rendezvous.must_leave():
             with contextlib.suppress(queue.Empty):
                 order = self._orders.get(timeout=0.02)
                 if order == "finish":
-                    mine.finish()
+                    rendezvous.finish()
                     return False
-                mine.leave(order, has_failed=True)
+                rendezvous.leave(order, has_failed=True)
         return True
 
     def order(self, text):
@@ -85,11 +84,15 @@ class Launcher(threading.Thread):
     def kill(self):
         """The launcher ends without a word to the server."""
         self.cable.is_pulled = True
-        self.rendezvous._error = Failure("killed")
+        self.rendezvous._error = LaunchError("killed")
         self.join()
 
     def has_said(self, text):
-        return any(text in line for line in self.said)
+        return any(
+            text in record.getMessage()
+            for record in self._log.records
+            if record.threadName == self.name
+        )
 
     def wait_for(self, text):
         wait_until(lambda: self.has_said(text), f"'{text}'")
@@ -99,69 +102,73 @@ class Launcher(threading.Thread):
 
 
 @pytest.fixture
-def launch(client, name):
+def launch(client, name, caplog):
+    caplog.set_level("INFO")
     made = []
 
-    def one(host, machines, **options):
-        made.append(Launcher(client, name, host, machines, **options))
+    def add(host, machines, **options):
+        made.append(Launcher(client, name, caplog, host, machines, **options))
         return made[-1]
 
-    yield one
+    yield add
     for launcher in made:
         launcher.kill()
 
 
-def ranks_in_start(number, *launchers):
-    """Waits until just these launchers are in the start with this number."""
+def ranks_in_attempt(number, *launchers):
+    """Waits until just these launchers are in the attempt with this number."""
     wait_until(
-        lambda: all(one.starts and one.starts[-1][0].startswith(f"{number}-") for one in launchers),
-        f"start {number}",
+        lambda: all(
+            launcher.attempts and launcher.attempts[-1][0].startswith(f"{number}-")
+            for launcher in launchers
+        ),
+        f"attempt {number}",
     )
-    assert {one.starts[-1][::2] for one in launchers} == {
-        (launchers[0].starts[-1][0], len(launchers))
+    assert {launcher.attempts[-1][::2] for launcher in launchers} == {
+        (launchers[0].attempts[-1][0], len(launchers))
     }
-    return [one.starts[-1][1] for one in launchers]
+    return [launcher.attempts[-1][1] for launcher in launchers]
 
 
 def test_machines_keep_their_ranks_and_a_replacement_gets_the_free_one(launch):
     c = launch("node10", 3)
     c.wait_for("has 1 of 3 (node10)")
     a, b = launch("node8", 3), launch("node9", 3)
-    assert ranks_in_start(1, a, b, c) == [0, 1, 2]
+    assert ranks_in_attempt(1, a, b, c) == [0, 1, 2]
     b.order("rank 1 has failed")
-    assert ranks_in_start(2, a, b, c) == [0, 1, 2]
+    assert ranks_in_attempt(2, a, b, c) == [0, 1, 2]
     assert c.has_said("rank 1 has failed, so all") and c.has_said("gradfold.torch.steps(")
     a.kill(), c.kill()
     b.wait_for("machines 0, 2 were lost: waiting for node8, node10.")
     new, c = launch("a-spare", 3), launch("node10", 3)
-    assert ranks_in_start(3, new, b, c) == [0, 1, 2] and not new.has_said("go on without")
-    for one in (new, b, c):
-        one.kill()
+    assert ranks_in_attempt(3, new, b, c) == [0, 1, 2] and not new.has_said("go on without")
+    for launcher in (new, b, c):
+        launcher.kill()
     new, b, c = launch("zzz", 3), launch("node9", 3), launch("node10", 3)  # before the leases end
-    assert ranks_in_start(4, new, b, c) == [0, 1, 2]
+    assert ranks_in_attempt(4, new, b, c) == [0, 1, 2]
 
 
 def test_a_pulled_cable_causes_no_restart(launch):
     a, b = launch("a", 2), launch("b", 2)
-    ranks_in_start(1, a, b)
+    ranks_in_attempt(1, a, b)
     b.cable.is_pulled = True
     a.wait_for("machine 1 was lost: waiting for b."), b.wait_for("waiting for the server")
     b.cable.is_pulled = False
     a.wait_for("all machines answer again"), b.wait_for("all machines answer again")
     a.order("finish")
-    assert a.ending() == b.ending() == "finished" and len(a.starts) == len(b.starts) == 1
+    assert a.ending() == b.ending() == "finished" and len(a.attempts) == len(b.attempts) == 1
 
 
 def test_a_machine_that_comes_back_after_its_replacement_is_one_too_many(launch):
     a, b = launch("a", 2), launch("b", 2)
-    ranks_in_start(1, a, b)
+    ranks_in_attempt(1, a, b)
     b.cable.is_pulled = True
     c = launch("c", 2)
-    assert ranks_in_start(2, a, c) == [0, 1]
+    assert ranks_in_attempt(2, a, c) == [0, 1]
     b.cable.is_pulled = False
     assert "it has all its machines (a, c)" in b.ending()
     assert "it has all its machines (a, c)" in launch("a", 2).ending()
-    assert len(a.starts) == 2
+    assert len(a.attempts) == 2
 
 
 @pytest.mark.parametrize(
@@ -169,129 +176,152 @@ def test_a_machine_that_comes_back_after_its_replacement_is_one_too_many(launch)
     [
         ({"machines": (2, 3)}, "a has --nnodes 2, and this machine has --nnodes 2:3"),
         (
-            {"machines": 2, "wire": "int8"},
+            {"machines": 2, "compression": "int8"},
             "a has --compression none, and this machine has --compression int8",
         ),
-        ({"machines": 2, "fresh": True}, "this machine has --fresh, and a has not"),
+        ({"machines": 2, "fresh": True}, "a has no --fresh, and this machine has --fresh"),
     ],
 )
 def test_the_later_of_two_machines_that_disagree_is_refused(launch, options, sentence):
     a = launch("a", 2)
     a.wait_for("waiting for more machines")
     assert sentence in launch("b", **options).ending()
-    b = launch("b", 2, command="another")
-    assert ranks_in_start(1, a, b) == [0, 1] and a.has_said("arguments differ on b")
+    b = launch("b", 2, command_hash="another")
+    assert ranks_in_attempt(1, a, b) == [0, 1] and a.has_said("arguments differ on b")
+
+
+def test_node_ranks_go_before_host_names_and_must_differ(launch):
+    a, b = launch("a", 3, node_rank=2), launch("b", 3)
+    a.wait_for("has 2 of 3")
+    assert "a has --node-rank 2, too" in launch("twin", 3, node_rank=2).ending()
+    assert ranks_in_attempt(1, a, b, launch("c", 3, node_rank=0)) == [2, 1, 0]
+
+
+def test_max_restarts_counts_failed_workers_but_no_lost_machine(launch):
+    a, b = launch("a", 2, max_restarts=1), launch("b", 2, max_restarts=1)
+    ranks_in_attempt(1, a, b)
+    b.kill()
+    a.order("a failure that the lost machine has caused")
+    b = launch("b", 2, max_restarts=1)
+    for number in (2, 3):
+        ranks_in_attempt(number, a, b)
+        b.order(f"failure {number}")
+    assert "failure 3, and --max-restarts 1 allows no further restart" in a.ending()
 
 
 def test_the_options_of_a_killed_launcher_do_not_count(launch):
     a = launch("a", 2)
     a.wait_for("waiting for more machines")
     a.kill()
-    assert ranks_in_start(1, launch("a", 1)) == [0]
+    assert ranks_in_attempt(1, launch("a", 1)) == [0]
 
 
 def test_a_training_goes_on_with_fewer_machines_and_takes_them_back(launch):
     a, b, c = (launch(host, (2, 3)) for host in "abc")
-    ranks_in_start(1, a, b, c)
+    ranks_in_attempt(1, a, b, c)
     a.kill()
     b.wait_for("waiting for a. Start the same command there or on another machine, or all go on")
     b.rendezvous._grace = 0
-    assert ranks_in_start(2, b, c) == [0, 1]
+    assert ranks_in_attempt(2, b, c) == [0, 1]
     b.rendezvous._grace = NEVER
     c.order("a failure needs no grace")
-    ranks_in_start(3, b, c)
+    ranks_in_attempt(3, b, c)
     a = launch("a", (2, 3))
-    assert ranks_in_start(4, a, b, c) == [0, 1, 2]
+    assert ranks_in_attempt(4, a, b, c) == [0, 1, 2]
 
 
-def test_all_give_up_after_three_failures_without_a_newer_state(launch, client, name, running):
+def test_all_give_up_after_three_failures_without_a_newer_checkpoint(launch, client, name, running):
     client.create_job(name, {"x": np.zeros(1, np.float32)}, 1)  # the page shows no helpers
     a, b = launch("a", 2), launch("b", 2)
     for number, step in enumerate([None, 10, 10, 20, 21, 22], 1):
-        ranks_in_start(number, a, b)
+        ranks_in_attempt(number, a, b)
         if step:
             client.put(name, "state/step", b"%d" % step)
         (a if number % 2 else b).order(f"failure {number}")
     assert (
         a.ending()
         == b.ending()
-        == ("giving up: the program has failed 3 times without progress. The last time, failure 6")
+        == ("giving up: the script has failed 3 times without progress. The last time, failure 6")
     )
     assert not a.has_said("start again") and '"finished"' not in running.http(f"/v1/jobs/{name}")
     a, b = launch("a", 2), launch("b", 2)
-    assert ranks_in_start(7, a, b) == [0, 1] and b.has_said("a state of step 22")
+    assert ranks_in_attempt(7, a, b) == [0, 1] and b.has_said("a checkpoint of step 22")
 
 
-def test_all_give_up_at_once_if_the_program_refuses_the_state(launch, client, name):
+def test_all_give_up_at_once_if_the_script_rejects_the_checkpoint(launch, client, name):
     a, b = launch("a", 2), launch("b", 2)
-    ranks_in_start(1, a, b)
-    client.put(name, store_prefix(a.starts[-1][0]) + "refusal", b"it is of another model")
+    ranks_in_attempt(1, a, b)
+    client.put(name, job_keys.fatal_error(a.attempts[-1][0]), b"it is of another model")
     b.order("a failure")
     assert a.ending() == b.ending() == "giving up: it is of another model"
     a, b = launch("a", 2), launch("b", 2)
-    ranks_in_start(2, a, b)
+    ranks_in_attempt(2, a, b)
     b.order("a failure")
-    ranks_in_start(3, a, b)
+    ranks_in_attempt(3, a, b)
 
 
 @pytest.mark.parametrize(
     "durations, gives_up",
     [([5, 60, 20], True), ([7000, 7100, 6900], True), ([7000, 900, 20000, 5, 3000, 7000], False)],
 )
-def test_long_starts_are_progress_unless_they_fail_after_the_same_time(durations, gives_up):
-    me, start = Machine("id", "a", 1, 1, 1, False, ""), Start("1-x", 1, ["id"], ["a"])
+def test_long_attempts_are_progress_unless_they_fail_after_the_same_time(durations, gives_up):
+    me, attempt = Machine("id", "a", 1, 1, 1), Attempt("1-x", 1, ["id"], ["a"])
     for seconds in durations:
-        assert not start.end
-        me = dataclasses.replace(me, left=start.name, failure="failed", seconds=seconds)
-        start = membership.following(View(me, start, [me]), [me], None, "x")
-    assert bool(start.end) == gives_up
+        assert not attempt.fatal_error
+        me = dataclasses.replace(
+            me, left_attempt=attempt.id, failure="failed", runtime_seconds=seconds
+        )
+        attempt = membership.next_attempt(View(me, attempt, [me]), [me], None, "x")
+    assert bool(attempt.fatal_error) == gives_up
 
 
-def store_a_state(client, job):
+def store_a_checkpoint(client, job):
     client.create_job(gradfold.Part(job, "saved"), {"x": np.zeros(1, np.float32)}, 1, helper=True)
     client.put(job, "state/step", b"7")
 
 
-def test_fresh_deletes_the_state_once_and_never_that_of_a_running_training(launch, client, name):
+def test_fresh_deletes_the_checkpoint_once_and_never_that_of_a_running_training(
+    launch, client, name
+):
     client.create_keys(name)
-    store_a_state(client, name)
+    store_a_checkpoint(client, name)
     a, b = launch("a", 2, fresh=True), launch("b", 2, fresh=True)
-    ranks_in_start(1, a, b)
+    ranks_in_attempt(1, a, b)
     assert "saved" not in client.parts(name) and not client.read(name, "state/")[1]
-    store_a_state(client, name)
+    store_a_checkpoint(client, name)
     b.kill()
     b = launch("b", 2, fresh=True)
-    ranks_in_start(2, a, b)
+    ranks_in_attempt(2, a, b)
     assert "saved" in client.parts(name) and b.has_said("--fresh has no effect")
-    assert b.has_said("a state of step 7") and not b.has_said("--fresh begins anew")
+    assert b.has_said("a checkpoint of step 7") and not b.has_said("use --fresh")
 
 
-def test_fresh_is_not_forgotten_if_machine_0_dies_before_it_has_deleted_the_state():
-    b = Machine("b", "b", 1, 2, 2, False, "", left="1-x")
-    new = Machine("new", "a", 1, 2, 2, False, "")
-    view = View(b, Start("1-x", 1, ["a", "b"], ["a", "b"], fresh=True, must_clear=True), [b, new])
-    start = membership.following(view, [b, new], 7, "y")
-    assert start.must_clear and start.step is None
+def test_fresh_is_not_forgotten_if_machine_0_dies_before_it_has_deleted_the_checkpoint():
+    b = Machine("b", "b", 1, 2, 2, left_attempt="1-x")
+    new = Machine("new", "a", 1, 2, 2)
+    view = View(b, Attempt("1-x", 1, ["a", "b"], ["a", "b"], fresh=True, must_clear=True), [b, new])
+    attempt = membership.next_attempt(view, [b, new], 7, "y")
+    assert attempt.must_clear and attempt.step is None
 
 
-def test_only_the_start_and_the_state_stay_after_the_end(launch, client, name, running):
+def test_only_the_attempt_and_the_checkpoint_stay_after_the_end(launch, client, name, running):
     client.create_job(name, {"x": np.zeros(1, np.float32)}, 1)  # the page shows no helpers
     a = launch("a", 1)
     for number, order in enumerate(["a failure", "finish"], 1):
-        ranks_in_start(number, a)
-        assert not client.read(name, "start/")[1]
-        client.put(name, store_prefix(a.starts[-1][0]) + "key", b"")
-        store_a_state(client, name)
+        ranks_in_attempt(number, a)
+        assert not client.read(name, "attempt/")[1]
+        client.put(name, job_keys.attempt_prefix(a.attempts[-1][0]) + "key", b"")
+        store_a_checkpoint(client, name)
         assert '"finished"' not in running.http(f"/v1/jobs/{name}")
         a.order(order)
     assert a.ending() == "finished" and '"finished"' in running.http(f"/v1/jobs/{name}")
-    assert list(client.read(name)[1]) == ["run/arrival", "run/now/start", "state/step"]
+    assert list(client.read(name)[1]) == ["run/arrival", "run/now/attempt", "state/step"]
 
 
 @pytest.mark.parametrize("is_made_again", [False, True])
-def test_a_lost_job_does_not_begin_anew_in_silence(launch, client, name, is_made_again):
+def test_a_lost_job_does_not_start_from_scratch_in_silence(launch, client, name, is_made_again):
     a = launch("a", 1)
-    ranks_in_start(1, a)
+    ranks_in_attempt(1, a)
     client.put(name, "state/step", b"7")
     wait_until(lambda: a.rendezvous._step, "the news of the state")
     a.cable.is_pulled = True
@@ -300,5 +330,5 @@ def test_a_lost_job_does_not_begin_anew_in_silence(launch, client, name, is_made
     if is_made_again:
         client.create_keys(name)  # as a worker does
     a.cable.is_pulled = False
-    assert f"no longer has job '{name}', which had a state of step 7" in a.ending()
-    assert len(a.starts) == 1
+    assert f"no longer has job '{name}', which had a checkpoint of step 7" in a.ending()
+    assert len(a.attempts) == 1

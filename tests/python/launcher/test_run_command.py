@@ -14,6 +14,7 @@ from server import Server, wait_until
 from test_local_server import server_process, stop_servers
 
 import gradfold
+from gradfold._launcher.options import run_parser
 
 
 @pytest.fixture
@@ -43,11 +44,17 @@ def said(command, status):
 @pytest.mark.parametrize(
     "words, status, sentence",
     [
-        ("", 2, "PROGRAM is missing"),
-        ("--nnodes 3:2 train.py", 2, "--nnodes needs a number"),
+        ("", 2, "SCRIPT is missing"),
+        ("--nnodes 3:2 train.py", 2, "--nnodes: needs a number"),
         ("--nnodes 2 --job a train.py", 2, "several machines need --server and --job"),
         ("--compression int2 train.py", 2, "int4"),
-        ("--listen host:port train.py", 2, "--listen needs HOST"),
+        ("--listen host:port train.py", 2, "--listen: needs HOST"),
+        ("--master_addr=a train.py", 2, "cannot use torchrun's --master_addr: use --server"),
+        ("--rdzv-id 7 train.py", 2, "use --job"),
+        ("--standalone --nnodes 2 train.py", 2, "cannot use --standalone"),
+        ("--node_rank 1 train.py", 2, "--node-rank must be less"),
+        ("--outer-momentum 0.5 train.py", 2, "needs --sync-every"),
+        ("--no-python train.py", 3, "no such executable"),
         ("tarin.py", 3, "cannot run 'tarin.py': no such file"),
     ],
 )
@@ -88,7 +95,7 @@ def test_an_absent_server_and_a_wrong_token_are_named(run, old_pytorch, tmp_path
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = "{}:{}".format(*closed.getsockname())
-        text = said(run("", "-s", address, "-t", "100ms", "train.py", **old_pytorch), 4)
+        text = said(run("", "-s", address, "--timeout", "100ms", "train.py", **old_pytorch), 4)
     assert address in text and "Start gradfoldd there" in text
     with Server(
         "--local", "token", "--identity", str(tmp_path / "identity"), preexec=die_with_the_tests
@@ -126,7 +133,7 @@ sys.exit(7)
 """
 
 
-def test_a_program_gets_its_arguments_and_three_tries(run, address, name):
+def test_a_script_gets_its_arguments_and_three_tries(run, address, name):
     needs_launcher()
     text = said(
         run(
@@ -135,7 +142,7 @@ def test_a_program_gets_its_arguments_and_three_tries(run, address, name):
             address,
             "-j",
             name,
-            "-p",
+            "--nproc-per-node",
             "2",
             "-m",
             "train",
@@ -150,6 +157,27 @@ def test_a_program_gets_its_arguments_and_three_tries(run, address, name):
     assert len(set(re.findall(r"^(\S+) \['--fresh', '\$\$', '--'\]$", text, re.M))) == 3, text
     assert re.search("giving up: .* 3 times .* rank 1 on .* ended with exit status 7", text)
     assert text.count("whatever it loads itself") == 2 and "gradfold.torch.steps(" in text
+
+
+def test_every_option_of_torchrun_is_accepted_or_names_its_replacement():
+    torchrun = pytest.importorskip("torch.distributed.run")
+    known = run_parser()._option_string_actions.keys()
+    assert not torchrun.get_args_parser()._option_string_actions.keys() - known
+
+
+def test_restarts_and_log_files_are_those_of_torchrun(run, tmp_path):
+    needs_launcher()
+    script = "echo $RANK $TORCHELASTIC_RESTART_COUNT/$TORCHELASTIC_MAX_RESTARTS; exit 3"
+    options = ["--standalone", "--nproc_per_node=1", "--max_restarts=1", "-r", "3", "--no_python"]
+    command = ["sh", "-c", script]
+    assert "--max-restarts 1 allows no" in said(run("", *options, "--log_dir=ours", *command), 1)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", *options, "--log_dir=theirs"]
+    assert subprocess.run([*torchrun, *command], cwd=tmp_path, capture_output=True).returncode == 1
+    ours, theirs = (
+        {path.parts[-3:]: path.read_text() for path in tmp_path.glob(f"{name}/**/*.log")}
+        for name in ("ours", "theirs")
+    )
+    assert ours == theirs and ours["attempt_1", "0", "stdout.log"] == "0 1/1\n"
 
 
 STUBBORN = """
@@ -169,7 +197,7 @@ def test_signals_end_the_command_and_workers_that_ignore_them(run, address, name
         address,
         "-j",
         name,
-        "-n",
+        "--nnodes",
         "2",
         "train.py",
         TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1",
@@ -181,7 +209,7 @@ def test_signals_end_the_command_and_workers_that_ignore_them(run, address, name
         address,
         "-j",
         name,
-        "-n",
+        "--nnodes",
         "2",
         "train.py",
         TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1",
@@ -212,8 +240,8 @@ for backend, options in (("nccl", {}), ("gloo", address), (None, {})):
 
 def test_nccl_gloo_and_no_backend_are_gradfold(run, address, name):
     needs_launcher()
-    text = said(run(BACKENDS, "-s", address, "-j", name, "-p", "3", "train.py"), 0)
-    assert text.count('asks for "nccl" or "gloo"') == 1 and "start 2" not in text
+    text = said(run(BACKENDS, "-s", address, "-j", name, "--nproc-per-node", "3", "train.py"), 0)
+    assert text.count('asks for "nccl" or "gloo"') == 1 and "attempt 2" not in text
 
 
 STEPS = """
@@ -226,11 +254,11 @@ for step in gradfold.torch.steps(4, torch.nn.Linear(1, 1), every=1):
 """
 
 
-def test_the_private_server_keeps_the_state_for_a_second_start(run, tmp_path):
+def test_the_local_server_keeps_the_checkpoint_for_a_second_command(run, tmp_path):
     needs_launcher()
     (tmp_path / "hold").touch()
     first = run(STEPS, "train.py")
-    job = first.wait_for(r"start 1 of job '(train-\w+)'")[1]
+    job = first.wait_for(r"attempt 1 of job '(train-\w+)'")[1]
     first.wait_for("step 3")
     [ports] = tmp_path.glob("*/*.ports")
     path = str(ports.with_suffix(""))
@@ -240,14 +268,14 @@ def test_the_private_server_keeps_the_state_for_a_second_start(run, tmp_path):
             lambda: int(client.read(job, "state/step")[1]["state/step"][1]), "a state"
         )
     first.process.terminate()
-    assert "start 2" not in said(first, 130)
+    assert "attempt 2" not in said(first, 130)
     stop_servers(tmp_path)
     (tmp_path / "hold").unlink()
     text = said(run(STEPS, "train.py"), 0)
     steps = list(map(int, re.findall(r"^step (\d)", text, re.M)))
-    assert steps[0] >= stored and f"has a state of step {steps[0]}," in text, text
+    assert steps[0] >= stored and f"has a checkpoint of step {steps[0]}," in text, text
     other = run(STEPS.replace("Linear(1, 1)", "Linear(2, 1)"), "train.py")
-    assert other.status() == 1 and other.output().count("gradfold run: start ") == 1
+    assert other.status() == 1 and other.output().count("gradfold run: attempt ") == 1
     assert "giving up: cannot continue job" in other.output().splitlines()[-1]
     text = said(run(STEPS, "--fresh", "train.py"), 0)
     assert re.findall(r"^step (\d)", text, re.M) == list("0123") and "http://127.0.0.1:" in text

@@ -15,42 +15,42 @@ from test_fault_tolerance import is_running
 
 import gradfold
 from gradfold._launcher.addresses import Route, host_of, route_to, servers_of
-from gradfold._launcher.rendezvous import Left, Rendezvous
+from gradfold._launcher.errors import AttemptAborted
 from gradfold._launcher.membership import Machine
-from gradfold._launcher.shard_servers import Spread
+from gradfold._launcher.rendezvous import Rendezvous
+from gradfold._launcher.shard_servers import ShardServers
 
 
 class Launcher:
     def __init__(self, stack, client, job, number, listen):
-        self.said, self.entries = [], None
+        self.entries = None
         self.rendezvous = stack.enter_context(
             Rendezvous(
                 client,
                 job,
-                Machine(f"id{number}", f"host{number}", 1, 2, 2, False, ""),
+                Machine(f"id{number}", f"host{number}", 1, 2, 2),
                 1e6,
-                tell=lambda _: None,
             )
         )
-        self.spread = stack.enter_context(
+        self.servers = stack.enter_context(
             contextlib.closing(
-                Spread(
+                ShardServers(
                     self.rendezvous,
                     listen,
                     os.path.join(os.environ["GRADFOLD_BIN"], "gradfoldd"),
-                    self.said.append,
                 )
             )
         )
 
     def start(self):
-        self.rendezvous.next_start()
-        self.entries = json.loads(self.spread.decide() or "null")
+        self.rendezvous.next_attempt()
+        self.entries = json.loads(self.servers.negotiate())
 
 
 @pytest.fixture
-def launch(client, name):
+def launch(client, name, caplog):
     """Makes two launchers, with these values of --listen."""
+    caplog.set_level("INFO")
     with contextlib.ExitStack() as stack:
         yield lambda *listen: [Launcher(stack, client, name, *one) for one in enumerate(listen)]
 
@@ -65,14 +65,14 @@ def connect(entry, **options):
     return gradfold.connect(entry["address"], **{"token": entry["token"], **options})
 
 
-def test_a_token_is_for_one_job_and_one_start(launch, name, monkeypatch):
+def test_a_token_is_for_one_job_and_one_attempt(launch, caplog, name, monkeypatch):
     monkeypatch.setenv("GRADFOLDD_INSECURE", "1")  # meant for the main server
     a, b = launch("", "")
     together(a.start, b.start)
     first, second = b.entries[0], a.entries[1]  # as the other machine sees them
     assert (first["machine"], second["machine"]) == (0, 1)
     assert [one["token"] for one in a.entries] == [one["token"] for one in b.entries]
-    assert len(b.said) == 1 and b.said[0].endswith(f"a server at {second['address']}")
+    assert f"a server at {second['address']}" in caplog.text
     with connect(a.entries[0]) as near:
         assert near.create_keys(name) and near.ping().shared_memory
         with pytest.raises(gradfold.PermissionDenied):
@@ -85,7 +85,7 @@ def test_a_token_is_for_one_job_and_one_start(launch, name, monkeypatch):
     together(a.start, b.start)
     with pytest.raises(gradfold.Unauthenticated):
         connect(b.entries[0], token=first["token"])
-    a.spread.close()
+    a.servers.close()
     with pytest.raises(gradfold.Unreachable):
         connect(b.entries[0], connect_timeout=0.1)
 
@@ -93,21 +93,20 @@ def test_a_token_is_for_one_job_and_one_start(launch, name, monkeypatch):
 @pytest.mark.parametrize(
     "listen, reason", [("off", "has --listen off"), (":{port}", "cannot start a server: .*in use")]
 )
-def test_an_obstacle_on_one_machine_holds_for_all(launch, address, listen, reason):
+def test_a_problem_on_one_machine_holds_for_all(launch, caplog, address, listen, reason):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         a, b = launch("", listen.format(port=taken.getsockname()[1]))
         together(a.start, b.start)
-    assert a.entries is None and b.entries is None and a.said == b.said
-    [line] = a.said
-    assert re.match(f"all gradients go through {address}, because .* {reason}", line)
+    assert a.entries == b.entries == []
+    assert len(re.findall(f"gradients go through {address}, because .* {reason}", caplog.text)) == 2
 
 
 def test_a_machine_that_leaves_ends_the_wait_of_the_others(launch):
     a, b = launch("", "")
-    together(a.rendezvous.next_start, b.rendezvous.next_start)
+    together(a.rendezvous.next_attempt, b.rendezvous.next_attempt)
     b.rendezvous.leave("a test")
-    with pytest.raises(Left):
-        a.spread.decide()
+    with pytest.raises(AttemptAborted):
+        a.servers.negotiate()
 
 
 def test_a_machine_with_the_server_on_loopback_announces_the_address_that_others_use():
@@ -132,7 +131,7 @@ held.before("end")
 
 
 @pytest.mark.slow
-def test_machines_use_their_servers_in_each_start_in_which_they_reach_them(tmp_path):
+def test_machines_use_their_servers_in_each_attempt_in_which_they_reach_them(tmp_path):
     with Network(tmp_path, machines=2) as network:
         machines = first, second = network.machines
         network.connect_machines()
@@ -165,7 +164,7 @@ def test_machines_use_their_servers_in_each_start_in_which_they_reach_them(tmp_p
 
 
 @pytest.mark.slow
-def test_servers_of_a_list_are_spare_unless_they_are_on_a_machine(tmp_path):
+def test_servers_of_a_list_are_dedicated_unless_they_are_on_a_machine(tmp_path):
     with Network(tmp_path, machines=2) as network:
         first, second = network.machines
         network.connect_machines()
@@ -190,6 +189,6 @@ def test_servers_of_a_list_are_spare_unless_they_are_on_a_machine(tmp_path):
             network.finish()
         finally:
             near.kill()
-        first.wait_for("has exact 0@shared 1@10.9.2.2 None@10.9.0.1\n")
-        second.wait_for("has exact 0@10.9.1.2 1@shared None@10.9.0.1\n")
+        first.wait_for("has none 0@shared 1@10.9.2.2 None@10.9.0.1\n")
+        second.wait_for("has none 0@10.9.1.2 1@shared None@10.9.0.1\n")
         assert not list(first.folder.glob("gradfold-run-*"))

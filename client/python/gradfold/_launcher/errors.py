@@ -26,4 +26,4 @@ class JobFinished(BaseException):
 
 
 class AttemptAborted(BaseException):
-    """Ends a wait, because this machine has left the attempt. torchrun would swallow an Exception."""
+    """This machine has left the attempt during a wait. torchrun would swallow an Exception."""

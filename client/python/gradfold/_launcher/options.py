@@ -290,7 +290,7 @@ def _add_bandwidth_options(parser: Parser) -> None:
         env.OUTER_MOMENTUM,
         type=_momentum,
         metavar="X",
-        help="momentum of DiLoCo's outer optimizer [default: 1 - 1/sqrt(machines), after a warm-up]",
+        help="momentum of DiLoCo's outer optimizer [default: 1 - 1/sqrt(machines) after a warm-up]",
     )
 
 

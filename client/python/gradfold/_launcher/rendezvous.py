@@ -261,7 +261,7 @@ class Rendezvous:
                 loss += f", which had a checkpoint of step {self._step}"
             raise LaunchError(
                 f"{loss}. Unless the job was deleted, start the server with its old --state-dir. "
-                "Then repeat the command on all machines. Without the old job, it starts from scratch"
+                "Then repeat the command on all machines. Without that job, they start from scratch"
             )
         if self._error:
             raise self._error
