@@ -9,6 +9,6 @@ import os
 
 def on_import_of_torch() -> None:
     if "GRADFOLD_ATTEMPT_ID" in os.environ:
-        from gradfold.distributed import prepare_worker
+        from gradfold import _worker
 
-        prepare_worker()
+        _worker.prepare()

@@ -79,7 +79,9 @@ def _rank(body, rank, folder, environment, backend, seconds):
     socket.gethostname = lambda: environment["HOST"]
     torch.set_num_threads(1)
     _communicator._LEAVING_SECONDS *= SCALE
-    logging.getLogger("gradfold").addFilter(lambda record: said.append(record.getMessage()))
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: said.append(record.getMessage())
+    logging.getLogger("gradfold").addHandler(handler)
     try:
         if backend:
             join(backend, seconds=seconds)

@@ -10,7 +10,8 @@ import numpy as np
 from machines import Machine
 from server import SCALE
 
-import gradfold.distributed
+from gradfold import _worker
+from gradfold._log import log_to_stderr
 
 
 def _rank(program, **options):
@@ -23,7 +24,8 @@ def _rank(program, **options):
         )
     if "GRADFOLD_JOB" in os.environ:
         os.environ["GRADFOLD_ATTEMPT_ID"] = os.getenv("MASTER_PORT", "1")
-        gradfold.distributed.register("gloo")
+        log_to_stderr("gradfold")
+        _worker.register_backend("gloo")
     return program(**options)
 
 

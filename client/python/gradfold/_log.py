@@ -1,4 +1,4 @@
-"""The warnings of the package. They go to the logger "gradfold"."""
+"""Logging. Each module has its own logger below the logger "gradfold"."""
 
 import logging
 import os
@@ -8,11 +8,16 @@ from gradfold._client import env
 
 def printable(text: str) -> str:
     """Escapes control characters, because another process may have chosen a part of the text."""
-    return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text[:2000])
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[:2000])
 
 
 def warn(text: str) -> None:
     logging.getLogger("gradfold").warning("gradfold: %s", printable(text))
+
+
+def once_per_machine(record: logging.LogRecord) -> bool:
+    """A filter for loggers whose messages are the same on all ranks."""
+    return os.environ.get("LOCAL_RANK", "0") == "0"
 
 
 class _EscapingFormatter(logging.Formatter):

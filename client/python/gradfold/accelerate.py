@@ -7,7 +7,7 @@ from typing import Any
 
 from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
 from gradfold._checkpoint.rng import Epoch
-from gradfold._checkpoint.state_dict import check
+from gradfold._checkpoint.state_dict import check_stateful
 
 __all__ = ["resume"]
 
@@ -15,27 +15,40 @@ __all__ = ["resume"]
 def resume(
     accelerator: Any,
     loader: Any,
-    *stateful: Any,
+    *stateful: object,
     epochs: int = 1,
     max_steps: int | None = None,
     every: int | None = None,
 ) -> Iterator[Any]:
-    """Yields the batches of all epochs. Under `gradfold run`, it stores states on the server, and a
-    new start continues with the last one, as after load_state() and skip_first_batches().
+    """Yields the batches of all epochs, saves checkpoints, and resumes from the latest one.
 
+    Without `gradfold run`, it only yields the batches.
+
+    Example:
+        ```python
         for batch in gradfold.accelerate.resume(accelerator, loader, epochs=3):
             with accelerator.accumulate(model):
                 ...
+        ```
 
-    accelerator: has prepared the loader. A state has the models, optimizers and schedulers that it
-                 has prepared, and what register_for_checkpointing() was given.
-    stateful:    further objects, as for gradfold.torch.steps(), such as a dict of variables
-    max_steps:   steps of the optimizer, instead of `epochs`
-    every:       steps between two states. By default, states take about 3 % of the time.
+    Args:
+        accelerator: An `Accelerator`. Checkpoints include the models, optimizers and schedulers
+            that it has prepared, and the objects of `register_for_checkpointing()`.
+        loader: A result of `accelerator.prepare()`.
+        *stateful: Further objects, as for `gradfold.torch.steps()`.
+        epochs: The number of passes over the loader.
+        max_steps: The number of optimizer steps. Replaces `epochs`.
+        every: Steps between two checkpoints. By default, saving takes about 3 % of the time.
 
-    Raises the errors of gradfold.torch.steps(), and TypeError with DeepSpeed or FSDP1.
+    Yields:
+        The remaining batches.
+
+    Raises:
+        TypeError: An object cannot be checkpointed, as with DeepSpeed or FSDP1.
+        ValueError: The loader is not prepared, or the checkpoint is of another training run.
+        RuntimeError: The loader is empty, or DDP's replicas differ by more than rounding.
     """
-    check(stateful)
+    check_stateful(stateful)
     check_interval(every)
     if loader not in accelerator._dataloaders:
         raise ValueError(
@@ -44,12 +57,13 @@ def resume(
     epoch, counter = Epoch(), {"batches": 0}  # the counter is that of accumulate()
     epoch.number = loader.iteration
     end = math.inf if max_steps is not None else epoch.number + epochs
-    last = math.inf if max_steps is None else max_steps  # a state of fewer ranks may lie beyond it
+    last = math.inf if max_steps is None else max_steps  # fewer ranks may have made more steps
     total = max_steps
     with contextlib.suppress(TypeError):  # a stream has no length
         total = total or epochs * math.ceil(len(loader) / accelerator.gradient_accumulation_steps)
-    keeper = (
-        CheckpointManager(
+    manager = None
+    if is_launched():
+        manager = CheckpointManager(
             [
                 *accelerator._models,
                 *accelerator._optimizers,
@@ -63,36 +77,35 @@ def resume(
             total,
             every,
         )
-        if is_launched()
-        else None
-    )
-    step, is_own = (keeper.step, keeper.is_own) if keeper else (0, True)
-    if keeper and step > 0:
+    step, is_own = (manager.step, manager.is_own) if manager else (0, True)
+    if manager and step > 0:
         accelerator.step = counter["batches"]
-        epoch.made = epoch.made * keeper.ranks_before // keeper.ranks.size
+        epoch.completed = epoch.completed * manager.saved_world_size // manager.ranks.size
     number, begins_step = epoch.number, True
     try:
-        while number < end and step < last and not (keeper and keeper.has_ended):
+        while number < end and step < last and not (manager and manager.is_finished):
             for batch in _rest_of_epoch(accelerator, loader, epoch, number, is_own):
-                if keeper and begins_step:
+                if manager and begins_step:
                     counter["batches"] = accelerator.step
-                    keeper.before_step(step)
+                    manager.before_step(step)
                 yield batch
-                epoch.made, begins_step = epoch.made + 1, accelerator.sync_gradients
-                step += begins_step
+                epoch.completed += 1
+                begins_step = accelerator.sync_gradients
+                if begins_step:
+                    step += 1
                 if step >= last:
                     break
-            if epoch.made == 0 and end == math.inf:
+            if epoch.completed == 0 and end == math.inf:
                 raise RuntimeError(f"cannot make {max_steps} steps: the loader has no batches")
             number += 1
         loader.set_epoch(number)  # for a later loop over this loader
         epoch.begin(number, [loader], is_own)
-        if keeper:
+        if manager:
             counter["batches"] = accelerator.step
-            keeper.end(step)
+            manager.finish(step)
     finally:
-        if keeper:
-            keeper.close()
+        if manager:
+            manager.close()
 
 
 def _rest_of_epoch(
@@ -100,7 +113,7 @@ def _rest_of_epoch(
 ) -> Iterator[Any]:
     loader.set_epoch(number)
     epoch.begin(number, [loader], is_own)
-    rest: Any = accelerator.skip_first_batches(loader, epoch.made) if epoch.made else loader
+    rest = accelerator.skip_first_batches(loader, epoch.completed) if epoch.completed else loader
     rest.set_epoch(number)
     batches: Iterator[Any] = iter(rest)
     return batches

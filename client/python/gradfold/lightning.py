@@ -1,9 +1,7 @@
 """gradfold for PyTorch Lightning. Import `lightning` or `pytorch_lightning` before this module."""
 
-import collections
 import importlib
 import importlib.util
-import itertools
 import math
 import signal
 import sys
@@ -25,22 +23,22 @@ _Callback: Any = importlib.import_module(
 
 
 class _Checkpoint:
-    """Lightning's own checkpoint, without what other objects of the state or the program have."""
+    """Lightning's own checkpoint, without what other objects of the state or the script have."""
 
     def __init__(self, trainer: Any):
         self._trainer, self._connector = trainer, trainer._checkpoint_connector
 
     def state_dict(self) -> dict[str, Any]:
-        found = self._connector.dump_checkpoint(weights_only=False)
+        checkpoint = self._connector.dump_checkpoint(weights_only=False)
         return {
             key: value
-            for key, value in found.items()
+            for key, value in checkpoint.items()
             if "hyper_parameters" not in key and key not in ("optimizer_states", "lr_schedulers")
         }
 
-    def load_state_dict(self, found: dict[str, Any]) -> None:
+    def load_state_dict(self, checkpoint: dict[str, Any]) -> None:
         connector, fit_loop = self._connector, self._trainer.fit_loop
-        connector._loaded_checkpoint = dict(found)
+        connector._loaded_checkpoint = dict(checkpoint)
         for part in ("model", "datamodule", "callbacks", "precision_plugin_state", "loops"):
             getattr(connector, f"restore_{part}")()
         connector._loaded_checkpoint = {}
@@ -49,28 +47,32 @@ class _Checkpoint:
 
 
 class Resume(_Callback):  # type: ignore[misc]
-    """Lets fit() store its states on the server, and continue with the last one, also in the middle
-    of an epoch. No disk is used. Without `gradfold run`, this callback does nothing.
+    """A callback that makes `fit()` save checkpoints and resume, also within an epoch.
 
+    After SIGTERM to any rank, all ranks save before their next step and exit with status 143.
+    `fit()` raises the errors of `gradfold.torch.steps()`, and TypeError with DeepSpeed or FSDP1.
+    Without `gradfold run`, the callback does nothing.
+
+    Example:
+        ```python
         trainer = Trainer(max_epochs=3, callbacks=[gradfold.lightning.Resume()])
+        ```
 
-    every: steps between two states. By default, states take about 3 % of the time.
-
-    After SIGTERM to any rank, all store a state before their next step, and exit with status 143.
-    fit() raises the errors of gradfold.torch.steps(), and TypeError with DeepSpeed or FSDP1.
+    Args:
+        every: Steps between two checkpoints. By default, saving takes about 3 % of the time.
     """
 
     def __init__(self, every: int | None = None):
         check_interval(every)
         self._every, self._is_stopped = every, False
-        self._keeper: CheckpointManager | None = None
+        self._manager: CheckpointManager | None = None
 
-    def on_train_start(self, trainer: Any, module: Any) -> None:
+    def on_train_start(self, trainer: Any, module: object) -> None:
         if not is_launched():
             return
         self._trainer, self._epoch, fit_loop = trainer, Epoch(), trainer.fit_loop
         plan = {"should_stop": False}
-        self._keeper = keeper = CheckpointManager(
+        self._manager = manager = CheckpointManager(
             [
                 _Checkpoint(trainer),
                 trainer.strategy.model,
@@ -82,96 +84,97 @@ class Resume(_Callback):  # type: ignore[misc]
             _planned_steps(trainer),
             self._every,
         )
-        self._plan, self._skips = plan, keeper.continues
+        self._plan, self._must_skip = plan, manager.is_resuming
         trainer.should_stop |= plan["should_stop"]
-        if self._skips:  # the epoch begins again, and _begin_epoch() then loads all counters
+        if self._must_skip:  # the epoch begins again, and _begin_epoch() then loads all counters
             for counters in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
                 counters.ready = counters.started = counters.completed
         loop = fit_loop.epoch_loop
-        self._plain = loop.on_run_start, loop.advance, fit_loop.on_run_end
-        loop.on_run_start, loop.advance, fit_loop.on_run_end = (
-            self._begin_epoch,
-            self._advance,
-            self._end,
+        self._original_start, loop.on_run_start = loop.on_run_start, self._begin_epoch
+        self._original_advance, loop.advance = loop.advance, self._advance
+        fit_loop.on_run_end = self._end
+        self._original_save, trainer.save_checkpoint = (
+            trainer.save_checkpoint,
+            self._save_checkpoint,
         )
-        self._plain_save, trainer.save_checkpoint = trainer.save_checkpoint, self._save_checkpoint
-        # Lightning's handler makes a collective at any moment, and lets the program exit with 0.
+        # Lightning's handler makes a collective at any moment, and lets the script exit with 0.
         # _advance() makes one collective for each step in the place of Lightning's own.
         loop._broadcast_sigterm_tensor = lambda: None
         if threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_sigterm)
 
-    def _on_sigterm(self, *arguments: Any) -> None:
+    def _on_sigterm(self, *arguments: object) -> None:
         self._is_stopped = True
-        own = self._trainer._signal_connector._original_handlers.get(signal.SIGTERM)
-        if callable(own):  # the program's
-            own(*arguments)
+        handler = self._trainer._signal_connector._original_handlers.get(signal.SIGTERM)
+        if callable(handler):  # the script's
+            handler(*arguments)
 
     def _begin_epoch(self, fetcher: Any) -> None:
-        keeper, fit_loop = self._keeper, self._trainer.fit_loop
-        assert keeper
+        manager, fit_loop = self._manager, self._trainer.fit_loop
+        assert manager
         loaders = fit_loop._combined_loader.flattened
-        self._epoch.begin(self._trainer.current_epoch, loaders, keeper.is_own)
-        self._plain[0](fetcher)
-        if not self._skips:
+        self._epoch.begin(self._trainer.current_epoch, loaders, manager.is_own)
+        self._original_start(fetcher)
+        if not self._must_skip:
             return
-        self._skips, made = False, self._epoch.made
+        self._must_skip, completed = False, self._epoch.completed
         states = fit_loop._combined_loader_states_to_load
-        if len(states) == len(loaders) and keeper.is_own:  # all loaders are stateful
+        if len(states) == len(loaders) and manager.is_own:  # all loaders are stateful
             fit_loop._combined_loader._load_state_dicts(states)
             iter(fetcher)
-            fetcher.fetched += made
+            fetcher.fetched += completed
         else:
-            skipped: Any = itertools.islice(iter(fetcher.__next__, None), made)
-            collections.deque(skipped, maxlen=0)
-        keeper.load()
+            for _ in range(completed):  # iter(fetcher) would restart the loader
+                if next(fetcher, None) is None:
+                    break
+        manager.load()
         fit_loop._combined_loader_states_to_load = []
 
     def _advance(self, fetcher: Any) -> None:
-        """A state belongs to the moment before a step reads its first batch."""
-        trainer, keeper = self._trainer, self._keeper
-        assert keeper
-        self._epoch.made = trainer.fit_loop.epoch_loop.batch_progress.current.completed
-        if self._epoch.made % trainer.accumulate_grad_batches == 0 and not fetcher.done:
+        """Checkpoints are of the moment before a step reads its first batch."""
+        trainer, manager = self._trainer, self._manager
+        assert manager
+        self._epoch.completed = trainer.fit_loop.epoch_loop.batch_progress.current.completed
+        if self._epoch.completed % trainer.accumulate_grad_batches == 0 and not fetcher.done:
             self._plan["should_stop"] = trainer.should_stop
-            keeper.before_step(trainer.global_step)
-            if any(keeper.ranks.gather(self._is_stopped, bool)):
-                keeper.store(trainer.global_step)
+            manager.before_step(trainer.global_step)
+            if any(manager.ranks.gather(self._is_stopped, bool)):
+                manager.save(trainer.global_step)
                 raise SystemExit(128 + signal.SIGTERM)
-        self._plain[1](fetcher)
+        self._original_advance(fetcher)
 
-    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
-        if self._keeper and _has_made_last_step(trainer):  # before the last validation
+    def on_train_batch_end(self, trainer: Any, module: object, outputs: Any, *_: object) -> None:
+        if self._manager and _has_made_last_step(trainer):  # before the last validation
             average_weights()
         if (
-            self._keeper
+            self._manager
             and outputs
             and "loss" in outputs
             and trainer.global_step % max(trainer.log_every_n_steps, 1) == 0
         ):
             log(loss=outputs["loss"] * trainer.accumulate_grad_batches)  # Lightning has divided it
 
-    def _save_checkpoint(self, *arguments: Any, **keywords: Any) -> None:
+    def _save_checkpoint(self, *args: object, **kwargs: object) -> None:
         trainer = self._trainer
         if trainer.should_stop and trainer.fit_loop._can_stop_early:
             average_weights()
-        self._plain_save(*arguments, **keywords)
+        self._original_save(*args, **kwargs)
 
     def _end(self) -> None:
-        """The last state is taken before other callbacks end, and perhaps replace the weights."""
-        assert self._keeper
+        """Saves the final checkpoint before other callbacks can replace the weights."""
+        assert self._manager
         self._plan["should_stop"] = self._trainer.should_stop
-        self._keeper.end(self._trainer.global_step)
+        self._manager.finish(self._trainer.global_step)
         self._close()
         self._trainer.fit_loop.on_run_end()
 
-    def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
+    def on_exception(self, trainer: Any, module: object, exception: BaseException) -> None:
         self._close()
 
     def _close(self) -> None:
-        keeper, self._keeper = self._keeper, None
-        if keeper:
-            keeper.close()
+        manager, self._manager = self._manager, None
+        if manager:
+            manager.close()
             loop = self._trainer.fit_loop.epoch_loop
             del loop.on_run_start, loop.advance, loop._broadcast_sigterm_tensor
             del self._trainer.fit_loop.on_run_end, self._trainer.save_checkpoint

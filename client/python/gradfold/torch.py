@@ -1,65 +1,81 @@
-"""The line that lets a DDP or FSDP2 program continue after a failure, under `gradfold run`."""
+"""Automatic checkpointing and metrics for DDP and FSDP2 scripts, under `gradfold run`."""
 
+import logging
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import SupportsFloat
 
 from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
-from gradfold._checkpoint.state_dict import check, lacks_scheduler
+from gradfold._checkpoint.state_dict import check_stateful, lacks_scheduler
 from gradfold._client.metrics import logged
 from gradfold._diloco.registry import registry
+from gradfold._log import once_per_machine
+
+logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
 
 __all__ = ["average_weights", "log", "steps"]
 
 
-def steps(total: int, *stateful: Any, every: int | None = None) -> Iterable[int]:
-    """Yields the numbers of `total` steps, and stores the state of the training on the server. A
-    new start of the program loads the last state in this call, and continues with its step.
+def steps(total: int, *stateful: object, every: int | None = None) -> Iterable[int]:
+    """Iterates like `range(total)`, saves checkpoints, and resumes from the latest one.
 
-        for step in gradfold.torch.steps(1000, model, opt, scheduler):
+    All ranks must make this call. After a restart, the call itself loads the checkpoint. A step can
+    be any unit of work, such as an epoch. Without `gradfold run`, the result is `range(total)`.
+
+    Checkpoints include each rank's RNG state of Python, NumPy, PyTorch and the device. A resumed
+    run is bitwise identical if it selects data by the step, by a saved generator or with a saved
+    loader. Call `iter(loader)` after `steps()`.
+
+    Checkpoints also include the attributes of a model that the loop changes: numbers, and lists,
+    arrays and tensors up to 1 MB. Names that begin with `_` are left out.
+
+    Each loop of a script has its own checkpoint. After a restart, a finished loop loads its final
+    checkpoint and yields nothing. A failed save is logged, and training continues.
+
+    Example:
+        ```python
+        for step in gradfold.torch.steps(1000, model, optimizer, scheduler):
             ...
+        ```
 
-    stateful: the model after DDP or fully_shard(), optimizers, schedulers, a GradScaler, a loader
-              and other objects with state_dict(); random generators; a dict with variables of the
-              program. Their states may contain tensors, numbers and text. None is ignored.
-    every:    steps between two states. By default, states take about 3 % of the time.
+    Args:
+        total: The number of steps.
+        *stateful: The model after DDP or `fully_shard()`, other objects with `state_dict()` and
+            `load_state_dict()`, random generators, and dicts of variables. Their states may
+            contain tensors, numbers and strings. None is ignored.
+        every: Steps between two checkpoints. By default, saving takes about 3 % of the time.
 
-    The generators of Python, NumPy, PyTorch and the device are stored, too, for each rank. So the
-    training ends with the bits of an undisturbed one, if it chooses its data by the step, by stored
-    generators or with a stored loader. Call iter(loader) after steps(). All ranks must make this
-    call. A step can be any unit of work, such as an epoch.
+    Returns:
+        The numbers of the remaining steps.
 
-    What the loop changes in attributes of a model is stored: numbers, and lists, arrays and tensors
-    up to 1 MB. Names that begin with "_" are left out. Tensors come back on their devices.
-
-    Each loop of a program has its own state. In a new start, a loop that has ended yields nothing,
-    and loads its last state. Without `gradfold run`, the result is range(total).
-
-    Raises TypeError for an object without a state and for a model on XLA, and ValueError if the
-    stored state is of another model or training. The loop raises RuntimeError if the replicas of
-    DDP differ by more than rounding. A state that cannot be stored is only a warning.
+    Raises:
+        TypeError: An object cannot be checkpointed, or the model is on XLA.
+        ValueError: The checkpoint belongs to another model or training run.
+        RuntimeError: During the loop, if DDP's replicas differ by more than rounding.
     """
     numbers = range(total)
-    check(stateful)
+    check_stateful(stateful)
     check_interval(every)
     if not is_launched():
         return numbers
-    keeper = CheckpointManager(stateful, len(numbers), every)
+    manager = CheckpointManager(stateful, len(numbers), every)
     if lacks_scheduler(stateful):
-        keeper.ranks.say(
-            "warning: the optimizer has a scheduler. If this loop uses it, pass it to "
-            "steps(), too: otherwise it begins anew after a failure"
+        logger.warning(
+            "the optimizer has a scheduler. If this loop uses it, pass it to steps(), too: "
+            "otherwise the schedule starts from scratch after a failure"
         )
-    return _loop(keeper, len(numbers))
+    return _loop(manager, len(numbers))
 
 
-def _loop(keeper: CheckpointManager, total: int) -> Iterator[int]:
+def _loop(manager: CheckpointManager, total: int) -> Iterator[int]:
     try:
-        for step in () if keeper.has_ended else range(keeper.step, total):
-            keeper.before_step(step)
-            yield step
-        keeper.end(max(total, keeper.step))  # more ranks may plan fewer steps than were made
+        if not manager.is_finished:
+            for step in range(manager.step, total):
+                manager.before_step(step)
+                yield step
+        manager.finish(max(total, manager.step))  # more ranks may plan fewer steps than were made
     finally:
-        keeper.close()
+        manager.close()
 
 
 def average_weights() -> None:
@@ -74,14 +90,20 @@ def average_weights() -> None:
     registry.finish()
 
 
-def log(**scalars: Any) -> None:
-    """Shows numbers on the server's web page, under `gradfold run`: `log(loss=loss)`. They travel
-    with the next collective. A tensor must have one element, and the call waits for its device.
-    Raises ValueError for more than 8 names."""
+def log(**metrics: SupportsFloat) -> None:
+    """Shows metrics on the dashboard: `log(loss=loss)`. Does nothing without `gradfold run`.
+
+    Args:
+        **metrics: Numbers, or tensors with one element. Reading a tensor waits for its device.
+            The values are sent with the next collective.
+
+    Raises:
+        ValueError: There are more than 8 names.
+    """
     if is_launched():
         logged.add(
             {
                 name: value.item() if hasattr(value, "item") else value
-                for name, value in scalars.items()
+                for name, value in metrics.items()
             }
         )

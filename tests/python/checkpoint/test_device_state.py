@@ -12,7 +12,7 @@ from server import wait_until
 from simulated import DEVICE, batch, sha_of, torch
 
 import gradfold.torch as gt
-from gradfold._checkpoint.state_dict import Objects
+from gradfold._checkpoint.state_dict import TrainingState
 from gradfold._checkpoint.serialization import pack, unpack
 
 nn = torch.nn
@@ -142,10 +142,10 @@ def test_a_device_that_only_records_operations_is_refused(address, name):
 
 
 def draws_twice():
-    objects = Objects([nn.Linear(8, 8).to(DEVICE)])
-    state = unpack(pack(objects.state()))
+    objects = TrainingState([nn.Linear(8, 8).to(DEVICE)])
+    state = unpack(pack(objects.state_dict()))
     first = torch.rand(3, device=DEVICE).tolist()
-    objects.load(state, is_own=True)
+    objects.load_state_dict(state, is_own=True)
     return first, torch.rand(3, device=DEVICE).tolist()
 
 

@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from gradfold._checkpoint.state_dict import Objects  # noqa: E402
+from gradfold._checkpoint.state_dict import TrainingState  # noqa: E402
 from gradfold._checkpoint.serialization import pack, unpack  # noqa: E402
 
 BYTES = 1 << 16
@@ -41,7 +41,7 @@ def nested(depth):
     ],
 )
 def test_few_bytes_cannot_stand_for_much(description, why):
-    with pytest.raises(ValueError, match=f"^cannot load the state: .*{why}"):
+    with pytest.raises(ValueError, match=f"^cannot load the checkpoint: .*{why}"):
         unpack(forged(description))
 
 
@@ -67,29 +67,29 @@ def load_with(path, value, optimizer_class=torch.optim.Adam):
     """Loads an honest checkpoint in which one value is replaced. Returns the model."""
     model = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
     optimizer = optimizer_class(model.parameters(), lr=0.1)
-    objects = Objects([model, optimizer, torch.optim.lr_scheduler.StepLR(optimizer, 3)])
+    objects = TrainingState([model, optimizer, torch.optim.lr_scheduler.StepLR(optimizer, 3)])
     for parameter in model.parameters():
         parameter.grad = torch.ones_like(parameter)
     optimizer.step()
-    state = container = unpack(pack(objects.state()))
+    state = container = unpack(pack(objects.state_dict()))
     for key in path[:-1]:
         container = container[key]
     container[path[-1]] = value
-    objects.load(unpack(pack(state)), is_own=True)
+    objects.load_state_dict(unpack(pack(state)), is_own=True)
     return model
 
 
-PARAM_GROUP = ("things", 1, "state", "param_groups", 0)
-PARAM_STATE = ("things", 1, "state", "state", 0)
+PARAM_GROUP = ("objects", 1, "state", "param_groups", 0)
+PARAM_STATE = ("objects", 1, "state", "state", 0)
 
 
 @pytest.mark.parametrize(
     "path, value",
     [
-        (("things",), torch.ones(2)),
-        (("things", 0, "0.bias"), None),
-        (("things", 0, CONTROL), torch.ones(1)),
-        (("things", 2, "base_lrs"), ["1"]),
+        (("objects",), torch.ones(2)),
+        (("objects", 0, "0.bias"), None),
+        (("objects", 0, CONTROL), torch.ones(1)),
+        (("objects", 2, "base_lrs"), ["1"]),
         ((*PARAM_GROUP, "lr"), "1"),
         ((*PARAM_GROUP, "eps"), torch.ones(3)),
         ((*PARAM_GROUP, "betas"), (0.9, [1])),
@@ -100,7 +100,7 @@ PARAM_STATE = ("things", 1, "state", "state", 0)
     ],
 )
 def test_a_wrong_value_gives_one_error_without_control_characters(path, value):
-    with pytest.raises(ValueError, match="^cannot load the state") as caught:
+    with pytest.raises(ValueError, match="^cannot load the (checkpoint|state of)") as caught:
         load_with(path, value)
     text = "".join(traceback.format_exception(caught.value))
     assert text.count("Traceback") == 1 and text.replace("\n", "").isprintable()

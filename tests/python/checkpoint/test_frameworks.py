@@ -41,12 +41,12 @@ def test_a_new_start_ends_with_the_same_bits(address, name, tool):
     for every, dies in (2, 4), (3, 9), (4, 12):  # in the first epoch, between two, in a later one
         found = start(address, f"{name}-{every}", 2, train, tool=tool, every=every, dies=dies)
         assert_same(found, right)
-        assert re.findall("gradfold: job .* (continues.*)", found.said) == [
-            f"continues in step {every}"
+        assert re.findall(r"gradfold: job .* (resumed from step \d+)", found.said) == [
+            f"resumed from step {every}"
         ]
     ended = start(address, f"{name}-{every}", 2, train, tool=tool, dies=0)
     assert_same(ended, right)
-    assert "has made all 9 steps" in ended.said
+    assert "already finished this loop (step 9)" in ended.said
 
 
 def test_the_stored_state_replaces_a_later_checkpoint_of_the_trainer(address, name):
@@ -54,7 +54,7 @@ def test_the_stored_state_replaces_a_later_checkpoint_of_the_trainer(address, na
         address, name, 2, train, tool=with_trainer, every=5, dies=14, own_checkpoints=True
     )
     assert_same(found, start(address, None, 2, train, tool=with_trainer))
-    assert "continues in step 5" in found.said
+    assert "resumed from step 5" in found.said
 
 
 def test_lightning_stores_a_state_when_its_ranks_get_sigterm_in_different_steps(address, name):
@@ -62,7 +62,7 @@ def test_lightning_stores_a_state_when_its_ranks_get_sigterm_in_different_steps(
         start(address, name, 2, train, tool=with_lightning, every=100, stops=6)
     found = start(address, name, 2, train, tool=with_lightning)
     assert_same(found, start(address, None, 2, train, tool=with_lightning))
-    assert "continues in step 4" in found.said
+    assert "resumed from step 4" in found.said
 
 
 def with_a_limit(again, max_steps, stops):
@@ -143,5 +143,5 @@ held.result(model.parameters())
             network.release(batch)
         network.finish()
         assert network.results() == right and len(right) == 3
-        steps = re.findall(r"continues in step (\d+)", third.output())
+        steps = re.findall(r"resumed from step (\d+)", third.output())
         assert steps == (["4", "10"] if tool == "fsdp2" else ["2", "6"])

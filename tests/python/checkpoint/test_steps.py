@@ -20,8 +20,8 @@ from torch.nn.utils import prune  # noqa: E402
 
 import gradfold  # noqa: E402
 from gradfold.torch import log, steps  # noqa: E402
-from gradfold._checkpoint.manager import Interval  # noqa: E402
-from gradfold._checkpoint.ranks import Ranks  # noqa: E402
+from gradfold._checkpoint.manager import SaveSchedule  # noqa: E402
+from gradfold._checkpoint.ranks import RankError, Ranks  # noqa: E402
 from gradfold._checkpoint.storage import CheckpointStorage  # noqa: E402
 from gradfold._checkpoint.serialization import pieces  # noqa: E402
 
@@ -30,20 +30,20 @@ dist, nn = torch.distributed, torch.nn
 
 def test_without_the_launcher_it_is_a_range():
     assert steps(3, nn.Linear(1, 1), None, {}) == range(3)
-    with pytest.raises(TypeError, match="cannot store the state of a DataLoader"):
+    with pytest.raises(TypeError, match="cannot checkpoint a DataLoader"):
         steps(3, torch.utils.data.DataLoader([1]))
 
 
 @pytest.mark.parametrize("step_seconds, state_seconds", [(0.01, 2), (1, 0.5), (30, 0.1)])
 def test_states_take_three_percent_of_the_time_and_few_meetings(step_seconds, state_seconds):
-    interval, seconds, meetings, states, total = Interval(0, None), 0.0, 0, 0, 200_000
+    interval, seconds, meetings, states, total = SaveSchedule(0, None), 0.0, 0, 0, 200_000
     for step in range(1, total):
         seconds += step_seconds * (100 if step == 1 else 1)  # the first step compiles
-        if step >= interval.meeting:
+        if step >= interval.next_check:
             meetings += 1
             if interval.is_due(step, seconds):
                 states, seconds = states + 1, 0.0
-                interval.after_state(step, 300 if states == 5 else state_seconds)  # a lost server
+                interval.after_save(step, 300 if states == 5 else state_seconds)  # a lost server
     share = states * state_seconds / (total * step_seconds)
     assert share == pytest.approx(min(0.03, state_seconds / step_seconds), rel=0.15)
     assert meetings < states + 20
@@ -132,12 +132,14 @@ def test_a_new_start_ends_with_the_bits_of_a_plain_range(address, name, kind):
     right = start(address, None, 2, everything, kind=kind)
     found = start(address, name, 2, everything, kind=kind, dies=8)
     assert_same(found, right)
-    assert re.findall("gradfold: (.*)", found.said) == [f"job '{name}' continues in step 5"]
+    assert re.findall(r"gradfold: (?!saved)(.*?)(?: \(.*)?\n", found.said) == [
+        f"job '{name}' resumed from step 5"
+    ]
     ended = start(address, name, 2, everything, kind=kind, dies=11)
     assert_same(ended, right)
-    assert "has made all 12 steps of this loop before" in ended.said
+    assert "already finished this loop (step 12)" in ended.said
     if kind != "ddp":
-        with pytest.raises(Failure, match="divided among another number of ranks"):
+        with pytest.raises(Failure, match="sharded over another number of ranks"):
             start(address, name, 3, everything, kind=kind)
 
 
@@ -190,7 +192,7 @@ def simple(
 def test_ddp_goes_on_with_another_number_of_ranks(address, name, size):
     start(address, name, 2, simple, stops=5)
     found = start(address, name, size, simple)
-    assert f"continues in step 4, with {size} ranks instead of 2" in found.said
+    assert f"continues with {size} ranks instead of 2" in found.said
     np.testing.assert_allclose(
         found.results, start(address, None, 1, simple).results * size, atol=1e-6
     )
@@ -201,16 +203,16 @@ def test_the_state_of_another_training_is_refused(address, name):
     for other, said in [
         ({"width": 4}, "the parameter 0.bias differs"),
         ({"rate": 0.2}, "other options"),
-        ({"base": 1}, "frozen parameter base is another one"),
+        ({"base": 1}, "frozen parameter base has other values"),
         ({"seed": 1}, "the seed 0"),
         ({"arguments": ["--fold=2"]}, r"arguments \[\]"),
         ({"total": 7}, "planned for 6 steps"),
         ({"more": {}}, "other objects"),
     ]:
-        with pytest.raises(Failure, match=f"ValueError: cannot continue job .*{said}.*--fresh"):
+        with pytest.raises(Failure, match=f"ValueError: cannot resume job .*{said}.*--fresh"):
             start(address, name, 1, simple, **other)
     said = start(address, name, 1, simple, scale=2).said
-    assert "continues in step 2" in said and "began with other weights" in said
+    assert "resumed from step 2" in said and "began with other weights" in said
 
 
 def from_file(again, path):
@@ -222,7 +224,7 @@ def test_a_changed_program_gets_a_warning(address, name, tmp_path):
     for text, is_changed in ("dropout = 0.2", False), ("dropout = 0.2", False), ("p = 0.5", True):
         (tmp_path / "train.py").write_text(text)
         said = start(address, name, 1, from_file, path=str(tmp_path / "train.py")).said
-        assert ("train.py has changed since this state" in said) == is_changed
+        assert ("train.py has changed since the checkpoint" in said) == is_changed
 
 
 def with_scheduler(again, how):
@@ -248,7 +250,7 @@ def test_another_number_of_ranks_may_change_only_what_depends_on_it(address, cli
     for other, said in ({"seed": 1}, "the seed 14"), ({"momentum": 0.9}, "other options"):
         with pytest.raises(Failure, match=said):
             start(address, name, 1, simple, **other)
-    assert "continues in step 4" in start(address, name, 1, simple, rate=0.05, total=3, seed=7).said
+    assert "resumed from step 4" in start(address, name, 1, simple, rate=0.05, total=3, seed=7).said
     assert client.read(name, "state/step")[1]["state/step"][1] == b"4"
 
 
@@ -318,7 +320,7 @@ def with_replaced_buffers(again, dies=None):
 def test_variables_with_two_names_and_non_persistent_buffers_continue(address, name, program):
     found = start(address, name, 1, program, dies=5)
     assert_same(found, start(address, None, 1, program))
-    assert "continues in step 4" in found.said
+    assert "resumed from step 4" in found.said
 
 
 def resized(again):
@@ -339,13 +341,17 @@ def overtaken(again):
         return CheckpointStorage(Ranks(), os.environ["GRADFOLD_JOB"], 0)
 
     def write(saved, step):
-        return saved.write(step, False, {}, pieces(step))
+        try:
+            saved.write(step, False, {}, pieces(step))
+        except RankError:
+            return True
+        return False
 
     old = opened()
-    complaints = [write(old, 1)]
+    failed = [write(old, 1)]
     new = opened()
-    complaints += [write(old, 2), write(new, 3), write(old, 4)]
-    return [bool(one) for one in complaints], opened().read(0)[1]
+    failed += [write(old, 2), write(new, 3), write(old, 4)]
+    return failed, opened().read(0)[1]
 
 
 def test_an_old_start_cannot_replace_the_state_of_a_new_one(address, name):
@@ -411,7 +417,7 @@ def test_a_state_that_cannot_be_stored_ends_no_training(address, name):
             (address, range(3), "cannot save or send a range"),
         ]:
             found = start(where, name, 1, simple, more={"variable": more})
-            assert len(re.findall(f"cannot store the state .*{why}.* goes on", found.said)) == 1
+            assert len(re.findall(f"cannot save a checkpoint .*{why}.* continues", found.said)) == 1
 
 
 class Layers(nn.Sequential):
@@ -442,7 +448,7 @@ def changing(again, dies=None):
 def test_a_new_start_gets_attributes_and_repeats_a_pruning(address, name):
     found = start(address, name, 1, changing, dies=7)
     assert_same(found, start(address, None, 1, changing))
-    assert "continues in step 4" in found.said and "the loop has added or removed" in found.said
+    assert "resumed from step 4" in found.said and "the loop has added or removed" in found.said
 
 
 def crowded(again):
@@ -460,7 +466,7 @@ def crowded(again):
 def test_another_job_cannot_take_the_memory_of_the_next_state(name):
     with server.Server("--memory", "128MiB", preexec=die_with_the_tests) as small:
         found = start("{}:{}".format(*small.address), name, 1, crowded)
-    assert found.results[0] < 8_000_000 and "cannot store" not in found.said
+    assert found.results[0] < 8_000_000 and "cannot save" not in found.said
 
 
 def several_loops(again, dies=None):
@@ -485,7 +491,10 @@ def several_loops(again, dies=None):
 def test_the_program_between_loops_sees_what_it_saw_the_first_time(address, name):
     found = start(address, name, 1, several_loops, dies=(1, 0, 3))
     assert_same(found, start(address, None, 1, several_loops))
-    assert re.findall(r"made all \d|in step \d", found.said) == ["made all 5", *["in step 2"] * 2]
+    assert re.findall(r"loop \(step \d\)|from step \d", found.said) == [
+        "loop (step 5)",
+        *["from step 2"] * 2,
+    ]
 
 
 def uneven(again, dies=None):
@@ -507,7 +516,7 @@ def uneven(again, dies=None):
 def test_ranks_may_have_different_numbers_of_steps(address, name):
     found = start(address, name, 2, uneven, dies=6)
     assert_same(found, start(address, None, 2, uneven))
-    assert "continues in step 3" in found.said
+    assert "resumed from step 3" in found.said
 
 
 def misused(again, how):

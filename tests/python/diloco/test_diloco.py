@@ -18,6 +18,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import gradfold.torch
+from gradfold import _worker
 from gradfold._diloco import config, fragments, hooks
 from gradfold._diloco.registry import registry
 from gradfold.distributed._hierarchical import Group
@@ -458,7 +459,7 @@ def on_device(rank, device, dtype):
     import simgpu
 
     simgpu.refuse_float64()
-    gradfold.distributed.register("gloo")
+    _worker.register_backend("gloo")
     ranks.join("gloo")
     fragments.BUCKET_ELEMENTS = 2048
     torch.manual_seed(0)

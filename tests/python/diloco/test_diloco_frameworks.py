@@ -124,5 +124,5 @@ def killed_once(again, script, stops_early):
 )
 def test_a_resumed_framework_ends_with_one_model(far, name, script, stops_early):
     run = starts.start(far.where, name, 2, killed_once, script=script, stops_early=stops_early)
-    assert "continues in step" in run.said
+    assert "resumed from step" in run.said
     assert (run.results[0] == run.results[1]).all()

@@ -276,6 +276,6 @@ def test_the_local_server_keeps_the_checkpoint_for_a_second_command(run, tmp_pat
     assert steps[0] >= stored and f"has a checkpoint of step {steps[0]}," in text, text
     other = run(STEPS.replace("Linear(1, 1)", "Linear(2, 1)"), "train.py")
     assert other.status() == 1 and other.output().count("gradfold run: attempt ") == 1
-    assert "giving up: cannot continue job" in other.output().splitlines()[-1]
+    assert "giving up: cannot resume job" in other.output().splitlines()[-1]
     text = said(run(STEPS, "--fresh", "train.py"), 0)
     assert re.findall(r"^step (\d)", text, re.M) == list("0123") and "http://127.0.0.1:" in text

@@ -1,14 +1,12 @@
-"""Attributes of modules, such as a temperature that the program lowers in each step, or the running
-mean of observations in a list, a dictionary, an array or a tensor.
+"""Checkpoints plain attributes of modules, such as a temperature or a running mean.
 
-A new process needs those that the program has changed. They are found by comparing them with their
-values at the beginning, so a rank or another number that stays is not sent. Nor are modules,
-weights and other objects. A number beside an object that the module has replaced may be the size of
-this object, such as a large mask. The new process makes its own mask, so such a number is not sent,
-unless it is a float.
+Only attributes that differ from their initial values are saved, so a rank or another constant is
+not. Nor are modules, weights and unknown objects. If a module has replaced an unknown object, such
+as a large mask, an integer beside it may be its size. A restarted process makes its own mask, so
+of that module's scalars only floats are saved.
 
-A tensor on a device is copied there, because reading it would wait for the device. Its copies are
-compared only when a state is needed.
+A tensor on a device is copied there, because reading it would wait for the device. The copies are
+compared only when a checkpoint is saved.
 """
 
 import collections
@@ -16,6 +14,7 @@ import copy
 import functools
 import inspect
 import itertools
+import logging
 import marshal
 import math
 from collections.abc import Mapping
@@ -26,7 +25,6 @@ import torch
 
 from gradfold._checkpoint.serialization import pack, unpack
 from gradfold._checkpoint.variables import fits
-from gradfold._log import warn
 from gradfold._torch_utils.devices import device_of, placed, tensors_in
 from gradfold._torch_utils.internals import (
     own_buffers,
@@ -36,35 +34,34 @@ from gradfold._torch_utils.internals import (
     version_of,
 )
 
+logger = logging.getLogger(__name__)
+
 _INTERNAL = frozenset(vars(torch.nn.Module()))
 _PLAIN = (bool, int, float, str, type(None))
 _LISTS = (list, tuple, set, frozenset, collections.deque)
-_MOST = 1 << 20  # bytes of all lists, arrays and so on that are sent
-_ITEM = 64  # bytes that a number in a list counts
-
-Place = tuple[dict[str, Any], str, str]  # a dictionary of a module, its key, the name of the module
-Values = tuple[list[Place], list[Any]]
+_MAX_BYTES = 1 << 20  # bytes of all lists, arrays and so on that are saved
+_ITEM_BYTES = 64  # bytes that a number in a list counts
 
 
-class _Change(NamedTuple):
-    """An attribute whose value may differ from its first one."""
+class Place(NamedTuple):
+    """Where an attribute is."""
 
+    container: dict[str, object]  # the module's __dict__, or its buffers
     key: str
-    part: str  # the name of the module
-    now: Any
-    first: Any
-    number: int | None  # of the object, if the program has replaced the first one
+    module: str  # the name within the model
 
 
-def _is_plain(value: Any) -> bool:
+def _is_plain(value: object) -> bool:
     return type(value) in _PLAIN or isinstance(value, np.number)  # an Enum is not plain
 
 
 def _size(value: Any) -> float:
-    """About the size of numbers, texts, arrays and tensors in the usual containers, in bytes. It is
-    infinite if there is anything else, such as a weight or what is computed from weights."""
+    """Estimates the bytes of numbers, strings, arrays and tensors in the usual containers.
+
+    Returns infinity if there is anything else, such as a weight or a result computed from weights.
+    """
     if _is_plain(value):
-        return _ITEM + (len(value) if isinstance(value, str) else 0)
+        return _ITEM_BYTES + (len(value) if isinstance(value, str) else 0)
     if isinstance(value, np.ndarray):
         return value.nbytes if value.dtype.kind in "biufc" else math.inf
     if type(value) is torch.Tensor:
@@ -76,10 +73,10 @@ def _size(value: Any) -> float:
         value = [*value, *value.values()]
     elif type(value) not in _LISTS:
         return math.inf
-    size: float = _ITEM
+    size: float = _ITEM_BYTES
     for item in value:
         size += _size(item)
-        if size > _MOST:
+        if size > _MAX_BYTES:
             break
     return size
 
@@ -87,7 +84,7 @@ def _size(value: Any) -> float:
 class _Copy:
     """A copy of a value that has tensors on a device. Making it does not wait for the device."""
 
-    def __init__(self, value: Any):
+    def __init__(self, value: object):
         clones = {id(tensor): tensor.clone() for tensor in tensors_in(value)}
         self.value = copy.deepcopy(value, clones)
 
@@ -97,7 +94,7 @@ class _Copy:
         return pack(self.value).tobytes()
 
 
-def _bits(value: Any) -> Any:
+def _bits(value: Any) -> object:
     """Returns bytes that change with the content of a list, an array and so on, or a _Copy."""
     if isinstance(value, torch.Tensor) and value.device.type == "cpu":
         value = value.numpy() if value.dtype != torch.bfloat16 else value.float().numpy()
@@ -149,12 +146,12 @@ def _replace(old: Any, new: Any) -> Any:
 
 
 def _is_private(part: torch.nn.Module, key: str) -> bool:
-    """True if the attribute belongs to PyTorch, not to the program."""
+    """True if the attribute belongs to PyTorch, not to the script."""
     return key in _INTERNAL or key.startswith("_") and type(part).__module__.startswith("torch.")
 
 
 def _may_load(part: torch.nn.Module, key: str) -> bool:
-    """Another process may set only data of the program: no method, module, weight or buffer."""
+    """Another process may set only data of the script: no method, module, weight or buffer."""
     old = inspect.getattr_static(part, key, None)
     return key in unsaved_buffers(part) or not (
         _is_private(part, key)
@@ -167,17 +164,17 @@ def _may_load(part: torch.nn.Module, key: str) -> bool:
 
 
 def _places_of(name: str, part: torch.nn.Module) -> list[Place]:
-    """The attributes that belong to the program, and the buffers that are not saved."""
+    """The attributes that belong to the script, and the buffers that are not saved."""
     if type(part).__module__.startswith("torch.nn.parallel"):
         return []
     own = [key for key in vars(part) if not _is_private(part, key)]
     return [
-        *((vars(part), key, name) for key in own),
-        *((own_buffers(part), key, name) for key in unsaved_buffers(part)),
+        *(Place(vars(part), key, name) for key in own),
+        *(Place(own_buffers(part), key, name) for key in unsaved_buffers(part)),
     ]
 
 
-def _sample(value: Any) -> Any:
+def _sample(value: object) -> object:
     """Returns something that probably changes with the content of a large array, tensor or list."""
     if isinstance(value, np.ndarray):
         return value[tuple(slice(None, None, size // 8 + 1) for size in value.shape)].tobytes()
@@ -186,11 +183,11 @@ def _sample(value: Any) -> Any:
     return len(value) if hasattr(value, "__len__") else value
 
 
-def _is_known(value: Any) -> bool:
+def _is_known(value: object) -> bool:
     return type(value) in (bytes, _Copy) or _is_plain(value)
 
 
-def _differ(old: Any, new: Any) -> bool:
+def _differ(old: object, new: object) -> bool:
     """Waits for the device if both values are copies."""
     if isinstance(old, _Copy) and isinstance(new, _Copy):
         return old is not new and old.bits != new.bits
@@ -198,26 +195,26 @@ def _differ(old: Any, new: Any) -> bool:
 
 
 class Attributes:
-    """The attributes of all modules of a model. Numbers, texts and unknown objects stand for
+    """The attributes of all modules of a model. Numbers, strings and unknown objects stand for
     themselves, and lists, arrays and so on for their bits, because they can change in place.
 
     Names that begin with "_" are left out: libraries keep facts of their process there."""
 
     def __init__(self, module: torch.nn.Module):
         self._module = module
-        self._objects: list[Any] = []
+        self._objects: list[object] = []
         self._replaced: set[tuple[str, str]] = set()  # keys and modules that have had a new object
         self._places: list[Place] = []
-        self._first: list[Any] = []
-        self._large: dict[int, Any] = {}  # a sample of each value that is too large to be sent
+        self._initial: list[object] = []
+        self._large: dict[int, object] = {}  # a sample of each value that is too large to be saved
         self._bits: bytes | None = None
         self._warned = False  # a warning has named an attribute that is too large
-        self.find()
+        self._discover()
 
-    def find(self) -> None:
+    def _discover(self) -> None:
         """Notes where the attributes are. Called again when there are other modules."""
-        first = {
-            (id(place), key): value for (place, key, _), value in zip(self._places, self._first)
+        initial = {
+            (id(place), key): value for (place, key, _), value in zip(self._places, self._initial)
         }
         begins = not self._places
         self._replaced.update(
@@ -230,41 +227,41 @@ class Attributes:
         self._count = sum(map(len, self._vars))
         self._places = [place for name, part in parts for place in _places_of(name, part)]
         self._objects = [place.get(key) for place, key, _ in self._places]
-        self._values, self._room = list(self._objects), float(_MOST)
+        self._values, self._budget = list(self._objects), float(_MAX_BYTES)
         self._sizes: dict[int, float] = {}  # bytes of each value that can change in place
         self._large = {}
         for i in range(len(self._places)):
-            self._look(i)
-        self._first = (
+            self._snapshot(i)
+        self._initial = (
             list(self._values)
             if begins
-            else [first.get((id(place), key)) for place, key, _ in self._places]
+            else [initial.get((id(place), key)) for place, key, _ in self._places]
         )
 
-    def _look(self, i: int) -> None:
+    def _snapshot(self, i: int) -> None:
         """Notes a value that is new, or whose content has changed."""
         value = self._values[i] = self._objects[i]
-        self._room += self._sizes.pop(i, 0)
-        if _is_plain(value) or "_buffers" not in self._places[i][0]:  # buffers: see _variables.py
+        self._budget += self._sizes.pop(i, 0)
+        if _is_plain(value) or "_buffers" not in self._places[i].container:  # see Buffers
             return
         size = _size(value)
-        if size <= self._room:
+        if size <= self._budget:
             self._values[i] = _bits(value)
             if type(value) is not tuple or not all(map(_is_plain, value)):
                 self._sizes[i] = size
-                self._room -= size
+                self._budget -= size
         elif size < math.inf:
             # A new tensor often has the address of the one that it replaces.
             is_new = i in self._large and isinstance(value, torch.Tensor)
             self._large[i] = None if is_new else self._large.get(i, _sample(value))
 
-    def now(self) -> Values:
-        """The present values."""
+    def _refresh(self) -> None:
+        """Reads the current values."""
         if sum(map(len, self._vars)) != self._count:
-            self.find()
+            self._discover()
         before, self._objects = self._objects, [place.get(key) for place, key, _ in self._places]
         changed = [i for i, (old, new) in enumerate(zip(before, self._objects)) if old is not new]
-        self._replaced.update(self._places[i][1:] for i in changed)
+        self._replaced.update((self._places[i].key, self._places[i].module) for i in changed)
         bits = _bits_of_all([self._objects[i] for i in self._sizes])
         if bits is None or bits != self._bits:
             changed += [
@@ -275,71 +272,64 @@ class Attributes:
             ]
         self._bits = bits
         for i in changed:
-            self._look(i)
-        return self._places, list(self._values)
+            self._snapshot(i)
 
-    def state(self) -> dict[str, Any]:
-        """Returns what the program has changed until now, for load(). Lists, arrays and so on are
-        bytes. If the program has replaced the first object, its bytes come with a number for the
-        new object."""
-        places, values = self.now()
-        found = [
-            (i, now, first)
-            for i, (now, first) in enumerate(zip(values, self._first))
-            if now is not first and (type(now) is _Copy or _differ(now, first))
-        ]
-        unknown = {places[i][2] for i, *both in found if not all(map(_is_known, both))}
-        self._tell_large()
-        numbers: dict[int, int] = {}  # modules may share an object
-        kept = [
-            _Change(
-                *places[i][1:],
-                pack(self._objects[i]) if type(now) is bytes else now,
-                first,
-                numbers.setdefault(id(self._objects[i]), i)
-                if places[i][1:] in self._replaced
-                else None,
-            )
-            for i, now, first in found
-            if _is_known(now)
-        ]
-        return self._describe(kept, unknown)
+    def state(self) -> dict[str, object]:
+        """Returns the attributes that have changed, for load().
 
-    def _describe(self, kept: list[_Change], unknown: set[str]) -> dict[str, Any]:
-        """unknown: the modules in which the program has replaced an object that is not sent"""
-        kept = [one for one in kept if type(one.now) is not _Copy or _differ(one.now, one.first)]
-        hidden = [one for one in kept if one.key.startswith("_")]
-        unknown = unknown | {one.part for one in hidden if not _is_plain(one.now)}
-        values = {}
-        for key, part, now, _, number in kept:
-            if key.startswith("_"):
+        Lists, arrays and so on are packed. If the script has replaced the initial object, the bytes
+        come with a number for the new object, because modules may share it.
+        """
+        self._refresh()
+        self._warn_of_large()
+        changed = [i for i, value in enumerate(self._values) if _differ(value, self._initial[i])]
+        incomplete = {self._places[i].module for i in changed if self._is_unsaved_object(i)}
+        object_numbers: dict[int, int] = {}
+        state: dict[str, object] = {}
+        for i in changed:
+            place, value = self._places[i], self._values[i]
+            if place.key.startswith("_") or not _is_known(value):
                 continue
-            if type(now) is _Copy:
-                now = np.frombuffer(now.bits, np.uint8).copy()
-            if not _is_plain(now):
-                values[f"{part}.{key}"] = now if number is None else (now, number)
-            elif type(now) is float or part not in unknown:
-                values[f"{part}.{key}"] = now
-        return values
+            name = f"{place.module}.{place.key}"
+            if _is_plain(value):
+                if type(value) is float or place.module not in incomplete:
+                    state[name] = value
+                continue
+            if isinstance(value, _Copy):
+                packed = np.frombuffer(value.bits, np.uint8).copy()
+            else:
+                packed = pack(self._objects[i])
+            if (place.key, place.module) in self._replaced:
+                state[name] = (packed, object_numbers.setdefault(id(self._objects[i]), i))
+            else:
+                state[name] = packed
+        return state
 
-    def _tell_large(self) -> None:
+    def _is_unsaved_object(self, i: int) -> bool:
+        value = self._values[i]
+        if not _is_known(value) or not _is_known(self._initial[i]):
+            return True
+        return self._places[i].key.startswith("_") and not _is_plain(value)
+
+    def _warn_of_large(self) -> None:
         """Warns once of a large array or list that changes."""
         for i, sample in self._large.items():
             if not self._warned and sample != _sample(self._objects[i]):
                 self._warned = True
-                name = "{2}.{1}".format(*self._places[i]).lstrip(".")
-                warn(
-                    f"the attribute {name} changes, but is too large to be sent to a restarted "
-                    "process. If results depend on it, make it a buffer"
+                name = f"{self._places[i].module}.{self._places[i].key}".lstrip(".")
+                logger.warning(
+                    "the attribute %s changes, but is too large to be checkpointed. "
+                    "If results depend on it, make it a buffer",
+                    name,
                 )
 
-    def load(self, found: Mapping[str, Any]) -> None:
-        """Takes over what state() has found in another process. An object that the program has
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Takes over what state() has found in another process. An object that the script has
         replaced there is not filled here: it may be a constant, or belong to other modules, too."""
         parts = dict(self._module.named_modules())
         device = device_of(self._module)
-        objects: dict[int, Any] = {}
-        for name, value in found.items():
+        objects: dict[int, object] = {}
+        for name, value in state.items():
             part, _, key = name.rpartition(".")
             if part in parts and _may_load(parts[part], key):
                 old = vars(parts[part]).get(key)

@@ -1,43 +1,50 @@
-"""Keeps the state of a loop of a torch.distributed program on the server, under `gradfold run`.
+"""Saves and resumes the checkpoints of one training loop, under `gradfold run`.
 
-1. The loops of a program are numbered in the order in which they begin. Each has its own state.
-2. If the server has a state of the loop, all ranks check that it belongs to this training, and
-   load it. If that loop has ended, the program goes on behind it, as it did the first time.
-3. The ranks meet before some steps. There they learn how long steps take, and so all choose the
-   same step for the next meeting. No other step has a collective of this file.
-4. At a meeting, they store a state if enough time has passed since the last one. A state that
-   cannot be stored is a warning: the training goes on, and the state before it stays.
-5. The end of the loop stores a last state. A `break` stores none, because the other ranks may be
-   elsewhere. A new start then repeats the last steps, and comes to the same `break`.
+1. The loops of a script are numbered in the order in which they begin. Each has its own checkpoint.
+2. If the loop has a checkpoint, all ranks check its fingerprint and load it. If it is the final
+   checkpoint, the script skips the loop and continues with the result.
+3. Before some steps, the ranks exchange how long steps take. So all choose the same step for the
+   next such check. Other steps have no collective for checkpointing.
+4. At a check, the ranks save a checkpoint if enough time has passed. A failed save is a warning:
+   training continues, and the previous checkpoint stays.
+5. The end of the loop saves a final checkpoint. A `break` saves none, because the other ranks may
+   be elsewhere. The next attempt then repeats the last steps, and comes to the same `break`.
 """
 
 import itertools
+import logging
 import math
 import os
 import sys
 import time
 import weakref
 from collections.abc import Iterable
-from typing import Any
 
-from gradfold._checkpoint.ranks import Ranks
-from gradfold._checkpoint.replica_check import Inputs, Replicas
-from gradfold._checkpoint.serialization import Pieces, pieces
-from gradfold._checkpoint.state_dict import Objects, with_borrowed
-from gradfold._checkpoint.storage import CheckpointStorage, Entry
+from gradfold._checkpoint.fingerprint import Fingerprint
+from gradfold._checkpoint.ranks import RankError, Ranks
+from gradfold._checkpoint.replica_check import InputCheck, ReplicaCheck
+from gradfold._checkpoint.serialization import StateDict, pieces, size_of
+from gradfold._checkpoint.state_dict import TrainingState, with_borrowed
+from gradfold._checkpoint.storage import CheckpointStorage
+from gradfold._client import env
 from gradfold._diloco.registry import registry
+from gradfold._log import once_per_machine
+from gradfold._torch_utils.devices import tensors_in
 from gradfold._torch_utils.internals import not_compiled
 
-_SHARE = 0.03  # of the time of a training that states may take
+logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
+
+_TARGET_OVERHEAD = 0.03  # the fraction of the training time that checkpoints may take
 _MANY_LOOPS = 3
 
-_numbers = itertools.count()
-_open: "weakref.WeakSet[CheckpointManager]" = weakref.WeakSet()
+_loop_numbers = itertools.count()
+_open_managers: "weakref.WeakSet[CheckpointManager]" = weakref.WeakSet()
 
 
 def is_launched() -> bool:
     """True under `gradfold run`."""
-    return bool(os.environ.get("GRADFOLD_ATTEMPT_ID"))
+    return bool(os.environ.get(env.ATTEMPT_ID))
 
 
 def check_interval(every: int | None) -> None:
@@ -45,191 +52,245 @@ def check_interval(every: int | None) -> None:
         raise ValueError(f"every is {every}, but must be at least 1")
 
 
-class Interval:
-    """Chooses the steps of meetings and states. Ranks that pass the same numbers choose alike.
+class SaveSchedule:
+    """Chooses when to save. Ranks that pass the same numbers choose the same steps.
 
-    step: with which this start begins;  every: steps between states, or None to adapt them
-    meeting: the step before which the ranks meet next;  since: the step of the last state"""
+    Args:
+        step: The first step of this attempt.
+        every: Steps between two checkpoints, or None to adapt the interval.
+
+    Attributes:
+        next_check: The step before which to call is_due().
+        last_save: The step of the latest checkpoint.
+    """
 
     def __init__(self, step: int, every: int | None):
-        self._first, self._every, self.since = step, every, step
-        self._cost = self._last_cost = self._pace = 0.0  # seconds for a state, and for a step
-        self.meeting = (step // every + 1) * every if every else step + 1
-
-    def is_due(self, step: int, seconds: float) -> bool:
-        """Called at a meeting. seconds: of training since the last state"""
-        self._pace = seconds / max(step - self.since, 1)
-        self._plan(step, seconds)
-        return bool(self._every) or seconds >= 0.9 * self._cost / _SHARE
-
-    def after_state(self, step: int, seconds: float) -> None:
-        """seconds: that the state took. One slow state, as in a restart of the server, does not
-        make the interval longer."""
-        self._cost, self._last_cost = min(seconds, self._last_cost or seconds), seconds
-        self.since = step
+        self._first_step = step
+        self._every = every
+        self._save_seconds = 0.0
+        self._last_save_seconds = 0.0
+        self._step_seconds = 0.0
+        self.last_save = step
         self._plan(step, 0.0)
 
-    def _plan(self, step: int, seconds: float) -> None:
-        """The first steps tell little about later ones. So the distance of meetings doubles."""
-        steps = math.ceil((self._cost / _SHARE - seconds) / max(self._pace, 1e-9))
-        self.meeting = (
-            (step // self._every + 1) * self._every
-            if self._every
-            else step + max(1, min(steps, step - self._first))
-        )
+    def is_due(self, step: int, seconds_since_save: float) -> bool:
+        self._step_seconds = seconds_since_save / max(step - self.last_save, 1)
+        self._plan(step, seconds_since_save)
+        if self._every:
+            return True
+        return seconds_since_save >= 0.9 * self._save_seconds / _TARGET_OVERHEAD
+
+    def after_save(self, step: int, seconds: float) -> None:
+        # A single slow save, as during a restart of the server, does not lengthen the interval.
+        self._save_seconds = min(seconds, self._last_save_seconds or seconds)
+        self._last_save_seconds = seconds
+        self.last_save = step
+        self._plan(step, 0.0)
+
+    def _plan(self, step: int, seconds_since_save: float) -> None:
+        if self._every:
+            self.next_check = (step // self._every + 1) * self._every
+            return
+        seconds_left = self._save_seconds / _TARGET_OVERHEAD - seconds_since_save
+        steps_left = math.ceil(seconds_left / max(self._step_seconds, 1e-9))
+        # The first steps say little about later ones, so the interval at most doubles.
+        self.next_check = step + max(1, min(steps_left, step - self._first_step))
 
 
 class CheckpointManager:
-    """All ranks make the same calls. Raises ValueError if the stored state is of another training.
+    """Loads the checkpoint of a loop, if there is one, and saves new ones.
 
-    total: the steps that this rank plans, if it knows them
-    step:  the steps that the loaded state has made;  has_ended: it is the last state of the loop
-    continues: a state was loaded, and the loop goes on from it
-    ranks_before: the number of ranks that wrote the state;  is_own: this rank is one of them"""
+    All ranks must make the same calls.
+
+    Args:
+        stateful: The objects to checkpoint, as for gradfold.torch.steps().
+        total: The number of steps that this rank plans, if it is known.
+        every: Steps between two checkpoints, or None to adapt the interval.
+
+    Attributes:
+        step: The step of the loaded checkpoint, or 0.
+        is_finished: The loaded checkpoint is the final one of the loop.
+        is_resuming: A checkpoint was loaded, and the loop continues from it.
+        saved_world_size: The number of ranks that saved the checkpoint.
+        is_own: This rank is one of those ranks. Otherwise it loads the state of the last one.
+
+    Raises:
+        ValueError: The checkpoint cannot be read, or belongs to another training run.
+    """
 
     @not_compiled
-    def __init__(self, things: Iterable[Any], total: int | None, every: int | None):
-        if _open:
+    def __init__(self, stateful: Iterable[object], total: int | None, every: int | None):
+        if _open_managers:
             raise RuntimeError(
-                "cannot begin a loop with stored states inside of another one: a new start could "
-                "not tell which inner loop a state belongs to. Keep only one of the two"
+                "cannot begin a checkpointed loop inside of another one: a restart could not "
+                "tell which inner loop a checkpoint belongs to. Keep only one of the two"
             )
-        self.ranks = ranks = Ranks()
-        self._objects, self._job = Objects(things), os.environ["GRADFOLD_JOB"]
-        self._identity = {**self._objects.identity, "total": total}
-        totals = set(ranks.gather(total or 0, int))
-        # With DDP's join(), a rank with fewer steps takes no part in later meetings.
-        self._limit = math.inf if len(totals) == 1 else min(totals)
-        loop = next(_numbers)
+        self.ranks = Ranks()
+        self._job = os.environ[env.JOB]
+        self._state = TrainingState(stateful)
+        self._fingerprint = Fingerprint.of(self._state, total)
+        # With DDP's join(), a rank with fewer steps takes no part in later collectives.
+        totals = set(self.ranks.gather(total or 0, int))
+        self._common_steps = math.inf if len(totals) == 1 else min(totals)
+
+        loop = next(_loop_numbers)
         if loop == 0:
-            self._objects.refuse_running_loaders()
-        self._saved = CheckpointStorage(ranks, self._job, loop)
-        entry = self._saved.entry or Entry(0, False, ranks.size, 0, 0)
-        self.step, self.has_ended, self.ranks_before = entry.step, entry.is_last, entry.ranks
-        self.continues = self._saved.entry is not None and not self.has_ended
-        self.is_own = ranks.rank < self.ranks_before
-        self._loaded = self._read(total) if self._saved.entry else None
-        self.load()
+            self._state.check_loaders_not_started()
         if loop + 1 == _MANY_LOOPS:
-            ranks.say(
-                "the server keeps the last state of each loop of this program. To save its "
-                "memory, make one loop of all epochs"
+            logger.warning(
+                "the server keeps the final checkpoint of each loop of this script. To save "
+                "memory, use one loop for all epochs"
             )
-        self._replicas = Replicas(ranks, self._objects.wrapped)
-        self._inputs = Inputs(ranks, self._objects.wrapped)
-        self._interval, self._trains_since = Interval(self.step, every), time.monotonic()
-        self._has_failed = False
-        _open.add(self)
 
-    def _download(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        identity, state = self._saved.read(min(self.ranks.rank, self.ranks_before - 1))
-        return identity, with_borrowed(state, lambda rank: self._saved.read(rank)[1])
+        self._storage = CheckpointStorage(self.ranks, self._job, loop)
+        entry = self._storage.entry
+        self.step = entry.step if entry else 0
+        self.is_finished = entry is not None and entry.is_last
+        self.is_resuming = entry is not None and not entry.is_last
+        self.saved_world_size = entry.ranks if entry else self.ranks.size
+        self.is_own = self.ranks.rank < self.saved_world_size
+        self._loaded: StateDict | None = None  # kept until the first step
+        if entry:
+            self._resume()
 
-    def _read(self, total: int | None) -> dict[str, Any]:
-        ranks, objects = self.ranks, self._objects
-        same_ranks = ranks.size == self.ranks_before
-        found, unread = ranks.transfer(self._download)
-        identity, state = found or ({}, {})
-        complaint = (
-            unread
-            or objects.difference(identity, ranks, self.ranks_before)
-            or objects.other_frozen(state)
+        self._replica_check = ReplicaCheck(self.ranks, self._state.wrapped_modules)
+        self._input_check = InputCheck(self.ranks, self._state.wrapped_modules)
+        self._schedule = SaveSchedule(self.step, every)
+        self._last_save_time = time.monotonic()
+        self._last_save_failed = False
+        _open_managers.add(self)
+
+    def _resume(self) -> None:
+        start_time = time.monotonic()
+        try:
+            saved, state = self.ranks.run_long(self._download)
+        except RankError as error:  # not fatal: the next attempt may succeed
+            raise self._resume_error(error) from error
+        try:
+            with self.ranks.fail_together():
+                self._fingerprint.check(saved, self.ranks, self.saved_world_size)
+                self._state.check_frozen(state)
+        except RankError as error:
+            mismatch = self._resume_error(error)
+            self._storage.refuse(str(mismatch))
+            raise mismatch from None
+        self._loaded = state
+        self.load()
+        size = sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(state))
+        self._log_resume(saved, _size_and_time(size, start_time))
+
+    def _download(self) -> tuple[Fingerprint, StateDict]:
+        fingerprint, state = self._storage.read(min(self.ranks.rank, self.saved_world_size - 1))
+        state = with_borrowed(state, lambda rank: self._storage.read(rank)[1])
+        return Fingerprint.from_dict(fingerprint), state
+
+    def _resume_error(self, cause: RankError) -> ValueError:
+        return ValueError(
+            f"cannot resume job '{self._job}' from step {self.step}: {cause}. "
+            "To start from scratch, use `gradfold run --fresh`, or another job name"
         )
-        if not complaint and same_ranks and identity.get("total") != total:
-            complaint = f"it was planned for {identity.get('total')} steps, not {total}"
-        if complaint := ranks.first_complaint(complaint):
-            refusal = (
-                f"cannot continue job '{self._job}' in step {self.step}: {complaint}. "
-                "To begin anew, use `gradfold run --fresh`, or another job name"
-            )
-            if not unread:  # a transfer may succeed in the next start
-                self._saved.refuse(refusal)
-            raise ValueError(refusal)
-        if self.has_ended:
-            ranks.say(
-                f"job '{self._job}' has made all {self.step} steps of this loop before. The "
-                "program goes on with their result; `gradfold run --fresh` begins anew"
+
+    def _log_resume(self, saved: Fingerprint, cost: str) -> None:
+        if self.is_finished:
+            logger.warning(
+                "job '%s' already finished this loop (step %d). Loaded its final checkpoint (%s). "
+                "Use `gradfold run --fresh` to start from scratch",
+                self._job,
+                self.step,
+                cost,
             )
         else:
-            ranks.say(
-                f"job '{self._job}' continues in step {self.step}"
-                + (
-                    ""
-                    if same_ranks
-                    else f", with {ranks.size} ranks instead of {self.ranks_before}. "
-                    "The learning rate stays, and some data may be repeated or left out"
-                )
+            logger.info("job '%s' resumed from step %d (%s)", self._job, self.step, cost)
+        if self.is_resuming and self.ranks.size != self.saved_world_size:
+            logger.warning(
+                "training continues with %d ranks instead of %d. The learning rate stays, and "
+                "some data may be repeated or skipped",
+                self.ranks.size,
+                self.saved_world_size,
             )
-        if identity.get("program") != objects.identity["program"]:
-            ranks.say(
-                f"warning: {sys.argv[0]} has changed since this state was stored. If that "
-                "changes the training, stop it and use `gradfold run --fresh`"
+        if saved.script_hash != self._fingerprint.script_hash:
+            logger.warning(
+                "%s has changed since the checkpoint was saved. If that changes the training "
+                "run, stop it and use `gradfold run --fresh`",
+                sys.argv[0],
             )
-        if objects.has_other_weights(identity):
-            ranks.say(
-                f"job '{self._job}' began with other weights than this start has made, and "
-                "its state replaces them. That is right for a model that is built without a "
-                "seed. If this is another training, use `gradfold run --fresh`"
+        if self._fingerprint.has_other_weights(saved):
+            logger.warning(
+                "job '%s' began with other weights than this attempt, and its checkpoint replaces "
+                "them. That is right for a model that is built without a seed. If this is another "
+                "training run, use `gradfold run --fresh`",
+                self._job,
             )
-        return state
 
     def load(self) -> None:
-        """Loads the state again, if the loop has not made a step yet."""
+        """Loads the checkpoint again, if the loop has not made a step yet."""
         if self._loaded:
-            self._objects.load(self._loaded, self.is_own)
+            self._state.load_state_dict(self._loaded, self.is_own)
+
+    def _finish_loading(self) -> None:
+        if self._loaded and self.is_own:  # a loader's new iterator has advanced the RNG
+            self._state.load_rng_state(self._loaded)
+        self._loaded = None
 
     @not_compiled
     def before_step(self, step: int) -> None:
-        """Called at the moment of a step with which a new start can continue."""
-        self._end_loading()
-        if self._interval.meeting <= step < self._limit:
-            if self._interval.is_due(step, self._longest(self._trains_since)):
-                self.store(step)
+        """Saves a checkpoint if one is due. The caller must be able to resume at this point."""
+        self._finish_loading()
+        if not self._schedule.next_check <= step < self._common_steps:
+            return
+        if self._schedule.is_due(step, self._max_elapsed(self._last_save_time)):
+            self.save(step)
 
-    def _end_loading(self) -> None:
-        if self._loaded and self.is_own:  # a new iterator of a loader has drawn random numbers
-            self._objects.load_generators(self._loaded)
-        self._loaded = None
+    def _max_elapsed(self, start_time: float) -> float:
+        return max(self.ranks.gather(time.monotonic() - start_time, float))
 
-    def _longest(self, since: float) -> float:
-        return float(max(self.ranks.gather(time.monotonic() - since, float)))
+    def save(self, step: int, is_final: bool = False) -> None:
+        """Saves a checkpoint, or logs why that failed.
 
-    def store(self, step: int, is_last: bool = False) -> None:
-        began = time.monotonic()
+        Raises:
+            RuntimeError: The replicas of the model have diverged.
+        """
+        start_time = time.monotonic()
         registry.verify()
-        self._inputs.compare()
-        self._replicas.compare(step, max(step - self._interval.since, 1))
-        data: Pieces = []
-        complaint = ""
+        self._input_check.compare()
+        self._replica_check.compare(step, max(step - self._schedule.last_save, 1))
         try:
-            data = pieces(self._objects.state())
-        except Exception as error:  # also of a state_dict() of the program
-            complaint = str(error) or type(error).__name__
-        complaint = self.ranks.first_complaint(complaint) or self._saved.write(
-            step, is_last, self._identity, data
-        )
-        if complaint and not self._has_failed:
-            self.ranks.say(
-                f"cannot store the state of job '{self._job}' after {step} steps: "
-                f"{complaint}. The training goes on, but a new start would repeat "
-                "these steps"
+            with self.ranks.fail_together():
+                data = pieces(self._state.state_dict())
+            self._storage.write(step, is_final, self._fingerprint.to_dict(), data)
+        except RankError as error:
+            logger.log(
+                logging.DEBUG if self._last_save_failed else logging.WARNING,
+                "cannot save a checkpoint of job '%s' at step %d: %s. Training continues, but a "
+                "restart would repeat these steps",
+                self._job,
+                step,
+                error,
             )
-        self._has_failed = bool(complaint)
-        self._interval.after_state(step, self._longest(began))
-        self._trains_since = time.monotonic()
+            self._last_save_failed = True
+        else:
+            cost = _size_and_time(size_of(data), start_time)
+            logger.info("saved a checkpoint at step %d (%s)", step, cost)
+            self._last_save_failed = False
+        self._schedule.after_save(step, self._max_elapsed(start_time))
+        self._last_save_time = time.monotonic()
 
     @not_compiled
-    def end(self, step: int) -> None:
-        """Called when the loop has ended on all ranks."""
-        self._end_loading()
+    def finish(self, step: int) -> None:
+        """Saves the final checkpoint, when the loop has ended on all ranks."""
+        self._finish_loading()
         registry.finish()
-        if not self.has_ended and self._limit == math.inf:
-            self.store(step, is_last=True)
+        if not self.is_finished and self._common_steps == math.inf:
+            self.save(step, is_final=True)
         self.close()
 
     def close(self) -> None:
-        """Needs no other rank. May be called repeatedly."""
-        _open.discard(self)
+        """Releases all resources. Needs no other rank, and may be called repeatedly."""
+        _open_managers.discard(self)
         self._loaded = None
-        self._inputs.close()
-        self._saved.close()
+        self._input_check.close()
+        self._storage.close()
+
+
+def _size_and_time(size_bytes: int, start_time: float) -> str:
+    return f"{size_bytes / 1e6:.1f} MB per rank, {time.monotonic() - start_time:.2f} s"

@@ -49,14 +49,14 @@ def describe_optimizer(module: torch.nn.Module, optimizer: torch.optim.Optimizer
 
 @torch.no_grad()
 def load_optimizer(
-    module: torch.nn.Module, optimizer: torch.optim.Optimizer, found: Mapping[str, Any]
+    module: torch.nn.Module, optimizer: torch.optim.Optimizer, description: Mapping[str, Any]
 ) -> None:
     """Loads a state of describe_optimizer(). Each tensor keeps its dtype: PyTorch would round it to
     that of the parameter."""
-    state = checked(found["state"], {"state": dict, "param_groups": [{"params": list}]})
+    state = checked(description["state"], {"state": dict, "param_groups": [{"params": list}]})
     saved = [
         dict(zip(names, group["params"]))
-        for names, group in zip(found["groups"], state["param_groups"])
+        for names, group in zip(description["groups"], state["param_groups"])
     ]
     arranged = []
     for names in groups_of(module, optimizer):
@@ -66,7 +66,7 @@ def load_optimizer(
             other = sorted(theirs.symmetric_difference(names))
             raise ValueError(
                 "cannot load the state of the optimizer: its groups have other parameters, such as "
-                f"{(other or names)[0]}. If the program changes the model during the training, as "
+                f"{(other or names)[0]}. If the script changes the model during the training, as "
                 "in pruning, a new process must begin with the changed model"
             )
         arranged.append(
@@ -74,10 +74,10 @@ def load_optimizer(
         )
     check_options(optimizer, arranged)
     arranged = placed(arranged, optimizer.param_groups, device_of(module))
-    for group, mine, owner in zip(arranged, optimizer.param_groups, _owners(optimizer)):
-        fused = bool(group.get("fused") or mine.get("fused"))
+    for group, current, owner in zip(arranged, optimizer.param_groups, _owners(optimizer)):
+        fused = bool(group.get("fused") or current.get("fused"))
         if fused or _is_from_pytorch(owner):
-            for number, parameter in zip(group["params"], mine["params"]):
+            for number, parameter in zip(group["params"], current["params"]):
                 _check_shapes(state["state"].get(number, {}), parameter, fused)
     optimizer.load_state_dict({**state, "param_groups": arranged})
     states = optimizer.state
@@ -87,16 +87,16 @@ def load_optimizer(
                 states[parameter] = _exact(states[parameter], state["state"][number])
 
 
-def _owners(optimizer: Any) -> list[Any]:
+def _owners(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
     """The optimizer that makes the steps, for each group of parameters."""
-    if hasattr(optimizer, "gradient_state"):  # Accelerate
+    if hasattr(optimizer, "gradient_state") and hasattr(optimizer, "optimizer"):  # Accelerate
         return _owners(optimizer.optimizer)
     return [optimizer] * len(optimizer.param_groups)
 
 
-def _is_from_pytorch(thing: Any) -> bool:
+def _is_from_pytorch(obj: object) -> bool:
     """Other optimizers and schedulers may keep anything, also under the same names."""
-    return type(thing).__module__.startswith("torch.optim")
+    return type(obj).__module__.startswith("torch.optim")
 
 
 def _check_shapes(state: Mapping[str, Any], parameter: torch.Tensor, fused: bool) -> None:
@@ -127,17 +127,17 @@ def check_scheduler(stateful: object, state: Mapping[str, Any]) -> None:
         _check_numbers(stateful, vars(stateful), state)
 
 
-def _check_numbers(owner: Any, mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> None:
-    """Numbers and lists of numbers must stay so. A product with a text or a list repeats it."""
+def _check_numbers(owner: object, current: Mapping[str, Any], theirs: Mapping[str, Any]) -> None:
+    """Numbers and lists of numbers must stay so. A product with a string or a list repeats it."""
 
-    def is_number(value: Any) -> bool:
+    def is_number(value: object) -> bool:
         return (
             bool(math.prod(value.shape) == 1)
             if hasattr(value, "shape")
             else value is None or isinstance(value, (int, float))
         )
 
-    def is_like(old: Any, new: Any) -> bool:
+    def is_like(old: object, new: object) -> bool:
         if isinstance(old, (list, tuple)):
             return (
                 all(map(is_like, old, new))
@@ -146,22 +146,24 @@ def _check_numbers(owner: Any, mine: Mapping[str, Any], theirs: Mapping[str, Any
             )
         return old is None or not is_number(old) or is_number(new)
 
-    for key in mine.keys() & theirs.keys():
-        if not is_like(mine[key], theirs[key]):
+    for key in current.keys() & theirs.keys():
+        if not is_like(current[key], theirs[key]):
             raise ValueError(
                 f"cannot load the state of this {type(owner).__name__}: its {key} has another type"
             )
 
 
 def _exact(loaded: Any, saved: Any) -> Any:
-    """Returns `loaded` with the dtypes, the texts and the limits of deques that `saved` has."""
+    """Returns `loaded` with the dtypes, the strings and the limits of deques that `saved` has."""
     if (
         type(saved) in (list, tuple, collections.deque)
         and type(loaded) is type(saved)
         and len(loaded) == len(saved)
     ):
-        limit = [saved.maxlen] if isinstance(saved, collections.deque) else []
-        return type(saved)(map(_exact, loaded, saved), *limit)
+        items = map(_exact, loaded, saved)
+        if isinstance(saved, collections.deque):
+            return collections.deque(items, saved.maxlen)
+        return type(saved)(items)
     if isinstance(saved, torch.Tensor) and isinstance(loaded, torch.Tensor):
         return loaded if loaded.dtype == saved.dtype else saved.to(loaded.device)
     if isinstance(saved, dict) and isinstance(loaded, dict):

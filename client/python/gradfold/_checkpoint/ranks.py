@@ -1,86 +1,113 @@
-"""The ranks of a torch.distributed program, as far as its stored states need them.
+"""Exchanges small values and errors between ranks.
 
 PyTorch's all_gather_object() unpickles what other ranks send, and so can run their code. Here,
-values travel as the bytes of _state.py.
+values travel in the format of serialization.py.
 """
 
+import contextlib
+import logging
 import os
 import threading
-from collections.abc import Callable
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
-from gradfold._checkpoint.serialization import pack, unpack
-from gradfold._log import warn
+from gradfold._checkpoint.serialization import Schema, pack, unpack
+from gradfold._log import printable
+from gradfold._torch_utils.memory import Bytes
 
-_SHORT = 248  # bytes of a value that need no second collective
-_MEETING_SECONDS = 10.0  # the longest time between two collectives while ranks transfer a state
+logger = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
+_INLINE_BYTES = 248  # a value up to this size needs only one collective
+_POLL_SECONDS = 10.0  # the longest time between two collectives in run_long()
+
+T = TypeVar("T")
+
+
+class RankError(RuntimeError):
+    """Raised on all ranks, with the message of the lowest rank that failed."""
 
 
 class Ranks:
-    """All ranks of the default process group. Each of them must make the same calls."""
+    """All ranks of the default process group. Every method is a collective call."""
 
     def __init__(self) -> None:
-        self.rank, self.size = (
-            (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
-        )
-        if not dist.is_initialized() and os.environ.get("WORLD_SIZE", "1") != "1":
+        if dist.is_initialized():
+            self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        elif os.environ.get("WORLD_SIZE", "1") == "1":
+            self.rank, self.size = 0, 1
+        else:
             raise RuntimeError(
-                "cannot store the states of several ranks without a process group: "
-                "call torch.distributed.init_process_group() before"
+                "cannot checkpoint several ranks without a process group: "
+                "call torch.distributed.init_process_group() first"
             )
 
-    def say(self, text: str) -> None:
-        """Warns once on each machine."""
-        if os.environ.get("LOCAL_RANK", "0") == "0":
-            warn(text)
-
-    def gather(self, value: Any, form: Any) -> list[Any]:
-        """Returns the values of all ranks. form: as for unpack()"""
+    def gather(self, value: T, schema: Schema) -> list[T]:
+        """Returns the values of all ranks, each checked against the schema."""
         data = pack(value)
-        length = np.array([data.size], np.int64).view(np.uint8)
-        rows = self._rows(np.concatenate([length, data[:_SHORT]]), length.size + _SHORT)
-        longest = max(int(row[: length.size].view(np.int64)[0]) for row in rows)
-        rows = (
-            self._rows(data, longest) if longest > _SHORT else [row[length.size :] for row in rows]
-        )
-        return [unpack(row, form) for row in rows]
+        header = np.array([data.size], np.int64).view(np.uint8)
+        inline = np.concatenate([header, data[:_INLINE_BYTES]])
+        rows = self._all_gather(inline, header.size + _INLINE_BYTES)
+        max_size = max(int(row[: header.size].view(np.int64)[0]) for row in rows)
+        if max_size > _INLINE_BYTES:
+            return [unpack(row, schema) for row in self._all_gather(data, max_size)]
+        return [unpack(row[header.size :], schema) for row in rows]
 
-    def _rows(self, data: Any, length: int) -> list[Any]:
-        own = torch.from_numpy(np.pad(data, (0, length - data.size)))
+    def _all_gather(self, data: Bytes, padded_size: int) -> list[Bytes]:
+        padded = torch.from_numpy(np.pad(data, (0, padded_size - data.size)))
         if self.size == 1:
-            return [own.numpy()]
-        rows = [torch.empty_like(own) for _ in range(self.size)]
-        dist.all_gather(rows, own)
+            return [padded.numpy()]
+        rows = [torch.empty_like(padded) for _ in range(self.size)]
+        dist.all_gather(rows, padded)
         return [row.numpy() for row in rows]
 
-    def first_complaint(self, complaint: str) -> str:
-        """Returns the complaint of the lowest rank that has one, or ""."""
-        return str(next(filter(None, self.gather(complaint, str)), ""))
+    @contextlib.contextmanager
+    def fail_together(self) -> Iterator[None]:
+        """Raises RankError on all ranks if the block raises on any. It must have no collectives."""
+        try:
+            yield
+        except Exception as error:
+            _raise_first(self.gather(_message_of(error), str))
+        else:
+            _raise_first(self.gather("", str))
 
-    def transfer(self, work: Callable[[], Result]) -> tuple[Result | None, str]:
-        """Returns the result of work(), and the text of the first exception on any rank, or "".
+    def run_long(self, function: Callable[[], T]) -> T:
+        """Calls a function that may take longer than the timeout of a collective.
 
-        A transfer may take longer than the timeout of a collective. So it runs in a thread, and the
-        ranks meet again and again until all are done."""
-        results: list[Result] = []
-        complaints = [""]
+        The function runs in a thread, while the ranks poll each other until all are done.
+
+        Raises:
+            RankError: The function raised an exception on some rank.
+        """
+        results: list[T] = []
+        message = ""  # not the exception, whose traceback would keep a checkpoint in memory
 
         def run() -> None:
+            nonlocal message
             try:
-                results.append(work())
+                results.append(function())
             except Exception as error:
-                complaints.append(str(error) or type(error).__name__)
+                logger.debug("rank %d failed", self.rank, exc_info=True)
+                message = _message_of(error)
 
         thread = threading.Thread(target=run, daemon=True)
         thread.start()
         while True:
-            thread.join(_MEETING_SECONDS)
-            found = self.gather(None if thread.is_alive() else complaints[-1], (str, type(None)))
-            if None not in found:
-                return next(iter(results), None), next(filter(None, found), "")
+            thread.join(_POLL_SECONDS)
+            messages = self.gather(None if thread.is_alive() else message, (str, type(None)))
+            if None not in messages:
+                _raise_first(messages)
+                return results[0]
+
+
+def _message_of(error: Exception) -> str:
+    return str(error) or type(error).__name__
+
+
+def _raise_first(messages: Iterable[str | None]) -> None:
+    for message in messages:
+        if message:
+            raise RankError(printable(message))

@@ -1,22 +1,24 @@
-"""The states of random generators.
+"""Saves and restores RNG state.
 
-gradfold never draws from a generator of the program, and never leaves one seeded. So a training
-that is not disturbed draws the numbers that it draws without gradfold.
+gradfold never uses or seeds a generator of the script. So a training run gets the same random
+numbers with and without gradfold.
 """
 
 import random
 from collections.abc import Iterable, Mapping, Sequence
+from types import ModuleType
 from typing import Any
 
 import numpy as np
 import torch
 
+Generator = torch.Generator | random.Random | np.random.Generator | np.random.RandomState
 GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _WORDS = 624  # in the state of NumPy's Mersenne Twister
 
 
-def state_of(generator: Any) -> Any:
-    """generator: one of GENERATORS, or the module numpy.random"""
+def state_of(generator: Generator | ModuleType) -> object:
+    """Returns the state of one of GENERATORS, or of the module numpy.random."""
     if isinstance(generator, torch.Generator):
         return generator.get_state()
     if isinstance(generator, random.Random):
@@ -29,14 +31,14 @@ def state_of(generator: Any) -> Any:
     return _with_lists(state)
 
 
-def _with_lists(value: Any) -> Any:
+def _with_lists(value: object) -> object:
     """Tensors cannot hold all unsigned integers."""
     if isinstance(value, dict):
         return {key: _with_lists(item) for key, item in value.items()}
     return value.tolist() if isinstance(value, np.ndarray) else value
 
 
-def set_state(generator: Any, state: Any) -> None:
+def set_state(generator: Generator | ModuleType, state: Any) -> None:
     if isinstance(generator, torch.Generator):
         generator.set_state(state)
     elif isinstance(generator, random.Random):
@@ -94,7 +96,7 @@ def set_process_state(state: Mapping[str, Any], devices: Sequence[torch.device] 
             getattr(torch, device.type).set_rng_state(state[name], device)
 
 
-def generators_in(loaders: Iterable[Any]) -> dict[str, Any]:
+def generators_in(loaders: Iterable[object]) -> dict[str, Generator]:
     """The generators that loaders and their samplers have of their own, by their paths."""
     parts, generators = [(str(i), loader) for i, loader in enumerate(loaders)], {}
     for path, part in parts:  # the list grows
@@ -109,37 +111,41 @@ def generators_in(loaders: Iterable[Any]) -> dict[str, Any]:
 
 
 class Epoch:
-    """The place of a library's loop in its data. It is one of the objects of a state.
+    """The position of a framework's loop in its data, as a stateful object.
 
-    A loader draws its order when an epoch begins. So a restarted process gets the same order only
-    with the generators as they were at that moment.
+    A loader shuffles when an epoch begins. So a restarted process gets the same order only with the
+    RNG state of that moment.
 
-    number: of the epoch;  made: the batches or steps of this epoch that are done"""
+    Attributes:
+        number: The index of the epoch.
+        completed: The batches or steps of this epoch that are done.
+    """
 
     def __init__(self) -> None:
-        self.number = self.made = 0
-        self._began: dict[str, Any] = {}
+        self.number = self.completed = 0
+        self._initial_rng: dict[str, Any] = {}
         self._is_loaded = False
 
-    def begin(self, number: int, loaders: Iterable[Any], is_own: bool) -> None:
-        """Called before a loop over the loaders begins. The first call after load_state_dict() puts
-        the generators back. is_own: False if the state is that of another rank"""
+    def begin(self, number: int, loaders: Iterable[object], is_own: bool) -> None:
+        """Call this before iterating. After loading this rank's own state, it restores the RNG."""
         generators = generators_in(loaders)
         if self._is_loaded and is_own:
-            set_process_state(self._began["process"])
-            for path in generators.keys() & self._began["loaders"].keys():
-                set_state(generators[path], self._began["loaders"][path])
-        self.number, self.made = number, self.made if self._is_loaded else 0
+            set_process_state(self._initial_rng["process"])
+            for path in generators.keys() & self._initial_rng["loaders"].keys():
+                set_state(generators[path], self._initial_rng["loaders"][path])
+        self.number = number
+        if not self._is_loaded:
+            self.completed = 0
         self._is_loaded = False
-        self._began = {
+        self._initial_rng = {
             "process": process_state(),
-            "loaders": {path: state_of(one) for path, one in generators.items()},
+            "loaders": {path: state_of(generator) for path, generator in generators.items()},
         }
 
     def state_dict(self) -> dict[str, Any]:
-        return {"number": self.number, "made": self.made, "began": self._began}
+        return {"number": self.number, "completed": self.completed, "rng": self._initial_rng}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if not self._began:  # a second load must not undo begin()
-            self.number, self.made = int(state["number"]), int(state["made"])
-            self._began, self._is_loaded = state["began"], True
+        if not self._initial_rng:  # a second load must not undo begin()
+            self.number, self.completed = int(state["number"]), int(state["completed"])
+            self._initial_rng, self._is_loaded = state["rng"], True

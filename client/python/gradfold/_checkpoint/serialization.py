@@ -1,6 +1,6 @@
-"""Converts the state of a training to bytes, and back.
+"""Converts a state dict to bytes, and back.
 
-The bytes contain numbers and text, never code. So a process can load what another process sent.
+The bytes contain numbers and strings, never code. So a process can load what another process sent.
 
     8 bytes: length of the JSON | JSON | the tensors of the state, one after the other
 
@@ -18,28 +18,29 @@ import itertools
 import json
 import math
 import sys
-import types
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from gradfold._log import printable
 from gradfold._torch_utils.devices import WAS_ON_DEVICE, check_device
-from gradfold._torch_utils.dtensor import is_opaque, local
+from gradfold._torch_utils.dtensor import inner_tensors, is_opaque, local
+from gradfold._torch_utils.memory import Bytes, memory_of
 from gradfold._torch_utils.streams import download, has_streams
 
-Pieces = list[NDArray[Any]]  # arrays of bytes that follow each other
+StateDict = dict[str, Any]
+Schema = type | tuple["Schema", ...] | list[Any] | dict[Any, Any]  # see checked()
+Pieces = list[Bytes]  # arrays of bytes that follow each other
 
 _LENGTH_BYTES = 8
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
 _GROWTH = 16  # repeated tensors may have so many times the bytes of their state, and _SPARE more
 _SPARE = 1 << 20  # bytes
-_DEPTH = 300  # levels of JSON. With a high recursion limit, deeper ones overflow the stack
-_DIMENSIONS = 64  # of a tensor, as in most operations of PyTorch
+_MAX_DEPTH = 300  # levels of JSON. With a high recursion limit, deeper ones overflow the stack
+_MAX_DIMENSIONS = 64  # of a tensor, as in most operations of PyTorch
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _RUN = 1 << 16  # elements whose bits are added to one number of a hash
 _RUNS = 64  # that one kernel of a device adds; it may convert them to int64 first
@@ -57,13 +58,13 @@ _CONVERSIONS: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def pack(state: Any) -> NDArray[Any]:
+def pack(state: object) -> Bytes:
     """Returns a copy of the state as bytes. The state may contain tensors, arrays, numbers, text
     and None, in the usual containers."""
     return np.concatenate(pieces(state))
 
 
-def pieces(state: Any) -> Pieces:
+def pieces(state: object) -> Pieces:
     """Returns the bytes of pack() in pieces, without a copy of the tensors in host memory. The
     first piece has everything before the tensors, and its length is a multiple of 8."""
     writer = _Writer()
@@ -79,7 +80,7 @@ def size_of(data: Pieces) -> int:
     return sum(piece.size for piece in data)
 
 
-def without_functions(state: Any) -> Any:
+def without_functions(state: object) -> object:
     """Returns the state of a scheduler without its functions, also those of schedulers that it
     contains. The scheduler that loads the state has these functions, too."""
     if type(state) is dict:
@@ -100,54 +101,54 @@ def loading() -> Iterator[None]:
         kind, text = type(error), printable(str(error))
         if kind not in (TypeError, ValueError) or not text.startswith("cannot "):
             name = "" if kind is ValueError else f"{kind.__name__}: "
-            kind, text = ValueError, f"cannot load the state: {name}{text}"
+            kind, text = ValueError, f"cannot load the checkpoint: {name}{text}"
         raise kind(text).with_traceback(error.__traceback__) from None
 
 
 @loading()
-def unpack(data: Any, form: Any = object) -> Any:
-    """Returns the state from which pack() made the bytes. Its tensors are in host memory: see
-    _devices.placed().
-
-    form: as for checked()"""
+def unpack(data: Bytes, schema: Schema = object) -> Any:
+    """Reverses pack(), and checks the schema. Tensors are on the CPU: see devices.placed()."""
     end = _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
     text = bytes(data[_LENGTH_BYTES:end])
-    _require(_depth(text) <= _DEPTH, "its containers are nested too deeply")
+    _require(_depth(text) <= _MAX_DEPTH, "its containers are nested too deeply")
     reader = _Reader(data, end, _GROWTH * len(data) + _SPARE)
-    return checked(reader.read(json.loads(text.decode())), form)
+    return checked(reader.read(json.loads(text.decode())), schema)
 
 
-def checked(state: Any, form: Any) -> Any:
-    """Returns the state, if it has the form. A form is a type, a tuple of alternative forms, [form]
-    for a list, {str: form} for a dictionary of names, or a dictionary with a form for some keys.
-    A missing key counts as None. Numbers as keys are the places of a list."""
-    _require(_has_form(state, form), "a part is missing or has another type")
+def checked(state: Any, schema: Schema) -> Any:
+    """Returns the state if it matches the schema, and raises ValueError otherwise.
+
+    A schema is a type, a tuple of alternatives, [schema] for a list, {str: schema} for a dict of
+    names, or a dict with a schema for some keys. A missing key counts as None. Integer keys are
+    the indices of a list.
+    """
+    _require(_matches(state, schema), "a part is missing or has another type")
     return state
 
 
-def _has_form(value: Any, form: Any) -> bool:
-    if isinstance(form, type):
-        return isinstance(value, form)
-    if isinstance(form, tuple):
-        return any(_has_form(value, one) for one in form)
-    if isinstance(form, list):
-        return isinstance(value, list) and all(_has_form(item, form[0]) for item in value)
-    if 0 in form:
+def _matches(value: object, schema: Schema) -> bool:
+    if isinstance(schema, type):
+        return isinstance(value, schema)
+    if isinstance(schema, tuple):
+        return any(_matches(value, alternative) for alternative in schema)
+    if isinstance(schema, list):
+        return isinstance(value, list) and all(_matches(item, schema[0]) for item in value)
+    if 0 in schema:
         return (
             isinstance(value, list)
-            and len(value) == len(form)
-            and all(map(_has_form, value, form.values()))
+            and len(value) == len(schema)
+            and all(map(_matches, value, schema.values()))
         )
-    if str in form:
+    if str in schema:
         return isinstance(value, dict) and all(
-            isinstance(key, str) and _has_form(item, form[str]) for key, item in value.items()
+            isinstance(key, str) and _matches(item, schema[str]) for key, item in value.items()
         )
-    return isinstance(value, dict) and all(_has_form(value.get(key), form[key]) for key in form)
+    return isinstance(value, dict) and all(_matches(value.get(key), schema[key]) for key in schema)
 
 
 def _require(condition: bool, otherwise: str) -> None:
     if not condition:
-        raise ValueError(f"cannot load the state: {otherwise}")
+        raise ValueError(f"cannot load the checkpoint: {otherwise}")
 
 
 def _depth(text: bytes) -> int:
@@ -158,39 +159,18 @@ def _depth(text: bytes) -> int:
     return int(steps.cumsum(dtype=np.int32).max(initial=0))
 
 
-def bytes_of(tensor: torch.Tensor) -> NDArray[Any]:
+def bytes_of(tensor: torch.Tensor) -> Bytes:
     """The bytes of a tensor in row-major order, without a copy if it lies so in host memory."""
     flat = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
     flat = flat.as_strided([flat.numel()], [1])  # reshape() keeps the stride of a single element
     return memory_of(flat)
 
 
-def memory_of(flat: torch.Tensor) -> NDArray[Any]:
-    """The bytes of a flat tensor in host memory, as a writable array that keeps the tensor alive.
-    After numpy(), the program could never resize its tensor again."""
-    data = flat.view(torch.uint8)
-    if type(data) is not torch.Tensor or data.device.type != "cpu" or not data.data_ptr():
-        return np.asarray(data.numpy())  # it is empty, or PyTorch says what is wrong
-    return np.asarray(
-        types.SimpleNamespace(
-            tensor=data,
-            __array_interface__={
-                "version": 3,
-                "typestr": "|u1",
-                "data": (data.data_ptr(), False),
-                "shape": tuple(data.shape),
-                "strides": data.stride(),
-            },
-        )
-    )
-
-
-def hash_of(tensor: Any) -> int:
+def hash_of(tensor: torch.Tensor) -> int:
     """A 32-bit hash of the bits of a tensor, which may be composed of several ones. The hash
     adds elements, so their order hardly counts: see hash_of_order()."""
     if is_opaque(tensor):
-        names, _ = tensor.__tensor_flatten__()
-        return zlib.crc32(repr([hash_of(getattr(tensor, name)) for name in names]).encode())
+        return zlib.crc32(repr([hash_of(inner) for inner in inner_tensors(tensor)]).encode())
     values = integers(tensor)
     end = 0 if values.device.type == "cpu" else len(values) // _RUN * _RUN
     sums = [rows.sum(1) for rows in torch.split(values[:end].view(-1, _RUN), _RUNS)] if end else []
@@ -204,10 +184,10 @@ def hash_of_order(tensor: torch.Tensor) -> int:
     return 0 if is_opaque(tensor) else zlib.crc32(bytes_of(integers(tensor)[:_RUN]).data)
 
 
-def hash_of_settings(state: Any) -> int:
+def hash_of_settings(state: object) -> int:
     """A hash of everything in a state but weights and other floating-point tensors."""
 
-    def settings(value: Any) -> Any:
+    def settings(value: object) -> object:
         if isinstance(value, torch.Tensor):
             return None if value.is_floating_point() else hash_of(value)
         if isinstance(value, dict):
@@ -231,12 +211,12 @@ class _Writer:
     """Describes a state for JSON, and collects the bytes of its tensors."""
 
     def __init__(self) -> None:
-        self.tensors: list[NDArray[Any]] = []
-        self.copies: list[Any] = []  # for download(), which fills some of `tensors`
-        self._known: dict[Any, int] = {}
-        self._room = _SPARE  # bytes of repeated tensors that a reader still accepts
+        self.tensors: list[Bytes] = []
+        self.copies: list[tuple[torch.Tensor, torch.Tensor]] = []  # for download()
+        self._known: dict[object, int] = {}
+        self._repeat_budget = _SPARE  # bytes of repeated tensors that a reader still accepts
 
-    def describe(self, value: Any) -> Any:
+    def describe(self, value: object) -> object:
         if value is None or type(value) in _PLAIN:
             return value
         if isinstance(value, torch.Tensor):
@@ -272,11 +252,10 @@ class _Writer:
             if isinstance(value, plain):
                 return plain(value)
         raise TypeError(
-            f"cannot save or send a {kind}: the state of a training may contain "
-            "tensors, numbers and text"
+            f"cannot save or send a {kind}: a checkpoint may contain tensors, numbers and strings"
         )
 
-    def _tensor(self, value: torch.Tensor) -> Any:
+    def _tensor(self, value: torch.Tensor) -> object:
         if hasattr(value, "__tensor_flatten__"):
             return self._composed(value)
         if value.layout != torch.strided or value.is_quantized or value.is_meta:
@@ -293,10 +272,10 @@ class _Writer:
             value.stride(),
         )
         size = value.numel() * value.element_size()
-        if 0 < size <= self._room and place in self._known:
-            self._room -= size
+        if 0 < size <= self._repeat_budget and place in self._known:
+            self._repeat_budget -= size
             return {"same": self._known[place]}
-        self._room += _GROWTH * size
+        self._repeat_budget += _GROWTH * size
         self._known[place] = len(self.tensors)
         order = sorted(range(value.dim()), key=lambda i: -value.stride()[i])  # as in memory
         stored = value.permute(order)
@@ -304,12 +283,14 @@ class _Writer:
             self.copies.append((torch.empty(stored.shape, dtype=value.dtype, device="cpu"), stored))
             stored = self.copies[-1][0]
         self.tensors.append(bytes_of(stored))
-        on_device = value.device.type != "cpu" or getattr(value, WAS_ON_DEVICE, False)
-        return {"tensor": [str(value.dtype), list(value.shape), order, *[True] * on_device]}
+        description: list[object] = [str(value.dtype), list(value.shape), order]
+        if value.device.type != "cpu" or getattr(value, WAS_ON_DEVICE, False):
+            description.append(True)
+        return {"tensor": description}
 
     def _composed(self, value: Any) -> Any:
         """Describes a tensor that consists of others, such as an 8-bit state with its scales."""
-        names, more = value.__tensor_flatten__()
+        names, context = value.__tensor_flatten__()
         kind = type(value)
         return {
             "composed": [
@@ -317,7 +298,7 @@ class _Writer:
                 kind.__qualname__,
                 list(value.shape),
                 list(value.stride()),
-                self.describe(more),
+                self.describe(context),
                 [[name, self._tensor(getattr(value, name))] for name in names],
             ]
         }
@@ -326,10 +307,11 @@ class _Writer:
 class _Reader:
     """Reads the tensors in the order in which the JSON names them.
 
-    most: the limit for the bytes of all repeated tensors, and for the elements of one tensor"""
+    `limit` bounds the bytes of all repeated tensors, and the elements of one tensor.
+    """
 
-    def __init__(self, data: Any, at: int, most: float):
-        self._data, self._at, self._most, self._repeated = data, at, most, 0
+    def __init__(self, data: Bytes, offset: int, limit: float):
+        self._data, self._offset, self._limit, self._repeated = data, offset, limit, 0
         self._tensors: list[torch.Tensor] = []
 
     def read(self, value: Any) -> Any:
@@ -348,7 +330,7 @@ class _Reader:
         if kind == "same":  # PyTorch may copy the tensor for each place
             tensor = self._tensors[content]
             self._repeated += tensor.numel() * tensor.element_size()
-            _require(self._repeated <= self._most, "it repeats tensors too often")
+            _require(self._repeated <= self._limit, "it repeats tensors too often")
             return tensor
         if kind == "array":
             return self.read(content).numpy()
@@ -358,10 +340,10 @@ class _Reader:
 
     def _check_shape(self, shape: list[int]) -> None:
         """A tensor without elements needs no bytes, but a loop over it makes each of its rows."""
-        _require(len(checked(shape, [int])) <= _DIMENSIONS, "a tensor has too many dimensions")
+        _require(len(checked(shape, [int])) <= _MAX_DIMENSIONS, "a tensor has too many dimensions")
         _require(min(shape, default=0) >= 0, "a tensor has a negative size")
         _require(
-            math.prod(itertools.takewhile(bool, shape)) <= self._most,
+            math.prod(itertools.takewhile(bool, shape)) <= self._limit,
             "a tensor is too large for the bytes of the state",
         )
 
@@ -372,8 +354,8 @@ class _Reader:
         _require(not name.startswith("torch.q"), "a tensor is quantized, but has no scale")
         dtype, stored = _DTYPES[name], [shape[i] for i in order]
         size = math.prod(shape) * torch.empty(0, dtype=dtype, device="cpu").element_size()
-        memory = np.frombuffer(self._data, np.uint8, size, self._at).copy()
-        self._at += size
+        memory = np.frombuffer(self._data, np.uint8, size, self._offset).copy()
+        self._offset += size
         tensor = (
             torch.from_numpy(memory).view(dtype)
             if size
@@ -386,9 +368,9 @@ class _Reader:
         return self._tensors[-1]
 
     def _composed(self, content: list[Any]) -> Any:
-        """Only classes of modules that this program has imported itself are used. getattr() could
+        """Only classes of modules that this script has imported itself are used. getattr() could
         import more: some packages load their modules on demand."""
-        module, name, shape, stride, more, inner = content
+        module, name, shape, stride, context, inner = content
         kind = getattr(sys.modules.get(module), "__dict__", {}).get(name)
         if not (isinstance(kind, type) and issubclass(kind, torch.Tensor)):
             raise TypeError(
@@ -396,4 +378,4 @@ class _Reader:
             )
         self._check_shape(shape)
         tensors = {key: self.read(tensor) for key, tensor in inner}
-        return getattr(kind, "__tensor_unflatten__")(tensors, self.read(more), shape, stride)
+        return getattr(kind, "__tensor_unflatten__")(tensors, self.read(context), shape, stride)

@@ -17,6 +17,7 @@ import collections
 import contextlib
 import hashlib
 import json
+import logging
 import os
 import secrets
 from collections.abc import Callable
@@ -25,13 +26,15 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradfold import errors
-from gradfold._checkpoint.ranks import Ranks
+from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.reservation import SMALL, Reservation, version_bytes
 from gradfold._checkpoint.serialization import Pieces, checked, loading, pieces, size_of, unpack
 from gradfold._checkpoint.server_parts import Parts
 from gradfold._checkpoint.server_store import Store
 from gradfold._client import env, job_keys
 from gradfold._client.client import Client
+
+logger = logging.getLogger(__name__)
 
 _SECONDS = 300.0  # without progress until a transfer fails
 _LOOPS, _STEP = "state/loop/", "state/step"
@@ -121,7 +124,7 @@ class CheckpointStorage:
     def refuse(self, why: str) -> None:
         """Makes `gradfold run` give up if the program fails in this start."""
         key = job_keys.fatal_error(os.environ[env.ATTEMPT_ID])
-        self._lead(lambda: self._client.put(self._job, key, why.encode(errors="replace")))
+        self._try_to_lead(lambda: self._client.put(self._job, key, why.encode(errors="replace")))
 
     def close(self) -> None:
         self._client.close()
@@ -151,11 +154,11 @@ class CheckpointStorage:
         versions.clear()
         return record["identity"], unpack(data)
 
-    def write(self, step: int, is_last: bool, identity: dict[str, Any], data: Pieces) -> str:
-        """Returns why the state could not be stored, or "". The state before it then stays."""
+    def write(self, step: int, is_last: bool, identity: dict[str, Any], data: Pieces) -> None:
+        """Raises RankError on all ranks if it fails. The previous checkpoint then stays."""
         ranks, names = self._ranks, _names(data)
         first = secrets.randbits(48)
-        found = ranks.gather(
+        found: list[Any] = ranks.gather(
             [first, dict(zip(names, (one.size for one in data)))], {0: int, 1: {str: int}}
         )
         places = _layout([table for _, table in found])
@@ -165,17 +168,23 @@ class CheckpointStorage:
         for name, piece in zip(names, data):
             if places[name][0] in (own, own + 1):
                 versions.setdefault(places[name][0], []).append(piece)
-        complaint = (
+        try:
             self._lead(lambda: self._prepare(entry))
-            or ranks.transfer(lambda: self._send(entry.first, versions))[1]
-        )
-        if complaint:
-            self._lead(self._keep_newest)
-        return complaint or self._lead(lambda: self._commit(entry))
+            ranks.run_long(lambda: self._send(entry.first, versions))
+        except RankError:
+            self._try_to_lead(self._keep_newest)
+            raise
+        self._lead(lambda: self._commit(entry))
 
-    def _lead(self, work: Callable[[], Any]) -> str:
-        """Only rank 0 works. Returns its complaint on all ranks."""
-        return self._ranks.transfer(work if self._ranks.rank == 0 else lambda: None)[1]
+    def _lead(self, work: Callable[[], object]) -> None:
+        """Only rank 0 works. Its exception becomes a RankError on all ranks."""
+        self._ranks.run_long(work if self._ranks.rank == 0 else lambda: None)
+
+    def _try_to_lead(self, work: Callable[[], object]) -> None:
+        try:
+            self._lead(work)
+        except RankError as error:
+            logger.debug("cannot clean up after a failure: %s", error)
 
     def _prepare(self, entry: Entry) -> None:
         self._keep_newest()  # an earlier start may have ended while it sent a state

@@ -11,7 +11,7 @@ from gradfold._checkpoint.serialization import hash_of, hash_of_order
 from gradfold._torch_utils.devices import device_of, placed
 from gradfold._torch_utils.dtensor import is_opaque, is_sharded, local
 
-_KEPT = "gradfold.kept"  # the only key of a dictionary that stands for a first object in a state
+_KEPT = "gradfold.kept"  # the only key of a dictionary that stands for a initial object in a state
 
 
 def hashes(tensor: torch.Tensor) -> list[int]:
@@ -26,7 +26,7 @@ def _is_expanded(tensor: torch.Tensor) -> bool:
     )
 
 
-def fits(old: Any, new: Any) -> bool:
+def fits(old: object, new: object) -> bool:
     """True if the tensor `old` can take the values of `new`."""
     return (
         isinstance(old, torch.Tensor)
@@ -37,8 +37,8 @@ def fits(old: Any, new: Any) -> bool:
     )
 
 
-def _objects_in(value: Any) -> Iterator[Any]:
-    """All that a program can change in place."""
+def _objects_in(value: object) -> Iterator[object]:
+    """All that a script can change in place."""
     if isinstance(value, (dict, list, torch.Tensor, np.ndarray)):
         yield value
     if isinstance(value, (dict, list, tuple)):
@@ -47,22 +47,24 @@ def _objects_in(value: Any) -> Iterator[Any]:
 
 
 class Variables:
-    """A dict of the program. Its first objects are those that it has when the loop begins.
+    """A dict of the script. Its initial objects are those that it has when the loop begins.
 
     An optimizer or the loop may know them, too. So loading fills those that the dict still had. One
     that the loop had replaced stays as it is: it may be a constant, or a weight of the model."""
 
-    def __init__(self, variables: dict[Any, Any]):
-        self._variables, self._first = variables, list(_objects_in(variables))
+    def __init__(self, variables: dict[object, object]):
+        self._variables, self._initial = variables, list(_objects_in(variables))
 
-    def state(self) -> Any:
+    def state(self) -> object:
         present = set(map(id, _objects_in(self._variables)))
-        self._first = [one if id(one) in present else None for one in self._first]  # frees memory
+        self._initial = [
+            obj if id(obj) in present else None for obj in self._initial
+        ]  # frees memory
         return self._marked(
-            self._variables, {id(one): i for i, one in enumerate(self._first) if one is not None}
+            self._variables, {id(obj): i for i, obj in enumerate(self._initial) if obj is not None}
         )
 
-    def _marked(self, value: Any, numbers: Mapping[int, int]) -> Any:
+    def _marked(self, value: Any, numbers: Mapping[int, int]) -> object:
         number = numbers.get(id(value))
         if type(value) is dict or isinstance(value, dict) and number is not None:
             value = {key: self._marked(item, numbers) for key, item in value.items()}
@@ -70,16 +72,16 @@ class Variables:
             value = type(value)(self._marked(item, numbers) for item in value)
         return value if number is None else {_KEPT: [number, value]}
 
-    def load(self, state: Any, device: torch.device) -> None:
-        """device: as for placed()"""
+    def load(self, state: object, device: torch.device) -> None:
+        """Loads a result of state(). See placed() for the device."""
         self._loaded(state, self._variables, device)
 
-    def _loaded(self, value: Any, old: Any, device: torch.device) -> Any:
-        """old: what has this place now"""
+    def _loaded(self, value: Any, old: object, device: torch.device) -> object:
+        """Returns the loaded value that replaces `old`."""
         if type(value) is dict and _KEPT in value:
             number, value = value[_KEPT]
-            first = self._first[number] if number < len(self._first) else None
-            return self._filled(first, self._loaded(value, first, device))
+            initial = self._initial[number] if number < len(self._initial) else None
+            return self._filled(initial, self._loaded(value, initial, device))
         if type(value) is dict:
             olds = old if isinstance(old, dict) else {}
             return {key: self._loaded(item, olds.get(key), device) for key, item in value.items()}
@@ -91,23 +93,23 @@ class Variables:
         return placed(value, old, device)
 
     @staticmethod
-    def _filled(first: Any, value: Any) -> Any:
-        if isinstance(first, dict) and isinstance(value, dict):
-            first.clear()
-            first.update(value)
-        elif isinstance(first, list) and isinstance(value, list):
-            first[:] = value
+    def _filled(initial: Any, value: Any) -> Any:
+        if isinstance(initial, dict) and isinstance(value, dict):
+            initial.clear()
+            initial.update(value)
+        elif isinstance(initial, list) and isinstance(value, list):
+            initial[:] = value
         elif (
-            isinstance(first, np.ndarray)
-            and first.flags.writeable
-            and first.shape == np.shape(value)
+            isinstance(initial, np.ndarray)
+            and initial.flags.writeable
+            and initial.shape == np.shape(value)
         ):
-            first[...] = value
-        elif fits(first, value):
-            first.copy_(value)
+            initial[...] = value
+        elif fits(initial, value):
+            initial.copy_(value)
         else:
             return value
-        return first
+        return initial
 
 
 def _numbers(module: torch.nn.Module) -> dict[str, Any]:
@@ -120,43 +122,43 @@ def _numbers(module: torch.nn.Module) -> dict[str, Any]:
 
 
 class Buffers:
-    """The non-persistent buffers of a model. A state has those that the loop has changed.
+    """The non-persistent buffers of a model. A checkpoint has those that the loop has changed.
 
     As in Variables, loading fills only a buffer that the loop has not replaced. A replaced one may
     be a cache whose size is a plain attribute. So the changed numbers of its module go with it."""
 
     def __init__(self, model: torch.nn.Module):
         self._model = model
-        self._first = {
-            name: (weakref.ref(one), hashes(one)) for name, one in self._buffers().items()
+        self._initial = {
+            name: (weakref.ref(buffer), hashes(buffer)) for name, buffer in self._buffers().items()
         }
-        self._first_numbers = {path: _numbers(part) for path, part in model.named_modules()}
+        self._initial_numbers = {path: _numbers(module) for path, module in model.named_modules()}
 
     def _buffers(self) -> dict[str, torch.Tensor]:
         persistent = self._model.state_dict()
         return {
-            name: one
-            for name, one in self._model.named_buffers()
+            name: buffer
+            for name, buffer in self._model.named_buffers()
             if name not in persistent
-            and one.layout == torch.strided
-            and not (one.is_meta or one.is_quantized or is_opaque(one))
+            and buffer.layout == torch.strided
+            and not (buffer.is_meta or buffer.is_quantized or is_opaque(buffer))
         }
 
     def _changed_numbers(self, path: str) -> dict[str, Any]:
-        first = self._first_numbers.get(path, {})
+        initial = self._initial_numbers.get(path, {})
         return {
             key: value
             for key, value in _numbers(self._model.get_submodule(path)).items()
-            if value is not first.get(key)
+            if value is not initial.get(key)
         }
 
     def state(self) -> dict[str, Any]:
         filled, replaced = {}, {}
-        for name, one in self._buffers().items():
-            if name not in self._first or self._first[name][0]() is not one:
-                replaced[name] = one
-            elif hashes(one) != self._first[name][1]:
-                filled[name] = one
+        for name, buffer in self._buffers().items():
+            if name not in self._initial or self._initial[name][0]() is not buffer:
+                replaced[name] = buffer
+            elif hashes(buffer) != self._initial[name][1]:
+                filled[name] = buffer
         paths = sorted({name.rpartition(".")[0] for name in replaced})
         return {
             "filled": filled,
@@ -167,16 +169,16 @@ class Buffers:
     def load(self, state: Mapping[str, Any]) -> None:
         for name, value in {**state["filled"], **state["replaced"]}.items():
             path, _, key = name.rpartition(".")
-            part = self._model.get_submodule(path)
-            old: Any = getattr(part, key, None)
+            module = self._model.get_submodule(path)
+            old: Any = getattr(module, key, None)
             if name in state["filled"] and fits(old, value):
                 old.copy_(value)
                 continue
             near = next(self._model.parameters(), value) if old is None else old
-            if hasattr(part, key):
-                setattr(part, key, value.to(near.device, copy=True))
+            if hasattr(module, key):
+                setattr(module, key, value.to(near.device, copy=True))
             else:
-                part.register_buffer(key, value.to(near.device, copy=True), persistent=False)
+                module.register_buffer(key, value.to(near.device, copy=True), persistent=False)
         for path, numbers in state["numbers"].items():
             own = vars(self._model.get_submodule(path))
             own.update(placed(numbers, own, device_of(self._model)))

@@ -2,6 +2,7 @@
 
 import re
 import threading
+from typing import SupportsFloat
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,31}")
 _MAX_NAMES = 8  # that a push can carry
@@ -14,7 +15,7 @@ class Scalars:
         self._sums: dict[str, tuple[float, int]] = {}  # the sum and the count of each name
         self._lock = threading.Lock()  # the backend takes the numbers in its own thread
 
-    def add(self, scalars: dict[str, float]) -> None:
+    def add(self, scalars: dict[str, SupportsFloat]) -> None:
         if len({*self._sums, *scalars}) > _MAX_NAMES or not all(map(_NAME.fullmatch, scalars)):
             raise ValueError(
                 f"log() takes up to {_MAX_NAMES} numbers. A name has 1 to 31 of the "

@@ -3,13 +3,14 @@
 import os
 from dataclasses import dataclass
 
+from gradfold._client import env
 from gradfold.distributed._compression import chosen_compression
 
 MOMENTUM_WARMUP_STEPS = 300
 
 
 def is_enabled() -> bool:
-    return bool(os.environ.get("GRADFOLD_SYNC_EVERY"))
+    return bool(os.environ.get(env.SYNC_EVERY))
 
 
 @dataclass(frozen=True)
@@ -26,9 +27,9 @@ class Config:
 
     @classmethod
     def from_environment(cls) -> "Config":
-        momentum = os.environ.get("GRADFOLD_OUTER_MOMENTUM")
+        momentum = os.environ.get(env.OUTER_MOMENTUM)
         return cls(
-            sync_every=int(os.environ["GRADFOLD_SYNC_EVERY"]),
+            sync_every=int(os.environ[env.SYNC_EVERY]),
             compression=chosen_compression(default="int4"),
             outer_momentum=float(momentum) if momentum else None,
         )

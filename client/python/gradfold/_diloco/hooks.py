@@ -2,7 +2,7 @@
 
 import atexit
 import functools
-import os
+import logging
 import sys
 import weakref
 from typing import NoReturn
@@ -20,10 +20,13 @@ from gradfold._diloco.registry import registry
 from gradfold._diloco.synchronizer import Model, Synchronizer
 from gradfold._diloco.topology import Topology, current_topology
 from gradfold._diloco.weight_copies import has_detached_copy, parameters_of
-from gradfold._log import warn
+from gradfold._log import once_per_machine
 from gradfold._torch_utils import internals
 from gradfold._torch_utils.dtensor import is_sharded
 from gradfold._torch_utils.streams import has_streams
+
+logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
 
 _CHECK_STEP = 5  # the optimizer step by which a script has shown how it trains
 
@@ -91,7 +94,7 @@ def _attach_to_ddp(ddp: DistributedDataParallel) -> None:
     synchronizer = Synchronizer(model, Config.from_environment(), registry.weight_copies)
     _ddp_synchronizers[ddp] = synchronizer
 
-    def all_reduce(_: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    def all_reduce(_: None, bucket: internals.GradBucket) -> torch.futures.Future[torch.Tensor]:
         synchronizer.after_reduction()
         if groups.replicas.size() > 1:
             return allreduce_hook(groups.replicas, bucket)
@@ -201,5 +204,4 @@ def _warn_of_different_weights() -> None:
 
 @functools.cache
 def _warn_once(message: str) -> None:
-    if os.environ.get("LOCAL_RANK", "0") == "0":
-        warn(message)
+    logger.warning(message)

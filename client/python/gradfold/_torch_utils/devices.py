@@ -2,13 +2,23 @@
 
 import collections
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Protocol, TypeGuard
 
 import torch
 
 WAS_ON_DEVICE = "gradfold_was_on_device"  # an attribute of tensors that unpack() has made
 RECORDING = ("lazy", "xla")  # types of devices that only record operations
 _SEQUENCES = (list, tuple, collections.deque)
+
+
+class Stateful(Protocol):
+    def state_dict(self) -> object: ...
+
+    def load_state_dict(self, state: Any, /) -> object: ...
+
+
+def is_stateful(obj: object) -> TypeGuard[Stateful]:
+    return hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")
 
 
 def check_device(device: torch.device) -> None:
@@ -21,7 +31,7 @@ def check_device(device: torch.device) -> None:
         )
 
 
-def tensors_in(value: Any) -> Iterator[torch.Tensor]:
+def tensors_in(value: object) -> Iterator[torch.Tensor]:
     """The tensors in lists, tuples, deques and the values of dictionaries, at any depth."""
     if isinstance(value, torch.Tensor):
         yield value
@@ -33,32 +43,39 @@ def tensors_in(value: Any) -> Iterator[torch.Tensor]:
 def device_of(module: torch.nn.Module) -> torch.device:
     """The device of the first parameter that is not in host memory, or the CPU."""
     return next(
-        (one.device for one in module.parameters() if one.device.type not in ("cpu", "meta")),
+        (
+            parameter.device
+            for parameter in module.parameters()
+            if parameter.device.type not in ("cpu", "meta")
+        ),
         torch.device("cpu"),
     )
 
 
-def placed(value: Any, old: Any, device: torch.device) -> Any:
+def placed(value: Any, old: object, device: torch.device) -> Any:
     """Returns a part of a loaded state with each tensor on the device of the one that it replaces.
 
-    old:    what the value replaces
-    device: for a tensor that its writer had on a device, if `old` has none there"""
+    Args:
+        value: The loaded value.
+        old: What the value replaces.
+        device: For a tensor that was saved from a device, if `old` has none there.
+    """
     if isinstance(value, torch.Tensor):
         if isinstance(old, torch.Tensor) and old.device.type not in ("cpu", "meta"):
             return value.to(old.device)
         return value.to(device) if getattr(value, WAS_ON_DEVICE, False) else value
     if isinstance(value, dict):
         olds = old if isinstance(old, dict) else {}
-        found = value.copy()
+        result = value.copy()
         for key, item in value.items():
-            found[key] = placed(item, olds.get(key), device)
-        return found
+            result[key] = placed(item, olds.get(key), device)
+        return result
     if type(value) in _SEQUENCES:
         olds = dict(enumerate(old)) if isinstance(old, _SEQUENCES) else {}
-        limit = [value.maxlen] if isinstance(value, collections.deque) else []
-        return type(value)(
-            [placed(item, olds.get(i), device) for i, item in enumerate(value)], *limit
-        )
+        items = [placed(item, olds.get(i), device) for i, item in enumerate(value)]
+        if isinstance(value, collections.deque):
+            return collections.deque(items, value.maxlen)
+        return type(value)(items)
     return value
 
 
@@ -67,11 +84,9 @@ def is_extra(key: str) -> bool:
     return key.endswith("_extra_state")
 
 
-def load_state(thing: Any, state: Any, device: torch.device) -> None:
-    """Calls load_state_dict() of an object, which may keep the tensors that it gets.
-
-    device: as for placed()"""
+def load_state(obj: Stateful, state: object, device: torch.device) -> None:
+    """Calls load_state_dict() after placed(), because the object may keep the tensors."""
     if device.type != "cpu" and next(tensors_in(state), None) is not None:
         # The state_dict() of a loader would begin its iteration.
-        state = placed(state, None if hasattr(thing, "__iter__") else thing.state_dict(), device)
-    thing.load_state_dict(state)
+        state = placed(state, None if hasattr(obj, "__iter__") else obj.state_dict(), device)
+    obj.load_state_dict(state)

@@ -1,17 +1,31 @@
-"""Tensors of which each process has a shard: the DTensors of FSDP2. Other tensors pass through."""
+"""Tensor subclasses: the DTensors of FSDP2, and quantized tensors."""
 
-from typing import Any
+from typing import TYPE_CHECKING, TypeGuard, cast
+
+import torch
+
+if TYPE_CHECKING:
+    from torch.distributed.tensor import DTensor  # slow to import
 
 
-def is_sharded(tensor: Any) -> bool:
+def is_sharded(tensor: object) -> TypeGuard["DTensor"]:
     return hasattr(tensor, "full_tensor")
 
 
-def is_opaque(tensor: Any) -> bool:
+def is_opaque(tensor: torch.Tensor) -> bool:
     """True for tensors with a format of their own, such as 8-bit weights with their scales."""
     return hasattr(tensor, "__tensor_flatten__") and not is_sharded(tensor)
 
 
-def local(tensor: Any) -> Any:
-    """The shard of this process."""
-    return tensor.detach().to_local() if is_sharded(tensor) else tensor
+def inner_tensors(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Returns the tensors that an opaque tensor consists of."""
+    assert hasattr(tensor, "__tensor_flatten__")
+    names, _ = tensor.__tensor_flatten__()
+    return [getattr(tensor, name) for name in names]
+
+
+def local(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns this rank's shard of a DTensor, or any other tensor itself."""
+    if is_sharded(tensor):
+        return cast("DTensor", tensor.detach()).to_local()
+    return tensor

@@ -13,12 +13,14 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import torch
 import torch.distributed as dist
 from torch._C import _autograd, _distributed_c10d
+from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
 if TYPE_CHECKING:
     from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
 
-Function = TypeVar("Function", bound=Callable[..., Any])
+T = TypeVar("T")
+Function = TypeVar("Function", bound=Callable[..., object])
 
 # -- Tensors and modules --------------------------------------------------------------------------
 
@@ -33,11 +35,13 @@ unsaved_buffers = operator.attrgetter("_non_persistent_buffers_set")  # their na
 def not_compiled(function: Function) -> Function:
     """Keeps torch.compile() out of a function, and out of all that it calls. Unlike
     torch.compiler.disable(), this imports the compiler only at the first call."""
-    return cast(Function, torch._disable_dynamo(function))
+    return cast(Function, _disable_dynamo(function))
 
 
 # -- The backend and the launcher -----------------------------------------------------------------
 
+GradBucket = _distributed_c10d.GradBucket
+BackendOptions = _distributed_c10d._DistributedBackendOptions
 _Work: Any = _distributed_c10d.Work
 _Backend: Any = _distributed_c10d.Backend
 _replaced: dict[str, Any] = {}  # PyTorch's own backends, by their names
@@ -47,25 +51,25 @@ _asked = threading.local()  # .work: refers to the last Work whose future this t
 class Work(_Work):  # type: ignore[misc]
     """The base of calls in progress. `future` is set by the subclass."""
 
-    future: Any
+    future: torch.futures.Future[list[torch.Tensor]]
 
-    def get_future(self) -> Any:
+    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
         _asked.work = weakref.ref(self)
         return self.future
 
 
-@functools.lru_cache(maxsize=None)  # once for each name
+@functools.cache  # once for each name
 def _forward(name: str, to: str) -> None:
     """Before 2.16, PyTorch wraps each Work in one that passes on only wait() and get_future(). So
     is_completed() would never be true. The call of get_future() finds the Work inside."""
     original = getattr(_Work, name)
 
-    def method(wrapper: Any) -> Any:
+    def method(wrapper: dist.Work) -> object:
         _asked.work = None
         with contextlib.suppress(RuntimeError):  # some backends have no futures
             wrapper.get_future()
-        found: Any = _asked.work
-        return getattr(found(), to)() if found else original(wrapper)
+        work_ref: Any = _asked.work
+        return getattr(work_ref(), to)() if work_ref else original(wrapper)
 
     setattr(_Work, name, method)
 
@@ -97,12 +101,14 @@ def hide_from_compiler(*classes: type) -> None:
             frames.set_code_exec_strategy(method.__code__, skip)
 
 
-@functools.lru_cache(maxsize=None)  # the kernels exist for as long as the result
-def refuse_collectives(device: str, refuse: Callable[[torch.device], None]) -> Any:
+@functools.cache  # the kernels exist for as long as the result
+def refuse_collectives(
+    device: str, refuse: Callable[[torch.device], None]
+) -> torch.library.Library:
     """Calls refuse() in place of each collective that a type of device has no kernel for. PyTorch
     would give the backend a copy in host memory, and copy it back before the result is there."""
     dispatch_key: Any = torch._C._dispatch_key_for_device(device)
-    library = cast(Any, torch.library).Library("c10d", "IMPL")
+    library = torch.library.Library("c10d", "IMPL")
     for name in torch._C._dispatch_get_all_op_names():
         if name.startswith("c10d::") and not torch._C._dispatch_has_kernel_for_dispatch_key(
             name, dispatch_key
@@ -120,8 +126,12 @@ def _own_backend(name: str) -> Any:
     return _replaced[name]
 
 
-def register_backend(name: str, create: Callable[[Any, Any], Any], devices: Sequence[str]) -> None:
-    """create: takes the options of the group, and those that the program gives to the backend"""
+def register_backend(
+    name: str,
+    create: Callable[[BackendOptions, object], _distributed_c10d.Backend],
+    devices: Sequence[str],
+) -> None:
+    """create: takes the options of the group, and those that the script gives to the backend"""
     version: Any = torch.__version__  # which can be compared with numbers
     if version < (2, 16):
         for method in ("is_completed", "result", "source_rank", "_source_rank"):
@@ -131,8 +141,8 @@ def register_backend(name: str, create: Callable[[Any, Any], Any], devices: Sequ
     dist.Backend.register_backend(name, create, extended_api=True, devices=list(devices))
 
 
-def create_own_backend(name: str, options: Any, own_options: Any) -> Any:
-    """Returns gloo if the program has asked for it or has no accelerator, else the usual backend
+def create_own_backend(name: str, options: BackendOptions, own_options: object) -> Any:
+    """Returns gloo if the script has asked for it or has no accelerator, else the usual backend
     of the accelerator."""
     device = torch.accelerator.current_accelerator(check_available=True)
     usual = dist.Backend.default_device_backend_map.get(device.type if device else "cpu")
@@ -143,18 +153,23 @@ def create_own_backend(name: str, options: Any, own_options: Any) -> Any:
     return plugin.creator_fn(options.store, options.group_rank, options.group_size, options.timeout)
 
 
-def backend_of(process_group: Any) -> Any:
+def backend_of(process_group: dist.ProcessGroup) -> Any:
     """The backend for tensors on the CPU, or None."""
-    with contextlib.suppress(RuntimeError):
+    try:
         return process_group._get_backend(torch.device("cpu"))
+    except RuntimeError:
+        return None
 
 
-def divides_by_active_ranks(ddp: Any) -> bool:
+def divides_by_active_ranks(ddp: DistributedDataParallel) -> bool:
     """True within join(divide_by_initial_world_size=False)."""
     return bool(ddp._join_config.enable) and not getattr(ddp, "_divide_by_initial_world_size", True)
 
 
-def add_communication_hook(ddp: Any, hook: Callable[[None, Any], Any]) -> None:
+def add_communication_hook(
+    ddp: DistributedDataParallel,
+    hook: Callable[[None, GradBucket], torch.futures.Future[torch.Tensor]],
+) -> None:
     """The public method would make the hook a part of each copy and pickle of the model."""
     _distributed_c10d._register_comm_hook(ddp.reducer, None, hook)
 
@@ -168,7 +183,7 @@ def begin_event(title: str, inputs: Sequence[torch.Tensor]) -> Callable[[], None
     return lambda: _autograd._record_function_with_args_exit(handle)
 
 
-def wrap_rendezvous_handler(scheme: str, handler: Callable[..., Any]) -> None:
+def wrap_rendezvous_handler(scheme: str, handler: Callable[..., object]) -> None:
     """PyTorch refuses a second handler for env:// or tcp://.
 
     handler: takes the original handler, and then the arguments of that one"""
@@ -179,7 +194,7 @@ def wrap_rendezvous_handler(scheme: str, handler: Callable[..., Any]) -> None:
 def limit_wait_for_stopped_workers(seconds: int) -> None:
     """Sets the time from torchrun's SIGTERM to its SIGKILL. After the failure of a worker, torchrun
     ignores its own option for this time, and waits 30 s for the other workers."""
-    context: Any = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
+    context = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
     close = context.close
     context.close = lambda self, death_sig=None, timeout=None: close(self, death_sig, seconds)
 
@@ -187,24 +202,24 @@ def limit_wait_for_stopped_workers(seconds: int) -> None:
 # -- DDP and FSDP2, for DiLoCo --------------------------------------------------------------------
 
 
-def call_before(owner: type, method: str, callback: Callable[[Any], None]) -> None:
+def call_before(owner: type[T], method: str, callback: Callable[[T], None]) -> None:
     """From now on, each call of the method first passes its object to the callback."""
     original, callback = getattr(owner, method), not_compiled(callback)
 
     @functools.wraps(original)
-    def wrapper(self: object, /, *args: object, **kwargs: object) -> object:
+    def wrapper(self: T, /, *args: object, **kwargs: object) -> object:
         callback(self)
         return original(self, *args, **kwargs)
 
     setattr(owner, method, wrapper)
 
 
-def call_after(owner: type, method: str, callback: Callable[[Any], None]) -> None:
+def call_after(owner: type[T], method: str, callback: Callable[[T], None]) -> None:
     """From now on, each call of the method passes its object to the callback before it returns."""
     original = getattr(owner, method)
 
     @functools.wraps(original)
-    def wrapper(self: object, /, *args: object, **kwargs: object) -> object:
+    def wrapper(self: T, /, *args: object, **kwargs: object) -> object:
         result = original(self, *args, **kwargs)
         callback(self)
         return result
@@ -251,7 +266,7 @@ def broadcast_coalesced(
     group: dist.ProcessGroup, tensors: list[torch.Tensor], bucket_bytes: int
 ) -> None:
     """Broadcasts many tensors from the first rank of a group, in few collectives."""
-    dist._broadcast_coalesced(group, tensors, bucket_bytes, 0)
+    _distributed_c10d._broadcast_coalesced(group, tensors, bucket_bytes, 0)
 
 
 class FsdpRoot:

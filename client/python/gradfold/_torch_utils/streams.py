@@ -1,6 +1,6 @@
-"""Copies between a device and the host, for which the program does not wait.
+"""Copies between a device and the host, for which the script does not wait.
 
-A device works through a queue, its stream, long after the program has started the work.
+A device works through a queue, its stream, long after the script has started the work.
 1. to_host() lets a side stream wait for the caller's stream, and copy into pinned memory. So the
    device computes during the copy.
 2. Any thread waits for the returned Copy before it reads the host's tensors.
@@ -13,14 +13,13 @@ Copies are complete at once on the CPU, and on devices without streams.
 import contextlib
 import functools
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
 
 import torch
 
 Pairs = Iterable[tuple[torch.Tensor, torch.Tensor]]  # each has a target and its source
 
 _BATCH = 32 << 20  # bytes for which download() waits once
-_streams: dict[torch.device, Any] = {}  # the side stream of each device
+_streams: dict[torch.device, torch.Stream] = {}  # the side stream of each device
 
 
 @functools.cache
@@ -41,8 +40,8 @@ def host_empty(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -
 class Copy:
     """Work that devices may not have finished. Any thread may use it."""
 
-    def __init__(self, streams: Iterable[Any] = ()):
-        """streams: the work is all that was started in these streams"""
+    def __init__(self, streams: Iterable[torch.Stream] = ()):
+        """Records all work that is queued in these streams."""
         self._events = [(stream.device, stream.record_event()) for stream in streams]
 
     def wait(self) -> None:
@@ -53,7 +52,7 @@ class Copy:
 
     def is_complete(self) -> bool:
         """Does not block."""
-        self._events = [pair for pair in self._events if not pair[1].query()]
+        self._events = [(device, event) for device, event in self._events if not event.query()]
         return not self._events
 
     def precede(self) -> None:
@@ -62,7 +61,7 @@ class Copy:
             torch.accelerator.current_stream(device).wait_event(event)
 
 
-def streams_of(devices: Iterable[torch.device]) -> list[Any]:
+def streams_of(devices: Iterable[torch.device]) -> list[torch.Stream]:
     """The caller's streams on these devices."""
     return [
         torch.accelerator.current_stream(device) for device in set(devices) if has_streams(device)
@@ -78,52 +77,56 @@ def to_host(pairs: Pairs) -> Copy:
     """Starts copies into tensors of host_empty(), or into contiguous parts of such tensors.
 
     A source may be freed at once. Before anybody writes to a source, call precede() or wait()."""
-    late: dict[torch.device, list[Any]] = {}
+    by_device: dict[torch.device, list[tuple[torch.Tensor, torch.Tensor]]] = {}
     for target, source in pairs:
         if has_streams(source.device):
-            late.setdefault(source.device, []).append((target, source.detach()))
+            by_device.setdefault(source.device, []).append((target, source.detach()))
         else:
             target.copy_(source.detach())
-    for device, some in late.items():
+    for device, device_pairs in by_device.items():
         ready = started([device])
-        with aside([device]):
+        with side_streams([device]):
             ready.precede()
-            for target, source in some:
+            for target, source in device_pairs:
                 target.copy_(source, non_blocking=True)
                 source.record_stream(_side_stream(device))
-    return Copy(map(_side_stream, late))
+    return Copy(map(_side_stream, by_device))
 
 
 def on_host(tensors: Sequence[torch.Tensor]) -> tuple[list[torch.Tensor], Copy]:
     """Like to_host(), into new tensors. Those of devices without streams stand for themselves."""
     hosts = [
-        host_empty(one.shape, one.dtype, one.device)
-        if has_streams(one.device) and not one.is_sparse
-        else one
-        for one in tensors
+        host_empty(tensor.shape, tensor.dtype, tensor.device)
+        if has_streams(tensor.device) and not tensor.is_sparse
+        else tensor
+        for tensor in tensors
     ]
-    return hosts, to_host((host, one) for host, one in zip(hosts, tensors) if host is not one)
+    return hosts, to_host(
+        (host, tensor) for host, tensor in zip(hosts, tensors) if host is not tensor
+    )
 
 
 def download(pairs: Pairs) -> None:
     """Copies into any tensors of the host. Waits once for each batch, and needs pinned memory for
     two batches."""
-    batches: list[list[Any]] = []
-    room = 0
+    batches: list[list[tuple[torch.Tensor, torch.Tensor]]] = []
+    bytes_left = 0
     for target, source in pairs:
         if not has_streams(source.device):
             target.copy_(source.detach())
             continue
-        for pair in _cut(target, source):
-            if room <= 0:
+        for pair in _chunks(target, source):
+            if bytes_left <= 0:
                 batches.append([])
-                room = _BATCH
+                bytes_left = _BATCH
             batches[-1].append(pair)
-            room -= _nbytes(pair[1])
+            bytes_left -= _nbytes(pair[1])
     copies = (on_host([source for _, source in batch]) for batch in batches)
-    following: Any = next(copies, None)
+    following = next(copies, None)
     for batch in batches:
-        (hosts, copy), following = following, next(copies, None)
+        assert following is not None
+        hosts, copy = following
+        following = next(copies, None)
         copy.wait()
         for (target, _), host in zip(batch, hosts):
             target.copy_(host)
@@ -133,13 +136,13 @@ def upload(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
     """Like target.copy_(source), but does not wait for the target's device."""
     if not has_streams(target.device) or source.device.type != "cpu":
         return target.copy_(source)
-    for part, values in _cut(target, source):
+    for part, values in _chunks(target, source):
         pinned = host_empty(values.shape, values.dtype, target.device)
         part.copy_(pinned.copy_(values.detach()), non_blocking=True)
     return target
 
 
-def _cut(target: torch.Tensor, source: torch.Tensor) -> Pairs:
+def _chunks(target: torch.Tensor, source: torch.Tensor) -> Pairs:
     """Divides a large copy, if the tensors allow that."""
     if (
         _nbytes(source) <= _BATCH
@@ -156,7 +159,7 @@ def _nbytes(tensor: torch.Tensor) -> int:
 
 
 @contextlib.contextmanager
-def aside(devices: Iterable[torch.device]) -> Iterator[None]:
+def side_streams(devices: Iterable[torch.device]) -> Iterator[None]:
     """In this block, the caller's streams are the side streams of these devices."""
     with contextlib.ExitStack() as stack:
         for device in devices:
@@ -169,5 +172,5 @@ def aside(devices: Iterable[torch.device]) -> Iterator[None]:
         yield
 
 
-def _side_stream(device: torch.device) -> Any:
+def _side_stream(device: torch.device) -> torch.Stream:
     return _streams.get(device) or _streams.setdefault(device, torch.Stream(device))

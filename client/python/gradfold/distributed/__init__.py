@@ -1,9 +1,10 @@
 """gradfold as a backend of torch.distributed: `init_process_group("gradfold")`.
 
-Programs need not import this package. PyTorch finds it through entry points.
+Scripts need not import this package. PyTorch finds it through entry points.
 """
 
 import re
+from collections.abc import Callable
 from typing import Any
 
 OLDEST_PYTORCH = (2, 14)
@@ -21,33 +22,28 @@ def check_pytorch() -> None:
         )
 
 
-def register(name: str = "gradfold") -> None:
-    """Makes the backend available under a name, which may be that of one of PyTorch's own. Raises
-    RuntimeError if PyTorch is too old."""
+def register(name: str = "gradfold", *, before_new_group: Callable[[], None] | None = None) -> None:
+    """Registers the backend with torch.distributed. An installed gradfold needs no such call.
+
+    Args:
+        name: The name for `init_process_group()`. It may replace "gloo" or "nccl".
+        before_new_group: Is called before each process group is created.
+
+    Raises:
+        RuntimeError: PyTorch is too old.
+    """
     check_pytorch()
     import torch
 
     from gradfold._torch_utils import internals
 
-    def create(options: Any, own_options: Any) -> Any:
-        from gradfold.distributed import (
-            _backend,  # only now, because register() may run during `import torch`
-        )
+    def create(options: internals.BackendOptions, own_options: object) -> Any:
+        # Imported late, because register() may run during `import torch`.
+        from gradfold.distributed import _backend
 
+        if before_new_group is not None:
+            before_new_group()
         return _backend.create(name, options, own_options)
 
     device = torch.accelerator.current_accelerator()
     internals.register_backend(name, create, ["cpu", device.type] if device else ["cpu"])
-
-
-def prepare_worker() -> None:
-    """Called during `import torch` in each process that `gradfold run` has started."""
-    try:
-        check_pytorch()
-    except RuntimeError:  # the program has started another Python: `import torch` must not fail
-        return
-    from gradfold.distributed._store import serve_workers
-
-    register("gloo")
-    register("nccl")
-    serve_workers()

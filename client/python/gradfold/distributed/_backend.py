@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from gradfold._diloco import config
+from gradfold._client import env
 from gradfold._torch_utils import internals
 from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold.distributed import _collectives as collectives
@@ -37,11 +37,8 @@ def create(name: str, options: Any, own_options: Any) -> Any:
     is_default = not options.global_ranks_in_group
     ranks = options.global_ranks_in_group or range(options.group_size)
     seconds = options.timeout.total_seconds()
-    if config.is_enabled():
-        from gradfold._diloco import hooks  # which imports FSDP
-
-        hooks.install()
-    elif chosen_compression() != "none":
+    # With --sync-every, compression applies to pseudo-gradients instead of DDP's buckets.
+    if not os.environ.get(env.SYNC_EVERY) and chosen_compression() != "none":
         watch_ddp()
     members = meet(options.store, options.group_rank, ranks, is_default, seconds)
     if not is_default and len(ranks) < dist.get_world_size() and len(set(members.machines)) == 1:

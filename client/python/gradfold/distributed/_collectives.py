@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from gradfold._torch_utils.streams import aside, has_streams, on_host, started, upload
+from gradfold._torch_utils.streams import has_streams, on_host, side_streams, started, upload
 from gradfold.distributed._error_feedback import Bucket
 from gradfold.distributed._hierarchical import Group, Piece, bytes_of, typed
 from gradfold.distributed._watchdog import Failure
@@ -198,7 +198,7 @@ def _gather_numbers(group: Group, call: str, numbers: Sequence[int]) -> Any:
 def barrier(group: Group, seconds: float | None, devices: Sequence[torch.device]) -> None:
     """seconds: another timeout than that of the group; devices: of earlier calls, whose results
     the program may read after a barrier"""
-    with aside(devices):
+    with side_streams(devices):
         started(devices).wait()
     usual, group.seconds = group.seconds, group.seconds if seconds is None else seconds
     try:

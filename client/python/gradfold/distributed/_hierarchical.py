@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from gradfold import errors
-from gradfold._checkpoint.serialization import memory_of
+from gradfold._torch_utils.memory import memory_of
 from gradfold.distributed import _arithmetic
 from gradfold.distributed._bootstrap import Members
 from gradfold.distributed._chunking import kind_for

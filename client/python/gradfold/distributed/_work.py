@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from gradfold._torch_utils import internals
-from gradfold._torch_utils.streams import aside, has_streams, started
+from gradfold._torch_utils.streams import has_streams, side_streams, started
 from gradfold.distributed._watchdog import TICK, Failure
 
 
@@ -45,7 +45,7 @@ class Work(internals.Work):
             with (
                 torch.inference_mode(any(map(torch.is_inference, self._outputs))),
                 torch.no_grad(),
-                aside(self.devices),
+                side_streams(self.devices),
             ):
                 self._ready.precede()
                 body()
@@ -55,7 +55,7 @@ class Work(internals.Work):
     def finish(self) -> None:
         self._end_event()
         self._finisher = threading.get_ident()
-        with aside(self.devices):
+        with side_streams(self.devices):
             if self.error:
                 self._inner.set_exception(self.error)
             else:
