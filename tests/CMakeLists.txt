@@ -13,7 +13,7 @@ function(gradfold_test name)
     add_test(NAME ${name} COMMAND ${name})
 endfunction()
 
-# tests/coverage/run switches inlining off. Without it, each kernel of the fold would keep branches
+# tests/verification/coverage/run switches inlining off. Without it, each kernel of the fold would keep branches
 # for other dtypes, which nothing can take.
 file(GLOB kernels ${PROJECT_SOURCE_DIR}/server/fold/kernels_*.c)
 if(CMAKE_C_FLAGS MATCHES "--coverage")
@@ -21,11 +21,11 @@ if(CMAKE_C_FLAGS MATCHES "--coverage")
 endif()
 
 # addGradAll as a function of C: what the server is compared with.
-add_library(definition STATIC proof/definition/grads.c)
-target_include_directories(definition PUBLIC proof/definition)
+add_library(definition STATIC verification/proof/definition/grads.c)
+target_include_directories(definition PUBLIC verification/proof/definition)
 target_link_libraries(definition PUBLIC fold)
 
-# Starts a gradfoldd for programs in C. integration/server.py does that for those in Python.
+# Starts a gradfoldd for programs in C. support/server.py does that for those in Python.
 add_library(test_server STATIC support/gradfoldd.c)
 target_include_directories(test_server PUBLIC support)
 
@@ -38,8 +38,6 @@ foreach(area base tls access memory crowd log options fold core store proto clie
         add_subdirectory(unit/${area})
     endif()
 endforeach()
-foreach(area backward conformance sim stories integration bench fuzz faults delays chaos kill power)
-    if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${area}/CMakeLists.txt)
-        add_subdirectory(${area})
-    endif()
+foreach(area verification simulation benchmarks fuzz fault_injection)
+    add_subdirectory(${area})
 endforeach()

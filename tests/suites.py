@@ -36,7 +36,7 @@ import time
 CONFIGURE = "cmake --preset $PART -S . -B $BUILD -DGRADFOLD_TESTS=ON -DGRADFOLD_WERROR=${CI:+ON}"
 BUILD = f"{CONFIGURE} && cmake --build $BUILD -j $CORES"
 PROGRAMS = "ctest --test-dir $BUILD --verbose --no-tests=error --timeout 300 -j $CORES"
-INTEGRATION = "tests/integration/run --bin $BUILD/bin"
+INTEGRATION = "tests/integration/protocol/run --bin $BUILD/bin"
 PYTHON = "tests/python/pypi $BUILD"
 FULL_SIZE = "GRADFOLD_TEST_SCALE=1 "
 
@@ -58,17 +58,17 @@ class Suite:
 EVERYDAY = [
     Suite("release/build", 90, BUILD, alone=True),
     Suite("release/programs", 30, f"{PROGRAMS} -E '^bench$'", alone=True),
-    Suite("release/faults", 40, "tests/faults/run $BUILD --every 100", alone=True),
+    Suite("release/faults", 40, "tests/fault_injection/faults/run $BUILD --every 100", alone=True),
     Suite("release/python", 280, f"{PYTHON} --short --sample"),
-    Suite("release/integration", 170, INTEGRATION),
-    Suite("release/kill", 50, "tests/kill/run $BUILD --kills 100"),
-    Suite("release/command-line", 25, "tests/cli/run $BUILD"),
+    Suite("release/support", 170, INTEGRATION),
+    Suite("release/kill", 50, "tests/fault_injection/kill/run $BUILD --kills 100"),
+    Suite("release/command-line", 25, "tests/integration/cli/run $BUILD"),
     Suite(
         "source/style",
         10,
-        "tests/tidy/self_test && tests/tidy/run --strict && tests/bugs/run --places",
+        "tests/lint/self_test && tests/lint/run --strict && tests/mutation/run --places",
     ),
-    Suite("release/upgrade", 5, "tests/upgrade/run $BUILD"),
+    Suite("release/upgrade", 5, "tests/integration/upgrade/run $BUILD"),
 ]
 QUICK = [
     suite
@@ -78,46 +78,46 @@ QUICK = [
 GATE = EVERYDAY + [
     Suite("asan/build", 90, BUILD, alone=True),
     Suite("asan/programs", 50, PROGRAMS, alone=True),
-    Suite("release/conformance", 25, FULL_SIZE + "tests/conformance/run $BUILD", alone=True),
+    Suite("release/conformance", 25, FULL_SIZE + "tests/verification/conformance/run $BUILD", alone=True),
     Suite("release/training-sample", 800, f"{PYTHON} -m training --sample"),
     Suite("release/more-python", 500, f"{PYTHON} --short --no-sample"),
-    Suite("asan/integration", 200, INTEGRATION),
+    Suite("asan/support", 200, INTEGRATION),
     Suite("release/numpy-client", 60, "tests/python/run --short $BUILD"),
-    Suite("source/types", 60, "tests/tidy/types"),
-    Suite("bugs/sample", 60, "tests/bugs/run --some 2"),
+    Suite("source/types", 60, "tests/lint/types"),
+    Suite("bugs/sample", 60, "tests/mutation/run --some 2"),
     Suite(
         "tsan/sample",
         50,
         f"{CONFIGURE} && cmake --build $BUILD --target test_client_threads "
         f"gradfoldd && {PROGRAMS} -R '^test_client_threads$'",
     ),
-    Suite("proof/sample", 20, "tests/proof/run --build $BUILD server/core/slots.c"),
-    Suite("release/page-sample", 20, "tests/page/run $BUILD test_killed_worker"),
+    Suite("proof/sample", 20, "tests/verification/proof/run --build $BUILD server/core/slots.c"),
+    Suite("release/page-sample", 20, "tests/integration/dashboard/run $BUILD test_killed_worker"),
     Suite("release/install", 20, "tests/integration/install_test.sh $BUILD"),
     Suite(
         "release/chaos-over-tls",
         20,
-        "tests/chaos/run $BUILD --seed 1 --contributions 1000000 --tls",
+        "tests/fault_injection/chaos/run $BUILD --seed 1 --contributions 1000000 --tls",
     ),
-    Suite("asan/chaos", 20, "tests/chaos/run $BUILD --seed 1 --contributions 100000"),
-    Suite("release/deploy-sample", 5, "tests/deploy/files_test.py $BUILD Configuration Template"),
-    Suite("release/backward", 15, FULL_SIZE + "tests/backward/run $BUILD"),
+    Suite("asan/chaos", 20, "tests/fault_injection/chaos/run $BUILD --seed 1 --contributions 100000"),
+    Suite("release/deploy-sample", 5, "tests/deploy/test_files.py $BUILD Configuration Template"),
+    Suite("release/backward", 15, FULL_SIZE + "tests/verification/backward/run $BUILD"),
 ]
 ALL = GATE + [
-    Suite("release/every-fault", 250, "tests/faults/run $BUILD --full", alone=True),
+    Suite("release/every-fault", 250, "tests/fault_injection/faults/run $BUILD --full", alone=True),
     Suite("release/programs-at-full-size", 70, FULL_SIZE + PROGRAMS, alone=True),
     Suite("release/training", 1200, f"{PYTHON} -m training --no-sample"),
     Suite("release/integration-at-full-size", 150, FULL_SIZE + INTEGRATION),
-    Suite("release/page", 80, "tests/page/run $BUILD"),
-    Suite("release/chaos", 10, "tests/chaos/run $BUILD --seed 1 --contributions 1000000"),
+    Suite("release/page", 80, "tests/integration/dashboard/run $BUILD"),
+    Suite("release/chaos", 10, "tests/fault_injection/chaos/run $BUILD --seed 1 --contributions 1000000"),
     Suite("fuzz/targets", 340, "tests/fuzz/run --seconds 60 --build $BUILD", alone=True),
     Suite("tsan/build", 90, BUILD, alone=True),
     Suite("tsan/programs", 40, f"{PROGRAMS} -R '^test_(client|net|admin|base)'", alone=True),
-    Suite("tsan/integration", 400, INTEGRATION),
-    Suite("tsan/backward", 20, "tests/backward/run $BUILD"),
-    Suite("tsan/chaos", 30, "tests/chaos/run $BUILD --seed 1 --contributions 100000"),
+    Suite("tsan/support", 400, INTEGRATION),
+    Suite("tsan/backward", 20, "tests/verification/backward/run $BUILD"),
+    Suite("tsan/chaos", 30, "tests/fault_injection/chaos/run $BUILD --seed 1 --contributions 100000"),
     Suite(
-        "tsan/chaos-over-tls", 40, "tests/chaos/run $BUILD --seed 1 --contributions 100000 --tls"
+        "tsan/chaos-over-tls", 40, "tests/fault_injection/chaos/run $BUILD --seed 1 --contributions 100000 --tls"
     ),
     Suite(
         "tsan/delays",
@@ -126,17 +126,17 @@ ALL = GATE + [
         f"{PROGRAMS} -R '^test_(client|net|admin)' -E '^test_client_deadlines$'",
         alone=True,
     ),
-    Suite("asan/faults", 60, "tests/faults/run $BUILD --every 40", alone=True),
-    Suite("asan/conformance", 20, "tests/conformance/run $BUILD", alone=True),
-    Suite("asan/kill", 60, "tests/kill/run $BUILD --kills 50"),
-    Suite("asan/backward", 20, "tests/backward/run $BUILD"),
-    Suite("asan/command-line", 60, "tests/cli/run $BUILD"),
+    Suite("asan/faults", 60, "tests/fault_injection/faults/run $BUILD --every 40", alone=True),
+    Suite("asan/conformance", 20, "tests/verification/conformance/run $BUILD", alone=True),
+    Suite("asan/kill", 60, "tests/fault_injection/kill/run $BUILD --kills 50"),
+    Suite("asan/backward", 20, "tests/verification/backward/run $BUILD"),
+    Suite("asan/command-line", 60, "tests/integration/cli/run $BUILD"),
     Suite("asan/numpy-client", 100, "tests/python/run --short $BUILD"),
-    Suite("bugs/seeded", 580, "tests/bugs/run", alone=True),
+    Suite("bugs/seeded", 580, "tests/mutation/run", alone=True),
     Suite("release/power-loss", 50, "$BUILD/bin/tests/test_power --losses 100000"),
-    Suite("release/soak", 62, "tests/chaos/soak $BUILD --seconds 60"),
-    Suite("release/soak-over-tls", 122, "tests/chaos/soak $BUILD --seconds 120 --tls"),
-    Suite("coverage/branches", 60, "tests/coverage/run --build $BUILD", alone=True),
+    Suite("release/soak", 62, "tests/fault_injection/chaos/soak $BUILD --seconds 60"),
+    Suite("release/soak-over-tls", 122, "tests/fault_injection/chaos/soak $BUILD --seconds 120 --tls"),
+    Suite("coverage/branches", 60, "tests/verification/coverage/run --build $BUILD", alone=True),
     Suite(
         "deploy/build",
         40,
@@ -145,15 +145,15 @@ ALL = GATE + [
         "cpack --config $BUILD/CPackConfig.cmake",
         alone=True,
     ),
-    Suite("deploy/files", 20, "tests/deploy/files_test.py $BUILD"),
+    Suite("deploy/files", 20, "tests/deploy/test_files.py $BUILD"),
     Suite("deploy/wheels", 400, "deploy/wheels && tests/deploy/wheels_test.py", alone=True),
     Suite("deploy/hosts", 30, "tests/deploy/hosts $BUILD"),
     Suite("deploy/servers", 60, "tests/deploy/servers $BUILD"),
     Suite("deploy/kubernetes", 40, "tests/deploy/kubernetes $BUILD $BUILD/debian"),
     Suite("deploy/packages", 130, "tests/deploy/packages $BUILD $BUILD/debian"),
     Suite("deploy/containers", 120, "tests/deploy/containers $BUILD/debian"),
-    Suite("proof/contracts", 400, "tests/proof/run --build $BUILD", alone=True),
-    Suite("proof/broken", 200, "tests/proof/breaks --quick --build $BUILD", alone=True),
+    Suite("proof/contracts", 400, "tests/verification/proof/run --build $BUILD", alone=True),
+    Suite("proof/broken", 200, "tests/verification/proof/breaks --quick --build $BUILD", alone=True),
 ]
 PARTS = list(dict.fromkeys(suite.part for suite in ALL))
 

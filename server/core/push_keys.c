@@ -1,5 +1,5 @@
 /* Comments that begin with an @ sign are for the prover; the contracts are in
- * tests/proof/contracts/push_keys.acsl. */
+ * tests/verification/proof/contracts/push_keys.acsl. */
 
 #include "core/push_keys.h"
 

@@ -1,4 +1,4 @@
-/* The contracts are in tests/proof/contracts/integers.acsl. Comments that begin with an @ sign
+/* The contracts are in tests/verification/proof/contracts/integers.acsl. Comments that begin with an @ sign
  * are for the prover. */
 
 #include "fold/integers.h"

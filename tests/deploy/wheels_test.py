@@ -23,7 +23,7 @@ WORK = TOP / "build/manylinux"
 MACHINES = ("x86_64", "aarch64")
 TARGETS = ("gradfold_shared", "gradfoldd", "gradfold")
 sys.dont_write_bytecode = True
-sys.path.insert(0, str(TOP / "tests/integration"))
+sys.path.insert(0, str(TOP / "tests/support"))
 
 from server import Server  # noqa: E402  (after the path is set)
 

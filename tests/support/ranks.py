@@ -64,7 +64,7 @@ def fork(target, *arguments):
     """Returns a multiprocessing.Process that has begun to call target(*arguments)."""
     path = os.pathsep.join(
         os.path.normpath(os.path.join(SUPPORT, folder))
-        for folder in (".", "../../client/python", "../integration")
+        for folder in (".", "../../client/python", "../support")
     )
     process = _forks.Process(target=target, args=arguments)
     with pytest.MonkeyPatch.context() as patch:

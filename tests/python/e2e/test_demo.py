@@ -50,7 +50,7 @@ def test_a_killed_machine_ends_with_the_weights_of_an_undisturbed_run(tmp_path, 
 @pytest.mark.slow
 def test_an_old_pytorch_leads_to_an_announced_download(tmp_path):
     """pip has no index here, so the installation fails."""
-    for directory in ("deploy", "client/python", "client/examples", "tests/data"):
+    for directory in ("deploy", "client/python", "client/examples", "tests/support/data"):
         shutil.copytree(TOP / directory, tmp_path / directory)
     (tmp_path / "client/python/torch.py").write_text("__version__ = '1.13.0'")
     demo = run_demo(root=tmp_path, PIP_NO_INDEX="1", PIP_FIND_LINKS=str(tmp_path))

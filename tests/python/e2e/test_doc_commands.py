@@ -21,8 +21,8 @@ def blocks_that_tests_run():
     calls = re.compile(r'\bpasted\(\s*"([^"]+)",\s*"([^"]+)"\)')
     return {
         (page, pasted(page, words))
-        for path in TOP.glob("tests/*/*")
-        if path.is_file()
+        for path in TOP.glob("tests/**/*")
+        if path.is_file() and path.suffix != ".pyc"
         for page, words in calls.findall(path.read_text("utf-8", errors="replace"))
     }
 

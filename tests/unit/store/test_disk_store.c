@@ -1,5 +1,5 @@
 /* Tests disk_store.c, disk_log.c, store/disk.c. */
-/* The files of a store: what a restart finds, and damage that it must not overlook. tests/power
+/* The files of a store: what a restart finds, and damage that it must not overlook. tests/fault_injection/power
  * shows that losses of power do no harm. */
 #include <fcntl.h>
 #include <signal.h>

@@ -1,0 +1,343 @@
+#!/usr/bin/python3
+"""Compares the files in deploy/ with a running server.
+
+usage: tests/deploy/test_files.py BUILD [test…]     BUILD has bin/gradfoldd and bin/gradfold
+"""
+
+import importlib.util
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import unittest
+
+HERE = os.path.dirname(os.path.abspath(__file__))
+TOP = os.path.dirname(os.path.dirname(HERE))
+DEPLOY = os.path.join(TOP, "deploy")
+sys.dont_write_bytecode = True
+sys.path[:0] = [HERE, os.path.join(TOP, "tests/support")]
+
+import server  # noqa: E402  (after the path is set)
+from server import Server  # noqa: E402
+from test_tls import make_certificate  # noqa: E402
+
+EXPOSURE_MAX = 1.5
+
+
+def text_of(*path):
+    with open(os.path.join(DEPLOY, *path), encoding="utf-8") as file:
+        return file.read()
+
+
+def run(*command, **options):
+    return subprocess.run(command, capture_output=True, text=True, check=False, **options)
+
+
+def metric_names(text):
+    return set(re.findall(r"\b(?:gradfoldd|process)_\w+", text))
+
+
+class Configuration(unittest.TestCase):
+    """gradfoldd.conf has every variable of --help, with its default."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.help = run(server.binary(), "--help").stdout
+        cls.values = dict(re.findall(r"^#?(GRADFOLDD_\w+)=(.*)$", text_of("gradfoldd.conf"), re.M))
+
+    def defaults(self):
+        """The default of each variable in --help, or None if it depends on the machine."""
+        found = {}
+        for part in re.split(r"^ +(?:-\w, )?--", self.help, flags=re.M)[1:]:
+            variable = re.search(r"GRADFOLDD_\w+", part)
+            default = re.search(r"\[default: (\S+)\]", part)
+            if variable:
+                found[variable[0]] = default and default[1]
+        return found
+
+    def test_every_variable_is_there_and_no_other(self):
+        self.assertEqual(sorted(self.values), sorted(self.defaults()))
+        self.assertGreater(len(self.values), 10)
+
+    def test_the_defaults_are_true(self):
+        for variable, default in self.defaults().items():
+            if default:
+                self.assertEqual(self.values[variable], default, variable)
+
+    def test_each_variable_has_a_comment_above_it(self):
+        for variable in self.values:
+            self.assertRegex(text_of("gradfoldd.conf"), rf"(?m)^# .*\n#?{variable}=", variable)
+
+    def test_the_server_takes_all_of_its_values_together(self):
+        with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as state:
+            certificate, key = make_certificate(folder, "server")
+            here = {
+                "GRADFOLDD_IDENTITY": os.path.join(folder, "identity"),
+                "GRADFOLDD_TLS_CERT": certificate,
+                "GRADFOLDD_TLS_KEY": key,
+                "GRADFOLDD_TLS_CLIENT_CA": certificate,
+                "GRADFOLDD_STATE_DIR": state,
+                "GRADFOLDD_LISTEN": "127.0.0.1:0",
+                "GRADFOLDD_ADMIN": "127.0.0.1:0",
+                "GRADFOLDD_PORT_FILE": os.path.join(folder, "ports"),
+                "GRADFOLDD_UNIX": os.path.join(folder, "socket"),
+            }
+            used = {k: here.get(k, v) for k, v in self.values.items()}
+            with Server(environment=used) as running:
+                self.assertIn("ok", running.http(f"/{used['GRADFOLDD_ADMIN_KEY']}/healthz"))
+
+    def test_a_wrong_value_is_noticed(self):
+        done = run(server.binary(), env={"GRADFOLDD_THREADS": "many"})
+        self.assertEqual(done.returncode, 2)
+        self.assertIn("GRADFOLDD_THREADS", done.stderr)
+
+
+@unittest.skipUnless(shutil.which("systemd-analyze"), "systemd-analyze is not installed")
+class Service(unittest.TestCase):
+    def test_it_is_hardened(self):
+        done = run(
+            "systemd-analyze",
+            "security",
+            "--offline=true",
+            "--no-pager",
+            os.path.join(DEPLOY, "gradfoldd.service"),
+        )
+        exposure = re.search(r"Overall exposure level for \S+: ([\d.]+)", done.stdout)
+        self.assertTrue(exposure, done.stdout + done.stderr)
+        print(f"gradfoldd.service: exposure {exposure[1]} of 10")
+        self.assertLessEqual(float(exposure[1]), EXPOSURE_MAX)
+
+    def test_a_connection_has_its_descriptor(self):
+        limit = re.search(r"^LimitNOFILE=(\d+)$", text_of("gradfoldd.service"), re.M)
+        connections = re.search(r"GRADFOLDD_MAX_CONNECTIONS=(\d+)", text_of("gradfoldd.conf"))
+        self.assertGreater(int(limit[1]), int(connections[1]) + 1000)
+
+
+class Template(unittest.TestCase):
+    """gradfoldd@.service. tests/deploy/packages starts it with systemd."""
+
+    @staticmethod
+    def settings(unit):
+        return re.findall(r"^(\w+)=(.*)$", text_of(unit), re.M)
+
+    def test_it_differs_from_the_plain_service_only_in_what_each_instance_has_for_itself(self):
+        plain, template = map(self.settings, ("gradfoldd.service", "gradfoldd@.service"))
+        own = {"Description", "EnvironmentFile", "RuntimeDirectory", "StateDirectory"}
+        self.assertEqual(
+            {name for name, _ in set(plain) ^ set(template)}, own | {"Environment", "MemoryMax"}
+        )
+        for name in own:
+            self.assertIn("%i", dict(template)[name])
+
+    def test_its_variables_start_a_server_that_wants_a_token_from_local_clients(self):
+        variables = dict(
+            pair.split("=")
+            for name, value in self.settings("gradfoldd@.service")
+            if name == "Environment"
+            for pair in value.split()
+        )
+        self.assertIn("%i", variables["GRADFOLDD_UNIX"])
+        with tempfile.TemporaryDirectory() as folder:
+            variables.update(
+                GRADFOLDD_UNIX=f"{folder}/socket",
+                STATE_DIRECTORY=folder,
+                GRADFOLDD_PORT_FILE=f"{folder}/ports",
+            )
+            tool, address = os.path.join(server.BIN[0], "gradfold"), f"unix:{folder}/socket"
+            with subprocess.Popen(
+                [server.binary()], env=variables, stderr=subprocess.DEVNULL
+            ) as process:
+                try:
+                    server.wait_until(lambda: os.path.exists(f"{folder}/ports"), "the server")
+                    refused = run(tool, "jobs", "--server", address, env={})
+                    served = run(
+                        tool,
+                        "jobs",
+                        "--server",
+                        address,
+                        env={"GRADFOLD_TOKEN_FILE": f"{folder}/root.token"},
+                    )
+                finally:
+                    process.terminate()
+        self.assertIn("wants a token", refused.stderr)
+        self.assertEqual(served.returncode, 0, served.stderr)
+
+
+class Documentation(unittest.TestCase):
+    def test_every_metric_in_the_readme_exists(self):
+        with Server() as running:
+            served = set(re.findall(r"^# TYPE (\w+) ", running.http("/metrics"), re.M))
+        told = metric_names(text_of("README.md"))
+        self.assertGreater(len(told), 4)
+        self.assertEqual(sorted(told - served), [])
+
+    def test_the_readme_tells_of_every_package_and_option(self):
+        readme = text_of("README.md")
+        packages = re.findall(r"^ *gradfold_package\(\w+ ([\w-]+)", text_of("package.cmake"), re.M)
+        self.assertGreater(len(packages), 4)
+        for package in packages:
+            self.assertIn(f"`{package}`", readme)
+        tool = os.path.join(server.BIN[0], "gradfold")
+        helps = run(server.binary(), "--help").stdout + run(tool, "help", "token").stdout
+        known = re.findall(r"^ +(?:-\w, )?(--[\w-]+)", helps, re.M)
+        for option in set(re.findall(r"`(--[a-z-]+)`", readme)) - {"--help", "--shm-size", "--ipc"}:
+            self.assertIn(option, known)
+
+
+@unittest.skipUnless(importlib.util.find_spec("yaml"), "python3-yaml is not installed")
+class Containers(unittest.TestCase):
+    """Checks compose.yaml without running it. tests/deploy/containers runs the containers."""
+
+    @classmethod
+    def setUpClass(cls):
+        import yaml
+
+        cls.services = yaml.safe_load(text_of("compose.yaml"))["services"]
+        cls.yaml = yaml
+
+    def test_every_file_that_is_mounted_is_there(self):
+        volumes = self.yaml.safe_load(text_of("compose.yaml"))["volumes"]
+        mounts = [
+            m
+            for s in self.services.values()
+            for m in s.get("volumes", [])
+            if m.split(":")[0] not in volumes
+        ]
+        self.assertGreater(len(mounts), 4)
+        for mount in mounts:
+            self.assertTrue(os.path.isfile(os.path.join(DEPLOY, mount.split(":")[0])), mount)
+
+    def test_nothing_is_open_to_other_machines(self):
+        for name, service in self.services.items():
+            for port in service.get("ports", []):
+                self.assertTrue(port.startswith("127.0.0.1:"), f"{name}: {port}")
+
+    def test_grafana_accepts_no_password(self):
+        """Every user of the machine could log in with the first password of its administrator."""
+        variables = self.services["grafana"]["environment"]
+        self.assertEqual(variables.get("GF_AUTH_BASIC_ENABLED"), "false")
+        self.assertEqual(variables.get("GF_AUTH_DISABLE_LOGIN_FORM"), "true")
+
+    def test_workers_reach_only_the_server_and_prometheus_gets_a_narrow_token(self):
+        def having(key, start):
+            return {
+                name
+                for name, service in self.services.items()
+                if any(entry.startswith(start) for entry in service.get(key, []))
+            }
+
+        self.assertEqual(having("networks", "workers"), {"gradfoldd", "worker"})
+        self.assertEqual(self.services["worker"]["networks"], ["workers"])
+        self.assertEqual(having("volumes", "worker-token:"), {"tokens", "worker"})
+        self.assertEqual(having("volumes", "secrets:"), {"gradfoldd", "tokens"})
+        self.assertEqual(having("volumes", "tokens:"), {"tokens", "prometheus"})
+        self.assertIn("--role metrics --for 1h", self.services["tokens"]["command"][0])
+        [scrape] = self.yaml.safe_load(text_of("prometheus.yml"))["scrape_configs"]
+        self.assertEqual(
+            (scrape["scheme"], set(scrape["tls_config"])), ("https", {"ca_file", "server_name"})
+        )
+
+    def test_the_dashboard_asks_the_datasource_that_is_provisioned(self):
+        uid = self.yaml.safe_load(text_of("grafana", "datasource.yaml"))["datasources"][0]["uid"]
+        dashboard = json.loads(text_of("grafana", "dashboard.json"))
+        asked = set(re.findall(r'"type": "prometheus",\s*"uid": "([^"]*)"', json.dumps(dashboard)))
+        self.assertEqual(asked, {uid})
+        ids = [panel["id"] for panel in dashboard["panels"]]
+        self.assertEqual(len(ids), len(set(ids)))
+
+    def test_the_rules_that_prometheus_loads_are_mounted_beside_its_configuration(self):
+        targets = [m.split(":")[1] for m in self.services["prometheus"]["volumes"]]
+        for rules in self.yaml.safe_load(text_of("prometheus.yml"))["rule_files"]:
+            self.assertIn(f"/etc/prometheus/{rules}", targets)
+
+
+@unittest.skipUnless(importlib.util.find_spec("yaml"), "python3-yaml is not installed")
+class Kubernetes(unittest.TestCase):
+    """Checks single files. tests/deploy/kubernetes gives all of them to a Kubernetes API server."""
+
+    def objects(self, name):
+        import yaml
+
+        return list(yaml.safe_load_all(text_of("kubernetes", name)))
+
+    def test_servers_have_the_variables_and_ports_of_the_image(self):
+        servers, service = self.objects("servers.yaml")[:2]
+        container = servers["spec"]["template"]["spec"]["containers"][0]
+        ports = sorted(port["containerPort"] for port in container["ports"])
+        self.assertEqual(ports, sorted(port["port"] for port in service["spec"]["ports"]))
+        self.assertIn(f"EXPOSE {ports[0]} {ports[1]}", text_of("Dockerfile"))
+        for name in (variable["name"] for variable in container["env"]):
+            if name.startswith("GRADFOLDD_"):
+                self.assertIn(f"{name}=", text_of("gradfoldd.conf"))
+            else:  # of the tool
+                self.assertIn(f".It Ev {name}\n", text_of("man/gradfold.1"))
+
+    def test_clients_of_a_proxy_in_the_pod_need_a_token(self):
+        """The proxy of a service mesh connects from a loopback address."""
+        jobs = self.objects("kubeflow.yaml")[0]["spec"]["template"]["spec"]["replicatedJobs"]
+        for servers in (self.objects("servers.yaml")[0], jobs[0]["template"]):
+            container = servers["spec"]["template"]["spec"]["containers"][0]
+            self.assertIn({"name": "GRADFOLDD_LOCAL", "value": "token"}, container["env"])
+
+    def test_prometheus_checks_the_server_and_has_a_narrow_token(self):
+        monitor, _, renewal = self.objects("monitor.yaml")[:3]
+        [endpoint] = monitor["spec"]["endpoints"]
+        self.assertEqual(
+            (endpoint["scheme"], set(endpoint["tlsConfig"])), ("https", {"ca", "serverName"})
+        )
+        self.assertIn("--role metrics --for 1h", json.dumps(renewal))
+
+    def test_the_network_policy_covers_the_servers(self):
+        servers, *_, policy = self.objects("servers.yaml")
+        self.assertEqual(policy["kind"], "NetworkPolicy")
+        self.assertEqual(policy["spec"]["podSelector"], servers["spec"]["selector"])
+        self.assertTrue(all(rule["from"] and rule["ports"] for rule in policy["spec"]["ingress"]))
+
+    def test_a_network_policy_covers_the_server_of_kubeflow(self):
+        runtime, _, policy = self.objects("kubeflow.yaml")
+        pod = runtime["spec"]["template"]["spec"]["replicatedJobs"][0]["template"]["spec"]
+        self.assertEqual(
+            policy["spec"]["podSelector"]["matchLabels"], pod["template"]["metadata"]["labels"]
+        )
+
+    def test_the_image_has_the_version_of_the_server(self):
+        image = self.objects("kustomization.yaml")[0]["images"][0]
+        self.assertEqual(f"gradfoldd {image['newTag']}\n", run(server.binary(), "--version").stdout)
+
+    @unittest.skipUnless(shutil.which("npm"), "npm is not installed")
+    def test_the_monitor_has_the_schema_of_the_prometheus_operator(self):
+        with tempfile.TemporaryDirectory(prefix="gradfold-") as folder:
+            script = shutil.copy(os.path.join(HERE, "monitor_schema.mjs"), folder)
+            installed = run(
+                "npm", "install", "--prefix", folder, "@kubernetes-models/prometheus-operator"
+            )
+            if installed.returncode != 0:
+                self.skipTest(f"npm cannot install the schema: {installed.stderr[-300:]}")
+            checked = run("node", script, input=json.dumps(self.objects("monitor.yaml")[0]))
+            self.assertEqual((checked.returncode, checked.stdout), (0, ""), checked.stderr)
+
+
+def main():
+    if len(sys.argv) < 2 or not os.access(os.path.join(sys.argv[1], "bin/gradfoldd"), os.X_OK):
+        print(__doc__.strip(), file=sys.stderr)
+        return 2
+    server.BIN[0] = os.path.join(os.path.abspath(sys.argv.pop(1)), "bin")
+    import test_monitoring
+    import test_size
+
+    loader = unittest.TestLoader()
+    modules = (sys.modules[__name__], test_monitoring, test_size)
+    if len(sys.argv) > 1:
+        loader.testNamePatterns = [f"*{name}*" for name in sys.argv[1:]]
+    suite = unittest.TestSuite(loader.loadTestsFromModule(module) for module in modules)
+    result = unittest.TextTestRunner(stream=sys.stdout, verbosity=2).run(suite)
+    bad, skipped = len(result.failures) + len(result.errors), len(result.skipped)
+    print(f"{result.testsRun - bad - skipped} passed, {bad} failed, {skipped} skipped")
+    return 1 if bad else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,3 @@
+foreach(area faults delays chaos kill power)
+    add_subdirectory(${area})
+endforeach()

@@ -1,0 +1,7 @@
+# Kill a real gradfoldd that has a state directory: tests/fault_injection/kill/run starts them.
+foreach(name kill restart)
+    add_executable(${name} ${name}.c)
+    target_link_libraries(${name} PRIVATE test_server gradfold_shared Threads::Threads)
+    set_target_properties(${name} PROPERTIES
+        RUNTIME_OUTPUT_DIRECTORY ${CMAKE_RUNTIME_OUTPUT_DIRECTORY}/tests)
+endforeach()

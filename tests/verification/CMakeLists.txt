@@ -1,0 +1,2 @@
+add_subdirectory(backward)
+add_subdirectory(conformance)
