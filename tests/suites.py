@@ -315,7 +315,7 @@ class Run:
                 show_failure(text, status, path)
 
     def keep_figures(self, suite, text):
-        found = re.findall(r"^(?:\d+: )?figure: (.*)", text, re.M)
+        found = re.findall(r"^(?:\d+: )?result: (.*)", text, re.M)
         if found:
             with open(self.logs / "figures", "a", encoding="utf-8") as file:
                 file.write("\n".join([f"== {suite.name}", *found, "", ""]))

@@ -1,4 +1,4 @@
-/* Measures rounds in the same way for all contestants. A contestant is a program with another way
+/* Measures rounds in the same way for all variants. A variant is a program with another way
  * to add gradients.
  *
  * Each worker is a process. All workers meet at a barrier before the round, after their pushes and
@@ -32,7 +32,7 @@ struct bench {
 #define BENCH_KEYS  "workers", "bytes", "rounds", "warm-up", "tensors", "touch"
 #define BENCH_USAGE "workers=N bytes=N rounds=N [warm-up=N] [tensors=N] [touch=1]"
 
-/* The functions of a contestant for one worker. `state` is the result of open(). After a failure,
+/* The functions of a variant for one worker. `state` is the result of open(). After a failure,
  * each function ends the process. */
 struct bench_peer {
     void *(*open)(const void *contest, int worker);

@@ -1,4 +1,4 @@
-"""Starts a server or a contestant, limits its time and ends it."""
+"""Starts a server or a variant, limits its time and ends it."""
 
 import ctypes
 import json
@@ -37,7 +37,7 @@ class Failed(Exception):
 
 
 class Server(server.Server):
-    """The server of a contestant, for a `with` statement. tcp and unix are its addresses. With
+    """The server of a variant, for a `with` statement. tcp and unix are its addresses. With
     wants_token, clients need the token in the file `token`, and so use TLS."""
 
     def __init__(self, program, arguments, serves_unix, wants_token=False):

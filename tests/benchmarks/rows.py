@@ -1,4 +1,4 @@
-"""The rows of the results. Each row compares contestants in one situation."""
+"""The rows of the results. Each row compares variants in one situation."""
 
 import os
 import statistics
@@ -35,36 +35,36 @@ class Row:
     kind: str
     title: str
     settings: dict
-    figures: tuple
-    contestants: list
+    metrics: tuple
+    variants: list
     repeat: int = 1  # short runs are repeated more often
-    results: dict = field(default_factory=dict)  # for each contestant: the reports of its runs
-    failures: dict = field(default_factory=dict)  # for each contestant that failed: the reason
+    results: dict = field(default_factory=dict)  # for each variant: the reports of its runs
+    failures: dict = field(default_factory=dict)  # for each variant that failed: the reason
     load_after: float = 0
 
     def take_turns(self, runs):
-        """Runs each contestant once, then each again, so that other load on the machine slows all
+        """Runs each variant once, then each again, so that other load on the machine slows all
         of them."""
-        self.results = {c.name: [] for c in self.contestants}
+        self.results = {c.name: [] for c in self.variants}
         try:
             for run in range(runs * self.repeat):
-                for c in self.contestants:
+                for c in self.variants:
                     self.run_once(c)
                 print(
                     f"bench: {self.title}: run {run + 1} of {runs * self.repeat}", file=sys.stderr
                 )
         finally:
-            for c in self.contestants:
+            for c in self.variants:
                 c.end()
         self.load_after = os.getloadavg()[0]
 
-    def run_once(self, contestant):
-        if contestant.name in self.failures:
+    def run_once(self, variant):
+        if variant.name in self.failures:
             return
         try:
-            self.results[contestant.name].append(contestant.once())
+            self.results[variant.name].append(variant.once())
         except Failed as problem:
-            self.failures[contestant.name] = str(problem)
+            self.failures[variant.name] = str(problem)
             print(f"bench: {problem}", file=sys.stderr)
 
     def spread(self, name, key):
@@ -73,7 +73,7 @@ class Row:
         return (min(values), statistics.median(values), max(values)) if values else None
 
     def ratio(self, name, peer, key):
-        """Returns (min, median, max) of the ratios between two contestants in the same run."""
+        """Returns (min, median, max) of the ratios between two variants in the same run."""
         pairs = zip(self.results.get(name, []), self.results.get(peer, []))
         values = [a[key] / b[key] for a, b in pairs if key in a and key in b]
         return (min(values), statistics.median(values), max(values)) if values else None
@@ -99,17 +99,17 @@ def rounds_of(chosen, size):
 
 def round_row(bench, chosen, workers, size, touch):
     w = words(workers, size, rounds_of(chosen, size), **({"touch": 1} if touch else {}))
-    contestants = [bench.gradfold_round(over, w) for over in chosen.transports]
-    contestants += [bench.raw(over, w) for over in ("tcp", "unix") if over in chosen.transports]
-    contestants += [bench.mpi(over, workers, w) for over in ("tcp", "shm")]
-    contestants += [bench.gloo(w)] if workers > 1 else []
+    variants = [bench.gradfold_round(over, w) for over in chosen.transports]
+    variants += [bench.raw(over, w) for over in ("tcp", "unix") if over in chosen.transports]
+    variants += [bench.mpi(over, workers, w) for over in ("tcp", "shm")]
+    variants += [bench.gloo(w)] if workers > 1 else []
     title = f"round, {workers} worker{'s' * (workers > 1)}, {bytes_text(size)} each"
     return Row(
         "round",
         title + (", all memory written and read" if touch else ""),
         {"workers": workers, "bytes": size, "touch": touch},
         ROUND,
-        bench.present(contestants),
+        bench.present(variants),
     )
 
 
@@ -153,32 +153,32 @@ def many_rows(bench, chosen, skipped):
         size = tensors * KIB
         w = words(1, size, rounds_of(chosen, size), tensors=tensors)
         one = [*w[:-1], "tensors=1"]
-        contestants = [bench.gradfold_round(over, w) for over in chosen.transports]
-        contestants += [
+        variants = [bench.gradfold_round(over, w) for over in chosen.transports]
+        variants += [
             bench.gradfold_round(over, one, "gradfold, as one tensor,")
             for over in chosen.transports
         ]
-        contestants += [bench.raw("tcp", one)]
-        contestants += [bench.mpi(over, 1, w) for over in ("tcp", "shm")]
+        variants += [bench.raw("tcp", one)]
+        variants += [bench.mpi(over, 1, w) for over in ("tcp", "shm")]
         yield Row(
             "many",
             f"{tensors:,} tensors of 1 KiB in one push, 1 worker",
             {"workers": 1, "bytes": size, "tensors": tensors},
             ROUND,
-            bench.present(contestants),
+            bench.present(variants),
         )
 
 
-def small_row(bench, chosen, title, mode, pushes, figures):
+def small_row(bench, chosen, title, mode, pushes, metrics):
     w = [f"pushes={pushes}", f"round={min(pushes, SMALL_ROUND)}", f"mode={mode}"]
-    contestants = [
+    variants = [
         bench.gradfold(f"gradfold {over}, {by}", program, over, w)
         for over in ("tcp", "unix")
         if over in chosen.transports
         for by, program in (("library", "small_library"), ("frames", "small_frames"))
     ]
-    contestants.append(bench.program("echo tcp, frames", "small_frames", ["address=echo", *w]))
-    return Row("small", title, {"mode": mode, "pushes": pushes}, figures, contestants)
+    variants.append(bench.program("echo tcp, frames", "small_frames", ["address=echo", *w]))
+    return Row("small", title, {"mode": mode, "pushes": pushes}, metrics, variants)
 
 
 def small_rows(bench, chosen, _):
@@ -197,17 +197,17 @@ def small_rows(bench, chosen, _):
 
 def accumulation_rows(bench, chosen, _):
     workers, size = max(chosen.workers), max(chosen.sizes)
-    contestants = []
+    variants = []
     for over in chosen.transports:
         for how in ("exact", "in-order"):
             w = words(workers, size, rounds_of(chosen, size), accumulation=how)
-            contestants.append(bench.gradfold_round(over, w, f"gradfold {how}"))
+            variants.append(bench.gradfold_round(over, w, f"gradfold {how}"))
     yield Row(
         "accumulation",
         f"EXACT and IN_ORDER, {workers} workers, {bytes_text(size)} each",
         {"workers": workers, "bytes": size},
         ROUND,
-        contestants,
+        variants,
     )
 
 
@@ -264,20 +264,20 @@ def state_rows(bench, chosen, _):
 
 
 class Weighed:
-    """A contestant whose result is the memory of the server."""
+    """A variant whose result is the memory of the server."""
 
-    def __init__(self, contestant, model):
-        self.contestant, self.name, self.model = contestant, contestant.name, model
+    def __init__(self, variant, model):
+        self.variant, self.name, self.model = variant, variant.name, model
 
     @property
     def command(self):
-        return self.contestant.command
+        return self.variant.command
 
     def end(self):
-        self.contestant.end()
+        self.variant.end()
 
     def once(self):
-        report = self.contestant.once()
+        report = self.variant.once()
         mib = {
             key.replace("bytes", "mib"): report[key] / MIB
             for key in ("peak_bytes", "private_bytes", "shared_bytes")
@@ -290,8 +290,8 @@ def memory_rows(bench, chosen, skipped):
     workers, size = max(chosen.workers), max(chosen.sizes)
     w = words(workers, size, chosen.rounds)
     memory = max(9 * size, 16 * MIB)  # the job reserves eight models at most
-    contestants = [bench.gradfold_round(over, w) for over in chosen.transports]
-    contestants += [
+    variants = [bench.gradfold_round(over, w) for over in chosen.transports]
+    variants += [
         bench.gradfold_round(over, w, f"--memory {bytes_text(memory)},", ["--memory", str(memory)])
         for over in chosen.transports
     ]
@@ -300,7 +300,7 @@ def memory_rows(bench, chosen, skipped):
         f"peak memory of the server, {workers} workers, {bytes_text(size)} each",
         {"workers": workers, "bytes": size, "memory": memory},
         MEMORY,
-        [Weighed(c, size) for c in contestants],
+        [Weighed(c, size) for c in variants],
     )
 
 
@@ -322,7 +322,7 @@ def giant_rows(bench, chosen, skipped):
         return
     server = ["--max-body-bytes", str(size), "--memory", str(5 * size)]
     w = words(1, size, 3)
-    contestants = [
+    variants = [
         bench.gradfold_round(over, [*w, "retain=1"], server=server) for over in chosen.transports
     ]
     yield Row(
@@ -330,7 +330,7 @@ def giant_rows(bench, chosen, skipped):
         f"one tensor of {bytes_text(size)}, 1 worker",
         {"workers": 1, "bytes": size},
         ROUND,
-        [*contestants, bench.raw("tcp", w)],
+        [*variants, bench.raw("tcp", w)],
     )
 
 

@@ -1,4 +1,4 @@
-/* The job, the arguments and the report of all contestants with small pushes. */
+/* The job, the arguments and the report of all variants with small pushes. */
 #pragma once
 
 #include <stdbool.h>

@@ -1,6 +1,6 @@
 """The targets for the speed of gradfold, and whether this run meets them.
 
-A ratio compares contestants in the same run. The median of the ratios counts. The targets for
+A ratio compares variants in the same run. The median of the ratios counts. The targets for
 rounds are defined for 64 MiB, and most for 4 workers. For other sizes the table shows no verdict.
 """
 
@@ -82,12 +82,12 @@ def _of_most_workers(row):
 
 def _of_each(row):
     where, stated = _where(row), row.settings["bytes"] == 64 * MIB and not row.settings["touch"]
-    for figure in ("push", "pull"):
+    for direction in ("push", "pull"):
         yield Target(
-            f"TCP {figure}, {where}: raw sockets' GB/s",
+            f"TCP {direction}, {where}: raw sockets' GB/s",
             ">= 0.9",
             at_least(0.9),
-            row.ratio("gradfold tcp", "raw sockets tcp", f"{figure}_gbps"),
+            row.ratio("gradfold tcp", "raw sockets tcp", f"{direction}_gbps"),
             stated,
         )
     yield Target(

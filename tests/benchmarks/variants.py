@@ -1,4 +1,4 @@
-"""The contestants. Each is a command that prints one report for each run."""
+"""The variants. Each is a command that prints one report for each run."""
 
 import importlib.metadata
 import os
@@ -26,7 +26,7 @@ def has_current_pytorch():
     return (int(major), int(minor)) >= (2, 14)
 
 
-class Contestant:
+class Variant:
     """once() measures one run. Then `command` is the command line, with that of the server. end()
     comes after the last run."""
 
@@ -37,8 +37,8 @@ class Contestant:
         pass
 
 
-class Program(Contestant):
-    """A contestant that needs no gradfoldd."""
+class Program(Variant):
+    """A variant that needs no gradfoldd."""
 
     def __init__(self, name, command, environment=None):
         super().__init__(name)
@@ -49,8 +49,8 @@ class Program(Contestant):
         return measure(self.arguments, self.environment)
 
 
-class Gradfold(Contestant):
-    """A contestant that uses a gradfoldd. Each run starts a new server."""
+class Gradfold(Variant):
+    """A variant that uses a gradfoldd. Each run starts a new server."""
 
     def __init__(self, name, server, program, over, words):
         super().__init__(name)
@@ -74,7 +74,7 @@ class Gradfold(Contestant):
 
 
 class LastingGradfold(Gradfold):
-    """A contestant whose runs all use one server. The program first runs with first_words, which is
+    """A variant whose runs all use one server. The program first runs with first_words, which is
     not measured. So the measured runs can be short, and take turns before the load of the machine
     changes."""
 
@@ -94,7 +94,7 @@ class LastingGradfold(Gradfold):
 
 
 class Field:
-    """Creates the contestants of a build, and knows which other libraries are missing."""
+    """Creates the variants of a build, and knows which other libraries are missing."""
 
     def __init__(self, build, server_arguments):
         self.binaries = os.path.join(build, "bin")
@@ -159,6 +159,6 @@ class Field:
         library = os.path.join(os.path.dirname(self.binaries), "client", "libgradfold.so.0")
         return self.gradfold("gradfold", command, "shm", [*words, f"library={library}"])
 
-    def present(self, contestants):
-        """Returns the contestants whose libraries are installed."""
-        return [c for c in contestants if not any(c.name.startswith(m) for m in self.missing)]
+    def present(self, variants):
+        """Returns the variants whose libraries are installed."""
+        return [c for c in variants if not any(c.name.startswith(m) for m in self.missing)]

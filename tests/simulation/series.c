@@ -101,23 +101,23 @@ bool series_run(struct series *series, uint64_t from, uint64_t seeds, bool trace
 void series_print(const struct series *s)
 {
     double hours = (double)s->simulated_ms / 3.6e6;
-    printf("figure: %" PRIu64 " histories, %" PRIu64
+    printf("result: %" PRIu64 " histories, %" PRIu64
            " events in %.1f s: %.0f events a second, %.2f "
            "simulated hours a second\n",
            s->seeds, s->events, s->seconds, (double)s->events / s->seconds, hours / s->seconds);
-    printf("figure: %" PRIu64 " pushes accepted, %" PRIu64 " told DUPLICATE, %" PRIu64
+    printf("result: %" PRIu64 " pushes accepted, %" PRIu64 " told DUPLICATE, %" PRIu64
            " requests refused, %" PRIu64 " rounds closed, %" PRIu64 " pulls answered\n",
            s->accepted, s->duplicates, s->refused, s->rounds, s->pulls);
-    printf("figure: %" PRIu64 " connections cut, %" PRIu64 " workers died, %" PRIu64
+    printf("result: %" PRIu64 " connections cut, %" PRIu64 " workers died, %" PRIu64
            " pushes repeated, %" PRIu64 " continued, %" PRIu64 " servers killed\n",
            s->cuts, s->deaths, s->repeats, s->continued, s->crashes);
-    printf("figure: %" PRIu64 " early folds, %" PRIu64 " pulls answered before the close, %" PRIu64
+    printf("result: %" PRIu64 " early folds, %" PRIu64 " pulls answered before the close, %" PRIu64
            " pushes discarded by a quorum\n",
            s->early_folds, s->early_pulls, s->discarded);
-    printf("figure: %" PRIu64 " honest pushes on a full server, %" PRIu64 " jobs refused, %" PRIu64
+    printf("result: %" PRIu64 " honest pushes on a full server, %" PRIu64 " jobs refused, %" PRIu64
            " deleted for their memory, %" PRIu64 " steps with loans recalled\n",
            s->tight, s->jobs_refused, s->jobs_taken, s->recalls);
-    printf("figure: %" PRIu64 " pushes from shared memory, %" PRIu64 " in-place folds, %" PRIu64
+    printf("result: %" PRIu64 " pushes from shared memory, %" PRIu64 " in-place folds, %" PRIu64
            " rounds folded in place, %" PRIu64 " views, %" PRIu64 " of them lost\n",
            s->shared, s->folds_in_place, s->in_place, s->views, s->views_lost);
 }

@@ -198,17 +198,17 @@ static void say_numbers(struct chaos *c, double duplicates)
     const struct tally *t = &c->tally;
     const struct proxy *p = &c->proxy;
     printf(
-        "figure: contributions: %lu accepted, %lu refused, %lu unanswered (%lu of them counted); "
+        "result: contributions: %lu accepted, %lu refused, %lu unanswered (%lu of them counted); "
         "%lu lost, %lu doubled, %lu wrong in another way\n",
         t->accepted, t->refused, t->unknown_there + t->unknown_absent, t->unknown_there, t->lost,
         t->doubled, t->wrong);
-    printf("figure: connections: %lu through the proxy, %lu cut, %lu stalled, %lu split into "
+    printf("result: connections: %lu through the proxy, %lu cut, %lu stalled, %lu split into "
            "bytes, %lu "
            "replayed; workers: %lu killed; duplicates: %.0f answered, %lu of them to workers\n",
            atomic_load(&p->connections), atomic_load(&p->cuts), atomic_load(&p->stalls),
            atomic_load(&p->splits), atomic_load(&p->replays), c->kills, duplicates,
            atomic_load(&c->board->duplicates));
-    printf("figure: seed %llu, %u rounds, %.1f s\n", (unsigned long long)c->seed,
+    printf("result: seed %llu, %u rounds, %.1f s\n", (unsigned long long)c->seed,
            atomic_load(&c->board->audited), (double)(now_ms() - c->started_ms) / 1000);
 }
 

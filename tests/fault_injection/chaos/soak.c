@@ -67,7 +67,7 @@ static void judge(struct samples *s)
     for (unsigned q = 0; q < 4; q++) {
         kib[q] = median(s->kib, s->n, q);
         descriptors[q] = median(s->descriptors, s->n, q);
-        printf("figure: quarter %u: resident memory %llu KiB, %llu descriptors (medians)\n", q + 1,
+        printf("result: quarter %u: resident memory %llu KiB, %llu descriptors (medians)\n", q + 1,
                (unsigned long long)kib[q], (unsigned long long)descriptors[q]);
     }
     check("resident memory is flat", kib[3] <= kib[1] + kib[1] * GROWTH_PERCENT / 100 + GROWTH_KIB);
@@ -93,7 +93,7 @@ static void soak(struct gradfoldd *server, unsigned seconds)
     atomic_store(&load.stopping, true);
     for (unsigned i = 0; i < started; i++)
         pthread_join(threads[i], NULL);
-    printf("figure: %u s: %lu rounds, %lu short jobs, %lu bad clients, %lu scrapes; %lu wrong\n",
+    printf("result: %u s: %lu rounds, %lu short jobs, %lu bad clients, %lu scrapes; %lu wrong\n",
            seconds, atomic_load(&load.rounds), atomic_load(&load.visits),
            atomic_load(&load.nuisances), atomic_load(&load.scrapes), atomic_load(&load.wrong));
     if (samples.n >= 8)

@@ -280,7 +280,7 @@ static int sum_up(const struct sweep *s)
         runs += s->progress[i].runs;
         failed += s->progress[i].failures > 0;
     }
-    printf("figure: %lu injected faults in %lu runs of %zu scenarios, %.0f s\n", injected, runs,
+    printf("result: %lu injected faults in %lu runs of %zu scenarios, %.0f s\n", injected, runs,
            s->n_scenarios, now_s() - s->started);
     printf("%zu passed, %u failed\n", s->n_scenarios - failed, failed);
     return failed > 0 || s->n_scenarios == 0 ? EXIT_FAILURE : EXIT_SUCCESS;

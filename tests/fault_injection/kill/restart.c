@@ -136,7 +136,7 @@ static bool run(const char *program, uint64_t pushes, const char *state)
     bool right = sum_is(client, pushes);
     gf_close(client);
     bool stopped = gradfoldd_stop(&d) == 0;
-    printf("figure: %lld ms from the start to the first answer, with %llu live pushes%s%s\n",
+    printf("result: %lld ms from the start to the first answer, with %llu live pushes%s%s\n",
            (long long)ms, (unsigned long long)pushes, known ? "" : "; the last one is lost",
            right ? "" : "; the sum is wrong");
     return known && right && stopped;

@@ -621,7 +621,7 @@ int main(int argc, char **argv)
     if (p.failure != NULL)
         printf("seed %lu: %s\nreplay: test_power --seed %lu --losses 1\n", (unsigned long)p.seed,
                p.failure, (unsigned long)p.seed);
-    printf("figure: %lu losses of power, %lu of them during a start; %lu stops, %lu answers, %lu "
+    printf("result: %lu losses of power, %lu of them during a start; %lu stops, %lu answers, %lu "
            "rounds pulled, %lu folded in place, %lu early folds, %lu larger rooms, %.0f losses a "
            "second\n",
            (unsigned long)p.losses, (unsigned long)p.in_recovery, (unsigned long)p.stops,

@@ -127,8 +127,8 @@ class Page(unittest.TestCase):
         self.browser.open("about:blank")
         self.browser.log("browser")
 
-    def figure(self, name, value):
-        print(f"figure: page, {name}: {value}", flush=True)
+    def print_result(self, name, value):
+        print(f"result: page, {name}: {value}", flush=True)
 
     # -- What people see --------------------------------------------------------------------------
 
@@ -383,8 +383,8 @@ class Page(unittest.TestCase):
         size = self.browser.run("""
             return performance.getEntries().filter((entry) => entry.initiatorType !== "fetch")
               .reduce((sum, file) => sum + (file.transferSize ?? 0), 0)""")
-        self.figure("first paint", f"{paint:.0f} ms")
-        self.figure("size", f"{size / 1000:.0f} kB")
+        self.print_result("first paint", f"{paint:.0f} ms")
+        self.print_result("size", f"{size / 1000:.0f} kB")
         self.assertGreater(size, 10_000)
         self.assertLess(size, PAGE_BYTES)
 
@@ -412,7 +412,7 @@ class Page(unittest.TestCase):
         self.make_rounds(most=1 << 30)
         early = self.memory()
         late = self.memory()
-        self.figure(
+        self.print_result(
             "heap after 5,000 and 9,000 rounds",
             f"{early[2] / 1e6:.1f} MB and {late[2] / 1e6:.1f} MB",
         )
@@ -424,7 +424,7 @@ class Page(unittest.TestCase):
         self.open("many", text="loss")
         self.make_rounds(most=1000)
         frames = sorted(self.browser.run(SCROLL))
-        self.figure(
+        self.print_result(
             "frame with 64 workers and 1,000 rounds",
             f"median {frames[len(frames) // 2]:.0f} ms, longest {frames[-1]:.0f} ms",
         )

@@ -194,7 +194,7 @@ def test_the_tests_of_pytorch_pass(far):
         check=True,
         env={**os.environ, "GRADFOLD_SERVER": far.where, "PYTHONPATH": PATH},
     ).stdout.splitlines()
-    print(f"figure: PyTorch's tests for backends: {lines[-1]}")
+    print(f"result: PyTorch's tests for backends: {lines[-1]}")
     assert [
         line for line in lines if line.startswith("failed") and line.split()[1] not in ONLY_FOR_GLOO
     ] == []

@@ -41,7 +41,7 @@ double run_scale(void)
 static void print_coverage(enum dtype node, enum accumulation accumulation,
                            const struct coverage *c)
 {
-    printf("figure: %-4s %-8s %" PRIu64 " element sums compared with the oracle, %" PRIu64
+    printf("result: %-4s %-8s %" PRIu64 " element sums compared with the oracle, %" PRIu64
            " wrong: %" PRIu64 " sets, %" PRIu64 " trials; blocks in tier 0/1/2: %" PRIu64
            "/%" PRIu64 "/%" PRIu64 ", promotions refused %" PRIu64 ", overwritten tensors %" PRIu64
            ", out of range %" PRIu64 ", with weights %" PRIu64 ", scalar/avx2/avx512 %" PRIu64

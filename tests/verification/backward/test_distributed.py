@@ -66,7 +66,7 @@ class Distributed(ServerCase):
     @classmethod
     def tearDownClass(cls):
         print(
-            f"figure: {cls.__name__}: {cls.count['passes']} backward passes, by "
+            f"result: {cls.__name__}: {cls.count['passes']} backward passes, by "
             f"{cls.count['workers']} processes; {cls.count['pushes']} pushes counted once, "
             f"{cls.count['duplicates']} more sendings answered DUPLICATE; {cls.count['kills']} "
             f"processes killed and restarted; {cls.count['arrived']} of {cls.count['during']} "
