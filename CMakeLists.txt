@@ -82,6 +82,7 @@ pkg_check_modules(MICROHTTPD REQUIRED IMPORTED_TARGET libmicrohttpd)
 pkg_check_modules(OPENSSL REQUIRED IMPORTED_TARGET openssl>=3.0)
 pkg_check_modules(JANSSON REQUIRED IMPORTED_TARGET jansson)
 
+include(deploy/entry_points.cmake)
 add_subdirectory(common/base)
 add_subdirectory(proto)
 add_subdirectory(common/tls)

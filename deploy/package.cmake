@@ -29,11 +29,7 @@ install(DIRECTORY client/python/gradfold DESTINATION lib/python3/dist-packages C
     PATTERN __pycache__ EXCLUDE)
 install(FILES client/python/_gradfold_autoload.py DESTINATION lib/python3/dist-packages
     COMPONENT python)
-# PyTorch finds the backend through the entry points.
-file(WRITE ${CMAKE_BINARY_DIR}/METADATA
-    "Metadata-Version: 2.1\nName: gradfold\nVersion: ${PROJECT_VERSION}\n")
-install(FILES client/python/gradfold.dist-info/entry_points.txt ${CMAKE_BINARY_DIR}/METADATA
-    DESTINATION lib/python3/dist-packages/gradfold-${PROJECT_VERSION}.dist-info COMPONENT python)
+install(DIRECTORY ${GRADFOLD_DIST_INFO} DESTINATION lib/python3/dist-packages COMPONENT python)
 
 set(CPACK_GENERATOR DEB)
 set(CPACK_PACKAGE_VENDOR "the gradfold authors")

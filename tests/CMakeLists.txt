@@ -13,6 +13,30 @@ function(gradfold_test name)
     add_test(NAME ${name} COMMAND ${name})
 endfunction()
 
+# gradfold_suite(NAME LEVEL LABEL COMMAND … PROPERTIES …): a long test. Plain ctest runs the level
+# "default". `ctest -C ci` adds the level "ci", and `ctest -C all` runs everything.
+function(gradfold_suite name level label)
+    cmake_parse_arguments(ARG "" "" "COMMAND;PROPERTIES" ${ARGN})
+    if(NOT level STREQUAL "default")
+        set(configurations CONFIGURATIONS ${level} all)
+    endif()
+    add_test(NAME ${name} COMMAND ${ARG_COMMAND} ${configurations}
+        WORKING_DIRECTORY ${PROJECT_SOURCE_DIR})
+    set(seconds 600)
+    if(level STREQUAL "all")
+        set(seconds 6000)
+    endif()
+    set_tests_properties(${name} PROPERTIES LABELS "long;${label}" TIMEOUT ${seconds}
+        ${ARG_PROPERTIES})
+endfunction()
+
+# Properties of suites.
+set(alone RUN_SERIAL ON)
+set(full_size ENVIRONMENT GRADFOLD_TEST_SCALE=1)
+
+# Suites that need a build of their own put it beside this one.
+cmake_path(GET CMAKE_BINARY_DIR PARENT_PATH builds)
+
 # tests/verification/coverage/run switches inlining off. Without it, each kernel of the fold would keep branches
 # for other dtypes, which nothing can take.
 file(GLOB kernels ${PROJECT_SOURCE_DIR}/server/fold/kernels_*.c)
@@ -41,3 +65,15 @@ endforeach()
 foreach(area verification simulation benchmarks fuzz fault_injection)
     add_subdirectory(${area})
 endforeach()
+
+if(NOT GRADFOLD_SANITIZE)
+    add_subdirectory(deploy)
+    set(tests ${CMAKE_CURRENT_SOURCE_DIR})
+    gradfold_suite(install ci deploy
+        COMMAND ${tests}/integration/install_test.sh ${CMAKE_BINARY_DIR})
+    gradfold_suite(mutation_sample ci mutation COMMAND ${tests}/mutation/run --some 2
+        PROPERTIES ${alone})
+    gradfold_suite(mutation all mutation COMMAND ${tests}/mutation/run PROPERTIES ${alone})
+    gradfold_suite(fuzzing all fuzz COMMAND ${tests}/fuzz/run --seconds 60 --build ${builds}/fuzz
+        PROPERTIES ${alone} ${full_size})
+endif()

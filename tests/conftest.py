@@ -1,9 +1,33 @@
-"""Points all tests at the C build: GRADFOLD_BUILD, or else build/release."""
+"""Makes the tests and their subprocesses use the Python sources of this tree, and one C build."""
 
 import os
+import resource
+import sys
 
+import pytest
 import server
-from harness import BUILD
+from harness import BUILD, ROOT
 
-server.BIN[0] = os.environ["GRADFOLD_BIN"] = f"{BUILD}/bin"
-os.environ["GRADFOLD_LIBRARY"] = f"{BUILD}/client/libgradfold.so.0"
+MIN_OPEN_FILES = 4096  # a test opens 1,000 connections
+
+
+def prepend(variable, *directories):
+    os.environ[variable] = os.pathsep.join(filter(None, [*directories, os.environ.get(variable)]))
+
+
+def pytest_configure():
+    server.BIN[0] = os.environ["GRADFOLD_BIN"] = f"{BUILD}/bin"
+    os.environ["GRADFOLD_LIBRARY"] = f"{BUILD}/client/libgradfold.so.0"
+    sys.path.append(f"{BUILD}/python")  # has the entry points
+    prepend("PYTHONPATH", f"{ROOT}/client/python", f"{BUILD}/python")
+    prepend("PATH", os.path.dirname(sys.executable))
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(MIN_OPEN_FILES, hard)), hard))
+    if not os.path.exists(server.binary()):
+        raise pytest.UsageError(
+            f"cannot find '{server.binary()}': run `pip install -e .`, or set GRADFOLD_BUILD"
+        )
+
+
+def pytest_report_header():
+    return f"C build: {BUILD}"

@@ -1,4 +1,4 @@
-# Runs the gate for every change. For a tag, also builds the wheels, the Debian packages and the
+# Runs the tests for every change. For a tag, also builds the wheels, the Debian packages and the
 # image, and attaches them to a draft of the release.
 name: CI
 on:
@@ -10,7 +10,7 @@ permissions:
   contents: read
 
 jobs:
-  gate:
+  test:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
@@ -23,7 +23,7 @@ jobs:
       - run: .ci/run
       - if: failure()
         uses: actions/upload-artifact@v4
-        with: {name: logs, path: build/logs}
+        with: {name: reports, path: build/reports}
 
   packages:
     if: github.ref_type == 'tag'
@@ -54,7 +54,7 @@ jobs:
         with: {name: files-image, path: gradfoldd-image-*.tar}
 
   release:
-    needs: [gate, packages, image]
+    needs: [test, packages, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

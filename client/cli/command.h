@@ -2,7 +2,7 @@
  * function.
  *
  * To add a command, add a row in main.c and below, a file or function, a manual page in
- * deploy/man, and its options in deploy/completion/gradfold. tests/integration/cli/run compares all of
+ * deploy/man, and its options in deploy/completion/gradfold. tests/integration/cli compares all of
  * them. */
 #pragma once
 

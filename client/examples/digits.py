@@ -6,7 +6,9 @@ import os
 
 import numpy as np
 
-DATA = os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../tests/support/data/digits.csv")
+DATA = os.path.join(
+    os.path.dirname(os.path.abspath(__file__)), "../../tests/support/data/digits.csv"
+)
 
 Weights = dict[str, np.ndarray]
 

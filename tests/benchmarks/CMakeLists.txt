@@ -28,5 +28,5 @@ if(OPEN_MPI_FOUND)
 endif()
 
 # Runs every row with tiny sizes. Its exit status shows whether all rows work.
-add_test(NAME bench COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/run --quick --touch
-    --no-build --build ${CMAKE_BINARY_DIR})
+gradfold_suite(bench all benchmarks
+    COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/run --quick --touch --no-build --build ${CMAKE_BINARY_DIR})

@@ -20,7 +20,7 @@ import time
 
 os.environ.update(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1")
 import torch  # noqa: E402: torch reads variables during its import
-import torch.distributed as dist  # noqa: E402
+import torch.distributed as dist
 
 BARRIER_BYTES = 64  # larger than pthread_barrier_t
 FACTORS = 7  # the elements of a worker are its number times 1 to FACTORS

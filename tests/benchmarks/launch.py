@@ -32,7 +32,7 @@ def environment(build, home):
         "HOME": home,
         "TMPDIR": home,
         "PATH": os.pathsep.join(programs),
-        "PYTHONPATH": str(TOP / "client/python"),
+        "PYTHONPATH": f"{TOP}/client/python:{build}/python",
         "GLOO_SOCKET_IFNAME": "eth0",
         "GRADFOLD_LIBRARY": str(build / "client/libgradfold.so.0"),
         "GRADFOLDD_IDENTITY": f"{home}/identity",

@@ -12,7 +12,7 @@ import tempfile
 
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../support"))
 
-import server  # noqa: E402  (after the path is set)
+import server
 
 RUN_SECONDS = 300
 

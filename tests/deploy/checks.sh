@@ -19,7 +19,6 @@ check()
     fi
 }
 
-# tests/run reads this last line.
 summary()
 {
     printf '%d passed, %d failed\n' "$passed" "$failed"

@@ -1,8 +1,4 @@
-#!/usr/bin/python3
-"""Compares the files in deploy/ with a running server.
-
-usage: tests/deploy/test_files.py BUILD [test…]     BUILD has bin/gradfoldd and bin/gradfold
-"""
+"""Compares the files in deploy/ with a running server."""
 
 import importlib.util
 import json
@@ -10,20 +6,17 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
 import unittest
+
+import pytest
+import server
+from server import Server
+from test_tls import make_certificate
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 TOP = os.path.dirname(os.path.dirname(HERE))
 DEPLOY = os.path.join(TOP, "deploy")
-sys.dont_write_bytecode = True
-sys.path[:0] = [HERE, os.path.join(TOP, "tests/support")]
-
-import server  # noqa: E402  (after the path is set)
-from server import Server  # noqa: E402
-from test_tls import make_certificate  # noqa: E402
-
 EXPOSURE_MAX = 1.5
 
 
@@ -96,6 +89,7 @@ class Configuration(unittest.TestCase):
 
 
 @unittest.skipUnless(shutil.which("systemd-analyze"), "systemd-analyze is not installed")
+@pytest.mark.exhaustive
 class Service(unittest.TestCase):
     def test_it_is_hardened(self):
         done = run(
@@ -166,6 +160,7 @@ class Template(unittest.TestCase):
         self.assertEqual(served.returncode, 0, served.stderr)
 
 
+@pytest.mark.exhaustive
 class Documentation(unittest.TestCase):
     def test_every_metric_in_the_readme_exists(self):
         with Server() as running:
@@ -188,6 +183,7 @@ class Documentation(unittest.TestCase):
 
 
 @unittest.skipUnless(importlib.util.find_spec("yaml"), "python3-yaml is not installed")
+@pytest.mark.exhaustive
 class Containers(unittest.TestCase):
     """Checks compose.yaml without running it. tests/deploy/containers runs the containers."""
 
@@ -255,6 +251,7 @@ class Containers(unittest.TestCase):
 
 
 @unittest.skipUnless(importlib.util.find_spec("yaml"), "python3-yaml is not installed")
+@pytest.mark.exhaustive
 class Kubernetes(unittest.TestCase):
     """Checks single files. tests/deploy/kubernetes gives all of them to a Kubernetes API server."""
 
@@ -318,26 +315,3 @@ class Kubernetes(unittest.TestCase):
                 self.skipTest(f"npm cannot install the schema: {installed.stderr[-300:]}")
             checked = run("node", script, input=json.dumps(self.objects("monitor.yaml")[0]))
             self.assertEqual((checked.returncode, checked.stdout), (0, ""), checked.stderr)
-
-
-def main():
-    if len(sys.argv) < 2 or not os.access(os.path.join(sys.argv[1], "bin/gradfoldd"), os.X_OK):
-        print(__doc__.strip(), file=sys.stderr)
-        return 2
-    server.BIN[0] = os.path.join(os.path.abspath(sys.argv.pop(1)), "bin")
-    import test_monitoring
-    import test_size
-
-    loader = unittest.TestLoader()
-    modules = (sys.modules[__name__], test_monitoring, test_size)
-    if len(sys.argv) > 1:
-        loader.testNamePatterns = [f"*{name}*" for name in sys.argv[1:]]
-    suite = unittest.TestSuite(loader.loadTestsFromModule(module) for module in modules)
-    result = unittest.TextTestRunner(stream=sys.stdout, verbosity=2).run(suite)
-    bad, skipped = len(result.failures) + len(result.errors), len(result.skipped)
-    print(f"{result.testsRun - bad - skipped} passed, {bad} failed, {skipped} skipped")
-    return 1 if bad else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -18,12 +18,15 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
+import pytest
 import server
 from case import push_message, tensor
-from test_files import DEPLOY, HERE, metric_names, run, text_of
 from server import wait_until
+from test_files import HERE, metric_names, run, text_of
 from test_tls import SecureConnection, SecureServer, any_server, make_certificate
 from wire import F32, MAGIC, OK, PREFIX, SCALE, new, node, request_header
+
+pytestmark = pytest.mark.exhaustive
 
 WORKERS = 4
 FEW = 80  # descriptors

@@ -18,11 +18,12 @@ import tempfile
 import unittest
 import zipfile
 
+import tomllib
+
 TOP = pathlib.Path(__file__).resolve().parents[2]
 WORK = TOP / "build/manylinux"
 MACHINES = ("x86_64", "aarch64")
 TARGETS = ("gradfold_shared", "gradfoldd", "gradfold")
-sys.dont_write_bytecode = True
 sys.path.insert(0, str(TOP / "tests/support"))
 
 from server import Server  # noqa: E402  (after the path is set)
@@ -144,7 +145,8 @@ class Files(unittest.TestCase):
             with zipfile.ZipFile(wheel(machine)) as archive:
                 self.assertEqual((wanted | {"gradfold/py.typed"}) - set(archive.namelist()), set())
             ours, theirs = configparser.ConfigParser(), configparser.ConfigParser()
-            ours.read(source / "gradfold.dist-info/entry_points.txt")
+            pyproject = tomllib.loads((TOP / "pyproject.toml").read_text("utf-8"))
+            ours.read_dict(pyproject["project"]["entry-points"])
             theirs.read(unpacked(machine)["entry_points.txt"])
             self.assertEqual(ours, theirs)
 
@@ -257,16 +259,6 @@ class Clone(unittest.TestCase):
         self.assertEqual(linked(TOP / "build/wheel") - {n for row in LISTED for n in row}, set())
 
 
-def main():
-    result = unittest.main(exit=False, verbosity=2).result
-    FOLDER.cleanup()
-    bad = len(result.failures) + len(result.errors)
-    print(
-        f"{result.testsRun - bad - len(result.skipped)} passed, {bad} failed, "
-        f"{len(result.skipped)} skipped"
-    )
-    return 1 if bad else 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    with FOLDER:
+        unittest.main(verbosity=2)

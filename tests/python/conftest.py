@@ -7,8 +7,6 @@ import pytest
 import server
 from harness import die_with_the_tests, list_of
 
-import gradfold.distributed
-
 numbers = itertools.count(1)
 
 
@@ -43,6 +41,8 @@ def address(running):
 
 @pytest.fixture
 def client(address):
+    import gradfold  # after pytest_configure() has chosen the C library
+
     with gradfold.connect(address, call_timeout=20 * server.SCALE) as connected:
         yield connected
 

@@ -54,7 +54,6 @@ def run_script(folder, script):
     environment = {
         **os.environ,
         "PATH": ":".join(path),
-        "PYTHONPATH": f"{TOP}/client/python",
         "TOP": TOP,
         "HOME": str(folder),
         "TMPDIR": str(folder),

@@ -9,8 +9,18 @@ import server
 
 SUPPORT = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(os.path.dirname(SUPPORT))
-BUILD = os.path.abspath(os.environ.get("GRADFOLD_BUILD") or f"{ROOT}/build/release")
 PR_SET_PDEATHSIG = 1
+
+
+def _find_build():
+    if os.environ.get("GRADFOLD_BUILD"):
+        return os.path.abspath(os.environ["GRADFOLD_BUILD"])
+    if os.path.exists(f"{ROOT}/build/release/bin/gradfoldd"):
+        return f"{ROOT}/build/release"
+    return f"{ROOT}/build/wheel"  # of `pip install -e .`
+
+
+BUILD = _find_build()
 
 
 def die_with_the_tests():

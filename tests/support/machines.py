@@ -3,36 +3,17 @@
 All processes are forks of one that has imported the libraries, because that takes many seconds."""
 
 import ctypes
-import multiprocessing
 import os
 import pickle
 import signal
 import traceback
 
 import numpy as np
-import pytest
 import torch
+from forkserver import fork
 from server import SCALE
 
-import gradfold
-
 PR_SET_PDEATHSIG = 1
-context = multiprocessing.get_context("forkserver")
-context.set_forkserver_preload(
-    [
-        "pytest",
-        "torch",
-        "torch._dynamo",
-        "torch.distributed.fsdp",
-        "torch.distributed.tensor",
-        "transformers.trainer",
-        "transformers.models.llama.modeling_llama",
-        "peft",
-        "pytorch_lightning",
-        "gradfold.torch",
-        "gradfold.distributed._backend",
-    ]
-)
 
 
 class Failure(Exception):
@@ -110,15 +91,8 @@ class Machine:
                 else {}
             )
             environment = {key: str(value) for key, value in {**self._environment, **group}.items()}
-            self.processes.append(
-                context.Process(
-                    target=_process,
-                    args=(path, environment, self._work, {**self._options, "again": again}),
-                )
-            )
-            with pytest.MonkeyPatch.context() as patch:  # so that gradfold can be preloaded
-                patch.setenv("PYTHONPATH", os.path.dirname(*gradfold.__path__), prepend=os.pathsep)
-                self.processes[-1].start()
+            options = {**self._options, "again": again}
+            self.processes.append(fork(_process, path, environment, self._work, options))
 
     def stop(self):
         for process in self.processes:

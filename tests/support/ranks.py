@@ -1,13 +1,8 @@
-"""Runs a function in several ranks of torch.distributed, which are forks of one process.
-
-That process has imported PyTorch and has never computed with it, because no fork is possible after
-a backward pass. It is started once, when it is first needed.
-"""
+"""Runs a function in several ranks of torch.distributed, which are forks of one process."""
 
 import ctypes
 import datetime
 import logging
-import multiprocessing
 import os
 import pickle
 import signal
@@ -17,7 +12,8 @@ import traceback
 from pathlib import Path
 
 import pytest
-from harness import SUPPORT, Restartable  # noqa: F401
+from forkserver import fork
+from harness import Restartable  # noqa: F401
 from server import SCALE, wait_until
 
 torch = pytest.importorskip("torch")
@@ -26,18 +22,6 @@ import torch.distributed as dist  # noqa: E402
 from gradfold.distributed import _communicator  # noqa: E402
 
 SECONDS = 60 * SCALE
-_forks = multiprocessing.get_context("forkserver")
-_forks.set_forkserver_preload(
-    [
-        "torch",
-        "torch._dynamo",
-        "torch.distributed.fsdp",
-        "pytest",
-        "torch.distributed.tensor",
-        "gradfold.distributed._backend",
-        "gradfold.torch",
-    ]
-)
 said = []  # the warnings of gradfold in this rank
 
 
@@ -58,19 +42,6 @@ def await_file(path):
 
 def _die_with_parent():
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)
-
-
-def fork(target, *arguments):
-    """Returns a multiprocessing.Process that has begun to call target(*arguments)."""
-    path = os.pathsep.join(
-        os.path.normpath(os.path.join(SUPPORT, folder))
-        for folder in (".", "../../client/python", "../support")
-    )
-    process = _forks.Process(target=target, args=arguments)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", path, prepend=os.pathsep)  # for the process that is forked
-        process.start()
-    return process
 
 
 def _rank(body, rank, folder, environment, backend, seconds):

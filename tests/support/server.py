@@ -11,7 +11,7 @@ import urllib.request
 
 from wire import SCALE, Connection
 
-BIN = [os.environ.get("GRADFOLD_BIN", "")]  # set by tests/integration/protocol/run
+BIN = [os.environ.get("GRADFOLD_BIN", "")]  # set by tests/conftest.py
 SANITIZER_WORDS = ("AddressSanitizer", "LeakSanitizer", "ThreadSanitizer", "runtime error:")
 EXIT_SECONDS = 15 * SCALE
 

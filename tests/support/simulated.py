@@ -65,7 +65,7 @@ class Process:
         return result
 
 
-@functools.lru_cache(maxsize=None)
+@functools.cache
 def _compile():
     """The deadlines of a test do not include the compiler's time."""
     process = ranks.fork(importlib.import_module, "simgpu")

@@ -132,8 +132,6 @@ OPS = {
 
 SCALE = max(1.0, float(os.environ.get("GRADFOLD_TEST_SCALE", "1")))
 DEADLINE = 20.0 * SCALE
-codes_seen = {}  # {code: first test that received it}; tests/integration/protocol/run prints this table
-where = [""]  # the running test
 
 
 def new(kind, **fields):
@@ -198,7 +196,6 @@ class Reply:
         self.result = getattr(response, self.op) if results else None
         self.body = body
         self._check_body()
-        codes_seen.setdefault(self.code, where[0])
 
     def _check_body(self):
         has_body = self.op == "pull" and not self.result.has("segment")

@@ -1,4 +1,5 @@
-# Programs that run a real gradfoldd: tests/fault_injection/chaos/run and tests/fault_injection/chaos/soak start them.
+# chaos checks that every push counts once while connections break and workers are killed.
+# soak checks that memory and descriptors of the server do not grow under a mixed load.
 add_executable(chaos audit.c chaos.c proxy.c worker.c)
 add_executable(soak soak.c soak_load.c)
 foreach(program chaos soak)

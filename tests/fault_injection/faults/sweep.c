@@ -91,7 +91,7 @@ static void say_failure(const struct sweep *s, size_t scenario, const struct inj
         printf("FAIL %s without a fault: %s\n", name, what);
         return;
     }
-    printf("FAIL %s: %s\n     to repeat it: tests/fault_injection/faults/run --only %s --call %s --side %s --n %u "
+    printf("FAIL %s: %s\n     to repeat it: fault_sweep --only %s --call %s --side %s --n %u "
            "--%s\n",
            name, what, name, i->fault->name, plan_side_name(i->side), i->n,
            plan_mode_name(i->mode));

@@ -1,4 +1,4 @@
-# Kill a real gradfoldd that has a state directory: tests/fault_injection/kill/run starts them.
+# These programs check that everything a server has acknowledged survives kill -9.
 foreach(name kill restart)
     add_executable(${name} ${name}.c)
     target_link_libraries(${name} PRIVATE test_server gradfold_shared Threads::Threads)

@@ -12,14 +12,18 @@ import time
 import unittest
 
 import numpy as np
+import pytest
 import wire
 from browser import Browser
+from harness import BUILD
 from server import SCALE, Server, binary, wait_until
 from workers import WORLD_SIZE, Workers
 
 import gradfold
 
-FOLDER = [""]  # for the screenshots; set by tests/integration/dashboard/run
+pytestmark = pytest.mark.slow
+
+SCREENSHOTS = os.path.join(BUILD, "screenshots")
 PAGE_BYTES = 300_000
 MARKUP = "<mark>name</mark>"
 
@@ -146,6 +150,7 @@ class Page(unittest.TestCase):
         self.client.delete_job("noticed")
         self.leave()
 
+    @pytest.mark.exhaustive
     def test_finished_job_does_not_look_stuck(self):
         self.open("finished", text="finished")
         self.until_text("ago")
@@ -245,6 +250,7 @@ class Page(unittest.TestCase):
         self.open("finished", text="loss")
         self.expect_drawn("tbody canvas")
 
+    @pytest.mark.exhaustive
     def test_page_goes_on_after_a_restart_of_the_server(self):
         self.open("digits", text="running")
         first = self.rounds("digits")[0]
@@ -268,6 +274,7 @@ class Page(unittest.TestCase):
         self.assertTrue(self.browser.run("return window.isSame"))
         self.browser.log("browser")  # has the failed requests
 
+    @pytest.mark.exhaustive
     def test_one_page_shows_all_servers(self):
         tool = os.path.join(os.path.dirname(binary()), "gradfold")
         with Server() as other:
@@ -374,6 +381,7 @@ class Page(unittest.TestCase):
 
     # -- Size and speed ---------------------------------------------------------------------------
 
+    @pytest.mark.exhaustive
     def test_page_is_small(self):
         self.open("digits", text="loss")
         # The text is in the document before the browser has painted it.
@@ -406,6 +414,7 @@ class Page(unittest.TestCase):
             sizes.append([values[name] for name in ("Nodes", "JSEventListeners", "JSHeapUsedSize")])
         return [min(column) for column in zip(*sizes)]
 
+    @pytest.mark.exhaustive
     def test_page_can_stay_open(self):
         self.open("digits", text="loss")
         self.browser.devtools("Performance.enable")
@@ -419,6 +428,7 @@ class Page(unittest.TestCase):
         for before, after in zip(early, late):
             self.assertLess(after, 1.2 * before)
 
+    @pytest.mark.exhaustive
     def test_many_workers_and_rounds(self):
         push_rounds(self.client, "many", 64, 3)
         self.open("many", text="loss")
@@ -434,21 +444,25 @@ class Page(unittest.TestCase):
 
     # -- For human eyes ---------------------------------------------------------------------------
 
+    @pytest.mark.exhaustive
     def test_nothing_is_cut_at_any_width(self):
+        os.makedirs(SCREENSHOTS, exist_ok=True)
         for width in (400, 1000, 1800):
             for dark in (False, True):
                 self.browser.look(width, dark=dark)
                 for name, job, text in (("jobs", "", "digits"), ("job", "digits", "loss")):
                     self.open(job, text)
                     theme = "dark" if dark else "light"
-                    self.browser.picture(os.path.join(FOLDER[0], f"{name}-{width}-{theme}.png"))
+                    self.browser.picture(os.path.join(SCREENSHOTS, f"{name}-{width}-{theme}.png"))
                     self.assertLessEqual(
                         self.browser.run("return document.documentElement.scrollWidth"), width
                     )
 
 
-def take_picture(path):
-    """Writes the picture of deploy/README.md: one of four workers is late now and then."""
+@pytest.mark.exhaustive
+def test_screenshot_for_the_documentation():
+    """The source of deploy/picture/page.png: one of four workers is a straggler now and then."""
+    os.makedirs(SCREENSHOTS, exist_ok=True)
     with Server() as server, Workers() as workers, Browser() as browser:
         training = start_training(workers, "{}:{}".format(*server.address), "digits", 0.25)
         browser.look(1000)
@@ -459,4 +473,4 @@ def take_picture(path):
             time.sleep(0.5)
             os.kill(training[2].pid, signal.SIGCONT)
         time.sleep(6)
-        browser.picture(path)
+        browser.picture(os.path.join(SCREENSHOTS, "page.png"))

@@ -20,7 +20,6 @@ from wire import (
     NON_FINITE,
     OK,
     SUM,
-    new,
     node,
 )
 

@@ -6,7 +6,6 @@ import errno
 import itertools
 import os
 import platform
-import select
 import socket
 import struct
 import time

@@ -4,6 +4,7 @@ import os
 import resource
 import unittest
 
+import pytest
 import wire
 from case import ServerCase, push_message, tensor
 from protobuf import bytes_field
@@ -85,6 +86,7 @@ class Scale(ServerCase):
         self.expect_alive(self.conn)
 
 
+@pytest.mark.exhaustive
 @unittest.skipUnless(BIG, "GRADFOLD_TEST_BIG=0, or a scale above 1")
 class Gibibyte(ServerCase):
     OPTIONS = ("--memory", str(6 * GIB), "--max-body-bytes", str(GIB))

@@ -50,7 +50,7 @@ class Systemd(unittest.TestCase):
         self.socket.settimeout(seconds)
         try:
             return self.socket.recv(100).decode()
-        except socket.timeout:
+        except TimeoutError:
             return None
 
     def forget(self):

@@ -85,7 +85,6 @@ class Build:
         done = subprocess.run(
             [
                 sys.executable,
-                "-B",
                 os.path.join(HERE, "cases.py"),
                 half,
                 "%s:%d" % address,

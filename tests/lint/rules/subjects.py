@@ -1,8 +1,7 @@
-"""The tests of a source file are found by their name, or by their first line.
+"""The tests of a C file are found by their name, or by their first line.
 
-tests/unit/core/test_round.c tests server/core/round.c, and tests/python/checkpoint/test_server_store.py tests
-_store.py. A test with another name, or with more subjects, begins with a comment such as
-`Tests offer.c, core/reply.c.`
+tests/unit/core/test_round.c tests server/core/round.c. A test with another name, or with more
+subjects, begins with a comment such as `Tests offer.c, core/reply.c.`
 """
 
 import re
@@ -10,18 +9,14 @@ import re
 PRODUCT = ("server/", "client/", "common/", "proto/")
 WITHOUT_TEST = {"common/base/must.c"}  # it only ends the process
 
-_FIRST_LINE = re.compile(r"(?:/\*|#) Tests ((?:[\w/]+\.(?:c|py),? ?)+)\.(?: \*/)?")
+_FIRST_LINE = re.compile(r"(?:/\*|#) Tests ((?:[\w/]+\.c,? ?)+)\.(?: \*/)?")
 
 
 def _needs_test(source):
-    if source.path.startswith("client/python/"):
-        return source.name.endswith(".py") and source.name != "__init__.py"
     return source.path.startswith(PRODUCT) and source.name.endswith(".c")
 
 
 def _by_name(test, files):
-    if match := re.fullmatch(r"tests/python/test_(\w+\.py)", test.path):
-        return [path for path in files if path.endswith("/_" + match[1])]
     match = re.fullmatch(r"tests/unit/(\w+)/test_(\w+\.c)", test.path)
     if not match:
         return []

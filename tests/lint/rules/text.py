@@ -4,8 +4,8 @@ import re
 
 LINE_COLUMNS = 100
 
-# Each word is written in two halves, so that this file passes its own rule.
-_MARKS = re.compile(r"\b(?:" + "|".join(("TODO", "FIXME", "XXX", "HACK")) + r")\b")
+# The brackets let this file pass its own rule.
+_MARKS = re.compile(r"\b(?:TO[D]O|FIX[M]E|X[X]X|HA[C]K)\b")
 
 _MACHINE_PATH = re.compile(r"(?<![\w.$}/-])/(?:home|root|work|workspace|mnt|Users|build)/[\w.]")
 _REGISTRY_HOST = re.compile(

@@ -1,5 +1,4 @@
-"""Rules that other programs check: clang-format for C, shellcheck for shell scripts, and flake8
-for the Python package."""
+"""Rules that other programs check: clang-format for C, and shellcheck for shell scripts."""
 
 import os
 import re
@@ -28,7 +27,7 @@ def clang_format(sources, top):
     for path, lines in places.items():
         if path in by_path:
             yield by_path[path].at(
-                lines[0], "clang-format", f"{len(lines)} places; mend with: clang-format -i {path}"
+                lines[0], "clang-format", f"{len(lines)} places; fix with: clang-format -i {path}"
             )
     if done.returncode != 0 and not done.stderr:
         raise Missing("clang-format failed without a word")
@@ -42,20 +41,3 @@ def shellcheck(sources, top):
     for match in re.finditer(r"^(.+?):(\d+):\d+: \w+: (.*)$", done.stdout, re.MULTILINE):
         path, line, message = match.groups()
         yield by_path[os.path.normpath(path)].at(int(line), "shellcheck", message)
-
-
-def flake8(sources, top):
-    by_path = {
-        s.path: s for s in sources if s.path.startswith("client/python/") and s.path.endswith(".py")
-    }
-    if not by_path:
-        return
-    # E501: line_columns checks the length of lines.
-    done = _run(
-        ["flake8", "--isolated", "--jobs=1", "--extend-ignore=E203,E501", *sorted(by_path)], top
-    )
-    for match in re.finditer(r"^(.+?):(\d+):\d+: (.*)$", done.stdout, re.MULTILINE):
-        path, line, message = match.groups()
-        yield by_path[path].at(int(line), "flake8", message)
-    if done.returncode != 0 and not done.stdout:
-        raise Missing(f"flake8 failed: {done.stderr}")

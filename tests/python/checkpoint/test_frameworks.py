@@ -116,7 +116,16 @@ def test_machines_with_a_shared_folder_end_with_the_best_model(address, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("tool", ["fsdp2", "trainer", "accelerate", "lightning"])
+@pytest.mark.parametrize(
+    "tool",
+    [
+        "fsdp2",
+        *(
+            pytest.param(tool, marks=pytest.mark.exhaustive)
+            for tool in ("trainer", "accelerate", "lightning")
+        ),
+    ],
+)
 def test_a_killed_worker_and_a_lost_machine_change_no_bit(tmp_path, tool):
     program = f"""
 import held, resumed

@@ -11,8 +11,8 @@ torch = pytest.importorskip("torch")
 
 import gradfold  # noqa: E402
 from gradfold._checkpoint import server_store  # noqa: E402
-from gradfold._checkpoint.server_parts import Parts  # noqa: E402
 from gradfold._checkpoint.serialization import pieces, unpack  # noqa: E402
+from gradfold._checkpoint.server_parts import Parts  # noqa: E402
 
 LARGE = 1 << 22  # elements
 

@@ -9,8 +9,8 @@ import pytest
 from harness import ROOT
 
 import gradfold
-from gradfold._client import arrays, ffi
 from gradfold import errors
+from gradfold._client import arrays, ffi
 
 INCLUDE = os.path.join(ROOT, "include")
 POINTER = "pointer"

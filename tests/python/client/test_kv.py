@@ -1,3 +1,4 @@
+# Tests key_calls.c.
 """put() and read() of the client."""
 
 from concurrent.futures import ThreadPoolExecutor

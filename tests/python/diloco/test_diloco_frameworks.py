@@ -122,6 +122,7 @@ def killed_once(again, script, stops_early):
         (accelerate, False),
     ],
 )
+@pytest.mark.slow
 def test_a_resumed_framework_ends_with_one_model(far, name, script, stops_early):
     run = starts.start(far.where, name, 2, killed_once, script=script, stops_early=stops_early)
     assert "resumed from step" in run.said

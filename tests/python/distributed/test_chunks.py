@@ -1,3 +1,4 @@
+# Tests client/lib/quantize.c.
 """Chunks of a bucket: their compression, their flow control, and a restart of their server."""
 
 import numpy as np
@@ -11,9 +12,9 @@ torch = pytest.importorskip("torch")
 import gradfold  # noqa: E402
 from gradfold import Node, Part  # noqa: E402
 from gradfold.distributed import _pipeline  # noqa: E402
-from gradfold.distributed._pipeline import Rounds  # noqa: E402
-from gradfold.distributed._flow_control import SMALLEST, Window  # noqa: E402
 from gradfold.distributed._compression import DTYPES, Compressor, chosen_compression  # noqa: E402
+from gradfold.distributed._flow_control import SMALLEST, Window  # noqa: E402
+from gradfold.distributed._pipeline import Rounds  # noqa: E402
 
 
 @pytest.mark.parametrize("wire", DTYPES)

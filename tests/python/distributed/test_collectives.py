@@ -179,7 +179,9 @@ def test_ranks_beside_the_server_are_its_workers(running, name):
     assert ranks.run(body, [3], running.unix, name) == [50] * 3
 
 
-@pytest.mark.parametrize("seed, count", [(7, 50), pytest.param(8, 600, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "seed, count", [(7, 50), pytest.param(8, 600, marks=pytest.mark.exhaustive)]
+)
 def test_killed_servers_and_cut_connections_change_no_bit(seed, count):
     machines, draw, harms = [1, 2, 1], random.Random(seed), []
     with ranks.Restartable() as server, Proxy(server.address) as proxy:

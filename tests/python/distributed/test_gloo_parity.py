@@ -267,7 +267,9 @@ def test_programs_without_libraries(far, name):
     "libraries, programs",
     [
         ("opacus pytorch_lightning timm", [private_training, early_stopping, image_model]),
-        ("trl sentence_transformers", [grpo, cached_loss]),
+        pytest.param(
+            "trl sentence_transformers", [grpo, cached_loss], marks=pytest.mark.exhaustive
+        ),
     ],
     ids=["vision and privacy", "language"],
 )

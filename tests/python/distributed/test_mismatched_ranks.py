@@ -11,8 +11,8 @@ import ranks
 from proxy import Proxy
 from ranks import dist, torch
 
-from gradfold.distributed import _hierarchical
 from gradfold._client import deadline
+from gradfold.distributed import _hierarchical
 
 
 def error_of(call, *arguments, **keywords):

@@ -59,7 +59,9 @@ def test_each_server_sums_its_share(far, servers, name):
     )
 
 
-@pytest.mark.parametrize("seed, count", [(3, 50), pytest.param(4, 500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "seed, count", [(3, 50), pytest.param(4, 500, marks=pytest.mark.exhaustive)]
+)
 def test_collectives_stay_exact_while_any_server_is_killed(seed, count):
     machines, draw, harms = [1, 2, 1], random.Random(seed), [0]
     with contextlib.ExitStack() as stack:

@@ -15,7 +15,7 @@ from network import needs_launcher
 
 pytest.importorskip("torch")
 
-import gradfold  # noqa: E402
+import gradfold
 
 WEIGHTS = r"weights [0-9a-f]{16}"
 # Rank 1 kills its `gradfold run`, once.
@@ -71,7 +71,7 @@ def two_nodes(rank, command):
         wait $!"""
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @needs("ray")
 def test_ray(check):
     check("""
@@ -90,6 +90,7 @@ def test_ray(check):
 
 
 @needs("sky")
+@pytest.mark.slow
 def test_skypilot(tmp_path):
     needs_launcher()
     (tmp_path / "read.py").write_text("""
@@ -134,7 +135,7 @@ def pod_script(pod, job):
     return "; ".join(lines)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @needs("kubeflow_trainer_api")
 def test_kubeflow_trainer(check):
     import yaml

@@ -47,7 +47,7 @@ def test_a_killed_machine_ends_with_the_weights_of_an_undisturbed_run(tmp_path, 
     assert not list(temporary.iterdir())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_old_pytorch_leads_to_an_announced_download(tmp_path):
     """pip has no index here, so the installation fails."""
     for directory in ("deploy", "client/python", "client/examples", "tests/support/data"):

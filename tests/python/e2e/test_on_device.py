@@ -15,8 +15,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import gradfold.torch
-from gradfold.distributed._work import Work
 from gradfold._torch_utils.streams import Copy
+from gradfold.distributed._work import Work
 
 nn, optim, dist = torch.nn, torch.optim, torch.distributed
 OPTIMIZERS = "SGD Adam NAdam RAdam Adamax ASGD Adagrad Adadelta RMSprop Rprop Adafactor".split()
@@ -194,7 +194,7 @@ OTHERS = [
 
 
 @pytest.mark.parametrize(
-    "row", [*SAMPLE, *(pytest.param(row, marks=pytest.mark.slow) for row in OTHERS)]
+    "row", [*SAMPLE, *(pytest.param(row, marks=pytest.mark.exhaustive) for row in OTHERS)]
 )
 def test_the_device_gives_the_bits_of_the_cpu(row, address, name):
     found = hashes(row, DEVICE, address, name)
@@ -202,7 +202,7 @@ def test_the_device_gives_the_bits_of_the_cpu(row, address, name):
     assert len(set(found)) == 1, found
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "row", ["backend no_stream_waits", "backend no_host_waits", "backend fsdp2 no_caller_waits"]
 )

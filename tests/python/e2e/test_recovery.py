@@ -18,8 +18,8 @@ from machines import die, weights_of  # noqa: E402
 from scripts import SCRIPTS, Buffers, MasterWeights, RandomNumbers, Script  # noqa: E402
 from starts import start  # noqa: E402
 
+from gradfold._checkpoint.storage import CheckpointStorage, Entry  # noqa: E402
 from gradfold.torch import steps  # noqa: E402
-from gradfold._checkpoint.storage import Entry, CheckpointStorage  # noqa: E402
 
 STEPS = 12
 CHECKPOINT_EVERY = 4
@@ -103,7 +103,9 @@ def cases():
             for name, failure in FAILURES.items():
                 if name != "killed_twice" and script not in (RandomNumbers, Buffers, MasterWeights):
                     continue
-                marks = [] if mode == "ddp" or script is Buffers else [pytest.mark.slow]
+                marks = []
+                if script is not Buffers:
+                    marks.append(pytest.mark.slow if mode == "ddp" else pytest.mark.exhaustive)
                 title = f"{script.__name__}-{name}-{mode}"
                 yield pytest.param(script, failure, mode, id=title, marks=marks)
 

@@ -58,7 +58,7 @@ def test_ddp_goes_on_with_fewer_machines(tmp_path):
         assert 0 < first_steps(second)[-1] <= 22 and list(network.results()) == [0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_every_disturbance_is_a_pause(tmp_path):
     with Network(tmp_path, machines=3) as network:
         machines = first, second, third = network.machines

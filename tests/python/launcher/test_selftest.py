@@ -62,12 +62,14 @@ def test_the_speed_is_compared_with_gloo(seconds, verdict):
     assert is_right and verdict in dict(lines)["verdict"]
 
 
+@pytest.mark.slow
 def test_a_training_that_fails_is_reported_with_its_reason(tmp_path):
     write(tmp_path, "torch.py", '__version__ = "1.13.0a0"')
     status, text = check(tmp_path)
     assert status == 1 and "FAILED" in text and "PyTorch 1.13.0a0: it needs" in text, text
 
 
+@pytest.mark.slow
 def test_a_training_that_hangs_is_stopped(tmp_path):
     write(tmp_path, "torch.py", "import signal; signal.pause()")
     status, text = check(tmp_path, "--timeout", "200ms")
@@ -79,8 +81,14 @@ def test_a_training_that_hangs_is_stopped(tmp_path):
     "device, fault, status, sentence",
     [
         ("cpu", "", 0, "gradfold is right"),
-        ("simgpu", "", 0, "gradfold is right"),
-        ("simgpu", "simgpu.set_rng_state = lambda *_: None", 1, "weights  WRONG"),
+        pytest.param("simgpu", "", 0, "gradfold is right", marks=pytest.mark.exhaustive),
+        pytest.param(
+            "simgpu",
+            "simgpu.set_rng_state = lambda *_: None",
+            1,
+            "weights  WRONG",
+            marks=pytest.mark.exhaustive,
+        ),
     ],
 )
 def test_a_device_is_judged(tmp_path, device, fault, status, sentence):

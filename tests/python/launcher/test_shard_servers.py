@@ -163,7 +163,7 @@ def test_machines_use_their_servers_in_each_attempt_in_which_they_reach_them(tmp
         network.finish()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_servers_of_a_list_are_dedicated_unless_they_are_on_a_machine(tmp_path):
     with Network(tmp_path, machines=2) as network:
         first, second = network.machines

@@ -10,10 +10,9 @@ import subprocess
 import sys
 import tempfile
 
-sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../support"))
 
-from server import Server  # noqa: E402  (after the path is set)
+from server import Server
 
 SECONDS = 60
 ROUNDS = 4

@@ -9,10 +9,9 @@ import os
 import subprocess
 import sys
 
-sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../support"))
 
-from server import Server  # noqa: E402  (after the path is set)
+from server import Server
 
 SECONDS = 30
 EXPECTED = "round 0: 1\nround 1: 3\nround 2: 5\n"

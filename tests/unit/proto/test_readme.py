@@ -7,10 +7,9 @@ import re
 import socket
 import sys
 
-sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../support"))
 
-from server import Server  # noqa: E402  (after the path is set)
+from server import Server
 
 SECONDS = 30
 

@@ -1,5 +1,4 @@
-# Programs for tests/verification/backward/run: they compute the backward pass of a tape, alone or through a
-# server.
+# These programs compute the backward pass of a tape, alone or through a server.
 add_library(reverse_tape STATIC
     arithmetic_f32.c
     arithmetic_f64.c

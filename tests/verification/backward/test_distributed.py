@@ -1,5 +1,12 @@
 """Several processes compute a backward pass through a server. The result must equal that of one
 process.
+
+A tape is a small program with a backward pass, as in TorchLean (graph.h). Its gradients are
+computed three times, and must be bitwise identical:
+  1. in one process, by the loop of the source (local.c)
+  2. by several processes; each owns some nodes and pushes contributions (worker.c)
+  3. in Python, with exact sums (oracle.py)
+Some processes are killed and started again, and some pushes are sent twice.
 """
 
 import atexit
@@ -8,6 +15,7 @@ import os
 import random
 from collections import Counter
 
+import pytest
 import server
 import wire
 from case import ServerCase
@@ -25,6 +33,8 @@ from programs import (
 from server import wait_until
 from tapes import long_tape, network, random_tape
 from wire import CLOSED, OK
+
+pytestmark = pytest.mark.slow
 
 DTYPES = ("i64", "f64", "f32")
 MOMENTS = ("before", "during", "after")
@@ -81,14 +91,14 @@ class Distributed(ServerCase):
         return conn
 
     def say_how_again(self, tape, *what):
-        """Prints at once how to repeat the test, because unittest prints nothing if a test
-        hangs."""
+        """Prints how to repeat the test."""
         build = os.path.relpath(os.path.dirname(server.BIN[0]))
         test = self.id().split(".", 1)[1]
         text = tape.text()
         print(
             f"\nFAILED {test}: tape {tape.name} {tape.lines[1]}; {'; '.join(what)}\n"
-            f"again: GRADFOLD_TEST_SCALE={wire.SCALE:g} tests/verification/backward/run {build} -k {test}\n"
+            f"again: GRADFOLD_TEST_SCALE={wire.SCALE:g} GRADFOLD_BUILD={build} "
+            f"pytest -m slow tests/verification -k {self._testMethodName}\n"
             f"{text if len(text) < LONG_TAPE else text[:LONG_TAPE] + ' ...'}",
             flush=True,
         )

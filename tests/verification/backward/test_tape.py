@@ -5,9 +5,12 @@ import random
 import unittest
 from fractions import Fraction
 
+import pytest
 from oracle import Tape
 from programs import difference, run_local, scaled, slots_of
 from tapes import any_parents, network, random_tape
+
+pytestmark = pytest.mark.slow
 
 DTYPES = ("i64", "f64", "f32")
 

@@ -12,7 +12,6 @@ from job import Push, as_tensor
 from model import Error
 from wire import OK, OUT_OF_RANGE
 
-
 SECONDS = min(wire.DEADLINE, 60)  # for all cases of a process; shorter than the limit of tests/run
 
 

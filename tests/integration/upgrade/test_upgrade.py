@@ -1,32 +1,28 @@
-#!/usr/bin/python3
-"""Tests upgrades with the recordings of all earlier releases. Ends with `N passed, N failed`.
+"""Tests upgrades with the recordings of all earlier releases.
 
-usage: tests/integration/upgrade/run [BUILD] [--other TREE]
+GRADFOLD_TEST_OTHER_TREE names another source tree with a build in build/release. Its server and
+client are then mixed with ours. That includes shared memory, which recordings do not."""
 
-  BUILD          the build tree (default: build/release)
-  --other TREE   also mix servers, clients and states with those of another source tree, which has
-                 a build in build/release. This includes shared memory, which recordings do not"""
-
-import argparse
-import glob
 import hashlib
 import os
-import sys
-import traceback
+from pathlib import Path
 
-sys.dont_write_bytecode = True
+import pytest
+from harness import BUILD
+from recording import HERE, Build, Recording, connect, listen, state_folder
 
-from recording import (  # noqa: E402
-    HERE,
-    TOP,
-    Build,
-    Recording,
-    connect,
-    listen,
-    state_folder,
-)
-
+OTHER_TREE = os.environ.get("GRADFOLD_TEST_OTHER_TREE")
 FORMAT_AT = 8  # the byte of the file `log` at which the number of its format begins
+
+
+@pytest.fixture
+def build():
+    return Build(BUILD)
+
+
+@pytest.fixture(params=sorted(Path(HERE, "recorded").glob("*.tar.gz")), ids=lambda path: path.name)
+def old(request):
+    return Recording(request.param)
 
 
 def replay(old, half, server):
@@ -41,14 +37,14 @@ def replay(old, half, server):
                 )
 
 
-def the_server_continues_an_old_state(build, old):
+def test_the_server_continues_an_old_state(build, old):
     with state_folder() as state:
         old.unpack_state(state)
         with build.serve(state) as server:
             replay(old, "after", server)
 
 
-def the_server_answers_an_old_client_as_before(build, old):
+def test_the_server_answers_an_old_client_as_before(build, old):
     with state_folder() as state:
         with build.serve_until_killed(state) as server:
             replay(old, "before", server)
@@ -56,7 +52,8 @@ def the_server_answers_an_old_client_as_before(build, old):
             replay(old, "after", server)
 
 
-def the_client_works_with_an_old_server(build, old, half):
+@pytest.mark.parametrize("half", ["before", "after"])
+def test_the_client_works_with_an_old_server(build, old, half):
     """The old server has a reply only for what it has read in a request of its own client."""
     pairs = [pair for case in old.halves[half].values() for pair in case]
     left = [(old.meaning(request), reply) for request, reply in pairs]
@@ -89,7 +86,7 @@ def flip_format(state):
         os.pwrite(log.fileno(), bytes([os.pread(log.fileno(), 1, FORMAT_AT)[0] ^ 128]), FORMAT_AT)
 
 
-def a_newer_state_is_refused_and_stays_as_it_is(build, old):
+def test_a_newer_state_is_refused_and_stays_as_it_is(build, old):
     with state_folder() as state:
         old.unpack_state(state)
         flip_format(state)
@@ -115,40 +112,7 @@ def two_builds_work_together(first, second):
             first.run_cases("after", server.address)
 
 
-def tests(build, other):
-    for path in sorted(glob.glob(os.path.join(HERE, "recorded", "*.tar.gz"))):
-        old, version = Recording(path), os.path.basename(path).removesuffix(".tar.gz")
-        for test in (
-            the_server_continues_an_old_state,
-            the_server_answers_an_old_client_as_before,
-            a_newer_state_is_refused_and_stays_as_it_is,
-        ):
-            yield test, version, build, old
-        for half in old.halves:
-            yield the_client_works_with_an_old_server, f"{version}, {half}", build, old, half
-    if other:
-        yield two_builds_work_together, "upgrade", Build.of_tree(other), build
-        yield two_builds_work_together, "way back", build, Build.of_tree(other)
-
-
-def main():
-    parser = argparse.ArgumentParser(usage=__doc__)
-    parser.add_argument("build", nargs="?", default=os.path.join(TOP, "build", "release"))
-    parser.add_argument("--other")
-    options = parser.parse_args()
-    passed = failed = 0
-    for test, label, *arguments in tests(Build(options.build), options.other):
-        name = f"{test.__name__} ({label})"
-        try:
-            test(*arguments)
-            passed += 1
-            print(f"[  ok] {name}", flush=True)
-        except Exception:
-            failed += 1
-            print(f"[FAIL] {name}\n{traceback.format_exc()}", flush=True)
-    print(f"{passed} passed, {failed} failed")
-    return 1 if failed or not passed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+@pytest.mark.skipif(not OTHER_TREE, reason="needs GRADFOLD_TEST_OTHER_TREE")
+def test_upgrade_and_downgrade_with_another_tree(build):
+    two_builds_work_together(Build.of_tree(OTHER_TREE), build)
+    two_builds_work_together(build, Build.of_tree(OTHER_TREE))

@@ -1,15 +1,10 @@
-#!/usr/bin/python3
 """Tests the rules of tests/lint: each must report wrong code, and accept right code."""
 
 import os
-import sys
 import tempfile
 import unittest
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-
-from rules import (  # noqa: E402
+from rules import (
     c_text,
     calls,
     layers,
@@ -20,7 +15,7 @@ from rules import (  # noqa: E402
     tools,
     version,
 )
-from rules.source import Source  # noqa: E402
+from rules.source import Source
 
 
 def rules_fired(rule, path, body, **more):
@@ -304,16 +299,6 @@ class Subjects(unittest.TestCase):
         self.assertEqual(self.fired("test_round.c", ""), [])
         self.assertEqual(self.fired("test_quorum.c", "/* Tests core/round.c. */\n"), [])
 
-    def test_a_python_file_is_found_like_a_c_file(self):
-        store = Source("client/python/gradfold/torch/_store.py", "")
-        for name, first_line, findings in (
-            ("store", "", 0),
-            ("runs", "# Tests _store.py.\n", 0),
-            ("runs", "", 1),
-        ):
-            test = Source(f"tests/python/test_{name}.py", first_line)
-            self.assertEqual(len(list(subjects.test_subjects([store, test]))), findings)
-
     def test_a_file_without_a_test(self):
         self.assertEqual(self.fired("test_quorum.c", ""), ["server/core/round.c"])
 
@@ -352,10 +337,6 @@ class Tools(unittest.TestCase):
         self.assertTrue(self.fired(tools.shellcheck, "a.sh", "#!/bin/sh\nlocal y\n"))
         self.assertEqual(self.fired(tools.shellcheck, "a.sh", "#!/bin/sh\necho a\n"), [])
 
-    def test_flake8(self):
-        self.assertEqual(self.fired(tools.flake8, "client/python/a.py", "import os\n"), ["flake8"])
-        self.assertEqual(self.fired(tools.flake8, "client/python/a.py", "a = 1\n"), [])
-
 
 class ReadingC(unittest.TestCase):
     def test_functions_are_found_whatever_stands_around_them(self):
@@ -367,7 +348,3 @@ class ReadingC(unittest.TestCase):
         )
         found = c_text.functions(c_text.strip(body))
         self.assertEqual([(f.name, f.line) for f in found], [("first", 8), ("second", 14)])
-
-
-if __name__ == "__main__":
-    unittest.main(verbosity=1)

@@ -1,0 +1,19 @@
+# Builds the Debian packages and the wheels, and tries them. pytest runs the files test_*.py.
+set(deb ${PROJECT_SOURCE_DIR}/build/deb)
+
+gradfold_suite(build_packages all deploy
+    COMMAND sh -c "rm -rf build/deb/packages && cmake --workflow --preset deb"
+    PROPERTIES ${alone} FIXTURES_SETUP packages)
+gradfold_suite(wheels all deploy COMMAND sh -c "deploy/wheels && tests/deploy/wheels_test.py"
+    PROPERTIES ${alone} ${full_size})
+
+function(deploy_suite name)
+    gradfold_suite(${name} all deploy COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/${name} ${ARGN}
+        PROPERTIES ${full_size} FIXTURES_REQUIRED packages)
+endfunction()
+
+deploy_suite(hosts ${deb})
+deploy_suite(servers ${deb})
+deploy_suite(kubernetes ${deb} ${deb}/debian)
+deploy_suite(packages ${deb} ${deb}/debian)
+deploy_suite(containers ${deb}/debian)
