@@ -1,3 +1,4 @@
+# Tests python_command.c.
 """The manual pages, --help and the completion of gradfold agree."""
 
 import functools

@@ -72,7 +72,11 @@ class Admin(ServerCase):
 
     def test_counters_grow(self):
         def samples():
-            lines = [l for l in self.server.http("/metrics").splitlines() if l and l[0] != "#"]
+            lines = [
+                line
+                for line in self.server.http("/metrics").splitlines()
+                if line and line[0] != "#"
+            ]
             return {line.rpartition(" ")[0]: float(line.rpartition(" ")[2]) for line in lines}
 
         before = samples()

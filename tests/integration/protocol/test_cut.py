@@ -39,7 +39,7 @@ class Cut(ServerCase):
     def play(self, ending, checksum=None):
         job = self.vector_job(self.SIZE)
         attempts = 0
-        for index, offset, frame in self.frames(job, checksum):
+        for _, offset, frame in self.frames(job, checksum):
             conn = self.connect()
             conn.send_raw(frame[:offset])
             getattr(conn, ending)()

@@ -36,7 +36,7 @@ class HalfClosed(ServerCase):
 
     def test_a_closed_connection_is_noticed_although_a_pull_waits(self):
         job = self.vector_job(2)
-        for unix, address in enumerate((self.server.address, self.server.unix)):
+        for address in (self.server.address, self.server.unix):
             conn = wire.Connection(address)
             conn.send("pull", job=job, round=0, wait_ms=3600000)
             self.until_metric("pulls_waiting", 1)

@@ -173,8 +173,8 @@ class Model(ServerCase):
         self.expect(self.conn.call("delete_job", job=spec.name), OK)
 
     def test_random_requests_are_answered_as_the_model_says(self):
-        seed = os.environ.get("GRADFOLD_TEST_SEED")
-        for seed in [int(seed)] if seed else range(1, 1 + max(2, int(40 / wire.SCALE))):
+        chosen = os.environ.get("GRADFOLD_TEST_SEED")
+        for seed in [int(chosen)] if chosen else range(1, 1 + max(2, int(40 / wire.SCALE))):
             self.play(seed)
 
 

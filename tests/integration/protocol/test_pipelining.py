@@ -150,7 +150,7 @@ class Pipelining(ServerCase):
             self.half_push(job, [tensor(0, [i, -i])], conn=conn)
             for i, (job, conn) in enumerate(zip(jobs, conns))
         ]
-        for conn, id, rest in reversed(halves):
+        for conn, _, rest in reversed(halves):
             conn.send_raw(rest)
         for conn, id, _ in halves:
             self.expect(conn.wait(id), OK)

@@ -145,8 +145,8 @@ class Tape:
         (m, k), (_, n) = a.shape, b.shape
         g = Node("", (m, n), g)
         return (
-            [self._dot(row(g, i), row(b, l)) for i in range(m) for l in range(k)],
-            [self._dot(column(a, l), column(g, j)) for l in range(k) for j in range(n)],
+            [self._dot(row(g, i), row(b, q)) for i in range(m) for q in range(k)],
+            [self._dot(column(a, q), column(g, j)) for q in range(k) for j in range(n)],
         )
 
     def _vjp_relu(self, g, a):
@@ -239,8 +239,8 @@ def _tangent_matmul(of, x, d):
     return [
         sum(
             (
-                x[0][i * k + l] * d[1][l * n + j] + d[0][i * k + l] * x[1][l * n + j]
-                for l in range(k)
+                x[0][i * k + q] * d[1][q * n + j] + d[0][i * k + q] * x[1][q * n + j]
+                for q in range(k)
             ),
             Fraction(0),
         )

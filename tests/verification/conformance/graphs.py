@@ -90,7 +90,7 @@ def forward(t, op, shapes, a, b=None):
         return [t.div(t.total(t.mul(x, x) for x in d), len(d))]
     m, k, n = rows(*shapes)
     return [
-        t.total(t.mul(a[i * k + l], b[l * n + j]) for l in range(k))
+        t.total(t.mul(a[i * k + q], b[q * n + j]) for q in range(k))
         for i in range(m)
         for j in range(n)
     ]
@@ -99,13 +99,13 @@ def forward(t, op, shapes, a, b=None):
 def vjp_matmul(t, shapes, g, a, b):
     m, k, n = rows(*shapes)
     da = [
-        t.total(t.mul(g[i * n + j], b[l * n + j]) for j in range(n))
+        t.total(t.mul(g[i * n + j], b[q * n + j]) for j in range(n))
         for i in range(m)
-        for l in range(k)
+        for q in range(k)
     ]
     db = [
-        t.total(t.mul(a[i * k + l], g[i * n + j]) for i in range(m))
-        for l in range(k)
+        t.total(t.mul(a[i * k + q], g[i * n + j]) for i in range(m))
+        for q in range(k)
         for j in range(n)
     ]
     return da, db

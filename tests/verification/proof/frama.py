@@ -74,7 +74,8 @@ class Outcome:
     problems: list = dataclasses.field(default_factory=list)
 
 
-def read_list(path=os.path.join(HERE, "functions")):
+def read_list():
+    path = os.path.join(HERE, "functions")
     entries = []
     with open(path, encoding="utf-8") as file:
         for number, line in enumerate(file, 1):
