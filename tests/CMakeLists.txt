@@ -37,8 +37,8 @@ set(full_size ENVIRONMENT GRADFOLD_TEST_SCALE=1)
 # Suites that need a build of their own put it beside this one.
 cmake_path(GET CMAKE_BINARY_DIR PARENT_PATH builds)
 
-# tests/verification/coverage/run switches inlining off. Without it, each kernel of the fold would keep branches
-# for other dtypes, which nothing can take.
+# tests/verification/coverage/run switches inlining off. Without it, each kernel of the fold would
+# keep branches for other dtypes, which nothing can take.
 file(GLOB kernels ${PROJECT_SOURCE_DIR}/server/fold/kernels_*.c)
 if(CMAKE_C_FLAGS MATCHES "--coverage")
     set_property(SOURCE ${kernels} TARGET_DIRECTORY fold APPEND PROPERTY COMPILE_OPTIONS -finline)

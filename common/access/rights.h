@@ -1,7 +1,8 @@
 /* What the owner of a token may do.
  *
- * access_allows() decides for frames and for HTTP alike. It is a pure function, and tests/verification/proof
- * proves it. It does not look at the jobs of the server, so a refusal tells nothing about them. */
+ * access_allows() decides for frames and for HTTP alike. It is a pure function, and
+ * tests/verification/proof proves it. It does not look at the jobs of the server, so a refusal
+ * tells nothing about them. */
 #pragma once
 
 #include <stdbool.h>

@@ -1,5 +1,5 @@
-/* The contracts are in tests/verification/proof/contracts/integers.acsl. Comments that begin with an @ sign
- * are for the prover. */
+/* The contracts are in tests/verification/proof/contracts/integers.acsl. Comments that begin with
+ * an @ sign are for the prover. */
 
 #include "fold/integers.h"
 

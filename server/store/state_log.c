@@ -11,8 +11,8 @@
 #define STATE_LOG_MAGIC "GFDSTATE"
 
 enum {
-    FORMAT =
-        7 /* after a release, a server must read its format: tests/integration/upgrade has the states */
+    /* after a release, a server must read its format: tests/integration/upgrade has the states */
+    FORMAT = 7
 };
 
 static uint64_t head_hash(const struct state_log_head *head)

@@ -19,7 +19,7 @@ import tempfile
 import time
 
 os.environ.update(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1")
-import torch  # noqa: E402: torch reads variables during its import
+import torch  # torch reads variables during its import
 import torch.distributed as dist
 
 BARRIER_BYTES = 64  # larger than pthread_barrier_t

@@ -1,4 +1,4 @@
-"""The idle timeout closes connections on which a header or a body makes no progress, and no others."""
+"""The idle timeout closes only connections on which a header or a body makes no progress."""
 
 import threading
 import time

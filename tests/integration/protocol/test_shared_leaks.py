@@ -1,4 +1,4 @@
-"""Whatever a client on the Unix socket does, the server frees everything and serves other clients."""
+"""Whatever a client on the Unix socket does, the server frees everything and serves others."""
 
 import os
 import resource

@@ -1,1 +1,1 @@
-"""The rules of tests/lint. Each function checks one file or the whole tree, and returns findings."""
+"""Each rule checks one file or the whole tree, and returns findings."""

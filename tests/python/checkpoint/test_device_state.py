@@ -12,8 +12,8 @@ from server import wait_until
 from simulated import DEVICE, batch, sha_of, torch
 
 import gradfold.torch as gt
-from gradfold._checkpoint.state_dict import TrainingState
 from gradfold._checkpoint.serialization import pack, unpack
+from gradfold._checkpoint.state_dict import TrainingState
 
 nn = torch.nn
 

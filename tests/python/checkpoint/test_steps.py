@@ -19,11 +19,11 @@ from starts import assert_same, start  # noqa: E402
 from torch.nn.utils import prune  # noqa: E402
 
 import gradfold  # noqa: E402
-from gradfold.torch import log, steps  # noqa: E402
 from gradfold._checkpoint.manager import SaveSchedule  # noqa: E402
 from gradfold._checkpoint.ranks import RankError, Ranks  # noqa: E402
-from gradfold._checkpoint.storage import CheckpointStorage  # noqa: E402
 from gradfold._checkpoint.serialization import pieces  # noqa: E402
+from gradfold._checkpoint.storage import CheckpointStorage  # noqa: E402
+from gradfold.torch import log, steps  # noqa: E402
 
 dist, nn = torch.distributed, torch.nn
 

@@ -1,4 +1,4 @@
-/* The definition (tests/verification/proof/definition): the theorems of TorchLean on an array of five slots. */
+/* tests/verification/proof/definition: the theorems of TorchLean on an array of five slots. */
 
 #include <stdlib.h>
 #include <string.h>

@@ -1,6 +1,6 @@
 /* Tests disk_store.c, disk_log.c, store/disk.c. */
-/* The files of a store: what a restart finds, and damage that it must not overlook. tests/fault_injection/power
- * shows that losses of power do no harm. */
+/* The files of a store: what a restart finds, and damage that it must not overlook.
+ * tests/fault_injection/power shows that losses of power do no harm. */
 #include <fcntl.h>
 #include <signal.h>
 #include <string.h>

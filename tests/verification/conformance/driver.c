@@ -8,7 +8,7 @@
  *   list N                                      begins a list of N contributions
  *   add NODE DTYPE NDIM DIMENSION... BYTES      one contribution, in hexadecimal; - if it is empty
  *   read                                        prints the array
- *   tape ACCUMULATION                           begins a tape, as tests/verification/backward reads it
+ *   tape ACCUMULATION                           begins a tape, as ../backward reads it
  *   end                                         ends the tape, and prints its gradients
  *
  * It prints `list CODE IGNORED MESSAGE` for each list and `tape CODE MESSAGE` for each tape. For an

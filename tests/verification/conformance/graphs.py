@@ -1,4 +1,4 @@
-"""Tapes with backward functions, written from tests/verification/backward/graph.h, and the same pass as requests
+"""Tapes with backward functions, written from ../backward/graph.h, and the same pass as requests
 to a server.
 
 Numbers are int, or floats that are rounded to the dtype after each operation.

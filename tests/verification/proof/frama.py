@@ -1,4 +1,4 @@
-"""Reads the list of proved functions and runs Frama-C, for tests/verification/proof/run and breaks."""
+"""Reads the list of proved functions and runs Frama-C, for the scripts run and breaks."""
 
 import dataclasses
 import glob
