@@ -157,17 +157,38 @@ static bool has_few_bits(gf_dtype dtype)
     return dtype == GF_BF16 || dtype == GF_I8_BLOCK || dtype == GF_I4_BLOCK;
 }
 
-bool gf_quantize(gf_dtype dtype, const float *values, size_t n, float *rest, void *array)
+static void quantize_blocks(enum dtype to, const float *values, size_t n, float *rest, void *array)
 {
-    const enum dtype to = (enum dtype)dtype;
-    for (size_t first = 0; has_few_bits(dtype) && first < n; first += dtype_scale_elements(to)) {
+    for (size_t first = 0; first < n; first += dtype_scale_elements(to)) {
         const struct scaled_block block = scaled_block_at(to, n, first);
         if (rest == NULL)
             array_round(to, block, values + first, array);
         else
             array_round_carried(to, block, values + first, rest + first, array);
     }
-    return has_few_bits(dtype);
+}
+
+#if defined(__x86_64__)
+/* The same code with wider vectors takes half of the time, and gives the same bits. */
+__attribute__((target("avx2"), flatten)) static void
+quantize_blocks_avx2(enum dtype to, const float *values, size_t n, float *rest, void *array)
+{
+    quantize_blocks(to, values, n, rest, array);
+}
+#endif
+
+bool gf_quantize(gf_dtype dtype, const float *values, size_t n, float *rest, void *array)
+{
+    if (!has_few_bits(dtype))
+        return false;
+#if defined(__x86_64__)
+    if (__builtin_cpu_supports("avx2")) {
+        quantize_blocks_avx2((enum dtype)dtype, values, n, rest, array);
+        return true;
+    }
+#endif
+    quantize_blocks((enum dtype)dtype, values, n, rest, array);
+    return true;
 }
 
 bool gf_dequantize(gf_dtype dtype, const void *array, size_t n, float *values)
