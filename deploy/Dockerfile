@@ -15,8 +15,8 @@ RUN cmake --workflow --preset deb
 # A machine that trains. It has gradfoldd, too, because each machine sums a share of the gradients.
 FROM debian:trixie-slim AS worker
 RUN apt-get update && \
-    apt-get install -q -y --no-install-recommends ca-certificates python3-numpy python3-venv \
-        systemd-standalone-sysusers && \
+    apt-get install -q -y --no-install-recommends ca-certificates python3-cffi python3-numpy \
+        python3-venv systemd-standalone-sysusers && \
     rm -rf /var/lib/apt/lists/* /var/cache/apt/* && \
     python3 -m venv --system-site-packages /opt/venv && \
     useradd --uid 1000 --create-home worker

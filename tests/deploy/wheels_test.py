@@ -228,6 +228,7 @@ class Conda(unittest.TestCase):
                 "--channel",
                 "conda-forge",
                 "python=3.11",
+                "cffi",
                 "numpy",
                 "pip",
                 "actionlint",

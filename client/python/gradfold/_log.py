@@ -11,10 +11,6 @@ def printable(text: str) -> str:
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[:2000])
 
 
-def warn(text: str) -> None:
-    logging.getLogger("gradfold").warning("gradfold: %s", printable(text))
-
-
 def once_per_machine(record: logging.LogRecord) -> bool:
     """A filter for loggers whose messages are the same on all ranks."""
     return os.environ.get("LOCAL_RANK", "0") == "0"

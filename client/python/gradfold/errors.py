@@ -1,17 +1,19 @@
 """One exception class for each error code, all derived from `Error`."""
 
 from collections.abc import Callable
-from typing import Any
 
-from gradfold._client.ffi import gf_error, lib
+from gradfold._client.ffi import CData, ffi, lib, to_c, to_str
 
 
 class Error(Exception):
-    """gradfold refused a call or could not complete it. `str(error)` is the message of the server
-    or of the library. Nothing of a refused push was added.
+    """gradfold refused a call or could not complete it.
 
-    code:      the error code in gradfold/types.h
-    retryable: True if the same call may succeed later
+    `str(error)` is the message of the server or of the library. Nothing of a refused push was
+    added.
+
+    Attributes:
+        code: The error code in gradfold/types.h.
+        retryable: True if the same call may succeed later.
     """
 
     code = 0
@@ -180,17 +182,17 @@ class SystemFailure(Error):
 BY_CODE = {c.code: c for c in Error.__subclasses__()}
 
 
-def failure(code: int, error: gf_error) -> Error:
+def failure(code: int, error: CData) -> Error:
     """The exception for a failed call."""
-    made = BY_CODE.get(code, Error)(error.message.decode(errors="replace"))
-    made.code = code
-    return made
+    exception = BY_CODE.get(code, Error)(to_str(error.message))
+    exception.code = code
+    return exception
 
 
-def checked(function: Callable[..., int], *arguments: Any) -> gf_error:
+def checked(function: Callable[..., int], *arguments: object) -> CData:
     """Calls a function of the library whose last argument is a gf_error. Raises its failure."""
-    error = gf_error()
-    code = function(*arguments, error)
+    error = ffi.new("gf_error *")
+    code = function(*map(to_c, arguments), error)
     if code:
         raise failure(code, error)
     return error

@@ -461,12 +461,14 @@ def test_training_continues_with_a_new_token_in_the_same_file(tmp_path, monkeypa
 
 def test_a_server_cannot_direct_requests_to_another_job(client, name, monkeypatch):
     lib = gradfold._client.ffi.lib
+
+    class WrongAnswers:
+        gf_job_free = lib.gf_job_free
+
+        def gf_job_describe(self, handle, _job, *rest):
+            return lib.gf_job_describe(handle, f"other-{name}".encode(), *rest)
+
     client.create_job(f"other-{name}", [], 1)
-    monkeypatch.setattr(
-        lib,
-        "gf_job_describe",
-        lambda handle, _, *rest, real=lib.gf_job_describe: real(
-            handle, f"other-{name}".encode(), *rest
-        ),
-    )  # a wrong answer
-    assert client.describe(name).name == name
+    with monkeypatch.context() as patch:
+        patch.setattr(gradfold._client.client, "lib", WrongAnswers())
+        assert client.describe(name).name == name

@@ -21,8 +21,8 @@ def server_process(path):
     return struct.unpack("3i", found)[0]
 
 
-def stop_servers(folder):
-    for ports in folder.glob("**/*.ports"):
+def stop_servers(directory):
+    for ports in directory.glob("**/*.ports"):
         os.kill(server_process(str(ports.with_suffix(""))), signal.SIGTERM)
         wait_until(lambda ports=ports: not ports.exists(), "the end of a server")
 
@@ -30,7 +30,7 @@ def stop_servers(folder):
 def test_a_slow_server_of_the_training_gets_no_second_one(tmp_path, monkeypatch):
     local = pytest.importorskip("gradfold._client.local_server")
     monkeypatch.setattr(local, "DEFAULT_ADDRESS", "127.0.0.1:1")
-    monkeypatch.setattr(local, "_private_folder", lambda: str(tmp_path))
+    monkeypatch.setattr(local, "_private_directory", lambda: str(tmp_path))
     monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"])
     started = []
     monkeypatch.setattr(local, "_start", lambda _, __, path: started.append(path))
@@ -41,45 +41,44 @@ def test_a_slow_server_of_the_training_gets_no_second_one(tmp_path, monkeypatch)
     assert local.choose_server("job") == address and len(started) == 2
 
 
-def test_a_folder_that_others_can_write_gets_no_server(tmp_path, monkeypatch):
+def test_a_directory_that_others_can_write_gets_no_server(tmp_path, monkeypatch):
     local = pytest.importorskip("gradfold._client.local_server")
     monkeypatch.setattr(local.tempfile, "tempdir", str(tmp_path))
-    os.chmod(local._private_folder(), 0o777)
+    os.chmod(local._private_directory(), 0o777)
     with pytest.raises(PermissionError, match="other users can write to it.*TMPDIR"):
-        local._private_folder()
+        local._private_directory()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to make a folder for another user")
-def test_another_user_cannot_take_the_folder_of_the_server(tmp_path, monkeypatch):
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to make a directory for another user")
+def test_another_user_cannot_take_the_directory_of_the_server(tmp_path, monkeypatch):
     local = pytest.importorskip("gradfold._client.local_server")
     monkeypatch.setattr(local.tempfile, "tempdir", str(tmp_path))
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    usual = local._private_folder()
+    usual = local._private_directory()
     os.chown(usual, 65534, 65534)
-    other = local._private_folder()
+    other = local._private_directory()
     assert os.path.dirname(other) == str(tmp_path / "home")
     os.rmdir(usual)
-    assert local._private_folder() == other
+    assert local._private_directory() == other
 
 
 @pytest.fixture(name="local")
 def local_without_a_default_server(tmp_path, monkeypatch):
     local = pytest.importorskip("gradfold._client.local_server")
     monkeypatch.setattr(local, "DEFAULT_ADDRESS", "127.0.0.1:1")
-    monkeypatch.setattr(local, "_private_folder", lambda: str(tmp_path))
+    monkeypatch.setattr(local, "_private_directory", lambda: str(tmp_path))
     monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"])
     return local
 
 
-def test_other_users_reach_only_a_page_that_needs_its_key(local, monkeypatch):
-    said = []
-    monkeypatch.setattr(local, "warn", said.append)
+def test_other_users_reach_only_a_dashboard_that_needs_its_key(local, caplog):
+
     path = local.choose_server("job")[len("unix:") :]
     server = server_process(path)
     try:
         with open(f"{path}.ports", encoding="utf-8") as file:
             assert [line.split()[0] for line in file] == ["admin", "unix"]
-        [(site, key)] = re.findall(r"(http://[\d.:]+)/([0-9a-f]{32})/$", said[0])
+        [(site, key)] = re.findall(r"(http://[\d.:]+)/([0-9a-f]{32})/$", caplog.messages[0])
         with open(f"/proc/{server}/cmdline", encoding="utf-8") as file:
             assert key not in file.read()
         for page in ("/", "/page.js", "/v1/jobs", "/metrics"):
@@ -93,25 +92,25 @@ def test_other_users_reach_only_a_page_that_needs_its_key(local, monkeypatch):
         wait_until(lambda: not os.path.exists(path), "the end of the server")
 
 
-def test_without_a_free_port_the_server_has_no_page(local, tmp_path, monkeypatch):
-    said = []
-    monkeypatch.setattr(local, "warn", said.append)
+def test_without_a_free_port_the_server_has_no_dashboard(local, caplog, tmp_path, monkeypatch):
+
     with socket.create_server(("127.0.0.1", 0)) as other:
-        monkeypatch.setattr(local, "_PAGE_ADDRESS", "{}:{}".format(*other.getsockname()))
+        monkeypatch.setattr(local, "_DASHBOARD_ADDRESS", "{}:{}".format(*other.getsockname()))
         local.Client(local.choose_server("job")).close()
     stop_servers(tmp_path)
-    assert len(said) == 1 and "has no web page" in said[0]
+    assert len(caplog.messages) == 1 and "has no dashboard" in caplog.messages[0]
     assert "Address already in use" in (tmp_path / "log").read_text()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make sockets of other users")
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "::", "::ffff:127.0.0.1"])
 @pytest.mark.parametrize("user, is_used", [(0, True), (999, True), (1000, False), (65534, False)])
-def test_the_default_server_of_another_person_is_not_used(local, monkeypatch, host, user, is_used):
+def test_the_default_server_of_another_person_is_not_used(
+    local, caplog, monkeypatch, host, user, is_used
+):
     if ":" in host and not socket.has_dualstack_ipv6():
         pytest.skip("this machine has no IPv6")
-    said = []
-    monkeypatch.setattr(local, "warn", said.append)
+
     monkeypatch.setattr(local, "_answers", lambda _: True)
     monkeypatch.setattr(local, "_start", lambda *_: None)
     with socket.create_server(
@@ -123,7 +122,9 @@ def test_the_default_server_of_another_person_is_not_used(local, monkeypatch, ho
         address = f"127.0.0.1:{other.getsockname()[1]}"
         monkeypatch.setattr(local, "DEFAULT_ADDRESS", address)
         assert (local.choose_server("job") is None) == is_used
-        assert said == ([] if is_used else [f"cannot use {address}: it belongs to user {user}"])
+        assert caplog.messages == (
+            [] if is_used else [f"cannot use {address}: it belongs to user {user}"]
+        )
         monkeypatch.setenv("SLURM_JOB_NUM_NODES", "2")  # these workers cannot start a server
         if is_used:
             assert local.choose_server("job") is None

@@ -83,9 +83,9 @@ def test_curves_are_copied(client, name, running, tmp_path, target):
 @pytest.fixture
 def scalars():
     pytest.importorskip("torch", minversion="2.14")
-    from gradfold._client.metrics import Scalars
+    from gradfold._client.metrics import Metrics
 
-    return Scalars()
+    return Metrics()
 
 
 def test_a_push_gets_the_mean_since_the_last_push(scalars):

@@ -40,7 +40,7 @@ def test_a_library_that_does_not_fit_is_refused(tmp_path):
     """One library lacks a function, the other has another version."""
     functions = "".join(
         f"void {name}(void) {{}}\n"
-        for name in gradfold._client.ffi.FUNCTIONS
+        for name in dir(gradfold._client.ffi.lib)
         if name != "gf_version"
     )
     for name, text, words in (

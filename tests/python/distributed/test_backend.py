@@ -245,4 +245,4 @@ def test_plain_torchrun_needs_no_import_and_no_server(tmp_path):
         finally:
             stop_servers(Path(short))
     assert done.returncode == 0 and done.stdout == "the sum is 1.0\n" * 3, done.stderr
-    assert "this training has a server of its own" in done.stderr
+    assert "this job uses a local server" in done.stderr

@@ -98,7 +98,7 @@ def test_a_part_that_a_late_worker_creates_anew_is_noticed(servers, doomed, name
         early.cancel()
 
 
-def test_an_unknown_wire_is_refused(monkeypatch):
+def test_an_unknown_compression_raises(monkeypatch):
     monkeypatch.setenv("GRADFOLD_COMPRESSION", "int3")
-    with pytest.raises(ValueError, match="choose exact, bf16, int8, int4"):
+    with pytest.raises(ValueError, match="choose none, bf16, int8, int4"):
         chosen_compression()

@@ -26,7 +26,7 @@ DDP = torch.nn.parallel.DistributedDataParallel
 @pytest.mark.parametrize("machines", range(2, 9))
 def test_the_shares_give_all_links_the_same_load(machines):
     for spare in range(machines + 2):
-        shares = _sharding.shares_of([False] * machines + [True] * spare)
+        shares = _sharding.shard_weights([False] * machines + [True] * spare)
         own, other = shares[0] / sum(shares), shares[-1] / sum(shares)
         worker_link, spare_link = 1 - own + (machines - 1) * own, machines * other
         if 0 < spare <= machines:

@@ -378,4 +378,5 @@ class _Reader:
             )
         self._check_shape(shape)
         tensors = {key: self.read(tensor) for key, tensor in inner}
-        return getattr(kind, "__tensor_unflatten__")(tensors, self.read(context), shape, stride)
+        unflatten = kind.__tensor_unflatten__  # type: ignore[attr-defined]
+        return unflatten(tensors, self.read(context), shape, stride)

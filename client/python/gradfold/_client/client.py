@@ -1,7 +1,7 @@
 """The client: connects, creates jobs, pushes and pulls."""
 
 import contextlib
-import ctypes
+import logging
 import math
 import os
 import re
@@ -9,15 +9,19 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Union
+from typing import Any
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from gradfold import errors
 from gradfold._client import arrays as arrays_module
+from gradfold._client import env
 from gradfold._client import job as job_module
 from gradfold._client.arrays import (
     NO_SCALARS,
+    Array,
+    DType,
     Into,
     Key,
     Place,
@@ -31,18 +35,28 @@ from gradfold._client.arrays import (
 from gradfold._client.ffi import (
     NO_TIMEOUT,
     ROUND_STATES,
-    gf_options,
-    gf_part,
-    gf_put_args,
-    gf_read_args,
-    gf_server_info,
+    CData,
+    Struct,
+    address_of,
+    ffi,
     lib,
+    to_c,
+    to_str,
 )
 from gradfold._client.guard import Guard, Owned
-from gradfold._client.job import Job, Nodes, Part
-from gradfold._client.kv import KEYS_PART, Put, Read, Values, key_bytes
-from gradfold._client.operation import Operation, PullResult, PushResult, Result
-from gradfold._log import warn
+from gradfold._client.job import Job, Node, Nodes, Part
+from gradfold._client.kv import KEYS_PART, Values, key_bytes, put_result, read_result
+from gradfold._client.operation import (
+    Operation,
+    PullResult,
+    PushResult,
+    Result,
+    pull_result,
+    push_result,
+)
+from gradfold._log import printable
+
+logger = logging.getLogger(__name__)
 
 # Ctrl-C cannot interrupt a call into the library. So long calls are made in several slices.
 _CALL_SLICE_MS = 1000
@@ -50,14 +64,22 @@ _CONNECT_SLICE_MS = 5000
 
 DEFAULT_ADDRESS = "127.0.0.1:7433"
 
-AnyJob = Union[str, Part, Job]
+AnyJob = str | Part | Job
 
 
 @dataclass(frozen=True)
 class ServerInfo:
-    """shared_memory: True if buffers and views share memory with the server, without copies
-    memory_left:   bytes that a new job can reserve
-    started_us:    when the server was started, in microseconds since 1970; shows a restart"""
+    """The result of `Client.ping()`.
+
+    Attributes:
+        version: Of the server.
+        max_header_bytes: Limit for the header of a request.
+        max_body_bytes: Limit for the tensors of a request.
+        servers: The number of servers of this client.
+        shared_memory: True if buffers and views share memory with the server, without copies.
+        memory_left: Bytes that a new job can reserve.
+        started_us: When the server was started, in microseconds since 1970; shows a restart.
+    """
 
     version: str
     max_header_bytes: int
@@ -70,7 +92,10 @@ class ServerInfo:
 
 def _in_slices(call: Callable[[int], None], timeout_ms: int, slice_ms: int, again: int) -> None:
     """Repeats a call for as long as it fails with the code `again` and the timeout has not expired.
-    call: takes a timeout in milliseconds"""
+
+    Args:
+        call: Takes a timeout in milliseconds.
+    """
     end = math.inf if timeout_ms == NO_TIMEOUT else time.monotonic() + timeout_ms / 1000
     while True:
         try:
@@ -86,20 +111,30 @@ def _in_slices(call: Callable[[int], None], timeout_ms: int, slice_ms: int, agai
 def _place(job: AnyJob) -> Place:
     """The arguments `job` and `part` of a function of the library."""
     if isinstance(job, str):
-        return job.encode(), None
+        return Place(job.encode(), None)
     part = job.part if isinstance(job, Job) else job
-    return part.job.encode(), gf_part(part.name.encode(), unsigned("number", part.number, 32))
+    number = unsigned("number", part.number, 32)
+    return Place(part.job.encode(), Struct("gf_part", name=part.name.encode(), number=number))
 
 
-def _place_of_keys(job: AnyJob) -> dict[str, Any]:
-    """The fields `job` and `part` of a put or a read."""
-    name, part = _place(Part(job, KEYS_PART) if isinstance(job, str) else job)
-    return {"job": name, "part": ctypes.pointer(part)}
+def _place_of_keys(job: AnyJob) -> Place:
+    return _place(Part(job, KEYS_PART) if isinstance(job, str) else job)
 
 
 def connect(address: str | None = None, **options: Any) -> "Client":
-    """Connects to a server: `with gradfold.connect("host:7433") as client:`. The options are those
-    of `Client`."""
+    """Connects to a server: `with gradfold.connect("host:7433") as client:`.
+
+    The options are those of `Client`.
+
+    Args:
+        address: As for `Client`.
+
+    Returns:
+        A connected client.
+
+    Raises:
+        Unreachable: The server does not answer.
+    """
     return Client(address, **options)
 
 
@@ -114,14 +149,21 @@ def narrow(
 ) -> str:
     """Returns a token that allows less than the given one. Needs no server.
 
-    role:   "reader" can read jobs and sums, "worker" can also create jobs and push, "admin" can
-            also close rounds and delete jobs
-    job:    the name of a job; "NAME*" for all jobs that begin with NAME
-    worker: the number of a worker, or a range such as "0-3"
-    hours:  the token ends after this time
-    note:   who gets the token, for the server's log
+    Args:
+        token: The token to restrict.
+        role: "reader" can read jobs and sums, "worker" can also create jobs and push, "admin" can
+            also close rounds and delete jobs.
+        job: The name of a job; "NAME*" for all jobs that begin with NAME.
+        worker: The number of a worker, or a range such as "0-3".
+        hours: The token ends after this time.
+        note: Who gets the token, for the server's log.
 
-    Raises PermissionDenied if the given token does not allow this."""
+    Returns:
+        The new token.
+
+    Raises:
+        PermissionDenied: The given token does not allow this.
+    """
     end = None if hours is None else time.gmtime(time.time() + 3600 * hours)
     rules = {
         "job": job,
@@ -131,31 +173,15 @@ def narrow(
         "note": note,
     }
     text = ",".join(f"{name}={value}" for name, value in rules.items() if value is not None)
-    narrowed = ctypes.create_string_buffer(4096)
+    narrowed = ffi.new("char[]", 4096)
     errors.checked(
         lib.gf_token_narrow, token.strip().encode(), text.encode(), narrowed, len(narrowed)
     )
-    return narrowed.value.decode()
+    return to_str(narrowed)
 
 
 class Client:
     """A client of a gradfold server.
-
-    address:         "host:port", "1.2.3.4:port", "[::1]:port" or "unix:/path"; the default
-                     port is 7433. Several servers: "a:7433,b:7433" or "node{0..3}:7433". The name
-                     of a job decides which server has it, so all clients need the same list. By
-                     default $GRADFOLD_SERVER, or 127.0.0.1:7433
-    connect_timeout: seconds until Unreachable is raised; by default 5, or 1 if the address refuses
-                     connections
-    call_timeout:    timeout in seconds of calls without a `timeout`; may be math.inf
-    name:            name of this client in the server's log
-    token:           says what this client may do. By default the token in $GRADFOLD_TOKEN, or in
-                     the file $GRADFOLD_TOKEN_FILE. Servers on other machines want a token
-    shared_memory:   False disables shared memory with a server on this machine
-    insecure:        True uses neither TLS nor the token, for servers with --insecure; or set
-                     $GRADFOLD_INSECURE to 1
-    ca, cert, key:   files in PEM, if your own authority signs certificates; by default
-                     $GRADFOLD_CA, $GRADFOLD_CERT and $GRADFOLD_KEY
 
     The client connects again after a lost connection and repeats requests without an answer, until
     their timeout. The server counts a repeated push once.
@@ -165,6 +191,24 @@ class Client:
     Calls raise a subclass of `Error` if the server or the network fails, and TypeError or
     ValueError for invalid arrays and numbers. Ctrl-C interrupts a push or pull within 0.1 s, other
     calls within 1 s, and connecting within 5 s.
+
+    Args:
+        address: "host:port", "1.2.3.4:port", "[::1]:port" or "unix:/path"; the default port is
+            7433. Several servers: "a:7433,b:7433" or "node{0..3}:7433". The name of a job decides
+            which server has it, so all clients need the same list. By default $GRADFOLD_SERVER, or
+            127.0.0.1:7433.
+        connect_timeout: Seconds until Unreachable is raised; by default 5, or 1 if the address
+            refuses connections.
+        call_timeout: Timeout in seconds of calls without a `timeout`; may be math.inf.
+        name: Name of this client in the server's log.
+        token: Says what this client may do. By default the token in $GRADFOLD_TOKEN, or in the file
+            $GRADFOLD_TOKEN_FILE. Servers on other machines want a token.
+        shared_memory: False disables shared memory with a server on this machine.
+        insecure: True uses neither TLS nor the token, for servers with --insecure; or set
+            $GRADFOLD_INSECURE to 1.
+        ca: PEM file of your own certificate authority; by default $GRADFOLD_CA.
+        cert: PEM file with the client certificate; by default $GRADFOLD_CERT.
+        key: PEM file with the private key; by default $GRADFOLD_KEY.
     """
 
     def __init__(
@@ -182,28 +226,30 @@ class Client:
         key: str | None = None,
     ):
         if address is None:
-            address = os.environ.get("GRADFOLD_SERVER") or DEFAULT_ADDRESS
+            address = os.environ.get(env.SERVER) or DEFAULT_ADDRESS
         self.address = address
         self._guard = Guard()
         self._call_timeout_ms = milliseconds(call_timeout)
         self._jobs: dict[Part, Job] = {}
-        self._bfloat16: dict[bytes, Any] = {}  # for each job, the program's dtype instead of uint16
+        self._bfloat16: dict[bytes, DType] = {}  # by job: the caller's dtype instead of uint16
         self._writer = threading.local()  # a writer of keys makes one put at a time
-        texts = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
-        options = gf_options(
-            size=ctypes.sizeof(gf_options),
+        strings = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
+        options = Struct(
+            "gf_options",
+            size=ffi.sizeof("gf_options"),
             call_timeout_ms=self._call_timeout_ms,
             no_shared_memory=not shared_memory,
-            insecure=insecure,
-            **{field: os.fsencode(text) for field, text in texts.items() if text},
+            insecure=bool(insecure),
+            **{field: os.fsencode(text) for field, text in strings.items() if text},
         )
 
         def attempt(slice_ms: int) -> None:
-            options.connect_timeout_ms, handle = slice_ms, ctypes.c_void_p()
-            said = errors.checked(lib.gf_connect, self.address.encode(), options, handle).message
-            self._guard.handle = handle
-            if said:
-                warn(said.decode(errors="replace"))
+            options.pointer.connect_timeout_ms = slice_ms
+            slot = ffi.new("gf_client **")
+            status = errors.checked(lib.gf_connect, self.address.encode(), options, slot)
+            self._guard.handle = slot[0]
+            if warning := to_str(status.message):
+                logger.warning("%s", printable(warning))
 
         try:
             if connect_timeout is None:
@@ -221,15 +267,18 @@ class Client:
             ) from None
 
     def close(self) -> None:
-        """Closes the connection. Operations in progress fail with Cancelled. Arrays of buffers and
-        views remain valid. May be called repeatedly."""
+        """Closes the connection.
+
+        Operations in progress fail with Cancelled. Arrays of buffers and views remain valid. May be
+        called repeatedly.
+        """
         if self._guard.handle:
             self._guard.close()
 
     def __enter__(self) -> "Client":
         return self
 
-    def __exit__(self, *_: Any) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __del__(self) -> None:
@@ -244,9 +293,9 @@ class Client:
     def _call(
         self,
         function: Callable[..., int],
-        *arguments: Any,
+        *arguments: object,
         timeout: float | None,
-        results: Iterable[Any] = (),
+        results: Iterable[CData] = (),
     ) -> None:
         """Runs function(handle, *arguments, timeout_ms, *results, error)."""
 
@@ -262,14 +311,23 @@ class Client:
         )
 
     def ping(self, timeout: float | None = None, part: Part | None = None) -> ServerInfo:
-        """Checks that all servers answer. part: asks only the server that has it, or would."""
-        info = gf_server_info()
+        """Checks that all servers answer.
+
+        Args:
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+            part: Asks only the server that has this part, or would have it.
+
+        Returns:
+            The version and limits of the server.
+        """
+        info = ffi.new("gf_server_info *")
         if part is None:
             self._call(lib.gf_ping, timeout=timeout, results=[info])
         else:
             self._call(lib.gf_ping_part, *_place(part), timeout=timeout, results=[info])
         return ServerInfo(
-            info.version.decode(errors="replace"),
+            to_str(info.version),
             info.max_header_bytes,
             info.max_body_bytes,
             info.shared_memory,
@@ -298,36 +356,47 @@ class Client:
         reserve_bytes: int = 0,
         timeout: float | None = None,
     ) -> Job:
-        """Creates a job. If a job with the same name and spec exists, returns that job. All workers
-        make the same call.
+        """Creates a job.
 
-        name:          name of the job, or one of its parts: see `Part`
-        nodes:         a list of `Node`, or {name: array} to copy names, shapes and dtypes
-        world_size:    number of workers; they are numbered from 0
-        quorum, grace: a round closes when all workers are final, or `grace` seconds after `quorum`
-                       workers are final; quorum 0 means all workers. The grace ends early when all
-                       workers are final that were final in the round before.
-        reduction:     "sum" or "mean" of the contributions, with the weights of their pushes
-        accumulation:  "exact": the order of the pushes does not change the result, not even its
-                       last bit; "in_order": ordinary additions in the order of the pushes
-        non_finite:    "reject" refuses pushes that contain NaN or infinity; "propagate" adds them
-        retain_rounds: number of closed rounds that can still be pulled
-        durability:    "server": the job survives what the server's state directory survives;
-                       "memory": it ends with the server, and its pushes wait for no disk
-        carry:         True: what rounding takes away from the sums of "bf16", "f16", "i8_block"
-                       and "i4_block" is added to those of the next round, so that small values
-                       are not lost
-        helper:        True for a part without sums that people care about: `gradfold status` and
-                       the web page do not show it
-        expendable:    True: the server deletes the part if another part needs the memory
-        round_bytes:   size of all pushes of one round, for which the server reserves memory; 0:
-                       each node gets its `expected` contributions, or else one from each worker
-        reserve_bytes: memory that the server keeps for other parts of the job while this part
-                       exists. A call with a larger number raises the reservation.
+        If a job with the same name and spec exists, returns that job. All workers make the same
+        call.
 
-        Raises AlreadyExists if the job exists with another spec, and ResourceExhausted if the
-        server cannot reserve the memory of the job: gradfoldd(8) has the formula. `Job.created` may
-        be False for a new job if the connection was lost during the call.
+        Args:
+            name: Name of the job, or one of its parts: see `Part`.
+            nodes: A list of `Node`, or {name: array} to copy names, shapes and dtypes.
+            world_size: Number of workers; they are numbered from 0.
+            quorum: A round closes when all workers are final, or `grace` seconds after this many
+                are. 0 means all workers.
+            grace: Seconds to wait for stragglers. It ends early when all workers are final that
+                were final in the round before.
+            reduction: "sum" or "mean" of the contributions, with the weights of their pushes.
+            accumulation: "exact": the order of the pushes does not change the result, not even its
+                last bit; "in_order": ordinary additions in the order of the pushes.
+            non_finite: "reject" refuses pushes that contain NaN or infinity; "propagate" adds them.
+            retain_rounds: Number of closed rounds that can still be pulled.
+            durability: "server": the job survives what the server's state directory survives;
+                "memory": it ends with the server, and its pushes wait for no disk.
+            carry: Enables error feedback: the quantization error in sums of "bf16", "f16",
+                "i8_block" and "i4_block" is added to those of the next round, so that small values
+                are not lost.
+            helper: True for a part without sums that people care about: `gradfold status` and the
+                dashboard do not show it.
+            expendable: True: the server deletes the part if another part needs the memory.
+            round_bytes: Size of all pushes of one round, for which the server reserves memory; 0:
+                each node gets its `expected` contributions, or else one from each worker.
+            reserve_bytes: Memory that the server keeps for other parts of the job while this part
+                exists. A call with a larger number raises the reservation.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+
+        Returns:
+            The job. `Job.created` may be False for a new job if the connection was lost during the
+            call.
+
+        Raises:
+            AlreadyExists: The job exists with another spec.
+            ResourceExhausted: The server cannot reserve the memory of the job. gradfoldd(8) has the
+                formula.
         """
         nodes = job_module.nodes_of(nodes)
         job, part = _place(Part(name) if isinstance(name, str) else name)
@@ -347,27 +416,42 @@ class Client:
                 spec, unsigned("quorum", quorum, 32), unsigned("grace", round(grace * 1000), 64)
             )
             lib.gf_spec_set_retain_rounds(spec, unsigned("retain_rounds", retain_rounds, 32))
-            lib.gf_spec_set_carry(spec, carry)
+            lib.gf_spec_set_carry(spec, bool(carry))
             job_module.add_nodes(spec, nodes)
-            lib.gf_spec_set_part(spec, part, helper)
-            lib.gf_spec_set_expendable(spec, expendable)
+            lib.gf_spec_set_part(spec, to_c(part), bool(helper))
+            lib.gf_spec_set_expendable(spec, bool(expendable))
             lib.gf_spec_set_round_bytes(spec, unsigned("round_bytes", round_bytes, 64))
             lib.gf_spec_set_reserve_bytes(spec, unsigned("reserve_bytes", reserve_bytes, 64))
-            created, handle = ctypes.c_bool(), ctypes.c_void_p()
+            created, handle = ffi.new("bool *"), ffi.new("gf_job **")
             self._call(lib.gf_job_create, spec, timeout=timeout, results=[created, handle])
         finally:
             lib.gf_spec_free(spec)
-        return self._remember(handle, (job, part), nodes, bool(created))
+        return self._remember(handle[0], Place(job, part), nodes, created[0])
 
     def describe(self, job: AnyJob, timeout: float | None = None) -> Job:
-        """Returns the current state of a job, or of one of its parts. For the name of a job with
-        several parts, returns the newest one that is no helper. Raises NotFound if there is no such
-        job."""
-        handle, place = ctypes.c_void_p(), _place(job)
-        self._call(lib.gf_job_describe, *place, timeout=timeout, results=[handle])
-        return self._remember(handle, place)
+        """Returns the current state of a job, or of one of its parts.
 
-    def _remember(self, handle: Any, place: Place, nodes: Any = None, created: bool = False) -> Job:
+        For the name of a job with several parts, returns the newest one that is no helper.
+
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+
+        Raises:
+            NotFound: There is no such job.
+        """
+        handle, place = ffi.new("gf_job **"), _place(job)
+        self._call(lib.gf_job_describe, *place, timeout=timeout, results=[handle])
+        return self._remember(handle[0], place)
+
+    def _remember(
+        self,
+        handle: CData,
+        place: Place,
+        nodes: tuple[Node, ...] | None = None,
+        created: bool = False,
+    ) -> Job:
         try:
             job = job_module.job_of(handle, place, nodes, created)
         finally:
@@ -376,9 +460,19 @@ class Client:
         return job
 
     def delete_job(self, job: AnyJob, timeout: float | None = None) -> None:
-        """Deletes a job on all servers, or only the given `Part`. Pushes and pulls in progress fail
-        with NotFound. Use a new name for a new run, because late pushes of the old run may still
-        arrive."""
+        """Deletes a job on all servers, or only the given `Part`.
+
+        Pushes and pulls in progress fail with NotFound. Use a new name for a new run, because late
+        pushes of the old run may still arrive.
+
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+
+        Raises:
+            NotFound: There is no such job.
+        """
         self._jobs.clear()
         started = time.monotonic()
         try:
@@ -392,40 +486,73 @@ class Client:
                 raise  # after that time, an earlier slice of this call has deleted the job
 
     def end_job(self, name: str, timeout: float | None = None) -> None:
-        """Says that a job has ended. Its sums can still be pulled until other jobs need the memory,
-        for at most seven days. While one of its workers is connected and uses no other job, the job
-        stays. A push to the job makes it go on."""
+        """Says that a job has ended.
+
+        Its sums can still be pulled until other jobs need the memory, for at most seven days. While
+        one of its workers is connected and uses no other job, the job stays. A push to the job
+        makes it go on.
+
+        Args:
+            name: The name of the job.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+        """
         self._call(lib.gf_job_end, name.encode(), timeout=timeout)
 
     def jobs(self, timeout: float | None = None, misplaced: bool = False) -> list[str]:
         """Returns the names of all jobs.
 
-        misplaced: only jobs that are not on the server where this client looks for them, because
-                   their clients have another list of servers"""
+        Args:
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+            misplaced: Only jobs that are not on the server where this client looks for them,
+                because their clients have another list of servers.
+        """
         return self._names(
             lib.gf_job_list_misplaced if misplaced else lib.gf_job_list, timeout=timeout
         )
 
     def parts(self, job: AnyJob, timeout: float | None = None) -> list[str]:
-        """Returns the names of the parts of a job. With several servers, asks only the one that has
-        the given `Part`, or would have it."""
+        """Returns the names of the parts of a job.
+
+        With several servers, asks only the one that has the given `Part`, or would have it.
+
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+        """
         return self._names(lib.gf_job_list_parts, *_place(job), timeout=timeout)
 
-    def _names(self, function: Any, *arguments: Any, timeout: float | None) -> list[str]:
-        handle = ctypes.c_void_p()
-        self._call(function, *arguments, timeout=timeout, results=[handle])
+    def _names(
+        self, function: Callable[..., int], *arguments: object, timeout: float | None
+    ) -> list[str]:
+        slot = ffi.new("gf_job_names **")
+        self._call(function, *arguments, timeout=timeout, results=[slot])
+        handle = slot[0]
         try:
             return [
-                lib.gf_job_names_get(handle, i).decode()
+                to_str(lib.gf_job_names_get(handle, i))
                 for i in range(lib.gf_job_names_count(handle))
             ]
         finally:
             lib.gf_job_names_free(handle)
 
     def close_round(self, job: AnyJob, round: int, timeout: float | None = None) -> str:
-        """Closes a round without its missing workers, and opens the next round. Returns the state
-        of the round: "closing" or "closed". Does nothing if the round is closed already."""
-        state = ctypes.c_int()
+        """Closes a round without its missing workers, and opens the next round.
+
+        Does nothing if the round is closed already.
+
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            round: The number of the round.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+
+        Returns:
+            The state of the round: "closing" or "closed".
+        """
+        state = ffi.new("gf_round_state *")
         self._call(
             lib.gf_round_close,
             *_place(job),
@@ -433,7 +560,7 @@ class Client:
             timeout=timeout,
             results=[state],
         )
-        return ROUND_STATES[state.value]
+        return ROUND_STATES[state[0]]
 
     # -- Push and pull ----------------------------------------------------------------------------
 
@@ -453,20 +580,31 @@ class Client:
     ) -> PushResult:
         """Adds arrays to the sums of a round. The server adds all of them or none.
 
-        job:      the name of the job, a `Job`, or a `Part`
-        round:    None selects the round that is open when the push is complete. The result names
-                  the round. The sequence must then be new in the whole job: draw a random number.
-        worker:   number of this worker, from 0 to world_size - 1
-        sequence: number of this push. Each push of a worker in a round needs another number. If a
-                  push is repeated with the same number, the server counts it once.
-        tensors:  {name or id of a node: array}, or a list of such pairs. The arrays must be
-                  C-contiguous, must have the shapes of their nodes, and must not change during the
-                  call. uint16 arrays hold bfloat16.
-        final:    True for the last push of this worker in the round
-        checksum: True to detect arrays that change on their way to the server
-        scalars:  up to 8 numbers for the web page of the server, such as {"loss": 0.5}
-        weight:   how often the arrays are added, such as their number of samples: 1 to 2**24. A
-                  mean is divided by the sum of the weights.
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            round: None selects the round that is open when the push is complete. The result names
+                the round. The sequence must then be new in the whole job: draw a random number.
+            worker: Number of this worker, from 0 to world_size - 1.
+            sequence: Number of this push. Each push of a worker in a round needs another number. If
+                a push is repeated with the same number, the server counts it once.
+            tensors: {name or id of a node: array}, or a list of such pairs. The arrays must be
+                C-contiguous, must have the shapes of their nodes, and must not change during the
+                call. uint16 arrays hold bfloat16.
+            final: True for the last push of this worker in the round.
+            checksum: True to detect arrays that change on their way to the server.
+            scalars: Up to 8 numbers for the dashboard of the server, such as {"loss": 0.5}.
+            weight: How often the arrays are added, such as their number of samples: 1 to 2**24. A
+                mean is divided by the sum of the weights.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+
+        Returns:
+            The round, and whether the push was a duplicate.
+
+        Raises:
+            StaleRound: The round is closed.
+            ShapeMismatch: An array has another shape than its node.
+            NonFinite: An array has NaN or infinity, and the job rejects these.
         """
         return self._run(
             self.push_async(
@@ -494,15 +632,23 @@ class Client:
     ) -> PullResult:
         """Waits until the sums of a round are complete, and returns them.
 
-        round: None selects the newest closed round, or round 0 if no round is closed yet
-        into:  {name or id of a node: array for its sum}; or a list of names and ids; or None for
-               all nodes. The arrays must be C-contiguous and have the dtype and size of their
-               nodes. New arrays for "bf16" are uint16 with the bits. They have the bfloat16 of
-               ml_dtypes (JAX) if this client has used it in create_job() or a push of the job.
-        wait:  False raises DeadlineExceeded at once if the sums are not complete
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            round: None selects the newest closed round, or round 0 if no round is closed yet.
+            into: {name or id of a node: array for its sum}; or a list of names and ids; or None for
+                all nodes. The arrays must be C-contiguous and have the dtype and size of their
+                nodes. New arrays for "bf16" are uint16 with the bits. They have the bfloat16 of
+                ml_dtypes (JAX) if this client has used it in create_job() or a push of the job.
+            wait: False raises DeadlineExceeded at once if the sums are not complete.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
 
-        Raises NotFound if the server no longer keeps the round, and FutureRound if the round is not
-        open yet.
+        Returns:
+            The sum or mean of each node, with its number of contributions.
+
+        Raises:
+            NotFound: The server no longer keeps the round.
+            FutureRound: The round is not open yet.
         """
         return self._run(self.pull_async(job, round, into, wait=wait, timeout=timeout))
 
@@ -521,8 +667,27 @@ class Client:
         weight: int = 1,
         timeout: float | None = None,
     ) -> tuple[PushResult, PullResult]:
-        """Makes a push and a pull of the same round, faster than one after the other. The arrays of
-        `tensors` and `into` must not share memory."""
+        """Makes a push and a pull of the same round, faster than one after the other.
+
+        The arrays of `tensors` and `into` must not share memory.
+
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            round: The number of the round.
+            worker: As for `push()`.
+            sequence: As for `push()`.
+            tensors: As for `push()`.
+            into: As for `pull()`.
+            final: As for `push()`.
+            checksum: As for `push()`.
+            scalars: As for `push()`.
+            weight: As for `push()`.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+
+        Returns:
+            The results of the push and of the pull.
+        """
         return self._run(
             self.push_pull_async(
                 job,
@@ -553,13 +718,15 @@ class Client:
         weight: int = 1,
         timeout: float | None = None,
     ) -> Operation[PushResult]:
-        """Starts a push and returns at once. `.wait()` returns the result."""
-        return Operation(
-            self._guard,
-            self._push(
-                job, round, worker, sequence, tensors, final, checksum, timeout, scalars, weight
-            ),
+        """Starts a push and returns at once. Takes the arguments of the blocking call.
+
+        Returns:
+            An operation, whose `wait()` returns the result.
+        """
+        push = self._push(
+            job, round, worker, sequence, tensors, final, checksum, timeout, scalars, weight
         )
+        return Operation(self._guard, lib.gf_push_submit, [push], push_result)
 
     def pull_async(
         self,
@@ -571,10 +738,22 @@ class Client:
         view: bool = False,
         timeout: float | None = None,
     ) -> Operation[PullResult]:
-        """Starts a pull and returns at once. `.wait()` returns the result.
+        """Starts a pull and returns at once. Takes the arguments of the blocking call.
 
-        view: True returns the sums as pull_view() does, for the nodes in `into`"""
-        return Operation(self._guard, pull=self._pull(job, round, into, wait, view, timeout))
+        Args:
+            view: True returns the sums as pull_view() does, for the nodes in `into`.
+
+        Returns:
+            An operation, whose `wait()` returns the result.
+        """
+        arrays = self._targets(job, into, view)
+        pull = pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout, view)
+        guard = self._guard
+
+        def result(handle: CData) -> PullResult:
+            return pull_result(handle, guard, pull, arrays, readonly=True)
+
+        return Operation(guard, lib.gf_pull_submit, [pull], result)
 
     def push_pull_async(
         self,
@@ -592,14 +771,26 @@ class Client:
         view: bool = False,
         timeout: float | None = None,
     ) -> Operation[tuple[PushResult, PullResult]]:
-        """Starts push_pull() and returns at once. `.wait()` returns both results.
+        """Starts push_pull() and returns at once. Takes the arguments of the blocking call.
 
-        view: True returns the sums as pull_view() does, for the nodes in `into`. The program may
-              change them: other processes do not see that."""
+        Args:
+            view: True returns the sums as pull_view() does, for the nodes in `into`. The program
+                may change them: other processes do not see that.
+
+        Returns:
+            An operation, whose `wait()` returns the result.
+        """
         push = self._push(
             job, round, worker, sequence, tensors, final, checksum, timeout, scalars, weight
         )
-        return Operation(self._guard, push, self._pull(job, round, into, True, view, timeout))
+        arrays = self._targets(job, into, view)
+        pull = pull_arguments(_place(job), self._id_of(job), round, arrays, True, timeout, view)
+        guard = self._guard
+
+        def results(handle: CData) -> tuple[PushResult, PullResult]:
+            return push_result(handle), pull_result(handle, guard, pull, arrays, readonly=False)
+
+        return Operation(guard, lib.gf_push_pull_submit, [push, pull], results)
 
     @contextlib.contextmanager
     def pull_view(
@@ -611,12 +802,21 @@ class Client:
         wait: bool = True,
         timeout: float | None = None,
     ) -> Iterator[PullResult]:
-        """Pulls sums without a copy: `with client.pull_view("job", 3) as sums:`. The arrays are
-        read-only and show memory of the server. If the client and the server do not share memory,
-        the arrays are copies.
+        """Pulls sums without a copy: `with client.pull_view("job", 3) as sums:`.
+
+        The arrays are read-only and show memory of the server. If the client and the server do not
+        share memory, the arrays are copies.
 
         The server keeps the memory until the end of the `with` block, or longer if an array is
         still in use. A client can have 64 views at a time.
+
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            round: The number of the round.
+            nodes: The names or ids of the nodes, or None for all.
+            wait: As for `pull()`.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
         """
         result = self._run(
             self.pull_async(job, round, nodes, wait=wait, view=True, timeout=timeout)
@@ -626,23 +826,34 @@ class Client:
         finally:
             result.arrays.clear()
 
-    def buffer(self, shape: int | tuple[int, ...], dtype: Any = "f32") -> Any:
-        """Returns an array of zeros that a server on the same machine can read directly. A push is
-        not copied if all its arrays are such arrays or parts of them."""
+    def buffer(self, shape: int | tuple[int, ...], dtype: DTypeLike = "f32") -> Any:
+        """Returns an array of zeros that a server on the same machine can read directly.
+
+        A push is not copied if all its arrays are such arrays or parts of them.
+
+        Args:
+            shape: The shape of the array.
+            dtype: As for `Node`.
+
+        Returns:
+            A NumPy array, or a `Quantized` for a block dtype.
+        """
         shape = tuple(shape) if isinstance(shape, Iterable) else (shape,)
         like, dtype = dtype, arrays_module.dtype_name(dtype)
         nbytes = arrays_module.outline(shape, dtype).nbytes
         if nbytes == 0:
             return arrays_module.empty(shape, dtype)
-        owner = Owned(self._guard, ctypes.c_void_p(), lib.gf_buffer_free)
+        slot = ffi.new("gf_buffer **")
+        owner = Owned(self._guard, slot, lib.gf_buffer_free)
         with self._guard as handle:
-            errors.checked(lib.gf_buffer_new, handle, unsigned("bytes", nbytes, 64), owner.handle)
-        address = lib.gf_buffer_data(owner.handle)
+            errors.checked(lib.gf_buffer_new, handle, unsigned("bytes", nbytes, 64), slot)
+        address = address_of(lib.gf_buffer_data(owner.handle))
         return arrays_module.lent_array(owner, address, shape, dtype, readonly=False, like=like)
 
     def is_stale(self, array: Any) -> bool:
         """Returns True if a new array of `buffer()` would be faster than this one: the connection
-        was lost since, and the server cannot read this array directly any more."""
+        was lost since, and the server cannot read this array directly any more.
+        """
         while isinstance(array, np.ndarray):
             array = array.base
         with self._guard:
@@ -651,11 +862,21 @@ class Client:
     # -- Keys -------------------------------------------------------------------------------------
 
     def create_keys(self, job: str, *, timeout: float | None = None) -> bool:
-        """Lets a job have keys, and creates the job if there is none. Returns True if the job had
-        no keys. All workers make the same call.
+        """Creates the key-value store of a job, and creates the job if there is none.
+
+        All workers make the same call.
 
         The keys lie in the helper part "keys". They survive a restart of the server, and end with
-        the job. Any other part can have keys, too: give its `Part` to put() and read()."""
+        the job. Any other part can have keys, too: give its `Part` to put() and read().
+
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+
+        Returns:
+            True if the job had no key-value store.
+        """
         return self.create_job(
             Part(job, KEYS_PART), [], 1, retain_rounds=1, helper=True, timeout=timeout
         ).created
@@ -671,20 +892,30 @@ class Client:
         exact: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Sets a key, or deletes keys. Returns the version of the key or of the deletion, or 0 if
-        `if_version` was not met. A put happens once, even if the connection is lost or the server
-        restarts. Versions rise, and no version is used twice.
+        """Sets a key, or deletes keys.
 
-        key:        1 to 1,024 bytes in UTF-8, without NUL
-        value:      up to 4,000,000 bytes. None deletes all keys that begin with `key`
-        if_version: put only if `key` has this version; 0: only if it is absent
-        lease:      seconds after which the key vanishes. A put with the value and the lease that
-                    the key has renews the lease: the version stays, and no read wakes up. A
-                    restarted server grants all leases anew.
-        exact:      True: a value of None deletes only `key` itself
+        A put happens once, even if the connection is lost or the server restarts. Versions rise,
+        and no version is used twice.
 
-        Raises NotFound before create_keys() and after the job was deleted, and ResourceExhausted
-        beyond 65,536 keys or 64 MiB. After DeadlineExceeded, the put may still happen.
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            key: 1 to 1,024 bytes in UTF-8, without NUL.
+            value: Up to 4,000,000 bytes. None deletes all keys that begin with `key`.
+            if_version: Put only if `key` has this version; 0: only if it is absent.
+            lease: Seconds after which the key vanishes. A put with the value and the lease that the
+                key has renews the lease: the version stays, and no read wakes up. A restarted
+                server grants all leases anew.
+            exact: True: a value of None deletes only `key` itself.
+            timeout: Seconds until DeadlineExceeded is raised. By default, the client's
+                `call_timeout`.
+
+        Returns:
+            The version of the key or of the deletion, or 0 if `if_version` was not met.
+
+        Raises:
+            NotFound: The job has no key-value store, or was deleted.
+            ResourceExhausted: The store would exceed 65,536 keys or 64 MiB.
+            DeadlineExceeded: The timeout has expired. The put may still happen.
         """
         writer = self._writer
         if not hasattr(writer, "number"):
@@ -717,19 +948,25 @@ class Client:
         writer: int = 0,
         sequence: int = 0,
     ) -> Operation[int]:
-        """Starts a put and returns at once. `.wait()` returns the result.
+        """Starts a put and returns at once. Takes the arguments of the blocking call.
 
-        writer, sequence: for frequent puts, because the server remembers each writer. A writer is a
-                          random number. It makes one put at a time, each with a higher sequence.
-                          0: a new writer"""
+        Args:
+            writer: A random id to reuse for frequent puts, because the server remembers each
+                writer. 0 makes a new one.
+            sequence: Must rise with each put of the writer, which makes one put at a time.
+
+        Returns:
+            An operation, whose `wait()` returns the result.
+        """
         data = None if value is None else memoryview(value).tobytes()
-        arguments = gf_put_args(
-            ctypes.sizeof(gf_put_args),
-            **_place_of_keys(job),
+        arguments = Struct(
+            "gf_put_args",
+            size=ffi.sizeof("gf_put_args"),
+            **_place_of_keys(job)._asdict(),
             key=key_bytes(key),
             value=data,
             bytes=len(data or b""),
-            exact=exact,
+            exact=bool(exact),
             conditional=if_version is not None,
             if_version=unsigned("if_version", if_version or 0, 64),
             lease_ms=milliseconds(lease),
@@ -737,7 +974,7 @@ class Client:
             sequence=unsigned("sequence", sequence, 64),
             timeout_ms=milliseconds(timeout),
         )
-        return Put(self._guard, other=(lib.gf_put_submit, arguments))
+        return Operation(self._guard, lib.gf_put_submit, [arguments], put_result)
 
     def read(
         self,
@@ -750,17 +987,25 @@ class Client:
         values: bool = True,
         timeout: float | None = None,
     ) -> tuple[int, Values]:
-        """Returns the newest version and {key: (version, value)} of all keys that begin with
-        `prefix`, in ascending order.
+        """Reads all keys that begin with `prefix`, in ascending order.
 
-        exact:         True reads only the key that is equal to `prefix`
-        after_version: the first number that an earlier read has returned. This read then waits up
-                       to `wait` seconds until one of its keys was put, was deleted or has vanished
-                       since. It may return earlier. The end of the wait is no error.
-        values:        False returns None in place of each value
-        timeout:       counts from the end of `wait`
+        Args:
+            job: The name of the job, a `Job`, or a `Part`.
+            prefix: The beginning of the keys.
+            exact: True reads only the key that is equal to `prefix`.
+            after_version: The first number that an earlier read has returned. This read then waits
+                up to `wait` seconds until one of its keys was put, was deleted or has vanished
+                since. It may return earlier. The end of the wait is no error.
+            wait: Seconds to wait for a change.
+            values: False returns None in place of each value.
+            timeout: Counts from the end of `wait`.
 
-        Raises NotFound as put() does, and ResourceExhausted if the result has more than 16 MiB.
+        Returns:
+            The newest version, and `{key: (version, value)}`.
+
+        Raises:
+            NotFound: The job has no key-value store, or was deleted.
+            ResourceExhausted: The result has more than 16 MiB.
         """
         return self._run(
             self.read_async(
@@ -785,18 +1030,23 @@ class Client:
         values: bool = True,
         timeout: float | None = None,
     ) -> Operation[tuple[int, Values]]:
-        """Starts a read and returns at once. `.wait()` returns the result."""
-        arguments = gf_read_args(
-            ctypes.sizeof(gf_read_args),
-            **_place_of_keys(job),
+        """Starts a read and returns at once. Takes the arguments of the blocking call.
+
+        Returns:
+            An operation, whose `wait()` returns the result.
+        """
+        arguments = Struct(
+            "gf_read_args",
+            size=ffi.sizeof("gf_read_args"),
+            **_place_of_keys(job)._asdict(),
             prefix=key_bytes(prefix),
-            exact=exact,
+            exact=bool(exact),
             without_values=not values,
             timeout_ms=milliseconds(timeout),
             after_version=unsigned("after_version", after_version or 0, 64),
             wait_ms=milliseconds(wait) if wait > 0 and after_version is not None else 0,
         )
-        return Read(self._guard, other=(lib.gf_read_submit, arguments))
+        return Operation(self._guard, lib.gf_read_submit, [arguments], read_result)
 
     # -- Nodes ------------------------------------------------------------------------------------
 
@@ -813,46 +1063,59 @@ class Client:
             self._job(job).id(key) if isinstance(key, str) else unsigned("node", key, 64)
         )
 
-    def _note_dtypes(self, job: bytes, dtypes: Iterable[Any]) -> None:
+    def _note_dtypes(self, job: bytes, dtypes: Iterable[DTypeLike | None]) -> None:
         """A program that has a bfloat16, as that of JAX, would take uint16 for integers."""
-        if (found := arrays_module.own_bfloat16(dtypes)) is not None:
-            self._bfloat16[job] = found
+        if (bfloat16 := arrays_module.own_bfloat16(dtypes)) is not None:
+            self._bfloat16[job] = bfloat16
 
-    def _push(self, job: AnyJob, *arguments: Any) -> Any:
-        """arguments: of push_arguments(), from the round on"""
-        place = _place(job)
-        push = push_arguments(place, self._id_of(job), *arguments)
-        self._note_dtypes(place[0], (array.dtype for _, array in push.keep))
-        return push
-
-    def _pull(
+    def _push(
         self,
         job: AnyJob,
         round: int | None,
-        into: Into,
-        wait: bool,
-        view: bool,
+        worker: int,
+        sequence: int,
+        tensors: Tensors,
+        final: bool,
+        checksum: bool,
         timeout: float | None,
-    ) -> Any:
-        """The arguments of a pull into the given arrays or into new ones. A view needs neither."""
-        arrays: dict[Key, Any]
+        scalars: Scalars,
+        weight: int,
+    ) -> Struct:
+        place = _place(job)
+        pairs = list(tensors.items() if isinstance(tensors, Mapping) else tensors)
+        push = push_arguments(
+            place,
+            self._id_of(job),
+            round,
+            worker,
+            sequence,
+            pairs,
+            final,
+            checksum,
+            timeout,
+            scalars,
+            weight,
+        )
+        self._note_dtypes(place.job, (array.dtype for _, array in pairs))
+        return push
+
+    def _targets(self, job: AnyJob, into: Into, view: bool) -> dict[Key, Array]:
+        """Returns the arrays that a pull fills. For a view, they only have shapes and dtypes."""
         if isinstance(into, Mapping) and not view:
-            arrays = {
+            return {
                 key: arrays_module.check(array, f"pull: node {key!r}", writeable=True)
                 for key, array in into.items()
             }
-        else:
-            known = self._job(job)
-            make: Any = arrays_module.outline if view else arrays_module.empty
-            keys = [node.name or i for i, node in enumerate(known.nodes)] if into is None else into
-            arrays = {
-                key: make(node.shape, node.dtype) for key in keys for node in [known.node(key)]
-            }
-            if (bfloat16 := self._bfloat16.get(known.name.encode())) is not None:
-                arrays = {
-                    key: arrays_module.with_bfloat16(one, bfloat16) for key, one in arrays.items()
-                }
-        return pull_arguments(_place(job), self._id_of(job), round, arrays, wait, timeout, view)
+        known = self._job(job)
+        if into is None:
+            into = [node.name or i for i, node in enumerate(known.nodes)]
+        allocate = arrays_module.outline if view else arrays_module.empty
+        bfloat16 = self._bfloat16.get(known.name.encode())
+        arrays = {}
+        for key in into:
+            node = known.node(key)
+            arrays[key] = arrays_module.with_bfloat16(allocate(node.shape, node.dtype), bfloat16)
+        return arrays
 
     @staticmethod
     def _run(operation: Operation[Result]) -> Result:

@@ -1,18 +1,20 @@
-"""How long a process waits for others, and what it says meanwhile."""
+"""How long a process waits for others, and what it logs meanwhile."""
 
+import logging
 import time
-from typing import Any
 
 from gradfold import errors
-from gradfold._client.operation import Operation, wait_any
-from gradfold._log import warn
+from gradfold._client.operation import Operation, Result, wait_any
+from gradfold._log import printable
 
-FIRST_REPORT = 10.0  # seconds until a process says what it waits for
-POLL = 0.02  # seconds between two questions to the server
+logger = logging.getLogger(__name__)
+
+FIRST_REPORT = 10.0  # seconds until a process logs what it waits for
+POLL = 0.02  # seconds between two requests to the server
 NO_ANSWER = (TimeoutError, errors.Unreachable, errors.Unavailable)
 
 
-def completes(operation: Operation[Any], seconds: float) -> bool:
+def completes(operation: Operation[Result], seconds: float) -> bool:
     """Returns True as soon as the operation is complete or has failed, or False after `seconds`."""
     try:
         return wait_any([operation], seconds) is operation
@@ -39,13 +41,14 @@ class Deadline:
 
     def start_report(self) -> bool:
         """Returns True after 10 seconds, and again each time after twice the time: the caller then
-        reports."""
+        reports.
+        """
         if time.monotonic() < self._report:
             return False
         self._report = self._began + 2 * self.waited
         return True
 
-    def report(self, text: str) -> None:
+    def report(self, message: str) -> None:
         """Logs a warning when it is time for one."""
         if self.start_report():
-            warn(text)
+            logger.warning("%s", printable(message))

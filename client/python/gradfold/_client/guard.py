@@ -3,9 +3,8 @@
 import os
 import threading
 from collections.abc import Callable
-from typing import Any
 
-from gradfold._client.ffi import lib
+from gradfold._client.ffi import CData, lib
 
 _CLOSE_SECONDS = 10  # longer than any call into the library takes
 
@@ -15,7 +14,7 @@ class Guard:
 
     def __init__(self) -> None:
         self.lock = threading.RLock()  # also held while buffers, views and operations are freed
-        self.handle: Any = None
+        self.handle: CData = None
         self.closed = False
         self._closing = False
         self._calls = 0
@@ -30,7 +29,7 @@ class Guard:
         if self.forked:
             raise RuntimeError("cannot use a gradfold client after fork(): connect in the child")
 
-    def __enter__(self) -> Any:
+    def __enter__(self) -> CData:
         self.check_fork()
         with self.lock:
             if self._closing:
@@ -38,7 +37,7 @@ class Guard:
             self._calls += 1
         return self.handle
 
-    def __exit__(self, *_: Any) -> None:
+    def __exit__(self, *_: object) -> None:
         with self.lock:
             self._calls -= 1
             if self._closing:
@@ -66,8 +65,13 @@ class Guard:
 class Owned:
     """A gf_buffer or gf_view that is freed together with this object."""
 
-    def __init__(self, guard: Guard, handle: Any, free: Callable[[Any], None]):
-        self._guard, self.handle, self._free = guard, handle, free
+    def __init__(self, guard: Guard, slot: CData, free: Callable[[CData], None]):
+        """Takes the address of the handle, which the library may fill later."""
+        self._guard, self._slot, self._free = guard, slot, free
+
+    @property
+    def handle(self) -> CData:
+        return self._slot[0]
 
     def __del__(self) -> None:
         if self.handle and not self._guard.forked:

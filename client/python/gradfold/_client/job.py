@@ -3,29 +3,31 @@
 import functools
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Union
+from typing import Any
 
 from gradfold import errors
 from gradfold._client.arrays import (
     NAMES,
     Array,
+    DType,
     Place,
     dtype_name,
     own_bfloat16,
-    shape_array,
     unsigned,
 )
-from gradfold._client.ffi import CODES, ROUND_STATES, gf_node, gf_round, lib
+from gradfold._client.ffi import CODES, ROUND_STATES, CData, ffi, lib, to_str
 
 
 @dataclass(frozen=True)
 class Part:
-    """A part of a job, with nodes, rules and rounds of its own. Most jobs have one part. Their
-    programs need no `Part`: they use the name of the job.
+    """A part of a job, with nodes, rules and rounds of its own.
 
-    job:    name of the job
-    name:   unique in the job
-    number: with several servers, parts with different numbers are on different ones
+    Most jobs have one part. Their programs need no `Part`: they use the name of the job.
+
+    Attributes:
+        job: Name of the job.
+        name: Unique in the job.
+        number: With several servers, parts with different numbers are on different ones.
     """
 
     job: str
@@ -37,13 +39,14 @@ class Part:
 class Node:
     """A tensor of a job. Its id is its index in the job.
 
-    name:          may contain A-Z, a-z, 0-9 and ._-; unique in the job, or empty
-    shape:         dimensions as in NumPy; () is a scalar
-    dtype:         "f32", "f64", "f16", "bf16", "i32", "i64", "i8_block", "i4_block", or a dtype
-                   of NumPy
-    requires_grad: False: the server ignores arrays for this node, and its sum is 0
-    expected:      number of arrays after which the sum can be pulled; 0: when the round is closed
-    auxiliary:     True for other numbers than gradients: the web page does not show their norm
+    Attributes:
+        name: May contain A-Z, a-z, 0-9 and ._-; unique in the job, or empty.
+        shape: Dimensions as in NumPy; () is a scalar.
+        dtype: "f32", "f64", "f16", "bf16", "i32", "i64", "i8_block", "i4_block", or a dtype of
+            NumPy.
+        requires_grad: False: the server ignores arrays for this node, and its sum is 0.
+        expected: Number of arrays after which the sum can be pulled; 0: when the round is closed.
+        auxiliary: True for other numbers than gradients: the dashboard does not show their norm.
     """
 
     name: str
@@ -52,7 +55,7 @@ class Node:
     requires_grad: bool = True
     expected: int = 0
     auxiliary: bool = field(default=False, compare=False)  # always False after describe()
-    _bfloat16: Any = field(default=None, init=False, compare=False, repr=False)
+    _bfloat16: DType | None = field(default=None, init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "shape", tuple(int(n) for n in self.shape))
@@ -68,9 +71,11 @@ class Node:
 class Round:
     """The state of a round at the time of the call.
 
-    final_workers: workers that have sent their final push
-    pushes, bytes: number and size of the accepted pushes
-    age:           seconds since the round was opened
+    Attributes:
+        final_workers: Workers that have sent their final push.
+        age: Seconds since the round was opened.
+        pushes: Number of accepted pushes.
+        bytes: Size of the accepted pushes.
     """
 
     round: int
@@ -114,7 +119,7 @@ class Job:
         return self.rounds[-1].round
 
     def id(self, key: int | str) -> int:
-        """Returns the id of a node. key: its name or id."""
+        """Returns the id of a node, given its name or id. Raises UnknownNode."""
         if isinstance(key, str):
             if key not in self._ids:
                 raise errors.UnknownNode(f"job {self.name} has no node named {key!r}")
@@ -122,21 +127,20 @@ class Job:
         return int(key)
 
     def node(self, key: int | str) -> Node:
-        """Returns a node. key: its name or id."""
+        """Returns a node, given its name or id. Raises UnknownNode."""
         i = self.id(key)
         if not 0 <= i < len(self.nodes):
             raise errors.UnknownNode(f"job {self.name} has no node {i}")
         return self.nodes[i]
 
 
-Nodes = Union[Iterable[Node], Mapping[str, Array]]
+Nodes = Iterable[Node] | Mapping[str, Array]
 
-# The values of each policy, in the order of its C enum, which begins at 1.
 _POLICIES = {
-    "reduction": ("sum", "mean"),
-    "accumulation": ("exact", "in_order"),
-    "non_finite": ("reject", "propagate"),
-    "durability": ("server", "memory"),
+    "reduction": {"sum": lib.GF_SUM, "mean": lib.GF_MEAN},
+    "accumulation": {"exact": lib.GF_EXACT, "in_order": lib.GF_IN_ORDER},
+    "non_finite": {"reject": lib.GF_REJECT, "propagate": lib.GF_PROPAGATE},
+    "durability": {"server": lib.GF_DURABLE, "memory": lib.GF_IN_MEMORY},
 }
 
 
@@ -147,10 +151,10 @@ def nodes_of(nodes: Nodes) -> tuple[Node, ...]:
     return tuple(nodes)
 
 
-def add_nodes(spec: int, nodes: tuple[Node, ...]) -> None:
+def add_nodes(spec: CData, nodes: tuple[Node, ...]) -> None:
     for node in nodes:
         i = lib.gf_spec_add_node(
-            spec, node.name.encode(), CODES[node.dtype], shape_array(node.shape), len(node.shape)
+            spec, node.name.encode(), CODES[node.dtype], node.shape, len(node.shape)
         )
         if not node.requires_grad:
             lib.gf_spec_freeze_node(spec, i)
@@ -160,54 +164,58 @@ def add_nodes(spec: int, nodes: tuple[Node, ...]) -> None:
             lib.gf_spec_mark_auxiliary(spec, i)
 
 
-def set_policies(spec: int, **policies: str) -> None:
+def set_policies(spec: CData, **policies: str) -> None:
     for name, value in policies.items():
-        one, other = values = _POLICIES[name]
+        values = _POLICIES[name]
         if value not in values:
-            raise ValueError(f"{name} is {value!r}, but must be {one!r} or {other!r}")
-        getattr(lib, f"gf_spec_set_{name}")(spec, values.index(value) + 1)
+            raise ValueError(f"{name} is {value!r}, but must be {' or '.join(map(repr, values))}")
+        getattr(lib, f"gf_spec_set_{name}")(spec, values[value])
 
 
-def _nodes(handle: Any) -> Iterator[Node]:
-    found = gf_node()
+def _nodes(handle: CData) -> Iterator[Node]:
+    node = ffi.new("gf_node *")
     for i in range(lib.gf_job_node_count(handle)):
-        lib.gf_job_node(handle, i, found)
+        lib.gf_job_node(handle, i, node)
         yield Node(
-            found.name.decode(),
-            found.shape[: found.ndim],
-            NAMES[found.dtype],
-            found.requires_grad,
-            found.expected,
+            to_str(node.name),
+            tuple(node.shape[0 : node.ndim]),
+            NAMES[node.dtype],
+            node.requires_grad,
+            node.expected,
         )
 
 
-def _rounds(handle: Any) -> Iterator[Round]:
-    found = gf_round()
+def _rounds(handle: CData) -> Iterator[Round]:
+    info = ffi.new("gf_round *")
     for i in range(lib.gf_job_round_count(handle)):
-        lib.gf_job_round(handle, i, found)
-        final = tuple(found.final_workers[: found.n_final_workers])
+        lib.gf_job_round(handle, i, info)
+        final = tuple(info.final_workers[0 : info.n_final_workers])
         yield Round(
-            found.round,
-            ROUND_STATES[found.state],
+            info.round,
+            ROUND_STATES[info.state],
             final,
-            found.pushes,
-            found.bytes,
-            found.age_ms / 1000,
+            info.pushes,
+            info.bytes,
+            info.age_ms / 1000,
         )
 
 
-def job_of(handle: Any, place: Place, nodes: tuple[Node, ...] | None, created: bool) -> Job:
+def job_of(handle: CData, place: Place, nodes: tuple[Node, ...] | None, created: bool) -> Job:
     """Copies a gf_job. After gf_job_create(), the gf_job has no nodes: the caller passes them.
 
-    place: of the request. The answer must not direct later requests to another job."""
+    Args:
+        place: Of the request. The answer must not direct later requests to another job.
+    """
     job, part = place
     rules = {
         name: getattr(lib, f"gf_job_{name}")(handle)
         for name in ("world_size", "quorum", "retain_rounds", "carry", "round_bytes", *_POLICIES)
     }
-    rules.update((name, values[rules[name] - 1]) for name, values in _POLICIES.items())
+    for policy, values in _POLICIES.items():
+        names = {code: name for name, code in values.items()}
+        rules[policy] = names[rules[policy]]
     return Job(
-        Part(job.decode(), lib.gf_job_part(handle).decode(), part.number if part else 0),
+        Part(job.decode(), to_str(lib.gf_job_part(handle)), part.pointer.number if part else 0),
         nodes=tuple(_nodes(handle)) if nodes is None else nodes,
         grace=lib.gf_job_grace_ms(handle) / 1000,
         rounds=tuple(_rounds(handle)),

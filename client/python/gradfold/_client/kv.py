@@ -1,9 +1,6 @@
-"""Puts and reads of keys, as operations."""
+"""Arguments and results of the key-value store."""
 
-import ctypes
-
-from gradfold._client.ffi import gf_keys, lib
-from gradfold._client.operation import Operation
+from gradfold._client.ffi import CData, ffi, lib, to_str
 
 KEYS_PART = "keys"  # the helper part that has the keys of a whole job
 
@@ -17,25 +14,21 @@ def key_bytes(key: str) -> bytes:
     return key.encode()
 
 
-class Put(Operation[int]):
-    def _read_result(self) -> int:
-        version = ctypes.c_uint64()
-        lib.gf_op_put_result(self._handle, version)
-        return version.value
+def put_result(handle: CData) -> int:
+    version = ffi.new("uint64_t *")
+    lib.gf_op_put_result(handle, version)
+    return int(version[0])
 
 
-class Read(Operation[tuple[int, Values]]):
-    def _read_result(self) -> tuple[int, Values]:
-        pointer = ctypes.POINTER(gf_keys)()
-        lib.gf_op_read_result(self._handle, pointer)
-        try:
-            keys = pointer.contents
-            return keys.version, {
-                one.key.decode(errors="replace"): (
-                    one.version,
-                    ctypes.string_at(one.value, one.bytes) if one.value else None,
-                )
-                for one in keys.list[: keys.n]
-            }
-        finally:
-            lib.gf_keys_free(pointer)
+def read_result(handle: CData) -> tuple[int, Values]:
+    slot = ffi.new("gf_keys **")
+    lib.gf_op_read_result(handle, slot)
+    keys = slot[0]
+    try:
+        values: Values = {}
+        for entry in keys.list[0 : keys.n]:
+            value = bytes(ffi.buffer(entry.value, entry.bytes)) if entry.value else None
+            values[to_str(entry.key)] = (entry.version, value)
+        return keys.version, values
+    finally:
+        lib.gf_keys_free(keys)

@@ -1,20 +1,21 @@
-"""Starts a server for a training that has none, if all its workers are on this machine.
+"""Starts a server for a job that has none, if all its workers are on this machine.
 
 1. A worker without an address uses the server that answers at the default address, unless it
    belongs to another person: that server could read the training, and send other weights.
 2. If there is none, the first worker starts one. It listens on a Unix socket that is named after
-   the training, in a folder of the user's own. So the other workers find it, also after a restart.
-   Other users can reach only its web page, which changes nothing and needs a random key.
+   the job, in a private directory. So the other workers find it, also after a restart.
+   Other users can reach only its dashboard, which changes nothing and needs a random key.
 3. The server has a session of its own, because torchrun kills the process groups of its workers. It
    ends when no worker has been connected for a minute.
 
-`gradfold run` has one such server for all trainings of the user. That server keeps its jobs on the
-disk, so that a later command finds the state of a training.
+`gradfold run` has one such server for all jobs of the user. That server keeps its jobs on the
+disk, so that a later command finds the checkpoint of a job.
 """
 
 import contextlib
 import fcntl
 import hashlib
+import logging
 import os
 import shutil
 import subprocess
@@ -29,9 +30,10 @@ from socket import socket as Socket
 
 from gradfold import errors
 from gradfold._client.client import DEFAULT_ADDRESS, Client
-from gradfold._log import warn
 
-_PAGE_ADDRESS = "127.0.0.1:0"
+logger = logging.getLogger(__name__)
+
+_DASHBOARD_ADDRESS = "127.0.0.1:0"
 _CONNECT_SECONDS = 0.2
 _START_SECONDS = 30.0
 _FIRST_PERSON = 1000  # users with lower numbers are root and system accounts
@@ -49,43 +51,53 @@ def _may_have_other_machines() -> bool:
     return _is_above_one("SLURM_JOB_NUM_NODES")
 
 
-def choose_server(training: str) -> str | None:
+def choose_server(job: str) -> str | None:
     """Returns the address for a worker without GRADFOLD_SERVER. None: the default of Client.
 
-    training: a name. Workers with the same name use the same private server."""
+    Args:
+        job: A name. Workers with the same name use the same local server.
+    """
     if _is_above_one("SLURM_STEP_NUM_NODES", "SKYPILOT_NUM_NODES", "PET_NNODES"):
         raise ValueError(
-            "cannot determine the server: this program runs on several machines. Set "
+            "cannot determine the server: this script runs on several machines. Set "
             "GRADFOLD_SERVER to the same address on all of them"
         )
     program = find_gradfoldd()
     if program is None or _may_have_other_machines():
-        if stranger := _stranger(_owners(DEFAULT_ADDRESS)):
-            raise PermissionError(f"{stranger}. Set GRADFOLD_SERVER to a server that you trust")
+        try:
+            _check_trusted(_owners(DEFAULT_ADDRESS))
+        except PermissionError as error:
+            raise PermissionError(
+                f"{error}. Set GRADFOLD_SERVER to a server that you trust"
+            ) from None
         return None
-    folder = _private_folder()
-    name = hashlib.sha256(training.encode()).hexdigest()[:16]
-    socket = os.path.join(folder, name)
-    with _lock(folder):
+    directory = _private_directory()
+    name = hashlib.sha256(job.encode()).hexdigest()[:16]
+    socket = os.path.join(directory, name)
+    with _lock(directory):
         if _listens(socket):
             return f"unix:{socket}"
         owners = _owners(DEFAULT_ADDRESS)
-        if stranger := _stranger(owners):
-            warn(stranger)
-        elif owners and _answers(DEFAULT_ADDRESS):
-            return None
-        _start(program, folder, socket)
+        try:
+            _check_trusted(owners)
+            if owners and _answers(DEFAULT_ADDRESS):
+                return None
+        except PermissionError as error:
+            logger.warning("%s", error)
+        _start(program, directory, socket)
     return f"unix:{socket}"
 
 
 def persistent_server(is_first_use: bool = False) -> str:
-    """Returns the address of the private server of `gradfold run`, and starts it if necessary.
+    """Returns the address of the local server of `gradfold run`, and starts it if necessary.
 
-    is_first_use: True names the web page also of a server that is running"""
-    program, folder = find_gradfoldd(), _private_folder()
+    Args:
+        is_first_use: True names the dashboard also of a server that is running.
+    """
+    program, directory = find_gradfoldd(), _private_directory()
     if program is None:
         raise errors.Unreachable(
-            "cannot start a private server: gradfoldd is not in PATH. Install "
+            "cannot start a local server: gradfoldd is not in PATH. Install "
             "it, or name a server with --server"
         )
     # Machines may share a home directory, but never a state directory.
@@ -94,19 +106,19 @@ def persistent_server(is_first_use: bool = False) -> str:
         "gradfold-run",
         os.uname().nodename,
     )
-    socket = os.path.join(folder, hashlib.sha256(os.fsencode(states)).hexdigest()[:16])
-    with _lock(folder):
+    socket = os.path.join(directory, hashlib.sha256(os.fsencode(states)).hexdigest()[:16])
+    with _lock(directory):
         if not _listens(socket):
             os.makedirs(states, 0o700, exist_ok=True)
-            _start(program, folder, socket, ["--state-dir", os.path.abspath(states)])
+            _start(program, directory, socket, ["--state-dir", os.path.abspath(states)])
         elif is_first_use and os.path.exists(f"{socket}.hint"):
-            warn(Path(f"{socket}.hint").read_text("utf-8"))
+            logger.warning("%s", Path(f"{socket}.hint").read_text("utf-8"))
     return f"unix:{socket}"
 
 
 def find_gradfoldd() -> str | None:
-    folders = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
-    return shutil.which("gradfoldd", path=os.pathsep.join(folders))
+    directories = [sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
+    return shutil.which("gradfoldd", path=os.pathsep.join(directories))
 
 
 def _owners(address: str) -> set[int]:
@@ -123,37 +135,39 @@ def _owners(address: str) -> set[int]:
     return {int(row[7]) for row in rows if row[1].endswith(ends) and row[3] == "0A"}  # 0A: listens
 
 
-def _stranger(owners: set[int]) -> str:
-    """Says why the default address is not used if it has these owners, or returns ""."""
-    others = [user for user in owners if user >= _FIRST_PERSON and user != os.geteuid()]
-    return f"cannot use {DEFAULT_ADDRESS}: it belongs to user {others[0]}" if others else ""
+def _check_trusted(owners: set[int]) -> None:
+    """Raises PermissionError if the default address belongs to another person."""
+    for user in owners:
+        if user >= _FIRST_PERSON and user != os.geteuid():
+            raise PermissionError(f"cannot use {DEFAULT_ADDRESS}: it belongs to user {user}")
 
 
-def _private_folder() -> str:
-    """Makes a folder that only this user can use. $XDG_RUNTIME_DIR would end at logout.
+def _private_directory() -> str:
+    """Makes a directory that only this user can use. $XDG_RUNTIME_DIR would end at logout.
 
     If another user has taken its name, the folder is in the home directory. It stays there, so that
-    he cannot lead workers to different servers by giving the name back."""
-    folder = os.path.join(tempfile.gettempdir(), f"gradfold-{os.getuid()}")
+    he cannot lead workers to different servers by giving the name back.
+    """
+    directory = os.path.join(tempfile.gettempdir(), f"gradfold-{os.getuid()}")
     at_home = os.path.expanduser(f"~/.gradfold-{os.uname().nodename.partition('.')[0]}")
     with contextlib.suppress(FileExistsError):
-        os.mkdir(folder, 0o700)
-    if os.path.isdir(at_home) or os.lstat(folder).st_uid != os.getuid():
+        os.mkdir(directory, 0o700)
+    if os.path.isdir(at_home) or os.lstat(directory).st_uid != os.getuid():
         with contextlib.suppress(OSError):  # no home directory: the check below fails
             os.makedirs(at_home, 0o700, exist_ok=True)
-            folder = at_home
-    found = os.lstat(folder)
-    if found.st_uid != os.getuid() or found.st_mode & 0o170077 != 0o040000:
+            directory = at_home
+    status = os.lstat(directory)
+    if status.st_uid != os.getuid() or status.st_mode & 0o170077 != 0o040000:
         raise PermissionError(
-            f"cannot start a server in '{folder}': other users can write to it. "
-            "Delete it, set TMPDIR to your own folder, or start gradfoldd"
+            f"cannot start a server in '{directory}': other users can write to it. "
+            "Delete it, set TMPDIR to your own directory, or start gradfoldd"
         )
-    return folder
+    return directory
 
 
 @contextlib.contextmanager
-def _lock(folder: str) -> Iterator[None]:
-    with open(os.path.join(folder, "lock"), "w", encoding="ascii") as file:
+def _lock(directory: str) -> Iterator[None]:
+    with open(os.path.join(directory, "lock"), "w", encoding="ascii") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         try:
             yield
@@ -178,9 +192,13 @@ def _answers(address: str) -> bool:
 
 
 def _start(
-    program: str, folder: str, socket: str, options: Sequence[str] = (), has_page: bool = True
+    program: str,
+    directory: str,
+    socket: str,
+    options: Sequence[str] = (),
+    has_dashboard: bool = True,
 ) -> None:
-    ports, log = f"{socket}.ports", os.path.join(folder, "log")
+    ports, log = f"{socket}.ports", os.path.join(directory, "log")
     Path(ports).unlink(missing_ok=True)  # a server that was killed has left this file
     key = os.urandom(16).hex()
     with open(log, "ab") as file:
@@ -191,7 +209,7 @@ def _start(
                 "--listen",
                 "off",
                 "--admin",
-                _PAGE_ADDRESS if has_page else "off",
+                _DASHBOARD_ADDRESS if has_dashboard else "off",
                 "--unix",
                 socket,
                 "--port-file",
@@ -214,19 +232,19 @@ def _start(
     end = time.monotonic() + _START_SECONDS
     while not os.path.exists(ports):
         has_ended = server.poll() is not None
-        if has_ended and has_page:  # perhaps no port is free
-            _start(program, folder, socket, options, has_page=False)
+        if has_ended and has_dashboard:  # perhaps no port is free
+            _start(program, directory, socket, options, has_dashboard=False)
             return
         if has_ended or time.monotonic() > end:
-            said = Path(log).read_bytes()[before:].decode(errors="replace").strip()
-            raise errors.Unreachable(f"cannot start '{program}' for this training: {said}")
+            output = Path(log).read_bytes()[before:].decode(errors="replace").strip()
+            raise errors.Unreachable(f"cannot start '{program}' for this job: {output}")
         time.sleep(0.01)
     server.returncode = 0  # else Popen would warn that the server outlives this process
     addresses = dict(line.split(" ", 1) for line in Path(ports).read_text("utf-8").splitlines())
-    hint = "this training has a server of its own, for your workers on this machine. " + (
-        f"Watch the training at http://{addresses['admin']}/{key}/"
-        if has_page
-        else f"The server has no web page: '{log}' tells why"
+    hint = "this job uses a local server, for your workers on this machine. " + (
+        f"Its dashboard is at http://{addresses['admin']}/{key}/"
+        if has_dashboard
+        else f"The server has no dashboard: '{log}' tells why"
     )
     Path(f"{socket}.hint").write_text(hint, "utf-8")
-    warn(hint)
+    logger.warning("%s", hint)

@@ -1,4 +1,4 @@
-"""Numbers that people watch during a training, such as the loss."""
+"""Metrics for the dashboard, such as the loss."""
 
 import re
 import threading
@@ -8,20 +8,20 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,31}")
 _MAX_NAMES = 8  # that a push can carry
 
 
-class Scalars:
+class Metrics:
     """Collects numbers until the next push takes them to the server."""
 
     def __init__(self) -> None:
         self._sums: dict[str, tuple[float, int]] = {}  # the sum and the count of each name
         self._lock = threading.Lock()  # the backend takes the numbers in its own thread
 
-    def add(self, scalars: dict[str, SupportsFloat]) -> None:
-        if len({*self._sums, *scalars}) > _MAX_NAMES or not all(map(_NAME.fullmatch, scalars)):
+    def add(self, metrics: dict[str, SupportsFloat]) -> None:
+        if len({*self._sums, *metrics}) > _MAX_NAMES or not all(map(_NAME.fullmatch, metrics)):
             raise ValueError(
                 f"log() takes up to {_MAX_NAMES} numbers. A name has 1 to 31 of the "
                 "characters A-Z a-z 0-9 . _ -"
             )
-        for name, value in [(name, float(value)) for name, value in scalars.items()]:
+        for name, value in [(name, float(value)) for name, value in metrics.items()]:
             with self._lock:
                 total, n = self._sums.get(name, (0.0, 0))
                 self._sums[name] = total + value, n + 1
@@ -33,4 +33,4 @@ class Scalars:
         return {name: total / n for name, (total, n) in sums.items()}
 
 
-logged = Scalars()  # the numbers of gradfold.torch.log(), for the next push of the backend
+logged = Metrics()  # the numbers of gradfold.torch.log(), for the next push of the backend

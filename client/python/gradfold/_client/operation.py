@@ -2,28 +2,20 @@
 
 import contextlib
 import copy
-import ctypes
 import math
 import time
 import warnings
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
 
 from gradfold import errors
-from gradfold._client.arrays import Key, view_arrays
-from gradfold._client.ffi import (
-    GRADIENT_FIELDS,
-    ROUND_STATES,
-    gf_error,
-    gf_pull_result,
-    gf_push_result,
-    lib,
-)
+from gradfold._client.arrays import Array, Key, view_arrays
+from gradfold._client.ffi import ROUND_STATES, CData, Struct, ffi, lib
 from gradfold._client.guard import Guard
 
 _SLICE_MS = 100  # the longest wait in the library, so that Ctrl-C and close() take effect
-_DUPLICATE = 2  # GF_DUPLICATE
+
 
 Result = TypeVar("Result")
 
@@ -32,9 +24,10 @@ Result = TypeVar("Result")
 class PushResult:
     """The result of a push.
 
-    round:     the round to which the arrays were added
-    duplicate: True if the server had accepted the same push before; it was not added again
-    ignored:   the number of arrays for nodes that require no gradient
+    Attributes:
+        round: The round to which the arrays were added.
+        duplicate: True if the server had accepted the same push before; it was not added again.
+        ignored: The number of arrays for nodes that require no gradient.
     """
 
     round: int
@@ -46,11 +39,12 @@ class PushResult:
 class PullResult:
     """The result of a pull. `result["weight"]` is short for `result.arrays["weight"]`.
 
-    round:         the round of the sums
-    state:         state of the round: "open", "closing" or "closed"
-    arrays:        an array or a `Quantized` for each node, by the keys of the call
-    contributions: the number of arrays in each sum, by the same keys
-    weights:       the sum of the weights of these arrays, by the same keys
+    Attributes:
+        round: The round of the sums.
+        state: State of the round: "open", "closing" or "closed".
+        arrays: An array or a `Quantized` for each node, by the keys of the call.
+        contributions: The number of arrays in each sum, by the same keys.
+        weights: The sum of the weights of these arrays, by the same keys.
     """
 
     round: int
@@ -70,25 +64,27 @@ class Operation(Generic[Result]):
     cancelled. Any thread may wait for it.
     """
 
-    def __init__(self, guard: Guard, push: Any = None, pull: Any = None, other: Any = None):
-        """Starts the operation. push, pull: results of push_arguments() and pull_arguments().
-        other: in place of both, a function of the library and its arguments"""
-        self._guard, self._push, self._pull = guard, push, pull
-        self._handle = ctypes.c_void_p()  # the library sets it, so that Ctrl-C cannot lose it
+    def __init__(
+        self,
+        guard: Guard,
+        submit: Callable[..., int],
+        arguments: list[Struct],
+        read_result: Callable[[CData], Result],
+    ):
+        self._guard = guard
+        self._arguments = arguments  # the library borrows their memory until gf_op_free()
+        self._read_result: Callable[[CData], Result] | None = read_result
+        self._slot = ffi.new("gf_op **")  # the library fills it, so Ctrl-C cannot lose the handle
         self._waiting = 0  # the number of threads that wait for this operation
         self._complete = False
-        self._result: Any = None
+        self._result: Result | None = None
         self._failure: Exception | None = None
-        submit = (
-            lib.gf_push_pull_submit
-            if push and pull
-            else lib.gf_push_submit
-            if push
-            else lib.gf_pull_submit
-        )
-        submit, *arguments = other or (submit, *filter(None, (push, pull)))
         with guard as client:
-            errors.checked(submit, client, *arguments, self._handle)
+            errors.checked(submit, client, *arguments, self._slot)
+
+    @property
+    def _handle(self) -> CData:
+        return self._slot[0]
 
     @property
     def done(self) -> bool:
@@ -98,10 +94,17 @@ class Operation(Generic[Result]):
             return not self._handle or bool(lib.gf_op_test(self._handle))
 
     def wait(self, timeout: float | None = None) -> Result:
-        """Waits until the operation is complete, and returns a PushResult, a PullResult, or both as
-        a pair. Raises an `Error` if the operation failed. May be called repeatedly.
+        """Waits until the operation is complete. May be called repeatedly.
 
-        timeout: seconds after which TimeoutError is raised. The operation continues then.
+        Args:
+            timeout: Seconds to wait, or None for no limit.
+
+        Returns:
+            The result of the blocking variant of the call.
+
+        Raises:
+            TimeoutError: The timeout has expired. The operation continues.
+            Error: The operation has failed.
         """
         if not self.done:
             wait_any([self], timeout)
@@ -113,9 +116,11 @@ class Operation(Generic[Result]):
         return cast(Result, self._result)
 
     def cancel(self) -> None:
-        """Stops the operation, so that its arrays may be changed. The server may have accepted a
-        push all the same. Does nothing if the operation is complete. Raises RuntimeError while
-        another thread waits for the operation."""
+        """Stops the operation, so that its arrays may be changed.
+
+        The server may have accepted a push all the same. Does nothing if the operation is complete.
+        Raises RuntimeError while another thread waits for the operation.
+        """
         self._guard.check_fork()
         with self._guard.lock:
             if self._waiting:
@@ -128,40 +133,19 @@ class Operation(Generic[Result]):
     def _collect(self) -> None:
         """Keeps the result, and frees everything else unless other threads still wait."""
         if not self._complete:
-            error = gf_error()
+            error = ffi.new("gf_error *")
             code = lib.gf_op_wait(self._handle, error)
             if code:
                 self._failure = errors.failure(code, error)
             else:
-                self._result = self._read_result()
+                assert self._read_result is not None
+                self._result = self._read_result(self._handle)
             self._complete = True
         if self._handle and not self._waiting:
             lib.gf_op_free(self._handle)
-            self._handle = ctypes.c_void_p()
-            self._push = self._pull = None
-
-    def _read_result(self) -> Any:
-        if self._push is None:
-            return self._pulled()
-        raw = gf_push_result()
-        lib.gf_op_push_result(self._handle, raw)
-        pushed = PushResult(raw.round, raw.verdict == _DUPLICATE, raw.ignored)
-        return pushed if self._pull is None else (pushed, self._pulled())
-
-    def _pulled(self) -> PullResult:
-        raw = gf_pull_result()
-        lib.gf_op_pull_result(self._handle, raw)
-        arrays, entries = self._pull.arrays, list(GRADIENT_FIELDS.iter_unpack(self._pull.entries))
-        if self._pull.view:
-            arrays = view_arrays(self._guard, raw.view, arrays, entries, readonly=not self._push)
-        *_, counts, weights = zip(*entries)
-        return PullResult(
-            raw.round,
-            ROUND_STATES[raw.state],
-            arrays,
-            dict(zip(arrays, counts)),
-            dict(zip(arrays, weights)),
-        )
+            self._slot[0] = ffi.NULL
+            self._arguments = []
+            self._read_result = None  # it may refer to arrays
 
     def __del__(self) -> None:
         if not self._handle or self._guard.forked:
@@ -180,8 +164,19 @@ class Operation(Generic[Result]):
 def wait_any(
     operations: Iterable[Operation[Result]], timeout: float | None = None
 ) -> Operation[Result]:
-    """Waits until one of the operations is complete, and returns it. All operations must belong to
-    the same client. timeout: seconds after which TimeoutError is raised."""
+    """Waits until any of the operations is complete or has failed.
+
+    Args:
+        operations: Operations of one client.
+        timeout: Seconds to wait, or None for no limit.
+
+    Returns:
+        That operation. Its `wait()` does not block.
+
+    Raises:
+        TimeoutError: The timeout has expired.
+        ValueError: There is no operation, or they belong to different clients.
+    """
     operations = list(operations)
     if not operations:
         raise ValueError("wait_any: no operation is given")
@@ -194,21 +189,44 @@ def wait_any(
         complete = next((op for op in operations if not op._handle), None)
         if complete is not None:
             return complete
-        handles = (ctypes.c_void_p * len(operations))(*[op._handle.value for op in operations])
+        handles = ffi.new("gf_op *[]", [op._handle for op in operations])
         for op in operations:
             op._waiting += 1
     try:
         while True:
             slice_ms = math.ceil(min(max(0.0, end - time.monotonic()) * 1000, _SLICE_MS))
-            index = ctypes.c_size_t()
+            index = ffi.new("size_t *")
             # After close(), all operations are complete, and the client's handle is not used.
-            call: Any = contextlib.nullcontext() if guard.wait_closed() else guard
+            call = contextlib.nullcontext() if guard.wait_closed() else guard
             with call, contextlib.suppress(errors.DeadlineExceeded):
                 errors.checked(lib.gf_op_wait_any_for, handles, len(handles), slice_ms, index)
-                return operations[index.value]
+                return operations[int(index[0])]
             if time.monotonic() >= end:
                 raise TimeoutError(f"no operation is complete after {timeout:g} s")
     finally:
         with guard.lock:
             for op in operations:
                 op._waiting -= 1
+
+
+def push_result(handle: CData) -> PushResult:
+    result = ffi.new("gf_push_result *")
+    lib.gf_op_push_result(handle, result)
+    return PushResult(result.round, result.verdict == lib.GF_DUPLICATE, result.ignored)
+
+
+def pull_result(
+    handle: CData, guard: Guard, pull: Struct, arrays: dict[Key, Array], readonly: bool
+) -> PullResult:
+    result = ffi.new("gf_pull_result *")
+    lib.gf_op_pull_result(handle, result)
+    entries = list(pull.pointer.gradients[0 : len(arrays)])
+    if pull.pointer.view:
+        arrays = view_arrays(guard, result.view, arrays, entries, readonly)
+    return PullResult(
+        result.round,
+        ROUND_STATES[result.state],
+        arrays,
+        contributions={key: entry.contributions for key, entry in zip(arrays, entries)},
+        weights={key: entry.weight for key, entry in zip(arrays, entries)},
+    )

@@ -4,26 +4,35 @@ import math
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, DTypeLike, NDArray
 
-from gradfold._client.ffi import CODES, lib
+from gradfold._client.ffi import CODES, ffi, lib
 
 FORMATS = {"i8_block": (2048, 8), "i4_block": (128, 4)}  # elements of a block, bits of a code
 
 
 class Quantized:
-    """An array with a code for each element, and a float32 scale for each block of elements. The
-    value of an element is its code times its scale. The dtype "i8_block" has codes of 8 bits and
-    blocks of 2,048 elements. The dtype "i4_block" has codes of 4 bits and blocks of 128.
+    """An array with a code for each element, and a float32 scale for each block of elements.
+
+    The value of an element is its code times its scale. The dtype "i8_block" has codes of 8 bits
+    and blocks of 2,048 elements. The dtype "i4_block" has codes of 4 bits and blocks of 128.
 
     `quantize()` makes such an array and `dequantize()` reads it. Push and pull take it like any
     other array.
+
+    Args:
+        shape: Of the values.
+        memory: The scales, then the codes, as a 1-D uint8 array. By default, zeros.
+        dtype: "i8_block" or "i4_block".
     """
 
     def __init__(
-        self, shape: tuple[int, ...], memory: NDArray[Any] | None = None, dtype: str = "i8_block"
+        self,
+        shape: tuple[int, ...],
+        memory: NDArray[np.uint8] | None = None,
+        dtype: str = "i8_block",
     ):
-        """memory: the scales, then the codes, as uint8. By default they are zeros."""
+
         if dtype not in FORMATS:
             raise ValueError(f"dtype must be one of {', '.join(FORMATS)}, not {dtype!r}")
         self.dtype = dtype
@@ -43,29 +52,30 @@ class Quantized:
         return 4 * -(-size // block) + -(-size * bits // 8)
 
     @property
-    def scales(self) -> NDArray[Any]:
+    def scales(self) -> NDArray[np.float32]:
+        """A view of the scale of each block."""
         return self.memory[: 4 * -(-self.size // self._block)].view(np.float32)
 
     @property
-    def codes(self) -> NDArray[Any]:
+    def codes(self) -> NDArray[np.int8]:
         """An int8 for each element. Of "i4_block", a read-only copy: assign all codes at once."""
         packed = self.memory[self.scales.nbytes :]
         if self._bits == 8:
             return packed.view(np.int8)
         pairs = packed.astype("<u2")
-        codes: NDArray[Any] = (pairs << 8 | (pairs & 15) << 4).view(np.int8)[: self.size] >> 4
+        codes: NDArray[np.int8] = (pairs << 8 | (pairs & 15) << 4).view(np.int8)[: self.size] >> 4
         codes.flags.writeable = False
         return codes
 
     @codes.setter
-    def codes(self, codes: NDArray[Any]) -> None:
+    def codes(self, codes: NDArray[np.int8]) -> None:
         packed = self.memory[self.scales.nbytes :]
-        codes = np.asarray(codes, np.int8).view(np.uint8)
+        bits = np.asarray(codes, np.int8).view(np.uint8)
         if self._bits == 8:
-            packed[...] = codes
+            packed[...] = bits
         else:
-            packed[...] = codes[::2] & 15
-            packed[: self.size // 2] |= codes[1::2] << 4
+            packed[...] = bits[::2] & 15
+            packed[: self.size // 2] |= bits[1::2] << 4
 
     @property
     def flags(self) -> Any:
@@ -75,19 +85,29 @@ class Quantized:
     def ctypes(self) -> Any:
         return self.memory.ctypes
 
-    def __array__(self, dtype: Any = None, copy: Any = None) -> NDArray[Any]:
+    def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> NDArray[Any]:
         return dequantize(self).astype(dtype or np.float32, copy=False)
 
     def __repr__(self) -> str:
         return f"<gradfold.Quantized, {self.dtype}, shape {self.shape}>"
 
 
-def quantize(array: Any, out: Quantized | None = None, dtype: str | None = None) -> Quantized:
-    """Rounds an array by the rule that the server uses for sums. The error of an element is at most
-    1/254 ("i8_block") or 1/14 ("i4_block") of the largest magnitude in its block.
+def quantize(array: ArrayLike, out: Quantized | None = None, dtype: str | None = None) -> Quantized:
+    """Rounds an array by the rule that the server uses for sums.
 
-    out:   where the result is stored, for example an array of `Client.buffer()`
-    dtype: "i8_block" or "i4_block"; by default that of `out`, or else "i8_block"
+    The error of an element is at most 1/254 ("i8_block") or 1/14 ("i4_block") of the largest
+    magnitude in its block.
+
+    Args:
+        array: An array of any shape.
+        out: Where the result is stored, for example an array of `Client.buffer()`.
+        dtype: "i8_block" or "i4_block"; by default that of `out`, or else "i8_block".
+
+    Returns:
+        `out`, or a new `Quantized` with the shape of the array.
+
+    Raises:
+        ValueError: `out` has another shape or dtype, or is read-only.
     """
     array = np.asarray(array, np.float32)
     out = Quantized(array.shape, dtype=dtype or "i8_block") if out is None else out
@@ -98,20 +118,29 @@ def quantize(array: Any, out: Quantized | None = None, dtype: str | None = None)
     values, memory = np.ascontiguousarray(array), _memory_of(out)
     if not memory.flags.writeable:
         raise ValueError("out is read-only")
-    lib.gf_quantize(CODES[out.dtype], values.ctypes.data, out.size, None, memory.ctypes.data)
+    lib.gf_quantize(
+        CODES[out.dtype],
+        ffi.from_buffer("float[]", values),
+        out.size,
+        ffi.NULL,
+        ffi.from_buffer(memory),
+    )
     return out
 
 
-def dequantize(array: Quantized) -> NDArray[Any]:
+def dequantize(array: Quantized) -> NDArray[np.float32]:
     """Returns the values of a quantized array as float32."""
     values = np.empty(array.shape, np.float32)
     lib.gf_dequantize(
-        CODES[array.dtype], _memory_of(array).ctypes.data, array.size, values.ctypes.data
+        CODES[array.dtype],
+        ffi.from_buffer(_memory_of(array)),
+        array.size,
+        ffi.from_buffer("float[]", values),
     )
     return values
 
 
-def _memory_of(array: Quantized) -> NDArray[Any]:
+def _memory_of(array: Quantized) -> NDArray[np.uint8]:
     if not array.memory.flags.c_contiguous:
         raise ValueError("the memory of the quantized array is not contiguous")
     return array.memory

@@ -25,14 +25,16 @@ def split_rows(tensor: torch.Tensor, max_elements: int) -> Iterator[torch.Tensor
     elif len(tensor) == 1:
         yield from split_rows(tensor[0], max_elements)
     else:
-        for rows in tensor.split(max(1, max_elements // tensor[0].numel())):
+        for rows in torch.split(tensor, max(1, max_elements // tensor[0].numel())):
             yield from split_rows(rows, max_elements)
 
 
 def real_data(tensor: torch.Tensor) -> torch.Tensor:
     """Returns this rank's elements as real numbers. Autograd does not see writes to the result."""
     data: torch.Tensor = local(tensor).data
-    return torch.view_as_real(data) if data.is_complex() else torch.atleast_1d(data)
+    if data.is_complex():
+        return torch.view_as_real(data)
+    return data if data.dim() else data.unsqueeze(0)
 
 
 class Fragments:

@@ -105,7 +105,7 @@ class OuterOptimizer:
         if self._weight != 1:
             change *= self._weight
         bucket = None
-        if self._bucket.wire != "none" and len(change):
+        if self._bucket.compression != "none" and len(change):
             bucket = self._bucket._replace(name=f"{self._bucket.name}.fragment{index}")
         self._backend.average(torch.from_numpy(change), bucket).wait()
         return change

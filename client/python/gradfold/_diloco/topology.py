@@ -62,7 +62,7 @@ _topology_of = functools.lru_cache(maxsize=1)(Topology)
 
 def current_topology() -> Topology | None:
     """Returns None unless gradfold connects several machines. One machine trains synchronously."""
-    if not dist.is_initialized():
+    if dist.group.WORLD is None:
         return None
     world = internals.backend_of(dist.group.WORLD)
     if len(getattr(world, "machines", ())) < 2:

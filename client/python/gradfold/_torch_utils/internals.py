@@ -40,6 +40,21 @@ def not_compiled(function: Function) -> Function:
 
 # -- The backend and the launcher -----------------------------------------------------------------
 
+BarrierOptions = _distributed_c10d.BarrierOptions
+RootedReduceOptions = _distributed_c10d.ReduceOptions
+ReduceOptions = (
+    _distributed_c10d.AllreduceOptions
+    | _distributed_c10d.ReduceScatterOptions
+    | RootedReduceOptions
+)
+RootOptions = (
+    _distributed_c10d.BroadcastOptions
+    | _distributed_c10d.GatherOptions
+    | _distributed_c10d.ScatterOptions
+    | RootedReduceOptions
+)
+Store = _distributed_c10d.Store
+FileStore = _distributed_c10d.FileStore
 GradBucket = _distributed_c10d.GradBucket
 BackendOptions = _distributed_c10d._DistributedBackendOptions
 _Work: Any = _distributed_c10d.Work
@@ -108,12 +123,12 @@ def refuse_collectives(
     """Calls refuse() in place of each collective that a type of device has no kernel for. PyTorch
     would give the backend a copy in host memory, and copy it back before the result is there."""
     dispatch_key: Any = torch._C._dispatch_key_for_device(device)
-    library = torch.library.Library("c10d", "IMPL")
+    library = torch.library.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
     for name in torch._C._dispatch_get_all_op_names():
         if name.startswith("c10d::") and not torch._C._dispatch_has_kernel_for_dispatch_key(
             name, dispatch_key
         ):
-            library.impl(name, lambda *_, **__: refuse(torch.device(device)), dispatch_key)
+            library.impl(name, lambda *_, **__: refuse(torch.device(device)), dispatch_key)  # type: ignore[no-untyped-call]
     return library
 
 
@@ -233,11 +248,11 @@ def before_ddp_forward(callback: Callable[[DistributedDataParallel], None]) -> N
 
 def allow_copies_of_ddp_on_subgroups() -> None:
     """Otherwise deepcopy() and torch.save() of such a model raise an error."""
-    setattr(DistributedDataParallel, "_check_default_group", lambda ddp: None)
+    DistributedDataParallel._check_default_group = lambda self: None  # type: ignore[method-assign]
 
 
 def set_ddp_process_group(ddp: DistributedDataParallel, group: dist.ProcessGroup) -> None:
-    ddp._update_process_group(group)
+    ddp._update_process_group(group)  # type: ignore[no-untyped-call]
 
 
 def ddp_parameters(ddp: DistributedDataParallel) -> list[torch.Tensor]:
@@ -296,7 +311,7 @@ class FsdpRoot:
 
     def set_replicate_group(self, process_group: dist.ProcessGroup) -> None:
         for group in self._groups:
-            setattr(group.mesh_info, "replicate_process_group", process_group)
+            group.mesh_info.replicate_process_group = process_group  # type: ignore[attr-defined]
 
     def reshard(self) -> None:
         """Makes the next forward pass see what the caller's stream now writes to the shards."""

@@ -1,7 +1,6 @@
 """The arithmetic of reductions that the server does not do, and the dtypes in which it adds."""
 
 from collections.abc import Iterable
-from typing import Any
 
 import torch
 
@@ -32,16 +31,20 @@ def name_of(dtype: torch.dtype) -> str:
 def sum_of_machine(tensors: Iterable[torch.Tensor], is_mean: bool, in_place: bool) -> torch.Tensor:
     """Adds the flat tensors of the ranks in their order. Floats are added as float64.
 
-    in_place: the result may replace the first tensor. It does anyway if there is no other."""
+    Args:
+        in_place: The result may replace the first tensor. It does anyway if there is no other.
+    """
     first, *others = tensors
     # `.data` hides the change from autograd, as gloo does: a backward pass may need the tensor.
     total = first.data.to(summed_as(first.dtype), copy=bool(others) and not in_place)
-    operations = len(others) + (bool(others) and is_mean)
+    operations = len(others)
+    if others and is_mean:
+        operations += 1
     if operations <= 1 or not total.is_floating_point():  # float64 would change no bit
         for other in others:
             total += other.to(total.dtype)
         return total
-    for block, *blocks in zip(*(tensor.split(_BLOCK) for tensor in (total, *others))):
+    for block, *blocks in zip(*(torch.split(tensor, _BLOCK) for tensor in (total, *others))):
         wide = block.double()
         for other in blocks:
             wide += other.double()
@@ -51,11 +54,10 @@ def sum_of_machine(tensors: Iterable[torch.Tensor], is_mean: bool, in_place: boo
 
 def combine(operation: str, tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     """One of OTHER_OPERATIONS. Factors are sorted, so that their order changes no bit."""
-    rows: Any = list(tensors)
+    rows = list(tensors)
     if operation == "PRODUCT" and rows[0].is_floating_point():
-        rows = torch.stack(rows).sort(0).values
-    result: torch.Tensor = rows[0]
-    others: list[torch.Tensor] = rows[1:]
+        rows = list(torch.stack(rows).sort(0).values)
+    result, *others = rows
     for row in others:
         result = OTHER_OPERATIONS[operation](result, row)
     return result

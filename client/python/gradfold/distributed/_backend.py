@@ -5,8 +5,9 @@ import datetime
 import itertools
 import os
 import sys
+import threading
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -15,23 +16,27 @@ from gradfold._client import env
 from gradfold._torch_utils import internals
 from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold.distributed import _collectives as collectives
-from gradfold.distributed._bootstrap import Members, meet
+from gradfold.distributed._bootstrap import Members, rendezvous
 from gradfold.distributed._collectives import Operation, Tensors
 from gradfold.distributed._comm_hook import watch_ddp
 from gradfold.distributed._compression import chosen_compression
 from gradfold.distributed._error_feedback import Bucket
 from gradfold.distributed._hierarchical import Group
 from gradfold.distributed._interrupt import interrupt
-from gradfold.distributed._p2p import Messages
+from gradfold.distributed._p2p import PointToPoint
 from gradfold.distributed._work import Work, WorkQueue
 
-_living: list["Backend"] = []
+T = TypeVar("T")
+
+_open_backends: list["Backend"] = []
 
 
-def create(name: str, options: Any, own_options: Any) -> Any:
+def create(name: str, options: internals.BackendOptions, own_options: object) -> Any:
     """Returns the backend of a new group: PyTorch's own for a part of the ranks of one machine.
 
-    name: for which the program has asked"""
+    Args:
+        name: For which the script has asked.
+    """
     for device in RECORDING:
         internals.refuse_collectives(device, check_device)
     is_default = not options.global_ranks_in_group
@@ -40,30 +45,31 @@ def create(name: str, options: Any, own_options: Any) -> Any:
     # With --sync-every, compression applies to pseudo-gradients instead of DDP's buckets.
     if not os.environ.get(env.SYNC_EVERY) and chosen_compression() != "none":
         watch_ddp()
-    members = meet(options.store, options.group_rank, ranks, is_default, seconds)
+    members = rendezvous(options.store, options.group_rank, ranks, is_default, seconds)
     if not is_default and len(ranks) < dist.get_world_size() and len(set(members.machines)) == 1:
         return internals.create_own_backend(name, options, own_options)
     return Backend(name, members, seconds, is_default)
 
 
 @atexit.register
-def _end_all() -> None:
-    """Many programs do not destroy their groups."""
-    backends = [backend for backend in _living if backend.process == os.getpid()]
+def _shutdown_all() -> None:
+    """Many scripts do not destroy their groups."""
+    backends = [backend for backend in _open_backends if backend.process == os.getpid()]
     for backend in backends:
-        backend.begin_end()
+        backend.begin_shutdown()
     for backend in reversed(backends):
         backend.shutdown()
 
 
-def _operation(options: Any, tensors: Tensors) -> Operation:
-    name = options.reduceOp.op.name
+def _operation(options: internals.ReduceOptions, tensors: Tensors) -> Operation:
+    reduce_op = cast(dist.ReduceOp, options.reduceOp)
+    name = reduce_op.op.name
     if name not in ("SUM", "AVG", "PREMUL_SUM"):
         if any(tensor.is_complex() or tensor.is_sparse for tensor in tensors):
             raise ValueError(f"cannot reduce complex or sparse tensors with {name}")
         if name in ("BAND", "BOR", "BXOR") and any(map(torch.is_floating_point, tensors)):
             raise ValueError(f"cannot reduce floats with {name}")
-    return Operation("SUM", options.reduceOp.factor) if name == "PREMUL_SUM" else Operation(name)
+    return Operation("SUM", reduce_op.factor) if name == "PREMUL_SUM" else Operation(name)
 
 
 def _check(name: str, tensors: Tensors, count: int, like: torch.Tensor, times: int = 1) -> None:
@@ -79,7 +85,7 @@ def _check(name: str, tensors: Tensors, count: int, like: torch.Tensor, times: i
             )
 
 
-def _only(tensors: Sequence[Any]) -> Any:
+def _only(tensors: Sequence[T]) -> T:
     if len(tensors) != 1:
         raise ValueError(
             f"cannot use {len(tensors)} tensors of one rank: start a process for each device"
@@ -88,18 +94,20 @@ def _only(tensors: Sequence[Any]) -> Any:
 
 
 class Backend(internals.Backend):
+    """One process group. The names of the methods are those of c10d's Backend."""
+
     def __init__(self, name: str, members: Members, seconds: float, is_default: bool):
         super().__init__(members.me, len(members.ranks))
         self.process = os.getpid()
         self.models = itertools.count(1)  # numbers for those that get a hook
         self._name, self._size = name, len(members.ranks)
-        self._ends_job = is_default and "GRADFOLD_ATTEMPT_ID" not in os.environ
+        self._ends_job = is_default and env.ATTEMPT_ID not in os.environ
         self._group = Group(members, seconds, is_shown=is_default)
-        self._line = WorkQueue(self._group.poll, self._group.leave)
-        self._messages = Messages(self._group)
-        self._ending: list[Any] = []  # the threads, once they were told to end
+        self._queue = WorkQueue(self._group.poll, self._group.leave)
+        self._p2p = PointToPoint(self._group)
+        self._ending: list[WorkQueue | threading.Thread] = []  # to join
         self._devices: set[torch.device] = set()  # with streams, of all calls so far
-        _living.append(self)
+        _open_backends.append(self)
         interrupt.watch()
 
     def getBackendName(self) -> str:
@@ -123,23 +131,23 @@ class Backend(internals.Backend):
 
     def run_async(self, title: str, function: Callable[[], None]) -> Work:
         """Calls a function in the thread of this group. It may wait for the group's collectives."""
-        return self._line.submit(self._work(title, [], []), function)
+        return self._queue.submit(self._work(title, [], []), function)
 
     def calls_made(self) -> int:
         return self._group.calls
 
-    def begin_end(self) -> None:
-        """Calls in progress are completed, unless the program ends because of an exception."""
+    def begin_shutdown(self) -> None:
+        """Calls in progress are completed, unless the script ends because of an exception."""
         if sys.exc_info()[0] or getattr(sys, "last_value", None):
             self._group.stop.set()
         if not self._ending:
-            self._line.close()
-            self._ending = [self._line, *self._messages.close()]
+            self._queue.close()
+            self._ending = [self._queue, *self._p2p.close()]
 
     def shutdown(self) -> None:
-        if self in _living and self.process == os.getpid():
-            _living.remove(self)
-            self.begin_end()
+        if self in _open_backends and self.process == os.getpid():
+            _open_backends.remove(self)
+            self.begin_shutdown()
             for thread in self._ending:
                 thread.join()
             if self._ends_job:
@@ -160,17 +168,17 @@ class Backend(internals.Backend):
         inputs: Tensors,
         outputs: Tensors,
         collective: Callable[..., None],
-        *calls: Sequence[Any],
+        *calls: Sequence[object],
     ) -> Work:
-        """calls: the arguments that follow the group, for each call of the collective"""
+        """Queues `collective(group, *arguments)` for the arguments of each call."""
 
         def body() -> None:
             for arguments in calls:
                 collective(self._group, *arguments)
 
-        return self._line.submit(self._work(title, inputs, outputs), body)
+        return self._queue.submit(self._work(title, inputs, outputs), body)
 
-    def _root(self, options: Any) -> int:
+    def _root(self, options: internals.RootOptions) -> int:
         return self._rank(options.rootRank)
 
     def _rank(self, rank: int) -> int:
@@ -180,14 +188,14 @@ class Backend(internals.Backend):
 
     # -- Reductions -------------------------------------------------------------------------------
 
-    def allreduce(self, tensors: Tensors, options: Any) -> Work:
+    def allreduce(self, tensors: Tensors, options: internals.ReduceOptions) -> Work:
         return self.allreduce_coalesced([_only(tensors)], options)
 
     allreduce_sparse = allreduce
 
-    def allreduce_coalesced(self, tensors: Tensors, options: Any) -> Work:
+    def allreduce_coalesced(self, tensors: Tensors, options: internals.ReduceOptions) -> Work:
         operation = _operation(options, tensors)
-        title = "sparse_all_reduce" if any(one.is_sparse for one in tensors) else "all_reduce"
+        title = "sparse_all_reduce" if any(tensor.is_sparse for tensor in tensors) else "all_reduce"
         return self._start(
             title,
             tensors,
@@ -198,18 +206,21 @@ class Backend(internals.Backend):
 
     def average(self, tensor: torch.Tensor, bucket: Bucket | None) -> Work:
         """The mean of all ranks, in place. With a bucket, the tensor is sent compressed."""
-        how: Any = (
-            (collectives.average, (tensor, bucket))
-            if bucket
-            else (collectives.all_reduce, (tensor, Operation("AVG")))
-        )
-        return self._start("all_reduce", [tensor], [tensor], *how)
+        tensors = [tensor]
+        if bucket:
+            return self._start(
+                "all_reduce", tensors, tensors, collectives.average, (tensor, bucket)
+            )
+        arguments = tensor, Operation("AVG")
+        return self._start("all_reduce", tensors, tensors, collectives.all_reduce, arguments)
 
-    def reduce(self, tensors: Tensors, options: Any) -> Work:
+    def reduce(self, tensors: Tensors, options: internals.RootedReduceOptions) -> Work:
         arguments = _only(tensors), _operation(options, tensors), self._root(options)
         return self._start("reduce", tensors, tensors, collectives.reduce, arguments)
 
-    def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], options: Any) -> Work:
+    def reduce_scatter(
+        self, outputs: Tensors, inputs: Sequence[Tensors], options: internals.ReduceOptions
+    ) -> Work:
         output, rows, operation = _only(outputs), _only(inputs), _operation(options, outputs)
         _check("reduce_scatter", rows, self._size, output, times=0)
         _check("reduce_scatter", [rows[self._group.me]], 1, output)
@@ -218,12 +229,12 @@ class Backend(internals.Backend):
         )
 
     def reduce_scatter_single(
-        self, output: torch.Tensor, tensor: torch.Tensor, options: Any
+        self, output: torch.Tensor, tensor: torch.Tensor, options: internals.ReduceOptions
     ) -> Work:
         return self.reduce_scatter_single_coalesced([output], [tensor], options)
 
     def reduce_scatter_single_coalesced(
-        self, outputs: Tensors, inputs: Tensors, options: Any
+        self, outputs: Tensors, inputs: Tensors, options: internals.ReduceOptions
     ) -> Work:
         operation = _operation(options, outputs)
         for output, tensor in zip(outputs, inputs):
@@ -238,17 +249,17 @@ class Backend(internals.Backend):
 
     # -- Bytes ------------------------------------------------------------------------------------
 
-    def broadcast(self, tensors: Tensors, options: Any) -> Work:
+    def broadcast(self, tensors: Tensors, options: internals.RootOptions) -> Work:
         arguments = _only(tensors), self._root(options)
         return self._start("broadcast", tensors, tensors, collectives.broadcast, arguments)
 
-    def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, options: Any) -> Work:
+    def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, options: object) -> Work:
         return self.allgather_coalesced(
             [[output] for output in _only(outputs)], [_only(inputs)], options
         )
 
-    def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, _: Any) -> Work:
-        """outputs: for each rank, a tensor for each input"""
+    def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, _: object) -> Work:
+        """`outputs[rank][i]` receives `inputs[i]` of that rank."""
         columns = [[row[i] for row in outputs] for i in range(len(inputs))]
         for column, tensor in zip(columns, inputs):
             _check("all_gather", column, self._size, tensor, times=0)
@@ -256,40 +267,48 @@ class Backend(internals.Backend):
         return self._start(
             "all_gather",
             inputs,
-            [one for row in outputs for one in row],
+            [tensor for row in outputs for tensor in row],
             collectives.all_gather,
             *zip(columns, inputs),
         )
 
-    def all_gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Work:
+    def all_gather_single(
+        self, output: torch.Tensor, tensor: torch.Tensor, options: object
+    ) -> Work:
         return self.all_gather_single_coalesced([output], [tensor], options)
 
-    def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, _: Any) -> Work:
+    def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, _: object) -> Work:
         for output, tensor in zip(outputs, inputs):
             _check("all_gather", [output], 1, tensor, times=self._size)
         return self._start(
             "all_gather", inputs, outputs, collectives.all_gather_single, *zip(outputs, inputs)
         )
 
-    def gather(self, outputs: Sequence[Tensors], inputs: Tensors, options: Any) -> Work:
+    def gather(
+        self, outputs: Sequence[Tensors], inputs: Tensors, options: internals.RootOptions
+    ) -> Work:
         tensor, root = _only(inputs), self._root(options)
         rows = _only(outputs) if root == self._group.me else []
         _check("gather", rows, self._size if root == self._group.me else 0, tensor)
         return self._start("gather", inputs, rows, collectives.gather, (rows, tensor, root))
 
-    def gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Work:
+    def gather_single(
+        self, output: torch.Tensor, tensor: torch.Tensor, options: internals.RootOptions
+    ) -> Work:
         if self._root(options) != self._group.me:
             return self.gather([], [tensor], options)
         _check("gather", [output], 1, tensor, times=self._size)
         return self.gather([output.view(self._size, tensor.numel()).unbind()], [tensor], options)
 
-    def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], options: Any) -> Work:
+    def scatter(
+        self, outputs: Tensors, inputs: Sequence[Tensors], options: internals.RootOptions
+    ) -> Work:
         output, root = _only(outputs), self._root(options)
         rows = _only(inputs) if root == self._group.me else []
         _check("scatter", rows, self._size if root == self._group.me else 0, output)
         return self._start("scatter", rows, outputs, collectives.scatter, (output, rows, root))
 
-    def alltoall(self, outputs: Tensors, inputs: Tensors, _: Any) -> Work:
+    def alltoall(self, outputs: Tensors, inputs: Tensors, _: object) -> Work:
         for tensors in (outputs, inputs):
             _check("all_to_all", tensors, self._size, inputs[0], times=0)
         return self._start("all_to_all", inputs, outputs, collectives.all_to_all, (outputs, inputs))
@@ -300,10 +319,10 @@ class Backend(internals.Backend):
         tensor: torch.Tensor,
         output_rows: list[int],
         input_rows: list[int],
-        _: Any,
+        _: object,
     ) -> Work:
         outputs, inputs = (
-            whole.data.split(rows or [len(whole) // self._size] * self._size)
+            torch.split(whole.data, rows or [len(whole) // self._size] * self._size)
             for whole, rows in ((output, output_rows), (tensor, input_rows))
         )
         for tensors in (outputs, inputs):
@@ -312,8 +331,8 @@ class Backend(internals.Backend):
             "all_to_all", [tensor], [output], collectives.all_to_all, (outputs, inputs)
         )
 
-    def barrier(self, options: Any) -> Work:
-        """The options have a negative timeout if the program has given none."""
+    def barrier(self, options: internals.BarrierOptions) -> Work:
+        """The options have a negative timeout if the script has given none."""
         seconds = options.timeout.total_seconds()
         return self._start(
             "barrier",
@@ -323,23 +342,25 @@ class Backend(internals.Backend):
             (seconds if seconds >= 0 else None, list(self._devices)),
         )
 
-    def monitored_barrier(self, options: Any, _wait_all_ranks: bool = False) -> None:
+    def monitored_barrier(
+        self, options: internals.BarrierOptions, _wait_all_ranks: bool = False
+    ) -> None:
         self.barrier(options).wait()
 
     # -- Two ranks --------------------------------------------------------------------------------
 
     def send(self, tensors: Tensors, target: int, tag: int) -> Work:
-        return self._messages.send(
+        return self._p2p.send(
             self._work("send", tensors, []), _only(tensors), self._rank(target), tag
         )
 
     def recv(self, tensors: Tensors, source: int, tag: int) -> Work:
-        return self._messages.receive(
+        return self._p2p.receive(
             self._work("recv", tensors, tensors), _only(tensors), self._rank(source), tag
         )
 
     def recv_anysource(self, tensors: Tensors, tag: int) -> Work:
-        return self._messages.receive(
+        return self._p2p.receive(
             self._work("recvAnySource", tensors, tensors), _only(tensors), None, tag
         )
 

@@ -1,8 +1,8 @@
-"""Lays pieces of any length on the nodes of a part, whose shapes are fixed.
+"""Lays chunks of any length on the nodes of a part, whose shapes are fixed.
 
-A part has some large nodes, and some nodes of each smaller power of two. A piece takes large nodes,
+A part has some large nodes, and some nodes of each smaller power of two. A chunk takes large nodes,
 and then one node for each binary digit of the rest. So nothing is padded, and a worker can pull one
-piece without the others. What does not fit into one round goes into the next.
+chunk without the others. What does not fit into one round goes into the next.
 
 The server reserves memory for all nodes of a part. So each dtype has parts of its own, which are
 created when they are first needed, and small collectives have small parts.
@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from gradfold._client.arrays import NUMPY
 from gradfold._client.job import Node
-from gradfold.distributed._pipeline import PIECE_BYTES
+from gradfold.distributed._pipeline import CHUNK_BYTES
 
 SMALL_BYTES = 64 << 10  # of a small collective
 ROUND_BYTES = 4 << 20  # of the large nodes on one server
@@ -33,7 +33,7 @@ class Kind(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """lanes:   how many short pieces fit into a round
+    """lanes:   how many short chunks fit into a round
     servers: for collectives that are not small
     is_colocated: all workers share memory with the server"""
 
@@ -43,9 +43,9 @@ class Layout(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """The bytes `begin` to `end` of a piece lie on a node."""
+    """The bytes `begin` to `end` of a chunk lie on a node."""
 
-    piece: int
+    chunk: int
     begin: int
     end: int
     node: int
@@ -66,7 +66,7 @@ def node_bytes(kind: Kind, layout: Layout) -> list[int]:
         if layout.is_colocated
         else ROUND_BYTES * layout.servers
     )
-    large = total // _BLOCKS if kind.is_small or layout.servers == 1 else PIECE_BYTES
+    large = total // _BLOCKS if kind.is_small or layout.servers == 1 else CHUNK_BYTES
     sizes, size = [], NUMPY[kind.dtype].itemsize
     while size < large:
         sizes += [size] * min(layout.lanes, 2 * large // size)
@@ -84,28 +84,28 @@ def nodes_of(kind: Kind, layout: Layout, expected: int) -> list[Node]:
 
 @functools.lru_cache(maxsize=256)
 def rounds_of(kind: Kind, layout: Layout, lengths: tuple[int, ...]) -> list[list[Cut]]:
-    """Cuts pieces of so many bytes. The pieces take turns, so that all their senders are busy. A
-    cut can end behind its piece, if the length is no multiple of the size of an element. The cuts
+    """Cuts chunks of so many bytes. The chunks take turns, so that all their senders are busy. A
+    cut can end behind its chunk, if the length is no multiple of the size of an element. The cuts
     of a round begin with the last node."""
     itemsize, sizes = NUMPY[kind.dtype].itemsize, node_bytes(kind, layout)
     waiting: dict[int, collections.deque[tuple[int, int]]] = {
         size: collections.deque() for size in reversed(sizes)
-    }  # (piece, begin) for each size
+    }  # (chunk, begin) for each size
 
-    def queue(piece: int, begin: int) -> None:
-        rest = -(-lengths[piece] // itemsize) * itemsize - begin
+    def queue(chunk: int, begin: int) -> None:
+        rest = -(-lengths[chunk] // itemsize) * itemsize - begin
         if rest:
-            waiting[min(1 << rest.bit_length() - 1, sizes[-1])].append((piece, begin))
+            waiting[min(1 << rest.bit_length() - 1, sizes[-1])].append((chunk, begin))
 
-    for piece in range(len(lengths)):
-        queue(piece, 0)
+    for chunk in range(len(lengths)):
+        queue(chunk, 0)
     rounds = []
     while any(waiting.values()):
         cuts = []
         for node, size in reversed(list(enumerate(sizes))):
             if waiting[size]:
-                piece, begin = waiting[size].popleft()
-                cuts.append(Cut(piece, begin, begin + size, node))
-                queue(piece, begin + size)
+                chunk, begin = waiting[size].popleft()
+                cuts.append(Cut(chunk, begin, begin + size, node))
+                queue(chunk, begin + size)
         rounds.append(cuts)
     return rounds

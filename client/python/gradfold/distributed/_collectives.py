@@ -6,24 +6,22 @@ outputs may share memory. Ranks are numbered within the group.
 
 import hashlib
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
 from gradfold._torch_utils.streams import has_streams, on_host, side_streams, started, upload
 from gradfold.distributed._error_feedback import Bucket
-from gradfold.distributed._hierarchical import Group, Piece, bytes_of, typed
+from gradfold.distributed._hierarchical import Chunk, Group, bytes_of, typed
 from gradfold.distributed._watchdog import Failure
 
 Tensors = Sequence[torch.Tensor]
-COMPARED_BYTES = 256 << 10  # a larger broadcast compares hashes of pieces of this size
+COMPARED_BYTES = 256 << 10  # a larger broadcast compares hashes of chunks of this size
 
 
 class Operation(NamedTuple):
-    """name: "SUM", "MAX", ...; factor: by which each rank multiplies its input first"""
-
-    name: str
-    factor: Any = None
+    name: str  # "SUM", "MAX", ...
+    factor: float | torch.Tensor | None = None  # by which each rank multiplies its input first
 
 
 def _on_host(tensors: Tensors) -> list[torch.Tensor]:
@@ -54,16 +52,16 @@ def write(tensor: torch.Tensor, data: torch.Tensor) -> None:
     )
     if (tensor.numel() or data.numel()) and not is_in_place:
         upload(tensor.data, data.view(torch.uint8).view(tensor.dtype).view(tensor.shape))
-        if has_streams(tensor.device):  # the program may free the tensor before the copy ends
+        if has_streams(tensor.device):  # the script may free the tensor before the copy ends
             tensor.record_stream(torch.accelerator.current_stream(tensor.device))
 
 
-def _call(name: str, tensors: Tensors, *more: Any) -> str:
+def _call(name: str, tensors: Tensors, *details: object) -> str:
     """The text of a call, such as "all_reduce(float32[8], SUM)"."""
     texts = [f"{str(tensor.dtype)[6:]}[{tensor.numel()}]" for tensor in tensors]
     if len(texts) > 1 and len(set(texts)) == 1:
         texts = [f"{len(texts)} x {texts[0]}"]
-    return f"{name}({', '.join([*texts, *map(str, more)])})"
+    return f"{name}({', '.join([*texts, *map(str, details)])})"
 
 
 def _root(group: Group, rank: int) -> str:
@@ -107,7 +105,7 @@ def all_reduce(group: Group, tensor: torch.Tensor, operation: Operation) -> None
 
 
 def average(group: Group, tensor: torch.Tensor, bucket: Bucket) -> None:
-    call = _call("all_reduce", [tensor], f"{bucket.name}.{bucket.version}", bucket.wire)
+    call = _call("all_reduce", [tensor], f"{bucket.name}.{bucket.version}", bucket.compression)
     write(tensor, group.average(call, bucket, flat(tensor)))
 
 
@@ -154,12 +152,8 @@ def _all_reduce_sparse(group: Group, tensor: torch.Tensor, operation: Operation)
     for size, index in zip(shape, own.indices()):
         places = places * size + index
     counts = _gather_numbers(group, call, [len(places)])
-    union = torch.cat(
-        [
-            typed(row, torch.int64)
-            for row in _gather_bytes(group, call, places, [8 * count for (count,) in counts])
-        ]
-    ).unique()
+    rows = _gather_bytes(group, call, places, [8 * count for (count,) in counts])
+    union = torch.unique(torch.cat([typed(row, torch.int64) for row in rows]))
     values = own.values().new_zeros((len(union), *own.shape[len(shape) :]))
     values[torch.searchsorted(union, places)] = own.values()
     _reduce(group, call, operation, [values], [group.all], values)
@@ -181,12 +175,14 @@ def _all_reduce_sparse(group: Group, tensor: torch.Tensor, operation: Operation)
 # -- Bytes ----------------------------------------------------------------------------------------
 
 
-def _gather_bytes(group: Group, call: str, tensor: torch.Tensor, lengths: Sequence[int]) -> Tensors:
-    pieces = [Piece([rank], group.all, length) for rank, length in enumerate(lengths)]
-    return list(group.move(call, pieces, {group.me: raw(tensor)}).values())
+def _gather_bytes(
+    group: Group, call: str, tensor: torch.Tensor, lengths: Sequence[int]
+) -> list[torch.Tensor]:
+    chunks = [Chunk([rank], group.all, length) for rank, length in enumerate(lengths)]
+    return list(group.move(call, chunks, {group.me: raw(tensor)}).values())
 
 
-def _gather_numbers(group: Group, call: str, numbers: Sequence[int]) -> Any:
+def _gather_numbers(group: Group, call: str, numbers: Sequence[int]) -> list[list[int]]:
     """Returns the lists of all ranks."""
     mine = torch.tensor(numbers, dtype=torch.int64, device="cpu")
     return [
@@ -196,11 +192,17 @@ def _gather_numbers(group: Group, call: str, numbers: Sequence[int]) -> Any:
 
 
 def barrier(group: Group, seconds: float | None, devices: Sequence[torch.device]) -> None:
-    """seconds: another timeout than that of the group; devices: of earlier calls, whose results
-    the program may read after a barrier"""
+    """Waits for all ranks.
+
+    Args:
+        seconds: Another timeout than that of the group.
+        devices: Of earlier calls, whose results the script may read after a barrier.
+    """
     with side_streams(devices):
         started(devices).wait()
-    usual, group.seconds = group.seconds, group.seconds if seconds is None else seconds
+    usual = group.seconds
+    if seconds is not None:
+        group.seconds = seconds
     try:
         group.move("barrier()", [], {})
     finally:
@@ -210,29 +212,22 @@ def barrier(group: Group, seconds: float | None, devices: Sequence[torch.device]
 def broadcast(group: Group, tensor: torch.Tensor, root: int) -> None:
     """A large tensor is compared first, because DDP broadcasts frozen weights with the others."""
     call, data = _call("broadcast", [tensor], _root(group, root)), raw(tensor)
-    parts = data.split(COMPARED_BYTES)
+    parts = torch.split(data, COMPARED_BYTES)
     targets = [[rank for rank in group.all if rank != root]]
     if len(parts) > 1:
         digests = b"".join(hashlib.sha256(part.numpy().data).digest()[:16] for part in parts)
-        rows = torch.stack(
-            list(
-                _gather_bytes(
-                    group,
-                    call,
-                    torch.frombuffer(bytearray(digests), dtype=torch.uint8),
-                    [len(digests)] * len(group.all),
-                )
-            )
-        ).view(len(group.all), len(parts), -1)
+        own = torch.frombuffer(bytearray(digests), dtype=torch.uint8)
+        gathered = _gather_bytes(group, call, own, [len(digests)] * len(group.all))
+        rows = torch.stack(gathered).view(len(group.all), len(parts), -1)
         targets = [differs.nonzero().view(-1).tolist() for differs in (rows != rows[root]).any(2).T]
-    got = group.move(
+    received = group.move(
         call,
-        [Piece([root] if to else [], to, len(part)) for part, to in zip(parts, targets)],
+        [Chunk([root] if to else [], to, len(part)) for part, to in zip(parts, targets)],
         dict(enumerate(parts)),
     )
-    for i, part in got.items():
+    for i, part in received.items():
         parts[i].copy_(part)
-    if got and (data.data_ptr() != tensor.data_ptr() or tensor.device.type != "cpu"):
+    if received and (data.data_ptr() != tensor.data_ptr() or tensor.device.type != "cpu"):
         write(tensor, data)
 
 
@@ -249,22 +244,14 @@ def all_gather(group: Group, outputs: Tensors, tensor: torch.Tensor) -> None:
 
 def all_gather_single(group: Group, output: torch.Tensor, tensor: torch.Tensor) -> None:
     size = len(group.all)
-    write(
-        output,
-        torch.cat(
-            list(
-                _gather_bytes(
-                    group, _call("all_gather", [tensor] * size), tensor, [tensor.nbytes] * size
-                )
-            )
-        ),
-    )
+    call = _call("all_gather", [tensor] * size)
+    write(output, torch.cat(_gather_bytes(group, call, tensor, [tensor.nbytes] * size)))
 
 
 def gather(group: Group, outputs: Tensors, tensor: torch.Tensor, root: int) -> None:
     rows = group.move(
         _call("gather", [tensor], _root(group, root)),
-        [Piece([rank], [root], tensor.nbytes) for rank in group.all],
+        [Chunk([rank], [root], tensor.nbytes) for rank in group.all],
         {group.me: raw(tensor).clone()},
     )
     for rank, row in rows.items():
@@ -274,7 +261,7 @@ def gather(group: Group, outputs: Tensors, tensor: torch.Tensor, root: int) -> N
 def scatter(group: Group, output: torch.Tensor, inputs: Tensors, root: int) -> None:
     rows = group.move(
         _call("scatter", [output], _root(group, root)),
-        [Piece([root], [rank], output.nbytes) for rank in group.all],
+        [Chunk([root], [rank], output.nbytes) for rank in group.all],
         dict(enumerate(map(raw, _on_host(inputs)))),
     )
     write(output, rows[group.me].clone())
@@ -294,7 +281,7 @@ def all_to_all(group: Group, outputs: Tensors, inputs: Tensors) -> None:
             )
     rows = group.move(
         call,
-        [Piece([source], [target], table[source][target]) for source, target in pairs],
+        [Chunk([source], [target], table[source][target]) for source, target in pairs],
         {
             target * size + group.me: raw(tensor).clone()
             for target, tensor in enumerate(_on_host(inputs))

@@ -1,8 +1,8 @@
 """Sums and moves bytes between the workers of one group, through the servers.
 
-1. A collective consists of steps. A step is one round of a part: see _layout. The first step also
+1. A collective consists of steps. A step is one round of a part: see _chunking. The first step also
    has a round of the part "calls", which sums a hash of the call. So different calls are noticed,
-   and the web page has one round for each collective. Large steps are spread over the summing
+   and the dashboard has one round for each collective. Large steps are sharded over the summing
    servers, with a part on each. All other parts are on the main server.
 2. All parts are in memory only, so that no step waits for a disk. The library repeats requests
    after a lost connection. But a restarted server has lost the parts, perhaps when only some
@@ -13,10 +13,10 @@
    have made. Those that are ahead push their last step again. All other parts get new names, from
    random numbers of this meeting. So a round of a part never means two different steps.
 5. Each worker always has a pull waiting for round 1 of the meeting. This watch fails if the part is
-   lost or deleted, and then the worker comes to a new meeting, also if its program is busy.
+   lost or deleted, and then the worker comes to a new meeting, also if its script is busy.
 6. A worker that leaves calls a meeting, too. So it stays until all have the last result, and the
    others know at once that no further collective can succeed.
-7. A mean with few bits depends on what the lost part had carried, so it cannot be made again. In
+7. A compressed mean depends on the residuals of the lost part, so it cannot be made again. In
    step 4, the first worker that is ahead sends its result instead.
 """
 
@@ -41,7 +41,7 @@ from gradfold._client.operation import Operation
 from gradfold.distributed._chunking import Cut, Kind, Layout, node_bytes, nodes_of, rounds_of
 from gradfold.distributed._error_feedback import Bucket, Buckets
 from gradfold.distributed._flow_control import Window
-from gradfold.distributed._pipeline import Arrays, Memory, Piece, Rounds, Server, place
+from gradfold.distributed._pipeline import Arrays, Chunk, Memory, Rounds, Server, place
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
 PREFIX = "c10d."  # of the names of all parts
@@ -66,7 +66,7 @@ class _Round(NamedTuple):
     push: Arrays
     pull: Arrays
     weight: int = 1
-    scalars: Mapping[str, float] = {}  # for the web page
+    scalars: Mapping[str, float] = {}  # for the dashboard
     nodes: Sequence[Node] = ()  # by default those of _layout
     result: NDArray[np.int32] | None = None  # the memory of `pull`, if the sums are carried
 
@@ -78,7 +78,7 @@ class Communicator:
     name:     the same on all workers, and never used before in the job
     names:    of the workers, for messages
     lanes:    see Layout
-    is_shown: the web page shows the collectives of this channel
+    is_shown: the dashboard shows the collectives of this channel
     servers:  for large steps; by default the main server
     is_colocated:  all workers share memory with the servers"""
 
@@ -123,11 +123,11 @@ class Communicator:
         received: Mapping[int, Bytes] | None = None,
         weight: int = 1,
     ) -> None:
-        """Sums the pieces that the workers send. Raises Mismatch or Failure.
+        """Sums the chunks that the workers send. Raises Mismatch or Failure.
 
         call:           must be equal on all workers, and must determine `kind` and `lengths`
-        lengths:        bytes of each piece
-        sent, received: {number of a piece: its bytes}; a piece may be summed in place"""
+        lengths:        bytes of each chunk
+        sent, received: {number of a chunk: its bytes}; a chunk may be summed in place"""
         first = [self._round_of(call)]
         for cuts in rounds_of(kind, self._layout, tuple(lengths)) if any(lengths) else []:
             self._move(first, kind, cuts, sent or {}, received or {}, weight, wait)
@@ -139,25 +139,25 @@ class Communicator:
         self, call: str, wait: Wait, bucket: Bucket, gradient: NDArray[np.float32], weight: int
     ) -> None:
         """Replaces a gradient by the mean of all workers, with few bits. Raises as exchange()."""
-        carried, unused = self._buckets.use(bucket, gradient.size)
-        rounded, order = carried.rounded, range(len(carried.nodes) - 1, -1, -1)
-        rounded.encode(gradient)
+        state, unused = self._buckets.use(bucket, gradient.size)
+        compressor, order = state.compressor, range(len(state.nodes) - 1, -1, -1)
+        compressor.encode(gradient)
         self._step(
             [
                 self._round_of(call),
                 _Round(
-                    carried.kind,
-                    dict(zip(order, rounded.sent)),
-                    dict(zip(order, rounded.received)),
+                    state.kind,
+                    dict(zip(order, compressor.sent)),
+                    dict(zip(order, compressor.received)),
                     weight,
-                    nodes=carried.nodes,
-                    result=rounded.result,
+                    nodes=state.nodes,
+                    result=compressor.result,
                 ),
             ],
             wait,
         )
-        rounded.decode(gradient)
-        carried.is_spoiled = carried.spikes.see([gradient])
+        compressor.decode(gradient)
+        state.is_spoiled = state.spikes.update([gradient])
         for kind in unused:  # only now have all workers left these parts
             self._forget(kind)
 
@@ -183,14 +183,14 @@ class Communicator:
     ) -> None:
         dtype = NUMPY[kind.dtype]
         push, pull, ends = {}, {}, []
-        room = self._room(kind, sum(end - begin for piece, begin, end, _ in cuts if piece in sent))
-        for piece, begin, end, node in cuts:
-            if piece in sent:
-                data, copy, room = sent[piece][begin:end], room[: end - begin], room[end - begin :]
+        room = self._room(kind, sum(end - begin for chunk, begin, end, _ in cuts if chunk in sent))
+        for chunk, begin, end, node in cuts:
+            if chunk in sent:
+                data, copy, room = sent[chunk][begin:end], room[: end - begin], room[end - begin :]
                 copy[: data.size], copy[data.size :] = data, 0
                 push[node] = copy.view(dtype)
-            if piece in received:
-                target = received[piece][begin:end]
+            if chunk in received:
+                target = received[chunk][begin:end]
                 if target.size < end - begin:
                     ends.append((target, np.empty(end - begin, np.uint8)))
                     target = ends[-1][1]
@@ -226,8 +226,8 @@ class Communicator:
                 break
         self._steps += 1
         self._last = [
-            one._replace(pull=one.pull if one.kind == _CALLS else {})
-            for one in (rounds if is_same else rounds[:1])
+            round_._replace(pull=round_.pull if round_.kind == _CALLS else {})
+            for round_ in (rounds if is_same else rounds[:1])
         ]
         wait.progress()
         if not is_same:
@@ -235,13 +235,15 @@ class Communicator:
 
     def _run(self, rounds: list[_Round], wait: Wait) -> bool:
         """Makes one step. Returns False if the calls differ."""
-        rounds = [self._handover(one) if self._ahead else one for one in rounds]
+        rounds = [self._handover(round_) if self._ahead else round_ for round_ in rounds]
         try:
-            for one in rounds:
-                self._send(one, self._create(one, wait))
-            for one in rounds:
-                self._receive(one, self._parts[one.kind], wait)
-                if one.kind == _CALLS and _number(one.pull) != _number(one.push) * len(self._names):
+            for round_ in rounds:
+                self._send(round_, self._create(round_, wait))
+            for round_ in rounds:
+                self._receive(round_, self._parts[round_.kind], wait)
+                if round_.kind == _CALLS and _number(round_.pull) != _number(round_.push) * len(
+                    self._names
+                ):
                     return False
             self._ahead = []
             return True
@@ -249,72 +251,75 @@ class Communicator:
             self._call_meeting()
             raise _Lost from None
         finally:
-            for one in rounds:
-                if one.kind in self._parts:
-                    self._parts[one.kind].cancel()
+            for round_ in rounds:
+                if round_.kind in self._parts:
+                    self._parts[round_.kind].cancel()
 
-    def _handover(self, one: _Round) -> _Round:
+    def _handover(self, round_: _Round) -> _Round:
         """See step 7."""
-        if one.result is None:
-            return one
+        if round_.result is None:
+            return round_
         return _Round(
-            Kind(f"{one.kind.name}.result", "i32", "move", is_small=True),
-            {0: one.result} if self._worker == self._ahead[0] else {},
-            {} if self._worker in self._ahead else {0: one.result},
-            nodes=[Node("", one.result.shape, "i32", auxiliary=True)],
+            Kind(f"{round_.kind.name}.result", "i32", "move", is_small=True),
+            {0: round_.result} if self._worker == self._ahead[0] else {},
+            {} if self._worker in self._ahead else {0: round_.result},
+            nodes=[Node("", round_.result.shape, "i32", auxiliary=True)],
         )
 
-    def _is_streamed(self, one: _Round) -> bool:
+    def _is_streamed(self, round_: _Round) -> bool:
         """True: the sums of the first nodes arrive while the last ones are pushed."""
-        return one.result is not None or not (
-            one.kind.is_small or one.kind.reduction == "move" or self._is_colocated
+        return round_.result is not None or not (
+            round_.kind.is_small or round_.kind.reduction == "move" or self._is_colocated
         )
 
-    def _is_viewed(self, one: _Round) -> bool:
+    def _is_viewed(self, round_: _Round) -> bool:
         """True: the sums are copied from memory of the server, not through a socket."""
-        return self._is_colocated and not one.kind.is_small and not self._is_streamed(one)
+        return self._is_colocated and not round_.kind.is_small and not self._is_streamed(round_)
 
-    def _send(self, one: _Round, part: Rounds) -> None:
-        if self._is_streamed(one):
+    def _send(self, round_: _Round, part: Rounds) -> None:
+        if self._is_streamed(round_):
             part.send(
-                (Piece(node, array, one.pull.get(node)) for node, array in one.push.items()),
-                one.weight,
+                (Chunk(node, array, round_.pull.get(node)) for node, array in round_.push.items()),
+                round_.weight,
             )
             part.finish({}, {})
         else:
             part.finish(
-                one.push,
-                one.pull,
-                weight=one.weight,
-                scalars=one.scalars,
-                view=self._is_viewed(one),
+                round_.push,
+                round_.pull,
+                weight=round_.weight,
+                scalars=round_.scalars,
+                view=self._is_viewed(round_),
             )
 
-    def _receive(self, one: _Round, part: Rounds, wait: Wait) -> None:
+    def _receive(self, round_: _Round, part: Rounds, wait: Wait) -> None:
         assert self._watch
         while not part.wait(TICK):
             if self._watch.done:  # but a closed round needs no meeting
                 with contextlib.suppress(*NO_ANSWER):
-                    if any(found.round <= part.round for found in part.newest(CALL_SECONDS)):
+                    if any(newest.round <= part.round for newest in part.newest(CALL_SECONDS)):
                         raise _Lost
             if part.is_moving:
                 wait.progress()
             wait.tick(lambda: self._missing(lambda: part.newest(CALL_SECONDS), part.round))
         sums = part.results()
-        if self._is_streamed(one) and any(
-            sums.contributions[node] != len(self._names) for node in one.pull
+        if self._is_streamed(round_) and any(
+            sums.contributions[node] != len(self._names) for node in round_.pull
         ):
             raise _Lost  # a restarted server has lost the first pushes of a worker
-        for node, target in one.pull.items() if self._is_viewed(one) else ():
-            np.copyto(target, sums.arrays[node])  # type: ignore[arg-type]
+        if self._is_viewed(round_):
+            for node, target in round_.pull.items():
+                np.copyto(target, sums.arrays[node])  # type: ignore[arg-type]
         part.next()
 
     # -- Parts ------------------------------------------------------------------------------------
 
-    def _create(self, one: _Round, wait: Wait) -> Rounds:
-        kind, workers = one.kind, len(self._names)
+    def _create(self, round_: _Round, wait: Wait) -> Rounds:
+        kind, workers = round_.kind, len(self._names)
         while kind not in self._parts:
-            nodes = one.nodes or nodes_of(kind, self._layout, workers * self._is_streamed(one))
+            nodes = round_.nodes or nodes_of(
+                kind, self._layout, workers * self._is_streamed(round_)
+            )
             servers = [Server(self._client)] if kind.is_small else self._servers
             made = Rounds(
                 servers,
@@ -326,7 +331,7 @@ class Communicator:
                 pushed_once=kind.reduction == "move",
                 non_finite="propagate",
                 reduction="mean" if kind.reduction == "mean" else "sum",
-                carry=one.result is not None,
+                carry=round_.result is not None,
                 helper=not (self._is_shown and kind == _CALLS),
                 reserve_bytes=1,
             )  # so that the part does not use the memory kept for states
@@ -358,9 +363,9 @@ class Communicator:
             others = set(range(len(self._names))) - {self._worker}
             if absent := {
                 worker
-                for one in newest()
-                if one.round == number
-                for worker in others.difference(one.final_workers)
+                for round_ in newest()
+                if round_.round == number
+                for worker in others.difference(round_.final_workers)
             }:
                 return self._list(sorted(absent))
         return self._silent()
@@ -470,7 +475,7 @@ class Communicator:
         self._row = None
         self._left = np.flatnonzero((leaves != 0) & (steps == steps.min())).tolist()
         if self._left and self._is_shown:
-            self._parts.pop(_CALLS, None)  # the web page keeps showing the job
+            self._parts.pop(_CALLS, None)  # the dashboard keeps showing the job
         with contextlib.suppress(*NO_ANSWER, *_GONE):
             for part in self._parts.values():
                 part.delete(CALL_SECONDS)
@@ -488,5 +493,5 @@ class Communicator:
             )
 
 
-def _number(arrays: Any) -> int:
-    return int(arrays[0][0])
+def _number(arrays: Arrays) -> int:
+    return int(np.asarray(arrays[0])[0])

@@ -1,50 +1,53 @@
-"""Gradients with few bits: the option `wire`.
+"""Gradient compression with error feedback: the option --compression.
 
-A worker rounds its gradient, and the server rounds the exact mean of these. Each keeps what it has
-rounded away, and adds it in the next step. So a small element beside a large one arrives later, but
-is not lost. This is error feedback: Seide et al., "1-bit stochastic gradient descent" (2014), and
-for both ways Tang et al., "DoubleSqueeze" (arXiv 1905.05957).
+A worker quantizes its gradient, and the server quantizes the exact mean of these. Each keeps its
+quantization error as a residual, and adds it in the next step. So a small element beside a large
+one arrives later, but is not lost. See Seide et al., "1-bit stochastic gradient descent" (2014),
+and for both directions Tang et al., "DoubleSqueeze" (arXiv 1905.05957).
 
-A program skips or clips the gradient of a bad batch. But its rests would reach the next steps, and
-could be far larger than their gradients. So all rests are dropped after a spike.
+A script skips or clips the gradient of a bad batch. But its residuals would reach the next steps,
+and could be far larger than their gradients. So all residuals are dropped after a spike.
 """
 
 import os
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gradfold._client import env
 from gradfold._client.arrays import Array, outline
-from gradfold._client.ffi import CODES, lib
+from gradfold._client.ffi import CODES, CData, ffi, lib
 from gradfold._client.quantization import FORMATS, Quantized
 
-DTYPES = {"bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # of the nodes, for each wire
-_SPIKE = 16  # times the usual magnitude. The rests of a smaller one are no larger than a gradient
+DTYPES = {"bf16": "bf16", "int8": "i8_block", "int4": "i4_block"}  # of the nodes
+_SPIKE = 16  # times the usual magnitude. Below this, residuals are no larger than a gradient
 _FADING = 0.9  # of the usual magnitude, in each step
 
 
 def chosen_compression(default: str = "none") -> str:
-    """Returns the wire of $GRADFOLD_COMPRESSION. Raises ValueError for unknown ones."""
-    wire = os.environ.get("GRADFOLD_COMPRESSION") or default
-    if wire != "none" and wire not in DTYPES:
-        raise ValueError(f"cannot use the wire {wire!r}: choose none, {', '.join(DTYPES)}")
-    return wire
+    """Returns the value of $GRADFOLD_COMPRESSION. Raises ValueError for unknown ones."""
+    compression = os.environ.get(env.COMPRESSION) or default
+    if compression != "none" and compression not in DTYPES:
+        raise ValueError(
+            f"cannot use the compression {compression!r}: choose none, {', '.join(DTYPES)}"
+        )
+    return compression
 
 
-def saves_bytes(wire: str, itemsize: int) -> bool:
+def saves_bytes(compression: str, itemsize: int) -> bool:
     """False if elements of so many bytes travel as they are."""
-    return wire != "none" and (wire != "bf16" or itemsize > 2)
+    return compression != "none" and (compression != "bf16" or itemsize > 2)
 
 
-class Spikes:
+class SpikeDetector:
     """Follows the largest magnitude of the means. Equal means give equal answers on all workers."""
 
     def __init__(self) -> None:
         self._usual = 0.0
 
-    def see(self, means: Iterable[NDArray[np.float32]]) -> bool:
+    def update(self, means: Iterable[NDArray[np.float32]]) -> bool:
         """Returns True if the means of this step have a spike."""
         largest = max(map(_largest_finite, means), default=0.0)
         is_spike = largest > _SPIKE * self._usual > 0
@@ -53,53 +56,66 @@ class Spikes:
 
 
 def _largest_finite(values: NDArray[np.float32]) -> float:
-    """What is not finite leaves no rest."""
+    """What is not finite leaves no residual."""
     ends = np.array([values.min(initial=0), values.max(initial=0)])
     finite = ends if np.isfinite(ends).all() else values[np.isfinite(values)]
     return float(np.abs(finite).max(initial=0))
 
 
-class Compressor:
-    """One flat gradient, as pieces with so many elements. dtype: one of DTYPES
+class _Chunk(NamedTuple):
+    start: int  # the first element in the gradient
+    length: int  # elements
+    word: int  # the offset in the compressed memory, in units of 4 bytes
 
-    sent, received: an array for each piece; result: the memory of all received ones, as int32"""
+
+class Compressor:
+    """Quantizes one flat gradient in chunks, with error feedback.
+
+    Args:
+        lengths: The elements of each chunk.
+        dtype: One of the values of DTYPES.
+
+    Attributes:
+        sent: An array for each chunk, which encode() fills.
+        received: An array for each chunk, which decode() reads.
+        result: The memory of all received arrays.
+    """
 
     def __init__(self, lengths: Sequence[int], dtype: str):
         self._dtype = dtype
-        self._rest = np.zeros(sum(lengths), np.float32)
-        self._pieces = []  # the first element, the number of elements, and the first word
-        first = word = 0
+        self._residuals = np.zeros(sum(lengths), np.float32)
+        self._chunks: list[_Chunk] = []
+        start = word = 0
         for length in lengths:
-            self._pieces.append((first, length, word))
-            first, word = first + length, word + -(-outline((length,), dtype).nbytes // 4)
+            self._chunks.append(_Chunk(start, length, word))
+            start += length
+            word += (outline((length,), dtype).nbytes + 3) // 4
         self._pushed, self.result = np.zeros(word, np.int32), np.zeros(word, np.int32)
-        self.sent, self.received = self._arrays(self._pushed), self._arrays(self.result)
+        self.sent = [self._view(self._pushed, chunk) for chunk in self._chunks]
+        self.received = [self._view(self.result, chunk) for chunk in self._chunks]
 
-    def _arrays(self, words: NDArray[Any]) -> list[Array]:
-        parts = [
-            (n, words[word:].view(np.uint8)[: outline((n,), self._dtype).nbytes])
-            for _, n, word in self._pieces
-        ]
-        return [
-            Quantized((n,), part, self._dtype) if self._dtype in FORMATS else part.view(np.uint16)
-            for n, part in parts
-        ]
+    def _view(self, words: NDArray[np.int32], chunk: _Chunk) -> Array:
+        shape = (chunk.length,)
+        memory = words[chunk.word :].view(np.uint8)[: outline(shape, self._dtype).nbytes]
+        if self._dtype in FORMATS:
+            return Quantized(shape, memory, self._dtype)
+        return memory.view(np.uint16)
 
     def encode(self, gradient: NDArray[np.float32]) -> None:
-        """Rounds the gradient into `sent`."""
-        values, rest, pushed = self._address(gradient), self._rest.ctypes.data, self._pushed.ctypes
-        for first, n, word in self._pieces:
+        """Quantizes the gradient plus the residuals into `sent`, and updates the residuals."""
+        values, residuals = self._floats(gradient), self._floats(self._residuals)
+        words = ffi.from_buffer("int32_t[]", self._pushed)
+        for start, length, word in self._chunks:
             lib.gf_quantize(
-                CODES[self._dtype], values + 4 * first, n, rest + 4 * first, pushed.data + 4 * word
+                CODES[self._dtype], values + start, length, residuals + start, words + word
             )
 
     def decode(self, mean: NDArray[np.float32]) -> None:
-        """Writes the values of `received`."""
-        values, result = self._address(mean), self.result.ctypes.data
-        for first, n, word in self._pieces:
-            lib.gf_dequantize(CODES[self._dtype], result + 4 * word, n, values + 4 * first)
+        """Writes the values of `received` to `mean`."""
+        values, words = self._floats(mean), ffi.from_buffer("int32_t[]", self.result)
+        for start, length, word in self._chunks:
+            lib.gf_dequantize(CODES[self._dtype], words + word, length, values + start)
 
-    def _address(self, array: NDArray[np.float32]) -> int:
-        assert array.dtype == np.float32 and array.size == self._rest.size
-        assert array.flags.c_contiguous
-        return array.ctypes.data
+    def _floats(self, array: NDArray[np.float32]) -> CData:
+        assert array.dtype == np.float32 and array.size == self._residuals.size
+        return ffi.from_buffer("float[]", array)

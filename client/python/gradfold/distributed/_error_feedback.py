@@ -1,7 +1,7 @@
-"""The buckets of gradients that travel with few bits, and what they carry from step to step.
+"""The state that each compressed bucket keeps from step to step.
 
-Each bucket has parts of its own, because the servers carry their rests node by node. To drop these
-rests, a bucket gets new parts. All workers make the same calls, and so decide alike.
+Each bucket has parts of its own, because the servers keep their residuals node by node. To drop
+these residuals, a bucket gets new parts. All workers make the same calls, and so decide alike.
 """
 
 import dataclasses
@@ -10,62 +10,60 @@ from typing import NamedTuple
 from gradfold._client.arrays import outline
 from gradfold._client.job import Node
 from gradfold.distributed._chunking import Kind
-from gradfold.distributed._compression import DTYPES, Compressor, Spikes
-from gradfold.distributed._pipeline import cut, piece_bytes
+from gradfold.distributed._compression import DTYPES, Compressor, SpikeDetector
+from gradfold.distributed._pipeline import chunk_bytes, cut
 
 _IDLE_CALLS = 16  # after these, and four for each bucket, a new bucket replaces an unused one
 
 
 class Bucket(NamedTuple):
-    """name: the same in each step, and on all workers; version: changes with the parameters"""
-
-    name: str
-    version: int
-    wire: str
+    name: str  # the same in each step, and on all workers
+    version: int  # changes with the parameters
+    compression: str
 
 
 @dataclasses.dataclass
-class Carried:
+class BucketState:
     bucket: Bucket
     kind: Kind
-    nodes: list[Node]  # the last one has the first piece
-    rounded: Compressor
-    spikes: Spikes
-    is_spoiled: bool = False  # the rests are those of a spike
-    used: int = 0  # the number of the last call
+    nodes: list[Node]  # the last one has the first chunk
+    compressor: Compressor
+    spikes: SpikeDetector
+    is_spoiled: bool = False  # the residuals are those of a spike
+    last_used: int = 0  # the number of the last call
 
 
 class Buckets:
     def __init__(self, servers: int, workers: int):
         self._servers, self._workers = servers, workers
-        self._all: dict[str, Carried] = {}
+        self._all: dict[str, BucketState] = {}
         self._calls = 0
 
-    def use(self, bucket: Bucket, elements: int) -> tuple[Carried, list[Kind]]:
+    def use(self, bucket: Bucket, elements: int) -> tuple[BucketState, list[Kind]]:
         """Returns the state of a bucket, and the kinds of parts that are no longer needed."""
         self._calls += 1
-        known, unused = self._all.get(bucket.name), []
-        if known is None:
+        state, unused = self._all.get(bucket.name), []
+        if state is None:
             oldest = self._calls - _IDLE_CALLS - 4 * len(self._all)
             unused = [
                 self._all.pop(name).kind
-                for name, one in list(self._all.items())
-                if one.used < oldest
+                for name, state in list(self._all.items())
+                if state.last_used < oldest
             ]
-            known = self._new(bucket, elements, Spikes())
-        elif known.is_spoiled or known.bucket != bucket:
-            unused = [known.kind]
-            spikes = known.spikes if known.bucket == bucket else Spikes()
-            known = self._new(bucket, elements, spikes)
-        known.used, self._all[bucket.name] = self._calls, known
-        return known, unused
+            state = self._new(bucket, elements, SpikeDetector())
+        elif state.is_spoiled or state.bucket != bucket:
+            unused = [state.kind]
+            spikes = state.spikes if state.bucket == bucket else SpikeDetector()
+            state = self._new(bucket, elements, spikes)
+        state.last_used, self._all[bucket.name] = self._calls, state
+        return state, unused
 
-    def _new(self, bucket: Bucket, elements: int, spikes: Spikes) -> Carried:
-        dtype = DTYPES[bucket.wire]
+    def _new(self, bucket: Bucket, elements: int, spikes: SpikeDetector) -> BucketState:
+        dtype = DTYPES[bucket.compression]
         lengths = cut(
-            elements, dtype, piece_bytes(outline((elements,), dtype).nbytes, self._servers)
+            elements, dtype, chunk_bytes(outline((elements,), dtype).nbytes, self._servers)
         )
-        return Carried(
+        return BucketState(
             bucket,
             Kind(f"{bucket.name}.{self._calls}", dtype, "mean", is_small=False),
             [

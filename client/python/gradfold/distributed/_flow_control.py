@@ -1,4 +1,4 @@
-"""How many bytes a worker has under way: pushed, and still without their sums.
+"""How many bytes a worker has in flight: pushed, and still without their sums.
 
 With too few, the links wait for sums. With too many, the queues of the network overflow, and lost
 packets stop single connections while the others run ahead. So the window is what the links carry
@@ -31,7 +31,7 @@ class Window:
         return max(self._round_trips.values(), default=0.0)
 
     @property
-    def patience(self) -> float:
+    def stall_seconds(self) -> float:
         """After this time without a sum, the links are idle: another worker is late."""
         return _STALL_SECONDS + 4 * self._round_trip + self.bytes / self._rate
 

@@ -2,16 +2,17 @@
 
 A machine is one worker of the server. Its first rank is its leader:
 1. The other ranks of the machine tell the leader their call. The leader compares the calls.
-2. They send their pieces. For a sum, the leader adds them.
-3. The leader exchanges with other machines what these need, each piece once.
+2. They send their chunks. For a sum, the leader adds them.
+3. The leader exchanges with other machines what these need, each chunk once.
 4. The leader sends the results, or the text of an error.
 """
 
 import contextlib
 import json
+import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -27,19 +28,21 @@ from gradfold.distributed._ipc import Link, readable
 from gradfold.distributed._sharding import summing_servers
 from gradfold.distributed._watchdog import CALL_SECONDS, Failure, Wait
 
+logger = logging.getLogger(__name__)
+
 _CALL_CHARACTERS = 200  # of a call in the message about different calls
 _LEAVING_SECONDS = 60.0  # how long the end of a group waits for a server that does not answer
 
-Pieces = dict[int, torch.Tensor]
-Given = Callable[[int], Iterator[torch.Tensor]]  # the tensors of a machine's ranks for one piece
+Chunks = dict[int, torch.Tensor]
+LocalInputs = Callable[
+    [int], Iterator[torch.Tensor]
+]  # the tensors of a machine's ranks for one chunk
 
 
-class Piece(NamedTuple):
-    """sources, targets: the ranks that send the piece, and those that get it; length: elements"""
-
-    sources: Sequence[int]
-    targets: Sequence[int]
-    length: int
+class Chunk(NamedTuple):
+    sources: Sequence[int]  # the ranks that send the chunk
+    targets: Sequence[int]  # the ranks that receive the chunk
+    length: int  # elements
 
 
 def bytes_of(tensor: torch.Tensor) -> Bytes:
@@ -53,7 +56,7 @@ def host_empty(length: int, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
 
 
 class Group:
-    """One thread at a time may use a group. seconds: the timeout"""
+    """The collectives of a process group, with a timeout in `seconds`. Not thread-safe."""
 
     def __init__(self, members: Members, seconds: float, is_shown: bool):
         self.members, self.seconds, self.me = members, seconds, members.me
@@ -67,7 +70,7 @@ class Group:
         self._local = workers[self._worker]
         self._leader = self._local[0]
         sums = self.me == self._leader and len(workers) > 1
-        self._channel = Communicator(
+        self._communicator = Communicator(
             members.client(),
             members.job,
             members.name,
@@ -88,45 +91,50 @@ class Group:
         return Wait(self.members.describe(self.me), call, self.seconds, self.stop, self.show)
 
     def show(self, text: str | None) -> None:
-        """Puts a warning on the web page of the job, or removes it."""
-        with contextlib.suppress(errors.Error):
+        """Puts a warning on the dashboard of the job, or removes it."""
+        with _best_effort():
             self.members.show(text)
 
     def poll(self) -> None:
         """Must be called often while the group has no work."""
-        self._channel.poll(lambda: self.wait(f"the repetition of collective {self.calls}"))
+        self._communicator.poll(lambda: self.wait(f"the repetition of collective {self.calls}"))
 
-    def leave(self, channel: Communicator | None = None) -> None:
-        """Ends the group, or another channel of its ranks."""
-        for link in () if channel else self._links.values():
-            link.close()
+    def leave(self, communicator: Communicator | None = None) -> None:
+        """Ends the group, or another communicator of its ranks."""
+        if communicator is None:
+            for link in self._links.values():
+                link.close()
         wait = Wait(
             self.members.describe(self.me),
             "the end of a process group",
             min(self.seconds, _LEAVING_SECONDS),
             threading.Event(),
         )
-        (channel or self._channel).leave(wait)
+        (communicator or self._communicator).leave(wait)
 
     # -- The collectives. `call` is a text that must be equal on all ranks, and that determines all
     # other arguments but the contents of tensors. ------------------------------------------------
 
-    def move(self, call: str, pieces: Sequence[Piece], mine: Mapping[int, torch.Tensor]) -> Pieces:
-        """Each piece has at most one source, and consists of bytes. Takes and returns {number of a
-        piece: uint8 tensor}. The result may have the given tensors."""
+    def move(
+        self, call: str, chunks: Sequence[Chunk], inputs: Mapping[int, torch.Tensor]
+    ) -> Chunks:
+        """Each chunk has at most one source, and consists of bytes.
 
-        def between(given: Given, wait: Wait) -> Pieces:
-            here = {i: tensor for i in range(len(pieces)) for tensor in given(i)}
-            lengths = [piece.length if self._crosses(piece) else 0 for piece in pieces]
+        Takes and returns {number of a chunk: uint8 tensor}. The result may have the given tensors.
+        """
+
+        def across_machines(local_inputs: LocalInputs, wait: Wait) -> Chunks:
+            here = {i: tensor for i in range(len(chunks)) for tensor in local_inputs(i)}
+            lengths = [chunk.length if self._crosses(chunk) else 0 for chunk in chunks]
             return self._move(
                 call,
                 wait,
                 lengths,
                 here,
-                [i for i, piece in enumerate(pieces) if self._is_wanted(piece) and i not in here],
+                [i for i, chunk in enumerate(chunks) if self._is_wanted(chunk) and i not in here],
             )
 
-        return self._run(call, pieces, torch.uint8, mine, between)
+        return self._run(call, chunks, torch.uint8, inputs, across_machines)
 
     def reduce(
         self,
@@ -134,104 +142,116 @@ class Group:
         operation: str,
         tensors: Sequence[torch.Tensor],
         targets: Sequence[Sequence[int]],
-    ) -> Pieces:
-        """Reduces each tensor over all ranks. Returns {number of a tensor: result} for the tensors
-        that have this rank among their targets. A single tensor may be reduced in place.
+    ) -> Chunks:
+        """Reduces each tensor over all ranks.
 
-        operation: "SUM", "AVG", "MAX", ..."""
+        Returns {number of a tensor: result} for the tensors that have this rank among their
+        targets. A single tensor may be reduced in place.
+
+        Args:
+            operation: "SUM", "AVG", "MAX", ...
+        """
         dtype = tensors[0].dtype
-        pieces = [Piece(self.all, to, tensor.numel()) for tensor, to in zip(tensors, targets)]
-        way = self._combine if operation in _arithmetic.OTHER_OPERATIONS else self._sum
+        chunks = [Chunk(self.all, to, tensor.numel()) for tensor, to in zip(tensors, targets)]
+        reduce_across = self._combine if operation in _arithmetic.OTHER_OPERATIONS else self._sum
         return self._run(
             call,
-            pieces,
+            chunks,
             dtype,
             dict(enumerate(tensors)),
-            lambda given, wait: way(call, operation, pieces, dtype, given, wait),
+            lambda local_inputs, wait: reduce_across(
+                call, operation, chunks, dtype, local_inputs, wait
+            ),
         )
 
     def average(self, call: str, bucket: Bucket, tensor: torch.Tensor) -> torch.Tensor:
-        """Returns the mean of gradients, which travel between machines with few bits. The result
-        may be the given tensor."""
+        """Returns the mean of gradients, which are compressed between machines.
 
-        def between(given: Given, wait: Wait) -> Pieces:
+        The result may be the given tensor.
+        """
+
+        def across_machines(local_inputs: LocalInputs, wait: Wait) -> Chunks:
             count = len(self._local)
-            mean = _arithmetic.sum_of_machine(given(0), is_mean=True, in_place=True)
+            mean = _arithmetic.sum_of_machine(local_inputs(0), is_mean=True, in_place=True)
             if self._workers == 1:
-                self._channel.exchange(call, wait)
+                self._communicator.exchange(call, wait)
             else:
                 mean = mean.float()
-                self._channel.average(call, wait, bucket, mean.numpy(), count)
+                self._communicator.average(call, wait, bucket, mean.numpy(), count)
             return {0: mean.to(tensor.dtype)}
 
         return self._run(
-            call, [Piece(self.all, self.all, tensor.numel())], tensor.dtype, {0: tensor}, between
+            call,
+            [Chunk(self.all, self.all, tensor.numel())],
+            tensor.dtype,
+            {0: tensor},
+            across_machines,
         )[0]
 
     # -- Between machines -------------------------------------------------------------------------
 
-    def _crosses(self, piece: Piece) -> bool:
+    def _crosses(self, chunk: Chunk) -> bool:
         return any(
             self._worker_of[rank] != self._worker_of[source]
-            for source in piece.sources
-            for rank in piece.targets
+            for source in chunk.sources
+            for rank in chunk.targets
         )
 
-    def _is_wanted(self, piece: Piece) -> bool:
-        return any(rank in piece.targets for rank in self._local)
+    def _is_wanted(self, chunk: Chunk) -> bool:
+        return any(rank in chunk.targets for rank in self._local)
 
-    def _is_in_place(self, pieces: Sequence[Piece]) -> bool:
+    def _is_in_place(self, chunks: Sequence[Chunk]) -> bool:
         """True: the only result replaces the only tensor of this rank."""
-        return len(pieces) == 1 and self.me in pieces[0].targets
+        return len(chunks) == 1 and self.me in chunks[0].targets
 
     def _move(
         self,
         call: str,
         wait: Wait,
         lengths: Sequence[int],
-        here: Pieces,
+        here: Chunks,
         wanted: Sequence[int],
         name: str = "bytes",
-    ) -> Pieces:
-        """Returns the pieces of `here` and those that are wanted. Bytes travel as int64."""
-        got = {i: host_empty(lengths[i]) for i in wanted}
-        self._channel.exchange(
+    ) -> Chunks:
+        """Returns the chunks of `here` and those that are wanted. Bytes travel as int64."""
+        received = {i: host_empty(lengths[i]) for i in wanted}
+        self._communicator.exchange(
             call,
             wait,
             kind_for(name, "i64", "move", sum(lengths)),
             lengths,
             _arrays(here),
-            _arrays(got),
+            _arrays(received),
         )
-        return {**here, **got}
+        return {**here, **received}
 
     def _sum(
         self,
         call: str,
         operation: str,
-        pieces: Sequence[Piece],
+        chunks: Sequence[Chunk],
         dtype: torch.dtype,
-        given: Given,
+        local_inputs: LocalInputs,
         wait: Wait,
-    ) -> Pieces:
+    ) -> Chunks:
         """For a mean, each machine sends its own mean, with its number of ranks as the weight."""
         is_mean, count = operation == "AVG" and dtype.is_floating_point, len(self._local)
         own = {
-            i: _arithmetic.sum_of_machine(given(i), is_mean, self._is_in_place(pieces))
-            for i in range(len(pieces))
+            i: _arithmetic.sum_of_machine(local_inputs(i), is_mean, self._is_in_place(chunks))
+            for i in range(len(chunks))
         }
         if self._workers == 1:
-            self._channel.exchange(call, wait)
+            self._communicator.exchange(call, wait)
             sums = own
         else:
             sums = {
                 i: own[i] if len(own) == 1 else torch.empty_like(own[i])
                 for i in own
-                if self._is_wanted(pieces[i])
+                if self._is_wanted(chunks[i])
             }
             lengths, name = [own[i].nbytes for i in own], _arithmetic.name_of(own[0].dtype)
             kind = kind_for(name, name, "mean" if is_mean else "sum", sum(lengths))
-            self._channel.exchange(
+            self._communicator.exchange(
                 call, wait, kind, lengths, _arrays(own), _arrays(sums), count if is_mean else 1
             )
         if operation == "AVG" and not is_mean:
@@ -242,27 +262,27 @@ class Group:
         self,
         call: str,
         operation: str,
-        pieces: Sequence[Piece],
+        chunks: Sequence[Chunk],
         dtype: torch.dtype,
-        given: Given,
+        local_inputs: LocalInputs,
         wait: Wait,
-    ) -> Pieces:
+    ) -> Chunks:
         """The server only adds. So the targets get the result of each machine."""
         n = self._workers
         here = {
             i * n + self._worker: torch.from_numpy(
-                bytes_of(_arithmetic.combine(operation, given(i)))
+                bytes_of(_arithmetic.combine(operation, local_inputs(i)))
             )
-            for i in range(len(pieces))
+            for i in range(len(chunks))
         }
         lengths = [
-            piece.length * dtype.itemsize
-            if any(self._worker_of[rank] != worker for rank in piece.targets)
+            chunk.length * dtype.itemsize
+            if any(self._worker_of[rank] != worker for rank in chunk.targets)
             else 0
-            for piece in pieces
+            for chunk in chunks
             for worker in range(n)
         ]
-        wanted = [i for i, piece in enumerate(pieces) if self._is_wanted(piece)]
+        wanted = [i for i, chunk in enumerate(chunks) if self._is_wanted(chunk)]
         rows = self._move(
             call,
             wait,
@@ -282,46 +302,46 @@ class Group:
     def _run(
         self,
         call: str,
-        pieces: Sequence[Piece],
+        chunks: Sequence[Chunk],
         dtype: torch.dtype,
-        mine: Mapping[int, torch.Tensor],
-        between: Callable[[Given, Wait], Pieces],
-    ) -> Pieces:
+        inputs: Mapping[int, torch.Tensor],
+        across_machines: Callable[[LocalInputs, Wait], Chunks],
+    ) -> Chunks:
         self.calls += 1
         wait = self.wait(f"collective {self.calls}, {call[:_CALL_CHARACTERS]}")
         if self.me != self._leader:
-            with self._failing(wait):
-                return self._follow(call, pieces, dtype, mine, wait)
+            with self._reporting_errors(wait):
+                return self._follow(call, chunks, dtype, inputs, wait)
 
-        def given(i: int) -> Iterator[torch.Tensor]:
-            if self.me in pieces[i].sources:
-                yield mine[i]
+        def local_inputs(i: int) -> Iterator[torch.Tensor]:
+            if self.me in chunks[i].sources:
+                yield inputs[i]
             for rank, link in self._links.items():
-                if rank in pieces[i].sources:
-                    yield _read(link, pieces[i].length, dtype, wait)
+                if rank in chunks[i].sources:
+                    yield _read(link, chunks[i].length, dtype, wait)
 
-        with self._failing(wait):
+        with self._reporting_errors(wait):
             self._compare(call, wait)
             try:
-                results = between(given, wait)
+                results = across_machines(local_inputs, wait)
             except Mismatch:
-                raise self._difference(dict.fromkeys(self._local, call), wait) from None
-            for i, piece in enumerate(pieces):
+                raise self._mismatch_error(dict.fromkeys(self._local, call), wait) from None
+            for i, chunk in enumerate(chunks):
                 for rank, link in self._links.items():
-                    if rank in piece.targets:
+                    if rank in chunk.targets:
                         link.write(bytes_of(results[i]), wait)
             for link in self._links.values():
                 link.write(b"", wait)
-        return {i: results[i] for i, piece in enumerate(pieces) if self.me in piece.targets}
+        return {i: results[i] for i, chunk in enumerate(chunks) if self.me in chunk.targets}
 
     def _follow(
         self,
         call: str,
-        pieces: Sequence[Piece],
+        chunks: Sequence[Chunk],
         dtype: torch.dtype,
-        mine: Mapping[int, torch.Tensor],
+        inputs: Mapping[int, torch.Tensor],
         wait: Wait,
-    ) -> Pieces:
+    ) -> Chunks:
         link = self._links[self._leader]
         with contextlib.suppress(Failure):  # the leader may have left the reason
             link.write(call.encode(), wait)
@@ -331,13 +351,13 @@ class Group:
         wait.is_quiet = True
         link.read(wait)  # the calls of this machine are equal
         with contextlib.suppress(Failure):
-            for i, piece in enumerate(pieces):
-                if self.me in piece.sources:
-                    link.write(bytes_of(mine[i]), wait)
+            for i, chunk in enumerate(chunks):
+                if self.me in chunk.sources:
+                    link.write(bytes_of(inputs[i]), wait)
         results = {
-            i: _read(link, piece.length, dtype, wait)
-            for i, piece in enumerate(pieces)
-            if self.me in piece.targets
+            i: _read(link, chunk.length, dtype, wait)
+            for i, chunk in enumerate(chunks)
+            if self.me in chunk.targets
         }
         link.read(wait)  # the collective is complete
         return results
@@ -354,12 +374,12 @@ class Group:
                 wait.tick(lambda: " and ".join(link.other for link in absent))
         if len(set(calls.values())) > 1:
             with contextlib.suppress(Mismatch):  # which the other machines get, too
-                self._channel.exchange("different calls", wait)
-            raise self._difference(calls, wait)
+                self._communicator.exchange("different calls", wait)
+            raise self._mismatch_error(calls, wait)
         for link in self._links.values():
             link.write(b"", wait)
 
-    def _difference(self, calls: Mapping[int, str], wait: Wait) -> Failure:
+    def _mismatch_error(self, calls: Mapping[int, str], wait: Wait) -> Failure:
         """Asks all machines for the calls of their ranks."""
         size = 2 * _CALL_CHARACTERS
         here = {
@@ -382,17 +402,17 @@ class Group:
             ranks.setdefault(json.loads(bytes_of(texts[rank]).tobytes()), []).append(
                 self.members.describe(rank)
             )
+        descriptions = []
+        for call, callers in ranks.items():
+            suffix = " and others" if len(callers) > 8 else ""
+            descriptions.append(f"{call} by {', '.join(callers[:8])}{suffix}")
         return Failure(
-            f"the ranks make different calls in collective {self.calls}: "
-            + "; ".join(
-                f"{call} by {', '.join(who[:8])}{' and others' * (len(who) > 8)}"
-                for call, who in ranks.items()
-            )
+            f"the ranks make different calls in collective {self.calls}: {'; '.join(descriptions)}"
         )
 
     @contextlib.contextmanager
-    def _failing(self, wait: Wait) -> Iterator[None]:
-        """Tells an error to the other ranks of this machine, and to the web page."""
+    def _reporting_errors(self, wait: Wait) -> Iterator[None]:
+        """Tells an error to the other ranks of this machine, and to the dashboard."""
         try:
             yield
         except Exception as error:
@@ -405,7 +425,7 @@ class Group:
                 link.fail(text)
             if not self.stop.is_set():
                 wait.progress()  # which removes the warning of this rank
-                with contextlib.suppress(errors.Error):
+                with _best_effort():
                     self.members.show(text, if_version=0)  # the first error is the cause
             if isinstance(error, Failure):
                 raise
@@ -413,7 +433,7 @@ class Group:
 
     def end_job(self) -> None:
         """Other jobs can have the memory of this job when they need it."""
-        with contextlib.suppress(errors.Error):
+        with _best_effort():
             if self.me == self._leader:
                 self.members.client().end_job(self.members.job, CALL_SECONDS)
 
@@ -423,11 +443,20 @@ def typed(data: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     return data.view(dtype) if data.numel() else host_empty(0, dtype)
 
 
-def _arrays(tensors: Mapping[int, torch.Tensor]) -> dict[int, Any]:
+def _arrays(tensors: Mapping[int, torch.Tensor]) -> dict[int, Bytes]:
     return {i: bytes_of(tensor) for i, tensor in tensors.items()}
 
 
 def _read(link: Link, length: int, dtype: torch.dtype, wait: Wait) -> torch.Tensor:
     tensor = host_empty(length, dtype)
-    link.read(wait, bytes_of(tensor))
+    link.read_into(bytes_of(tensor), wait)
     return tensor
+
+
+@contextlib.contextmanager
+def _best_effort() -> Iterator[None]:
+    """For requests that training does not depend on."""
+    try:
+        yield
+    except errors.Error as error:
+        logger.debug("cannot update the status of the job: %r", error)

@@ -8,7 +8,7 @@ buckets of DDP, or for the thread in which a device runs its backward pass.
 3. If it stays there for some seconds, calls that wait for other ranks fail. backward() then ends,
    and Python raises KeyboardInterrupt.
 
-A program with its own handler for SIGINT, or with its own pipe, as in asyncio, is left alone.
+A script with its own handler for SIGINT, or with its own pipe, as in asyncio, is left alone.
 """
 
 import os
@@ -16,12 +16,12 @@ import signal
 import sys
 import threading
 import time
-from typing import Any
+from types import FrameType
 
 _SECONDS = 2.0  # a backward pass that ends in this time leaves the process groups usable
 
 
-def _main_place() -> Any:
+def _main_place() -> tuple[FrameType, int] | None:
     """The instruction of the main thread, or None outside of PyTorch."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     if frame and str(frame.f_globals.get("__name__")).startswith("torch."):
@@ -30,8 +30,10 @@ def _main_place() -> Any:
 
 
 class Interrupt:
-    """`is_stuck` is True while the main thread cannot handle a Ctrl-C. There is one signal for the
-    whole process: see `interrupt`."""
+    """`is_stuck` is True while the main thread cannot handle a Ctrl-C.
+
+    There is one signal for the whole process: see `interrupt`.
+    """
 
     def __init__(self) -> None:
         self.is_stuck = False

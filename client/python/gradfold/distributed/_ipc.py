@@ -6,18 +6,24 @@ import select
 import socket
 import struct
 import time
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Collection, Iterator
+from typing import TypeVar
 
 from gradfold._client.deadline import POLL
+from gradfold._torch_utils.memory import Bytes
 from gradfold.distributed._watchdog import TICK, Failure, Wait
 
 _HEAD = struct.Struct("<q")  # the bytes of a frame; negative: the frame is the text of an error
 
 
 class Link:
-    """name: the same in both processes, and unique on the machine; other: names the other process
-    listens: True in one of the processes"""
+    """A connection that carries frames of bytes.
+
+    Args:
+        name: The same in both processes, and unique on the machine.
+        other: Names the other process.
+        listens: True in one of the processes.
+    """
 
     def __init__(self, name: str, listens: bool, other: str, wait: Wait):
         self.other = other
@@ -26,9 +32,9 @@ class Link:
             if listens:
                 listener.bind(address)
                 listener.listen()
-            while not (found := _accept(listener) if listens else _connect(address)):
+            while not (connection := _accept(listener) if listens else _connect(address)):
                 wait.tick(lambda: other)
-        self._socket = found
+        self._socket = connection
         self._socket.settimeout(TICK)
 
     def fileno(self) -> int:
@@ -39,12 +45,13 @@ class Link:
             self._socket.shutdown(socket.SHUT_RDWR)  # a fork may have the socket, too
         self._socket.close()
 
-    def write(self, data: Any, wait: Wait) -> None:
-        """Sends one frame. data: bytes, or a flat array of uint8"""
-        for rest in (memoryview(_HEAD.pack(len(data))), memoryview(data)):
-            while rest:
+    def write(self, data: bytes | Bytes, wait: Wait) -> None:
+        """Sends one frame."""
+        payload = memoryview(data) if isinstance(data, bytes) else data.data
+        for remaining in (memoryview(_HEAD.pack(len(data))), payload):
+            while remaining:
                 with self._attempt(wait):
-                    rest = rest[self._socket.send(rest, socket.MSG_NOSIGNAL) :]
+                    remaining = remaining[self._socket.send(remaining, socket.MSG_NOSIGNAL) :]
 
     def fail(self, text: str) -> None:
         """Makes the other process raise Failure with this text, and closes the connection."""
@@ -54,28 +61,39 @@ class Link:
             )
         self.close()
 
-    def read(self, wait: Wait, into: Any = None) -> Any:
-        """Returns one frame. into: a flat array of uint8 with the size of the frame"""
-        (size,) = _HEAD.unpack(self._fill(bytearray(_HEAD.size), wait))
-        if size < 0:
-            raise Failure(self._fill(bytearray(-size), wait).decode())
-        assert into is None or len(into) == size
-        return self._fill(bytearray(size) if into is None else into, wait)
+    def read(self, wait: Wait) -> bytearray:
+        """Returns one frame."""
+        return self._read_bytes(self._read_size(wait), wait)
 
-    def _fill(self, place: Any, wait: Wait) -> Any:
-        rest = memoryview(place)
-        while rest:
+    def read_into(self, array: Bytes, wait: Wait) -> None:
+        """Reads one frame, which must have the size of the array."""
+        size = self._read_size(wait)
+        assert size == len(array)
+        self._fill(array.data, wait)
+
+    def _read_size(self, wait: Wait) -> int:
+        (size,) = _HEAD.unpack(self._read_bytes(_HEAD.size, wait))
+        if size < 0:
+            raise Failure(self._read_bytes(-size, wait).decode())
+        return int(size)
+
+    def _read_bytes(self, size: int, wait: Wait) -> bytearray:
+        data = bytearray(size)
+        self._fill(memoryview(data), wait)
+        return data
+
+    def _fill(self, remaining: memoryview, wait: Wait) -> None:
+        while remaining:
             with self._attempt(wait):
-                if not (size := self._socket.recv_into(rest)):
+                if not (size := self._socket.recv_into(remaining)):
                     raise ConnectionResetError
-                rest = rest[size:]
-        return place
+                remaining = remaining[size:]
 
     @contextlib.contextmanager
     def _attempt(self, wait: Wait) -> Iterator[None]:
         try:
             yield
-        except socket.timeout:
+        except TimeoutError:
             wait.tick(lambda: self.other)
         except ConnectionError:
             raise Failure(
@@ -84,7 +102,10 @@ class Link:
             ) from None
 
 
-def readable(links: Any) -> Any:
+Readable = TypeVar("Readable", Link, socket.socket)
+
+
+def readable(links: Collection[Readable]) -> list[Readable]:
     """Returns the links that have something to read. Waits for a moment if none has."""
     poll = select.poll()
     for link in links:
@@ -98,11 +119,11 @@ def _accept(listener: socket.socket) -> socket.socket | None:
 
 
 def _connect(address: str) -> socket.socket | None:
-    made = socket.socket(socket.AF_UNIX)
-    if made.connect_ex(address) != 0:
-        made.close()
-    elif _of_this_user(made):
-        return made
+    connection = socket.socket(socket.AF_UNIX)
+    if connection.connect_ex(address) != 0:
+        connection.close()
+    elif _of_this_user(connection):
+        return connection
     time.sleep(POLL)
     return None
 

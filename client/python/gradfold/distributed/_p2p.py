@@ -1,15 +1,16 @@
 """send() and recv().
 
-1. Each pair of a sender and a receiver has a route: a channel of two workers, or a link if both are
+1. Each pair of a sender and a receiver has a route: a Communicator, or a Link if both are
    on one machine. A message is its tag and its size, and then its bytes.
 2. The receiver has a thread for each route. The thread takes messages while any recv() waits that
    could be for its sender.
 3. A message with another tag is kept for a later recv().
 """
 
+import functools
 import math
 import threading
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -31,7 +32,7 @@ class _Route:
         self._other = members.describe(target if self._sends else source)
         self._is_local = members.machines[source] == members.machines[target]
         self._link: Link | None = None
-        self._channel = Communicator(
+        self._communicator = Communicator(
             members.client(),
             members.job,
             self._name,
@@ -40,10 +41,10 @@ class _Route:
             lanes=1,
         )
 
-    def carry(self, data: Bytes, wait: Wait) -> None:
+    def transfer(self, data: Bytes, wait: Wait) -> None:
         """The sender sends the bytes, and the receiver fills them."""
         if not self._is_local:
-            self._channel.exchange(
+            self._communicator.exchange(
                 "send",
                 wait,
                 kind_for("bytes", "i64", "move", data.size),
@@ -56,70 +57,72 @@ class _Route:
         if self._sends:
             self._link.write(data, wait)
         else:
-            self._link.read(wait, data)
+            self._link.read_into(data, wait)
 
     def poll(self) -> None:
-        self._channel.poll(lambda: self._group.wait("the repetition of a message"))
+        self._communicator.poll(lambda: self._group.wait("the repetition of a message"))
 
     def leave(self) -> None:
         if self._link:
             self._link.close()
-        self._group.leave(self._channel)
+        self._group.leave(self._communicator)
 
 
-class _Wish(NamedTuple):
-    """A recv() that waits. source: None for any rank"""
+class _PendingRecv(NamedTuple):
+    """A recv() that waits."""
 
-    source: int | None
+    source: int | None  # None for any rank
     tag: int
     tensor: torch.Tensor
     work: Work
 
 
-class Messages:
+class PointToPoint:
     def __init__(self, group: Group):
         self._group = group
         self._changed = threading.Condition()
         self._stop = threading.Event()
         self._senders: dict[int, tuple[_Route, WorkQueue]] = {}
         self._receivers: dict[int, threading.Thread] = {}
-        self._wishes: list[_Wish] = []
-        self._kept: list[tuple[int, int, torch.Tensor]] = []  # source, tag and bytes
+        self._pending: list[_PendingRecv] = []
+        self._unmatched: list[tuple[int, int, torch.Tensor]] = []  # source, tag and bytes
         self._errors: dict[int, Exception] = {}  # why no more messages come from a source
 
     def send(self, work: Work, tensor: torch.Tensor, target: int, tag: int) -> Work:
         group = self._group
         with self._changed:
             if target not in self._senders and target != group.me:
-                made = _Route(group, group.me, target)
-                self._senders[target] = made, WorkQueue(made.poll, made.leave)
+                route = _Route(group, group.me, target)
+                self._senders[target] = route, WorkQueue(route.poll, route.leave)
         if target == group.me:
             work.run(lambda: self._arrive(target, tag, raw(tensor).clone()))
             work.finish()
             return work
-        route, line = self._senders[target]
+        route, queue = self._senders[target]
 
         def body() -> None:
             wait = group.wait(f"send({tensor.nbytes} bytes, tag {tag})")
-            route.carry(np.array([tag, tensor.nbytes], np.int64).view(np.uint8), wait)
-            route.carry(bytes_of(raw(tensor)), wait)
+            route.transfer(np.array([tag, tensor.nbytes], np.int64).view(np.uint8), wait)
+            route.transfer(bytes_of(raw(tensor)), wait)
 
-        return line.submit(work, body)
+        return queue.submit(work, body)
 
     def receive(self, work: Work, tensor: torch.Tensor, source: int | None, tag: int) -> Work:
-        """The timeout begins when the program waits, because a recv() may be started early."""
+        """The timeout begins when the script waits, because a recv() may be started early."""
         group = self._group
-        waits: list[Wait] = []
+        wait: Wait | None = None
 
         def tick() -> None:
-            waits[:] = waits or [group.wait(f"recv({tensor.nbytes} bytes, tag {tag})")]
-            waits[0].tick(lambda: "any rank" if source is None else group.members.describe(source))
+            nonlocal wait
+            if wait is None:
+                wait = group.wait(f"recv({tensor.nbytes} bytes, tag {tag})")
+            wait.tick(lambda: "any rank" if source is None else group.members.describe(source))
 
         def give_up(error: Failure) -> bool:
             """The next message is for the next recv(), unless this one has just got it."""
             with self._changed:
-                is_open = any(wish.work is work for wish in self._wishes)
-                self._wishes = [wish for wish in self._wishes if wish.work is not work]
+                is_open = any(recv.work is work for recv in self._pending)
+                self._pending = [recv for recv in self._pending if recv.work is not work]
             if is_open:
                 work.error = error
                 work.finish()
@@ -127,25 +130,25 @@ class Messages:
 
         work.tick, work.give_up = tick, give_up
         with self._changed:
-            self._wishes.append(_Wish(source, tag, tensor, work))
+            self._pending.append(_PendingRecv(source, tag, tensor, work))
             for rank in self._sources(source) - self._receivers.keys() - {group.me}:
                 self._receivers[rank] = threading.Thread(
                     target=self._listen, args=(rank,), name="gradfold", daemon=True
                 )
                 self._receivers[rank].start()
             self._changed.notify_all()
-            if self._kept or self._errors:  # the program must not copy a message here
+            if self._unmatched or self._errors:  # the script must not copy a message here
                 threading.Thread(target=self._deliver, name="gradfold").start()
         return work
 
-    def close(self) -> list[Any]:
+    def close(self) -> list[WorkQueue | threading.Thread]:
         """Returns the threads, which end soon."""
         self._stop.set()
-        for _, line in self._senders.values():
-            line.close()
-        return [*(line for _, line in self._senders.values()), *self._receivers.values()]
+        for _, queue in self._senders.values():
+            queue.close()
+        return [*(queue for _, queue in self._senders.values()), *self._receivers.values()]
 
-    def _sources(self, source: int | None) -> Any:
+    def _sources(self, source: int | None) -> set[int]:
         return set(self._group.all) - {self._group.me} if source is None else {source}
 
     def _listen(self, source: int) -> None:
@@ -157,16 +160,17 @@ class Messages:
                 wait.tick(str)
                 with self._changed:
                     is_wanted = self._changed.wait_for(
-                        lambda: any(wish.source in (source, None) for wish in self._wishes), TICK
+                        lambda: any(recv.source in (source, None) for recv in self._pending), TICK
                     )
                 if not is_wanted:
                     route.poll()
                     continue
-                head = np.empty(2, np.int64)
-                route.carry(head.view(np.uint8), wait)
-                data = host_empty(int(head[1]))
-                route.carry(bytes_of(data), wait)
-                self._arrive(source, int(head[0]), data)
+                header = np.empty(2, np.int64)
+                route.transfer(header.view(np.uint8), wait)
+                tag, size = header.tolist()
+                data = host_empty(size)
+                route.transfer(bytes_of(data), wait)
+                self._arrive(source, tag, data)
         except Exception as error:
             with self._changed:
                 self._errors[source] = error
@@ -175,39 +179,39 @@ class Messages:
 
     def _arrive(self, source: int, tag: int, data: torch.Tensor) -> None:
         with self._changed:
-            self._kept.append((source, tag, data))
+            self._unmatched.append((source, tag, data))
         self._deliver()
 
     def _deliver(self) -> None:
         """Ends each recv() that has a message, or that can get none any more."""
         ended = []
         with self._changed:
-            wishes, self._wishes = self._wishes, []
-            for wish in wishes:
-                fits = [
+            pending, self._pending = self._pending, []
+            for recv in pending:
+                matches = [
                     i
-                    for i, (source, tag, _) in enumerate(self._kept)
-                    if tag == wish.tag and wish.source in (source, None)
+                    for i, (source, tag, _) in enumerate(self._unmatched)
+                    if tag == recv.tag and recv.source in (source, None)
                 ]
-                sources = self._sources(wish.source)
-                if fits:
-                    wish.work.source, _, data = self._kept.pop(fits[0])
-                    wish.work.run(lambda: self._fill(wish, data))
+                sources = self._sources(recv.source)
+                if matches:
+                    recv.work.source, _, data = self._unmatched.pop(matches[0])
+                    recv.work.run(functools.partial(self._fill, recv, data))
                 elif sources and sources <= self._errors.keys():
-                    wish.work.error = self._errors[min(sources)]
+                    recv.work.error = self._errors[min(sources)]
                 else:
-                    self._wishes.append(wish)
+                    self._pending.append(recv)
                     continue
-                ended.append(wish.work)
+                ended.append(recv.work)
         for work in ended:
             work.finish()
 
-    def _fill(self, wish: _Wish, data: torch.Tensor) -> None:
-        if len(data) != wish.tensor.nbytes:
+    def _fill(self, recv: _PendingRecv, data: torch.Tensor) -> None:
+        if len(data) != recv.tensor.nbytes:
             describe = self._group.members.describe
             raise Failure(
-                f"{describe(self._group.me)} cannot finish recv({wish.tensor.nbytes} "
-                f"bytes, tag {wish.tag}): {describe(wish.work.source)} has sent "
+                f"{describe(self._group.me)} cannot finish recv({recv.tensor.nbytes} "
+                f"bytes, tag {recv.tag}): {describe(recv.work.source)} has sent "
                 f"{len(data)} bytes"
             )
-        write(wish.tensor, data)
+        write(recv.tensor, data)

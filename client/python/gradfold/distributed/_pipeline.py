@@ -3,14 +3,14 @@
 A bucket is a set of arrays, one for each of some nodes. `Memory` lends the memory in which its
 arrays lie. `Rounds` pushes buckets and pulls their sums:
 
-1. Large arrays are cut into pieces, and each piece is a node. place() gives each node to a server.
+1. Large arrays are cut into chunks, and each chunk is a node. place() gives each node to a server.
    An exact sum is the same on any server.
-2. Workers send the pieces in the same order, as a rule. A server answers the pull of a piece as
+2. Workers send the chunks in the same order, as a rule. A server answers the pull of a chunk as
    soon as all workers have pushed it.
-3. A worker sends the next pieces when the sums of earlier ones have come: see _window. The worker
+3. A worker sends the next chunks when the sums of earlier ones have come: see _window. The worker
    that has sent least gets all its sums, so that the workers cannot wait for each other for ever.
 4. If no sum comes for a while, a worker is late, lacks a gradient, or has another order. Then the
-   pieces under way no longer count against the window.
+   chunks in flight no longer count against the window.
 5. Last, each server gets a final push. Its pull is complete when the round is closed.
 
 Parts are in memory only, so that no step waits for a disk. If a server loses a part, results()
@@ -37,17 +37,17 @@ from gradfold._client.job import Job, Node, Part, Round
 from gradfold._client.operation import Operation, PullResult, wait_any
 from gradfold.distributed._flow_control import Window
 
-PIECE_BYTES = 32 << 10
-_PIECES = 512  # on one server; a larger model has larger pieces
+CHUNK_BYTES = 32 << 10
+_CHUNKS = 512  # on one server; a larger model has larger chunks
 _STRIPES = 6  # that fit into the window
-_ALIGNMENT = 2048  # elements; pieces begin with a block of quantization
+_ALIGNMENT = 2048  # elements; chunks begin with a block of quantization
 _ASK_SECONDS = 1.0  # without a sum, after which the servers are asked whether they were restarted
 
 Arrays = Mapping[int, Array]
 
 
 class Interrupted(errors.Error):
-    """An exception, such as that of Ctrl-C, has come while pieces were sent. One may be lost."""
+    """An exception, such as that of Ctrl-C, has come while chunks were sent. One may be lost."""
 
 
 class Server(NamedTuple):
@@ -62,12 +62,12 @@ def bytes_of(node: Node) -> int:
     return outline(node.shape, node.dtype).nbytes
 
 
-def piece_bytes(total_bytes: int, servers: int) -> int:
-    return max(PIECE_BYTES, total_bytes // (_PIECES * servers))
+def chunk_bytes(total_bytes: int, servers: int) -> int:
+    return max(CHUNK_BYTES, total_bytes // (_CHUNKS * servers))
 
 
 def cut(elements: int, dtype: str, nbytes: int) -> list[int]:
-    """The lengths of the pieces of an array. A piece has about so many bytes."""
+    """The lengths of the chunks of an array. A chunk has about so many bytes."""
     length = _ALIGNMENT * max(1, round(nbytes / outline((_ALIGNMENT,), dtype).nbytes))
     return [min(length, elements - first) for first in range(0, max(1, elements), length)]
 
@@ -101,7 +101,7 @@ class Memory:
 
     def take(self, words: int) -> NDArray[Any]:
         """Returns so many int32 that no array or tensor uses any more. Their values are unknown."""
-        self._buffers = [one for one in self._buffers if not self._client.is_stale(one)]
+        self._buffers = [buffer for buffer in self._buffers if not self._client.is_stale(buffer)]
         for i in range(len(self._buffers)):
             if _references(self._buffers, i) == _UNUSED:
                 return self._buffers[i]
@@ -109,7 +109,7 @@ class Memory:
         return self._buffers[-1]
 
 
-class Piece(NamedTuple):
+class Chunk(NamedTuple):
     """The array that is pushed to a node, and the array for its sum. Either may be None."""
 
     node: int
@@ -117,7 +117,7 @@ class Piece(NamedTuple):
     into: Array | None
 
 
-class _Share:
+class _Shard:
     """The nodes of one server. ids: {number among all nodes: id in the part}"""
 
     def __init__(self, server: Server, all_nodes: Sequence[Node], mine: Sequence[int]):
@@ -139,7 +139,7 @@ class _Share:
 
 
 class _Stripe(NamedTuple):
-    """Pieces that are sent at the same time, in one operation for each server."""
+    """Chunks that are sent at the same time, in one operation for each server."""
 
     nbytes: int
     operations: list[Operation[Any]]
@@ -167,18 +167,18 @@ class Rounds:
         self._worker, self._world_size, self._rules = worker, world_size, rules
         self._places = places or [0] * len(nodes)
         self.shares = [
-            _Share(server, nodes, [n for n, at in enumerate(self._places) if at == i])
+            _Shard(server, nodes, [n for n, at in enumerate(self._places) if at == i])
             for i, server in enumerate(servers)
         ]
         self._window = window or Window()
-        self._waiting: collections.deque[Piece] = collections.deque()
+        self._waiting: collections.deque[Chunk] = collections.deque()
         self._weight = 1
         self._most_bytes = sys.maxsize  # of a push
         self._in_window: collections.deque[_Stripe] = collections.deque()
         self._outside: collections.deque[Operation[Any]] = (
             collections.deque()
         )  # not complete, as far as known
-        self._sent: list[tuple[_Share, Operation[Any]]] = []
+        self._sent: list[tuple[_Shard, Operation[Any]]] = []
         self._unpushed: dict[int, Array] = {}  # arrays for the sums of nodes that were not pushed
         self._last: Callable[[], None] | None = None  # sends the final pushes
         self._stalls = 0  # since the last sum; each doubles the window
@@ -218,16 +218,16 @@ class Rounds:
 
     # -- Sending. Arrays must not change until the round is complete or cancelled. -----------------
 
-    def send(self, pieces: Iterable[Piece], weight: int) -> None:
+    def send(self, chunks: Iterable[Chunk], weight: int) -> None:
         """Begins to send a bucket, and does not wait. Its nodes must expect all workers.
 
         weight: the same for all buckets of a round"""
         self._weight = weight
-        for piece in pieces:
-            if piece.push is not None:
-                self._waiting.append(piece)
-            elif piece.into is not None:
-                self._unpushed[piece.node] = piece.into
+        for chunk in chunks:
+            if chunk.push is not None:
+                self._waiting.append(chunk)
+            elif chunk.into is not None:
+                self._unpushed[chunk.node] = chunk.into
         self.advance()
 
     def finish(self, push: Arrays, into: Arrays, **options: Any) -> None:
@@ -257,7 +257,9 @@ class Rounds:
     def advance(self) -> None:
         """Sends what fits into the window. Does not wait."""
         try:
-            while self._in_window and all(one.done for one in self._in_window[0].operations):
+            while self._in_window and all(
+                operation.done for operation in self._in_window[0].operations
+            ):
                 self._see_sum()
                 self._window.see_arrival(
                     self._in_window.popleft().nbytes, self._quiet_since, is_full=bool(self._waiting)
@@ -305,7 +307,7 @@ class Rounds:
         )
         return nbytes
 
-    def _start(self, share: _Share, push: Arrays, into: Arrays, **options: Any) -> Operation[Any]:
+    def _start(self, share: _Shard, push: Arrays, into: Arrays, **options: Any) -> Operation[Any]:
         head = share.part, self.round, self._worker, len(self._sent)
         operation: Operation[Any]
         if into:
@@ -317,7 +319,7 @@ class Rounds:
 
     @property
     def is_moving(self) -> bool:
-        """True if the sums of pieces have come lately."""
+        """True if the sums of chunks have come lately."""
         return time.monotonic() < self._last_sum + _ASK_SECONDS
 
     # -- Waiting ----------------------------------------------------------------------------------
@@ -333,7 +335,7 @@ class Rounds:
             self.advance()
             if not self._in_window and not self._outside:
                 break
-            stall = self._quiet_since + self._window.patience if self._waiting else math.inf
+            stall = self._quiet_since + self._window.stall_seconds if self._waiting else math.inf
             if time.monotonic() >= stall:
                 self._stall()
                 continue
@@ -376,7 +378,7 @@ class Rounds:
         results = [(share, operation.wait()) for share, operation in self._sent]
         return self._joined([(share, both[1]) for share, both in results if type(both) is tuple])
 
-    def _joined(self, pulls: list[tuple[_Share, Any]]) -> PullResult:
+    def _joined(self, pulls: list[tuple[_Shard, Any]]) -> PullResult:
         if len(pulls) == len(self.shares) == 1:
             return pulls[0][1]  # type: ignore[no-any-return]
         joined = PullResult(self.round, "closed", {}, {}, {})

@@ -1,7 +1,7 @@
-"""The servers that sum for a group, and the share of each.
+"""The servers that sum for a group, and the size of each one's shard.
 
-With n machines that have a server each, and k spare machines, the shares are those of BytePS (Jiang
-et al., OSDI 2020): they give the same load to all links. From k = n on, only spare machines sum.
+With n machines that have a server each, and k dedicated servers, the sizes are those of BytePS
+(Jiang et al., OSDI 2020): all links get the same load. From k = n on, only dedicated servers sum.
 """
 
 import functools
@@ -9,6 +9,7 @@ import json
 import os
 from collections.abc import Sequence
 
+from gradfold._client import env
 from gradfold._client.client import Client
 from gradfold.distributed._pipeline import Server
 
@@ -20,24 +21,27 @@ def client_of(address: str | None, token: str | None = None) -> Client:
     return _client(address, token, os.getpid())
 
 
-@functools.lru_cache(maxsize=None)
+@functools.cache
 def _client(address: str | None, token: str | None, _process: int) -> Client:
     return Client(address, token=token, connect_timeout=_CONNECT_SECONDS)
 
 
-def shares_of(is_spare: Sequence[bool]) -> list[int]:
+def shard_weights(is_dedicated: Sequence[bool]) -> list[int]:
     """Only the ratios of the results count."""
-    spare = sum(is_spare)
-    machines = len(is_spare) - spare
-    return [max(1, 2 * (machines - 1)) if one else max(0, machines - spare) for one in is_spare]
+    dedicated = sum(is_dedicated)
+    machines = len(is_dedicated) - dedicated
+    return [
+        max(1, 2 * (machines - 1)) if flag else max(0, machines - dedicated)
+        for flag in is_dedicated
+    ]
 
 
 def summing_servers(main: Client) -> list[Server]:
     """Those that `gradfold run` has chosen, or else all servers of the main client."""
-    listed = json.loads(os.environ.get("GRADFOLD_SHARD_SERVERS") or "[]")
-    shares = shares_of([one["machine"] is None for one in listed])
+    listed = json.loads(os.environ.get(env.SHARD_SERVERS) or "[]")
+    weights = shard_weights([server["machine"] is None for server in listed])
     return [
-        Server(client_of(one["address"], one["token"]), share=share)
-        for one, share in zip(listed, shares)
+        Server(client_of(server["address"], server["token"]), share=share)
+        for server, share in zip(listed, weights)
         if share
     ] or [Server(main, number) for number in range(main.ping().servers)]

@@ -6,15 +6,18 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import parse_qsl, urlparse
 
 import torch.distributed as dist
 
 from gradfold import errors
+from gradfold._client import env
 from gradfold._client.client import Client
 from gradfold._client.job_keys import attempt_prefix
 from gradfold._torch_utils import internals
+
+T = TypeVar("T")
 
 _WAIT_SECONDS = 0.5  # of one request
 _stores: list["Store"] = []  # PyTorch does not keep the Python half of a store alive
@@ -24,11 +27,16 @@ def _bytes(value: str | bytes) -> bytes:
     return value.encode() if isinstance(value, str) else bytes(value)
 
 
-class Store(dist.Store):  # type: ignore[misc]
-    """The methods are those of `torch.distributed.Store`. Each waits for an absent server until the
-    timeout of the store, and then raises DistStoreError.
+class Store(internals.Store):
+    """The methods are those of `torch.distributed.Store`.
 
-    meanwhile: is called again and again during a wait, which then has no timeout"""
+    Each waits for an absent server until the timeout of the store, and then raises DistStoreError.
+
+    Args:
+        meanwhile: Is called again and again during a wait, which then has no timeout.
+    """
+
+    timeout: timedelta  # a property of the base class
 
     def __init__(
         self, client: Client, job: str, prefix: str, meanwhile: Callable[[], None] | None = None
@@ -41,18 +49,18 @@ class Store(dist.Store):  # type: ignore[misc]
         seconds = (self.timeout if timeout is None else timeout).total_seconds()
         return math.inf if self._meanwhile or not seconds else seconds
 
-    def _call(self, method: Callable[..., Any], key: str, *more: Any, **options: Any) -> Any:
+    def _call(self, method: Callable[..., T], key: str, *args: object, **options: object) -> T:
         try:
-            return method(self._job, self._prefix + key, *more, timeout=self._seconds(), **options)
+            return method(self._job, self._prefix + key, *args, timeout=self._seconds(), **options)
         except errors.DeadlineExceeded as error:
             raise dist.DistStoreError(f"cannot use the key '{key}': {error}") from None
 
     def _read(self, key: str) -> tuple[int, bytes | None]:
         """Returns the version and the value, or (0, None)."""
-        found = self._call(self._client.read, key, exact=True)[1]
-        return next(iter(found.values()), (0, None))
+        entries = self._call(self._client.read, key, exact=True)[1]
+        return next(iter(entries.values()), (0, None))
 
-    def _change(self, key: str, change: Callable[[bytes | None], Any]) -> Any:
+    def _change(self, key: str, change: Callable[[bytes | None], T]) -> T:
         while True:
             version, old = self._read(key)
             new = change(old)
@@ -73,7 +81,9 @@ class Store(dist.Store):  # type: ignore[misc]
     def append(self, key: str, value: str | bytes) -> None:
         self._change(key, lambda old: (old or b"") + _bytes(value))
 
-    def compare_set(self, key: str, expected_value: Any, desired_value: Any) -> bytes:
+    def compare_set(
+        self, key: str, expected_value: str | bytes, desired_value: str | bytes
+    ) -> bytes:
         expected, desired = _bytes(expected_value), _bytes(desired_value)
         value = self._change(key, lambda old: desired if (old or b"") == expected else old)
         return expected if value is None else bytes(value)
@@ -96,8 +106,8 @@ class Store(dist.Store):  # type: ignore[misc]
         seconds = self._seconds(timeout)
         end = time.monotonic() + seconds
         for key in keys:
-            version, found = self._call(self._client.read, key, exact=True, values=False)
-            while not found:
+            version, entries = self._call(self._client.read, key, exact=True, values=False)
+            while not entries:
                 if self._meanwhile:
                     self._meanwhile()
                 left = end - time.monotonic()
@@ -105,7 +115,7 @@ class Store(dist.Store):  # type: ignore[misc]
                     raise dist.DistStoreError(
                         f"wait timeout after {seconds:g} s: no process has set the key '{key}'"
                     )
-                version, found = self._call(
+                version, entries = self._call(
                     self._client.read,
                     key,
                     exact=True,
@@ -115,29 +125,32 @@ class Store(dist.Store):  # type: ignore[misc]
                 )
 
     def clone(self) -> "Store":
-        made = Store(self._client, self._job, self._prefix, self._meanwhile)
-        made.set_timeout(self.timeout)
-        return made
+        clone = Store(self._client, self._job, self._prefix, self._meanwhile)
+        clone.set_timeout(self.timeout)
+        return clone
 
 
 def serve_workers() -> None:
     """From now on, init_process_group() of all ranks uses a Store on the server.
 
-    Some programs make a tcp:// address of torchrun's variables, so those get this Store, too."""
+    Some scripts make a tcp:// address of torchrun's variables, so those get this Store, too.
+    """
     uses = itertools.count()  # a second init_process_group() must not find the keys of the first
 
-    def handler(original: Callable[..., Any], url: str, **options: Any) -> Iterator[Any]:
+    def handler(
+        original: Callable[..., Iterator[object]], url: str, **options: Any
+    ) -> Iterator[object]:
         given = dict(parse_qsl(urlparse(url).query))
         size = os.environ.get("WORLD_SIZE")
-        if size is None or given.get("world_size", size) != size:  # a group of the program's own
+        if size is None or given.get("world_size", size) != size:  # a group of the script's own
             yield from original(url, **options)
             return
         timeout = options.get("timeout") or dist.default_pg_timeout
         client = Client(connect_timeout=timeout.total_seconds(), shared_memory=False)
         store = Store(
             client,
-            os.environ["GRADFOLD_JOB"],
-            f"{attempt_prefix(os.environ['GRADFOLD_ATTEMPT_ID'])}{next(uses)}/",
+            os.environ[env.JOB],
+            f"{attempt_prefix(os.environ[env.ATTEMPT_ID])}{next(uses)}/",
         )
         store.set_timeout(timeout)
         yield store, int(given.get("rank") or os.environ["RANK"]), int(size)

@@ -1,13 +1,16 @@
-"""How long a rank waits for others, and what it says meanwhile."""
+"""How long a rank waits for others, and what it logs meanwhile."""
 
+import logging
 import threading
 from collections.abc import Callable
 
 import torch.distributed as dist
 
 from gradfold._client.deadline import Deadline
-from gradfold._log import warn
+from gradfold._log import printable
 from gradfold.distributed._interrupt import interrupt
+
+logger = logging.getLogger(__name__)
 
 TICK = 0.2  # seconds after which a waiting thread checks its timeout
 CALL_SECONDS = 5.0  # the timeout of a call to the server that is repeated
@@ -20,9 +23,12 @@ class Failure(dist.DistBackendError):
 class Wait:
     """One wait of a rank.
 
-    who, call: for messages, such as "rank 0 on alpha" and "collective 7, barrier()"
-    stop:      ends the wait from another thread
-    show:      puts a text on the server's web page, or removes it for None"""
+    Args:
+        who: For messages, such as "rank 0 on alpha".
+        call: For messages, such as "collective 7, barrier()".
+        stop: Ends the wait from another thread.
+        show: Puts a text on the server's dashboard, or removes it for None.
+    """
 
     def __init__(
         self,
@@ -35,29 +41,32 @@ class Wait:
         self.who, self.call, self.seconds = who, call, seconds
         self.is_quiet = False  # True: no warnings
         self._stop, self._show, self._is_shown = stop, show, False
-        self._patience = Deadline(seconds)
+        self._deadline = Deadline(seconds)
 
     def tick(self, missing: Callable[[], str]) -> None:
-        """Warns from time to time. Raises Failure if the time is over. missing: names the others"""
+        """Warns from time to time.
+
+        Raises Failure if the time is over. `missing` names the stragglers.
+        """
         if self._stop.is_set():
             raise Failure(f"{self.who} has stopped {self.call}: its process group was destroyed")
         if interrupt.is_stuck:
             raise Failure(f"{self.who} has stopped {self.call} because of Ctrl-C")
-        is_over = self._patience.is_over
-        if is_over or not self.is_quiet and self._patience.start_report():
+        is_over = self._deadline.is_over
+        if is_over or not self.is_quiet and self._deadline.start_report():
             text = (
-                f"{self.who} has waited {self._patience.waited:.0f} s for {missing()} in "
+                f"{self.who} has waited {self._deadline.waited:.0f} s for {missing()} in "
                 f"{self.call}"
             )
             if is_over:
                 raise Failure(f"timed out: {text}")
-            warn(text)
+            logger.warning("%s", printable(text))
             self._show(text)
             self._is_shown = True
 
     def progress(self) -> None:
-        """Something has arrived: the time begins anew."""
-        self._patience = Deadline(self.seconds)
+        """Something has arrived: the timeout restarts."""
+        self._deadline = Deadline(self.seconds)
         if self._is_shown:
             self._show(None)
             self._is_shown = False

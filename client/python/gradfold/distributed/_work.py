@@ -1,6 +1,6 @@
 """Calls in progress, and the threads that make them.
 
-With tensors of a device, the program waits as it does with NCCL:
+With tensors of a device, the script waits as it does with NCCL:
 1. A call notes the work that the caller's stream has. The side stream waits for this work.
 2. The thread of the call copies the inputs to the host, and waits once for the device.
 3. The thread starts to copy the results back in the side stream, and the call is complete.
@@ -21,8 +21,13 @@ from gradfold.distributed._watchdog import TICK, Failure
 
 
 class Work(internals.Work):
-    """title:   of the profiler's event
-    inputs:  the tensors that the call reads; outputs: those that it writes, and its result"""
+    """An asynchronous collective, send or receive.
+
+    Args:
+        title: The name of the profiler's event.
+        inputs: The tensors that the call reads.
+        outputs: The tensors that the call writes, and its result.
+    """
 
     def __init__(self, title: str, inputs: Sequence[torch.Tensor], outputs: Sequence[torch.Tensor]):
         super().__init__()
@@ -33,14 +38,16 @@ class Work(internals.Work):
         self._outputs = list(outputs)
         self._done = threading.Event()
         self._finisher: int | None = None  # the thread that runs the callbacks of the future
-        self.devices = {one.device for one in (*inputs, *outputs) if has_streams(one.device)}
+        self.devices = {
+            tensor.device for tensor in (*inputs, *outputs) if has_streams(tensor.device)
+        }
         self._ready = started(self.devices)
         self._inner: Any = torch.futures.Future(devices=list(self.devices))
         # C++ takes set_exception() for a result. Only an exception in then() is an error there.
         self.future = self._inner.then(lambda inner: inner.value())
         self._end_event = internals.begin_event(title, inputs)
 
-    def run(self, body: Callable[[], Any]) -> None:
+    def run(self, body: Callable[[], object]) -> None:
         try:
             with (
                 torch.inference_mode(any(map(torch.is_inference, self._outputs))),
@@ -99,21 +106,26 @@ class Work(internals.Work):
 class WorkQueue:
     """A thread that makes calls in their order. After an error, all calls fail.
 
-    idle: called again and again while there is no call; end: called last"""
+    Args:
+        idle: Called again and again while there is no call.
+        end: Called last.
+    """
 
     def __init__(self, idle: Callable[[], None], end: Callable[[], None]):
         self._idle, self._end = idle, end
-        self._queue: Any = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[tuple[Work, Callable[[], object]] | None] = (
+            queue.SimpleQueue()
+        )
         self._error: Exception | None = None
         self._is_closed = False
         self._thread = threading.Thread(target=self._serve, name="gradfold", daemon=True)
         self._thread.start()
 
-    def submit(self, work: Work, body: Callable[[], Any]) -> Work:
+    def submit(self, work: Work, body: Callable[[], object]) -> Work:
         if self._is_closed:
             raise Failure("cannot use a process group that was destroyed")
         if threading.current_thread() is self._thread:  # a callback of a future, which may wait
-            self._make(work, body)
+            self._execute(work, body)
         else:
             self._queue.put((work, body))
         return work
@@ -121,7 +133,7 @@ class WorkQueue:
     def close(self) -> None:
         """The thread ends after the calls that it has."""
         self._is_closed = True
-        self._queue.put(())
+        self._queue.put(None)
 
     def join(self) -> None:
         self._thread.join()
@@ -131,20 +143,20 @@ class WorkQueue:
             try:
                 call = self._queue.get(timeout=TICK)
             except queue.Empty:
-                self._rest()
+                self._poll()
                 continue
-            if not call:
+            if call is None:
                 return self._end()
-            self._make(*call)
+            self._execute(*call)
             del call  # and with it the tensors
 
-    def _rest(self) -> None:
+    def _poll(self) -> None:
         try:
             self._idle()
         except Exception as error:
             self._error = self._error or error
 
-    def _make(self, work: Work, body: Callable[[], Any]) -> None:
+    def _execute(self, work: Work, body: Callable[[], object]) -> None:
         work.error = self._error
         if not work.error:
             work.run(body)
