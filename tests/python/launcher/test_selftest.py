@@ -6,11 +6,11 @@ import os
 import pytest
 from network import Command, environment, needs_launcher
 
-from gradfold._launcher.selftest import judge
+from gradfold._launcher.selftest import Results, judge
 
 RIGHT = {
     "first_step": 4,
-    "stored_step": 4,
+    "checkpoint_step": 4,
     "equal": True,
     "error": 1e-6,
     "bytes": 10**7,
@@ -52,14 +52,19 @@ def write(home, name, text):
     ],
 )
 def test_each_wrong_result_makes_the_verdict_wrong(change, line):
-    is_right, lines = judge({**RIGHT, **change})
-    assert not is_right and [name for name, text in lines if "WRONG" in text] == [line, "verdict"]
+    is_right, lines = judge(Results(**RIGHT | change))
+    assert not is_right and [name for name, text in lines.items() if "WRONG" in text] == [
+        line,
+        "verdict",
+    ]
 
 
 @pytest.mark.parametrize("seconds, verdict", [(0.03, "right and fast"), (0.05, "right but slow")])
 def test_the_speed_is_compared_with_gloo(seconds, verdict):
-    is_right, lines = judge({**RIGHT, "seconds": {**RIGHT["seconds"], "gradfold": seconds}})
-    assert is_right and verdict in dict(lines)["verdict"]
+    is_right, lines = judge(
+        Results(**RIGHT | {"seconds": RIGHT["seconds"] | {"gradfold": seconds}})
+    )
+    assert is_right and verdict in lines["verdict"]
 
 
 @pytest.mark.slow

@@ -1,8 +1,8 @@
 """`gradfold check` tests whether gradfold is right and fast on this device.
 
-1. It starts a server in a temporary folder, and lets `gradfold run` run selftest_worker.py.
-2. The workers write what they have found into this folder. This file needs no PyTorch.
-3. It prints a report with a verdict. If the training has failed, the report has its last output.
+1. It starts a server in a temporary directory, and lets `gradfold run` run selftest_worker.py.
+2. The workers write their results into this directory. This file needs no PyTorch.
+3. It prints a report with a verdict. If training has failed, the report has its last output.
 """
 
 import contextlib
@@ -15,9 +15,11 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from gradfold._client import env
 from gradfold._launcher.options import Parser, duration, integer_from
 from gradfold._version import VERSION
 
@@ -25,7 +27,23 @@ _TOLERANCE = 1e-3  # of the change of the weights; a device may add in any order
 _SLOW = 1.25  # a step is slow if it takes so many times as long as with gloo
 _LOG_LINES = 30
 _STOP_SECONDS = 10  # from SIGTERM to SIGKILL
-_KEPT = ("GRADFOLD_LIBRARY", "GRADFOLD_TRACE")  # other variables are for the user's own server
+_KEPT = (env.LIBRARY, env.TRACE)  # other variables are for the user's own server
+
+
+class CheckFailed(Exception):
+    """The training run of the check did not finish."""
+
+
+@dataclass(frozen=True)
+class Results:
+    """What selftest_worker.py writes as JSON."""
+
+    first_step: int  # after the restart
+    checkpoint_step: int
+    bytes: int  # of the gradients
+    equal: bool  # all ranks have bitwise identical weights
+    error: float  # the distance to the weights of one process, relative to their change
+    seconds: dict[str, float]  # per step: "alone", "gradfold" and "gloo"
 
 
 @contextlib.contextmanager
@@ -50,90 +68,67 @@ def _running(command: list[str], log: Path) -> Iterator["subprocess.Popen[bytes]
             process.kill()
 
 
-def _train(processes: int, seconds: float, folder: Path) -> str:
-    """Returns why the training has failed, or ""."""
+def _train(processes: int, seconds: float, directory: Path) -> Results:
+    """Runs the workers. Raises CheckFailed if they produce no results."""
     tool = sys.argv[0]  # the program `gradfold`
     places = [os.path.dirname(tool), sysconfig.get_path("scripts"), os.environ.get("PATH", "")]
-    server = shutil.which("gradfoldd", path=os.pathsep.join(places))
-    if server is None:
-        return "cannot start a server: gradfoldd is not in PATH. Install it"
-    socket, worker = folder / "socket", Path(__file__).with_name("selftest_worker.py")
-    with (
-        _running(
-            [
-                server,
-                "--listen",
-                "off",
-                "--admin",
-                "off",
-                "--unix",
-                str(socket),
-                "--idle-exit",
-                "1m",
-                "--log-level",
-                "warn",
-            ],
-            folder / "log",
-        ),
-        _running(
-            [
-                tool,
-                "run",
-                "--server",
-                f"unix:{socket}",
-                "--job",
-                "check",
-                "--nproc-per-node",
-                str(processes),
-                str(worker),
-                str(folder),
-            ],
-            folder / "log",
-        ) as launcher,
-    ):
+    gradfoldd = shutil.which("gradfoldd", path=os.pathsep.join(places))
+    if gradfoldd is None:
+        raise CheckFailed("cannot start a server: gradfoldd is not in PATH. Install it")
+    socket, worker = directory / "socket", Path(__file__).with_name("selftest_worker.py")
+    server = [gradfoldd, "--listen", "off", "--admin", "off", "--unix", str(socket)]
+    server += ["--idle-exit", "1m", "--log-level", "warn"]
+    run = [tool, "run", "--server", f"unix:{socket}", "--job", "check"]
+    run += ["--nproc-per-node", str(processes), str(worker), str(directory)]
+    with _running(server, directory / "log"), _running(run, directory / "log") as launcher:
         try:
             status = launcher.wait(seconds)
         except subprocess.TimeoutExpired:
-            return f"the training has not ended within {seconds:g} s. Try a larger --timeout"
-    return f"`gradfold run` has ended with exit status {status}" if status else ""
+            raise CheckFailed(
+                f"training has not ended within {seconds:g} s. Try a larger --timeout"
+            ) from None
+    if status:
+        raise CheckFailed(f"`gradfold run` has ended with exit status {status}")
+    results = _read(directory / "results")
+    if not results:
+        raise CheckFailed("the workers have written no results")
+    return Results(**results)
 
 
-def judge(found: dict[str, Any]) -> tuple[bool, list[tuple[str, str]]]:
-    """Returns whether the results of selftest_worker.py are right, and the lines of the report."""
-    continued = found["first_step"] == found["stored_step"]
-    near = found["error"] <= _TOLERANCE  # False for NaN
-    is_right = continued and near and found["equal"]
-    alone, ours, gloo = (1000 * found["seconds"][way] for way in ("alone", "gradfold", "gloo"))
-    speed = "slow" if ours > _SLOW * gloo else "fast"
+def judge(results: Results) -> tuple[bool, dict[str, str]]:
+    """Returns whether the results are right, and the lines of the report by their labels."""
+    has_resumed = results.first_step == results.checkpoint_step
+    is_close = results.error <= _TOLERANCE  # False for NaN
+    is_right = has_resumed and is_close and results.equal
+    alone, ours, gloo = (1000 * results.seconds[mode] for mode in ("alone", "gradfold", "gloo"))
+    is_slow = ours > _SLOW * gloo
+    if not is_right:
+        verdict = "gradfold is WRONG here. Do not train with it on this device"
+    elif is_slow:
+        verdict = "gradfold is right but slow here"
+    else:
+        verdict = "gradfold is right and fast here"
     word = {True: "right", False: "WRONG"}
-    return is_right, [
-        (
-            "restart",
-            f"{word[continued]}: after a killed worker, the training continued in step "
-            f"{found['first_step']}; its last state was of step {found['stored_step']}",
+    return is_right, {
+        "restart": (
+            f"{word[has_resumed]}: after a killed worker, training resumed from step "
+            f"{results.first_step}; its last checkpoint was of step {results.checkpoint_step}"
         ),
-        (
-            "workers",
-            f"{word[found['equal']]}: their weights have "
-            f"{'the same' if found['equal'] else 'different'} bits",
+        "workers": (
+            f"{word[results.equal]}: their weights are "
+            f"{'bitwise identical' if results.equal else 'different'}"
         ),
-        (
-            "weights",
-            f"{word[near]}: they differ from those of one process by {found['error']:.1e} "
-            f"of their change; the limit is {_TOLERANCE:.0e}",
+        "weights": (
+            f"{word[is_close]}: they differ from those of one process by {results.error:.1e} "
+            f"of their change; the limit is {_TOLERANCE:.0e}"
         ),
-        (
-            "speed",
-            f"{speed}: a step with {found['bytes'] / 1e6:.0f} MB of gradients takes "
-            f"{ours:.1f} ms; with gloo {gloo:.1f} ms, without an exchange {alone:.1f} ms",
+        "speed": (
+            f"{'slow' if is_slow else 'fast'}: a step with {results.bytes / 1e6:.0f} MB of "
+            f"gradients takes {ours:.1f} ms; with gloo {gloo:.1f} ms, "
+            f"without all-reduce {alone:.1f} ms"
         ),
-        (
-            "verdict",
-            f"gradfold is right {'and' if speed == 'fast' else 'but'} {speed} here"
-            if is_right
-            else "gradfold is WRONG here. Do not train with it on this device",
-        ),
-    ]
+        "verdict": verdict,
+    }
 
 
 def _read(path: Path) -> dict[str, Any] | None:
@@ -142,32 +137,26 @@ def _read(path: Path) -> dict[str, Any] | None:
     return None
 
 
-def _check(processes: int, seconds: float, folder: Path) -> bool:
+def _check(processes: int, seconds: float, directory: Path) -> bool:
     print(
         f"gradfold check: {processes} processes train, and one is killed. This takes about half "
         "a minute",
         file=sys.stderr,
     )
-    failure = _train(processes, seconds, folder)
-    found = None if failure else _read(folder / "results")
-    is_right, judged = (
-        judge(found)
-        if found
-        else (
-            False,
-            [("verdict", f"the check has FAILED: {failure or 'the training has left no results'}")],
-        )
-    )
+    try:
+        is_right, judged = judge(_train(processes, seconds, directory))
+    except CheckFailed as error:
+        is_right, judged = False, {"verdict": f"the check has FAILED: {error}"}
     lines = [
         ("gradfold", VERSION),
-        ("system", f"{platform.platform()}, {len(os.sched_getaffinity(0))} processors"),
+        ("system", f"{platform.platform()}, {len(os.sched_getaffinity(0))} CPUs"),
         ("Python", platform.python_version()),
-        *(_read(folder / "facts") or {}).items(),
-        *judged,
+        *(_read(directory / "facts") or {}).items(),
+        *judged.items(),
     ]
     print("```", *(f"{name:9}{text}" for name, text in lines), sep="\n")
-    if not is_right and (folder / "log").exists():
-        log = (folder / "log").read_text("utf-8", "replace")
+    if not is_right and (directory / "log").exists():
+        log = (directory / "log").read_text("utf-8", "replace")
         print("", "The last output of the training:", *log.splitlines()[-_LOG_LINES:], sep="\n")
     print("```")
     return is_right
