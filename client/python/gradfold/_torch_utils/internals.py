@@ -311,7 +311,7 @@ class FsdpRoot:
 
     def set_replicate_group(self, process_group: dist.ProcessGroup) -> None:
         for group in self._groups:
-            group.mesh_info.replicate_process_group = process_group  # type: ignore[attr-defined]
+            group.mesh_info.replicate_process_group = process_group
 
     def reshard(self) -> None:
         """Makes the next forward pass see what the caller's stream now writes to the shards."""
