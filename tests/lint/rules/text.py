@@ -30,7 +30,7 @@ def machine_traces(source):
 
 
 def line_columns(source):
-    if not source.is_code:
+    if not source.is_code or source.is_python:  # ruff checks Python
         return
     for number, line in enumerate(source.lines, 1):
         if len(line) > LINE_COLUMNS:

@@ -45,7 +45,7 @@ class MachineServer:
         self._directory = Path(self._temporary.name).absolute()
         unix = str(self._directory / "socket")
         self.unix = unix if len(os.fsencode(unix)) <= _SOCKET_PATH_MAX else ""
-        self._process: "subprocess.Popen[bytes]" | None = None
+        self._process: subprocess.Popen[bytes] | None = None
         self._error: OSError | None = None
         self._tried, self._closed = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._keep, daemon=True)
