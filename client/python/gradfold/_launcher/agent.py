@@ -143,7 +143,7 @@ class _RestartCounter(LogsSpecs):
 def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, list[str]]:
     """Returns torchrun's configuration, and the command of a worker."""
     script, *script_args = options.command
-    args = torchrun.parse_args([*options.torchrun_args, "--", script])
+    args = torchrun.get_args_parser().parse_args([*options.torchrun_args, "--", script])
     args.training_script_args = script_args
     args.module, args.no_python, args.run_path = options.module, options.no_python, False
     args.nproc_per_node = options.nproc_per_node

@@ -120,8 +120,8 @@ class Parser(argparse.ArgumentParser):
         self.add_argument(*names.split(), **settings)
         name = names.rpartition("--")[2]
         if "-" in name:
-            hidden = {"help": argparse.SUPPRESS, "default": argparse.SUPPRESS}
-            self.add_argument(f"--{name.replace('-', '_')}", **settings | hidden)
+            settings.update(help=argparse.SUPPRESS, default=argparse.SUPPRESS)
+            self.add_argument(f"--{name.replace('-', '_')}", **settings)
 
 
 class _Forward(argparse.Action):
