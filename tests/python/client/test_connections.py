@@ -94,7 +94,8 @@ def errors(tmp_path):
     os.close(before)
 
 
-def test_the_trace_tells_what_a_stuck_client_does(running, name, monkeypatch, errors):
+def test_the_trace_tells_what_a_stuck_client_does(running, name, monkeypatch, request):
+    errors = request.getfixturevalue("errors")  # pytest redirects stderr again after the setup
     ones = {"w": np.ones(4, np.float32)}
 
     def traced(text):
