@@ -112,8 +112,9 @@ static unsigned find_visitor(const struct http_request *r, struct error *error)
         error_set(error, CODE_PERMISSION_DENIED, "pages of other sites cannot read answers");
         return MHD_HTTP_FORBIDDEN;
     }
-    if (config->gate != NULL &&
-        (header_of(r, "Authorization")[0] != '\0' || !near || config->local_needs_token))
+    /* On this machine, the key in the path takes the place of a token. */
+    const bool needs_token = !near || (config->local_needs_token && config->key == NULL);
+    if (config->gate != NULL && (header_of(r, "Authorization")[0] != '\0' || needs_token))
         return admit_token(r, error) == CODE_OK ? 0 : MHD_HTTP_UNAUTHORIZED;
     if (!near || host[0] == '\0' || page_allows_host(host))
         return 0;

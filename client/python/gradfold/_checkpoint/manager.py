@@ -6,11 +6,12 @@
 3. Before some steps, the ranks exchange how long steps take. So all choose the same step for the
    next such check. Other steps have no collective for checkpointing.
 4. At a check, the ranks save a checkpoint if enough time has passed. A failed save is a warning:
-   training continues, and the previous checkpoint stays.
+   training continues, and the previous checkpoint stays. `storage` has the details.
 5. The end of the loop saves a final checkpoint. A `break` saves none, because the other ranks may
    be elsewhere. The next attempt then repeats the last steps, and comes to the same `break`.
 """
 
+import contextlib
 import itertools
 import logging
 import math
@@ -19,13 +20,17 @@ import sys
 import time
 import weakref
 from collections.abc import Iterable
+from pathlib import Path
+
+import torch
 
 from gradfold._checkpoint.fingerprint import Fingerprint
+from gradfold._checkpoint.local_store import LocalStore
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.replica_check import InputCheck, ReplicaCheck
-from gradfold._checkpoint.serialization import StateDict, pieces, size_of
-from gradfold._checkpoint.state_dict import TrainingState, with_borrowed
-from gradfold._checkpoint.storage import CheckpointStorage
+from gradfold._checkpoint.serialization import StateDict, loading
+from gradfold._checkpoint.state_dict import TrainingState, with_replica
+from gradfold._checkpoint.storage import CheckpointStorage, IncompleteCheckpoint
 from gradfold._client import env
 from gradfold._diloco.registry import registry
 from gradfold._log import once_per_machine
@@ -37,6 +42,8 @@ logger.addFilter(once_per_machine)
 
 _TARGET_OVERHEAD = 0.03  # the fraction of the training time that checkpoints may take
 _MANY_LOOPS = 3
+_MAX_ACCUMULATION = 256  # steps for which a checkpoint waits for a step of an optimizer
+_LOG_SECONDS = 60.0  # between two INFO lines about saves
 
 _loop_numbers = itertools.count()
 _open_managers: "weakref.WeakSet[CheckpointManager]" = weakref.WeakSet()
@@ -81,8 +88,8 @@ class SaveSchedule:
         return seconds_since_save >= 0.9 * self._save_seconds / _TARGET_OVERHEAD
 
     def after_save(self, step: int, seconds: float) -> None:
-        # A single slow save, as during a restart of the server, does not lengthen the interval.
-        self._save_seconds = min(seconds, self._last_save_seconds or seconds)
+        # A single slow save does not lengthen the interval. The first one allocates the snapshot.
+        self._save_seconds = min(seconds, self._last_save_seconds)
         self._last_save_seconds = seconds
         self.last_save = step
         self._plan(step, 0.0)
@@ -95,6 +102,33 @@ class SaveSchedule:
         steps_left = math.ceil(seconds_left / max(self._step_seconds, 1e-9))
         # The first steps say little about later ones, so the interval at most doubles.
         self.next_check = step + max(1, min(steps_left, step - self._first_step))
+
+
+class _Accumulation:
+    """Tells whether the loop is between two steps of its optimizers.
+
+    Each rank then has other gradients, so a checkpoint would send all of them over the network.
+    """
+
+    def __init__(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
+        self._steps = 0  # of the loop, since the last one of an optimizer
+        self._hooks = []
+        for optimizer in optimizers:
+            with contextlib.suppress(AttributeError):  # a wrapper that skips Optimizer.__init__()
+                self._hooks.append(optimizer.register_step_post_hook(self._after_optimizer_step))
+
+    @not_compiled
+    def _after_optimizer_step(self, *_: object) -> None:
+        self._steps = 0
+
+    def next_step(self) -> bool:
+        """Returns True if no optimizer has made a step since the last call."""
+        self._steps += 1
+        return bool(self._hooks) and 1 < self._steps <= _MAX_ACCUMULATION
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
 
 
 class CheckpointManager:
@@ -126,7 +160,8 @@ class CheckpointManager:
                 "tell which inner loop a checkpoint belongs to. Keep only one of the two"
             )
         self.ranks = Ranks()
-        self._job = os.environ[env.JOB]
+        store = LocalStore.from_json(os.environ[env.CHECKPOINTS])
+        self._job = store.job
         self._state = TrainingState(stateful)
         self._fingerprint = Fingerprint.of(self._state, total)
         # With DDP's join(), a rank with fewer steps takes no part in later collectives.
@@ -138,57 +173,55 @@ class CheckpointManager:
             self._state.check_loaders_not_started()
         if loop + 1 == _MANY_LOOPS:
             logger.warning(
-                "the server keeps the final checkpoint of each loop of this script. To save "
-                "memory, use one loop for all epochs"
+                "each machine keeps the final checkpoint of each loop of this script. To save "
+                "disk space, use one loop for all epochs"
             )
 
-        self._storage = CheckpointStorage(self.ranks, self._job, loop)
-        entry = self._storage.entry
-        self.step = entry.step if entry else 0
-        self.is_finished = entry is not None and entry.is_last
-        self.is_resuming = entry is not None and not entry.is_last
-        self.saved_world_size = entry.ranks if entry else self.ranks.size
+        start_time = time.monotonic()
+        self._storage = CheckpointStorage(self.ranks, store, loop)
+        try:
+            self._storage.restore()
+        except IncompleteCheckpoint as error:
+            raise _fatal(f"cannot resume job '{self._job}': {error}") from None
+        manifest = self._storage.manifest
+        self.step = manifest.step if manifest else 0
+        self.is_finished = manifest is not None and manifest.is_final
+        self.is_resuming = manifest is not None and not manifest.is_final
+        self.saved_world_size = len(manifest.ranks) if manifest else self.ranks.size
         self.is_own = self.ranks.rank < self.saved_world_size
         self._loaded: StateDict | None = None  # kept until the first step
-        if entry:
-            self._resume()
+        if manifest:
+            self._resume(start_time)
 
         self._replica_check = ReplicaCheck(self.ranks, self._state.wrapped_modules)
         self._input_check = InputCheck(self.ranks, self._state.wrapped_modules)
         self._schedule = SaveSchedule(self.step, every)
         self._last_save_time = time.monotonic()
         self._last_save_failed = False
+        self._last_log_time = -math.inf
+        self._skips_when_busy = every is None
+        self._accumulation = _Accumulation(self._state.optimizers)
         _open_managers.add(self)
 
-    def _resume(self) -> None:
-        start_time = time.monotonic()
+    def _resume(self, start_time: float) -> None:
         try:
-            saved, state = self.ranks.run_long(self._download)
-        except RankError as error:  # not fatal: the next attempt may succeed
-            raise self._resume_error(error) from error
-        try:
+            saved, state = self.ranks.run_long(self._read)
             with self.ranks.fail_together():
                 self._fingerprint.check(saved, self.ranks, self.saved_world_size)
                 self._state.check_frozen(state)
         except RankError as error:
-            mismatch = self._resume_error(error)
-            self._storage.refuse(str(mismatch))
-            raise mismatch from None
+            raise _fatal(
+                f"cannot resume job '{self._job}' from step {self.step}: {error}"
+            ) from None
         self._loaded = state
         self.load()
         size = sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(state))
         self._log_resume(saved, _size_and_time(size, start_time))
 
-    def _download(self) -> tuple[Fingerprint, StateDict]:
-        fingerprint, state = self._storage.read(min(self.ranks.rank, self.saved_world_size - 1))
-        state = with_borrowed(state, lambda rank: self._storage.read(rank)[1])
-        return Fingerprint.from_dict(fingerprint), state
-
-    def _resume_error(self, cause: RankError) -> ValueError:
-        return ValueError(
-            f"cannot resume job '{self._job}' from step {self.step}: {cause}. "
-            "To start from scratch, use `gradfold run --fresh`, or another job name"
-        )
+    @loading()
+    def _read(self) -> tuple[Fingerprint, StateDict]:
+        state = with_replica(*self._storage.load())
+        return Fingerprint.from_dict(state.pop("fingerprint")), state
 
     def _log_resume(self, saved: Fingerprint, cost: str) -> None:
         if self.is_finished:
@@ -231,14 +264,19 @@ class CheckpointManager:
         if self._loaded and self.is_own:  # a loader's new iterator has advanced the RNG
             self._state.load_rng_state(self._loaded)
         self._loaded = None
+        self._storage.release()
 
     @not_compiled
     def before_step(self, step: int) -> None:
         """Saves a checkpoint if one is due. The caller must be able to resume at this point."""
         self._finish_loading()
+        is_accumulating = self._accumulation.next_step()
         if not self._schedule.next_check <= step < self._common_steps:
             return
-        if self._schedule.is_due(step, self._max_elapsed(self._last_save_time)):
+        is_busy = self._skips_when_busy and self._storage.is_busy
+        own = [time.monotonic() - self._last_save_time, is_accumulating, is_busy]
+        seconds, accumulating, busy = zip(*self.ranks.gather(own, list), strict=True)
+        if not (all(accumulating) or any(busy)) and self._schedule.is_due(step, max(seconds)):
             self.save(step)
 
     def _max_elapsed(self, start_time: float) -> float:
@@ -256,8 +294,9 @@ class CheckpointManager:
         self._replica_check.compare(step, max(step - self._schedule.last_save, 1))
         try:
             with self.ranks.fail_together():
-                data = pieces(self._state.state_dict())
-            self._storage.write(step, is_final, self._fingerprint.to_dict(), data)
+                state, replica = self._state.state_dict()
+                state["fingerprint"] = self._fingerprint.to_dict()
+            saved = self._storage.save(step, is_final, state, replica)
         except RankError as error:
             logger.log(
                 logging.DEBUG if self._last_save_failed else logging.WARNING,
@@ -269,8 +308,17 @@ class CheckpointManager:
             )
             self._last_save_failed = True
         else:
-            cost = _size_and_time(size_of(data), start_time)
-            logger.info("saved a checkpoint at step %d (%s)", step, cost)
+            level = logging.DEBUG
+            if (
+                is_final
+                or self._last_save_failed
+                or start_time > self._last_log_time + _LOG_SECONDS
+            ):
+                level, self._last_log_time = logging.INFO, start_time
+            cost = _size_and_time(saved.size_bytes, start_time)
+            logger.log(
+                level, "saved a checkpoint at step %d to %s (%s)", step, saved.location, cost
+            )
             self._last_save_failed = False
         self._schedule.after_save(step, self._max_elapsed(start_time))
         self._last_save_time = time.monotonic()
@@ -289,7 +337,16 @@ class CheckpointManager:
         _open_managers.discard(self)
         self._loaded = None
         self._input_check.close()
-        self._storage.close()
+        self._accumulation.close()
+        self._storage.release()
+
+
+def _fatal(problem: str) -> ValueError:
+    """Tells the launcher that another attempt would fail, too. Returns the error to raise."""
+    message = f"{problem}. To start from scratch, use `gradfold run --fresh`, or another job name"
+    if env.ERROR_FILE in os.environ:
+        Path(os.environ[env.ERROR_FILE]).write_text(message, errors="replace")
+    return ValueError(message)
 
 
 def _size_and_time(size_bytes: int, start_time: float) -> str:

@@ -19,7 +19,7 @@ import json
 import math
 import sys
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -29,11 +29,10 @@ from gradfold._log import printable
 from gradfold._torch_utils.devices import WAS_ON_DEVICE, check_device
 from gradfold._torch_utils.dtensor import inner_tensors, is_opaque, local
 from gradfold._torch_utils.memory import Bytes, memory_of
-from gradfold._torch_utils.streams import download, has_streams
+from gradfold._torch_utils.streams import on_host
 
 StateDict = dict[str, Any]
 Schema = type | tuple["Schema", ...] | list[Any] | dict[Any, Any]  # see checked()
-Pieces = list[Bytes]  # arrays of bytes that follow each other
 
 _LENGTH_BYTES = 8
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
@@ -61,23 +60,18 @@ _CONVERSIONS: dict[str, Callable[[Any], Any]] = {
 def pack(state: object) -> Bytes:
     """Returns a copy of the state as bytes. The state may contain tensors, arrays, numbers, text
     and None, in the usual containers."""
-    return np.concatenate(pieces(state))
+    blobs, copy = on_host(to_blobs(state))
+    copy.wait()
+    return np.concatenate([memory_of(blob.cpu()) for blob in blobs])
 
 
-def pieces(state: object) -> Pieces:
-    """Returns the bytes of pack() in pieces, without a copy of the tensors in host memory. The
-    first piece has everything before the tensors, and its length is a multiple of 8."""
+def to_blobs(state: object) -> list[torch.Tensor]:
+    """Returns the bytes of pack() as flat uint8 tensors: the JSON, and a view of each tensor."""
     writer = _Writer()
     text = json.dumps(writer.describe(state)).encode()
-    download(writer.copies)
     text += b" " * (-len(text) % _LENGTH_BYTES)
-    head = len(text).to_bytes(_LENGTH_BYTES, "little") + text
-    return [np.frombuffer(head, np.uint8), *writer.tensors]
-
-
-def size_of(data: Pieces) -> int:
-    """The number of bytes in all pieces."""
-    return sum(piece.size for piece in data)
+    head = bytearray(len(text).to_bytes(_LENGTH_BYTES, "little") + text)
+    return [torch.frombuffer(head, dtype=torch.uint8), *writer.tensors]
 
 
 def without_functions(state: object) -> object:
@@ -108,11 +102,28 @@ def loading() -> Iterator[None]:
 @loading()
 def unpack(data: Bytes, schema: Schema = object) -> Any:
     """Reverses pack(), and checks the schema. Tensors are on the CPU: see devices.placed()."""
-    end = _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
-    text = bytes(data[_LENGTH_BYTES:end])
+    offset = _LENGTH_BYTES + int.from_bytes(bytes(data[:_LENGTH_BYTES]), "little")
+
+    def next_tensor(size: int) -> Bytes:
+        nonlocal offset
+        offset += size
+        return np.frombuffer(data, np.uint8, size, offset - size).copy()
+
+    return checked(_read(data[:offset], next_tensor, len(data)), schema)
+
+
+@loading()
+def from_blobs(blobs: Sequence[Bytes]) -> StateDict:
+    """Reverses to_blobs() for a dictionary. Its tensors use the memory of the blobs."""
+    tensors = iter(blobs[1:])
+    state: StateDict = checked(_read(blobs[0], lambda _: next(tensors), sum(map(len, blobs))), dict)
+    return state
+
+
+def _read(head: Bytes, next_tensor: Callable[[int], Bytes], total_bytes: int) -> object:
+    text = bytes(head[_LENGTH_BYTES:])
     _require(_depth(text) <= _MAX_DEPTH, "its containers are nested too deeply")
-    reader = _Reader(data, end, _GROWTH * len(data) + _SPARE)
-    return checked(reader.read(json.loads(text.decode())), schema)
+    return _Reader(next_tensor, _GROWTH * total_bytes + _SPARE).read(json.loads(text.decode()))
 
 
 def checked(state: Any, schema: Schema) -> Any:
@@ -159,11 +170,11 @@ def _depth(text: bytes) -> int:
     return int(steps.cumsum(dtype=np.int32).max(initial=0))
 
 
-def bytes_of(tensor: torch.Tensor) -> Bytes:
-    """The bytes of a tensor in row-major order, without a copy if it lies so in host memory."""
-    flat = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
+def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    """The bytes of a tensor in row-major order, on its device. A view, if it lies so in memory."""
+    flat = tensor.detach().resolve_conj().resolve_neg().contiguous()
     flat = flat.as_strided([flat.numel()], [1])  # reshape() keeps the stride of a single element
-    return memory_of(flat)
+    return flat.view(torch.uint8)
 
 
 def hash_of(tensor: torch.Tensor) -> int:
@@ -181,7 +192,11 @@ def hash_of(tensor: torch.Tensor) -> int:
 
 def hash_of_order(tensor: torch.Tensor) -> int:
     """A hash of the first elements in their order. It tells two permutations or masks apart."""
-    return 0 if is_opaque(tensor) else zlib.crc32(bytes_of(integers(tensor)[:_RUN]).data)
+    return (
+        0
+        if is_opaque(tensor)
+        else zlib.crc32(memory_of(bytes_of(integers(tensor)[:_RUN].cpu())).data)
+    )
 
 
 def hash_of_settings(state: object) -> int:
@@ -211,8 +226,7 @@ class _Writer:
     """Describes a state for JSON, and collects the bytes of its tensors."""
 
     def __init__(self) -> None:
-        self.tensors: list[Bytes] = []
-        self.copies: list[tuple[torch.Tensor, torch.Tensor]] = []  # for download()
+        self.tensors: list[torch.Tensor] = []
         self._known: dict[object, int] = {}
         self._repeat_budget = _SPARE  # bytes of repeated tensors that a reader still accepts
 
@@ -278,11 +292,7 @@ class _Writer:
         self._repeat_budget += _GROWTH * size
         self._known[place] = len(self.tensors)
         order = sorted(range(value.dim()), key=lambda i: -value.stride()[i])  # as in memory
-        stored = value.permute(order)
-        if has_streams(value.device):
-            self.copies.append((torch.empty(stored.shape, dtype=value.dtype, device="cpu"), stored))
-            stored = self.copies[-1][0]
-        self.tensors.append(bytes_of(stored))
+        self.tensors.append(bytes_of(value.permute(order)))
         description: list[object] = [str(value.dtype), list(value.shape), order]
         if value.device.type != "cpu" or getattr(value, WAS_ON_DEVICE, False):
             description.append(True)
@@ -310,8 +320,8 @@ class _Reader:
     `limit` bounds the bytes of all repeated tensors, and the elements of one tensor.
     """
 
-    def __init__(self, data: Bytes, offset: int, limit: float):
-        self._data, self._offset, self._limit, self._repeated = data, offset, limit, 0
+    def __init__(self, next_tensor: Callable[[int], Bytes], limit: float):
+        self._next_tensor, self._limit, self._repeated = next_tensor, limit, 0
         self._tensors: list[torch.Tensor] = []
 
     def read(self, value: Any) -> Any:
@@ -354,8 +364,7 @@ class _Reader:
         _require(not name.startswith("torch.q"), "a tensor is quantized, but has no scale")
         dtype, stored = _DTYPES[name], [shape[i] for i in order]
         size = math.prod(shape) * torch.empty(0, dtype=dtype, device="cpu").element_size()
-        memory = np.frombuffer(self._data, np.uint8, size, self._offset).copy()
-        self._offset += size
+        memory = self._next_tensor(size)
         tensor = (
             torch.from_numpy(memory).view(dtype)
             if size

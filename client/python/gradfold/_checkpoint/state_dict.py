@@ -3,13 +3,12 @@
 Of an unchanged frozen parameter, the state dict has only a hash. Of a DTensor, it has the local
 shard. So neither direction needs another rank.
 
-With --sync-every, only machine 0 saves the synchronized weights and their optimizers. The other
-machines borrow these when they resume.
+With --sync-every, the synchronized weights and their optimizers go into a second dictionary, the
+*replica*. A new machine loads its rank's state together with the replica of another machine.
 """
 
 import collections.abc
-import functools
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Any, TypeVar
 
 import torch
@@ -48,7 +47,7 @@ from gradfold._torch_utils.dtensor import inner_tensors, is_opaque, is_sharded, 
 
 # The only key of a dictionary that stands for such a tensor in a state
 _FROZEN, _SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse"
-_BORROWED = "gradfold.borrowed"  # likewise; the value is the rank that has saved the content
+_REPLICA = "gradfold.replica"  # likewise; the value is a key of the replica
 _CONTAINERS = (dict, collections.OrderedDict)
 _HEAD_BYTES = 1 << 22
 _UNSUPPORTED = ("FullyShardedDataParallel", "DeepSpeedEngine")
@@ -151,21 +150,24 @@ def _load_gradient(parameter: torch.Tensor, saved: torch.Tensor | None) -> None:
         parameter.grad = saved.to(parameter.device, copy=True)
 
 
-def with_borrowed(state: StateDict, state_of_rank: Callable[[int], StateDict]) -> StateDict:
-    """Returns a state with the values that it borrows from the same places in other states."""
-    state_of_rank = functools.cache(state_of_rank)
+def with_replica(state: Any, replica: StateDict) -> Any:
+    """Joins the two results of TrainingState.state_dict()."""
+    if type(state) in (list, tuple):
+        return type(state)(with_replica(item, replica) for item in state)
+    if type(state) not in _CONTAINERS:
+        return state
+    if _REPLICA in state:
+        return replica[state[_REPLICA]]
+    return type(state)((key, with_replica(item, replica)) for key, item in state.items())
 
-    def fill(value: Any, path: tuple[Any, ...]) -> object:
-        if type(value) in (list, tuple):
-            return type(value)(fill(item, (*path, i)) for i, item in enumerate(value))
-        if type(value) not in _CONTAINERS:
-            return value
-        if _BORROWED in value:
-            lender = state_of_rank(value[_BORROWED])
-            return functools.reduce(lambda container, key: container[key], path, lender)
-        return type(value)((key, fill(item, (*path, key))) for key, item in value.items())
 
-    return {key: fill(value, (key,)) for key, value in state.items()}
+def _is_synchronized(obj: object, synchronized: Collection[torch.Tensor]) -> bool:
+    """Returns True for an optimizer that trains only parameters which DiLoCo synchronizes."""
+    if not isinstance(obj, torch.optim.Optimizer):
+        return False
+    parameters = {parameter for group in obj.param_groups for parameter in group["params"]}
+    others = parameters.difference(synchronized)
+    return others != parameters and not any(parameter.requires_grad for parameter in others)
 
 
 class TrainingState:
@@ -233,8 +235,11 @@ class TrainingState:
 
     # -- Saving -----------------------------------------------------------------------------------
 
-    def state_dict(self) -> StateDict:
-        """Returns references, not copies. Includes gradients, because steps may accumulate them."""
+    def state_dict(self) -> tuple[StateDict, StateDict]:
+        """Returns the state and the replica, with references to the tensors.
+
+        Gradients are included, because steps may accumulate them.
+        """
         if changed := self._names ^ self._modules.state_dict().keys():
             raise ValueError(
                 f"the loop has added or removed {short_name(min(changed))}, so a restart could not "
@@ -248,21 +253,27 @@ class TrainingState:
             and parameter.numel()
             and hashes(parameter) == self.frozen_hashes[name]
         }
-        borrowed = {
-            parameter: {_BORROWED: rank}
-            for parameter, rank in registry.source_ranks().items()
-            if rank != torch.distributed.get_rank()
-        }
-        omitted: dict[Hashable, object] = {
-            _storage_key(parameter): mark
-            for parameter, mark in borrowed.items()
-            if local(parameter).numel()
-        }
-        omitted.update({place: {_FROZEN: name} for place, name in frozen.items()})
+        synchronized = registry.synchronized_parameters()
+        replica: StateDict = {}
+
+        def to_replica(key: str, value: object) -> object:
+            replica[key] = self._portable(value, {})
+            return {_REPLICA: key}
+
+        objects = [self._state_of(obj) for obj in self.objects]
+        for index, obj in enumerate(self.objects):
+            if _is_synchronized(obj, synchronized):
+                objects[index] = to_replica(f"optimizer {index}", objects[index])
+        gradients: StateDict = {name: parameter.grad for name, parameter in parameters.items()}
+        omitted: dict[Hashable, object] = {place: {_FROZEN: name} for place, name in frozen.items()}
+        for name, parameter in parameters.items():
+            if parameter in synchronized and local(parameter).numel():
+                omitted[_storage_key(parameter)] = to_replica(f"weight {name}", parameter)
+                gradients[name] = to_replica(f"gradient {name}", parameter.grad)
         state: StateDict = self._portable(
             {
-                "objects": [self._state_of(obj, borrowed) for obj in self.objects],
-                "diloco": registry.state_dict(),
+                "objects": objects,
+                "diloco": to_replica("diloco", registry.state_dict()),
                 "buffers": [buffers.state() for buffers in self._buffers],
                 "attributes": self._attributes.state(),
                 "loose": {
@@ -270,10 +281,7 @@ class TrainingState:
                     for name, parameter in parameters.items()
                     if name.startswith("?")
                 },
-                "gradients": {
-                    name: borrowed.get(parameter, parameter.grad)
-                    for name, parameter in parameters.items()
-                },
+                "gradients": gradients,
                 "trained": {
                     name: parameter.requires_grad for name, parameter in parameters.items()
                 },
@@ -282,20 +290,13 @@ class TrainingState:
             },
             omitted,
         )
-        return {**state, "frozen": {name: self.frozen_hashes[name] for name in frozen.values()}}
+        state["frozen"] = {name: self.frozen_hashes[name] for name in frozen.values()}
+        return state, replica
 
-    def _state_of(self, obj: object, borrowed: Mapping[torch.Tensor, object]) -> object:
+    def _state_of(self, obj: object) -> object:
         if isinstance(obj, GENERATORS):
             return state_of(obj)
         if isinstance(obj, torch.optim.Optimizer):
-            trained = [
-                parameter
-                for group in obj.param_groups
-                for parameter in group["params"]
-                if parameter.requires_grad or parameter in borrowed
-            ]
-            if trained and all(parameter in borrowed for parameter in trained):
-                return borrowed[trained[0]]
             inner = _local_optimizer(obj)
             return {**describe_optimizer(self._modules, inner), "options": hyperparameters(obj)}
         if isinstance(obj, dict):

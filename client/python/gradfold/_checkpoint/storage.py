@@ -1,221 +1,359 @@
-"""The states of one loop of a torch.distributed program, on the server.
+"""Saves the checkpoints of one loop on the machines that train, and finds them again.
 
-1. Each rank cuts its state into pieces, one for each tensor, and all ranks learn their hashes.
-2. A piece that several ranks have is sent by the lowest of them, in its shared version. Its other
-   pieces go into its own version, behind a record that tells where each piece is.
-3. When all ranks have sent their versions, rank 0 puts the key of the loop. Only this makes the
-   state count. Each start takes the key over when it opens it, and older starts can then no longer
-   change it.
-4. Rank 0 deletes all other versions. So the server has two states at most, and rank 0 reserves
-   the memory for both.
+To save:
+1. Each rank hashes its blobs, and all ranks gather the manifest. `placement` decides the rest.
+2. If each machine keeps everything, the ranks first exchange the few blobs in which they differ.
+   Then they overwrite their snapshots. That needs no other rank, so no remote failure can tear one.
+3. Otherwise, or if memory is short, or at the end of the loop, the ranks write new files. They
+   delete the older files only when the new ones are enough to resume.
 
-The key `state/step` tells `gradfold run` how far the program is. The key `attempt/ID/fatal` tells
-it that another start would be of no use.
+To resume:
+4. Nothing was committed. The newest checkpoint counts whose blobs are all intact on some machine.
+5. Each machine fetches what it must keep. So every blob has two copies before the first step.
 """
 
-import collections
 import contextlib
-import hashlib
+import gc
+import itertools
 import json
 import logging
 import os
 import secrets
-from collections.abc import Callable
-from typing import Any, NamedTuple
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
 
-import numpy as np
+import torch
 
-from gradfold import errors
+from gradfold._checkpoint import host_memory, placement, replication
+from gradfold._checkpoint.archive import ArchiveWriter
+from gradfold._checkpoint.local_store import ArchiveSet, LocalStore, NewFile, WriteError, locked
+from gradfold._checkpoint.manifest import Manifest, RankBlobs, total_size
 from gradfold._checkpoint.ranks import RankError, Ranks
-from gradfold._checkpoint.reservation import SMALL, Reservation, version_bytes
-from gradfold._checkpoint.serialization import Pieces, checked, loading, pieces, size_of, unpack
-from gradfold._checkpoint.server_parts import Parts
-from gradfold._checkpoint.server_store import Store
-from gradfold._client import env, job_keys
-from gradfold._client.client import Client
+from gradfold._checkpoint.replication import Chunk
+from gradfold._checkpoint.serialization import StateDict, from_blobs, to_blobs
+from gradfold._log import once_per_machine
+from gradfold._torch_utils.memory import Bytes
 
 logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
 
-_SECONDS = 300.0  # without progress until a transfer fails
-_LOOPS, _STEP = "state/loop/", "state/step"
-_TAKEN = "another start of the program has taken the job over"
-_RECORD = {"identity": dict, "places": [{0: int, 1: int, 2: int}]}
+_PROGRESS_SECONDS = 15.0  # between two lines about a long transfer
 
-
-class Entry(NamedTuple):
-    """The value of the key of a loop."""
-
-    step: int
-    is_last: bool  # the loop has ended
-    ranks: int
-    first: int  # rank r has the own version first + 2r, and the shared version first + 2r + 1
-    memory: int  # bytes that the versions need on the server
+Chunks = Iterator[tuple[Chunk[str], Bytes]]
 
 
-@loading()
-def _entry(value: Any) -> Entry:
-    return Entry(*checked(json.loads(value), {0: int, 1: bool, 2: int, 3: int, 4: int}))
+class IncompleteCheckpoint(Exception):
+    """The loop had a checkpoint, but the machines no longer have all of it."""
 
 
-def _names(data: Pieces) -> list[str]:
-    """A name for each piece, which is equal on ranks with the same bytes, and unique in a state."""
-    seen: dict[str, int] = collections.Counter()
-    names = []
-    for piece in data:
-        digest = hashlib.sha256(piece.data).hexdigest()[:32]
-        seen[digest] += 1
-        names.append(f"{digest}.{seen[digest]}")
-    return names
+@dataclass(frozen=True)
+class Saved:
+    size_bytes: int  # of this rank's state
+    location: str
 
 
-def _layout(tables: list[dict[str, int]]) -> dict[str, list[int]]:
-    """Returns the place of each piece: its version, counted from the first one, its distance from
-    the end of this version, and its size. tables: the names and sizes of the pieces of each rank"""
-    holders = collections.Counter(name for table in tables for name in table)
-    lengths: dict[int, int] = collections.Counter()
-    places: dict[str, list[int]] = {}
-    for rank, table in enumerate(tables):
-        for name, size in reversed(table.items()):
-            if name not in places:
-                version = 2 * rank + (holders[name] > 1)
-                lengths[version] += size
-                places[name] = [version, lengths[version], size]
-    return places
+@dataclass(frozen=True)
+class _Offer:
+    """What a rank tells the others before a save."""
+
+    state: list[str]
+    replica: list[str]
+    snapshot_bytes: int | None  # that its snapshot has allocated; None without a snapshot
+    spare_bytes: int
+    nonce: str
 
 
-def _memory(places: dict[str, list[int]]) -> int:
-    """The bytes that a state needs on the server, with room for its records."""
-    lengths = {version: distance for version, distance, _ in places.values()}
-    return sum(version_bytes(length + SMALL) for length in lengths.values())
+@dataclass(frozen=True)
+class _Fetch:
+    """How the machines get a checkpoint."""
+
+    transfers: placement.Transfers
+    donor: int  # the machine of the manifest whose replica this machine takes
 
 
 class CheckpointStorage:
-    """All ranks make the same calls. `entry` tells of the state that the server had at first.
+    """All ranks make the same calls, except for load() and release().
 
-    loop: the number of the loop in the program"""
+    Attributes:
+        manifest: Of the checkpoint that was last restored or saved.
+    """
 
-    def __init__(self, ranks: Ranks, job: str, loop: int):
-        self._ranks, self._job, self._key = ranks, job, f"{_LOOPS}{loop}"
-        self._client = Client(connect_timeout=_SECONDS, call_timeout=_SECONDS)
-        self._versions = Parts(job).saved(loop)
-        self._store = Store(self._client, self._versions, _SECONDS)
-        self._key_version = 0
-        self._unanswered = b""  # the value of a put that may have happened nevertheless
-        self._others: list[Entry] = []  # of the other loops; only rank 0 knows them
-        value = ranks.gather(self._open() if ranks.rank == 0 else b"", bytes)[0]
-        self.entry = _entry(value) if value else None
+    def __init__(self, ranks: Ranks, store: LocalStore, loop: int) -> None:
+        self.manifest: Manifest | None = None
+        self._ranks = ranks
+        self._store = store
+        self._loop = loop
+        self._machines = ranks.gather(int(os.environ.get("GROUP_RANK", "0")), int)
+        self._machine = self._machines[ranks.rank]
+        self._local_ranks = [r for r in range(ranks.size) if self._machines[r] == self._machine]
+        self._local_rank = self._local_ranks.index(ranks.rank)
+        self._snapshot = dict(enumerate(store.snapshots)).get(self._local_rank)
+        self._archives = ArchiveSet()
+        self._donor = 0
 
-    def _open(self) -> bytes:
-        self._client.create_keys(self._job)
-        self._client.put(self._job, _STEP, b"0", if_version=0)
-        while True:
-            found = dict(self._client.read(self._job, _LOOPS)[1])
-            version, value = found.pop(self._key, (0, b""))
-            self._others = [_entry(other) for _, other in found.values() if other]
-            if self._put(value or b"", version):
-                return value or b""
+    @property
+    def _is_leader(self) -> bool:
+        return self._local_rank == 0
 
-    def _put(self, value: bytes, version: int) -> bool:
-        self._unanswered = value
-        version = self._client.put(self._job, self._key, value, if_version=version)
-        self._key_version, self._unanswered = version or self._key_version, b""
-        return bool(version)
+    @property
+    def is_busy(self) -> bool:
+        """True while a save would wait for the launcher, which copies the snapshot to a file."""
+        with locked([self._snapshot] if self._snapshot else [], timeout=0) as is_free:
+            return not is_free
 
-    def refuse(self, why: str) -> None:
-        """Makes `gradfold run` give up if the program fails in this start."""
-        key = job_keys.fatal_error(os.environ[env.ATTEMPT_ID])
-        self._try_to_lead(lambda: self._client.put(self._job, key, why.encode(errors="replace")))
+    # -- Saving -----------------------------------------------------------------------------------
 
-    def close(self) -> None:
-        self._client.close()
-
-    def read(self, rank: int) -> tuple[dict[str, Any], Any]:
-        """Returns the identity and the state that a rank has written."""
-        assert self.entry
-        first = self.entry.first
-        versions: dict[int, Any] = {}
-
-        def version(number: int) -> Any:
-            if number not in versions:
-                versions[number] = self._store.receive(first + number)
-            if versions[number] is None:
-                raise ValueError("the server has lost a part of its state")
-            return versions[number]
-
-        record = unpack(version(2 * rank), _RECORD)
-        parts = [
-            version(number)[len(version(number)) - distance :][:size]
-            for number, distance, size in record["places"]
+    def save(self, step: int, is_final: bool, state: StateDict, replica: StateDict) -> Saved:
+        """Raises RankError if some machine could not save. The previous checkpoint then stays."""
+        with self._ranks.fail_together():
+            state_blobs, replica_blobs = to_blobs(state), to_blobs(replica)
+            offer = _Offer(
+                state=replication.names_of(state_blobs),
+                replica=replication.names_of(replica_blobs),
+                snapshot_bytes=self._snapshot.stat().st_size if self._snapshot else None,
+                spare_bytes=host_memory.spare_bytes(),
+                nonce=secrets.token_hex(6),
+            )
+        blobs = dict(zip(offer.state + offer.replica, state_blobs + replica_blobs, strict=True))
+        offers = [
+            _Offer(**json.loads(row)) for row in self._ranks.gather(json.dumps(vars(offer)), str)
         ]
-        if size_of(parts) > size_of(list(versions.values())):
-            raise ValueError("gradfold.torch did not write its state")
-        data = np.concatenate(parts)
-        del parts
-        versions.clear()
-        return record["identity"], unpack(data)
+        manifest = self._next_manifest(step, is_final, offers)
+        plan = placement.plan_save(manifest)
 
-    def write(self, step: int, is_last: bool, identity: dict[str, Any], data: Pieces) -> None:
-        """Raises RankError on all ranks if it fails. The previous checkpoint then stays."""
-        ranks, names = self._ranks, _names(data)
-        first = secrets.randbits(48)
-        found: list[Any] = ranks.gather(
-            [first, dict(zip(names, (one.size for one in data)))], {0: int, 1: {str: int}}
+        names = plan.writes[self._ranks.rank]
+        received = replication.exchange(plan.transfers, blobs)
+        if plan.is_replicated:
+            received = iter(list(received))
+        own = replication.read({name: blobs[name] for name in names if name in blobs})
+        in_memory = plan.is_replicated and not is_final and self._fits_in_memory(plan, offers)
+        self._write(manifest, names, itertools.chain(received, own), in_memory, plan.is_replicated)
+        self.manifest = manifest
+        location = "memory" if in_memory else str(self._store.loop_directory(self._loop))
+        return Saved(total_size(blobs), location)
+
+    def _next_manifest(self, step: int, is_final: bool, offers: list[_Offer]) -> Manifest:
+        rank_steps = step * self._ranks.size
+        if self.manifest:
+            rank_steps += self.manifest.rank_steps - self.manifest.step * self._ranks.size
+        return Manifest(
+            id=offers[0].nonce,
+            generation=self._store.generation,
+            loop=self._loop,
+            step=step,
+            rank_steps=rank_steps,
+            is_first=self.manifest is None,
+            is_final=is_final,
+            ranks=[
+                RankBlobs(machine, offer.state, offer.replica)
+                for machine, offer in zip(self._machines, offers, strict=True)
+            ],
         )
-        places = _layout([table for _, table in found])
-        entry = Entry(step, is_last, ranks.size, found[0][0], _memory(places))
-        own = 2 * ranks.rank
-        versions = {own: pieces({"identity": identity, "places": [places[name] for name in names]})}
-        for name, piece in zip(names, data):
-            if places[name][0] in (own, own + 1):
-                versions.setdefault(places[name][0], []).append(piece)
+
+    def _fits_in_memory(self, plan: placement.SavePlan, offers: list[_Offer]) -> bool:
+        """All ranks of a machine get the same result."""
+        growth = 0
+        for rank in self._local_ranks:
+            allocated = offers[rank].snapshot_bytes
+            if allocated is None:
+                return False
+            growth += max(0, total_size(plan.writes[rank]) - allocated)
+        return growth <= offers[self._local_ranks[0]].spare_bytes
+
+    def _write(
+        self,
+        manifest: Manifest,
+        names: list[str],
+        chunks: Chunks,
+        in_memory: bool,
+        is_replicated: bool,
+    ) -> None:
+        """Writes the archive of each rank, and deletes older files. Raises RankError."""
+        path, failure = None, None
         try:
-            self._lead(lambda: self._prepare(entry))
-            ranks.run_long(lambda: self._send(entry.first, versions))
-        except RankError:
-            self._try_to_lead(self._keep_newest)
-            raise
-        self._lead(lambda: self._commit(entry))
+            if names and in_memory:
+                self._write_snapshot(manifest, names, chunks)
+            elif names:
+                path = self._write_file(manifest, names, chunks)
+        except OSError as error:
+            target = self._snapshot if in_memory else None
+            failure = WriteError(target or self._store.loop_directory(self._loop), error)
+        for _ in chunks:  # the other ranks need this one in their remaining collectives
+            pass
+        failures = self._ranks.gather(str(failure or ""), str)
 
-    def _lead(self, work: Callable[[], object]) -> None:
-        """Only rank 0 works. Its exception becomes a RankError on all ranks."""
-        self._ranks.run_long(work if self._ranks.rank == 0 else lambda: None)
+        needed = self._local_ranks if is_replicated else range(self._ranks.size)
+        if path and any(failures[rank] for rank in needed):
+            path.unlink(missing_ok=True)
+        elif path and self._is_leader:
+            with locked(self._store.snapshots):
+                self._store.prune(manifest)
+        if any(failures):
+            raise RankError(next(filter(None, failures)))
 
-    def _try_to_lead(self, work: Callable[[], object]) -> None:
-        try:
-            self._lead(work)
-        except RankError as error:
-            logger.debug("cannot clean up after a failure: %s", error)
+    def _write_snapshot(self, manifest: Manifest, names: list[str], chunks: Chunks) -> None:
+        assert self._snapshot
+        with locked([self._snapshot]), open(self._snapshot, "r+b") as file:
+            _fill(ArchiveWriter(file.fileno(), manifest, names), chunks)
 
-    def _prepare(self, entry: Entry) -> None:
-        self._keep_newest()  # an earlier start may have ended while it sent a state
-        with contextlib.suppress(errors.ResourceExhausted):  # this state may fit nevertheless
-            Reservation(self._client, Parts(self._job).reservation).require(
-                2 * entry.memory + sum(other.memory for other in self._others)
+    def _write_file(self, manifest: Manifest, names: list[str], chunks: Chunks) -> Path:
+        with contextlib.closing(NewFile(self._store.loop_directory(self._loop))) as file:
+            writer = ArchiveWriter(file.descriptor, manifest, names)
+            _fill(writer, chunks)
+            path = self._store.path_of(manifest, writer.id)
+            file.commit(path)
+        return path
+
+    # -- Resuming ---------------------------------------------------------------------------------
+
+    def restore(self) -> None:
+        """Sets `manifest` to the newest complete checkpoint, and brings it to all machines.
+
+        Raises:
+            IncompleteCheckpoint: There are only parts of checkpoints, or damaged files.
+            RankError: A machine cannot store what it fetches.
+        """
+        self._ranks.run_long(self._open_archives)
+        known = [manifest.to_json() for manifest in self._archives.manifests if self._is_leader]
+        manifests = [Manifest.from_json(string) for string in set().union(*self._gather(known))]
+        for manifest in sorted(manifests, key=lambda manifest: manifest.progress, reverse=True):
+            if fetch := self._plan_fetch(manifest):
+                self._fetch(manifest, fetch.transfers)
+                self.manifest, self._donor = manifest, fetch.donor
+                return
+            logger.warning("skipping the checkpoint of step %d: it is incomplete", manifest.step)
+        if damage := sorted(set().union(*self._gather(self._archives.damage.values()))):
+            raise IncompleteCheckpoint("; ".join(damage[:3]))
+        # A failure during the very first save leaves nothing older to go back to.
+        if not all(manifest.is_first for manifest in manifests):
+            raise IncompleteCheckpoint(
+                "parts of its checkpoint are on none of these machines. Bring back the machines "
+                f"or directories that had them. This machine has '{self._store.directory}'"
             )
 
-    def _send(self, first: int, versions: dict[int, Pieces]) -> None:
-        for number, data in versions.items():
-            self._store.send(first + number, data)
-            if not self._store.is_complete(first + number):
-                raise errors.NotFound("a part of the state was deleted while it was sent")
+    def _open_archives(self) -> None:
+        if self._is_leader:
+            if self._store.has_torn_snapshot():
+                logger.warning("this machine has lost its snapshot: a worker died while writing it")
+            if any(a.manifest.loop != self._loop for a in self._store.complete_snapshots()):
+                self._persist_other_loop()
+        self._store.scan(self._loop, self._archives)
 
-    def _commit(self, entry: Entry) -> None:
-        if not self._put(json.dumps(entry).encode(), self._key_version):
-            raise errors.Conflict(_TAKEN)
-        steps = sum(one.step for one in (*self._others, entry))
-        self._client.put(self._job, _STEP, b"%d" % steps)
-        self._keep_newest()
+    def _persist_other_loop(self) -> None:
+        """This loop will overwrite the snapshot."""
+        try:
+            with locked(self._store.snapshots):
+                self._store.persist()
+        except WriteError as error:
+            logger.warning("%s. A restart may repeat steps of another loop", error)
 
-    def _keep_newest(self) -> None:
-        """Deletes the versions that the key does not name."""
-        numbers = self._versions.numbers(self._client)
-        found = self._client.read(self._job, self._key, exact=True)[1]
-        version, value = found.get(self._key, (0, None))
-        if value and value == self._unanswered:
-            self._key_version, self._unanswered = version, b""
-        if version != self._key_version:
-            raise errors.Conflict(_TAKEN)
-        newest = _entry(value) if value else Entry(0, False, 0, 0, 0)
-        for number in numbers:
-            if not 0 <= number - newest.first < 2 * newest.ranks:
-                self._versions.delete(self._client, number)
+    def _plan_fetch(self, manifest: Manifest) -> _Fetch | None:
+        """Returns None if the checkpoint is incomplete. Only blobs that are needed are read."""
+        donors = self._ranks.gather(
+            self._ranks.run_long(lambda: self._local_donor(manifest)), (int, type(None))
+        )
+        choices = [donors[self._local_ranks[0]], *donors]
+        donor = next((choice for choice in choices if choice is not None), None)
+        if donor is None:
+            return None
+        wanted: set[str] = set()
+        if self._is_leader:
+            states = placement.states_kept(manifest, self._machines)[self._machine]
+            wanted = states | manifest.replica_of(donor)
+        missing = self._gather(wanted - self._intact(manifest, wanted))
+        needed = set().union(*missing)
+        held = self._gather(self._intact(manifest, needed if self._is_leader else set()))
+        if needed.difference(*held):
+            return None
+        return _Fetch(placement.plan_transfers(dict(enumerate(missing)), held), donor)
+
+    def _local_donor(self, manifest: Manifest) -> int | None:
+        """Returns a machine whose whole replica is here, if possible this machine."""
+        if self._is_leader:
+            machines = {rank.machine for rank in manifest.ranks}
+            for machine in sorted(machines, key=lambda machine: machine != self._machine):
+                if all(
+                    self._archives.find(manifest, name) for name in manifest.replica_of(machine)
+                ):
+                    return machine
+        return None
+
+    def _intact(self, manifest: Manifest, names: set[str]) -> set[str]:
+        return self._ranks.run_long(
+            lambda: {name for name in names if self._archives.find(manifest, name)}
+        )
+
+    def _gather(self, strings: Iterable[str]) -> list[set[str]]:
+        return [set(row) for row in self._ranks.gather(list(strings), [str])]
+
+    def _fetch(self, manifest: Manifest, transfers: placement.Transfers) -> None:
+        incoming, outgoing = [], {}
+        for (source, target), names in transfers.items():
+            if target == self._ranks.rank:
+                incoming += names
+            if source == self._ranks.rank:
+                for name in names:
+                    outgoing[name] = torch.from_numpy(
+                        self._archives.require(manifest, name).view(name)
+                    )
+        size = total_size(incoming)
+        chunks = replication.exchange(transfers, outgoing)
+        if incoming:
+            chunks = _with_progress(chunks, size, manifest.step)
+        is_replicated = placement.is_replicated(manifest)
+        # An older snapshot must stay, because the sender may die during the transfer.
+        in_memory = (
+            is_replicated
+            and self._snapshot is not None
+            and not self._store.complete_snapshots()
+            and size <= self._snapshot.stat().st_size + host_memory.spare_bytes()
+        )
+        self._write(manifest, incoming, chunks, in_memory, is_replicated)
+        self._store.scan(self._loop, self._archives)
+
+    def load(self) -> tuple[StateDict, StateDict]:
+        """Returns the state and the replica of this rank. Call release() before the next step."""
+        manifest = self.manifest
+        assert manifest
+        own = manifest.ranks[min(self._ranks.rank, len(manifest.ranks) - 1)]
+        donors = manifest.ranks_of(self._donor)
+        state, replica = (
+            from_blobs([self._archives.require(manifest, name).load(name) for name in names])
+            for names in (own.state, donors[self._local_rank % len(donors)].replica)
+        )
+        return state, replica
+
+    def release(self) -> None:
+        """Closes the archives. Loaded tensors that are still in use get memory of their own."""
+        if self._archives.archives:
+            gc.collect()
+            for archive in self._archives.archives.values():
+                archive.detach()
+            self._archives = ArchiveSet()
+
+
+def _fill(writer: ArchiveWriter, chunks: Chunks) -> None:
+    for chunk, data in chunks:
+        writer.write(chunk.blob, chunk.start, data)
+    writer.finish()
+
+
+def _with_progress(chunks: Chunks, size_bytes: int, step: int) -> Chunks:
+    start_time = last_report = time.monotonic()
+    received = 0
+    for chunk, data in chunks:
+        yield chunk, data
+        received += chunk.size
+        if time.monotonic() > last_report + _PROGRESS_SECONDS:
+            last_report = time.monotonic()
+            logger.info(
+                "fetching the checkpoint: %.0f of %.0f MB", received / 1e6, size_bytes / 1e6
+            )
+    logger.info(
+        "fetched the checkpoint of step %d from other machines (%.1f MB, %.2f s)",
+        step,
+        size_bytes / 1e6,
+        time.monotonic() - start_time,
+    )

@@ -166,7 +166,7 @@ def _check_optimizer(optimizer: Optimizer) -> None:
     deepspeed = sys.modules.get("deepspeed.comm")
     if deepspeed and deepspeed.is_initialized():
         _reject("DeepSpeed", "use DDP, or fully_shard() within each machine")
-    synchronized = registry.source_ranks()
+    synchronized = registry.synchronized_parameters()
     if has_detached_copy(optimizer, [p for p in parameters_of(optimizer) if p in synchronized]):
         _reject(
             f"{type(optimizer).__name__}, whose own copy of the weights would undo each round",
@@ -180,7 +180,7 @@ def _check_progress(optimizer: Optimizer) -> None:
             "--sync-every has had no effect so far: no DistributedDataParallel or fully_shard() "
             "model has reduced gradients. Call the wrapped model, not its `module`"
         )
-    synchronized = registry.source_ranks()
+    synchronized = registry.synchronized_parameters()
     foreign_elements = sum(p.numel() for p in parameters_of(optimizer) if p not in synchronized)
     optimized = {parameter for known in _optimizer_steps for parameter in parameters_of(known)}
     for synchronizer in registry.synchronizers:

@@ -4,12 +4,12 @@ All machines compute the same outer step from the same mean. NumPy rounds each o
 so unlike CPUs get bitwise identical results. PyTorch would fuse some operations on some CPUs.
 """
 
-import zlib
 from collections.abc import Sequence
 
 import numpy as np
 import torch
 import torch.distributed as dist
+import xxhash
 
 from gradfold._torch_utils import internals
 from gradfold._torch_utils.streams import Copy
@@ -42,11 +42,19 @@ class OuterOptimizer:
         self._weight = weight
         self._bucket = bucket
         self._scratch = torch.empty(max(sizes), dtype=dtype, device="cpu").numpy()
-        self._parameters = [np.empty(size, self._scratch.dtype) for size in sizes]
+        self.parameters = [np.empty(size, self._scratch.dtype) for size in sizes]
         self._velocities = [np.zeros(size, self._scratch.dtype) for size in sizes]
+        self._has_resumed = False
+
+    def resume(self, loaded: Sequence[np.ndarray]) -> None:
+        """Takes the global parameters of a checkpoint over, if they have the same fragments."""
+        if [(a.shape, a.dtype) for a in loaded] == [(a.shape, a.dtype) for a in self.parameters]:
+            self.parameters, self._has_resumed = list(loaded), True
 
     def initialize(self, index: int, weights: torch.Tensor) -> None:
         """Replaces the flat weights of a fragment by those of machine 0, and starts from them."""
+        if self._has_resumed:
+            return
         if not self._equal_on_all_machines([weights.numpy()]):
             dist.broadcast(weights, group=self._peers, group_src=0)
         if not np.isfinite(weights.numpy()).all():
@@ -54,12 +62,12 @@ class OuterOptimizer:
                 "cannot use --sync-every with trained weights that are infinite or NaN: keep "
                 "masks in buffers, or use a large finite number"
             )
-        self._parameters[index][:] = weights.numpy()
+        self.parameters[index][:] = weights.numpy()
 
     def average(self, index: int, weights: torch.Tensor) -> None:
         """Replaces the flat weights of a fragment by the mean of all machines."""
         local = weights.numpy()
-        np.add(self._parameters[index], self._mean_change(index, local), out=local)
+        np.add(self.parameters[index], self._mean_change(index, local), out=local)
 
     def step_async(
         self, index: int, weights: torch.Tensor, download: Copy, momentum: float
@@ -75,7 +83,7 @@ class OuterOptimizer:
             download.wait()
             local = weights.numpy()
             change = self._mean_change(index, local)
-            parameters, velocity = self._parameters[index], self._velocities[index]
+            parameters, velocity = self.parameters[index], self._velocities[index]
             for start in range(0, len(local), _BLOCK_ELEMENTS):
                 block = slice(start, start + _BLOCK_ELEMENTS)
                 _nesterov_step(parameters[block], velocity[block], change[block], momentum)
@@ -86,14 +94,16 @@ class OuterOptimizer:
 
     def verify(self) -> None:
         """Raises RuntimeError if the machines have different global parameters."""
-        if not self._equal_on_all_machines(self._parameters):
+        if not self._equal_on_all_machines(self.parameters):
             raise RuntimeError(
                 "the machines have different global parameters for --sync-every: use the same "
                 "--outer-momentum on all machines, and test their memory"
             )
 
     def _equal_on_all_machines(self, arrays: Sequence[np.ndarray]) -> bool:
-        own = torch.tensor([zlib.crc32(array.data) for array in arrays], device="cpu")
+        own = torch.tensor(
+            [xxhash.xxh3_64_intdigest(array.data) >> 1 for array in arrays], device="cpu"
+        )
         gathered = [torch.empty_like(own) for _ in range(self._peers.size())]
         dist.all_gather(gathered, own, group=self._peers)
         return all(checksums.equal(own) for checksums in gathered)
@@ -101,7 +111,7 @@ class OuterOptimizer:
     def _mean_change(self, index: int, local: np.ndarray) -> np.ndarray:
         """Returns the negative pseudo-gradient, averaged over all machines."""
         change: np.ndarray = self._scratch[: len(local)]
-        np.subtract(local, self._parameters[index], out=change)
+        np.subtract(local, self.parameters[index], out=change)
         if self._weight != 1:
             change *= self._weight
         bucket = None

@@ -4,18 +4,21 @@ import itertools
 import weakref
 from typing import TypedDict
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
 from gradfold._diloco.synchronizer import Synchronizer
+from gradfold._diloco.topology import current_topology
 from gradfold._diloco.weight_copies import WeightCopies
 from gradfold._torch_utils.internals import not_compiled
 
 
 class State(TypedDict):
-    """What a checkpoint has of DiLoCo. A restart discards global parameters and outer momentum."""
+    """What a checkpoint has of DiLoCo. A restart discards the outer momentum and residuals."""
 
     total_steps: dict[int, int]  # by the number of the model
+    global_parameters: dict[int, list[np.ndarray]]  # likewise; an array for each fragment
     is_copy: dict[str, bool]  # see WeightCopies
 
 
@@ -28,6 +31,7 @@ class Registry:
         self.is_unfinished = False  # a model has trained since the last finish()
         self._synchronizers = weakref.WeakValueDictionary[int, Synchronizer]()
         self._loaded_steps: dict[int, int] = {}
+        self._loaded_parameters: dict[int, list[np.ndarray]] = {}
 
     @property
     def synchronizers(self) -> list[Synchronizer]:
@@ -52,7 +56,7 @@ class Registry:
             if not set(older.trained).isdisjoint(synchronizer.trained):
                 self._synchronizers.pop(number).reset()
         synchronizer.number = self.count
-        synchronizer.total_steps = self._loaded_steps.get(self.count, 0)
+        self._resume(self.count, synchronizer)
         self._synchronizers[self.count] = synchronizer
         self.count += 1
 
@@ -61,6 +65,7 @@ class Registry:
         """Gives all ranks the mean of the machines' weights. All ranks must make this call."""
         for synchronizer in self._alive_on_all_ranks():
             synchronizer.finish()
+        self._loaded_parameters = {}
         self.is_unfinished = False
 
     def verify(self) -> None:
@@ -77,24 +82,32 @@ class Registry:
         dist.all_reduce(is_alive, dist.ReduceOp.MIN)
         return list(filter(None, itertools.compress(candidates, is_alive.tolist())))
 
-    def source_ranks(self) -> dict[torch.Tensor, int]:
-        """For each synchronized parameter, returns the rank of machine 0 that has it, too."""
+    def synchronized_parameters(self) -> set[torch.Tensor]:
         return {
-            parameter: synchronizer.model.groups.source_rank
-            for synchronizer in self.synchronizers
-            for parameter in synchronizer.trained
+            parameter for synchronizer in self.synchronizers for parameter in synchronizer.trained
         }
 
     def state_dict(self) -> State:
-        steps = {number: sync.total_steps for number, sync in self._synchronizers.items()}
-        return State(total_steps=self._loaded_steps | steps, is_copy=self.weight_copies.is_copy)
+        synchronizers = dict(self._synchronizers)
+        steps = {number: sync.total_steps for number, sync in synchronizers.items()}
+        return State(
+            total_steps=self._loaded_steps | steps,
+            global_parameters={
+                number: sync.global_parameters for number, sync in synchronizers.items()
+            },
+            is_copy=self.weight_copies.is_copy,
+        )
 
     def load_state_dict(self, state: State) -> None:
         self._loaded_steps = dict(state["total_steps"])
+        self._loaded_parameters = dict(state["global_parameters"]) if current_topology() else {}
         self.weight_copies.is_copy = dict(state["is_copy"])
         for number, synchronizer in self._synchronizers.items():
-            synchronizer.reset()
-            synchronizer.total_steps = self._loaded_steps.get(number, 0)
+            self._resume(number, synchronizer)
+
+    def _resume(self, number: int, synchronizer: Synchronizer) -> None:
+        synchronizer.reset(self._loaded_parameters.pop(number, []))
+        synchronizer.total_steps = self._loaded_steps.get(number, 0)
 
 
 registry = Registry()

@@ -3,16 +3,17 @@
 1. An inner step is a forward pass that follows a gradient all-reduce. DDP forces all ranks to make
    equally many. Optimizer steps would not do: a GradScaler skips them on single machines.
 2. The first forward pass gives all machines the weights of machine 0. Only then has the script
-   loaded its own checkpoint.
+   loaded its own checkpoint. After gradfold has loaded one, each machine keeps its own weights.
 3. One fragment is always in flight. Ten times in a round, its correction is added to the weights,
    and the next fragment starts. The delay is a fixed number of steps, so timing changes no bit.
 4. finish() gives all machines the mean of their weights. A later forward pass starts at step 2.
 """
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -62,6 +63,7 @@ class Synchronizer:
         self._frozen_sums: list[torch.Tensor] = []  # at the start
         self._has_reduced = False  # since the last forward pass
         self._was_in_eval_mode = self._trains_in_eval_mode = False
+        self._loaded: Sequence[np.ndarray] = ()
         self._starts = 0
         self._steps = 0  # since the start
         self._sent = 0  # fragments since the start
@@ -108,9 +110,16 @@ class Synchronizer:
             self._replace_weights(OuterOptimizer.average)
             self.reset()
 
-    def reset(self) -> None:
-        """Discards the global parameters and the fragment in flight."""
+    @property
+    def global_parameters(self) -> list[np.ndarray]:
+        """Waits for the fragment in flight. Only the first replica of a machine has any."""
         self._wait()
+        return self._outer.parameters if self._outer else []
+
+    def reset(self, loaded: Sequence[np.ndarray] = ()) -> None:
+        """Discards the fragment in flight. The next start takes the `loaded` global parameters."""
+        self._wait()
+        self._loaded = loaded
         self._fragments = self._outer = None
         self._steps = self._sent = 0
 
@@ -133,6 +142,8 @@ class Synchronizer:
             self._outer = OuterOptimizer(
                 fragments.sizes, fragments.dtype, groups.peers, groups.weight, bucket
             )
+            self._outer.resume(self._loaded)
+        self._loaded = ()
         self._starts += 1
         self._frozen_sums = [_sum_of(parameter) for parameter in self._frozen]
         self._broadcast(self.model.buffers())

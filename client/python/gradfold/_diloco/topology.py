@@ -21,13 +21,11 @@ class Groups:
         peers: The first replica of each machine, or None on the other replicas. Only peers keep
             global parameters. The script's collectives never queue behind those of this group.
         weight: The ranks of this machine, divided by those of an average machine.
-        source_rank: The peer on machine 0.
     """
 
     replicas: dist.ProcessGroup
     peers: dist.ProcessGroup | None
     weight: float
-    source_rank: int
 
 
 class Topology:
@@ -43,14 +41,14 @@ class Topology:
         assert replicas is not None
         peers = self._own_group([[ranks[0] for ranks in self.machines]])
         weight = replicas.size() * len(self.machines) / dist.get_world_size()
-        return Groups(replicas, peers, weight, source_rank=0)
+        return Groups(replicas, peers, weight)
 
     @functools.cached_property
     def fsdp_groups(self) -> Groups:
         replicas = self._own_group([[rank] for rank in range(dist.get_world_size())])
         peers = self._own_group([list(ranks) for ranks in zip(*self.machines, strict=True)])
         assert replicas is not None and peers is not None
-        return Groups(replicas, peers, 1.0, source_rank=dist.get_global_rank(peers, 0))
+        return Groups(replicas, peers, 1.0)
 
     def _own_group(self, rank_lists: list[list[int]]) -> dist.ProcessGroup | None:
         group, _ = dist.new_subgroups_by_enumeration(rank_lists, timeout=self._timeout)

@@ -1,13 +1,18 @@
 """Finds out where the servers of --server are, and which address this machine has towards them."""
 
 import contextlib
+import fcntl
 import ipaddress
+import os
 import re
 import socket
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
 LOOPBACK = "127.0.0.1"
+_ANYWHERE_IPV4, _ANYWHERE_IPV6 = "192.0.2.1", "[2001:db8::1]"  # only to look up the default route
+_LOCAL_INTERFACES = ("lo", "docker", "br-", "virbr")
+_SIOCGIFADDR = 0x8915
 
 
 class Route(NamedTuple):
@@ -40,8 +45,26 @@ def split(address: str) -> tuple[str, int]:
     return parts.hostname or "", parts.port or 0
 
 
-def bracketed(host: str) -> str:
-    return f"[{host}]" if ":" in host else host
+def joined(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def wildcards() -> list[str]:
+    """Returns the addresses on which a server listens everywhere, one for each family."""
+    return [host for host in ("0.0.0.0", "::") if is_own(host)]
+
+
+def of_this_machine() -> list[str]:
+    """Returns a few addresses that other machines may reach, that of the default route first."""
+    hosts = [route_to(_ANYWHERE_IPV4).source]
+    with socket.socket() as probe:
+        for _, name in socket.if_nameindex():
+            if not name.startswith(_LOCAL_INTERFACES):
+                with contextlib.suppress(OSError):  # the interface has no IPv4 address
+                    request = fcntl.ioctl(probe, _SIOCGIFADDR, os.fsencode(name).ljust(40, b"\0"))
+                    hosts.append(socket.inet_ntoa(request[20:24]))
+    hosts = list(dict.fromkeys(filter(None, hosts)))
+    return hosts[:4] or [route_to(_ANYWHERE_IPV6).source or socket.gethostname()]
 
 
 def is_own(host: str) -> bool:

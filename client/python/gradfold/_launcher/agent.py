@@ -1,7 +1,6 @@
 """Lets torchrun's elastic agent start, monitor and stop the workers of this machine.
 
-1. torchrun asks the handler for a rendezvous, and assigns the ranks through the Store. No machine
-   gets its ranks before machine 0 has cleared the job.
+1. torchrun asks the handler for a rendezvous, and assigns the ranks through the Store.
 2. While the workers run, torchrun asks whether machines wait. If so, it stops the workers, and
    goes back to step 1.
 3. If a worker fails, torchrun returns. It is called again, because all machines together decide
@@ -17,6 +16,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable
+from pathlib import Path
 
 import torch
 from torch.distributed import run as torchrun
@@ -31,16 +31,29 @@ from gradfold._launcher.machine_server import dying_with_launcher
 from gradfold._launcher.options import RunOptions
 from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
+from gradfold._launcher.snapshots import Snapshots
 from gradfold._torch_utils import internals
 from gradfold.distributed._store import Store
 
 
 class Agent:
-    """The workers of this machine. Raises LaunchError if torchrun rejects an option."""
+    """The workers of this machine. Raises LaunchError if torchrun rejects an option.
 
-    def __init__(self, options: RunOptions, job: str) -> None:
+    Args:
+        error_file: Where a worker says why another attempt would fail, too.
+    """
+
+    def __init__(self, options: RunOptions, job: str, error_file: Path) -> None:
         _silence_torchrun()
         self._options = options
+        self._error_file = error_file
+        self._handler: _RendezvousHandler
+        elastic.rendezvous_handler_registry.register("gradfold", lambda _: self._handler)
+        internals.control_stop_of_workers(
+            options.shutdown_timeout, lambda: self._handler.snapshots.untouched()
+        )
+        os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have other sizes
+        os.environ[env.ERROR_FILE] = str(error_file)
         try:
             self._config, self._command = _configure_torchrun(options, job)
         except ValueError as error:
@@ -50,16 +63,15 @@ class Agent:
     def workers(self) -> int:
         return self._config.nproc_per_node
 
-    def run(self, rendezvous: Rendezvous, servers: ShardServers) -> None:
+    def run(
+        self,
+        rendezvous: Rendezvous,
+        servers: ShardServers,
+        snapshots: Snapshots,
+        on_attempt: Callable[[Rendezvous], None],
+    ) -> None:
         """Runs the script until it succeeds on all machines. A signal raises KeyboardInterrupt."""
-        os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # it would skip the Store in step 1
-        internals.limit_wait_for_stopped_workers(self._options.shutdown_timeout)
-        handler = _RendezvousHandler(rendezvous, servers)
-        elastic.rendezvous_handler_registry.register("gradfold", lambda _: handler)
-        assert self._config.logs_specs
-        self._config.logs_specs = _RestartCounter(
-            self._config.logs_specs, lambda: rendezvous.attempt.restarts, self._options.max_restarts
-        )
+        self._handler = _RendezvousHandler(rendezvous, servers, snapshots, on_attempt)
         try:
             while not self._launch(rendezvous):
                 pass
@@ -71,28 +83,50 @@ class Agent:
 
     def _launch(self, rendezvous: Rendezvous) -> bool:
         """Calls torchrun once. Returns True if the script has succeeded on all machines."""
+        assert self._config.logs_specs
+        logs = _RestartCounter(
+            self._config.logs_specs, lambda: rendezvous.attempt.restarts, self._options.max_restarts
+        )
+        launch = elastic_launch(dataclasses.replace(self._config, logs_specs=logs), sys.executable)
+        self._error_file.write_text("")
         try:
-            elastic_launch(self._config, sys.executable)(*dying_with_launcher(*self._command))
+            launch(*dying_with_launcher(*self._command))
+            rendezvous.finish()
         except ChildFailedError as error:
-            rendezvous.leave(_describe(error), has_failed=True)
+            rendezvous.leave(
+                _describe(error),
+                failure=_describe(error),
+                fatal_error=self._error_file.read_text(errors="replace"),
+                saved_steps=self._handler.snapshots.store.saved_steps(),
+            )
             return False
         except AttemptAborted:
             return False
         except JobFinished:
-            return True
-        rendezvous.finish()
+            pass
         return True
 
 
 class _RendezvousHandler(elastic.RendezvousHandler):
-    def __init__(self, rendezvous: Rendezvous, servers: ShardServers) -> None:
+    def __init__(
+        self,
+        rendezvous: Rendezvous,
+        servers: ShardServers,
+        snapshots: Snapshots,
+        on_attempt: Callable[[Rendezvous], None],
+    ) -> None:
+        self.snapshots = snapshots
         self._rendezvous = rendezvous
         self._servers = servers
+        self._on_attempt = on_attempt
 
     def next_rendezvous(self) -> elastic.RendezvousInfo:
-        rendezvous = self._rendezvous
-        attempt = rendezvous.next_attempt()
+        rendezvous, checkpoints = self._rendezvous, self.snapshots.store
+        attempt = rendezvous.next_attempt(checkpoints.saved_steps())
+        self.snapshots.set_generation(attempt.generation, attempt.fresh)
+        self._on_attempt(rendezvous)
         os.environ[env.ATTEMPT_ID] = attempt.id  # workers inherit the environment
+        os.environ[env.CHECKPOINTS] = checkpoints.to_json()
         os.environ[env.SHARD_SERVERS] = self._servers.negotiate()
         prefix = f"{job_keys.attempt_prefix(attempt.id)}torchrun/"
         store = Store(rendezvous.client, rendezvous.job, prefix, rendezvous.raise_if_aborted)
@@ -102,6 +136,9 @@ class _RendezvousHandler(elastic.RendezvousHandler):
         return elastic.RendezvousInfo(store, rendezvous.rank, len(attempt.members), master)
 
     def num_nodes_waiting(self) -> int:
+        if reason := self._servers.reason_to_restart():
+            self._rendezvous.leave(reason)
+            return 1
         return int(self._rendezvous.must_leave())
 
     def get_backend(self) -> str:

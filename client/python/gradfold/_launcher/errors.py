@@ -21,6 +21,10 @@ class LaunchError(Exception):
         self.status = status
 
 
+class CoordinatorLost(Exception):
+    """The launchers must meet again, at another server or at one that has come back empty."""
+
+
 class JobFinished(BaseException):
     """The script has succeeded on all machines. torchrun would swallow an Exception."""
 

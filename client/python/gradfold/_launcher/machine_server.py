@@ -1,26 +1,31 @@
-"""The server that a launcher runs on its machine, for one attempt of the job.
+"""The gradfoldd of a launcher. It sums a shard of the gradients, and may coordinate the job.
 
-The server has new secrets and no state directory. If it ends, a thread starts it again with the
-same port and secrets, and the workers repeat what it has lost.
+The server has no state directory. If it ends, a thread starts an empty one at the same address.
 """
 
+import base64
 import contextlib
 import logging
 import os
+import secrets
+import socket
 import subprocess
 import sys
-import tempfile
 import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from gradfold._client.client import narrow
+from gradfold._client.local_server import find_gradfoldd
+from gradfold._launcher import addresses
+from gradfold._launcher.join import ServerKeys
 
 logger = logging.getLogger(__name__)
 
 _START_SECONDS = 30.0
-_SOCKET_PATH_MAX = 107
-_AGAIN_SECONDS = 0.5  # between the end of a server and the next attempt
+_RETRY_SECONDS = 0.5
+_MAX_SOCKET_PATH = 107
 
 _DIE_WITH_LAUNCHER = """import ctypes, os, sys
 ctypes.CDLL(None).prctl(1, 9)
@@ -28,37 +33,57 @@ if os.getppid() == int(sys.argv[1]): os.execvp(sys.argv[2], sys.argv[2:])"""
 
 
 def dying_with_launcher(*command: str) -> list[str]:
-    """Returns arguments with which Python becomes the command. The kernel kills the command when
-    the thread that has started it ends, also if the launcher is killed."""
+    """Returns arguments with which Python becomes the command.
+
+    The kernel kills the command when the thread that has started it ends, also after SIGKILL.
+    """
     return ["-I", "-S", "-c", _DIE_WITH_LAUNCHER, str(os.getpid()), *command]
 
 
 class MachineServer:
-    """Starts gradfoldd, or raises OSError. `port` and `token` then let workers of the job connect.
-    `unix` is the path of a socket for shared memory, or "" if $TMPDIR is too long for one.
+    """Starts gradfoldd, or raises OSError.
 
-    host: a numeric address, with brackets for IPv6;  port: 0 chooses a free one"""
+    Args:
+        directory: A private directory for the keys and the socket.
+        host: A numeric address of this machine. Otherwise the server listens on all addresses.
+        ports: The server takes the first one that is free. 0 stands for any.
 
-    def __init__(self, gradfoldd: str, host: str, port: int, job: str) -> None:
-        self._gradfoldd, self._host, self.port = gradfoldd, host, port
-        self._temporary = tempfile.TemporaryDirectory(prefix="gradfold-run-")
-        self._directory = Path(self._temporary.name).absolute()
-        unix = str(self._directory / "socket")
-        self.unix = unix if len(os.fsencode(unix)) <= _SOCKET_PATH_MAX else ""
+    Attributes:
+        local_address: For processes of this machine. They share memory with the server if possible.
+        token: Allows what a worker of the job needs.
+        dashboard: A URL for this machine.
+    """
+
+    def __init__(
+        self, directory: Path, keys: ServerKeys, job: str, host: str, ports: Sequence[int]
+    ) -> None:
+        self._gradfoldd = find_gradfoldd() or ""
+        if not self._gradfoldd:
+            raise FileNotFoundError("gradfoldd is not in PATH")
+        self._directory = directory
+        self._interfaces = [host] if addresses.is_own(host) else addresses.wildcards()
+        self._socket = str(directory / "socket")
+        if len(os.fsencode(self._socket)) > _MAX_SOCKET_PATH:
+            self._socket = ""
+        self._dashboard_key = secrets.token_hex(16)
+        self.port = 0
+        self.dashboard = ""
         self._process: subprocess.Popen[bytes] | None = None
         self._error: OSError | None = None
-        self._tried, self._closed = threading.Event(), threading.Event()
-        self._thread = threading.Thread(target=self._keep, daemon=True)
+        self._started, self._closed = threading.Event(), threading.Event()
+
+        token_key = base64.urlsafe_b64encode(keys.token_key).rstrip(b"=")
+        _write_secret(directory / "identity.seed", keys.tls_seed)
+        _write_secret(directory / "root.token", b"gf1,key=%s\n" % token_key)
+        self._thread = threading.Thread(target=self._supervise, args=(ports,), daemon=True)
         self._thread.start()
-        try:
-            self._tried.wait()
-            if self._error:
-                raise self._error
-            root = (self._directory / "root.token").read_text("ascii")
-            self.token = narrow(root, job=job, role="worker")
-        except BaseException:
-            self.close()
-            raise
+        self._started.wait()
+        if self._error:
+            raise self._error
+        root_token = (directory / "root.token").read_text()  # the server has added its pin
+        self.token = narrow(root_token, job=job, role="worker")
+        tcp = addresses.joined(host if addresses.is_own(host) else addresses.LOOPBACK, self.port)
+        self.local_address = f"unix:{self._socket}" if self._socket else tcp
 
     def close(self) -> None:
         self._closed.set()
@@ -66,80 +91,81 @@ class MachineServer:
             if self._process:
                 self._process.kill()
             self._thread.join(0.05)
-        self._temporary.cleanup()
 
-    def _keep(self) -> None:
+    def _supervise(self, ports: Sequence[int]) -> None:
+        for port in ports:
+            self._try_start(port or _free_port())
+            if not self._error:
+                break
+        self._started.set()
+        while self._process and self.port:
+            self._process.wait()
+            if self._closed.wait(_RETRY_SECONDS):
+                return
+            if not self._error:
+                logger.warning("the server of this machine has ended, and starts again")
+            previous = self._error
+            self._try_start(self.port)
+            if self._error and not previous:
+                logger.warning("cannot start the server of this machine yet: %s", self._error)
+
+    def _try_start(self, port: int) -> None:
         try:
-            process = self._start()
+            self._start(port)
         except OSError as error:
             self._error = error
-            return
-        finally:
-            self._tried.set()
-        while True:
-            status = process.wait()
-            if self._closed.is_set():
-                return
-            how = f"was killed by signal {-status}" if status < 0 else "has stopped"
-            logger.warning("the server of this machine %s, and starts again", how)
-            has_warned = False
-            while not self._closed.wait(_AGAIN_SECONDS):
-                try:
-                    process = self._start()
-                    break
-                except OSError as error:
-                    if not has_warned and not self._closed.is_set():
-                        logger.warning("cannot start the server of this machine yet: %s", error)
-                        has_warned = True
+        else:
+            self.port, self._error = port, None
 
-    def _start(self) -> "subprocess.Popen[bytes]":
-        ports, log = self._directory / "ports", self._directory / "log"
-        ports.unlink(missing_ok=True)
+    def _start(self, port: int) -> None:
+        port_file, log = self._directory / "ports", self._directory / "log"
+        port_file.unlink(missing_ok=True)
         command = dying_with_launcher(
             self._gradfoldd,
-            "--listen",
-            f"{self._host}:{self.port}",
-            "--admin",
-            "off",
-            "--state-dir",
-            "off",
-            "--identity",
-            str(self._directory),
-            "--local",
-            "token",
-            "--port-file",
-            str(ports),
-            "--unix",
-            self.unix or "off",
-            "--log-level",
-            "error",
+            *(f"--listen={addresses.joined(interface, port)}" for interface in self._interfaces),
+            f"--unix={self._socket or 'off'}",
+            f"--admin={addresses.LOOPBACK}:0",
+            f"--identity={self._directory}",
+            f"--port-file={port_file}",
+            "--local=token",
+            "--state-dir=off",
+            "--log-level=error",
         )
-        # The variables of gradfoldd are meant for the main server, and may name its secrets.
+        # The user's variables for gradfoldd are meant for a dedicated server.
         variables = {
             name: value
             for name, value in os.environ.items()
             if not name.startswith("GRADFOLDD_") and name != "NOTIFY_SOCKET"
         }
-        with open(log, "wb") as file:  # in a new session, Ctrl-C does not reach the server
+        with open(log, "wb") as file:
             self._process = process = subprocess.Popen(
                 [sys.executable, *command],
-                env=variables,
+                env=variables | {"GRADFOLDD_ADMIN_KEY": self._dashboard_key},
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=file,
-                start_new_session=True,
+                start_new_session=True,  # Ctrl-C must not reach the server
             )
-        end = time.monotonic() + _START_SECONDS
-        while not ports.exists():
-            if process.poll() is not None or time.monotonic() > end:
+        deadline = time.monotonic() + _START_SECONDS
+        while not port_file.exists():
+            if process.poll() is not None or time.monotonic() > deadline:
                 process.kill()
                 process.wait()
-                raise OSError(
-                    " ".join(log.read_text("utf-8", "replace").split()[-40:])
-                    or "gradfoldd did not start"
-                )
+                last_words = log.read_text(errors="replace").split()[-40:]
+                raise OSError(" ".join(last_words) or "gradfoldd did not start")
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(0.01)
-        addresses = dict(line.split(" ", 1) for line in ports.read_text("utf-8").splitlines())
-        self.port = int(addresses["listen"].rpartition(":")[2])
-        return process
+        listeners = dict(line.split(" ", 1) for line in port_file.read_text().splitlines())
+        self.dashboard = f"http://{listeners['admin']}/{self._dashboard_key}/"
+
+
+def _write_secret(path: Path, content: bytes) -> None:
+    path.touch(0o600)
+    path.write_bytes(content)
+
+
+def _free_port() -> int:
+    """With port 0, gradfoldd would choose different ports for IPv4 and IPv6."""
+    with socket.socket() as probe:
+        probe.bind(("", 0))
+        return int(probe.getsockname()[1])

@@ -3,7 +3,7 @@
 1. Each launcher describes its `Machine` in a key with a lease. One more key has the newest
    `Attempt`.
 2. A machine waits if it is no member of the attempt, or has left it. When enough machines wait, any
-   of them writes the next attempt. Members keep their ranks, and so do hosts that return.
+   of them writes the next attempt. Members keep their ranks, and so do machines that return.
 3. Members leave an attempt when one of them has left it, or when a new machine can take a free
    slot. A missing member alone causes no restart, because its network may come back.
 4. A killed launcher keeps its lease for some seconds. So a machine counts as alive only when it has
@@ -18,16 +18,18 @@ from dataclasses import dataclass, field, replace
 from gradfold._launcher.errors import LaunchError
 
 MAX_FAILURES = 3  # in a row without progress, unless --max-restarts is given
+_EARLY_CHECKPOINTS = 2  # each attempt saves after its first two steps, which is no progress
 LONG_ATTEMPT_SECONDS = 600.0  # a script that runs so long may make progress without a checkpoint
 
 
 @dataclass(frozen=True)
 class Machine:
-    id: str  # new for each `gradfold run`
     host: str
     workers: int
     min_nodes: int
     max_nodes: int
+    id: str = ""  # new for each arrival at a server
+    job_name: str = ""  # for messages
     node_rank: int | None = None
     max_restarts: int | None = None
     fresh: bool = False  # --fresh, until the first attempt of this machine
@@ -38,6 +40,15 @@ class Machine:
     left_attempt: str = ""  # the id of the last attempt whose workers this machine has stopped
     failure: str = ""  # how a worker of this machine failed in `left_attempt`
     runtime_seconds: float = 0.0  # of the workers of `left_attempt`
+    fatal_error: str = ""  # why a worker of `left_attempt` asks for no further attempt
+    saved_steps: int = 0  # in the checkpoints of this machine, when it stopped its workers
+
+    # The server may be new, so a machine brings these values of its last attempt along.
+    slot: int | None = None
+    generation: int = 0
+    attempts: int = 0  # the attempt's number; 0 if this launcher has had none
+    restarts: int = 0
+    failures: int = 0
 
 
 @dataclass(frozen=True)
@@ -49,17 +60,15 @@ class Attempt:
     slots: list[str | None] = field(default_factory=list)  # the ids of machines; None is free
     hosts: list[str] = field(default_factory=list)  # the last host in each slot
     world_size: int = 0
-    is_restart: bool = False  # the attempt before this one was interrupted
-    has_survivor: bool = False  # a member of the attempt before this one is a member again
     fresh: bool = False  # the job starts from scratch with this attempt
-    must_clear: bool = False  # machine 0 has not yet deleted the checkpoint for --fresh
-    step: int | None = None  # of the checkpoint; None if the script saves none
+    generation: int = 0  # of the checkpoints that count; --fresh begins a new one
+    saved_steps: int = 0  # in the newest checkpoints before this attempt
     restarts: int = 0  # after failed workers, since the command was given
     failures: int = 0  # in a row before this attempt, without progress
     failed_after_seconds: float = 0.0  # how long the workers ran before the last failure
     is_finished: bool = False  # the script has succeeded on all machines
     fatal_error: str = ""  # why the launchers give up
-    first_id: str = ""  # of the job's first attempt; a job that is created again gets another one
+    first_id: str = ""  # random; a server that has lost the job gets another one
 
     @property
     def members(self) -> list[str]:
@@ -117,7 +126,7 @@ class View:
 
     def options_of(self, machine: Machine) -> dict[str, str]:
         """The options that must be equal. A running job ignores --fresh."""
-        if self.members:
+        if self.members or any(other.attempts for other in self.present):
             return machine.shared_options
         return machine.shared_options | {"--fresh": "--fresh" if machine.fresh else "no --fresh"}
 
@@ -193,50 +202,56 @@ def next_members(view: View, is_grace_over: bool) -> list[Machine]:
     return candidates if len(candidates) >= needed else []
 
 
-def next_attempt(
-    view: View, members: list[Machine], step: int | None, nonce: str, fatal_error: str = ""
-) -> Attempt:
+def next_attempt(view: View, members: list[Machine], nonce: str, now: int) -> Attempt:
     """Returns the attempt after that of the view, or that attempt with a fatal error.
 
     Args:
-        step: Of the newest checkpoint.
         nonce: A random string.
-        fatal_error: What a worker has reported in the attempt of the view.
+        now: Seconds since 1970.
     """
-    last, has_survivor = view.attempt, bool(view.members)
-    counted = _count_failure(view, step, fatal_error) if has_survivor else Attempt()
+    last, newest = view.attempt, max(members, key=lambda machine: machine.attempts)
+    saved_steps = max(machine.saved_steps for machine in members)
+    if view.members:
+        counted = _count_failure(view, saved_steps)
+    else:
+        counted = Attempt(restarts=newest.restarts, failures=newest.failures)
     if counted.fatal_error:
         return counted
-    fresh = last.must_clear or (view.me.fresh and not has_survivor)
-    slots = _assign_slots(Attempt() if fresh else last, members)
+
+    # --fresh cannot delete the files of an absent machine. A higher generation outranks them.
+    fresh = view.me.fresh and not newest.attempts
+    generation = max(machine.generation for machine in members)
+    if fresh:
+        generation = max(generation + 1, now)
+    elif newest.attempts and view.me.min_nodes == view.me.max_nodes:
+        generation = newest.generation  # a replacement may have files of any other run
+
+    slots = _assign_slots(last, members)
     hosts = dict(enumerate(last.hosts))
-    attempt_id = f"{last.number + 1}-{nonce}"
+    number = max(last.number, newest.attempts) + 1
     return replace(
         counted,
-        id=attempt_id,
-        number=last.number + 1,
-        first_id=last.first_id or attempt_id,
+        id=f"{number}-{nonce}",
+        number=number,
+        first_id=last.first_id or nonce,
         slots=[machine.id if machine else None for machine in slots],
         hosts=[machine.host if machine else hosts.get(i, "") for i, machine in enumerate(slots)],
         world_size=sum(machine.workers for machine in members),
-        is_restart=bool(last.id) and not last.is_finished and not fresh,
-        has_survivor=has_survivor,
         fresh=fresh,
-        must_clear=fresh,
-        step=None if fresh else step,
+        generation=generation,
+        saved_steps=0 if fresh else saved_steps,
     )
 
 
-def _count_failure(view: View, step: int | None, fatal_error: str) -> Attempt:
+def _count_failure(view: View, saved_steps: int) -> Attempt:
     """Returns the attempt of the view with new counts, and with a fatal error if they are high."""
     attempt = view.attempt
-    if (step or 0) > (
-        attempt.step or 0
-    ) + 1:  # each attempt saves a checkpoint after its first step
+    if saved_steps > attempt.saved_steps + _EARLY_CHECKPOINTS:
         attempt = replace(attempt, failures=0)
+    for machine in view.members:
+        if machine.fatal_error:
+            return replace(attempt, fatal_error=machine.fatal_error)
     failed = next((machine for machine in view.members if machine.failure), None)
-    if failed and fatal_error:
-        return replace(attempt, fatal_error=fatal_error)
     if failed is None or len(view.members) < len(attempt.members):  # a lost machine is the cause
         return attempt
 
@@ -258,11 +273,14 @@ def _count_failure(view: View, step: int | None, fatal_error: str) -> Attempt:
 
 def _assign_slots(last: Attempt, members: list[Machine]) -> list[Machine | None]:
     """A machine gets its --node-rank, else its old slot, else its host's, else the first free."""
-    count = max(len(last.slots), len(members), *((m.node_rank or 0) + 1 for m in members))
+    claimed = [max(machine.node_rank or 0, machine.slot or 0) + 1 for machine in members]
+    count = min(max(len(last.slots), len(members), *claimed), members[0].max_nodes)
     slots: list[Machine | None] = [None] * count
     claims: list[Callable[[Machine, int], bool]] = [
         lambda machine, slot: machine.node_rank == slot,
         lambda machine, slot: machine.id in last.slots[slot : slot + 1],
+        lambda machine, slot: machine.slot == slot and machine.attempts > 0,
+        lambda machine, slot: machine.slot == slot,
         lambda machine, slot: machine.host in last.hosts[slot : slot + 1],
         lambda machine, slot: True,
     ]

@@ -9,11 +9,13 @@ import os
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from gradfold._client import env
 from gradfold._launcher import addresses
 from gradfold._launcher.errors import ExitStatus, LaunchError
+from gradfold._launcher.join import Join
 
 _MAX_NODES = 4096
 _COMPRESSIONS = ("none", "bf16", "int8", "int4")
@@ -39,10 +41,10 @@ _FORWARDED = {
 
 # Options of torchrun that make no sense here, with what to do instead
 _REPLACED = {
-    "--master-addr": "use --server HOST",
-    "--master-port": "use --server HOST:PORT. One machine needs no port",
-    "--rdzv-endpoint": "use --server HOST:PORT",
-    "--rdzv-backend": "remove it, because machines find each other through --server",
+    "--master-addr": "use GRADFOLD_JOIN, which the first machine prints, or --server",
+    "--master-port": "use --listen :PORT. One machine needs no port",
+    "--rdzv-endpoint": "use GRADFOLD_JOIN, which the first machine prints, or --server",
+    "--rdzv-backend": "remove it, because machines find each other through GRADFOLD_JOIN",
     "--rdzv-id": "use --job NAME",
     "--rdzv-conf": "use --grace and --timeout",
     "--local-addr": "use --listen HOST",
@@ -62,6 +64,7 @@ class NodeRange(NamedTuple):
 class RunOptions:
     """The values of the options. `gradfold run --help` describes them."""
 
+    given: list[str]  # the options as they were written
     command: list[str]  # the script and its arguments
     nnodes: NodeRange
     nproc_per_node: str | None
@@ -73,7 +76,10 @@ class RunOptions:
     shutdown_timeout: int
     torchrun_args: list[str]
     server: str | None
+    join: Join | None
     job: str | None
+    checkpoint_dir: Path | None
+    checkpoint_interval: float | None  # seconds
     listen: str
     fresh: bool
     grace: float  # seconds
@@ -81,6 +87,15 @@ class RunOptions:
     compression: str
     sync_every: int | None
     outer_momentum: float | None
+
+    def for_other_machines(self, is_first_attempt: bool) -> list[str]:
+        """Returns the command line without what is right only for this machine."""
+        parser = Parser("run", "", "")
+        parser.add("--node-rank")
+        parser.add("--listen")
+        if not is_first_attempt:
+            parser.add("--fresh", action="store_true")
+        return parser.parse_known_args(self.given)[1] + self.command
 
     def shared(self) -> dict[str, str]:
         """Returns the options that all machines must agree on, as a user would write them."""
@@ -175,6 +190,12 @@ def _momentum(string: str) -> float:
     return float(string)
 
 
+def _job_name(string: str) -> str:
+    if not re.fullmatch(r"\w[\w.-]{0,127}", string, re.ASCII):
+        raise argparse.ArgumentTypeError("needs a name of letters, digits, '.', '_' and '-'")
+    return string
+
+
 def _listen_address(string: str) -> str:
     try:
         addresses.split(string)
@@ -234,11 +255,12 @@ def _add_job_options(parser: Parser) -> None:
     parser.add(
         "-s --server",
         metavar="ADDRESS",
-        help="HOST[:PORT] of the parameter server [default: a local server]",
+        help="HOST[:PORT] of a dedicated parameter server [default: the launchers' own servers]",
     )
     parser.add(
         "-j --job",
         env.JOB,
+        type=_job_name,
         metavar="NAME",
         help="name of the training run [default: from the command and its directory]",
     )
@@ -247,8 +269,21 @@ def _add_job_options(parser: Parser) -> None:
         type=_listen_address,
         default="",
         metavar="ADDRESS",
-        help="HOST, HOST:PORT or :PORT of this machine's shard server; off: no sharding "
-        "[default: the address that reaches --server, and a free port]",
+        help="HOST, HOST:PORT or :PORT of this machine's server; off: others cannot connect "
+        "[default: all addresses, and port 7433 or a free one]",
+    )
+    parser.add(
+        "--checkpoint-dir",
+        env.CHECKPOINT_DIR,
+        type=Path,
+        metavar="DIR",
+        help="a lasting or shared volume [default: ~/.local/state/gradfold-checkpoints]",
+    )
+    parser.add(
+        "--checkpoint-interval",
+        type=duration,
+        metavar="TIME",
+        help="time between two checkpoint files [default: 1m, or more for a large model]",
     )
     parser.add("--fresh", action="store_true", help="delete the checkpoint, and start from scratch")
     parser.add(
@@ -298,8 +333,9 @@ def run_parser() -> Parser:
     parser = Parser(
         "run",
         "SCRIPT [ARGUMENT]...",
-        "Runs a training script as torchrun does, with fault tolerance. Give the same command on "
-        "each machine. One machine needs no option. Options may also be spelled with underscores.",
+        "Runs a training script as torchrun does, with fault tolerance. One machine needs no option. "
+        "With --nnodes, the first machine prints the command for the others, which sets "
+        "GRADFOLD_JOIN. Options may also be spelled with underscores.",
     )
     _add_process_options(parser)
     _add_job_options(parser)
@@ -320,6 +356,7 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
     """Raises LaunchError for a wrong command line."""
     parser = run_parser()
     args = parser.parse_args(argv, argparse.Namespace(torchrun_args=[]))
+    args.given = list(argv[: len(argv) - len(args.command)])
     if args.command[:1] == ["--"]:
         del args.command[0]
     if not args.command:
@@ -328,10 +365,15 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
         parser.error("cannot use -m with --no-python: remove one of them")
     if args.standalone and (args.nnodes.max > 1 or args.server):
         parser.error("cannot use --standalone with --server or several machines")
-    if not args.standalone:
+    args.join = None
+    if args.nnodes.max > 1 and not args.server and os.environ.get(env.JOIN):
+        args.join = Join.parse(os.environ[env.JOIN])
+    elif not args.standalone:
         args.server = args.server or os.environ.get(env.SERVER)
-    if args.nnodes.max > 1 and not (args.server and args.job):
-        parser.error("several machines need --server and --job, with the same values on all")
+    if args.nnodes.max > 1 and args.server and not args.job:
+        parser.error("several machines with --server need --job, with the same name on all")
+    if args.nnodes.max > 1 and args.listen == "off" and not (args.server or args.join):
+        parser.error("cannot use --listen off on the first machine: the others must reach it")
     if args.node_rank is not None and args.node_rank >= args.nnodes.max:
         parser.error(f"--node-rank must be less than --nnodes, which is {args.nnodes.max}")
     if args.outer_momentum is not None and not args.sync_every:

@@ -6,7 +6,8 @@ The keys of the launchers, beside those of `job_keys`:
     run/now/attempt     the newest `Attempt`
     run/now/lease/ID    a `Machine`, for as long as its launcher renews the lease
 
-A thread renews the lease and reads the keys. All decisions are made in the main thread.
+One thread renews the lease and reads the keys, and another asks whether the coordinator is still
+the right one. Decisions about attempts are made in the main thread.
 """
 
 import contextlib
@@ -18,15 +19,15 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar
 
 from gradfold import errors
 from gradfold._client import job_keys
 from gradfold._client.client import Client
-from gradfold._client.job import Part
 from gradfold._launcher import membership
-from gradfold._launcher.errors import AttemptAborted, JobFinished, LaunchError
+from gradfold._launcher.coordinator import Coordinator
+from gradfold._launcher.errors import AttemptAborted, CoordinatorLost, JobFinished, LaunchError
 from gradfold._launcher.membership import Attempt, Machine, View
 
 logger = logging.getLogger(__name__)
@@ -36,7 +37,6 @@ _ARRIVAL = "run/arrival"
 _NOW = "run/now/"
 _ATTEMPT = "run/now/attempt"
 _LEASES = "run/now/lease/"
-_KEYS_PART = "keys"
 _NO_ANSWER = (
     errors.DeadlineExceeded,
     errors.Unavailable,
@@ -62,13 +62,12 @@ def _decode(record_type: type[Record], value: bytes | None) -> Record:
 
 
 class Rendezvous:
-    """The membership of this machine in a job, as a context manager.
+    """The membership of this machine in a job, at one server.
 
     Methods raise LaunchError if this machine must give up, and JobFinished after the job's success.
 
     Args:
         grace: Seconds to wait for more machines than the minimum.
-        restart_server: Given for a local server. Is called while that server does not answer.
         lease: Seconds of silence after which a machine counts as lost.
     """
 
@@ -78,69 +77,100 @@ class Rendezvous:
         job: str,
         me: Machine,
         grace: float,
-        restart_server: Callable[[], object] | None = None,
+        coordinator: Coordinator,
         lease: float = LEASE_SECONDS,
     ) -> None:
         self.client = client
         self.job = job
         self.attempt = Attempt()
-        self._me = me
+        self.me = dataclasses.replace(me, id=secrets.token_hex(8))
         self._grace = grace
-        self._restart_server = restart_server
+        self._coordinator = coordinator
         self._lease = lease
         self._lease_lock = threading.Lock()
         self._lease_version = 0
         self._view: View | None = None  # None while the server does not answer
-        self._step: int | None = None  # of the last checkpoint that this machine has heard of
         self._error: Exception | None = None  # of the thread
         self._changed = threading.Event()
         self._closed = threading.Event()
         self._attempt_start = self._stable_since = time.monotonic()
-        self._is_finished = False
         self._status = ""
 
-    def __enter__(self) -> "Rendezvous":
-        self.client.create_keys(self.job)
-        arrival = self.client.put(self.job, _ARRIVAL, self._me.id.encode())
-        self._me = dataclasses.replace(self._me, arrival=arrival, acknowledged=arrival)
-        threading.Thread(target=self._watch, name=self._me.id, daemon=True).start()
-        return self
+    @contextlib.contextmanager
+    def joined(self, owns_server: bool = False) -> Iterator[None]:
+        """All other methods belong in this block, which raises CoordinatorLost without a server.
 
-    def __exit__(self, *_: object) -> None:
-        """Releases the lease, so that the other machines notice the exit at once."""
+        Args:
+            owns_server: After the job's end, the block waits until the others have heard of it.
+        """
+        try:
+            arrival = self.client.put(self.job, _ARRIVAL, self.me.id.encode())
+            self.me = dataclasses.replace(self.me, arrival=arrival, acknowledged=arrival)
+            for watch in (self._watch_keys, self._watch_coordinator):
+                threading.Thread(target=watch, name=self.me.id, daemon=True).start()
+            yield
+        except Exception as error:
+            if isinstance(self._error, CoordinatorLost):  # and the closed client has raised
+                raise self._error from None
+            if isinstance(error, (errors.NotFound, *_NO_ANSWER)):
+                raise CoordinatorLost(f"the server is lost: {error}") from None
+            raise
+        finally:
+            self._depart(owns_server)
+
+    def _depart(self, owns_server: bool = False) -> None:
+        """Releases the lease, so that the other machines notice the departure at once."""
+        if self._closed.is_set():
+            return
         self._closed.set()
         try:
             if self._lease_lock.acquire(timeout=1):
                 self._lease_lock.release()
-                self.client.put(self.job, _LEASES + self._me.id, None, exact=True, timeout=1)
-            # Nobody else can continue a job on a local server, so Ctrl-C ends that job, too.
-            if self._is_finished or (self._restart_server and self.attempt.id):
+                self.client.put(self.job, _LEASES + self.me.id, None, exact=True, timeout=1)
+            if self.attempt.is_finished:
                 self.client.end_job(self.job, 1)
-        except errors.Error as error:
+            deadline = time.monotonic() + 2 * self._lease
+            while owns_server and self.attempt.has_ended and time.monotonic() < deadline:
+                if not self.client.read(self.job, _LEASES, values=False, timeout=1)[1]:
+                    break
+                time.sleep(self._lease / 100)
+        except (errors.Error, RuntimeError) as error:  # another thread may close the client
             logger.debug("cannot leave job '%s': %s", self.job, error)
+
+    @property
+    def complete_seconds(self) -> float:
+        """The time for which all members have been present."""
+        view = self._view
+        if view is None or len(view.members) < len(self.attempt.members):
+            return 0.0
+        return time.monotonic() - self._stable_since
 
     @property
     def rank(self) -> int:
         """The number of this machine in the current attempt."""
-        return self.attempt.members.index(self._me.id)
+        return self.attempt.members.index(self.me.id)
 
-    def next_attempt(self) -> Attempt:
-        """Waits for a new attempt with this machine.
-
-        Machine 0 then deletes old keys. So no worker may run before machine 0 has returned.
-        """
+    def next_attempt(self, saved_steps: int) -> Attempt:
+        """Waits for a new attempt with this machine, whose checkpoints have so many steps."""
+        self._try_publish(saved_steps=saved_steps)
         while True:
             self._changed.clear()
             view = self._current_view()
-            if view and view.is_member(self._me) and view.attempt.id != self.attempt.id:
+            if view and view.is_member(self.me) and view.attempt.id != self.attempt.id:
                 break
             if view:
                 self._propose_attempt(view)
             self._changed.wait(self._lease / 5)
         self._announce(view)
         self.attempt, self._attempt_start, self._status = view.attempt, time.monotonic(), ""
-        with contextlib.suppress(errors.Error):  # the thread retries, and reports the error
-            self._publish(fresh=False)
+        self._try_publish(
+            fresh=False,
+            slot=self.attempt.slots.index(self.me.id),
+            generation=self.attempt.generation,
+            attempts=self.attempt.number,
+            restarts=self.attempt.restarts,
+            failures=self.attempt.failures,
+        )
         if self.rank == 0:
             self._clear()
         return self.attempt
@@ -165,22 +195,25 @@ class Rendezvous:
         if self.must_leave():
             raise AttemptAborted
 
-    def leave(self, reason: str, has_failed: bool = False) -> None:
-        """Tells the other machines that the current attempt cannot go on."""
-        if self._me.left_attempt != self.attempt.id:
+    def leave(self, reason: str, **failure: Any) -> None:
+        """Tells the other machines that the current attempt cannot go on.
+
+        Args:
+            failure: Fields of Machine, if a worker has failed.
+        """
+        if self.me.left_attempt != self.attempt.id:
             logger.warning("%s, so all workers stop until the next attempt", reason)
-            with contextlib.suppress(errors.Error):  # the thread retries, and reports the error
-                self._publish(
-                    left_attempt=self.attempt.id,
-                    failure=reason if has_failed else "",
-                    runtime_seconds=time.monotonic() - self._attempt_start,
-                )
+            self._try_publish(
+                left_attempt=self.attempt.id,
+                runtime_seconds=time.monotonic() - self._attempt_start,
+                **{"failure": "", "fatal_error": ""} | failure,
+            )
 
     def all_gather(self, name: str, record: Record) -> list[Record]:
         """Returns a dataclass of JSON values from each member, by rank. Raises AttemptAborted."""
         prefix, version = f"{job_keys.attempt_prefix(self.attempt.id)}{name}/", None
         keys = [prefix + member for member in self.attempt.members]
-        self.client.put(self.job, prefix + self._me.id, _encode(record), timeout=math.inf)
+        self.client.put(self.job, prefix + self.me.id, _encode(record), timeout=math.inf)
         while True:
             version, entries = self.client.read(
                 self.job, prefix, after_version=version, wait=self._lease / 10, timeout=math.inf
@@ -190,60 +223,70 @@ class Rendezvous:
             self.raise_if_aborted()
 
     def finish(self) -> None:
-        """Records that the workers of all machines have succeeded. The checkpoint stays."""
-        if self._update_attempt(is_finished=True):
-            self._is_finished = True
-            prefix = job_keys.attempt_prefix(self.attempt.id)
-            self.client.put(self.job, prefix, None, timeout=math.inf)
+        """Records that the workers of all machines have succeeded."""
+        if not self._update_attempt(is_finished=True):
+            raise AttemptAborted
+        self.attempt = dataclasses.replace(self.attempt, is_finished=True)
+        with contextlib.suppress(errors.Error):  # only a dedicated server outlives the job
+            self.client.put(self.job, job_keys.attempt_prefix(self.attempt.id), None, timeout=1)
 
-    # -- The thread -------------------------------------------------------------------------------
+    # -- The threads ------------------------------------------------------------------------------
+
+    def _try_publish(self, **changes: Any) -> None:
+        with contextlib.suppress(errors.Error):  # the thread retries, and reports the error
+            self._publish(**changes)
 
     def _publish(self, **changes: Any) -> None:
         """Changes the description of this machine, and renews its lease."""
         with self._lease_lock:
-            self._me = dataclasses.replace(self._me, **changes)
+            self.me = dataclasses.replace(self.me, **changes)
             if not self._closed.is_set():
-                key, value = _LEASES + self._me.id, _encode(self._me)
+                key, value = _LEASES + self.me.id, _encode(self.me)
                 put = functools.partial(
                     self.client.put, self.job, key, value, lease=self._lease, timeout=self._lease
                 )
                 # A renewal that names the version does not wait for the server's disk.
                 self._lease_version = put(if_version=self._lease_version) or put()
 
-    def _watch(self) -> None:
-        version, acknowledged = None, self._me.acknowledged
+    def _watch_keys(self) -> None:
+        version, acknowledged = None, self.me.acknowledged
         while not self._closed.is_set() and not self._error:
             try:
                 self._publish(acknowledged=acknowledged)
-                step = self._checkpoint_step()
                 read = functools.partial(self.client.read, self.job, _NOW, timeout=self._lease)
                 if read(values=False, after_version=version, wait=self._lease / 5)[0] != version:
                     version, entries = read()
                     leases = self._update_view(entries).leases
                     acknowledged = max([acknowledged, *(machine.arrival for machine in leases)])
-                self._step = step
             except _NO_ANSWER as error:
-                version = None
-                self._on_silent_server(error)
+                if self._view and not self._closed.is_set():
+                    self._report(f"waiting for the server at {self.client.address}: {error}")
+                self._view, version = None, None
+            except errors.NotFound:
+                self._abandon(f"the server at {self.client.address} has come back without the job")
             except Exception as error:  # the main thread raises it
-                self._error = error
+                self._error = self._error or error
             self._changed.set()
             self._closed.wait(self._lease / 100)
 
-    def _on_silent_server(self, error: errors.Error) -> None:
-        if self._view and not self._closed.is_set():
-            self._report(f"waiting for the server at {self.client.address}: {error}")
-        self._view = None
-        if self._restart_server:
-            try:
-                self._restart_server()
-            except (errors.Error, OSError) as failure:
-                logger.debug("cannot restart the local server: %s", failure)
+    def _watch_coordinator(self) -> None:
+        while not self._closed.wait(self._lease / 25):
+            if reason := self._coordinator.reason_to_move(is_in_attempt=bool(self.attempt.id)):
+                self._abandon(reason)
+            elif self._status:
+                self._coordinator.explain_how_to_join(is_first_attempt=not self.me.attempts)
+
+    def _abandon(self, reason: str) -> None:
+        """Closing the client ends every wait of the main thread."""
+        if not self._closed.is_set():
+            self._error = CoordinatorLost(reason)
+            self._depart()
+            self.client.close()
 
     def _update_view(self, entries: Mapping[str, tuple[int, bytes | None]]) -> View:
         version, attempt = entries.get(_ATTEMPT, (0, None))
         leases = [_decode(Machine, value) for key, (_, value) in entries.items() if key != _ATTEMPT]
-        view = View(self._me, _decode(Attempt, attempt), leases, version)
+        view = View(self.me, _decode(Attempt, attempt), leases, version)
         if self.attempt.id and view.attempt.first_id != self.attempt.first_id:
             raise errors.NotFound("the job was created again")  # as workers do when they connect
         if not self._view or [m.id for m in leases] != [m.id for m in self._view.leases]:
@@ -255,51 +298,33 @@ class Rendezvous:
 
     def _current_view(self) -> View | None:
         """Returns None while the server does not answer."""
-        if isinstance(self._error, errors.NotFound):
-            loss = f"the server no longer has job '{self.job}'"
-            if self._step:
-                loss += f", which had a checkpoint of step {self._step}"
-            raise LaunchError(
-                f"{loss}. Unless the job was deleted, start the server with its old --state-dir. "
-                "Then repeat the command on all machines. Without that job, they start from scratch"
-            )
         if self._error:
             raise self._error
         view = self._view
         if view is None:
             return None
-        if view.is_member(self._me) and view.attempt.is_finished:
-            self._is_finished = True
-            raise JobFinished
-        if view.is_member(self._me) and view.attempt.fatal_error:
+        if view.is_member(self.me) and view.attempt.has_ended:
+            self.attempt = view.attempt
+            if view.attempt.is_finished:
+                raise JobFinished
             raise LaunchError(f"giving up: {view.attempt.fatal_error}")
-        return dataclasses.replace(view, me=self._me)
+        return dataclasses.replace(view, me=self.me)
 
     def _is_grace_over(self) -> bool:
         return time.monotonic() > self._stable_since + self._grace
 
     def _propose_attempt(self, view: View) -> None:
-        if not view.is_member(self._me):
-            membership.check_admission(view, self.job)
+        if not view.is_member(self.me):
+            membership.check_admission(view, self.me.job_name)
         members = membership.next_members(view, self._is_grace_over())
         if not members:
             self._report_missing(view)
-        elif any(machine.id == self._me.id for machine in members):
+        elif any(machine.id == self.me.id for machine in members):
             with contextlib.suppress(*_NO_ANSWER, errors.NotFound):  # the thread reports these
-                fatal_error = self._read_string(job_keys.fatal_error(view.attempt.id))
                 attempt = membership.next_attempt(
-                    view, members, self._checkpoint_step(), secrets.token_hex(4), fatal_error
+                    view, members, secrets.token_hex(4), int(time.time())
                 )
                 self.client.put(self.job, _ATTEMPT, _encode(attempt), if_version=view.version)
-
-    def _read_string(self, key: str) -> str:
-        _, entries = self.client.read(self.job, key, exact=True, timeout=self._lease)
-        _, value = entries.get(key, (0, None))
-        return (value or b"").decode(errors="replace")
-
-    def _checkpoint_step(self) -> int | None:
-        step = self._read_string(job_keys.CHECKPOINT_STEP)
-        return int(step) if step else None
 
     def _update_attempt(self, **changes: Any) -> bool:
         """Returns False if the current attempt is no longer the newest one."""
@@ -316,24 +341,12 @@ class Rendezvous:
                 return True
 
     def _clear(self) -> None:
-        """Deletes the keys of earlier attempts. For --fresh, deletes the checkpoint, too."""
-        must_clear, attempts = self.attempt.must_clear, job_keys.ATTEMPTS
-        prefix = "" if must_clear else attempts
-        _, keys = self.client.read(self.job, prefix, values=False, timeout=math.inf)
-        parts = self.client.parts(self.job, math.inf) if must_clear else []
-        if not self._update_attempt():  # the lists may have entries of a newer attempt
-            return
-        attempt_ids = {key.split("/")[1] for key in keys if key.startswith(attempts)}
-        for attempt_id in attempt_ids - {self.attempt.id}:
-            self.client.put(self.job, job_keys.attempt_prefix(attempt_id), None, timeout=math.inf)
-        for key in keys:
-            if not key.startswith((attempts, _NOW, _ARRIVAL)):
-                self.client.put(self.job, key, None, exact=True, timeout=math.inf)
-        for part in set(parts) - {_KEYS_PART}:
-            with contextlib.suppress(errors.NotFound):
-                self.client.delete_job(Part(self.job, part), math.inf)
-        if must_clear:
-            self._update_attempt(must_clear=False)
+        """Deletes the keys of earlier attempts."""
+        _, keys = self.client.read(self.job, job_keys.ATTEMPTS, values=False, timeout=math.inf)
+        if self._update_attempt():  # else some keys may be of a newer attempt
+            for attempt_id in {key.split("/")[1] for key in keys} - {self.attempt.id}:
+                prefix = job_keys.attempt_prefix(attempt_id)
+                self.client.put(self.job, prefix, None, timeout=math.inf)
 
     # -- Messages ---------------------------------------------------------------------------------
 
@@ -345,7 +358,7 @@ class Rendezvous:
 
     def _report_missing(self, view: View) -> None:
         present, missing = view.present, view.missing
-        if len(present) >= self._me.max_nodes:
+        if len(present) >= self.me.max_nodes:
             return
         if missing:
             ranks = ", ".join(map(str, missing))
@@ -354,22 +367,22 @@ class Rendezvous:
                 f"{lost} lost: waiting for {', '.join(missing.values())}. Start the same command "
                 "there or on another machine"
             )
-            if len(present) >= self._me.min_nodes:
+            if len(present) >= self.me.min_nodes:
                 status += f", or all go on without it after {self._grace:g} s"
             self._report(status)
         elif not view.members:
             self._report(
-                f"waiting for more machines: job '{self.job}' has {len(present)} of "
-                f"{self._me.max_nodes} ({', '.join(machine.host for machine in present)})"
+                f"waiting for more machines: job '{self.me.job_name}' has {len(present)} of "
+                f"{self.me.max_nodes} ({', '.join(machine.host for machine in present)})"
             )
 
     def _announce(self, view: View) -> None:
-        attempt, me = view.attempt, self._me
+        attempt, me = view.attempt, self.me
         hosts = [other.host for other in view.members if other.command_hash != me.command_hash]
         if hosts and not self.attempt.id:
             logger.warning("warning: the script or its arguments differ on %s", ", ".join(hosts))
         logger.info(
-            f"attempt {attempt.number} of job '{self.job}': this is machine "
+            f"attempt {attempt.number} of job '{me.job_name}': this is machine "
             f"{attempt.members.index(me.id)} of {len(attempt.members)}, with {me.workers} of "
             f"{attempt.world_size} workers"
         )
@@ -377,11 +390,9 @@ class Rendezvous:
             logger.warning("--fresh has no effect, because the job runs on other machines")
         if attempt.fresh:
             logger.info("the job starts from scratch, because of --fresh")
-        elif attempt.step:
-            logger.info("the job has a checkpoint of step %d, and tries to resume", attempt.step)
-            if not attempt.has_survivor:
-                logger.info("use --fresh to start from scratch")
-        elif attempt.is_restart and attempt.step is None:
+        elif attempt.saved_steps and not any(member.attempts for member in view.members):
+            logger.info("the job has a checkpoint. Use --fresh to start from scratch")
+        elif me.attempts and not attempt.saved_steps:
             logger.warning(
                 "the job has no checkpoint, so the script starts with whatever it loads itself. "
                 "For automatic checkpoints: for step in gradfold.torch.steps(N, model, optimizer)"

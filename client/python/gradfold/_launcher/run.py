@@ -1,6 +1,10 @@
-"""`gradfold run`: checks the command, connects to the server, and hands over to `agent`.
+"""`gradfold run`: sets this machine up, and takes part in attempts until the job ends.
 
-Mistakes that need no PyTorch are reported first, because its import takes seconds.
+1. Mistakes that need no PyTorch are reported first, because its import takes seconds.
+2. The launcher claims a checkpoint directory, and starts its server.
+3. It meets the others at the coordinator, and `agent` runs the workers. If the coordinator is lost,
+   the launcher repeats this step with the next one.
+4. However the command ends, the last snapshot goes to a file.
 """
 
 import contextlib
@@ -11,69 +15,215 @@ import json
 import logging
 import os
 import re
-import secrets
 import shutil
 import socket
 import sys
+import tempfile
+import time
 from collections.abc import Sequence
+from pathlib import Path
 
-from gradfold import errors
+from gradfold._checkpoint.local_store import LocalStore
 from gradfold._client import env
-from gradfold._client.client import Client
-from gradfold._client.local_server import find_gradfoldd, persistent_server
-from gradfold._launcher.errors import ExitStatus, LaunchError
+from gradfold._launcher import addresses, checkpoint_directory
+from gradfold._launcher.checkpoint_directory import SECRET_FILE, MachineDirectory
+from gradfold._launcher.coordinator import Coordinator, FixedCoordinator, PeerCoordinator
+from gradfold._launcher.errors import CoordinatorLost, ExitStatus, LaunchError
+from gradfold._launcher.join import DEFAULT_PORT, Join, ServerKeys
+from gradfold._launcher.machine_server import MachineServer
 from gradfold._launcher.membership import Machine
 from gradfold._launcher.options import RunOptions, parse_run_options
 from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
+from gradfold._launcher.snapshots import Snapshots
 from gradfold.distributed import check_pytorch
 
 logger = logging.getLogger(__name__)
 
+# Machines with one secret must meet even if their commands, and so their default names, differ.
+_UNNAMED_JOB = "training"
+
 
 def main(argv: Sequence[str]) -> int:
     options = parse_run_options(argv)
+    if os.environ.pop(env.JOIN, None) and not options.join:  # workers get only a token
+        logger.warning("ignoring %s, which is for several machines without --server", env.JOIN)
     _check_script(options)
     if options.sync_every and options.nnodes.max == 1:
         logger.warning("--sync-every has no effect on one machine, which all-reduces in every step")
     try:
-        _run(options)
+        with contextlib.ExitStack() as stack:
+            _Launcher(options, stack).run()
     except KeyboardInterrupt:
         logger.info("stopped by a signal. The same command resumes the job")
         raise
     return 0
 
 
-def _run(options: RunOptions) -> None:
-    job = options.job or _default_job(options.command)
-    client = _connect(options.server, job, options.timeout) if options.server else None
-    _import_torch()
-    from gradfold._launcher.agent import Agent
+class _Launcher:
+    """All that outlives an attempt. The stack closes it."""
 
-    agent = Agent(options, job)
-    if client is None:
-        client = _connect(persistent_server(is_first_use=True), job, options.timeout)
-    _export(options, client.address, job)
-    script, *arguments = options.command
-    machine = Machine(
-        id=secrets.token_hex(8),
-        host=socket.gethostname(),
-        workers=agent.workers,
-        min_nodes=options.nnodes.min,
-        max_nodes=options.nnodes.max,
-        node_rank=options.node_rank,
-        max_restarts=options.max_restarts,
-        fresh=options.fresh,
-        shared_options=options.shared(),
-        command_hash=_hash(os.path.basename(script), *arguments),
-    )
-    logger.info('torch.distributed uses gradfold, also if the script asks for "nccl" or "gloo"')
-    restart_server = None if options.server else persistent_server
-    with (
-        Rendezvous(client, job, machine, options.grace, restart_server) as rendezvous,
-        contextlib.closing(ShardServers(rendezvous, options.listen, find_gradfoldd())) as servers,
-    ):
-        agent.run(rendezvous, servers)
+    def __init__(self, options: RunOptions, stack: contextlib.ExitStack) -> None:
+        self._options = options
+        self._stack = stack
+        self._name = options.job or _default_name(options)
+        self._job = self._name if options.nnodes.max == 1 else options.job or _UNNAMED_JOB
+        temporary = stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-run-"))
+        self._private = Path(temporary).absolute()
+        self._default_root = self._prepare_default_root()
+        self._directory = stack.enter_context(contextlib.closing(self._claim_directory()))
+        self._server: MachineServer | None = None
+        self._coordinator = self._start_network()
+        self._dashboard = ""
+
+    def run(self) -> None:
+        _import_torch()
+        from gradfold._launcher.agent import Agent
+
+        options = self._options
+        agent = Agent(options, self._job, self._private / "error")
+        store = LocalStore(self._directory.path, is_shared=options.checkpoint_dir is not None)
+        store.generation = store.newest_generation()
+        machine = self._describe_machine(agent.workers, store)
+        _export(options, self._job)
+        logger.info('torch.distributed uses gradfold, also if the script asks for "nccl" or "gloo"')
+        snapshots = Snapshots(store, agent.workers, options.checkpoint_interval)
+        with contextlib.closing(snapshots):
+            while True:
+                client = self._coordinator.connect()
+                os.environ[env.SERVER] = client.address
+                rendezvous = Rendezvous(
+                    client, self._job, machine, options.grace, self._coordinator
+                )
+                servers = ShardServers(rendezvous, options.listen, self._server)
+                try:
+                    with (
+                        client,
+                        rendezvous.joined(self._is_own(client.address)),
+                        contextlib.closing(servers),
+                    ):
+                        agent.run(rendezvous, servers, snapshots, self._on_attempt)
+                    break
+                except CoordinatorLost as loss:
+                    level = logging.WARNING if rendezvous.attempt.id else logging.DEBUG
+                    logger.log(level, "%s. All workers restart from the checkpoint", loss)
+                    machine = rendezvous.me
+        self._directory.record.finished_at = time.time()
+        self._directory.save_record()
+
+    def _on_attempt(self, rendezvous: Rendezvous) -> None:
+        record = self._directory.record
+        record.slot = rendezvous.me.slot
+        if isinstance(self._coordinator, PeerCoordinator):
+            record.peers = self._coordinator.peers()
+        self._directory.save_record()
+        server = self._server
+        if (
+            server
+            and self._is_own(rendezvous.client.address)
+            and server.dashboard != self._dashboard
+        ):
+            self._dashboard = server.dashboard
+            logger.info(
+                "this machine coordinates the job. Its dashboard is at %s", server.dashboard
+            )
+
+    def _is_own(self, address: str) -> bool:
+        return self._server is not None and address == self._server.local_address
+
+    def _describe_machine(self, workers: int, store: LocalStore) -> Machine:
+        options = self._options
+        script, *arguments = options.command
+        return Machine(
+            host=socket.gethostname(),
+            workers=workers,
+            min_nodes=options.nnodes.min,
+            max_nodes=options.nnodes.max,
+            job_name=self._name,
+            node_rank=options.node_rank,
+            max_restarts=options.max_restarts,
+            fresh=options.fresh,
+            shared_options=options.shared(),
+            command_hash=_hash(os.path.basename(script), *arguments),
+            slot=self._directory.record.slot,
+            generation=store.generation,
+            saved_steps=store.saved_steps(),
+        )
+
+    def _prepare_default_root(self) -> Path:
+        """A container may have no home directory. torchrun needs none."""
+        root = checkpoint_directory.default_root()
+        with contextlib.suppress(OSError):
+            root.mkdir(0o700, parents=True, exist_ok=True)
+        if os.access(root, os.W_OK):
+            return root
+        if self._options.checkpoint_dir is None:
+            logger.warning(
+                "cannot write to '%s', so checkpoints end with this command. Use --checkpoint-dir",
+                root,
+            )
+        return self._private / "checkpoints"
+
+    def _claim_directory(self) -> MachineDirectory:
+        job = (self._options.checkpoint_dir or self._default_root).absolute() / self._name
+        try:
+            directory = checkpoint_directory.claim(job, self._options.nnodes.max == 1)
+        except BlockingIOError as error:
+            raise LaunchError(
+                f"cannot start job '{self._name}': {error}. Stop it first, or use another --job"
+            ) from None
+        except OSError as error:
+            raise LaunchError(
+                f"cannot keep checkpoints in '{job}': {error.strerror}. Use another --checkpoint-dir",
+                ExitStatus.FILE,
+            ) from None
+        checkpoint_directory.delete_expired()
+        return directory
+
+    def _start_network(self) -> Coordinator:
+        options, record = self._options, self._directory.record
+        if options.server:
+            coordinator = FixedCoordinator(options.server, self._job, options.timeout)
+            if options.nnodes.max > 1 and options.listen != "off":
+                try:
+                    self._start_server(ServerKeys.random(), [])
+                except LaunchError as error:  # the dedicated server can sum everything
+                    logger.warning("%s", error)
+            return coordinator
+
+        for name in env.CREDENTIALS:  # these are meant for a dedicated server
+            os.environ.pop(name, None)
+        if options.nnodes.max == 1:
+            server = self._start_server(ServerKeys.random(), [])
+            os.environ[env.TOKEN] = server.token
+            return FixedCoordinator(server.local_address, self._job, options.timeout)
+
+        join = options.join or Join.of_first_machine(self._default_root / self._name / SECRET_FILE)
+        ports = [
+            *(addresses.split(server)[1] for server in join.servers),
+            record.port,
+            DEFAULT_PORT,
+        ]
+        server = self._start_server(ServerKeys.from_secret(join.secret), ports)
+        os.environ[env.TOKEN] = server.token
+        record.port = server.port
+        self._directory.save_record()
+        peers = PeerCoordinator(join, record.peers, server, self._job, options)
+        self._stack.callback(peers.close)
+        peers.explain_how_to_join(is_first_attempt=True)
+        return peers
+
+    def _start_server(self, keys: ServerKeys, preferred_ports: list[int]) -> MachineServer:
+        host, port = addresses.split(self._options.listen)
+        ports = [port] if port else [*dict.fromkeys(filter(None, preferred_ports)), 0, 0]
+        if self._options.nnodes.max == 1 or self._options.listen == "off":
+            host, ports = addresses.LOOPBACK, [0, 0]
+        try:
+            self._server = MachineServer(self._private, keys, self._job, host, ports)
+        except OSError as error:
+            raise LaunchError(f"cannot start the server of this machine: {error}") from None
+        self._stack.callback(self._server.close)
+        return self._server
 
 
 def _check_script(options: RunOptions) -> None:
@@ -91,10 +241,9 @@ def _check_script(options: RunOptions) -> None:
         )
 
 
-def _export(options: RunOptions, server: str, job: str) -> None:
+def _export(options: RunOptions, job: str) -> None:
     """Sets the environment variables that workers inherit."""
     values = {
-        env.SERVER: server,
         env.JOB: job,
         env.COMPRESSION: options.compression,
         env.SYNC_EVERY: options.sync_every,
@@ -107,34 +256,19 @@ def _hash(*words: str) -> str:
     return hashlib.sha256(json.dumps(words).encode()).hexdigest()[:8]
 
 
-def _default_job(command: list[str]) -> str:
-    """Returns a name that the same command gets again in the same directory of this machine."""
-    stem = re.sub(r"[^A-Za-z0-9_]", "-", os.path.basename(command[0]).removesuffix(".py"))
-    return f"{stem[:40].strip('-') or 'run'}-{_hash(socket.gethostname(), os.getcwd(), *command)}"
+def _default_name(options: RunOptions) -> str:
+    """Returns a name that the same command gets again.
 
-
-def _connect(address: str, job: str, timeout: float) -> Client:
-    def connect(seconds: float) -> Client:
-        client = Client(address, connect_timeout=seconds, shared_memory=False)
-        client.create_keys(job)
-        return client
-
-    try:
-        try:
-            return connect(min(timeout, 2))
-        except errors.Unreachable as error:
-            logger.info("waiting %g s for the server at %s: %s", timeout, address, error)
-        return connect(timeout)
-    except errors.Unreachable as error:
-        raise LaunchError(str(error), ExitStatus.UNREACHABLE) from None
-    except (errors.Unauthenticated, errors.PermissionDenied) as error:
-        message = str(error).replace("token new --job NAME", f"token new --job {job}")
-        if "token new" not in message:
-            message += (
-                f". On the server's machine, 'gradfold token new --job {job}' prints the line "
-                "that sets GRADFOLD_TOKEN"
-            )
-        raise LaunchError(f"cannot join job '{job}': {message}") from None
+    With --checkpoint-dir, the command may come back anywhere. Otherwise the working directory
+    counts, and for a single machine its name, because hosts may share a home directory.
+    """
+    words = list(options.command)
+    if options.checkpoint_dir is None:
+        words.append(os.getcwd())
+        if options.nnodes.max == 1:
+            words.append(socket.gethostname())
+    stem = re.sub(r"[^A-Za-z0-9_]", "-", os.path.basename(words[0]).removesuffix(".py"))
+    return f"{stem[:40].strip('-') or 'run'}-{_hash(*words)}"
 
 
 def _import_torch() -> None:

@@ -1,17 +1,19 @@
 """Before each attempt, the launchers decide whether each machine sums a shard of the gradients.
 
 In each step, the launchers all-gather an offer. So they decide alike. If one of them reports a
-problem, all stop their servers, and the gradients go through --server.
+problem, the gradients go through the coordinator.
 
-1. Each launcher offers its routes to the servers of --server.
-2. Each starts a server, and offers its address and token. Only workers of the job can read these.
+1. Each launcher offers its routes to the coordinator, or to all servers of --server.
+2. Each offers the address and the token of its server. Only workers of the job can read these.
 3. Each connects to all these servers, and reports which one it cannot reach.
+4. Each keeps probing them. If a link breaks while all machines are present, the attempt ends.
 
 The machines' servers come first in the result. Dedicated servers follow: those of a list in
 --server that are on none of the machines. Only the address of a machine's own server can differ
 between machines.
 """
 
+import contextlib
 import dataclasses
 import json
 import logging
@@ -22,9 +24,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from gradfold import errors
 from gradfold._client import env
-from gradfold._client.client import Client
-from gradfold._launcher import addresses
-from gradfold._launcher.addresses import LOOPBACK, Route, bracketed
+from gradfold._launcher import addresses, links
+from gradfold._launcher.addresses import Route
 from gradfold._launcher.machine_server import MachineServer
 from gradfold._launcher.rendezvous import Rendezvous
 
@@ -32,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 MAX_MACHINES = 64  # each machine has connections to all others
 _CONNECT_SECONDS = 2.0  # the wait behind a firewall. The kernel answers, however busy a machine is
-_HANDSHAKE_SECONDS = 20.0
+_BROKEN_SECONDS = 15.0  # a shorter outage is only a pause
 
 
 class _ShardingError(Exception):
@@ -55,34 +56,53 @@ class _Server:
 
 
 class ShardServers:
-    """The shard server of this machine, in all attempts.
+    """The servers that sum gradients, in all attempts at one coordinator.
 
     Args:
         listen: The value of --listen.
-        gradfoldd: The path of the server, if it is installed.
     """
 
-    def __init__(self, rendezvous: Rendezvous, listen: str, gradfoldd: str | None) -> None:
+    def __init__(self, rendezvous: Rendezvous, listen: str, server: MachineServer | None) -> None:
         self._rendezvous = rendezvous
         self._listen = listen
-        self._gradfoldd = gradfoldd
-        self._server: MachineServer | None = None
+        self._server = server
+        self._links: dict[int, links.Link] = {}  # by the rank of the machine
+        self._coordinator = links.Link(rendezvous.client.address, None, rendezvous.job, period=20)
+        self._has_warned = False
 
     def close(self) -> None:
-        if self._server:
-            self._server.close()
-            self._server = None
+        self._stop_probing()
+        self._coordinator.close()
+
+    def reason_to_restart(self) -> str | None:
+        """Returns why the workers cannot go on with the servers of this attempt, if that is so."""
+        if self._rendezvous.complete_seconds < _BROKEN_SECONDS:  # the rendezvous knows the cause
+            return None
+        error = self._coordinator.error
+        if error and not self._has_warned:
+            logger.warning("waiting for the network to %s: %s", self._coordinator.address, error)
+        self._has_warned = error is not None
+        for machine, link in self._links.items():
+            if link.error and link.silent_seconds > _BROKEN_SECONDS:
+                host = socket.gethostname()
+                return f"{host} can no longer reach machine {machine} at {link.address}"
+        return None
+
+    def _stop_probing(self) -> None:
+        while self._links:
+            self._links.popitem()[1].close()
 
     def negotiate(self) -> str:
         """Returns GRADFOLD_SHARD_SERVERS for the current attempt. Raises AttemptAborted."""
-        self.close()
+        self._stop_probing()
         servers = []
         if len(self._rendezvous.attempt.members) > 1:
             try:
                 servers = self._agree()
             except _ShardingError as error:
-                self.close()
                 address = self._rendezvous.client.address
+                if self._server and address == self._server.local_address:
+                    address = "this machine"
                 logger.info("all gradients go through %s, because %s", address, error)
         return json.dumps([vars(server) for server in servers])
 
@@ -92,17 +112,17 @@ class ShardServers:
         offers = self._all_gather("routes", lambda: self._offer_routes(listed))
         routes = [[Route(*route) for route in offer.routes] for offer in offers]
 
-        host, port = addresses.split(self._listen)
-        host = host or addresses.host_of(routes[rank], routes)
-        offers = self._all_gather("servers", lambda: self._start_server(host, port))
-        servers = [_Server(offer.address, offer.token, i) for i, offer in enumerate(offers)]
         assert self._server
-        if not addresses.is_own(host):
-            servers[rank].address = f"{LOOPBACK}:{self._server.port}"
+        host = addresses.split(self._listen)[0] or addresses.host_of(routes[rank], routes)
+        own = _Offer(address=addresses.joined(host, self._server.port), token=self._server.token)
+        offers = self._all_gather("servers", lambda: own)
+        servers = [_Server(offer.address, offer.token, i) for i, offer in enumerate(offers)]
+        servers[rank].address = self._server.local_address
 
-        self._all_gather("reached", lambda: _probe_all(servers))
-        if self._server.unix:
-            servers[rank].address = f"unix:{self._server.unix}"
+        job = self._rendezvous.job
+        self._all_gather("reached", lambda: _probe_all(servers, job))
+        for machine, server in enumerate(servers):
+            self._links[machine] = links.Link(server.address, server.token, job)
         dedicated = [
             address
             for address, *towards in zip(listed, *routes, strict=False)
@@ -132,41 +152,29 @@ class ShardServers:
     def _offer_routes(self, listed: list[str]) -> _Offer:
         if self._listen == "off":
             raise _ShardingError("has --listen off")
-        if not self._gradfoldd:
-            raise _ShardingError("has no gradfoldd in PATH")
+        if not self._server:
+            raise _ShardingError("has no server")
         if os.environ.get(env.INSECURE) in ("1", "on", "true", "yes"):
             raise _ShardingError(f"has {env.INSECURE}, and the servers of the machines need TLS")
         if len(self._rendezvous.attempt.members) > MAX_MACHINES:
             raise _ShardingError(f"is one of more than {MAX_MACHINES} machines")
         return _Offer(routes=[addresses.route_to(address) for address in listed])
 
-    def _start_server(self, host: str, port: int) -> _Offer:
-        assert self._gradfoldd
-        everywhere = "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"  # for names and NAT
-        interface = bracketed(host) if addresses.is_own(host) else everywhere
-        try:
-            self._server = MachineServer(self._gradfoldd, interface, port, self._rendezvous.job)
-        except OSError as error:
-            raise _ShardingError(f"cannot start a server: {error}") from None
-        return _Offer(address=f"{bracketed(host)}:{self._server.port}", token=self._server.token)
 
-
-def _probe_all(servers: list[_Server]) -> _Offer:
+def _probe_all(servers: list[_Server], job: str) -> _Offer:
     with ThreadPoolExecutor(len(servers)) as pool:
-        list(pool.map(_probe, servers))
+        list(pool.map(lambda server: _probe(server, job), servers))
     return _Offer()
 
 
-def _probe(server: _Server) -> None:
-    """Raises _ShardingError unless the server accepts its token."""
+def _probe(server: _Server, job: str) -> None:
+    """Raises _ShardingError unless the server accepts its token, and large packets."""
     try:
-        socket.create_connection(addresses.split(server.address), _CONNECT_SECONDS).close()
-        Client(
-            server.address,
-            token=server.token,
-            connect_timeout=_HANDSHAKE_SECONDS,
-            shared_memory=False,
-        ).close()
+        if not server.address.startswith("unix:"):
+            with contextlib.suppress(ConnectionRefusedError):  # the server may be restarting
+                socket.create_connection(addresses.split(server.address), _CONNECT_SECONDS).close()
+        with links.connect(server.address, server.token, job, links.TIMEOUT_SECONDS) as client:
+            links.probe(client, job)
     except (OSError, ValueError, errors.Error) as error:
         raise _ShardingError(
             f"cannot reach machine {server.machine} at {server.address}: "

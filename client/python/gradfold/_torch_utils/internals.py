@@ -206,12 +206,21 @@ def wrap_rendezvous_handler(scheme: str, handler: Callable[..., object]) -> None
     handlers[scheme] = functools.partial(handler, handlers[scheme])
 
 
-def limit_wait_for_stopped_workers(seconds: int) -> None:
-    """Sets the time from torchrun's SIGTERM to its SIGKILL. After the failure of a worker, torchrun
-    ignores its own option for this time, and waits 30 s for the other workers."""
+def control_stop_of_workers(
+    seconds: int, guard: Callable[[], contextlib.AbstractContextManager[object]]
+) -> None:
+    """Makes torchrun stop workers within guard(), with so many seconds from SIGTERM to SIGKILL.
+
+    After the failure of a worker, torchrun ignores its own option for this time, and waits 30 s.
+    """
     context = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
-    close = context.close
-    context.close = lambda self, death_sig=None, timeout=None: close(self, death_sig, seconds)
+    original = context.close
+
+    def close(self: object, death_sig: int | None = None, timeout: int | None = None) -> None:
+        with guard():
+            original(self, death_sig, seconds)
+
+    context.close = close
 
 
 # -- DDP and FSDP2, for DiLoCo --------------------------------------------------------------------

@@ -6,7 +6,7 @@ A device works through a queue, its stream, long after the script has started th
 2. Any thread waits for the returned Copy before it reads the host's tensors.
 3. upload() copies in the caller's stream, so that later work of this stream sees the values.
 
-download() and upload() take any memory of the host, and pass the values through pinned memory.
+upload() takes any memory of the host, and passes the values through pinned memory.
 Copies are complete at once on the CPU, and on devices without streams.
 """
 
@@ -18,7 +18,7 @@ import torch
 
 Pairs = Iterable[tuple[torch.Tensor, torch.Tensor]]  # each has a target and its source
 
-_BATCH = 32 << 20  # bytes for which download() waits once
+_BATCH = 32 << 20  # bytes of one pinned buffer in upload()
 _streams: dict[torch.device, torch.Stream] = {}  # the side stream of each device
 
 
@@ -104,32 +104,6 @@ def on_host(tensors: Sequence[torch.Tensor]) -> tuple[list[torch.Tensor], Copy]:
     return hosts, to_host(
         (host, tensor) for host, tensor in zip(hosts, tensors) if host is not tensor
     )
-
-
-def download(pairs: Pairs) -> None:
-    """Copies into any tensors of the host. Waits once for each batch, and needs pinned memory for
-    two batches."""
-    batches: list[list[tuple[torch.Tensor, torch.Tensor]]] = []
-    bytes_left = 0
-    for target, source in pairs:
-        if not has_streams(source.device):
-            target.copy_(source.detach())
-            continue
-        for pair in _chunks(target, source):
-            if bytes_left <= 0:
-                batches.append([])
-                bytes_left = _BATCH
-            batches[-1].append(pair)
-            bytes_left -= _nbytes(pair[1])
-    copies = (on_host([source for _, source in batch]) for batch in batches)
-    following = next(copies, None)
-    for batch in batches:
-        assert following is not None
-        hosts, copy = following
-        following = next(copies, None)
-        copy.wait()
-        for (target, _), host in zip(batch, hosts):
-            target.copy_(host)
 
 
 def upload(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:

@@ -1,0 +1,269 @@
+"""The checkpoints on this machine: snapshots in the launcher's memory, and files.
+
+Each local rank has one snapshot, which outlives its process. The launcher copies the snapshots to
+files from time to time. One lock for each snapshot keeps a worker and the launcher apart.
+
+    JOB/MACHINE/generationG-loopL/stepS-CHECKPOINT-ARCHIVE.ckpt
+
+A file gets its name only when it is complete and on the disk. Older files are deleted after that,
+and only in the directory of this machine.
+"""
+
+import contextlib
+import fcntl
+import json
+import logging
+import math
+import os
+import re
+import secrets
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from gradfold._checkpoint.archive import Archive, DamagedArchive, is_blank, make_blank, write_at
+from gradfold._checkpoint.manifest import Manifest
+
+logger = logging.getLogger(__name__)
+
+_COPY_BYTES = 4 << 20
+_LOCK_POLL_SECONDS = 0.01
+
+
+class WriteError(Exception):
+    def __init__(self, path: Path, error: OSError) -> None:
+        super().__init__(f"cannot write to '{path}' on {os.uname().nodename}: {error.strerror}")
+
+
+@contextlib.contextmanager
+def locked(snapshots: Sequence[Path], timeout: float = math.inf) -> Iterator[bool]:
+    """Locks snapshots. Yields False if some are still locked by others after `timeout` seconds."""
+    deadline = time.monotonic() + timeout
+
+    def acquire(descriptor: int) -> bool:
+        while True:
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return True
+            except BlockingIOError:
+                if time.monotonic() >= deadline:
+                    return False
+                time.sleep(_LOCK_POLL_SECONDS)
+
+    with contextlib.ExitStack() as stack:
+        files = [stack.enter_context(open(path, "rb")) for path in snapshots]
+        for file in files:
+            stack.callback(fcntl.flock, file, fcntl.LOCK_UN)  # a fork may have the file, too
+        acquired = [acquire(file.fileno()) for file in files]
+        yield all(acquired)
+
+
+class NewFile:
+    """A file that appears only through commit(). Call close() in any case. Raises OSError."""
+
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self._path = directory / f"{secrets.token_hex(4)}.partial"
+        self.descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
+
+    def commit(self, path: Path) -> None:
+        os.fsync(self.descriptor)
+        self._path.rename(path)
+        for directory in path.parents[:4]:  # the directories may be new, too
+            with contextlib.suppress(OSError):  # some network file systems cannot do this
+                descriptor = os.open(directory, os.O_RDONLY)
+                try:
+                    os.fsync(descriptor)
+                finally:
+                    os.close(descriptor)
+
+    def close(self) -> None:
+        os.close(self.descriptor)
+        self._path.unlink(missing_ok=True)
+
+
+class ArchiveSet:
+    """Finds intact blobs in several archives, and logs what is damaged.
+
+    Attributes:
+        damage: A message for each damaged file so far.
+    """
+
+    def __init__(self) -> None:
+        self.archives: dict[Path, Archive] = {}
+        self.damage: dict[Path, str] = {}
+        self._verified: dict[tuple[str, str], Archive] = {}  # by checkpoint and blob
+
+    def add(self, path: Path) -> None:
+        if path in self.archives:
+            return
+        try:
+            self.archives[path] = Archive(path)
+        except FileNotFoundError:
+            logger.debug("'%s' was replaced by a newer checkpoint", path)
+        except DamagedArchive as error:
+            self._report(path, str(error))
+        except OSError as error:
+            self._report(path, f"cannot read the checkpoint file '{path}': {error.strerror}")
+
+    @property
+    def manifests(self) -> list[Manifest]:
+        return list({a.manifest.id: a.manifest for a in self.archives.values()}.values())
+
+    def find(self, manifest: Manifest, name: str) -> Archive | None:
+        """Returns an archive of the checkpoint in which the blob has the right checksum."""
+        key = manifest.id, name
+        for archive in self.archives.values():
+            if key in self._verified:
+                break
+            if archive.manifest.id == manifest.id and name in archive.offsets:
+                try:
+                    archive.verify(name)
+                    self._verified[key] = archive
+                except DamagedArchive as error:
+                    self._report(archive.path, str(error))
+        return self._verified.get(key)
+
+    def require(self, manifest: Manifest, name: str) -> Archive:
+        """Like find(), but raises ValueError."""
+        archive = self.find(manifest, name)
+        if archive is None:
+            raise ValueError(next(iter(self.damage.values()), "a tensor is in none of the files"))
+        return archive
+
+    def _report(self, path: Path, message: str) -> None:
+        if path not in self.damage:
+            self.damage[path] = message
+            logger.warning("%s", message)
+
+
+@dataclass
+class LocalStore:
+    """The launcher makes this object, and passes it to its workers as JSON.
+
+    Attributes:
+        directory: Only this machine writes there. The parent is the directory of the job.
+        generation: Checkpoints of other generations are ignored.
+        is_shared: The directories of other machines are read, too.
+        snapshots: One for each local rank. Without snapshots, workers write files.
+    """
+
+    directory: Path
+    generation: int = 0
+    is_shared: bool = False
+    snapshots: list[Path] = field(default_factory=list)
+
+    def to_json(self) -> str:
+        return json.dumps(vars(self), default=str)
+
+    @classmethod
+    def from_json(cls, string: str) -> "LocalStore":
+        store = cls(**json.loads(string))
+        store.directory = Path(store.directory)
+        # A worker under another user or in a sandbox cannot open the launcher's memory.
+        store.snapshots = [Path(path) for path in store.snapshots if os.access(path, os.W_OK)]
+        return store
+
+    @property
+    def job(self) -> str:
+        return self.directory.parent.name
+
+    def loop_directory(self, loop: int) -> Path:
+        return self.directory / f"generation{self.generation}-loop{loop}"
+
+    def path_of(self, manifest: Manifest, archive_id: str) -> Path:
+        name = f"step{manifest.step}-{manifest.id}-{archive_id}.ckpt"
+        return self.loop_directory(manifest.loop) / name
+
+    def complete_snapshots(self) -> list[Archive]:
+        archives = []
+        for path in self.snapshots:
+            with contextlib.suppress(DamagedArchive):  # blank, or being written
+                archives.append(Archive(path))
+        return [archive for archive in archives if archive.manifest.generation == self.generation]
+
+    def has_torn_snapshot(self) -> bool:
+        used = [path for path in self.snapshots if not is_blank(path)]
+        return len(used) > len(self.complete_snapshots())
+
+    def scan(self, loop: int, archives: ArchiveSet) -> None:
+        """Adds all archives of a loop, those that are fastest to read first."""
+        paths = [a.path for a in self.complete_snapshots() if a.manifest.loop == loop]
+        paths += self.loop_directory(loop).glob("*.ckpt")
+        if self.is_shared:
+            paths += self.directory.parent.glob(f"*/{self.loop_directory(loop).name}/*.ckpt")
+        for path in paths:
+            archives.add(path)
+
+    def newest_generation(self) -> int:
+        machines = "*" if self.is_shared else self.directory.name
+        names = " ".join(path.name for path in self.directory.parent.glob(f"{machines}/*"))
+        return max(map(int, re.findall(r"generation(\d+)-loop", names)), default=0)
+
+    def saved_steps(self) -> int:
+        """Returns the steps of the newest checkpoints on this machine, summed over all loops."""
+        archives = self.complete_snapshots()
+        for path in self.directory.glob(f"generation{self.generation}-*/*.ckpt"):
+            with contextlib.suppress(DamagedArchive, OSError):  # the workers report these
+                archives.append(Archive(path))
+        manifests = sorted((archive.manifest for archive in archives), key=lambda m: m.progress)
+        return sum({manifest.loop: manifest.step for manifest in manifests}.values())
+
+    def persist(self) -> int:
+        """Copies the snapshots to files. The caller has their locks.
+
+        Returns:
+            The bytes written, which are 0 if the files exist.
+
+        Raises:
+            WriteError: The older files are unharmed.
+        """
+        snapshots = self.complete_snapshots()
+        if not snapshots:
+            return 0
+        manifest, written, start_time = snapshots[0].manifest, 0, time.monotonic()
+        directory = self.loop_directory(manifest.loop)
+        try:
+            for snapshot in snapshots:
+                path = self.path_of(manifest, snapshot.id)
+                if snapshot.manifest.id == manifest.id and not path.exists():
+                    _copy(snapshot, path)
+                    written += snapshot.size
+            if written:
+                self.prune(manifest)
+        except OSError as error:
+            raise WriteError(directory, error) from error
+        if written:
+            logger.info(
+                "wrote the checkpoint of step %d to %s (%.1f MB, %.1f s)",
+                manifest.step,
+                directory,
+                written / 1e6,
+                time.monotonic() - start_time,
+            )
+        return written
+
+    def prune(self, manifest: Manifest) -> None:
+        """Deletes what the files of a checkpoint replace. The caller has the snapshots' locks."""
+        for snapshot in self.complete_snapshots():
+            if snapshot.manifest.loop == manifest.loop and snapshot.manifest.id != manifest.id:
+                make_blank(snapshot.path)
+        for path in self.loop_directory(manifest.loop).glob("*"):
+            if not path.match(self.path_of(manifest, "*").name):
+                with contextlib.suppress(OSError):  # NFS keeps a file that is still open
+                    path.unlink()
+        self.delete_other_generations()
+
+    def delete_other_generations(self) -> None:
+        for directory in self.directory.glob("generation*"):
+            if not directory.match(f"generation{self.generation}-*"):
+                shutil.rmtree(directory, ignore_errors=True)
+
+
+def _copy(snapshot: Archive, path: Path) -> None:
+    with open(snapshot.path, "rb") as source, contextlib.closing(NewFile(path.parent)) as file:
+        for offset in range(0, snapshot.size, _COPY_BYTES):
+            write_at(file.descriptor, source.read(min(_COPY_BYTES, snapshot.size - offset)), offset)
+        file.commit(path)

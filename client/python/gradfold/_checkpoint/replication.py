@@ -1,0 +1,108 @@
+"""Moves blobs in chunks: from a device to the host, and from rank to rank.
+
+A blob is a flat uint8 tensor on any device. No function here needs memory for a whole one.
+"""
+
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+import torch
+import torch.distributed as dist
+import xxhash
+
+from gradfold._checkpoint.manifest import blob_name, size_of
+from gradfold._checkpoint.placement import Transfers
+from gradfold._torch_utils.memory import Bytes, memory_of
+from gradfold._torch_utils.streams import has_streams, host_empty, to_host
+
+STAGING_BYTES = 32 << 20  # of pinned memory, which PyTorch reuses for the next checkpoint
+ROUND_BYTES = 32 << 20  # that a rank sends or receives in one all-to-all
+
+Key = TypeVar("Key")
+
+
+@dataclass(frozen=True)
+class Chunk(Generic[Key]):
+    blob: Key
+    start: int
+    size: int
+
+    def of(self, blobs: Mapping[Key, torch.Tensor]) -> torch.Tensor:
+        return blobs[self.blob].narrow(0, self.start, self.size)
+
+
+def _batches(sizes: Iterable[tuple[Key, int]], max_bytes: int) -> Iterator[list[Chunk[Key]]]:
+    batch: list[Chunk[Key]] = []
+    free = max_bytes
+    for blob, size in sizes:
+        start = 0
+        while start < size:
+            batch.append(Chunk(blob, start, min(free, size - start)))
+            start += batch[-1].size
+            free -= batch[-1].size
+            if free == 0:
+                yield batch
+                batch, free = [], max_bytes
+    if batch:
+        yield batch
+
+
+def _concatenate_on_host(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Waits once for the device."""
+    sizes = [len(tensor) for tensor in tensors]
+    device = max((t.device for t in tensors), key=has_streams, default=torch.device("cpu"))
+    buffer = host_empty([sum(sizes)], torch.uint8, device)
+    to_host(zip(buffer.split(sizes), tensors, strict=True)).wait()
+    return buffer
+
+
+def _split(batch: list[Chunk[Key]], buffer: torch.Tensor) -> Iterator[tuple[Chunk[Key], Bytes]]:
+    return zip(batch, map(memory_of, buffer.split([chunk.size for chunk in batch])), strict=True)
+
+
+def read(blobs: Mapping[Key, torch.Tensor]) -> Iterator[tuple[Chunk[Key], Bytes]]:
+    """Yields the chunks of each blob in their order. A blob on the host is not copied."""
+    for key, blob in blobs.items():
+        if blob.is_cpu:
+            yield Chunk(key, 0, len(blob)), memory_of(blob)
+    on_devices = [(key, len(blob)) for key, blob in blobs.items() if not blob.is_cpu]
+    for batch in _batches(on_devices, STAGING_BYTES):
+        yield from _split(batch, _concatenate_on_host([chunk.of(blobs) for chunk in batch]))
+
+
+def names_of(blobs: Sequence[torch.Tensor]) -> list[str]:
+    hashers = [xxhash.xxh3_128() for _ in blobs]
+    for chunk, data in read(dict(enumerate(blobs))):
+        hashers[chunk.blob].update(data.data)
+    return [
+        blob_name(hasher.hexdigest(), len(blob))
+        for hasher, blob in zip(hashers, blobs, strict=True)
+    ]
+
+
+def exchange(
+    transfers: Transfers, blobs: Mapping[str, torch.Tensor]
+) -> Iterator[tuple[Chunk[str], Bytes]]:
+    """Sends this rank's blobs, and yields what it receives. All ranks must exhaust the iterator."""
+    if not transfers:
+        return
+    me, ranks = dist.get_rank(), range(dist.get_world_size())
+    partners = max(len(set(side)) for side in zip(*transfers, strict=True))
+    streams = [
+        _batches(((name, size_of(name)) for name in names), ROUND_BYTES // partners)
+        for names in transfers.values()
+    ]
+    for batches in itertools.zip_longest(*streams):
+        by_pair = dict(zip(transfers, batches, strict=True))
+        outgoing = [by_pair.get((me, rank)) or [] for rank in ranks]
+        incoming = [by_pair.get((rank, me)) or [] for rank in ranks]
+        inputs = [_concatenate_on_host([chunk.of(blobs) for chunk in batch]) for batch in outgoing]
+        outputs = [
+            torch.empty(sum(chunk.size for chunk in batch), dtype=torch.uint8, device="cpu")
+            for batch in incoming
+        ]
+        dist.all_to_all(outputs, inputs)
+        for batch, output in zip(incoming, outputs, strict=True):
+            yield from _split(batch, output)

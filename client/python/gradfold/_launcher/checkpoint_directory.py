@@ -1,0 +1,132 @@
+"""The directories in which launchers keep checkpoints: ROOT/JOB/MACHINE.
+
+A launcher locks one machine directory for as long as it runs. So launchers that share a host, a
+home directory or a volume never write to the same one.
+"""
+
+import contextlib
+import dataclasses
+import fcntl
+import json
+import logging
+import os
+import secrets
+import shutil
+import socket
+import time
+from pathlib import Path
+
+from gradfold._checkpoint.local_store import NewFile
+
+logger = logging.getLogger(__name__)
+
+EXPIRY_SECONDS = 7 * 24 * 3600  # of finished jobs in the default root
+SECRET_FILE = "secret"  # in the directory of a job, in the default root only
+_LOCK_FILE = "lock"
+_RECORD_FILE = "machine.json"
+
+
+def default_root() -> Path:
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(state, "gradfold-checkpoints").absolute()
+
+
+@dataclasses.dataclass
+class MachineRecord:
+    """What the next launcher in a directory takes over. A job can resume without it."""
+
+    host: str = ""
+    slot: int | None = None  # which determines the machine's rank
+    port: int = 0  # of its server
+    peers: list[str] = dataclasses.field(default_factory=list)  # addresses of the other servers
+    finished_at: float | None = None  # seconds since 1970
+
+    @classmethod
+    def read(cls, directory: Path) -> "MachineRecord":
+        try:
+            return cls(**json.loads((directory / _RECORD_FILE).read_bytes()))
+        except (OSError, TypeError, ValueError) as error:
+            logger.debug("cannot read the record in '%s': %s", directory, error)
+            return cls()
+
+
+class MachineDirectory:
+    """Locks a directory until close(). Raises BlockingIOError if a launcher uses it."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.record = MachineRecord.read(path)
+        self._lock = os.open(path / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o666)
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            # On a file system without locks, a directory belongs to the host that has made it.
+            is_foreign = self.record.host not in ("", socket.gethostname())
+            if isinstance(error, BlockingIOError) or is_foreign:
+                self.close()
+                raise BlockingIOError(f"a launcher on {self.record.host} uses '{path}'") from None
+
+    def close(self) -> None:
+        os.close(self._lock)
+
+    def save_record(self) -> None:
+        try:
+            with contextlib.closing(NewFile(self.path)) as file:
+                os.write(file.descriptor, json.dumps(vars(self.record)).encode())
+                file.commit(self.path / _RECORD_FILE)
+        except OSError as error:
+            logger.warning("cannot write to '%s': %s", self.path, error.strerror)
+
+    def delete(self) -> None:
+        """Deletes the directory of the job, too, if no other machine has one there."""
+        shutil.rmtree(self.path, ignore_errors=True)  # NFS keeps the open lock file
+        job = self.path.parent
+        if not machine_directories(job):
+            with contextlib.suppress(OSError):  # the user has put other files there
+                (job / SECRET_FILE).unlink(missing_ok=True)
+                job.rmdir()
+
+
+def machine_directories(job: Path) -> list[Path]:
+    return sorted(path for path in job.glob("machine-*") if path.is_dir())
+
+
+def claim(job: Path, is_only_machine: bool) -> MachineDirectory:
+    """Takes a free directory of a job, if possible this host's or else the newest, or a new one.
+
+    Raises:
+        BlockingIOError: The job has only one machine, and that is running.
+        OSError: The directory cannot be made.
+    """
+    host = socket.gethostname()
+
+    def preference(path: Path) -> tuple[bool, float]:
+        times = [child.stat().st_mtime for child in path.glob("generation*")]
+        return MachineRecord.read(path).host == host, max(times, default=0)
+
+    candidates = sorted(machine_directories(job), key=preference, reverse=True)
+    while True:
+        path = candidates.pop(0) if candidates else job / f"machine-{secrets.token_hex(4)}"
+        path.mkdir(parents=True, exist_ok=True)
+        try:
+            directory = MachineDirectory(path)
+            break
+        except BlockingIOError:
+            if is_only_machine:
+                raise
+    directory.record.host, directory.record.finished_at = host, None
+    directory.save_record()
+    return directory
+
+
+def delete_expired() -> None:
+    for job in default_root().glob("*"):
+        for path in machine_directories(job):
+            finished_at = MachineRecord.read(path).finished_at
+            if finished_at and time.time() > finished_at + EXPIRY_SECONDS:
+                try:
+                    with contextlib.closing(MachineDirectory(path)) as directory:
+                        directory.delete()
+                    logger.info("deleted the expired checkpoint of finished job '%s'", job.name)
+                except OSError as error:
+                    logger.debug("cannot delete '%s': %s", path, error)

@@ -1,0 +1,93 @@
+"""The launcher's part of checkpointing: it owns the snapshots, and copies them to files."""
+
+import contextlib
+import logging
+import os
+import threading
+from pathlib import Path
+
+from gradfold._checkpoint.archive import make_blank
+from gradfold._checkpoint.local_store import LocalStore, WriteError, locked
+
+logger = logging.getLogger(__name__)
+
+_MIN_INTERVAL_SECONDS = 60.0
+_BYTES_PER_SECOND = 20e6  # on average by default. Each snapshot would wear out an SSD in a month
+_POLL_SECONDS = 0.2
+_LOCK_SECONDS = 30.0  # a worker that needs longer for a snapshot hangs
+
+
+class Snapshots:
+    """Gives a store its snapshots. close() writes them a last time.
+
+    The first snapshot is written at once. They are no files in /dev/shm, which is small in Docker.
+
+    Args:
+        count: The number of local ranks.
+        interval: Seconds between two files, or None to choose by their size.
+    """
+
+    def __init__(self, store: LocalStore, count: int, interval: float | None) -> None:
+        self.store = store
+        self._interval = interval
+        self._descriptors = [os.memfd_create("gradfold-snapshot") for _ in range(count)]
+        store.snapshots = [Path(f"/proc/{os.getpid()}/fd/{fd}") for fd in self._descriptors]
+        self._persisted = self._stamp()
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._keep_persisting, daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._closed.set()
+        self._thread.join()
+        self._persist()
+        for descriptor in self._descriptors:
+            os.close(descriptor)
+
+    def untouched(self) -> contextlib.AbstractContextManager[bool]:
+        """In this block, no worker writes a snapshot. So stopping the workers tears none."""
+        return locked(self.store.snapshots, _LOCK_SECONDS)
+
+    def set_generation(self, generation: int, is_fresh: bool) -> None:
+        """Is called before each attempt, while no worker runs."""
+        store = self.store
+        if generation == store.generation:
+            return
+        if store.saved_steps() and not is_fresh:
+            logger.warning(
+                "ignoring the checkpoint in '%s': it is of another run, because of --fresh",
+                store.directory,
+            )
+        with self.untouched():
+            for path in store.snapshots:
+                make_blank(path)
+            store.generation = generation
+            if is_fresh:
+                store.delete_other_generations()
+            store.loop_directory(0).mkdir(exist_ok=True)  # which records the generation
+
+    def _stamp(self) -> list[bytes]:
+        """Returns the headers, which change with each snapshot."""
+        return [os.pread(descriptor, 64, 0) for descriptor in self._descriptors]
+
+    def _keep_persisting(self) -> None:
+        pause = _POLL_SECONDS
+        while not self._closed.wait(pause):
+            pause = _POLL_SECONDS
+            if self._stamp() != self._persisted and self.store.complete_snapshots():
+                size = self._persist()
+                pause = self._interval or max(_MIN_INTERVAL_SECONDS, size / _BYTES_PER_SECOND)
+
+    def _persist(self) -> int:
+        """Returns the bytes written."""
+        with self.untouched() as is_locked:
+            if not is_locked:
+                logger.warning("cannot write the snapshot to a file: a worker hangs while it saves")
+                return 0
+            try:
+                size = self.store.persist()
+            except WriteError as error:
+                logger.warning("%s. The newest checkpoint of this machine is only in memory", error)
+                return 0
+            self._persisted = self._stamp()
+            return size
