@@ -78,7 +78,7 @@ def machines(mbits, round_trip_ms, binaries):
         else:
             switch.shell("ip link add name lan up type bridge")
         for number, (host, mbit) in enumerate(zip(hosts, mbits)):
-            limit = f"root tbf rate {mbit}mbit burst 64kb latency 20ms"
+            limit = f"root tbf rate {mbit}mbit burst {max(64, int(mbit) // 4)}kb latency 20ms"
             switch.shell(
                 f"ip link add name port{number} index {_FIRST_PORT + number} up "
                 f"{'' if round_trip_ms else 'master lan'} type veth peer name eth0 "

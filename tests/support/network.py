@@ -32,6 +32,7 @@ from harness import ROOT, SUPPORT, die_with_the_tests
 from server import SCALE, wait_until
 
 SERVER = "10.9.0.1"
+SECRET = "the-secret-of-the-test-network"
 SECONDS = 60 * SCALE  # the longest wait; a start imports PyTorch several times
 
 
@@ -174,6 +175,7 @@ class Machine(Host):
         super().__init__(network.folder, f"host{number}")
         self._network, self._number, self.command = network, number, []
         near, far = f"10.9.{number + 1}.1", f"10.9.{number + 1}.2"
+        self.address = far
         network.server.shell(
             f"ip link add cable{number} type veth peer name eth0 netns {self.keeper.pid}\n"
             f"ip address add {near}/24 dev cable{number}; ip link set cable{number} up"
@@ -198,6 +200,14 @@ class Machine(Host):
                 **self._network.variables,
                 "HELD_FOLDER": str(self._network.held),
             },
+        )
+
+    def set_address(self, last_byte):
+        subnet = f"10.9.{self._number + 1}"
+        self.address = f"{subnet}.{last_byte}"
+        self.shell(
+            f"ip address flush dev eth0; ip address add {self.address}/24 dev eth0\n"
+            f"ip route replace default via {subnet}.1"
         )
 
     def cable(self, state):
@@ -250,7 +260,7 @@ class Network:
         self._stack.close()
 
     def start_server(self):
-        """Also after `server.kill()`: the new server continues with the jobs."""
+        """Also after `server.kill()`: the new server is empty, and has the old identity."""
         ports = self.server.folder / "ports"
         ports.unlink(missing_ok=True)
         self.server.execute(
@@ -261,6 +271,7 @@ class Network:
                 f"{SERVER}:7433",
                 "--memory",
                 "1GiB",
+                "--state-dir=off",
                 "--unix",
                 "off",
                 "--port-file",
@@ -275,7 +286,7 @@ class Network:
         """The server's host becomes a router."""
         self.server.shell("echo 1 > /proc/sys/net/ipv4/ip_forward")
         for number, machine in enumerate(self.machines):
-            machine.shell(f"ip route add default via 10.9.{number + 1}.1")
+            machine.shell(f"ip route replace default via 10.9.{number + 1}.1")
 
     def run(self, job, program, *arguments, machines=None, processes=None, options=()):
         """Starts a training on all machines, and forgets the output of earlier ones.
@@ -306,13 +317,45 @@ class Network:
             ]
             machine.start()
 
+    def join(self, program, *arguments, machines=None, options=()):
+        """Like run(), but without a dedicated server. All machines get the same variable."""
+        self.program = program
+        self.connect_machines()
+        self.list_all_hosts()
+        for path in self.held.glob("result.*"):
+            path.unlink()
+        for machine in self.machines:
+            machine.clear()
+            nnodes = str(machines or len(self.machines))
+            machine.command = [
+                "gradfold",
+                "run",
+                "--nnodes",
+                nnodes,
+                *options,
+                "train.py",
+                *arguments,
+            ]
+            machine.start()
+
+    def list_all_hosts(self):
+        hosts = ",".join(machine.address for machine in self.machines)
+        self.variables["GRADFOLD_JOIN"] = f"{SECRET}@{hosts}"
+
+    def partition(self, first, second, action="add"):
+        """Drops all packets between two machines, without a notice. The action "del" ends that."""
+        for source, target in ((first, second), (second, first)):
+            self.server.shell(
+                f"ip rule {action} from {source.address} to {target.address} blackhole"
+            )
+
     def hold(self, *steps):
         """The last rank will wait before these steps, and so the others in a collective."""
         for step in steps:
             (self.held / f"hold.{step}").touch()
 
     def wait_until_held(self, step):
-        self._wait((self.held / f"reached.{step}").exists, f"step {step}")
+        self.wait((self.held / f"reached.{step}").exists, f"step {step}")
 
     def release(self, step):
         (self.held / f"hold.{step}").unlink()
@@ -320,7 +363,7 @@ class Network:
 
     def finish(self, machines=None):
         """Waits until the commands of all machines, or of the given ones, have ended well."""
-        self._wait(
+        self.wait(
             lambda: all(one.process.poll() == 0 for one in machines or self.machines),
             "the end of the training",
         )
@@ -331,12 +374,14 @@ class Network:
             int(path.suffix[1:]): path.read_text("utf-8") for path in self.held.glob("result.*")
         }
 
-    def _wait(self, condition, what):
+    def wait(self, condition, what):
         def has_failed():
             return any((one.process.poll() or 0) > 0 for one in self.machines)
 
         with contextlib.suppress(AssertionError):
             wait_until(lambda: condition() or has_failed(), what, SECONDS, 0.05)
-        assert condition(), f"waited in vain for {what}\n" + "\n".join(
-            f"-- {one.name}\n{one.output()[-4000:]}" for one in [self.server, *self.machines]
-        )
+        assert condition(), f"waited in vain for {what}\n{self.outputs()}"
+
+    def outputs(self):
+        hosts = [self.server, *self.machines]
+        return "\n".join(f"-- {host.name}\n{host.output()[-4000:]}" for host in hosts)

@@ -7,6 +7,7 @@ import time
 import types
 
 import numpy as np
+import stores
 from machines import Machine
 from server import SCALE
 
@@ -24,6 +25,7 @@ def _rank(program, **options):
         )
     if "GRADFOLD_JOB" in os.environ:
         os.environ["GRADFOLD_ATTEMPT_ID"] = os.getenv("MASTER_PORT", "1")
+        stores.use(os.environ["GRADFOLD_JOB"])
         log_to_stderr("gradfold")
         _worker.register_backend("gloo")
     return program(**options)

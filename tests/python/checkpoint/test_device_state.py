@@ -8,12 +8,13 @@ import signal
 import pytest
 import ranks
 import simulated
+import stores
 from server import wait_until
 from simulated import DEVICE, batch, sha_of, torch
 
 import gradfold.torch as gt
 from gradfold._checkpoint.serialization import pack, unpack
-from gradfold._checkpoint.state_dict import TrainingState
+from gradfold._checkpoint.state_dict import TrainingState, with_replica
 
 nn = torch.nn
 
@@ -73,7 +74,8 @@ def outcome(model, average):
 
 def launched(device, address, job, dies):
     if job:
-        os.environ.update(GRADFOLD_ATTEMPT_ID="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+        os.environ.update(GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+        stores.use(job)
     model, opt, average = tempered(device)
     variables = {"hidden": None}
     for step in gt.steps(7, model, opt, average, variables, every=2):
@@ -123,7 +125,8 @@ def lazy(address, job):
     import torch._lazy.ts_backend
 
     torch._lazy.ts_backend.init()
-    os.environ.update(GRADFOLD_ATTEMPT_ID="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+    os.environ.update(GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+    stores.use(job)
     torch.distributed.init_process_group(
         "gradfold", store=torch.distributed.HashStore(), rank=0, world_size=1
     )
@@ -143,7 +146,7 @@ def test_a_device_that_only_records_operations_is_refused(address, name):
 
 def draws_twice():
     objects = TrainingState([nn.Linear(8, 8).to(DEVICE)])
-    state = unpack(pack(objects.state_dict()))
+    state = unpack(pack(with_replica(*objects.state_dict())))
     first = torch.rand(3, device=DEVICE).tolist()
     objects.load_state_dict(state, is_own=True)
     return first, torch.rand(3, device=DEVICE).tolist()

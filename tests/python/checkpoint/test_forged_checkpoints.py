@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from gradfold._checkpoint.serialization import pack, unpack  # noqa: E402
-from gradfold._checkpoint.state_dict import TrainingState  # noqa: E402
+from gradfold._checkpoint.state_dict import TrainingState, with_replica  # noqa: E402
 
 BYTES = 1 << 16
 BLOCK = {"tensor": ["torch.uint8", [BYTES], [0]]}
@@ -71,7 +71,7 @@ def load_with(path, value, optimizer_class=torch.optim.Adam):
     for parameter in model.parameters():
         parameter.grad = torch.ones_like(parameter)
     optimizer.step()
-    state = container = unpack(pack(objects.state_dict()))
+    state = container = unpack(pack(with_replica(*objects.state_dict())))
     for key in path[:-1]:
         container = container[key]
     container[path[-1]] = value

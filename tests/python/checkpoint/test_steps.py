@@ -1,6 +1,5 @@
 """gradfold.torch.steps(). The oracle is the same program with range(), without a failure."""
 
-import contextlib
 import json
 import os
 import random
@@ -12,17 +11,13 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-import server  # noqa: E402
-from harness import die_with_the_tests  # noqa: E402
+import stores  # noqa: E402
 from machines import Failure, die, weights_of  # noqa: E402
 from starts import assert_same, start  # noqa: E402
 from torch.nn.utils import prune  # noqa: E402
 
-import gradfold  # noqa: E402
+from gradfold._checkpoint.local_store import LocalStore  # noqa: E402
 from gradfold._checkpoint.manager import SaveSchedule  # noqa: E402
-from gradfold._checkpoint.ranks import RankError, Ranks  # noqa: E402
-from gradfold._checkpoint.serialization import pieces  # noqa: E402
-from gradfold._checkpoint.storage import CheckpointStorage  # noqa: E402
 from gradfold.torch import log, steps  # noqa: E402
 
 dist, nn = torch.distributed, torch.nn
@@ -122,7 +117,7 @@ def everything(again, kind, dies=None):
         loss = (model(x) * scale - 1).square().mean()
         loss.backward()
         sums["loss"] += loss.item()
-        if step % 2:  # so the state of step 5 has gradients that no step has used
+        if step % 2:  # so the checkpoint of step 5 waits for one step
             opt.step(), own.step(), schedule.step(), opt.zero_grad(), own.zero_grad()
     return weights_of(model), scale.item(), sums, torch.rand(1).item(), last.training
 
@@ -133,7 +128,7 @@ def test_a_new_start_ends_with_the_bits_of_a_plain_range(address, name, kind):
     found = start(address, name, 2, everything, kind=kind, dies=8)
     assert_same(found, right)
     assert re.findall(r"gradfold: (?!saved)(.*?)(?: \(.*)?\n", found.said) == [
-        f"job '{name}' resumed from step 5"
+        f"job '{name}' resumed from step 6"
     ]
     ended = start(address, name, 2, everything, kind=kind, dies=11)
     assert_same(ended, right)
@@ -245,13 +240,13 @@ def test_an_optimizer_that_begins_with_a_state_hides_no_other_training(address, 
         start(address, name, 1, simple, rate=0.2, adagrad=True)
 
 
-def test_another_number_of_ranks_may_change_only_what_depends_on_it(address, client, name):
+def test_another_number_of_ranks_may_change_only_what_depends_on_it(address, name):
     start(address, name, 2, simple, stops=5, seed=14)
     for other, said in ({"seed": 1}, "the seed 14"), ({"momentum": 0.9}, "other options"):
         with pytest.raises(Failure, match=said):
             start(address, name, 1, simple, **other)
     assert "resumed from step 4" in start(address, name, 1, simple, rate=0.05, total=3, seed=7).said
-    assert client.read(name, "state/step")[1]["state/step"][1] == b"4"
+    assert LocalStore(stores.directory(name)).saved_steps() == 4
 
 
 def with_variables(again, dies=None):
@@ -334,31 +329,6 @@ def test_tensors_can_be_resized_after_collectives_and_states(address, name):
     assert start(address, name, 2, resized).results == [[100] * 3] * 2
 
 
-def overtaken(again):
-    """Returns which writes of an old and a new start fail, and the step that a third one finds."""
-
-    def opened():
-        return CheckpointStorage(Ranks(), os.environ["GRADFOLD_JOB"], 0)
-
-    def write(saved, step):
-        try:
-            saved.write(step, False, {}, pieces(step))
-        except RankError:
-            return True
-        return False
-
-    old = opened()
-    failed = [write(old, 1)]
-    new = opened()
-    failed += [write(old, 2), write(new, 3), write(old, 4)]
-    return failed, opened().read(0)[1]
-
-
-def test_an_old_start_cannot_replace_the_state_of_a_new_one(address, name):
-    [(failed, step)] = start(address, name, 1, overtaken).results
-    assert failed == [False, True, False, True] and step == 3
-
-
 def without_seed(again):
     """As Trainer with PEFT: a frozen head has random weights, and the seed comes after them."""
     torch.seed()
@@ -377,17 +347,12 @@ def test_a_model_that_is_built_without_a_seed_continues(address, name):
     assert_same(*(start(address, name, 1, without_seed) for _ in range(2)))
 
 
-def test_one_state_stays_with_shared_weights_once_and_no_frozen_ones(address, client, name):
+def test_one_state_stays_with_shared_weights_once_and_no_frozen_ones(address, name):
     start(address, name, 3, simple, width=20_000, frozen=1_000_000, rate=1e-5)
-    stored = sum(
-        8 * np.prod(node.shape)
-        for part in client.parts(name)
-        if part.startswith("saved")
-        for node in client.describe(gradfold.Part(name, part)).nodes
-    )
+    [file] = stores.directory(name).glob("*/*")
+    stored = file.stat().st_size
     once = 3 * 4 * 5 * 20_000  # weights, momentum and gradients
     assert once < stored < 1.1 * once
-    assert client.read(name, "state/step")[1]["state/step"][1] == b"6"
 
 
 def test_replicas_are_compared(address, name):
@@ -411,13 +376,8 @@ def test_equal_data_gets_one_warning(address, name):
 
 
 def test_a_state_that_cannot_be_stored_ends_no_training(address, name):
-    with server.Server("--memory", "16MiB", preexec=die_with_the_tests) as small:
-        for where, more, why in [
-            ("{}:{}".format(*small.address), torch.zeros(5_000_000), "memory"),
-            (address, range(3), "cannot save or send a range"),
-        ]:
-            found = start(where, name, 1, simple, more={"variable": more})
-            assert len(re.findall(f"cannot save a checkpoint .*{why}.* continues", found.said)) == 1
+    said = start(address, name, 1, simple, more={"variable": range(3)}).said
+    assert len(re.findall("cannot save a checkpoint .*send a range.* continues", said)) == 1
 
 
 class Layers(nn.Sequential):
@@ -449,24 +409,6 @@ def test_a_new_start_gets_attributes_and_repeats_a_pruning(address, name):
     found = start(address, name, 1, changing, dies=7)
     assert_same(found, start(address, None, 1, changing))
     assert "resumed from step 4" in found.said and "the loop has added or removed" in found.said
-
-
-def crowded(again):
-    """Another job takes all free memory after the first state."""
-    variables = {"large": torch.zeros(2_000_000)}
-    with gradfold.connect() as client:
-        for step in steps(3, variables, every=1):
-            variables["large"] += 1
-            for size in [1 << power for power in range(24, 10, -1)] * 2 if step == 1 else ():
-                with contextlib.suppress(gradfold.ResourceExhausted):
-                    client.create_job(f"other-{random.random()}", [], 1, reserve_bytes=4 * size)
-        return client.ping().memory_left
-
-
-def test_another_job_cannot_take_the_memory_of_the_next_state(name):
-    with server.Server("--memory", "128MiB", preexec=die_with_the_tests) as small:
-        found = start("{}:{}".format(*small.address), name, 1, crowded)
-    assert found.results[0] < 8_000_000 and "cannot save" not in found.said
 
 
 def several_loops(again, dies=None):

@@ -10,6 +10,7 @@ import os
 
 import pytest
 import simulated
+import stores
 from simulated import DEVICE, batch, die, sha_of, torch
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -130,7 +131,8 @@ def backend(device, o, rank):
 
 def resumed(device, address, job, o, last_step):
     """One rank with steps(), which is killed in `last_step`."""
-    os.environ.update(GRADFOLD_ATTEMPT_ID="1", GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+    os.environ.update(GRADFOLD_SERVER=address, GRADFOLD_JOB=job)
+    stores.use(job)
     model, opt = build(device, o)
     scheduler = optim.lr_scheduler.StepLR(opt, 2, 0.9)
     scaler = torch.amp.GradScaler(device, growth_interval=2, enabled="scaler" in o)

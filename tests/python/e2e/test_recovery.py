@@ -14,11 +14,14 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+import stores  # noqa: E402
 from machines import die, weights_of  # noqa: E402
 from scripts import SCRIPTS, Buffers, MasterWeights, RandomNumbers, Script  # noqa: E402
+from server import wait_until  # noqa: E402
 from starts import start  # noqa: E402
 
-from gradfold._checkpoint.storage import CheckpointStorage, Entry  # noqa: E402
+from gradfold._checkpoint.archive import ArchiveWriter  # noqa: E402
+from gradfold._checkpoint.local_store import LocalStore  # noqa: E402
 from gradfold.torch import steps  # noqa: E402
 
 STEPS = 12
@@ -38,7 +41,7 @@ class Failure:
 
 FAILURES = {
     "killed_twice": Failure(("step 5", "step 10"), 8),
-    "killed_while_saving": Failure(("checkpoint 8",), 4),
+    "killed_while_saving": Failure(("checkpoint 8",), 8),
     "killed_after_the_loop": Failure(("end",), STEPS),
 }
 
@@ -62,11 +65,16 @@ def train(again: bool, script_class: type[Script], mode: str, failure: Failure) 
             marker.touch()
             die()
 
-    def commit(saved: CheckpointStorage, entry: Entry) -> None:
-        reach(f"checkpoint {entry.step}")
-        original_commit(saved, entry)
+    def finish(writer: ArchiveWriter) -> None:
+        """Tears the snapshot of rank 0, when rank 1 has its own."""
+        if script.rank == 0 and made_steps:
+            other = stores.directory(os.environ["GRADFOLD_JOB"], 1)
+            store = LocalStore(other, snapshots=[other / "snapshot0"])
+            wait_until(lambda: store.saved_steps() > made_steps[-1], "the other checkpoint")
+            reach(f"checkpoint {made_steps[-1] + 1}")
+        original_finish(writer)
 
-    original_commit, CheckpointStorage._commit = CheckpointStorage._commit, commit
+    original_finish, ArchiveWriter.finish = ArchiveWriter.finish, finish
     if mode == "diloco":
         os.environ["GRADFOLD_SYNC_EVERY"] = str(SYNC_EVERY)
     torch.distributed.init_process_group("gloo")

@@ -2,12 +2,11 @@
 
 import os
 import re
-import signal
 import subprocess
 
 import pytest
 from cluster import text_of
-from network import SECONDS, SERVER, Network, environment
+from network import SECONDS, Network, environment
 from pages import pasted
 from server import wait_until
 
@@ -44,14 +43,13 @@ def first_steps(machine):
 
 @pytest.mark.slow
 def test_ddp_goes_on_with_fewer_machines(tmp_path):
-    with Network(tmp_path, machines=2) as network:
+    with Network(tmp_path, machines=2, start_server=False) as network:
         first, second = network.machines
         network.hold(22)
-        network.run("fewer", PROGRAM, machines="1:2", options=["--grace", "10s"])
+        network.join(PROGRAM, machines="1:2", options=["--grace", "10s"])
         second.wait_for("this is machine . of 2")
         network.wait_until_held(22)
         first.vanish()
-        second.wait_for("host0 did not come back")
         second.wait_for("this is machine 0 of 1")
         network.release(22)
         network.finish([second])
@@ -59,7 +57,7 @@ def test_ddp_goes_on_with_fewer_machines(tmp_path):
 
 
 @pytest.mark.exhaustive
-def test_every_disturbance_is_a_pause(tmp_path):
+def test_every_disturbance_is_a_pause_with_a_dedicated_server(tmp_path):
     with Network(tmp_path, machines=3) as network:
         machines = first, second, third = network.machines
         network.run("undisturbed", PROGRAM, processes=[1, 2, 1])
@@ -86,9 +84,10 @@ def test_every_disturbance_is_a_pause(tmp_path):
             wait_until(lambda: not any(map(is_running, workers)), "the end of the workers")
             second.start()
 
-        def all_machines_are_killed():
+        def all_machines_are_stopped():
             for machine in machines:
-                machine.kill()
+                machine.process.terminate()
+                machine.status()
             for machine in reversed(machines):
                 machine.start()
 
@@ -98,15 +97,11 @@ def test_every_disturbance_is_a_pause(tmp_path):
             )
             third.kill_worker()
 
-        def server_is_killed():
+        def server_comes_back_empty():
             network.server.kill()
             for machine in machines:
                 machine.wait_for("waiting for the server")
             network.start_server()
-
-        def server_of_a_machine_is_killed():
-            os.kill(*second.servers(), signal.SIGKILL)
-            second.wait_for("the server of this machine was killed")
 
         def cable_is_pulled():
             second.cable("down")
@@ -119,9 +114,10 @@ def test_every_disturbance_is_a_pause(tmp_path):
             22: machine_0_vanishes,
             34: another_host_replaces_it,
             46: only_a_launcher_is_killed,
-            58: all_machines_are_killed,
+            58: all_machines_are_stopped,
+            65: server_comes_back_empty,
         }
-        pauses = {65: server_is_killed, 70: cable_is_pulled, 75: server_of_a_machine_is_killed}
+        pauses = {70: cable_is_pulled}
         plan = {**restarts, **pauses, "end": last_rank_is_killed_after_the_others_have_ended}
         network.connect_machines()  # now each machine sums a share, which changes no bit
         network.hold(*plan)
@@ -135,7 +131,7 @@ def test_every_disturbance_is_a_pause(tmp_path):
             network.release(step)
         network.finish()
         assert network.results() == right
-        assert [one.starts() for one in machines] == [[rank] * 7 for rank in range(3)]
+        assert [one.starts() for one in machines] == [[rank] * 8 for rank in range(3)]
         began = first_steps(third)
         assert all(step - 12 < then <= step for step, then in zip(restarts, began[1:])), began
 
@@ -152,36 +148,28 @@ def test_the_commands_of_the_readme_survive_a_killed_machine(tmp_path):
     readme = text_of("README.md")
     [program] = re.findall(r"```python\n([^`]*gradfold.torch.steps[^`]*)```", readme)
     alone = pasted("README.md", "gradfold run --nproc-per-node")
-    serve = pasted("README.md", "gradfold token new")
-    train = pasted("README.md", "gradfold run --server")
+    train = pasted("README.md", "gradfold run --nnodes").splitlines()[0]
     with Network(tmp_path, machines=3, start_server=False) as network:
-        first, second, _ = network.machines
-        network.server.execute(
-            [
-                *network.server.enter,
-                "unshare",
-                "--pid",
-                "--kill-child",
-                "bash",
-                "-c",
-                f"{serve}wait",
-            ],
-            network.server.folder,
-            environment(network.server.folder),
-        )
-        token = network.server.wait_for("export GRADFOLD_TOKEN=.*\n")[0]
+        first, second, third = network.machines
+        network.connect_machines()
+
+        def paste(machine, line):
+            machine.command = ["bash", "-c", f"exec env {line}"]
+            machine.start()
+
         network.program = re.sub(
             r"(?m)^(for step .*\n)", r"import held\n\1    held.before(step)\n", program
         )
         network.hold(150)
-        for machine in network.machines:
-            machine.command = ["bash", "-c", f"{token}exec {train.replace('HOST', SERVER)}"]
-            machine.start()
+        paste(first, train)
+        line, secret = first.wait_for("GRADFOLD_JOIN=(.*)@.*\n").group(0, 1)
+        paste(second, line), paste(third, line)
         network.wait_until_held(150)
         first.vanish()
-        second.wait_for("waiting for host0")
-        first.start()
-        second.wait_for("attempt 2 .*\n.* has a checkpoint of step")
+        first.set_address(3)
+        paste(first, second.wait_for("GRADFOLD_JOIN=.*\n")[0].replace("SECRET", secret))
+        first.wait_for("resumed from step")
+        assert secret not in second.output()
         network.release(150)
         network.finish()
         right = subprocess.run(
@@ -194,3 +182,75 @@ def test_the_commands_of_the_readme_survive_a_killed_machine(tmp_path):
             timeout=SECONDS,
         ).stdout
         assert right.startswith("[[") and right in first.output()
+
+
+@pytest.mark.exhaustive
+def test_machines_go_on_after_a_partition_and_after_a_changed_address(tmp_path):
+    with Network(tmp_path, machines=3, start_server=False) as network:
+        network.join(PROGRAM, options=["--job", "undisturbed"])
+        network.finish()
+        expected = network.results()
+        network.hold(20, 40)
+        network.join(PROGRAM)
+        network.wait_until_held(20)
+        coordinator, moved, middle = sorted(
+            network.machines, key=lambda machine: "coordinates" not in machine.output()
+        )
+        moved.set_address(9)
+        moved.wait_for("can no longer reach machine|has stopped its workers")
+        moved.wait_for(f"with a server at {moved.address}")
+        network.release(20)
+        network.wait_until_held(40)
+        network.partition(coordinator, moved)
+        middle.wait_for("this machine coordinates(?s:.*)all gradients go through this machine")
+        network.release(40)
+        network.finish()
+        assert network.results() == expected
+
+
+@pytest.mark.exhaustive
+def test_a_tunnel_that_drops_large_packets_is_named_and_avoided(tmp_path):
+    with Network(tmp_path, machines=2) as network:
+        network.connect_machines()
+        network.hold(20)
+        network.run("job", PROGRAM)
+        network.wait_until_held(20)
+        network.server.shell(
+            "nft 'add table ip t; add chain ip t c { type filter hook forward priority 0; }; "
+            "add rule ip t c meta length > 1420 drop'"
+        )
+        network.machines[0].wait_for("all gradients go through 10.9.0.1.*Lower the MTU")
+        network.release(20)
+        network.finish()
+
+
+@pytest.mark.exhaustive
+def test_a_shared_volume_outlasts_a_split_and_the_loss_of_all_machines(tmp_path):
+    options = [
+        "--checkpoint-dir",
+        str(tmp_path / "volume"),
+        "--checkpoint-interval=1s",
+        "--grace=10s",
+    ]
+    with Network(tmp_path, machines=2, start_server=False) as network:
+        network.hold(22, 42)
+        network.join(PROGRAM, machines="1:2", options=options)
+        network.wait_until_held(22)
+        network.partition(*network.machines)
+        for machine in network.machines:
+            machine.wait_for("machine . of 2(?s:.*)machine 0 of 1")
+        network.release(22)
+        for machine in network.machines:
+            machine.wait_for("wrote the checkpoint of step 40")
+        assert len(list(tmp_path.glob("volume/*/*/*/step40-*"))) == 2
+        network.partition(*network.machines, action="del")
+        for machine in network.machines:
+            machine.wait_for("machine . of 2")
+        for machine in network.machines:
+            machine.vanish()
+        network.release(42)
+        for machine in network.machines:
+            machine.start(f"new-{machine.name}")
+        network.finish()
+        assert first_steps(network.machines[0])[-1] == 40
+        assert len(set(network.results().values())) == 1

@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import itertools
 import queue
 import threading
 
@@ -13,14 +12,14 @@ from server import wait_until
 import gradfold
 from gradfold._client import job_keys
 from gradfold._launcher import membership
-from gradfold._launcher.errors import JobFinished, LaunchError
+from gradfold._launcher.coordinator import FixedCoordinator
+from gradfold._launcher.errors import CoordinatorLost, JobFinished, LaunchError
 from gradfold._launcher.membership import Attempt, Machine, View
 from gradfold._launcher.options import parse_run_options
 from gradfold._launcher.rendezvous import Rendezvous
 
 LEASE = 1.0
 NEVER = 1e6  # a grace
-ids = itertools.count()
 
 
 class Cable:
@@ -28,6 +27,9 @@ class Cable:
 
     def __init__(self, client):
         self._client, self.address, self.is_pulled = client, client.address, False
+
+    def close(self):
+        self.is_pulled = True
 
     def __getattr__(self, name):
         def call(*arguments, **options):
@@ -42,29 +44,34 @@ class Launcher(threading.Thread):
     """Makes the calls of torchrun. `attempts` has (name, rank, machines) of each attempt."""
 
     def __init__(self, client, job, log, host, machines, grace=NEVER, compression="none", **fields):
-        super().__init__(name=f"id{next(ids)}", daemon=True)  # as the rendezvous names its thread
+        super().__init__(daemon=True)
         nodes = machines if isinstance(machines, tuple) else (machines, machines)
         self.cable, self.attempts, self.end = Cable(client), [], None
         self._log, self._orders = log, queue.SimpleQueue()
         words = f"-s x -j x --nnodes {nodes[0]}:{nodes[1]} --compression {compression} train.py"
         shared = parse_run_options(words.split()).shared()
-        machine = Machine(self.name, host, 1, *nodes, shared_options=shared, **fields)
-        self.rendezvous = Rendezvous(self.cable, job, machine, grace, lease=LEASE)
+        machine = Machine(host, 1, *nodes, shared_options=shared, **fields)
+        coordinator = FixedCoordinator(client.address, job, timeout=10)
+        self.rendezvous = Rendezvous(self.cable, job, machine, grace, coordinator, lease=LEASE)
+        self.name, self.saved_steps = (
+            self.rendezvous.me.id,
+            0,
+        )  # the rendezvous' threads have it too
         self.start()
 
     def run(self):
         try:
-            with self.rendezvous as rendezvous:
-                while self._run_attempt(rendezvous):
+            with self.rendezvous.joined():
+                while self._run_attempt(self.rendezvous):
                     pass
             self.end = "finished"
         except JobFinished:
             self.end = "finished"
-        except (LaunchError, gradfold.Error) as error:
+        except (LaunchError, CoordinatorLost) as error:
             self.end = str(error)
 
     def _run_attempt(self, rendezvous):
-        rendezvous.next_attempt()
+        rendezvous.next_attempt(self.saved_steps)
         self.attempts.append(
             (rendezvous.attempt.id, rendezvous.rank, len(rendezvous.attempt.members))
         )
@@ -74,7 +81,10 @@ class Launcher(threading.Thread):
                 if order == "finish":
                     rendezvous.finish()
                     return False
-                rendezvous.leave(order, has_failed=True)
+                fatal = order if "another model" in order else ""
+                rendezvous.leave(
+                    order, failure=order, fatal_error=fatal, saved_steps=self.saved_steps
+                )
         return True
 
     def order(self, text):
@@ -233,10 +243,9 @@ def test_a_training_goes_on_with_fewer_machines_and_takes_them_back(launch):
 def test_all_give_up_after_three_failures_without_a_newer_checkpoint(launch, client, name, running):
     client.create_job(name, {"x": np.zeros(1, np.float32)}, 1)  # the page shows no helpers
     a, b = launch("a", 2), launch("b", 2)
-    for number, step in enumerate([None, 10, 10, 20, 21, 22], 1):
+    for number, step in enumerate([0, 10, 10, 20, 22, 24], 1):
         ranks_in_attempt(number, a, b)
-        if step:
-            client.put(name, "state/step", b"%d" % step)
+        a.saved_steps = b.saved_steps = step
         (a if number % 2 else b).order(f"failure {number}")
     assert (
         a.ending()
@@ -245,14 +254,13 @@ def test_all_give_up_after_three_failures_without_a_newer_checkpoint(launch, cli
     )
     assert not a.has_said("start again") and '"finished"' not in running.http(f"/v1/jobs/{name}")
     a, b = launch("a", 2), launch("b", 2)
-    assert ranks_in_attempt(7, a, b) == [0, 1] and b.has_said("a checkpoint of step 22")
+    assert ranks_in_attempt(7, a, b) == [0, 1]
 
 
 def test_all_give_up_at_once_if_the_script_rejects_the_checkpoint(launch, client, name):
     a, b = launch("a", 2), launch("b", 2)
     ranks_in_attempt(1, a, b)
-    client.put(name, job_keys.fatal_error(a.attempts[-1][0]), b"it is of another model")
-    b.order("a failure")
+    b.order("it is of another model")
     assert a.ending() == b.ending() == "giving up: it is of another model"
     a, b = launch("a", 2), launch("b", 2)
     ranks_in_attempt(2, a, b)
@@ -265,70 +273,57 @@ def test_all_give_up_at_once_if_the_script_rejects_the_checkpoint(launch, client
     [([5, 60, 20], True), ([7000, 7100, 6900], True), ([7000, 900, 20000, 5, 3000, 7000], False)],
 )
 def test_long_attempts_are_progress_unless_they_fail_after_the_same_time(durations, gives_up):
-    me, attempt = Machine("id", "a", 1, 1, 1), Attempt("1-x", 1, ["id"], ["a"])
+    me, attempt = Machine("a", 1, 1, 1, "id"), Attempt("1-x", 1, ["id"], ["a"])
     for seconds in durations:
         assert not attempt.fatal_error
         me = dataclasses.replace(
             me, left_attempt=attempt.id, failure="failed", runtime_seconds=seconds
         )
-        attempt = membership.next_attempt(View(me, attempt, [me]), [me], None, "x")
+        attempt = membership.next_attempt(View(me, attempt, [me]), [me], "x", now=0)
     assert bool(attempt.fatal_error) == gives_up
 
 
-def store_a_checkpoint(client, job):
-    client.create_job(gradfold.Part(job, "saved"), {"x": np.zeros(1, np.float32)}, 1, helper=True)
-    client.put(job, "state/step", b"7")
-
-
-def test_fresh_deletes_the_checkpoint_once_and_never_that_of_a_running_training(
-    launch, client, name
-):
-    client.create_keys(name)
-    store_a_checkpoint(client, name)
-    a, b = launch("a", 2, fresh=True), launch("b", 2, fresh=True)
+def test_fresh_begins_a_generation_once_and_never_in_a_running_job(launch):
+    a, b = launch("a", 2, fresh=True, generation=10**12), launch("b", 2, fresh=True)
     ranks_in_attempt(1, a, b)
-    assert "saved" not in client.parts(name) and not client.read(name, "state/")[1]
-    store_a_checkpoint(client, name)
     b.kill()
-    b = launch("b", 2, fresh=True)
+    b = launch("b", 2, fresh=True, generation=10**13)
     ranks_in_attempt(2, a, b)
-    assert "saved" in client.parts(name) and b.has_said("--fresh has no effect")
-    assert b.has_said("a checkpoint of step 7") and not b.has_said("use --fresh")
+    assert b.rendezvous.attempt.generation == 10**12 + 1 and b.has_said("--fresh has no effect")
 
 
-def test_fresh_is_not_forgotten_if_machine_0_dies_before_it_has_deleted_the_checkpoint():
-    b = Machine("b", "b", 1, 2, 2, left_attempt="1-x")
-    new = Machine("new", "a", 1, 2, 2)
-    view = View(b, Attempt("1-x", 1, ["a", "b"], ["a", "b"], fresh=True, must_clear=True), [b, new])
-    attempt = membership.next_attempt(view, [b, new], 7, "y")
-    assert attempt.must_clear and attempt.step is None
+def test_machines_bring_ranks_and_counts_to_an_empty_server(launch):
+    history = {"attempts": 4, "restarts": 2, "generation": 7}
+    a, b = launch("twin", 3, slot=2, **history), launch("twin", 3, slot=0, **history)
+    b.wait_for("has 2 of 3")
+    new = launch("a-spare", 3, slot=0, fresh=True)
+    assert ranks_in_attempt(5, a, b, new) == [2, 0, 1]
+    attempt = new.rendezvous.attempt
+    assert (attempt.restarts, attempt.generation, attempt.fresh) == (2, 7, False)
 
 
-def test_only_the_attempt_and_the_checkpoint_stay_after_the_end(launch, client, name, running):
+def test_only_the_attempt_stays_after_the_end(launch, client, name, running):
     client.create_job(name, {"x": np.zeros(1, np.float32)}, 1)  # the page shows no helpers
     a = launch("a", 1)
     for number, order in enumerate(["a failure", "finish"], 1):
         ranks_in_attempt(number, a)
         assert not client.read(name, "attempt/")[1]
         client.put(name, job_keys.attempt_prefix(a.attempts[-1][0]) + "key", b"")
-        store_a_checkpoint(client, name)
         assert '"finished"' not in running.http(f"/v1/jobs/{name}")
         a.order(order)
     assert a.ending() == "finished" and '"finished"' in running.http(f"/v1/jobs/{name}")
-    assert list(client.read(name)[1]) == ["run/arrival", "run/now/attempt", "state/step"]
+    assert list(client.read(name)[1]) == ["run/arrival", "run/now/attempt"]
 
 
 @pytest.mark.parametrize("is_made_again", [False, True])
-def test_a_lost_job_does_not_start_from_scratch_in_silence(launch, client, name, is_made_again):
+def test_a_server_that_comes_back_empty_is_noticed(launch, client, name, is_made_again):
     a = launch("a", 1)
     ranks_in_attempt(1, a)
-    client.put(name, "state/step", b"7")
-    wait_until(lambda: a.rendezvous._step, "the news of the state")
     a.cable.is_pulled = True
     a.wait_for("waiting for the server")
     client.delete_job(name)
     if is_made_again:
         client.create_keys(name)  # as a worker does
     a.cable.is_pulled = False
-    assert f"no longer has job '{name}', which had a checkpoint of step 7" in a.ending()
+    assert "has come back without the job" in a.ending()
     assert len(a.attempts) == 1

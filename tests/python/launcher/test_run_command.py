@@ -8,10 +8,10 @@ import subprocess
 import sys
 
 import pytest
+import xxhash
 from harness import die_with_the_tests
-from network import SECONDS, Command, environment, needs_launcher
-from server import Server, wait_until
-from test_local_server import server_process, stop_servers
+from network import Command, environment, needs_launcher
+from server import Server
 
 import gradfold
 from gradfold._launcher.options import run_parser
@@ -33,7 +33,6 @@ def run(tmp_path):
     yield start
     for command in made:
         command.kill()
-    stop_servers(tmp_path)
 
 
 def said(command, status):
@@ -46,10 +45,12 @@ def said(command, status):
     [
         ("", 2, "SCRIPT is missing"),
         ("--nnodes 3:2 train.py", 2, "--nnodes: needs a number"),
-        ("--nnodes 2 --job a train.py", 2, "several machines need --server and --job"),
+        ("--nnodes 2 --server a train.py", 2, "several machines with --server need --job"),
+        ("--job ../a train.py", 2, "--job: needs a name"),
+        ("--checkpoint-dir /dev/null train.py", 3, "cannot keep checkpoints in '/dev/null/"),
         ("--compression int2 train.py", 2, "int4"),
         ("--listen host:port train.py", 2, "--listen: needs HOST"),
-        ("--master_addr=a train.py", 2, "cannot use torchrun's --master_addr: use --server"),
+        ("--master_addr=a train.py", 2, "cannot use torchrun's --master_addr: use GRADFOLD_JOIN"),
         ("--rdzv-id 7 train.py", 2, "use --job"),
         ("--standalone --nnodes 2 train.py", 2, "cannot use --standalone"),
         ("--node_rank 1 train.py", 2, "--node-rank must be less"),
@@ -71,7 +72,7 @@ def test_the_active_environment_needs_gradfold_and_pytorch(run, tmp_path):
     (tmp_path / "only").mkdir()
     numpy = os.path.dirname(sys.modules["numpy"].__file__)
     cffi = sys.modules["_cffi_backend"].__file__
-    for path in (cffi, numpy, f"{numpy}.libs", os.path.dirname(gradfold.__file__)):
+    for path in (cffi, *xxhash.__path__, numpy, f"{numpy}.libs", os.path.dirname(gradfold.__file__)):
         (tmp_path / "only" / os.path.basename(path)).symlink_to(path)
     assert f"cannot find PyTorch in '{python}'" in said(
         run("", "train.py", PYTHONPATH=str(tmp_path / "only"), **active), 1
@@ -255,26 +256,16 @@ for step in gradfold.torch.steps(4, torch.nn.Linear(1, 1), every=1):
 """
 
 
-def test_the_local_server_keeps_the_checkpoint_for_a_second_command(run, tmp_path):
+def test_sigterm_writes_the_snapshot_for_a_second_command(run, tmp_path):
     needs_launcher()
     (tmp_path / "hold").touch()
     first = run(STEPS, "train.py")
-    job = first.wait_for(r"attempt 1 of job '(train-\w+)'")[1]
     first.wait_for("step 3")
-    [ports] = tmp_path.glob("*/*.ports")
-    path = str(ports.with_suffix(""))
-    os.kill(server_process(path), signal.SIGKILL)  # the launcher starts it again
-    with gradfold.connect(f"unix:{path}", connect_timeout=SECONDS) as client:
-        stored = wait_until(
-            lambda: int(client.read(job, "state/step")[1]["state/step"][1]), "a state"
-        )
+    assert "Stop it first" in said(run(STEPS, "train.py"), 1)
     first.process.terminate()
-    assert "attempt 2" not in said(first, 130)
-    stop_servers(tmp_path)
+    assert "wrote the checkpoint of step 3" in said(first, 130)
     (tmp_path / "hold").unlink()
-    text = said(run(STEPS, "train.py"), 0)
-    steps = list(map(int, re.findall(r"^step (\d)", text, re.M)))
-    assert steps[0] >= stored and f"has a checkpoint of step {steps[0]}," in text, text
+    assert re.findall(r"^step (\d)", said(run(STEPS, "train.py"), 0), re.M) == ["3"]
     other = run(STEPS.replace("Linear(1, 1)", "Linear(2, 1)"), "train.py")
     assert other.status() == 1 and other.output().count("gradfold run: attempt ") == 1
     assert "giving up: cannot resume job" in other.output().splitlines()[-1]

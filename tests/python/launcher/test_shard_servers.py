@@ -5,7 +5,6 @@ import json
 import os
 import re
 import signal
-import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -15,44 +14,45 @@ from test_fault_tolerance import is_running
 
 import gradfold
 from gradfold._launcher.addresses import Route, host_of, route_to, servers_of
+from gradfold._launcher.coordinator import FixedCoordinator
 from gradfold._launcher.errors import AttemptAborted
+from gradfold._launcher.join import ServerKeys
+from gradfold._launcher.machine_server import MachineServer
 from gradfold._launcher.membership import Machine
 from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
 
 
 class Launcher:
-    def __init__(self, stack, client, job, number, listen):
-        self.entries = None
-        self.rendezvous = stack.enter_context(
-            Rendezvous(
-                client,
-                job,
-                Machine(f"id{number}", f"host{number}", 1, 2, 2),
-                1e6,
-            )
+    def __init__(self, stack, client, job, directory, listen):
+        coordinator = FixedCoordinator(client.address, job, timeout=10)
+        self.rendezvous = Rendezvous(
+            client, job, Machine(directory.name, 1, 2, 2), 1e6, coordinator
         )
-        self.servers = stack.enter_context(
-            contextlib.closing(
-                ShardServers(
-                    self.rendezvous,
-                    listen,
-                    os.path.join(os.environ["GRADFOLD_BIN"], "gradfoldd"),
-                )
-            )
-        )
+        stack.enter_context(self.rendezvous.joined())
+        self.server = MachineServer(directory, ServerKeys.random(), job, "127.0.0.1", [0])
+        stack.callback(self.server.close)
+        self.servers = ShardServers(self.rendezvous, listen, self.server)
+        stack.callback(self.servers.close)
+
+    def meet(self):
+        self.rendezvous.next_attempt(saved_steps=0)
 
     def start(self):
-        self.rendezvous.next_attempt()
+        self.meet()
         self.entries = json.loads(self.servers.negotiate())
 
 
 @pytest.fixture
-def launch(client, name, caplog):
+def launch(client, name, caplog, tmp_path_factory, monkeypatch):
     """Makes two launchers, with these values of --listen."""
     caplog.set_level("INFO")
+    monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"], prepend=os.pathsep)
     with contextlib.ExitStack() as stack:
-        yield lambda *listen: [Launcher(stack, client, name, *one) for one in enumerate(listen)]
+        yield lambda *values: [
+            Launcher(stack, client, name, tmp_path_factory.mktemp("host"), listen)
+            for listen in values
+        ]
 
 
 def together(*calls):
@@ -65,7 +65,7 @@ def connect(entry, **options):
     return gradfold.connect(entry["address"], **{"token": entry["token"], **options})
 
 
-def test_a_token_is_for_one_job_and_one_attempt(launch, caplog, name, monkeypatch):
+def test_a_token_is_for_one_job_and_one_server(launch, caplog, name, monkeypatch):
     monkeypatch.setenv("GRADFOLDD_INSECURE", "1")  # meant for the main server
     a, b = launch("", "")
     together(a.start, b.start)
@@ -81,29 +81,20 @@ def test_a_token_is_for_one_job_and_one_attempt(launch, caplog, name, monkeypatc
         with pytest.raises(gradfold.Unauthenticated), connect(first, token=token) as stranger:
             stranger.jobs()
 
-    a.rendezvous.leave("a test"), b.rendezvous.leave("a test")
+
+def test_a_problem_on_one_machine_holds_for_all(launch, caplog, address):
+    a, b = launch("", "off")
     together(a.start, b.start)
-    with pytest.raises(gradfold.Unauthenticated):
-        connect(b.entries[0], token=first["token"])
-    a.servers.close()
-    with pytest.raises(gradfold.Unreachable):
-        connect(b.entries[0], connect_timeout=0.1)
-
-
-@pytest.mark.parametrize(
-    "listen, reason", [("off", "has --listen off"), (":{port}", "cannot start a server: .*in use")]
-)
-def test_a_problem_on_one_machine_holds_for_all(launch, caplog, address, listen, reason):
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        a, b = launch("", listen.format(port=taken.getsockname()[1]))
-        together(a.start, b.start)
     assert a.entries == b.entries == []
-    assert len(re.findall(f"gradients go through {address}, because .* {reason}", caplog.text)) == 2
+    assert (
+        len(re.findall(f"gradients go through {address}, because .* --listen off", caplog.text))
+        == 2
+    )
 
 
 def test_a_machine_that_leaves_ends_the_wait_of_the_others(launch):
     a, b = launch("", "")
-    together(a.rendezvous.next_attempt, b.rendezvous.next_attempt)
+    together(a.meet, b.meet)
     b.rendezvous.leave("a test")
     with pytest.raises(AttemptAborted):
         a.servers.negotiate()
@@ -141,7 +132,7 @@ def test_machines_use_their_servers_in_each_attempt_in_which_they_reach_them(tmp
         second.wait_for("has int8 0@10.9.1.2 1@shared\n")
         network.wait_until_held("ping")
         os.kill(*first.servers(), signal.SIGKILL)
-        first.wait_for("was killed by signal 9, and starts again")
+        first.wait_for("has ended, and starts again")
         network.release("ping")
         second.wait_for("reaches 2")
         assert first.starts() == [0]
@@ -158,7 +149,6 @@ def test_machines_use_their_servers_in_each_attempt_in_which_they_reach_them(tmp
                 "all gradients go through 10.9.0.1, because host1 cannot reach "
                 "machine 0 at 10.9.1.2:7500: timed out(?s:.*)has int8\n"
             )
-            assert not machine.servers()
         network.release("end")
         network.finish()
 

@@ -1,5 +1,6 @@
 """PyTorch still has the private names that the package uses, and they do what the package needs."""
 
+import contextlib
 import importlib
 import re
 import warnings
@@ -78,7 +79,7 @@ def test_the_handler_of_an_address_can_be_wrapped(monkeypatch):
 def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
     context = importlib.import_module("torch.distributed.elastic.multiprocessing").PContext
     monkeypatch.setattr(context, "close", context.close)
-    internals.limit_wait_for_stopped_workers(7)
+    internals.control_stop_of_workers(7, contextlib.nullcontext)
     closed = {}
 
     class Workers:

@@ -3,6 +3,8 @@
 import simulated
 from simulated import DEVICE, torch
 
+from gradfold._checkpoint import replication
+from gradfold._checkpoint.serialization import to_blobs
 from gradfold._torch_utils import streams
 
 
@@ -28,14 +30,13 @@ def test_copies_wait_only_when_asked_and_have_no_race():
 
 
 def in_batches():
-    streams._BATCH = 4000
+    streams._BATCH = replication.STAGING_BYTES = 4000
     sources = [torch.rand(2500), torch.rand(30, 50).t(), torch.rand(3).half(), torch.rand(0)]
     with torch.simgpu.counting() as count:
         there = [streams.upload(torch.empty_like(one, device=DEVICE), one) for one in sources]
-        back = [torch.empty(one.shape, dtype=one.dtype) for one in sources]
-        streams.download(zip(back, there))
-    return all(map(torch.equal, back, sources)), count.waits, count.pageable_bytes
+        names = replication.names_of(to_blobs(there)[1:])
+    return names == replication.names_of(to_blobs(sources)[1:]), count.waits, count.pageable_bytes
 
 
 def test_any_memory_of_the_host_is_copied_in_batches():
-    assert simulated.call(in_batches) == (True, 4, 0)
+    assert simulated.call(in_batches) == (True, 5, 0)

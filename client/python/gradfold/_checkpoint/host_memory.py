@@ -6,7 +6,7 @@ from pathlib import Path
 _RESERVE_BYTES = 512 << 20
 _USABLE_FRACTION = 0.8  # of the available memory; the script may need more later
 
-# For cgroup v2 and v1: the controller in /proc/self/cgroup, the files, and the statistics of the cache
+# For cgroup v2 and v1: the controller in /proc/self/cgroup, the files, and the page cache
 _CGROUPS = (
     ("", "memory.max", "memory.current", r"^(?:in)?active_file (\d+)"),
     (

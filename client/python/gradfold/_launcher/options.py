@@ -255,7 +255,7 @@ def _add_job_options(parser: Parser) -> None:
     parser.add(
         "-s --server",
         metavar="ADDRESS",
-        help="HOST[:PORT] of a dedicated parameter server [default: the launchers' own servers]",
+        help="HOST[:PORT] of a dedicated parameter server [default: a launcher's own]",
     )
     parser.add(
         "-j --job",
@@ -333,7 +333,7 @@ def run_parser() -> Parser:
     parser = Parser(
         "run",
         "SCRIPT [ARGUMENT]...",
-        "Runs a training script as torchrun does, with fault tolerance. One machine needs no option. "
+        "Runs a training script like torchrun, with fault tolerance. One machine needs no option. "
         "With --nnodes, the first machine prints the command for the others, which sets "
         "GRADFOLD_JOIN. Options may also be spelled with underscores.",
     )

@@ -392,7 +392,7 @@ class Rendezvous:
             logger.info("the job starts from scratch, because of --fresh")
         elif attempt.saved_steps and not any(member.attempts for member in view.members):
             logger.info("the job has a checkpoint. Use --fresh to start from scratch")
-        elif me.attempts and not attempt.saved_steps:
+        elif me.attempts and not (attempt.saved_steps or me.saved_steps):
             logger.warning(
                 "the job has no checkpoint, so the script starts with whatever it loads itself. "
                 "For automatic checkpoints: for step in gradfold.torch.steps(N, model, optimizer)"

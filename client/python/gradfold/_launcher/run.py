@@ -174,7 +174,7 @@ class _Launcher:
             ) from None
         except OSError as error:
             raise LaunchError(
-                f"cannot keep checkpoints in '{job}': {error.strerror}. Use another --checkpoint-dir",
+                f"cannot keep checkpoints in '{job}': {error.strerror}. Change --checkpoint-dir",
                 ExitStatus.FILE,
             ) from None
         checkpoint_directory.delete_expired()

@@ -1,0 +1,146 @@
+"""Launchers without a dedicated server: their secret, their directories and their coordinator."""
+
+import contextlib
+import os
+import socket
+import time
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+from server import wait_until
+
+import gradfold
+from gradfold._launcher import addresses, checkpoint_directory
+from gradfold._launcher.checkpoint_directory import claim
+from gradfold._launcher.coordinator import Candidate, PeerCoordinator, best_candidate
+from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.join import Join, ServerKeys
+from gradfold._launcher.machine_server import MachineServer
+from gradfold._launcher.options import parse_run_options
+
+SECRET = "the secret of these tests"
+
+
+@pytest.fixture
+def serve(tmp_path_factory, monkeypatch):
+    monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"], prepend=os.pathsep)
+    with contextlib.ExitStack() as stack:
+
+        def start(secret=SECRET, ports=(0,)):
+            keys = ServerKeys.from_secret(secret)
+            server = MachineServer(tmp_path_factory.mktemp("s"), keys, "job", "localhost", ports)
+            return stack.enter_context(contextlib.closing(server))
+
+        yield start
+
+
+def test_only_the_same_secret_opens_a_server_in_both_families(serve):
+    first = serve()
+    second, foreign = serve(ports=[first.port, 0]), serve("another secret of these tests")
+    for host in filter(addresses.is_own, ["127.0.0.1", "::1"]):
+        address = addresses.joined(host, second.port)
+        with gradfold.connect(address, token=first.token) as client:
+            client.create_keys("job")
+            with pytest.raises(gradfold.PermissionDenied):
+                client.create_keys("other")
+        for token in (foreign.token, None):
+            with (
+                pytest.raises(gradfold.Unauthenticated),
+                gradfold.connect(address, token=token) as c,
+            ):
+                c.jobs()
+
+
+def test_the_dashboard_needs_its_key_and_no_secret_is_an_argument(serve):
+    server = serve()
+    urllib.request.urlopen(f"{server.dashboard}v1/jobs").close()
+    root, key, _ = server.dashboard.rsplit("/", 2)
+    with pytest.raises(urllib.error.HTTPError) as refusal:
+        urllib.request.urlopen(f"{root}/v1/jobs")
+    refusal.value.close()
+    arguments = Path(f"/proc/{server._process.pid}/cmdline").read_text()
+    assert not any(secret in arguments for secret in (SECRET, key, "gf1"))
+
+
+@pytest.mark.parametrize("string", [SECRET, f"{SECRET}@", f"{SECRET}@a:b", "hunter2@host"])
+def test_a_wrong_variable_is_rejected_without_being_shown(string):
+    with pytest.raises(LaunchError) as error:
+        Join.parse(string)
+    assert string.partition("@")[0] not in str(error.value)
+
+
+def test_hosts_may_have_ranges_ports_and_ipv6():
+    servers = Join.parse(f"{SECRET}@n{{1..2}},[::1]:9").servers
+    assert servers == ["n1:7433", "n2:7433", "[::1]:9"]
+
+
+def test_the_first_machine_keeps_its_secret_for_itself(tmp_path):
+    assert Join.of_first_machine(tmp_path / "a") == Join.of_first_machine(tmp_path / "a")
+    assert Join.of_first_machine(tmp_path / "b") != Join.of_first_machine(tmp_path / "a")
+    assert (tmp_path / "a").stat().st_mode & 0o077 == 0
+
+
+def test_the_printed_command_has_no_option_of_this_machine_alone():
+    words = "--nnodes 2 --node_rank=0 --fresh --listen a:1 -m train --listen x --fresh"
+    command = parse_run_options(words.split()).for_other_machines(is_first_attempt=False)
+    assert " ".join(command) == "--nnodes 2 -m train --listen x --fresh"
+
+
+def test_reach_goes_before_votes_and_votes_before_age():
+    old, chosen, central = Candidate("a", 1, 2, 0), Candidate("b", 2, 2, 2), Candidate("c", 3, 3, 0)
+    assert best_candidate([old, chosen, central], 3, "b") == central
+    assert best_candidate([old, chosen, central], 2, "a") == chosen
+    assert best_candidate([central, old], 2, "c") == old
+
+
+def test_launchers_that_know_only_the_first_agree_on_its_successor(serve):
+    servers = [serve() for _ in range(3)]
+    join = Join(SECRET, [f"127.0.0.1:{servers[0].port}"])
+    options = parse_run_options(["--nnodes", "2:3", "train.py"])
+    with contextlib.ExitStack() as stack:
+        first, *others = (
+            stack.enter_context(
+                contextlib.closing(PeerCoordinator(join, [], server, "job", options))
+            )
+            for server in servers
+        )
+
+        def agreed():
+            def choice(launcher):
+                with launcher.connect() as client:
+                    return client.ping().started_us
+
+            return len({choice(launcher) for launcher in others}) == 1
+
+        wait_until(lambda: all(len(launcher.peers()) == 2 for launcher in others), "all addresses")
+        first.close()
+        servers[0].close()
+        wait_until(lambda: all(len(launcher.peers()) == 1 for launcher in others), "the loss")
+        wait_until(agreed, "one coordinator")
+
+
+def test_launchers_with_one_home_get_their_own_directories_back(tmp_path, monkeypatch):
+    def claim_on(host):
+        monkeypatch.setattr(socket, "gethostname", lambda: host)
+        return claim(tmp_path / "job", is_only_machine=False)
+
+    a, twin, b = map(claim_on, "aab")
+    assert len({a.path, twin.path, b.path}) == 3
+    with pytest.raises(BlockingIOError):
+        claim(tmp_path / "job", is_only_machine=True)
+    a.close(), b.close()
+    assert [claim_on(host).path for host in ("b", "renamed")] == [b.path, a.path]
+
+
+def test_only_finished_jobs_in_the_default_directory_expire(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    root = checkpoint_directory.default_root()
+    days_since_end = {root / "old": 8, root / "new": 6, root / "stopped": None, tmp_path / "own": 8}
+    for job, days in days_since_end.items():
+        with contextlib.closing(claim(job, is_only_machine=True)) as directory:
+            directory.record.finished_at = days and time.time() - days * 24 * 3600
+            directory.save_record()
+    checkpoint_directory.delete_expired()
+    assert [job.name for job in days_since_end if job.exists()] == ["new", "stopped", "own"]
