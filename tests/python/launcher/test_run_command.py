@@ -72,7 +72,13 @@ def test_the_active_environment_needs_gradfold_and_pytorch(run, tmp_path):
     (tmp_path / "only").mkdir()
     numpy = os.path.dirname(sys.modules["numpy"].__file__)
     cffi = sys.modules["_cffi_backend"].__file__
-    for path in (cffi, *xxhash.__path__, numpy, f"{numpy}.libs", os.path.dirname(gradfold.__file__)):
+    for path in (
+        cffi,
+        *xxhash.__path__,
+        numpy,
+        f"{numpy}.libs",
+        os.path.dirname(gradfold.__file__),
+    ):
         (tmp_path / "only" / os.path.basename(path)).symlink_to(path)
     assert f"cannot find PyTorch in '{python}'" in said(
         run("", "train.py", PYTHONPATH=str(tmp_path / "only"), **active), 1

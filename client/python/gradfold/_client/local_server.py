@@ -7,9 +7,6 @@
    Other users can reach only its dashboard, which changes nothing and needs a random key.
 3. The server has a session of its own, because torchrun kills the process groups of its workers. It
    ends when no worker has been connected for a minute.
-
-`gradfold run` has one such server for all jobs of the user. That server keeps its jobs on the
-disk, so that a later command finds the checkpoint of a job.
 """
 
 import contextlib
@@ -23,7 +20,7 @@ import sys
 import sysconfig
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from socket import AF_UNIX, inet_aton
 from socket import socket as Socket
@@ -85,34 +82,6 @@ def choose_server(job: str) -> str | None:
         except PermissionError as error:
             logger.warning("%s", error)
         _start(program, directory, socket)
-    return f"unix:{socket}"
-
-
-def persistent_server(is_first_use: bool = False) -> str:
-    """Returns the address of the local server of `gradfold run`, and starts it if necessary.
-
-    Args:
-        is_first_use: True names the dashboard also of a server that is running.
-    """
-    program, directory = find_gradfoldd(), _private_directory()
-    if program is None:
-        raise errors.Unreachable(
-            "cannot start a local server: gradfoldd is not in PATH. Install "
-            "it, or name a server with --server"
-        )
-    # Machines may share a home directory, but never a state directory.
-    states = os.path.join(
-        os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"),
-        "gradfold-run",
-        os.uname().nodename,
-    )
-    socket = os.path.join(directory, hashlib.sha256(os.fsencode(states)).hexdigest()[:16])
-    with _lock(directory):
-        if not _listens(socket):
-            os.makedirs(states, 0o700, exist_ok=True)
-            _start(program, directory, socket, ["--state-dir", os.path.abspath(states)])
-        elif is_first_use and os.path.exists(f"{socket}.hint"):
-            logger.warning("%s", Path(f"{socket}.hint").read_text("utf-8"))
     return f"unix:{socket}"
 
 
@@ -195,7 +164,6 @@ def _start(
     program: str,
     directory: str,
     socket: str,
-    options: Sequence[str] = (),
     has_dashboard: bool = True,
 ) -> None:
     ports, log = f"{socket}.ports", os.path.join(directory, "log")
@@ -220,7 +188,6 @@ def _start(
                 "warn",
                 "--local",
                 "open",
-                *options,
             ],
             env={**os.environ, "GRADFOLDD_ADMIN_KEY": key},  # all users can read a command line
             stdin=subprocess.DEVNULL,
@@ -233,7 +200,7 @@ def _start(
     while not os.path.exists(ports):
         has_ended = server.poll() is not None
         if has_ended and has_dashboard:  # perhaps no port is free
-            _start(program, directory, socket, options, has_dashboard=False)
+            _start(program, directory, socket, has_dashboard=False)
             return
         if has_ended or time.monotonic() > end:
             output = Path(log).read_bytes()[before:].decode(errors="replace").strip()
@@ -246,5 +213,4 @@ def _start(
         if has_dashboard
         else f"The server has no dashboard: '{log}' tells why"
     )
-    Path(f"{socket}.hint").write_text(hint, "utf-8")
     logger.warning("%s", hint)

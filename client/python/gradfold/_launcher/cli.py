@@ -1,7 +1,9 @@
 """The commands of `gradfold` that need Python. client/cli/python_command.c passes them on."""
 
 import logging
+import os
 import signal
+import sys
 from collections.abc import Callable, Sequence
 
 from gradfold import errors
@@ -18,6 +20,8 @@ def main(argv: Sequence[str]) -> int:
     """Runs the command that `argv[0]` names. Returns the exit status."""
     command, *arguments = argv
     log_to_stderr(f"gradfold {command}")
+    # sys.argv[0] is the program `gradfold`, and gradfoldd is installed beside it.
+    os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), os.path.dirname(sys.argv[0])])
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)

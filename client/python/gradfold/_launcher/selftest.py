@@ -9,10 +9,8 @@ import contextlib
 import json
 import os
 import platform
-import shutil
 import subprocess
 import sys
-import sysconfig
 import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -71,16 +69,10 @@ def _running(command: list[str], log: Path) -> Iterator["subprocess.Popen[bytes]
 def _train(processes: int, seconds: float, directory: Path) -> Results:
     """Runs the workers. Raises CheckFailed if they produce no results."""
     tool = sys.argv[0]  # the program `gradfold`
-    places = [os.path.dirname(tool), sysconfig.get_path("scripts"), os.environ.get("PATH", "")]
-    gradfoldd = shutil.which("gradfoldd", path=os.pathsep.join(places))
-    if gradfoldd is None:
-        raise CheckFailed("cannot start a server: gradfoldd is not in PATH. Install it")
-    socket, worker = directory / "socket", Path(__file__).with_name("selftest_worker.py")
-    server = [gradfoldd, "--listen", "off", "--admin", "off", "--unix", str(socket)]
-    server += ["--idle-exit", "1m", "--log-level", "warn"]
-    run = [tool, "run", "--server", f"unix:{socket}", "--job", "check"]
+    worker = Path(__file__).with_name("selftest_worker.py")
+    run = [tool, "run", "--standalone", "--checkpoint-dir", str(directory)]
     run += ["--nproc-per-node", str(processes), str(worker), str(directory)]
-    with _running(server, directory / "log"), _running(run, directory / "log") as launcher:
+    with _running(run, directory / "log") as launcher:
         try:
             status = launcher.wait(seconds)
         except subprocess.TimeoutExpired:
