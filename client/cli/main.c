@@ -23,6 +23,8 @@ struct command {
 static const struct command commands[] = {
     {.name = "run", .summary = "run a PyTorch training script with fault tolerance"},
     {.name = "check", .summary = "test whether gradfold is right and fast on this device"},
+    {.name = "checkpoints", .summary = "list or delete the checkpoints of gradfold run"},
+    {.name = "export", .summary = "write the weights of a checkpoint for torch.load()"},
     {"create", "create a job from a JSON file", "FILE", "FILE", 1,
      "Creates the job that FILE describes in JSON; - reads standard input. If the job\n"
      "exists with the same spec, the command succeeds. gradfold-create(1) explains\n"
@@ -75,8 +77,8 @@ static void print_all_help(void)
            "Controls gradfoldd, which sums the gradients of distributed training.\n\n"
            "Commands:\n");
     for (int i = 0; i < COMMAND_COUNT; i++)
-        printf("  %-10s %s\n", commands[i].name, commands[i].summary);
-    printf("  %-10s %s\n", "help", "show the options of a command: gradfold help COMMAND");
+        printf("  %-12s %s\n", commands[i].name, commands[i].summary);
+    printf("  %-12s %s\n", "help", "show the options of a command: gradfold help COMMAND");
     printf("\nOptions:\n  -h, --help     print this help and exit\n"
            "      --version  print the version and exit\n\nExit status:\n");
 #define X(name, number, text) printf("  %-4d %s\n", number, text);

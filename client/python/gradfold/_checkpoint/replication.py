@@ -54,12 +54,14 @@ def _concatenate_on_host(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     sizes = [len(tensor) for tensor in tensors]
     device = max((t.device for t in tensors), key=has_streams, default=torch.device("cpu"))
     buffer = host_empty([sum(sizes)], torch.uint8, device)
-    to_host(zip(buffer.split(sizes), tensors, strict=True)).wait()
+    to_host(zip(buffer.split_with_sizes(sizes), tensors, strict=True)).wait()
     return buffer
 
 
 def _split(batch: list[Chunk[Key]], buffer: torch.Tensor) -> Iterator[tuple[Chunk[Key], Bytes]]:
-    return zip(batch, map(memory_of, buffer.split([chunk.size for chunk in batch])), strict=True)
+    return zip(
+        batch, map(memory_of, buffer.split_with_sizes([chunk.size for chunk in batch])), strict=True
+    )
 
 
 def read(blobs: Mapping[Key, torch.Tensor]) -> Iterator[tuple[Chunk[Key], Bytes]]:

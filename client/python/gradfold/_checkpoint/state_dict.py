@@ -46,7 +46,7 @@ from gradfold._torch_utils.devices import (
 from gradfold._torch_utils.dtensor import inner_tensors, is_opaque, is_sharded, local
 
 # The only key of a dictionary that stands for such a tensor in a state
-_FROZEN, _SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse"
+FROZEN, SHARD, _SPARSE = "gradfold.frozen", "gradfold.shard", "gradfold.sparse"
 _REPLICA = "gradfold.replica"  # likewise; the value is a key of the replica
 _CONTAINERS = (dict, collections.OrderedDict)
 _HEAD_BYTES = 1 << 22
@@ -265,7 +265,7 @@ class TrainingState:
             if _is_synchronized(obj, synchronized):
                 objects[index] = to_replica(f"optimizer {index}", objects[index])
         gradients: StateDict = {name: parameter.grad for name, parameter in parameters.items()}
-        omitted: dict[Hashable, object] = {place: {_FROZEN: name} for place, name in frozen.items()}
+        omitted: dict[Hashable, object] = {place: {FROZEN: name} for place, name in frozen.items()}
         for name, parameter in parameters.items():
             if parameter in synchronized and local(parameter).numel():
                 omitted[_storage_key(parameter)] = to_replica(f"weight {name}", parameter)
@@ -273,6 +273,9 @@ class TrainingState:
         state: StateDict = self._portable(
             {
                 "objects": objects,
+                "models": [
+                    i for i, obj in enumerate(self.objects) if isinstance(obj, torch.nn.Module)
+                ],
                 "diloco": to_replica("diloco", registry.state_dict()),
                 "buffers": [buffers.state() for buffers in self._buffers],
                 "attributes": self._attributes.state(),
@@ -325,7 +328,7 @@ class TrainingState:
             return omitted[_storage_key(tensor)]
         if is_sharded(tensor):
             return {
-                _SHARD: {
+                SHARD: {
                     "shard": local(tensor),
                     "mesh": repr(tensor.device_mesh.mesh.tolist()),
                     "placements": [repr(placement) for placement in tensor.placements],
@@ -427,10 +430,10 @@ class _Restorer:
             return type(value)(map(self.restore, value))
         if type(value) not in _CONTAINERS:
             return value
-        if _FROZEN in value:
-            return self._parameters[value[_FROZEN]]
-        if _SHARD in value:
-            return self._sharded(**value[_SHARD])
+        if FROZEN in value:
+            return self._parameters[value[FROZEN]]
+        if SHARD in value:
+            return self._sharded(**value[SHARD])
         if _SPARSE in value:
             sparse = value[_SPARSE]
             return torch.sparse_coo_tensor(

@@ -7,13 +7,18 @@ import sys
 from collections.abc import Callable, Sequence
 
 from gradfold import errors
-from gradfold._launcher import run, selftest
+from gradfold._launcher import checkpoint_commands, run, selftest
 from gradfold._launcher.errors import ExitStatus, LaunchError
 from gradfold._log import log_to_stderr
 
 logger = logging.getLogger(__name__)
 
-_COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {"run": run.main, "check": selftest.main}
+_COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
+    "run": run.main,
+    "check": selftest.main,
+    "checkpoints": checkpoint_commands.checkpoints,
+    "export": checkpoint_commands.export,
+}
 
 
 def main(argv: Sequence[str]) -> int:

@@ -1,6 +1,6 @@
 """`gradfold check` tests whether gradfold is right and fast on this device.
 
-1. It starts a server in a temporary directory, and lets `gradfold run` run selftest_worker.py.
+1. It lets `gradfold run` run selftest_worker.py, with a temporary directory.
 2. The workers write their results into this directory. This file needs no PyTorch.
 3. It prints a report with a verdict. If training has failed, the report has its last output.
 """
