@@ -74,7 +74,7 @@ def test_a_token_is_for_one_job_and_one_server(launch, caplog, name, monkeypatch
     assert [one["token"] for one in a.entries] == [one["token"] for one in b.entries]
     assert f"a server at {second['address']}" in caplog.text
     with connect(a.entries[0]) as near:
-        assert near.create_keys(name) and near.ping().shared_memory
+        assert near.parts(name) and near.ping().shared_memory
         with pytest.raises(gradfold.PermissionDenied):
             near.create_keys("other")
     for token in (second["token"], None):
