@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 import pytest
+import warm_workers
 from harness import SUPPORT
 from network import Network
 
@@ -21,15 +22,15 @@ Line = collections.namedtuple("Line", "attempt rank step weights")
 
 
 class Chaos:
-    def __init__(self, network, kind, rng):
+    def __init__(self, network, workers, kind, rng):
+        self.workers = workers
         self.network, self.machines, self.kind, self.rng = network, network.machines, kind, rng
 
     def start(self, job, total, limit):
         (self.network.held / "steps").write_text("")
         self.allow(limit)
-        script = Path(SUPPORT, "chaos_script.py").read_text()
         options = ["--job", job, "--max-restarts", "999", "--checkpoint-interval", "1s"]
-        self.network.join(script, self.kind, str(total), options=options)
+        self.network.join(warm_workers.STAND_IN, self.kind, str(total), options=options)
 
     def allow(self, step):
         (self.network.held / "limit").write_text(str(step))
@@ -72,9 +73,7 @@ class Chaos:
         attempts = len(victim.starts())
         self.network.wait(lambda: len(victim.starts()) > attempts, "the rendezvous")
         self.network.wait(victim.workers, "a worker")
-        worker = victim.workers()[0]
-        self.network.wait(lambda: _has_socket(worker), "the process group")
-        time.sleep(self.rng.uniform(0, 4))
+        time.sleep(self.rng.uniform(0.3, 3))
         self.replace(victim if self.kind == "fsdp2" else self.rng.choice(self.machines))
 
     def two_machines_are_lost(self, victim):
@@ -84,7 +83,7 @@ class Chaos:
         victim.kill_worker()
 
     def worker_hangs(self, victim):
-        os.kill(victim.workers()[0], signal.SIGSTOP)
+        os.kill(self.workers[victim.workers()[0]], signal.SIGSTOP)
 
     def server_is_killed(self, victim):
         os.kill(*victim.servers(), signal.SIGKILL)
@@ -123,10 +122,6 @@ def _files(machine):
     return list(machine.folder.glob(".local/state/gradfold-checkpoints/chaos/*/*/*.ckpt"))
 
 
-def _has_socket(pid):
-    return any(path.is_socket() for path in Path(f"/proc/{pid}/fd").iterdir())
-
-
 ONE_MACHINE = {
     Chaos.machine_is_lost: 12,
     Chaos.machine_is_lost_during_recovery: 3,
@@ -158,8 +153,11 @@ def test_random_faults_change_no_bit(tmp_path, kind, faults):
     every_fault = ONE_MACHINE | POWER_CUTS | {Chaos.all_get_sigterm: 2}
     if kind != "fsdp2":
         every_fault[Chaos.two_machines_are_lost] = 3
-    with Network(tmp_path, machines=3, start_server=False) as network:
-        chaos = Chaos(network, kind, rng)
+    with (
+        Network(tmp_path, machines=3, start_server=False) as network,
+        warm_workers.serving(network.held, f"{SUPPORT}/chaos_script.py") as workers,
+    ):
+        chaos = Chaos(network, workers, kind, rng)
         chaos.start("undisturbed", total, limit=total)
         network.finish()
         expected = {line[1:] for line in chaos.lines()}
