@@ -48,7 +48,7 @@ if(GRADFOLD_SANITIZE)
 elseif(CMAKE_BUILD_TYPE STREQUAL "Release")
     add_compile_definitions(_FORTIFY_SOURCE=2)
     # The server is optimized as a whole when it is linked: small pushes take 14 % less of the
-    # processor. The objects have ordinary code, too: the client and the tests link that (-fno-lto).
+    # CPU. The objects have ordinary code, too: the client and the tests link that (-fno-lto).
     if(CMAKE_C_COMPILER_ID STREQUAL "GNU")
         add_compile_options(-flto=auto -ffat-lto-objects)
         add_link_options(-flto=auto)
@@ -87,7 +87,7 @@ add_subdirectory(common/base)
 add_subdirectory(proto)
 add_subdirectory(common/tls)
 add_subdirectory(common/access)
-add_subdirectory(common/page)
+add_subdirectory(common/dashboard)
 add_subdirectory(client)
 add_subdirectory(server)
 pkg_check_modules(CMOCKA IMPORTED_TARGET cmocka)

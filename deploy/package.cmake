@@ -64,7 +64,7 @@ function(gradfold_package component name section summary lines)
     set(documents ${CMAKE_INSTALL_DATADIR}/doc/${name})
     set(copyright ${CMAKE_BINARY_DIR}/copyright-${name})
     file(COPY_FILE ${CMAKE_SOURCE_DIR}/deploy/debian/copyright ${copyright})
-    if(name MATCHES "^gradfoldd?$") # only the programs contain the web page
+    if(name MATCHES "^gradfoldd?$") # only the programs contain the dashboard
         gradfold_notices(${copyright} all)
     endif()
     install(FILES ${copyright} DESTINATION ${documents} RENAME copyright COMPONENT ${component})
@@ -72,11 +72,11 @@ function(gradfold_package component name section summary lines)
 endfunction()
 
 set(this "= ${PROJECT_VERSION}")
-gradfold_package(gradfoldd gradfoldd net "summation server for distributed training"
+gradfold_package(gradfoldd gradfoldd net "parameter server for distributed training"
     "Workers push gradients, and the server returns their sum. The sum is exact:\n\
 repeated pushes count once, and the order of the pushes changes no bit."
     "systemd | systemd-standalone-sysusers")
-gradfold_package(library libgradfold0 libs "client library of the gradfold summation server"
+gradfold_package(library libgradfold0 libs "client library of the gradfold parameter server"
     "Programs that push gradients to gradfoldd use this library.")
 gradfold_package(development libgradfold-dev libdevel "client library of gradfold (development)"
     "Headers, the static library, and files for pkg-config and CMake."
@@ -87,7 +87,7 @@ the package is also a backend of torch.distributed."
     "python3" "python3-cffi-backend" "python3-numpy" "libgradfold0 (${this})")
 set(CPACK_DEBIAN_PYTHON_PACKAGE_ARCHITECTURE all)
 if(TARGET gradfold)
-    gradfold_package(gradfold gradfold net "command-line tool of the gradfold summation server"
+    gradfold_package(gradfold gradfold net "command-line tool of the gradfold parameter server"
         "Shows the state of jobs, creates and deletes them, and makes tokens.")
     set(CPACK_DEBIAN_GRADFOLD_PACKAGE_SUGGESTS gradfoldd)
 endif()

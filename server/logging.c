@@ -80,7 +80,7 @@ static void logging_refusal(struct server *s, const struct reply *reply)
            LOG_TEXT("peer", net_peer_name(reply->peer)), LOG_UINT("id", reply->request_id));
 }
 
-/* Shows a refused push on the web page, unless clients handle this error themselves. */
+/* Shows a refused push on the dashboard, unless clients handle this error themselves. */
 static void logging_event(const struct server *s, const struct reply *reply)
 {
     static const bool events[CODE_COUNT] = {
@@ -96,7 +96,7 @@ static void logging_event(const struct server *s, const struct reply *reply)
 
 static void logging_created(struct server *s, const struct part *part)
 {
-    enum log_level level = part->helper ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO;
+    enum log_level level = part->internal ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO;
     if (!log_takes(s->log, level))
         return;
     log_at(s->log, level, LOG_GROUP_CORE, "job created", LOG_TEXT("job", part->job->name),
@@ -172,7 +172,7 @@ void logging_reply(struct server *s, const struct reply *reply)
         logging_change(s, reply, "job ended");
     else if (reply->request == EVENT_DELETE_JOB && reply->part->job->n_parts == 0)
         logging_change(s, reply, "job deleted");
-    else if (reply->request == EVENT_DELETE_JOB && !reply->part->helper)
+    else if (reply->request == EVENT_DELETE_JOB && !reply->part->internal)
         logging_change(s, reply, "part deleted");
     else if (reply->request == EVENT_CLOSE_ROUND)
         logging_change(s, reply, "round closed on request");

@@ -37,7 +37,7 @@ struct server {
     struct ip_address listen[OPTIONS_LISTEN_MAX]; /* as in the options, with the chosen ports */
     struct ip_address admin_address;
     char unix_path[PATH_MAX + OPTIONS_UNIX_PATH_MAX]; /* absolute; "": none */
-    char identity[IDENTITY_PATH_MAX];                 /* path of the folder of the secrets */
+    char identity[IDENTITY_PATH_MAX];                 /* path of the directory of the secrets */
     char held_identity[IDENTITY_PATH_MAX];            /* the same folder, even after a rename */
     int guards[OPTIONS_LISTEN_MAX + 2]; /* descriptors of that folder and of reserved ports */
     unsigned n_guards;

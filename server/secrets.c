@@ -121,10 +121,11 @@ void secrets_check_folder(struct server *s)
                               stat(s->held_identity, &held) == 0 &&
                               (named.st_dev != held.st_dev || named.st_ino != held.st_ino);
     if (s->identity_is_replaced && !was_replaced)
-        log_error(s->log, LOG_GROUP_SERVER,
-                  "the folder of the secrets was replaced: its tokens and revocations count only "
-                  "after a restart",
-                  LOG_TEXT("dir", s->identity));
+        log_error(
+            s->log, LOG_GROUP_SERVER,
+            "the directory of the secrets was replaced: its tokens and revocations count only "
+            "after a restart",
+            LOG_TEXT("dir", s->identity));
 }
 
 /* -- The beginning and the end -- */

@@ -10,14 +10,14 @@ add_executable(gradfold
     job_commands.c
     main.c
     output.c
-    page_command.c
+    dashboard_command.c
     python_command.c
     snapshot.c
     spec_file.c
     token_command.c
     watch_commands.c
 )
-target_link_libraries(gradfold PRIVATE gradfold_static environment page access tls base
+target_link_libraries(gradfold PRIVATE gradfold_static environment dashboard access tls base
     PkgConfig::CURL PkgConfig::JANSSON)
 
 install(FILES ${PROJECT_SOURCE_DIR}/deploy/completion/gradfold

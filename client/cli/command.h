@@ -18,7 +18,7 @@
     X(ping)         \
     X(status)       \
     X(top)          \
-    X(page)         \
+    X(dashboard)    \
     X(token)
 
 #define X(name)                                          \

@@ -50,11 +50,11 @@ static const struct command commands[] = {
      "Shows the state of the server and its jobs with GB/s and rounds per second,\n"
      "until you press q or Ctrl-C. In a pipe, prints one state and exits.",
      RUN(top)},
-    {"page", "show the web page of all servers in a browser", "", NULL, 0,
-     "Shows the web page of gradfoldd for all servers together, until you press Ctrl-C.\n"
+    {"dashboard", "show the dashboard of all servers in a browser", "", NULL, 0,
+     "Shows the dashboard of gradfoldd for all servers together, until you press Ctrl-C.\n"
      "Open the address that it prints in a browser on this machine. The servers can be\n"
      "on other machines.",
-     RUN(page)},
+     RUN(dashboard)},
     {"token", "make, show and revoke the tokens that clients need",
      "new | show | revoke ID... | init DIR", "new", INT_MAX,
      "Makes a token for clients on other machines, shows what a token allows, or\n"
@@ -89,10 +89,10 @@ static void print_all_help(void)
 static void print_first_steps(void)
 {
     fputs("gradfold controls gradfoldd, which sums the gradients of distributed training.\n\n"
-          "  gradfold run train.py    run a distributed PyTorch program\n"
+          "  gradfold run train.py    run a PyTorch training script\n"
           "  gradfold check           test gradfold on your GPU\n"
           "  gradfold status          show jobs and missing workers\n"
-          "  gradfold page            show them in a browser, with charts\n"
+          "  gradfold dashboard       show them in a browser, with charts\n"
           "  gradfold token new       make a token for workers on other machines\n"
           "  gradfold close digits    stop waiting for missing workers\n"
           "  gradfold delete digits   delete a job\n\n"

@@ -65,11 +65,11 @@ static json_t *read_server(struct http_client *http)
 
 /* -- Jobs -- */
 
-/* The main part of a job has the lowest rank: it is no helper, and has the lowest number. */
+/* The main part of a job has the lowest rank: it is not internal, and has the lowest number. */
 static long long job_rank(const json_t *job)
 {
     return (uint32_t)member_integer(job, "number") +
-           (json_is_true(json_object_get(job, "helper")) ? 1LL << 32 : 0);
+           (json_is_true(json_object_get(job, "internal")) ? 1LL << 32 : 0);
 }
 
 void job_add(json_t *found, json_t *job, bool parts)

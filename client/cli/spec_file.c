@@ -19,7 +19,7 @@
 
 enum {
     DIMENSIONS_MAX = 64, /* the limit of the server */
-    WORDS_BYTES = 224    /* room for the longest list of words: the fields of a job */
+    WORDS_BYTES = 256    /* room for the longest list of words: the fields of a job */
 };
 
 /* -- Positions in the text -- */
@@ -110,7 +110,7 @@ static const struct spec_field job_fields[] = {
     {"non_finite", FIELD_WORD, false, 0, non_finites},
     {"retain_rounds", FIELD_NUMBER, false, UINT32_MAX, NULL},
     {"durability", FIELD_WORD, false, 0, durabilities},
-    {"carry", FIELD_TRUTH, false, 0, NULL},
+    {"error_feedback", FIELD_TRUTH, false, 0, NULL},
     {"round_bytes", FIELD_NUMBER, false, INT64_MAX, NULL},
     {"reserve_bytes", FIELD_NUMBER, false, INT64_MAX, NULL},
     {"nodes", FIELD_NODES, true, 0, NULL},
@@ -274,7 +274,7 @@ static void set_spec_rules(gf_spec *spec, const json_t *job)
     gf_spec_set_accumulation(spec, (gf_accumulation)WORD("accumulation", accumulations));
     gf_spec_set_non_finite(spec, (gf_non_finite)WORD("non_finite", non_finites));
     gf_spec_set_durability(spec, (gf_durability)WORD("durability", durabilities));
-    gf_spec_set_carry(spec, json_is_true(json_object_get(job, "carry")));
+    gf_spec_set_error_feedback(spec, json_is_true(json_object_get(job, "error_feedback")));
     gf_spec_set_round_bytes(spec, (uint64_t)member_integer(job, "round_bytes"));
     gf_spec_set_reserve_bytes(spec, (uint64_t)member_integer(job, "reserve_bytes"));
     if (json_object_get(job, "retain_rounds") != NULL)
@@ -383,7 +383,7 @@ json_t *spec_file_json(const gf_job *job)
                      word_of(accumulations, (int)gf_job_accumulation(job)), "non_finite",
                      word_of(non_finites, (int)gf_job_non_finite(job)), "retain_rounds",
                      (json_int_t)gf_job_retain_rounds(job), "durability",
-                     word_of(durabilities, (int)gf_job_durability(job)), "carry",
-                     (int)gf_job_carry(job), "round_bytes", (json_int_t)gf_job_round_bytes(job),
-                     "nodes", nodes);
+                     word_of(durabilities, (int)gf_job_durability(job)), "error_feedback",
+                     (int)gf_job_error_feedback(job), "round_bytes",
+                     (json_int_t)gf_job_round_bytes(job), "nodes", nodes);
 }

@@ -155,8 +155,8 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
             rates == NULL ? "" : "ROUNDS/S  ", "MISSING WORKERS");
     json_array_foreach(snapshot->jobs, i, job)
     {
-        /* Until the workers have found each other, a job has only helper parts. */
-        const bool is_starting = !snapshot->parts && json_is_true(json_object_get(job, "helper"));
+        /* Until the workers have found each other, a job has only internal parts. */
+        const bool is_starting = !snapshot->parts && json_is_true(json_object_get(job, "internal"));
         const json_t *open = job_open_round(job);
         const json_t *rate =
             json_object_get(json_object_get(rates, "jobs"), member_text(job, "name"));

@@ -86,7 +86,7 @@ def main():
     )
     options.add_argument("--once", action="store_true", help="end after the newest round")
     target = options.add_mutually_exclusive_group(required=True)
-    target.add_argument("--tensorboard", metavar="FOLDER")
+    target.add_argument("--tensorboard", metavar="DIR")
     target.add_argument("--wandb", metavar="PROJECT")
     chosen = options.parse_args()
     found = rounds(chosen.job, chosen.server, follow=not chosen.once)

@@ -133,9 +133,9 @@ uint32_t gf_job_retain_rounds(const gf_job *job)
     return job->status->spec->retain_rounds;
 }
 
-bool gf_job_carry(const gf_job *job)
+bool gf_job_error_feedback(const gf_job *job)
 {
-    return job->status->spec->carry;
+    return job->status->spec->error_feedback;
 }
 
 uint64_t gf_job_round_bytes(const gf_job *job)

@@ -134,21 +134,21 @@ static void array_widen(enum dtype dtype, struct scaled_block b, const unsigned 
     block_widen(dtype, array + b.codes_offset, scale, b.n, values);
 }
 
-static void array_round_carried(enum dtype dtype, struct scaled_block b,
-                                const float *restrict values, float *restrict rest,
-                                unsigned char *array)
+static void array_round_with_feedback(enum dtype dtype, struct scaled_block b,
+                                      const float *restrict values, float *restrict residual,
+                                      unsigned char *array)
 {
     float rounded[SCALE_ELEMENTS_MAX];
     for (size_t i = 0; i < b.n; i++)
-        rest[i] += values[i];
-    array_round(dtype, b, rest, array);
+        residual[i] += values[i];
+    array_round(dtype, b, residual, array);
     array_widen(dtype, b, array, rounded);
     for (size_t i = 0; i < b.n; i++) {
-        const float lost = rest[i] - rounded[i];
+        const float lost = residual[i] - rounded[i];
         uint32_t bits;
         memcpy(&bits, &lost, sizeof bits);
         bits &= magnitude_bits(lost) < INFINITY_BITS ? UINT32_MAX : 0;
-        memcpy(rest + i, &bits, sizeof bits);
+        memcpy(residual + i, &bits, sizeof bits);
     }
 }
 
@@ -157,37 +157,38 @@ static bool has_few_bits(gf_dtype dtype)
     return dtype == GF_BF16 || dtype == GF_I8_BLOCK || dtype == GF_I4_BLOCK;
 }
 
-static void quantize_blocks(enum dtype to, const float *values, size_t n, float *rest, void *array)
+static void quantize_blocks(enum dtype to, const float *values, size_t n, float *residual,
+                            void *array)
 {
     for (size_t first = 0; first < n; first += dtype_scale_elements(to)) {
         const struct scaled_block block = scaled_block_at(to, n, first);
-        if (rest == NULL)
+        if (residual == NULL)
             array_round(to, block, values + first, array);
         else
-            array_round_carried(to, block, values + first, rest + first, array);
+            array_round_with_feedback(to, block, values + first, residual + first, array);
     }
 }
 
 #if defined(__x86_64__)
 /* The same code with wider vectors takes half of the time, and gives the same bits. */
 __attribute__((target("avx2"), flatten)) static void
-quantize_blocks_avx2(enum dtype to, const float *values, size_t n, float *rest, void *array)
+quantize_blocks_avx2(enum dtype to, const float *values, size_t n, float *residual, void *array)
 {
-    quantize_blocks(to, values, n, rest, array);
+    quantize_blocks(to, values, n, residual, array);
 }
 #endif
 
-bool gf_quantize(gf_dtype dtype, const float *values, size_t n, float *rest, void *array)
+bool gf_quantize(gf_dtype dtype, const float *values, size_t n, float *residual, void *array)
 {
     if (!has_few_bits(dtype))
         return false;
 #if defined(__x86_64__)
     if (__builtin_cpu_supports("avx2")) {
-        quantize_blocks_avx2((enum dtype)dtype, values, n, rest, array);
+        quantize_blocks_avx2((enum dtype)dtype, values, n, residual, array);
         return true;
     }
 #endif
-    quantize_blocks((enum dtype)dtype, values, n, rest, array);
+    quantize_blocks((enum dtype)dtype, values, n, residual, array);
     return true;
 }
 

@@ -144,15 +144,15 @@ void gf_spec_mark_auxiliary(gf_spec *spec, uint64_t node)
         found->has_auxiliary = found->auxiliary = true;
 }
 
-void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool helper)
+void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool internal)
 {
     free(spec->message.part);
     spec->message.part = strdup(part->name != NULL ? part->name : "");
     if (spec->message.part == NULL)
         report(&spec->trouble, GF_CLIENT_NO_MEMORY, "no memory for a spec");
-    spec->message.has_number = spec->message.has_helper = true;
+    spec->message.has_number = spec->message.has_internal = true;
     spec->message.number = part->number;
-    spec->message.helper = helper;
+    spec->message.internal = internal;
 }
 
 void gf_spec_set_quorum(gf_spec *spec, uint32_t quorum, uint64_t grace_ms)
@@ -209,8 +209,8 @@ void gf_spec_set_expendable(gf_spec *spec, bool expendable)
     spec->message.expendable = expendable;
 }
 
-void gf_spec_set_carry(gf_spec *spec, bool carry)
+void gf_spec_set_error_feedback(gf_spec *spec, bool error_feedback)
 {
-    spec->message.has_carry = true;
-    spec->message.carry = carry;
+    spec->message.has_error_feedback = true;
+    spec->message.error_feedback = error_feedback;
 }

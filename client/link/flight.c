@@ -117,24 +117,25 @@ void requests_settle(struct link *link)
 }
 
 enum {
-    OBSTACLE_MS = 10000 /* longer than the time between heartbeats, or between retries */
+    STALL_REASON_MS = 10000 /* longer than the time between heartbeats, or between retries */
 };
 
-void link_note_obstacle(struct link *link, const char *reason)
+void link_note_stall_reason(struct link *link, const char *reason)
 {
     if (reason == NULL)
-        report_ok(&link->obstacle.said);
+        report_ok(&link->stall_reason.said);
     else
-        report(&link->obstacle.said, GF_UNAVAILABLE, "%s: %.300s", link->text, reason);
-    link->obstacle.epoch = link->epoch;
-    link->obstacle.until_ms = clock_now_ms() + OBSTACLE_MS;
+        report(&link->stall_reason.said, GF_UNAVAILABLE, "%s: %.300s", link->text, reason);
+    link->stall_reason.epoch = link->epoch;
+    link->stall_reason.until_ms = clock_now_ms() + STALL_REASON_MS;
 }
 
-const char *link_obstacle(const struct link *link, uint64_t now_ms)
+const char *link_stall_reason(const struct link *link, uint64_t now_ms)
 {
-    const bool holds = link->obstacle.said.code != GF_OK && link->obstacle.epoch == link->epoch &&
-                       now_ms < link->obstacle.until_ms;
-    return holds ? link->obstacle.said.message : "";
+    const bool holds = link->stall_reason.said.code != GF_OK &&
+                       link->stall_reason.epoch == link->epoch &&
+                       now_ms < link->stall_reason.until_ms;
+    return holds ? link->stall_reason.said.message : "";
 }
 
 static void request_expire(struct link *link, struct request *request, uint64_t now_ms)
@@ -144,11 +145,11 @@ static void request_expire(struct link *link, struct request *request, uint64_t 
                            : request->state == REQUEST_AWAITING ? "no answer"
                            : link->state == LINK_READY          ? "not sent"
                                                                 : "no connection";
-    const char *obstacle = link_obstacle(link, now_ms);
-    const char *reason = trouble->code != GF_OK ? trouble->message
-                         : obstacle[0] != '\0'  ? obstacle
-                         : link->is_one_of_many ? link->text
-                                                : "";
+    const char *stall_reason = link_stall_reason(link, now_ms);
+    const char *reason = trouble->code != GF_OK    ? trouble->message
+                         : stall_reason[0] != '\0' ? stall_reason
+                         : link->is_one_of_many    ? link->text
+                                                   : "";
     gf_error outcome;
     if (request->answered)
         outcome = request->outcome;

@@ -38,10 +38,10 @@ void link_drop(struct link *link);
 void requests_settle(struct link *link);
 
 /* Keeps the server's reason for making requests wait. NULL: it has none any more. */
-void link_note_obstacle(struct link *link, const char *reason);
+void link_note_stall_reason(struct link *link, const char *reason);
 
-/* The reason of link_note_obstacle(), or "" if there is none or it is out of date. */
-const char *link_obstacle(const struct link *link, uint64_t now_ms);
+/* The reason of link_note_stall_reason(), or "" if there is none or it is out of date. */
+const char *link_stall_reason(const struct link *link, uint64_t now_ms);
 
 /* Notes requests whose deadline has passed. */
 void requests_expire(struct link *link, uint64_t now_ms);

@@ -98,7 +98,7 @@ struct link {
         gf_error said; /* GF_OK: the server has named no reason */
         uint64_t epoch;    /* of the connection on which the server said it */
         uint64_t until_ms; /* after this time, the reason is out of date */
-    } obstacle;
+    } stall_reason;
 
     /* Notes for link_tick(). */
     struct list noted; /* requests that are DONE or to be sent AGAIN */

@@ -79,7 +79,7 @@ static void reply_unavailable(struct link *link, struct request *request, const 
         return;
     }
     report(&link->trouble, reason->code, "%s: UNAVAILABLE: %.300s", link->text, reason->message);
-    link_note_obstacle(link, reason->message);
+    link_note_stall_reason(link, reason->message);
     request->sendings--; /* the server has not handled the request */
     if (request->kind->of_connection)
         request_done(request, reason);
@@ -90,12 +90,12 @@ static void reply_unavailable(struct link *link, struct request *request, const 
 }
 
 /* A pull can time out because the server cannot store the round, or the push of another worker. */
-static void reply_name_obstacle(const struct link *link, gf_error *reason)
+static void reply_name_stall_reason(const struct link *link, gf_error *reason)
 {
-    const char *obstacle = link_obstacle(link, clock_now_ms());
+    const char *stall_reason = link_stall_reason(link, clock_now_ms());
     const gf_error plain = *reason;
-    if (plain.code == GF_DEADLINE_EXCEEDED && obstacle[0] != '\0')
-        report(reason, plain.code, "%.250s (%.250s)", plain.message, obstacle);
+    if (plain.code == GF_DEADLINE_EXCEEDED && stall_reason[0] != '\0')
+        report(reason, plain.code, "%.250s (%.250s)", plain.message, stall_reason);
 }
 
 static void reply_refuses(struct link *link, struct request *request, gf_error *reason)
@@ -114,7 +114,7 @@ static void reply_refuses(struct link *link, struct request *request, gf_error *
     }
     reply_proves(link);
     reply_name_server(link, reason);
-    reply_name_obstacle(link, reason);
+    reply_name_stall_reason(link, reason);
     if (kind->again != NULL && request->state == REQUEST_AWAITING &&
         kind->again(request, reason->code, clock_now_ms()))
         request_again(request);
@@ -240,7 +240,7 @@ static void reply_dispatch(struct link *link, const Gradfold__V1__Response *resp
 {
     gf_error status;
     if (response->result_case == GRADFOLD__V1__RESPONSE__RESULT_HEARTBEAT) {
-        link_note_obstacle(link, response->heartbeat->obstacle);
+        link_note_stall_reason(link, response->heartbeat->stall_reason);
         return;
     }
     struct request *request = link->greeting;

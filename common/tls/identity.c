@@ -115,7 +115,8 @@ enum code identity_open(const char *folder, bool *made, struct error *error)
     *made = folders_make(folder, &new) && write_identity(folder);
     if (*made || errno == EEXIST)
         return CODE_OK;
-    return error_set(error, CODE_UNAVAILABLE,
-                     "cannot make an identity in '%s': %s; choose another folder with --identity",
-                     folder, strerror(errno));
+    return error_set(
+        error, CODE_UNAVAILABLE,
+        "cannot make an identity in '%s': %s; choose another directory with --identity", folder,
+        strerror(errno));
 }

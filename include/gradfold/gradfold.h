@@ -169,7 +169,7 @@ typedef struct gf_tensor {
  * be new in the whole job: a random number is best. */
 #define GF_OPEN_ROUND UINT64_MAX
 
-/* A number that people can watch on the server's web page, such as the loss. */
+/* A number that people can watch on the server's dashboard, such as the loss. */
 typedef struct gf_scalar {
     const char *name; /* 1 to 31 of the characters A-Z a-z 0-9 . _ - */
     double value;
@@ -264,8 +264,8 @@ GF_API gf_code gf_push_pull(gf_client *client, const gf_push_args *push, const g
 /* -- Keys: named values that the clients of a job share -----------------------------------------
  *
  * Every part of a job can have keys. They end with the part, and survive what the part survives.
- * The Python package keeps the keys of a whole job in the part "keys": a helper with one worker and
- * no nodes. Each change gets a version. Versions rise, and no version is used twice.
+ * The Python package keeps the keys of a whole job in the part "keys": an internal part with one
+ * worker and no nodes. Each change gets a version. Versions rise, and no version is used twice.
  *
  * GF_NOT_FOUND: there is no such job or part. Neither call creates one. */
 
@@ -336,9 +336,10 @@ GF_API void gf_keys_free(gf_keys *keys); /* NULL is allowed */
  * GF_I8_BLOCK or GF_I4_BLOCK. All memory is borrowed for the call, and must not overlap. */
 
 /* Rounds n values as the server rounds sums. array: room for a tensor of n elements of the dtype.
- * rest: NULL, or n numbers that are added to the values first. They are then replaced by what the
- * rounding has taken away, or by 0 if that is not finite. */
-GF_API bool gf_quantize(gf_dtype dtype, const float *values, size_t n, float *rest, void *array);
+ * residual: NULL, or n numbers that are added to the values first. They are then replaced by what
+ * the rounding has taken away, or by 0 if that is not finite. */
+GF_API bool gf_quantize(gf_dtype dtype, const float *values, size_t n, float *residual,
+                        void *array);
 
 /* Writes the n values of a tensor of the dtype. */
 GF_API bool gf_dequantize(gf_dtype dtype, const void *array, size_t n, float *values);

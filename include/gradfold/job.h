@@ -38,7 +38,7 @@ typedef enum gf_durability {
  *
  * A job can have several parts, for example one for each fragment of a large model. Each part has
  * nodes, rules and rounds of its own. Most jobs have one part. Their programs need no gf_part. The
- * main part is the one with the lowest number that is no helper. */
+ * main part is the one with the lowest number that is not internal. */
 
 typedef struct gf_part {
     const char *name; /* unique in the job, made of the same characters as the name of a job */
@@ -65,15 +65,15 @@ GF_API void gf_spec_free(gf_spec *spec);
 GF_API uint64_t gf_spec_add_node(gf_spec *spec, const char *name, gf_dtype dtype,
                                  const uint64_t *shape, size_t ndim);
 
-/* The spec describes one part of the job. part: copied. helper: the part has no sums that people
- * care about, so `gradfold status` and the web page do not show it. */
-GF_API void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool helper);
+/* The spec describes one part of the job. part: copied. internal: the part has no sums that people
+ * care about, so `gradfold status` and the dashboard do not show it. */
+GF_API void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool internal);
 
 /* The server deletes the part if it would otherwise refuse another one for lack of memory.
  * Default: false. */
 GF_API void gf_spec_set_expendable(gf_spec *spec, bool expendable);
 
-/* The node has other numbers than gradients. The web page does not show their norm. */
+/* The node has other numbers than gradients. The dashboard does not show their norm. */
 GF_API void gf_spec_mark_auxiliary(gf_spec *spec, uint64_t node);
 
 /* The node requires no gradient. The server ignores contributions to this node, but counts them. */
@@ -93,9 +93,9 @@ GF_API void gf_spec_set_accumulation(gf_spec *spec, gf_accumulation accumulation
 GF_API void gf_spec_set_non_finite(gf_spec *spec, gf_non_finite non_finite);
 GF_API void gf_spec_set_durability(gf_spec *spec, gf_durability durability);
 
-/* What rounding takes away from the sums of GF_BF16, GF_F16, GF_I8_BLOCK and GF_I4_BLOCK is added
+/* The quantization error of the sums of GF_BF16, GF_F16, GF_I8_BLOCK and GF_I4_BLOCK is added
  * to the sums of the next round. So small values beside large ones are not lost. Default: false. */
-GF_API void gf_spec_set_carry(gf_spec *spec, bool carry);
+GF_API void gf_spec_set_error_feedback(gf_spec *spec, bool error_feedback);
 
 /* The number of closed rounds that can still be pulled; at least 1. */
 GF_API void gf_spec_set_retain_rounds(gf_spec *spec, uint32_t rounds);
@@ -149,7 +149,7 @@ GF_API gf_accumulation gf_job_accumulation(const gf_job *job);
 GF_API gf_non_finite gf_job_non_finite(const gf_job *job);
 GF_API gf_durability gf_job_durability(const gf_job *job);
 GF_API uint32_t gf_job_retain_rounds(const gf_job *job);
-GF_API bool gf_job_carry(const gf_job *job);
+GF_API bool gf_job_error_feedback(const gf_job *job);
 GF_API uint64_t gf_job_round_bytes(const gf_job *job); /* 0: the spec has none */
 
 /* The nodes of a job from gf_job_describe(); a job from gf_job_create() has none. false: there is

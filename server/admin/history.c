@@ -124,7 +124,7 @@ static bool may_add(struct history *h, const struct part *part)
     const double earned = (now - share->credited_s) * ENTRIES_A_SECOND; /* at first, since 1970 */
     share->credit = fmin(share->credit + fmax(earned, 0), BURST);
     share->credited_s = now;
-    if (part->helper || share->credit < 1)
+    if (part->internal || share->credit < 1)
         return false;
     share->credit -= 1;
     return true;

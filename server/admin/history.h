@@ -1,11 +1,11 @@
-/* What happened in the jobs, for the web page and for notebooks.
+/* What happened in the jobs, for the dashboard and for notebooks.
  *
  * 1. When a round closes, its times, gradients and scalars are written down as JSON. So are refused
  *    pushes and missing workers. Of jobs with many short rounds, only some rounds are kept.
  * 2. When all entries together exceed HISTORY_BYTES, the job with the most bytes loses its
  *    oldest ones. Entries of deleted jobs stay until then.
  * 3. With a state directory, a thread writes new entries to a file once a second, and a restarted
- *    server reads them again. Nothing but the page depends on it.
+ *    server reads them again. Nothing but the dashboard depends on it.
  *
  * While the server runs, all functions but history_free() need the core's mutex. */
 #pragma once
@@ -29,7 +29,8 @@ void history_free(struct history *history);
 void history_open(struct history *history, const char *folder, const struct core *core,
                   uv_mutex_t *mutex);
 
-/* Adds a closed round, if it belongs to the main part of its job. Helpers have no history. */
+/* Adds a closed round, if it belongs to the main part of its job. Internal parts have no
+ * history. */
 void history_add_round(struct history *history, const struct round *round);
 
 /* Adds an event in the open round of the part. detail: may contain text from clients. */

@@ -57,7 +57,7 @@ static void write_part(struct text *out, const struct core *core, const struct p
     text_json(out, part->job->name);
     text_string(out, "part", part->name);
     text_number(out, "number", part->number);
-    text_bool(out, "helper", part->helper);
+    text_bool(out, "internal", part->internal);
     text_string(out, "state", activity->state);
     text_number(out, "state_ms", age_at(now_ms, activity->since_ms));
     text_number(out, "age_ms", age_at(now_ms, part->created_ms));
@@ -145,7 +145,7 @@ static void write_spec(struct text *out, const struct part *part)
     text_number(out, "quorum", rules->quorum);
     text_number(out, "grace_ms", rules->grace_ms);
     text_string(out, "reduction", rules->reduction == REDUCTION_MEAN ? "mean" : "sum");
-    text_bool(out, "carry", rules->carry);
+    text_bool(out, "error_feedback", rules->error_feedback);
     text_string(out, "accumulation",
                 rules->accumulation == ACCUMULATION_IN_ORDER ? "in_order" : "exact");
     text_string(out, "non_finite",

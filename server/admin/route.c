@@ -11,7 +11,7 @@
 
 #include "admin/history.h"
 #include "admin/http.h"
-#include "page/page.h"
+#include "dashboard/dashboard.h"
 #include "proto/transport.h"
 
 #define TYPE_TEXT    "text/plain; charset=utf-8"
@@ -32,7 +32,7 @@ static enum MHD_Result send_response(const struct http_request *r, unsigned stat
     if (response == NULL)
         return MHD_NO;
     if (type != NULL)
-        page_add_headers(response, type);
+        dashboard_add_headers(response, type);
     if (status == MHD_HTTP_METHOD_NOT_ALLOWED)
         MHD_add_response_header(response, "Allow", "GET, HEAD");
     if (status == MHD_HTTP_UNAUTHORIZED) /* a browser then asks for a password */
@@ -115,7 +115,7 @@ static unsigned find_visitor(const struct http_request *r, struct error *error)
     if (config->gate != NULL &&
         (header_of(r, "Authorization")[0] != '\0' || !near || config->local_needs_token))
         return admit_token(r, error) == CODE_OK ? 0 : MHD_HTTP_UNAUTHORIZED;
-    if (!near || host[0] == '\0' || page_allows_host(host))
+    if (!near || host[0] == '\0' || dashboard_allows_host(host))
         return 0;
     error_set(error, CODE_PERMISSION_DENIED,
               "'%.100s' is not a name of this machine; use localhost or 127.0.0.1", host);
@@ -172,7 +172,7 @@ static bool decode_name(const char *from, char name[static LIMIT_NAME + 1], bool
 
 static enum MHD_Result get_file(const struct http_request *r)
 {
-    return send_response(r, MHD_HTTP_OK, NULL, page_file(r->url));
+    return send_response(r, MHD_HTTP_OK, NULL, dashboard_file(r->url));
 }
 
 /* The server may not show the job to this client. */
@@ -257,7 +257,7 @@ static const struct route *find_route(const char *url)
         if (strncmp(url, routes[i].path, n) == 0 && (url[n] != '\0') == routes[i].has_name)
             return &routes[i];
     }
-    return page_has(url) ? &file : NULL;
+    return dashboard_has(url) ? &file : NULL;
 }
 
 enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connection,

@@ -20,7 +20,7 @@ gradfold_layer(core
         record.c
         pushes.c
         push_check.c
-        push_keys.c
+        idempotency_keys.c
         removal.c
         reply.c
         restore.c

@@ -4,15 +4,16 @@
  *
  *     (retain_rounds + 1) × S     for the sums of its closed rounds, and of the one that closes
  *   + min(P, S + 16 × E)          for all pushes of a round, or for one push and accumulators
- *   + its lists                   for nodes, rounds, push keys, and what a store keeps of them
+ *   + its lists                   for nodes, rounds, idempotency keys, and their records
  *
  * Exceptions:
  *   - With a quorum, a push counts only if its worker becomes final. So it cannot be folded early,
  *     and the part needs P.
  *   - A small part gets accumulators in any case, so its workers can push a node many times.
- *   - A helper, such as a stored state, mostly has one round. It begins with the sums of one.
+ *   - An internal part, such as a stored state, mostly has one round. It begins with the sums of
+ *     one.
  *   - The room for keys that clients put begins with the first put, and grows with them.
- *   - A part that carries on what rounding took away also needs the rests of two rounds. */
+ *   - A part with error feedback also needs the residuals of two rounds. */
 #include <inttypes.h>
 #include <string.h>
 
@@ -28,7 +29,7 @@ enum {
     TERM_BYTES = sizeof(struct term) + sizeof(float), /* with a scale for a few elements */
     SMALL_ACCUMULATORS_BYTES = 1 << 20,
     PLANNED_PUSHES_MAX = 4096, /* besides one of each worker; more pushes in a round are growth */
-    KEYS_ROOM_MIN = 64 << 10,  /* most users of keys never need a second admission */
+    KEYS_RESERVATION_MIN = 64 << 10, /* most users of keys never need a second admission */
     /* A store has the records of keys in memory: up to twice the keys, and a new generation. */
     STORED_KEYS_FACTOR = 5,
 };
@@ -44,7 +45,8 @@ static uint64_t capped_product(uint64_t a, uint64_t b)
 
 static uint64_t all_sums(const struct part *part)
 {
-    return (part->rules.retain_rounds + UINT64_C(1)) * part->grads_bytes + 2 * part->rests_bytes;
+    return (part->rules.retain_rounds + UINT64_C(1)) * part->grads_bytes +
+           2 * part->residuals_bytes;
 }
 
 /* Room for a push of all nodes, also if each node has a push of its own. */
@@ -87,74 +89,78 @@ void admission_plan(struct part *part)
     const uint64_t all = (declared > 0 ? declared : bytes) + capped_product(terms, TERM_BYTES) +
                          pushes * sizeof(struct push);
     const bool early = is_better_folded_early(part, all);
-    const bool is_small = all_accumulators(part) <= SMALL_ACCUMULATORS_BYTES && !part->helper &&
+    const bool is_small = all_accumulators(part) <= SMALL_ACCUMULATORS_BYTES && !part->internal &&
                           part->rules.quorum == workers && declared == 0;
     part->list_bytes += rounds_list_bytes(part);
-    part->needs =
-        (struct room){.sums = part->helper ? part->grads_bytes + part->rests_bytes : all_sums(part),
-                      .staging = early ? one_push(part) : all,
-                      .accumulators = early || is_small ? all_accumulators(part) : 0,
-                      .keys = rounds_push_bytes(part, keys + KEYS_MIN, least(terms, UINT32_MAX))};
+    part->needs = (struct reservation){
+        .sums = part->internal ? part->grads_bytes + part->residuals_bytes : all_sums(part),
+        .staging = early ? one_push(part) : all,
+        .accumulators = early || is_small ? all_accumulators(part) : 0,
+        .keys = rounds_push_bytes(part, keys + KEYS_MIN, least(terms, UINT32_MAX))};
 }
 
-/* -- Larger rooms -- */
+/* -- Larger reservations -- */
 
-struct room admission_room_for_round(const struct part *part)
+struct reservation admission_reservation_for_round(const struct part *part)
 {
     const struct round *open = round_open(part);
     const uint64_t keys = rounds_push_bytes(part, open->keys.count + 1, open->terms);
-    const struct room *has = &part->room;
-    return (struct room){.sums =
-                             most(has->sums, open->number > 0 ? all_sums(part) : part->needs.sums),
-                         .staging = most(has->staging, part->needs.staging),
-                         .accumulators = most(has->accumulators, part->needs.accumulators),
-                         .keys = keys > has->keys ? 2 * keys : has->keys,
-                         .further = has->further,
-                         .values = has->values};
+    const struct reservation *has = &part->reservation;
+    return (struct reservation){
+        .sums = most(has->sums, open->number > 0 ? all_sums(part) : part->needs.sums),
+        .staging = most(has->staging, part->needs.staging),
+        .accumulators = most(has->accumulators, part->needs.accumulators),
+        .keys = keys > has->keys ? 2 * keys : has->keys,
+        .further = has->further,
+        .values = has->values};
 }
 
-struct room admission_room_for_pushes(const struct part *part, uint64_t open_bytes, uint64_t cost)
+struct reservation admission_reservation_for_pushes(const struct part *part, uint64_t open_bytes,
+                                                    uint64_t cost)
 {
-    struct room room = part->room;
+    struct reservation reservation = part->reservation;
     const bool is_stuck = round_open(part)->stuck;
-    if (room.accumulators == 0 && !is_better_folded_early(part, open_bytes + cost))
-        room.staging = most(room.staging, open_bytes + cost + open_bytes / 8); /* few steps */
-    else if (room.accumulators == 0)
-        room.accumulators = all_accumulators(part);
-    else if (is_stuck && room.accumulators <= all_accumulators(part) / ACCUMULATOR_ELEMENT_BYTES *
-                                                  EXTREME_ELEMENT_BYTES)
-        room.accumulators +=
-            most(left_of(room.accumulators, all_accumulators(part)), WIDE_BLOCK_BYTES);
+    if (reservation.accumulators == 0 && !is_better_folded_early(part, open_bytes + cost))
+        reservation.staging =
+            most(reservation.staging, open_bytes + cost + open_bytes / 8); /* few steps */
+    else if (reservation.accumulators == 0)
+        reservation.accumulators = all_accumulators(part);
+    else if (is_stuck && reservation.accumulators <= all_accumulators(part) /
+                                                         ACCUMULATOR_ELEMENT_BYTES *
+                                                         EXTREME_ELEMENT_BYTES)
+        reservation.accumulators +=
+            most(left_of(reservation.accumulators, all_accumulators(part)), WIDE_BLOCK_BYTES);
     else if (is_stuck) /* the system has no memory for accumulators */
-        room.staging = most(room.staging, open_bytes + cost);
-    room.staging = most(room.staging, cost);
-    return room;
+        reservation.staging = most(reservation.staging, open_bytes + cost);
+    reservation.staging = most(reservation.staging, cost);
+    return reservation;
 }
 
-struct room admission_room_for_keys(const struct part *part, uint64_t bytes)
+struct reservation admission_reservation_for_keys(const struct part *part, uint64_t bytes)
 {
-    struct room room = part->room;
+    struct reservation reservation = part->reservation;
     if (part->rules.durability == DURABILITY_SERVER)
         bytes *= STORED_KEYS_FACTOR;
-    if (bytes > room.values)
-        room.values = most(bytes + bytes / 8, KEYS_ROOM_MIN); /* few steps */
-    return room;
+    if (bytes > reservation.values)
+        reservation.values = most(bytes + bytes / 8, KEYS_RESERVATION_MIN); /* few steps */
+    return reservation;
 }
 
-static bool is_same_room(const struct room *a, const struct room *b)
+static bool is_same_reservation(const struct reservation *a, const struct reservation *b)
 {
     return a->sums == b->sums && a->staging == b->staging && a->accumulators == b->accumulators &&
            a->keys == b->keys && a->further == b->further && a->values == b->values;
 }
 
-void admission_set_room(struct core *core, struct part *part, const struct room *room)
+void admission_set_reservation(struct core *core, struct part *part,
+                               const struct reservation *reservation)
 {
-    if (is_same_room(room, &part->room))
+    if (is_same_reservation(reservation, &part->reservation))
         return;
-    if (room->accumulators > part->room.accumulators)
+    if (reservation->accumulators > part->reservation.accumulators)
         round_open(part)->stuck = false;
-    memory_reserve(&core->memory, part, room);
-    record_room(core, part);
+    memory_reserve(&core->memory, part, reservation);
+    record_reservation(core, part);
 }
 
 /* -- The decision -- */
@@ -214,11 +220,11 @@ static enum need need_of(const struct part *part)
 }
 
 enum code admission_check(const struct core *core, const struct job *job, const struct part *part,
-                          const struct room *room, struct reply *reply)
+                          const struct reservation *reservation, struct reply *reply)
 {
     const struct quota *quota = &reply->peer->quota;
     const uint64_t has = job == NULL ? 0 : job->reserved_bytes;
-    const uint64_t more = left_of(memory_of_job(job, part, room), has);
+    const uint64_t more = left_of(memory_of_job(job, part, reservation), has);
     const char *needs = job == NULL ? "the job needs" : "the job needs another";
     const uint64_t mib = (more + (1 << 20) - 1) >> 20;
     if (more == 0)
@@ -249,15 +255,15 @@ void admission_collect(struct core *core, struct part *part)
         list_append(&core->creditors, &part->job->creditor);
 }
 
-enum code admission_grow(struct core *core, struct part *part, const struct room *room,
-                         struct reply *reply)
+enum code admission_grow(struct core *core, struct part *part,
+                         const struct reservation *reservation, struct reply *reply)
 {
-    if (is_same_room(room, &part->room))
+    if (is_same_reservation(reservation, &part->reservation))
         return CODE_OK;
-    if (admission_check(core, part->job, part, room, reply) != CODE_OK)
+    if (admission_check(core, part->job, part, reservation, reply) != CODE_OK)
         return reply->error.code;
     const uint64_t before = part->job->reserved_bytes;
-    admission_set_room(core, part, room);
+    admission_set_reservation(core, part, reservation);
     if (part->job->reserved_bytes > before)
         admission_collect(core, part);
     return CODE_OK;
@@ -268,8 +274,9 @@ enum code admission_continue(struct core *core, struct part *part, struct reply 
     if (part->n_closing >= LIMIT_CLOSING_ROUNDS)
         return error_set(&reply->error, CODE_UNAVAILABLE, "%d rounds of the job are still closing",
                          LIMIT_CLOSING_ROUNDS);
-    const struct room room = admission_room_for_round(part);
-    if (admission_grow(core, part, &room, reply) != CODE_OK && room.keys > part->room.keys)
+    const struct reservation reservation = admission_reservation_for_round(part);
+    if (admission_grow(core, part, &reservation, reply) != CODE_OK &&
+        reservation.keys > part->reservation.keys)
         error_prefix(&reply->error, "the round has more pushes than planned: ");
     return reply->error.code;
 }

@@ -18,9 +18,9 @@ static bool fold_blocks_of(struct fold_item *item, uint64_t block, uint64_t bloc
 {
     if (item->out == NULL)
         return accumulator_add(item->sum, &item->terms, block, blocks);
-    if (item->carry.after != NULL) {
-        fold_read_carried(&item->rule, &item->carry, item->sum, &item->terms, item->contributions,
-                          item->elements, item->out, block, blocks);
+    if (item->feedback.after != NULL) {
+        fold_read_with_feedback(&item->rule, &item->feedback, item->sum, &item->terms,
+                                item->contributions, item->elements, item->out, block, blocks);
         return true;
     }
     return fold_read(&item->rule, item->sum, &item->terms, item->contributions, item->elements,
@@ -90,20 +90,20 @@ void fold_task_run(struct fold_task *task)
 
 /* -- Making -- */
 
-/* What rounding took away from the round before, which is closed. NULL: nothing is carried on. */
-static struct results *rests_before(const struct round *round)
+/* The quantization error of the round before, which is closed. NULL: no error feedback. */
+static struct results *residuals_before(const struct round *round)
 {
-    return round_before(round) == NULL ? NULL : round_before(round)->rests;
+    return round_before(round) == NULL ? NULL : round_before(round)->residuals;
 }
 
-/* all: nodes without contributions take part, too, if they carry on what rounding took away. */
+/* all: nodes without contributions take part, too, with error feedback. */
 static bool takes_part(const struct round *round, uint32_t id, enum batch_purpose purpose, bool all)
 {
     const struct slot *slot = &round->slots[id];
     if (purpose == BATCH_EARLY)
         return slot->first != NULL;
-    return !slot->complete &&
-           (slot->eligible + slot->offered > 0 || (all && round->part->tape.nodes[id].carries));
+    return !slot->complete && (slot->eligible + slot->offered > 0 ||
+                               (all && round->part->tape.nodes[id].has_residuals));
 }
 
 /* The i-th node that may take part: of the complete nodes, or of all. */
@@ -162,10 +162,10 @@ static struct terms list_staged(struct batch *batch, const struct node *node,
     return (struct terms){.tensors = tensors, .count = n, .first = slot->folded};
 }
 
-/* What rounding took away from the sums of the node. */
-static float *rests_of(const struct results *results, const struct node *node)
+/* The quantization error of the sums of the node. */
+static float *residuals_of(const struct results *results, const struct node *node)
 {
-    return (float *)(void *)(results->data + node->rests_offset);
+    return (float *)(void *)(results->data + node->residuals_offset);
 }
 
 /* Skips the node of an early fold if there is no memory for its accumulator. */
@@ -190,10 +190,10 @@ static void add_item(struct batch *batch, uint32_t id, struct tensor **tensors)
     item->sum = slot->sum;
     item->terms = list_staged(batch, node, slot, *tensors);
     item->out = batch->purpose == BATCH_EARLY ? NULL : round->results->data + node->offset;
-    if (item->out != NULL && node->carries)
-        item->carry.after = rests_of(round->rests, node);
-    if (item->carry.after != NULL && batch->before != NULL)
-        item->carry.before = rests_of(batch->before, node);
+    if (item->out != NULL && node->has_residuals)
+        item->feedback.after = residuals_of(round->residuals, node);
+    if (item->feedback.after != NULL && batch->before != NULL)
+        item->feedback.before = residuals_of(batch->before, node);
     *tensors += item->terms.count + slot->offered;
 }
 
@@ -323,10 +323,10 @@ static bool ensure_results(struct core *core, struct round *round)
 {
     if (round->results == NULL)
         round->results = results_new(core, round->part);
-    const bool carries = round->part->rests_bytes > 0;
-    if (carries && round->results != NULL && round->rests == NULL)
-        round->rests = results_new_rests(core, round->part);
-    return round->results != NULL && (!carries || round->rests != NULL);
+    const bool has_residuals = round->part->residuals_bytes > 0;
+    if (has_residuals && round->results != NULL && round->residuals == NULL)
+        round->residuals = results_new_residuals(core, round->part);
+    return round->results != NULL && (!has_residuals || round->residuals != NULL);
 }
 
 bool batch_start(struct core *core, struct update *update, struct round *round,
@@ -336,9 +336,9 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
     size_t tensors;
     *started = NULL;
     count_items(round, purpose, false, &items, &tensors);
-    const bool all = round->part->rules.carry &&
+    const bool all = round->part->rules.error_feedback &&
                      (purpose == BATCH_CLOSE || purpose == BATCH_IN_PLACE) &&
-                     (items > 0 || round->results != NULL || rests_before(round) != NULL);
+                     (items > 0 || round->results != NULL || residuals_before(round) != NULL);
     if (all)
         count_items(round, purpose, true, &items, &tensors);
     if (items == 0)
@@ -351,7 +351,7 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
     batch->round = round;
     batch->purpose = purpose;
     if (purpose != BATCH_EARLY)
-        batch->before = rests_before(round);
+        batch->before = residuals_before(round);
     struct tensor *at = batch->tensors;
     for (size_t i = 0; i < n_candidates(round, purpose); i++) {
         uint32_t id = candidate(round, purpose, i);

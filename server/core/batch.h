@@ -17,10 +17,10 @@ struct fold_item {
     uint64_t weight; /* sum of the weights of all contributions */
     struct accumulator *sum;
     struct terms terms;
-    void *out;              /* where the sum goes; NULL: it stays in the accumulator */
-    struct carry carry;     /* carry.after NULL: the node carries nothing on */
-    _Atomic double squares; /* estimate of the squared norm of the node's sum */
-    atomic_bool failed;     /* a sum is out of range, or an accumulator found no memory */
+    void *out;                /* where the sum goes; NULL: it stays in the accumulator */
+    struct feedback feedback; /* feedback.after NULL: the node has no error feedback */
+    _Atomic double squares;   /* estimate of the squared norm of the node's sum */
+    atomic_bool failed;       /* a sum is out of range, or an accumulator found no memory */
 };
 
 /* `blocks` blocks, from `block` of `item` on, through the items that follow. */
@@ -48,7 +48,7 @@ struct batch {
     uint32_t *places;        /* for each tensor: index of its worker in the round's traces */
     uint64_t measured_max;   /* nodes with more tensors add nothing to the norms of workers */
     uint64_t bytes;          /* bytes of all tensors */
-    struct results *before;  /* the rests of the round before; NULL: none */
+    struct results *before;  /* the residuals of the round before; NULL: none */
     atomic_bool failed;      /* the sums were not stored, or an in-place fold gave a bad sum */
     unsigned n_tasks;
     unsigned running;

@@ -40,7 +40,7 @@ static enum code check_body(const struct intake *intake, struct error *error)
 }
 
 static enum code check_complete_push(const struct core *core, const struct intake *intake,
-                                     struct round **round, const struct push_key **repeated,
+                                     struct round **round, const struct idempotency_key **repeated,
                                      struct error *error)
 {
     const struct push *push = intake->push;
@@ -55,7 +55,7 @@ static enum code check_complete_push(const struct core *core, const struct intak
         code = error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "round %" PRIu64 " has %" PRIu32 " pushes, which is the limit",
                          (*round)->number, LIMIT_PUSHES_PER_ROUND);
-    if (code == CODE_OK && !push_keys_reserve(&(*round)->keys, 1))
+    if (code == CODE_OK && !idempotency_keys_reserve(&(*round)->keys, 1))
         code = error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     if (code == CODE_OK)
         code = record_check_room(core, push->part, error);
@@ -69,7 +69,7 @@ static void commit_push(struct core *core, struct update *update, struct peer *p
 {
     sources_free(push->sources, push->n_sources); /* the worker may change that memory now */
     push->sources = NULL;
-    const struct push_key *key = round_count_push(round, push);
+    const struct idempotency_key *key = round_count_push(round, push);
     bool staged = push->n_terms > 0 && !push->without_body;
     if (is_recorded(core, round->part)) /* else it would be a waste to fill the record */
         record_add(core, round->part, &peer->intake.record,
@@ -98,7 +98,7 @@ static void answer_repeated(struct core *core, struct update *update, struct pee
 {
     struct push *push = peer->intake.push;
     struct reply *reply = reply_to_push(peer, push);
-    const struct push_key key = {.ignored = push->ignored};
+    const struct idempotency_key key = {.ignored = push->ignored};
     bool same = peer->intake.check.sampled == push->print.checksum;
     if (!same)
         push_refuse_key(push, &reply->error);
@@ -126,7 +126,7 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     push_choose_round(push);
     struct reply *reply = reply_to_push(event->peer, push);
     struct round *round = NULL;
-    const struct push_key *repeated = NULL;
+    const struct idempotency_key *repeated = NULL;
     enum code code = check_complete_push(core, intake, &round, &repeated, &reply->error);
     if (code == CODE_OK && repeated == NULL && push->any_round) /* it can be in a later round now */
         code = admission_continue(core, push->part, reply);
@@ -147,7 +147,7 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
         struct push *push = intake_take(core, peer);
         push->in_place = NULL;
         push->without_body = true;
-        must(push_keys_find(&round->keys, push->worker, push->sequence) == NULL);
+        must(idempotency_keys_find(&round->keys, push->worker, push->sequence) == NULL);
         reply_to_push(peer, push);
         commit_push(core, update, peer, round, push, now_ms);
     }

@@ -120,8 +120,8 @@ struct sums_copy {
     struct round *round;
     const unsigned char *data;
     uint64_t bytes;
-    const unsigned char *rests; /* what rounding took away from the sums */
-    uint64_t rests_bytes;       /* 0: the part carries nothing on */
+    const unsigned char *residuals; /* the quantization error of the sums */
+    uint64_t residuals_bytes;       /* 0: the part has no error feedback */
 
     /* Set by the store. */
     struct stored_sums stored;

@@ -132,7 +132,7 @@ bool in_place_ready(const struct round *round)
 /* Counts the push in slot.offered, beside the pushes that were checked before. */
 static bool would_be_accepted(struct round *round, const struct push *push)
 {
-    const struct push_key *repeated = NULL;
+    const struct idempotency_key *repeated = NULL;
     struct round *same;
     return push_check_round(round->part, push, &same, &repeated, NULL) == CODE_OK &&
            repeated == NULL && push_check_expected(push, round, NULL) == CODE_OK;
@@ -143,7 +143,7 @@ void in_place_start(struct core *core, struct update *update, struct round *roun
     struct in_place *p = round->in_place;
     struct batch *started = NULL;
     bool accepted = round->keys.count + p->n_waiting <= LIMIT_PUSHES_PER_ROUND &&
-                    push_keys_reserve(&round->keys, p->n_waiting);
+                    idempotency_keys_reserve(&round->keys, p->n_waiting);
     list_each (wait, &p->pushes)
         accepted = accepted && would_be_accepted(round, waiting_push(wait));
     if (accepted)

@@ -29,8 +29,8 @@ struct part *job_main_part(const struct job *job)
     struct part *main = NULL;
     list_each (link, &job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
-        if (main == NULL || part->helper < main->helper ||
-            (part->helper == main->helper && part->number <= main->number))
+        if (main == NULL || part->internal < main->internal ||
+            (part->internal == main->internal && part->number <= main->number))
             main = part;
     }
     return main;
@@ -159,7 +159,7 @@ void job_end(struct core *core, struct job *job)
 
 void job_resume(struct core *core, const struct part *used)
 {
-    if (used->job->ended_ms == 0 || used->helper)
+    if (used->job->ended_ms == 0 || used->internal)
         return;
     used->job->ended_ms = 0;
     record_end(core, used->job, RECORD_RESUMED);
@@ -250,10 +250,10 @@ static enum code check_counts(const struct core *core, const struct job *job, st
     return CODE_OK;
 }
 
-static struct room with_further(struct room room, const struct event *event)
+static struct reservation with_further(struct reservation reservation, const struct event *event)
 {
-    room.further = most(room.further, least(event->reserve_bytes, MEMORY_BYTES_MAX));
-    return room;
+    reservation.further = most(reservation.further, least(event->reserve_bytes, MEMORY_BYTES_MAX));
+    return reservation;
 }
 
 /* Takes the part of the event's draft, if there is room for it. */
@@ -262,10 +262,10 @@ static enum code create_part(struct core *core, const struct event *event, const
 {
     struct error *error = &reply->error;
     struct part *part = event->draft->part;
-    const struct room room = with_further(part->needs, event);
+    const struct reservation reservation = with_further(part->needs, event);
     const uint64_t reserved_before = core->memory.reserved;
     if (check_counts(core, job, error) != CODE_OK ||
-        admission_check(core, job, part, &room, reply) != CODE_OK ||
+        admission_check(core, job, part, &reservation, reply) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||
         parts_add(core, event->spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
             CODE_OK)
@@ -273,7 +273,7 @@ static enum code create_part(struct core *core, const struct event *event, const
     event->draft->part = NULL;
     record_add(core, part, &part->record,
                (struct record){.kind = RECORD_PART, .spec = event->spec});
-    admission_set_room(core, part, &room);
+    admission_set_reservation(core, part, &reservation);
     if (core->memory.reserved > reserved_before)
         admission_collect(core, part);
     job_use(core, event->peer, part->job);
@@ -284,16 +284,16 @@ static enum code create_part(struct core *core, const struct event *event, const
     return CODE_OK;
 }
 
-/* A part that has kept only what it uses gets its room back. */
+/* A part that has kept only what it uses gets its reservation back. */
 static enum code confirm_part(struct core *core, const struct event *event, struct part *part,
                               struct reply *reply)
 {
-    struct room room = with_further(part->room, event);
+    struct reservation reservation = with_further(part->reservation, event);
     if (part_compare(part, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
-    if (!part->helper)
-        room = with_further(admission_room_for_round(part), event);
-    if (admission_grow(core, part, &room, reply) != CODE_OK)
+    if (!part->internal)
+        reservation = with_further(admission_reservation_for_round(part), event);
+    if (admission_grow(core, part, &reservation, reply) != CODE_OK)
         return reply->error.code;
     reply->part = part;
     return CODE_OK;

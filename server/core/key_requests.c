@@ -257,9 +257,9 @@ static enum code check_put(const struct put_offer *offer, struct error *error)
 static enum code reserve_for_keys(struct core *core, uint64_t value_bytes, struct reply *reply)
 {
     const size_t answers = reply->part->key_table.n_answers + 1;
-    const struct room room =
-        admission_room_for_keys(reply->part, value_bytes + 2 * answers * sizeof(struct put_answer));
-    return admission_grow(core, reply->part, &room, reply);
+    const struct reservation reservation = admission_reservation_for_keys(
+        reply->part, value_bytes + 2 * answers * sizeof(struct put_answer));
+    return admission_grow(core, reply->part, &reservation, reply);
 }
 
 static bool is_renewal(const struct key_value *old, const struct key_value *new)

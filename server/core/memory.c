@@ -6,64 +6,68 @@ enum {
 
 /* -- Reservations -- */
 
-uint64_t room_bytes(const struct part *part, const struct room *room)
+uint64_t reservation_bytes(const struct part *part, const struct reservation *reservation)
 {
-    return part->list_bytes + room->sums + room->staging + room->accumulators + room->keys +
-           room->values;
+    return part->list_bytes + reservation->sums + reservation->staging + reservation->accumulators +
+           reservation->keys + reservation->values;
 }
 
-/* The parts of a job, by what they do with room.further. */
+/* The parts of a job, by what they do with reservation.further. */
 struct job_total {
     uint64_t own;     /* parts that keep room for others, and expendable parts */
-    uint64_t further; /* the room that they keep */
-    uint64_t others;  /* parts that use this room first */
+    uint64_t further; /* the reservation that they keep */
+    uint64_t others;  /* parts that use this reservation first */
 };
 
-static void add_room(struct job_total *total, const struct part *part, const struct room *room)
+static void add_reservation(struct job_total *total, const struct part *part,
+                            const struct reservation *reservation)
 {
-    if (part->expendable || room->further > 0)
-        total->own += room_bytes(part, room);
+    if (part->expendable || reservation->further > 0)
+        total->own += reservation_bytes(part, reservation);
     else
-        total->others += room_bytes(part, room);
-    total->further += room->further;
+        total->others += reservation_bytes(part, reservation);
+    total->further += reservation->further;
 }
 
-uint64_t memory_of_job(const struct job *job, const struct part *part, const struct room *room)
+uint64_t memory_of_job(const struct job *job, const struct part *part,
+                       const struct reservation *reservation)
 {
     struct job_total total = {0};
     if (part != NULL)
-        add_room(&total, part, room);
+        add_reservation(&total, part, reservation);
     if (job != NULL)
         list_each (link, &job->parts) {
             const struct part *other = list_entry(link, struct part, of_job);
             if (other != part)
-                add_room(&total, other, &other->room);
+                add_reservation(&total, other, &other->reservation);
         }
     return total.own + most(total.others, total.further);
 }
 
-/* What the part uses beyond its room. */
+/* What the part uses beyond its reservation. */
 static uint64_t lent_to(const struct part *part)
 {
-    return left_of(part->sums_bytes, part->room.sums) +
-           left_of(part->staged_bytes, part->room.staging);
+    return left_of(part->sums_bytes, part->reservation.sums) +
+           left_of(part->staged_bytes, part->reservation.staging);
 }
 
 /* own: what the part reserves for itself from now on */
-static void set_room(struct memory *memory, struct part *part, const struct room *room,
-                     uint64_t own)
+static void set_reservation(struct memory *memory, struct part *part,
+                            const struct reservation *reservation, uint64_t own)
 {
     struct job *job = part->job;
-    /* Nobody counts lists and accumulators while they grow, so all of their room is in use. */
-    const uint64_t uncounted = part->reserved_bytes - part->room.sums - part->room.staging;
+    /* Nobody counts lists and accumulators while they grow, so all of their reservation is in
+     * use. */
+    const uint64_t uncounted =
+        part->reserved_bytes - part->reservation.sums - part->reservation.staging;
     memory->used -= uncounted;
-    memory->freed += left_of(uncounted, own - room->sums - room->staging);
+    memory->freed += left_of(uncounted, own - reservation->sums - reservation->staging);
     memory->lent -= lent_to(part);
     if (part->expendable)
         job->expendable_bytes += own - part->reserved_bytes;
-    part->room = *room;
+    part->reservation = *reservation;
     part->reserved_bytes = own;
-    memory->used += part->reserved_bytes - part->room.sums - part->room.staging;
+    memory->used += part->reserved_bytes - part->reservation.sums - part->reservation.staging;
     memory->lent += lent_to(part);
 
     memory->reserved -= job->reserved_bytes;
@@ -72,14 +76,14 @@ static void set_room(struct memory *memory, struct part *part, const struct room
     memory_trim(memory);
 }
 
-void memory_reserve(struct memory *memory, struct part *part, const struct room *room)
+void memory_reserve(struct memory *memory, struct part *part, const struct reservation *reservation)
 {
-    set_room(memory, part, room, room_bytes(part, room));
+    set_reservation(memory, part, reservation, reservation_bytes(part, reservation));
 }
 
 void memory_release(struct memory *memory, struct part *part)
 {
-    set_room(memory, part, &(struct room){0}, 0);
+    set_reservation(memory, part, &(struct reservation){0}, 0);
 }
 
 uint64_t memory_unreserved(const struct memory *memory)
@@ -99,10 +103,10 @@ bool memory_is_overdrawn(const struct memory *memory)
 
 /* -- Tensors -- */
 
-bool memory_fits_room(const struct part *part, enum use use, uint64_t bytes)
+bool memory_fits_reservation(const struct part *part, enum use use, uint64_t bytes)
 {
-    return use == USE_SUMS ? part->sums_bytes + bytes <= part->room.sums
-                           : part->staged_bytes + bytes <= part->room.staging;
+    return use == USE_SUMS ? part->sums_bytes + bytes <= part->reservation.sums
+                           : part->staged_bytes + bytes <= part->reservation.staging;
 }
 
 bool memory_can_lend(struct memory *memory, uint64_t bytes)

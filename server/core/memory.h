@@ -1,12 +1,12 @@
 /* Who gets memory, and when. There is one rule for all clients.
  *
- * 1. A part reserves what its rounds need when it is created: its `struct room`. admission.c has
- *    the formula. If the reservations of all jobs would exceed the memory, the part is refused.
- * 2. A part that needs more later asks for a larger room in the same way, and keeps it.
+ * 1. A part reserves what its rounds need when it is created: its `struct reservation`. admission.c
+ *    has the formula. If the reservations of all jobs would exceed the memory, the part is refused.
+ * 2. A part that needs more later asks for a larger reservation in the same way, and keeps it.
  * 3. Memory that nobody has reserved is lent. A push borrows only what an early fold can give back.
  *    So a job that has just got more room waits for these folds: see staging.c.
  * 4. A client can keep a view for as long as it likes. So the sums of a view are pinned: they leave
- *    the room of their part, and no job can reserve their memory.
+ *    the reservation of their part, and no job can reserve their memory.
  * 5. The memory of jobs whose workers are gone counts as available. So does that of expendable
  *    parts. The next step takes what a new reservation needs of it: see reclaim.c.
  *
@@ -28,7 +28,7 @@ struct memory {
     uint64_t max;
     uint64_t reserved; /* sum of job.reserved_bytes */
     uint64_t pinned;   /* sums that views show */
-    uint64_t lent;     /* what parts use beyond their room */
+    uint64_t lent;     /* what parts use beyond their reservation */
     uint64_t used;     /* tensors that exist, and the room for lists and accumulators */
     uint64_t freed;    /* of small blocks, lists and accumulators: malloc() may still have it */
     struct pool pool;  /* keeps free blocks, within what `used` leaves */
@@ -53,15 +53,17 @@ static inline uint64_t most(uint64_t a, uint64_t b)
 
 /* -- Reservations -- */
 
-/* What the part reserves for itself with this room. */
-uint64_t room_bytes(const struct part *part, const struct room *room);
+/* What the part reserves for itself with this reservation. */
+uint64_t reservation_bytes(const struct part *part, const struct reservation *reservation);
 
-/* What the job would reserve if the part had this room. The part can be new. job NULL: the job is
- * new, too. */
-uint64_t memory_of_job(const struct job *job, const struct part *part, const struct room *room);
+/* What the job would reserve if the part had this reservation. The part can be new. job NULL: the
+ * job is new, too. */
+uint64_t memory_of_job(const struct job *job, const struct part *part,
+                       const struct reservation *reservation);
 
-/* Gives the part of a job the room, whether it fits or not. */
-void memory_reserve(struct memory *memory, struct part *part, const struct room *room);
+/* Gives the part of a job the reservation, whether it fits or not. */
+void memory_reserve(struct memory *memory, struct part *part,
+                    const struct reservation *reservation);
 
 /* The part has left its job. What it still uses counts as lent. */
 void memory_release(struct memory *memory, struct part *part);
@@ -83,16 +85,16 @@ enum use {
 };
 
 /* True if the bytes fit the part's room for this use. */
-bool memory_fits_room(const struct part *part, enum use use, uint64_t bytes);
+bool memory_fits_reservation(const struct part *part, enum use use, uint64_t bytes);
 
 /* True if the bytes can be lent or pinned. Otherwise notes that they are wanted. */
 bool memory_can_lend(struct memory *memory, uint64_t bytes);
 
-/* Counts the bytes for the part. Those beyond its room are lent. */
+/* Counts the bytes for the part. Those beyond its reservation are lent. */
 void memory_use(struct memory *memory, struct part *part, enum use use, uint64_t bytes);
 void memory_end_use(struct memory *memory, struct part *part, enum use use, uint64_t bytes);
 
-/* Moves sums out of the room of their part, and back. */
+/* Moves sums out of the reservation of their part, and back. */
 void memory_pin(struct memory *memory, struct part *part, uint64_t bytes);
 void memory_unpin(struct memory *memory, struct part *part, uint64_t bytes);
 

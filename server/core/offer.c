@@ -251,7 +251,7 @@ void push_offer(struct core *core, const struct event *event, struct update *upd
 {
     const uint32_t worker = event->offer->worker;
     struct reply *reply = reply_to(update, event);
-    const struct push_key *used = NULL;
+    const struct idempotency_key *used = NULL;
     struct round *round;
     struct push probe;
     if (make_probe(core, event, &probe, reply) != CODE_OK ||

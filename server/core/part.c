@@ -59,9 +59,9 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
         must(shape_size(n->dtype, n->shape, n->ndim, &n->elements, &n->bytes));
         if (n->requires_grad)
             offset = n->offset + n->bytes;
-        n->carries = part_carry_bytes(spec, i) > 0;
-        n->rests_offset = part->rests_bytes;
-        part->rests_bytes += part_carry_bytes(spec, i);
+        n->has_residuals = part_residuals_bytes(spec, i) > 0;
+        n->residuals_offset = part->residuals_bytes;
+        part->residuals_bytes += part_residuals_bytes(spec, i);
         shapes += s->ndim;
         names += name_size;
     }
@@ -79,7 +79,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     if (p == NULL)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     p->number = spec->number;
-    p->helper = spec->helper;
+    p->internal = spec->internal;
     p->expendable = spec->expendable;
     p->round_bytes = spec->round_bytes;
     p->rules = effective_rules(spec);
@@ -151,8 +151,8 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"non_finite", is->non_finite, asked.non_finite},
         {"retain_rounds", is->retain_rounds, asked.retain_rounds},
         {"durability", is->durability, asked.durability},
-        {"carry", is->carry, asked.carry},
-        {"helper", part->helper, spec->helper},
+        {"error_feedback", is->error_feedback, asked.error_feedback},
+        {"internal", part->internal, spec->internal},
         {"expendable", part->expendable, spec->expendable},
         {"round_bytes", part->round_bytes, spec->round_bytes},
         {"the number of the part", part->number, spec->number},

@@ -15,7 +15,7 @@
 /* The last final push that a worker has sent to a retired round. */
 struct retired_push {
     uint64_t next_round; /* 1 + the round of the push; 0: there is no such push */
-    struct push_key key;
+    struct idempotency_key key;
 };
 
 /* What a user starts and names. It exists as long as it has parts. */
@@ -49,17 +49,18 @@ struct part {
     uint64_t id; /* names the part in records; no other part gets it */
     char *name;
     uint32_t number; /* decides which of several servers has the part */
-    bool helper;     /* the part has no sums that people care about */
+    bool internal;   /* the part has no sums that people care about */
     bool expendable; /* the part is deleted if others need its memory */
     struct part_rules rules;
-    struct tape tape;         /* owned, with its names and shapes */
-    uint64_t grads_bytes;     /* size of the sums of one round */
-    uint64_t rests_bytes;     /* size of the rounding rests of one round; 0: no carry */
-    uint64_t elements;        /* of all nodes that have sums */
-    uint64_t round_bytes;     /* as in the spec */
-    uint64_t created_ms;      /* when this server created or restored the part */
-    bool restored;            /* an earlier server created the part */
-    uint64_t restored_round;  /* the round that was open when the part was restored */
+    struct tape tape;     /* owned, with its names and shapes */
+    uint64_t grads_bytes; /* size of the sums of one round */
+    uint64_t
+        residuals_bytes;     /* size of the rounding residuals of one round; 0: no error_feedback */
+    uint64_t elements;       /* of all nodes that have sums */
+    uint64_t round_bytes;    /* as in the spec */
+    uint64_t created_ms;     /* when this server created or restored the part */
+    bool restored;           /* an earlier server created the part */
+    uint64_t restored_round; /* the round that was open when the part was restored */
     uint64_t restored_pushes; /* accepted pushes that restored_round had then */
 
     struct list rounds;    /* struct round, ascending; the last one is open */
@@ -75,16 +76,16 @@ struct part {
     struct key_table key_table;
 
     /* Memory: see core/memory.h. */
-    struct room needs;          /* the room with which the part begins */
-    struct room room;           /* what the part has reserved */
-    uint64_t list_bytes;        /* size of the nodes and rounds, without tensors and keys */
-    uint64_t reserved_bytes;    /* room_bytes() of `room`; 0: the part is in no job */
-    uint64_t sums_bytes;        /* sums and rests that exist and are not pinned */
+    struct reservation needs;       /* the reservation with which the part begins */
+    struct reservation reservation; /* what the part has reserved */
+    uint64_t list_bytes;            /* size of the nodes and rounds, without tensors and keys */
+    uint64_t reserved_bytes;    /* reservation_bytes() of `reservation`; 0: the part is in no job */
+    uint64_t sums_bytes;        /* sums and residuals that exist and are not pinned */
     uint64_t staged_bytes;      /* staging that pushes use */
     uint64_t arriving_bytes;    /* staging of the pushes whose bodies are arriving */
-    struct budget accumulators; /* limits early folds to room.accumulators */
-    struct record room_record;  /* RECORD_ROOM */
-    uint64_t room_step;         /* core.steps when room_record was last listed */
+    struct budget accumulators; /* limits early folds to reservation.accumulators */
+    struct record reservation_record; /* RECORD_RESERVATION */
+    uint64_t reservation_step;        /* core.steps when reservation_record was last listed */
 
     bool deleted;
     unsigned refs; /* references from the core, pushes, pulls, folds and readers */
@@ -112,8 +113,8 @@ MUST_USE enum code part_create(const struct part_spec *spec, struct part **part,
 MUST_USE enum code part_compare(const struct part *part, const struct part_spec *spec,
                                 struct error *error);
 
-/* Bytes that a round needs for what rounding takes away from the sums of a node. 0: the node does
- * not carry it on. */
-uint64_t part_carry_bytes(const struct part_spec *spec, size_t node);
+/* Bytes that a round needs for the quantization error of the sums of a node. 0: the node does
+ * not use error feedback. */
+uint64_t part_residuals_bytes(const struct part_spec *spec, size_t node);
 
 struct fold_rule part_rule(const struct part *part, size_t node);

@@ -68,17 +68,18 @@ static enum code check_rules(const struct part_rules *r, struct error *error)
         return error_set(error, CODE_INVALID_ARGUMENT, "non_finite %d is unknown", r->non_finite);
     if (r->durability != DURABILITY_SERVER && r->durability != DURABILITY_MEMORY)
         return error_set(error, CODE_INVALID_ARGUMENT, "durability %d is unknown", r->durability);
-    if (r->carry && r->accumulation != ACCUMULATION_EXACT)
-        return error_set(error, CODE_INVALID_ARGUMENT, "carry needs accumulation EXACT");
+    if (r->error_feedback && r->accumulation != ACCUMULATION_EXACT)
+        return error_set(error, CODE_INVALID_ARGUMENT, "error_feedback needs accumulation EXACT");
     return CODE_OK;
 }
 
-uint64_t part_carry_bytes(const struct part_spec *spec, size_t node)
+uint64_t part_residuals_bytes(const struct part_spec *spec, size_t node)
 {
     const struct node_spec *n = &spec->nodes[node];
     uint64_t elements;
     uint64_t bytes;
-    if (!spec->rules.carry || !n->requires_grad || !fold_can_carry((enum dtype)n->dtype))
+    if (!spec->rules.error_feedback || !n->requires_grad ||
+        !fold_has_residuals((enum dtype)n->dtype))
         return 0;
     must(shape_size((enum dtype)n->dtype, n->shape, n->ndim, &elements, &bytes));
     return elements * sizeof(float);
@@ -171,7 +172,7 @@ static enum code check_model_bytes(const struct part_spec *s, struct error *erro
         must(shape_size((enum dtype)n->dtype, n->shape, n->ndim, &elements, &bytes));
         if (n->requires_grad &&
             (!checked_add(total, bytes, &total) ||
-             !checked_add(total, part_carry_bytes(s, i), &total) || total > MEMORY_BYTES_MAX))
+             !checked_add(total, part_residuals_bytes(s, i), &total) || total > MEMORY_BYTES_MAX))
             return error_set(error, CODE_RESOURCE_EXHAUSTED,
                              "the nodes up to %zu need more than the %" PRIu64
                              " bytes that a round may have",

@@ -8,13 +8,13 @@ enum code push_refuse_key(const struct push *push, struct error *error)
 {
     return error_set(error, CODE_CONFLICT,
                      "round %" PRIu64 ", sequence %" PRIu64
-                     ": the push key was used for another push",
+                     ": the idempotency key was used for another push",
                      push->round_number, push->sequence);
 }
 
 /* Decides about a push whose key was used before. */
-static enum code check_used_key(const struct push *push, const struct push_key *key,
-                                const struct push_key **repeated, struct error *error)
+static enum code check_used_key(const struct push *push, const struct idempotency_key *key,
+                                const struct idempotency_key **repeated, struct error *error)
 {
     struct key_print print = push->print;
     if (!push->sampled)
@@ -41,20 +41,20 @@ void push_choose_round(struct push *push)
     push->round_number = retired != NULL ? retired->next_round - 1 : round_open(push->part)->number;
     list_each (link, &push->part->rounds) {
         const struct round *round = list_entry(link, struct round, link);
-        if (push_keys_find(&round->keys, push->worker, push->sequence) != NULL)
+        if (idempotency_keys_find(&round->keys, push->worker, push->sequence) != NULL)
             push->round_number = round->number;
     }
 }
 
 enum code push_check_round(const struct part *part, const struct push *push, struct round **round,
-                           const struct push_key **repeated, struct error *error)
+                           const struct idempotency_key **repeated, struct error *error)
 {
     struct round *open = round_open(part);
     *round = round_find(part, push->round_number);
     const struct retired_push *retired = find_retired(push);
-    const struct push_key *key = retired == NULL ? NULL : &retired->key;
+    const struct idempotency_key *key = retired == NULL ? NULL : &retired->key;
     if (*round != NULL)
-        key = push_keys_find(&(*round)->keys, push->worker, push->sequence);
+        key = idempotency_keys_find(&(*round)->keys, push->worker, push->sequence);
     if (key != NULL)
         return check_used_key(push, key, repeated, error);
     if (push->round_number < open->number)

@@ -2,7 +2,7 @@
 #pragma once
 
 #include "core/core.h"
-#include "core/push_keys.h"
+#include "core/idempotency_keys.h"
 #include "core/round.h"
 
 /* The source of one contribution, with a reference that keeps its memory mapped. */

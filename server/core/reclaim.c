@@ -14,7 +14,7 @@
 #include "core/state.h"
 
 enum loss {
-    LOSS_UNUSED_ROOM,
+    LOSS_UNUSED_RESERVATION,
     LOSS_UNSTORED_PART,
     LOSS_ENDED_JOB,
     LOSS_EXPENDABLE_PART,
@@ -28,7 +28,7 @@ static enum loss next_loss(const struct core *core, const struct part *part, enu
     const bool is_gone = job_is_gone(core, job);
     const bool has_ended = is_gone && job->ended_ms != 0;
     if (is_gone && !job->is_shrunk)
-        return LOSS_UNUSED_ROOM;
+        return LOSS_UNUSED_RESERVATION;
     if (need == NEED_OPTIONAL && !has_ended)
         return LOSS_NONE;
     if (is_gone && part->rules.durability == DURABILITY_MEMORY)
@@ -38,20 +38,23 @@ static enum loss next_loss(const struct core *core, const struct part *part, enu
     return part->expendable ? LOSS_EXPENDABLE_PART : is_gone ? LOSS_SILENT_JOB : LOSS_NONE;
 }
 
-/* The room that the part needs as long as no request comes. A grace can still close its round. */
-static struct room used_room(const struct part *part)
+/* The reservation that the part needs as long as no request comes. A grace can still close its
+ * round. */
+static struct reservation used_reservation(const struct part *part)
 {
     const struct round *open = round_open(part);
     const bool is_at_rest = open->pushes == 0 && part->n_closing == 0 && list_empty(&part->intakes);
-    struct room room = {.sums = is_at_rest ? 0 : part->room.sums,
-                        .staging = least(part->staged_bytes, part->room.staging),
-                        .accumulators = is_at_rest ? 0 : part->room.accumulators,
-                        .keys = part->room.keys,
-                        .values = part->room.values};
+    struct reservation reservation = {
+        .sums = is_at_rest ? 0 : part->reservation.sums,
+        .staging = least(part->staged_bytes, part->reservation.staging),
+        .accumulators = is_at_rest ? 0 : part->reservation.accumulators,
+        .keys = part->reservation.keys,
+        .values = part->reservation.values};
     for (const struct round *r = open; is_at_rest && r != NULL; r = round_before(r))
-        room.sums += (r->results ? r->results->bytes : 0) + (r->rests ? r->rests->bytes : 0);
-    room.sums = least(room.sums, part->room.sums);
-    return room;
+        reservation.sums +=
+            (r->results ? r->results->bytes : 0) + (r->residuals ? r->residuals->bytes : 0);
+    reservation.sums = least(reservation.sums, part->reservation.sums);
+    return reservation;
 }
 
 static void shrink_job(struct core *core, struct job *job)
@@ -61,8 +64,8 @@ static void shrink_job(struct core *core, struct job *job)
         struct part *part = list_entry(link, struct part, of_job);
         interrupted_end_all(core, part);
         results_free_spare(core, part);
-        const struct room room = used_room(part);
-        admission_set_room(core, part, &room);
+        const struct reservation reservation = used_reservation(part);
+        admission_set_reservation(core, part, &reservation);
     }
 }
 
@@ -100,7 +103,7 @@ static bool take_least(struct core *core, struct update *update, enum need need)
             smallest = loss;
         }
     }
-    if (smallest == LOSS_UNUSED_ROOM)
+    if (smallest == LOSS_UNUSED_RESERVATION)
         shrink_job(core, victim->job);
     else if (smallest == LOSS_UNSTORED_PART || smallest == LOSS_EXPENDABLE_PART)
         take_part(core, update, victim, "the part was deleted, because a job needed its memory");

@@ -15,16 +15,16 @@ uint64_t record_room_of_end(const struct part *part)
 {
     if (part->rules.durability == DURABILITY_MEMORY)
         return 0;
-    const uint64_t rests =
-        part->rests_bytes == 0 ? 0 : RECORD_OWN_BYTES + tensor_room(part->rests_bytes);
-    return rests + 2 * RECORD_OWN_BYTES + part->tape.size * sizeof(struct node_sum) +
+    const uint64_t residuals =
+        part->residuals_bytes == 0 ? 0 : RECORD_OWN_BYTES + tensor_room(part->residuals_bytes);
+    return residuals + 2 * RECORD_OWN_BYTES + part->tape.size * sizeof(struct node_sum) +
            tensor_room(part->grads_bytes);
 }
 
 uint64_t record_room_kept(const struct part *part)
 {
     uint64_t end = record_room_of_end(part);
-    return end == 0 ? 0 : 2 * RECORD_OWN_BYTES + end; /* with GONE and ROOM */
+    return end == 0 ? 0 : 2 * RECORD_OWN_BYTES + end; /* with GONE and RESERVATION */
 }
 
 enum code record_refuse(struct error *error)
@@ -52,14 +52,14 @@ uint64_t record_room_of_push(const struct push *push)
     return RECORD_OWN_BYTES + push->n_terms * sizeof(struct term) + tensor_room(push->body_bytes);
 }
 
-void record_room(struct core *core, struct part *part)
+void record_reservation(struct core *core, struct part *part)
 {
-    if (part->room_step == core->steps)
-        part->room_record.room = part->room;
+    if (part->reservation_step == core->steps)
+        part->reservation_record.reservation = part->reservation;
     else
-        record_add(core, part, &part->room_record,
-                   (struct record){.kind = RECORD_ROOM, .room = part->room});
-    part->room_step = core->steps;
+        record_add(core, part, &part->reservation_record,
+                   (struct record){.kind = RECORD_RESERVATION, .reservation = part->reservation});
+    part->reservation_step = core->steps;
 }
 
 struct part *record_part_of(const struct core *core, const struct job *job)

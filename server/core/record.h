@@ -6,7 +6,7 @@
  *
  * What a record points to is valid until the next step. So a store copies each body before its push
  * counts, and keeps it until its round is retired. It needs sums only of rounds that were folded in
- * place or that carry on what rounding took away: ACTION_STORE. core_restore() folds the other
+ * place or with error feedback: ACTION_STORE. core_restore() folds the other
  * closed rounds again, with the same result.
  *
  * Before a step, the store makes room for core_room_needed(), or sets event.store_is_full.
@@ -15,9 +15,9 @@
  *   - records of deleted parts and of retired rounds are left out. A round is retired when
  *     retain_rounds newer ones are closed. But the last final push of each worker is kept, in
  *     whichever round it was;
- *   - only the newest closed round of a part has its rests;
+ *   - only the newest closed round of a part has its residuals;
  *   - of the records of a part's keys, only those with the highest `round` are kept;
- *   - only the newest ROOM of a part is needed, and the newest of its ENDED and RESUMED;
+ *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
  *   - a push of a retired round has no terms and no body. */
 #pragma once
 
@@ -26,8 +26,8 @@
 #include <stdint.h>
 
 #include "base/list.h"
+#include "core/idempotency_keys.h"
 #include "core/key_table.h"
-#include "core/push_keys.h"
 
 struct part_spec;
 struct term;
@@ -56,7 +56,7 @@ struct stored_body {
 /* The copies of ACTION_STORE. NULL: the record contains the bytes. */
 struct stored_sums {
     struct stored_body *sums;
-    struct stored_body *rests;
+    struct stored_body *residuals;
 };
 
 /* The sum of one node. */
@@ -68,7 +68,7 @@ struct node_sum {
 };
 
 /* The bytes that a part has reserved: see core/memory.h. */
-struct room {
+struct reservation {
     uint64_t sums;         /* for the sums of its rounds */
     uint64_t staging;      /* for the bodies of its pushes */
     uint64_t accumulators; /* for early folds; 0: the staging holds all pushes of a round */
@@ -89,16 +89,16 @@ struct key_change {
 };
 
 enum record_kind {
-    RECORD_PART,    /* a part was created */
-    RECORD_GONE,    /* the part was deleted; never restored */
-    RECORD_PUSH,    /* a push was accepted */
-    RECORD_CLOSING, /* the round accepts no more pushes, and the next one is open */
-    RECORD_SUMS,    /* the round is closed */
-    RECORD_ENDED,   /* the job of the part has ended */
-    RECORD_RESTS,   /* what rounding took away from the sums; follows RECORD_SUMS */
-    RECORD_ROOM,    /* the reservation of the part has changed; only the newest one is needed */
-    RECORD_RESUMED, /* the job of the part goes on after RECORD_ENDED */
-    RECORD_KEYS,    /* keys of the part were put or deleted */
+    RECORD_PART,        /* a part was created */
+    RECORD_GONE,        /* the part was deleted; never restored */
+    RECORD_PUSH,        /* a push was accepted */
+    RECORD_CLOSING,     /* the round accepts no more pushes, and the next one is open */
+    RECORD_SUMS,        /* the round is closed */
+    RECORD_ENDED,       /* the job of the part has ended */
+    RECORD_RESIDUALS,   /* the quantization error of the sums; follows RECORD_SUMS */
+    RECORD_RESERVATION, /* the reservation of the part has changed; only the newest one is needed */
+    RECORD_RESUMED,     /* the job of the part goes on after RECORD_ENDED */
+    RECORD_KEYS,        /* keys of the part were put or deleted */
 };
 
 struct record {
@@ -107,14 +107,14 @@ struct record {
     uint64_t part;  /* the id of the part; no other part gets it */
     uint64_t round; /* PART: the first round that is not retired */
     union {
-        const struct part_spec *spec; /* PART */
-        struct room room;             /* ROOM */
-        struct key_change keys;       /* KEYS */
+        const struct part_spec *spec;   /* PART */
+        struct reservation reservation; /* RESERVATION */
+        struct key_change keys;         /* KEYS */
         struct {
-            struct push_key key;      /* worker, sequence, ignored and print */
-            const struct term *terms; /* core/slots.h: offset, node and dtype */
-            uint32_t n_terms;         /* 0: no fold needs the body any more */
-            unsigned char *body;      /* the tensors, of key.print.body_bytes; NULL: n_terms is 0 */
+            struct idempotency_key key; /* worker, sequence, ignored and print */
+            const struct term *terms;   /* core/slots.h: offset, node and dtype */
+            uint32_t n_terms;           /* 0: no fold needs the body any more */
+            unsigned char *body; /* the tensors, of key.print.body_bytes; NULL: n_terms is 0 */
             const struct stored_body *stored; /* intake.stored; NULL: none */
         } push;
         struct {
@@ -126,6 +126,6 @@ struct record {
             bool needed;          /* the sums must be stored: the bodies cannot give them again */
             const struct stored_body *stored; /* sums_copy.stored; NULL: none */
             bool fold_again; /* for core_restore(): the pushes of the round have bodies */
-        } sums;              /* RESTS: only data, bytes and stored */
+        } sums;              /* RESIDUALS: only data, bytes and stored */
     };
 };

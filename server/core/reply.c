@@ -86,7 +86,7 @@ void reply_send(struct core *core, struct update *update, struct action *action,
 }
 
 void reply_not_counted(struct core *core, struct update *update, struct reply *reply,
-                       uint32_t worker, uint64_t round, const struct push_key *repeated)
+                       uint32_t worker, uint64_t round, const struct idempotency_key *repeated)
 {
     if (repeated == NULL) {
         error_prefix(&reply->error, "cannot accept push of worker %" PRIu32 ": ", worker);

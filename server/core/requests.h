@@ -46,14 +46,14 @@ struct part_rules {
     enum non_finite non_finite;
     enum durability durability;
     uint32_t retain_rounds;
-    bool carry; /* what rounding takes away from a sum is added to that of the next round */
+    bool error_feedback; /* the quantization error of a sum is added to that of the next round */
 };
 
 struct part_spec {
     const char *job;
     const char *name;     /* of the part; "" for the only part of most jobs */
     uint32_t number;      /* decides which of several servers has the part */
-    bool helper;          /* the part has no sums that people care about */
+    bool internal;        /* the part has no sums that people care about */
     bool expendable;      /* the part is deleted if others need its memory */
     uint64_t round_bytes; /* size of all pushes of one round; 0: computed from the nodes */
     const struct node_spec *nodes;

@@ -4,9 +4,10 @@
  * round, and a quorum starts its grace.
  *
  * Closed rounds are folded again, one after the other. So their pushes never need memory together.
- * What an earlier core had is never refused: a part gets the room that its records need. So the
- * reservations can exceed the memory: if --memory is smaller now, or if the server was killed after
- * it admitted a job and before it took the memory of a gone one. No job is admitted meanwhile. */
+ * What an earlier core had is never refused: a part gets the reservation that its records need. So
+ * the reservations can exceed the memory: if --memory is smaller now, or if the server was killed
+ * after it admitted a job and before it took the memory of a gone one. No job is admitted
+ * meanwhile. */
 #include <inttypes.h>
 
 #include "core/state.h"
@@ -53,33 +54,35 @@ static enum code restore_part(struct core *core, const struct record *record, ui
     return CODE_OK;
 }
 
-/* Folds the pushes of a part that has borrowed too much. The store keeps only the newest room of a
- * part. So pushes can come before the room that they had. */
+/* Folds the pushes of a part that has borrowed too much. The store keeps only the newest
+ * reservation of a part. So pushes can come before the reservation that they had. */
 static void fit_pushes(struct core *core, struct round *round, uint64_t now_ms)
 {
     struct part *part = round->part;
-    while (round->staged_bytes > part->room.staging && memory_is_overdrawn(&core->memory)) {
+    while (round->staged_bytes > part->reservation.staging && memory_is_overdrawn(&core->memory)) {
         const uint64_t before = round->staged_bytes;
         schedule_restored_push(core, round, now_ms);
         if (round->staged_bytes < before)
             continue;
-        if (part->room.accumulators > 0 && !round->stuck)
+        if (part->reservation.accumulators > 0 && !round->stuck)
             return; /* an earlier round is still closing */
-        const struct room room = admission_room_for_pushes(part, round->staged_bytes, 0);
-        admission_set_room(core, part, &room);
+        const struct reservation reservation =
+            admission_reservation_for_pushes(part, round->staged_bytes, 0);
+        admission_set_reservation(core, part, &reservation);
     }
 }
 
-static enum code restore_room(struct core *core, struct part *part, struct room room,
-                              struct error *error)
+static enum code restore_reservation(struct core *core, struct part *part,
+                                     struct reservation reservation, struct error *error)
 {
-    if ((room.sums | room.staging | room.accumulators | room.keys | room.further | room.values) >>
+    if ((reservation.sums | reservation.staging | reservation.accumulators | reservation.keys |
+         reservation.further | reservation.values) >>
             60 !=
         0)
         return contradiction(error, "a reservation is too large");
-    if (room.accumulators < atomic_load(&part->accumulators.bytes_used))
-        room.accumulators = part->room.accumulators;
-    admission_set_room(core, part, &room);
+    if (reservation.accumulators < atomic_load(&part->accumulators.bytes_used))
+        reservation.accumulators = part->reservation.accumulators;
+    admission_set_reservation(core, part, &reservation);
     return CODE_OK;
 }
 
@@ -117,7 +120,7 @@ static enum code check_restored_terms(const struct record *record, struct round 
 static enum code restore_push(struct core *core, const struct record *record, struct round *round,
                               uint64_t now_ms, struct error *error)
 {
-    const struct push_key *key = &record->push.key;
+    const struct idempotency_key *key = &record->push.key;
     uint32_t n_terms = record->push.n_terms;
     if (round->state != ROUND_OPEN)
         return contradiction(error, "a push follows the end of its round");
@@ -130,7 +133,7 @@ static enum code restore_push(struct core *core, const struct record *record, st
                         .print = key->print};
     if (check_restored_terms(record, round, error) != CODE_OK)
         return error->code;
-    if (!push_keys_reserve(&round->keys, 1))
+    if (!idempotency_keys_reserve(&round->keys, 1))
         return no_memory(error);
     struct push *push = push_new(&like, n_terms, n_terms == 0 ? 0 : key->print.body_bytes);
     if (push == NULL)
@@ -140,9 +143,9 @@ static enum code restore_push(struct core *core, const struct record *record, st
         push->terms[i].push = push;
         push->terms[i].next = NULL;
     }
-    struct room room = round->part->room;
-    room.sums = admission_room_for_round(round->part).sums;
-    admission_set_room(core, round->part, &room);
+    struct reservation reservation = round->part->reservation;
+    reservation.sums = admission_reservation_for_round(round->part).sums;
+    admission_set_reservation(core, round->part, &reservation);
     push_restore_staging(core, push, record->push.body);
     round_count_push(round, push);
     round_take_push(core, round, push, now_ms);
@@ -152,7 +155,7 @@ static enum code restore_push(struct core *core, const struct record *record, st
 /* The push matters only if its worker repeats it. */
 static void restore_retired_push(struct part *part, const struct record *record)
 {
-    const struct push_key *key = &record->push.key;
+    const struct idempotency_key *key = &record->push.key;
     part->retired_pushes[key->worker] =
         (struct retired_push){.next_round = record->round + 1, .key = *key};
 }
@@ -174,8 +177,8 @@ static enum code restore_sums(struct core *core, const struct record *record, st
             record->sums.bytes != round->part->grads_bytes)
             return contradiction(error, "the sums are those of another job");
         results_unref(core, round->results); /* of nodes that fit_pushes() has read out */
-        results_unref(core, round->rests);
-        round->rests = NULL;
+        results_unref(core, round->residuals);
+        round->residuals = NULL;
         round->results = results_restore(core, round->part, record);
         if (round->results == NULL)
             return no_memory(error);
@@ -184,14 +187,14 @@ static enum code restore_sums(struct core *core, const struct record *record, st
     return CODE_OK;
 }
 
-static enum code restore_rests(struct core *core, const struct record *record, struct round *round,
-                               struct error *error)
+static enum code restore_residuals(struct core *core, const struct record *record,
+                                   struct round *round, struct error *error)
 {
-    if (round->state != ROUND_CLOSED || round->rests != NULL || record->sums.bytes == 0 ||
-        record->sums.bytes != round->part->rests_bytes)
-        return contradiction(error, "the rests of a round do not belong to its sums");
-    round->rests = results_restore(core, round->part, record);
-    return round->rests == NULL ? no_memory(error) : CODE_OK;
+    if (round->state != ROUND_CLOSED || round->residuals != NULL || record->sums.bytes == 0 ||
+        record->sums.bytes != round->part->residuals_bytes)
+        return contradiction(error, "the residuals of a round do not belong to its sums");
+    round->residuals = results_restore(core, round->part, record);
+    return round->residuals == NULL ? no_memory(error) : CODE_OK;
 }
 
 static enum code restore(struct core *core, const struct record *record, uint64_t now_ms,
@@ -204,8 +207,8 @@ static enum code restore(struct core *core, const struct record *record, uint64_
         return contradiction(error, "there is no such job");
     if (record->kind == RECORD_KEYS)
         return key_restore(core, part, record, now_ms) ? CODE_OK : no_memory(error);
-    if (record->kind == RECORD_ROOM)
-        return restore_room(core, part, record->room, error);
+    if (record->kind == RECORD_RESERVATION)
+        return restore_reservation(core, part, record->reservation, error);
     if (record->kind == RECORD_ENDED || record->kind == RECORD_RESUMED) {
         part->job->ended_ms = record->kind == RECORD_ENDED ? now_ms : 0;
         return CODE_OK;
@@ -226,8 +229,8 @@ static enum code restore(struct core *core, const struct record *record, uint64_
         return restore_push(core, record, round, now_ms, error);
     if (record->kind == RECORD_SUMS)
         return restore_sums(core, record, round, now_ms, error);
-    if (record->kind == RECORD_RESTS)
-        return restore_rests(core, record, round, error);
+    if (record->kind == RECORD_RESIDUALS)
+        return restore_residuals(core, record, round, error);
     /* The last final push may have closed the round already. */
     if (round->state == ROUND_OPEN && !round_start_closing(core, round, now_ms))
         return no_memory(error);
@@ -247,8 +250,8 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
 {
     core->now_ms = now_ms;
     enum code code = restore(core, record, now_ms, error);
-    const bool rests_follow = record->kind == RECORD_SUMS; /* the next round needs them */
-    if (code == CODE_OK && !rests_follow && core->memory.lent > 0 &&
+    const bool residuals_follow = record->kind == RECORD_SUMS; /* the next round needs them */
+    if (code == CODE_OK && !residuals_follow && core->memory.lent > 0 &&
         memory_is_overdrawn(&core->memory))
         list_each (link, &core->parts)
             fit_pushes(core, round_open(list_entry(link, struct part, link)), now_ms);
@@ -262,11 +265,11 @@ enum code core_restore(struct core *core, const struct record *record, uint64_t 
 }
 
 /* To search each key before it is inserted would take a quarter of a restart with many pushes: the
- * processor would wait for the memory each time. Here it reads ahead. */
-static bool keys_differ(const struct push_keys *keys)
+ * CPU would wait for the memory each time. Here it reads ahead. */
+static bool keys_differ(const struct idempotency_keys *keys)
 {
     for (uint32_t i = 0; i < keys->count; i++) {
-        const struct push_key *key = &keys->table[i];
+        const struct idempotency_key *key = &keys->table[i];
         for (int32_t at = key->older; at > 0; at = keys->table[at - 1].older)
             if (keys->table[at - 1].worker == key->worker &&
                 keys->table[at - 1].sequence == key->sequence)

@@ -74,9 +74,9 @@ static void results_free(struct core *core, struct results *r)
 /* Frees spare segments until the part has room for so many bytes. Returns false if it has not. */
 static bool make_room(struct core *core, struct part *part, uint64_t bytes)
 {
-    while (!memory_fits_room(part, USE_SUMS, bytes) && !list_empty(&part->spare))
+    while (!memory_fits_reservation(part, USE_SUMS, bytes) && !list_empty(&part->spare))
         results_free(core, list_entry(list_first(&part->spare), struct results, link));
-    return memory_fits_room(part, USE_SUMS, bytes);
+    return memory_fits_reservation(part, USE_SUMS, bytes);
 }
 
 static void take_segment(struct core *core, struct results *r)
@@ -123,9 +123,9 @@ struct results *results_new(struct core *core, struct part *part)
     return r;
 }
 
-struct results *results_new_rests(struct core *core, struct part *part)
+struct results *results_new_residuals(struct core *core, struct part *part)
 {
-    return make_results(core, part, part->rests_bytes, false);
+    return make_results(core, part, part->residuals_bytes, false);
 }
 
 struct results *results_restore(struct core *core, struct part *part, const struct record *record)
@@ -183,7 +183,7 @@ bool results_are_overdue(const struct core *core, const struct results *results)
     if (results == NULL || !results->retired || results->views > 0)
         return false;
     const struct part *part = results->part;
-    if (!list_empty(&core->creditors) && !memory_fits_room(part, USE_SUMS, 0))
+    if (!list_empty(&core->creditors) && !memory_fits_reservation(part, USE_SUMS, 0))
         return true;
     list_each (link, &core->due_rounds) /* these rounds have found no memory */
         if (list_entry(link, struct round, due)->part == part)

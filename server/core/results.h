@@ -30,11 +30,13 @@ struct results {
 /* For a round of the part. NULL: there is no memory now. */
 struct results *results_new(struct core *core, struct part *part);
 
-/* Memory for what rounding takes away from the sums of a round. Only the next fold reads these
- * rests, so a part needs two of them, however many rounds it retains. NULL: like results_new(). */
-struct results *results_new_rests(struct core *core, struct part *part);
+/* Memory for the quantization error of the sums of a round. Only the next fold reads these
+ * residuals, so a part needs two of them, however many rounds it retains. NULL: like
+ * results_new(). */
+struct results *results_new_residuals(struct core *core, struct part *part);
 
-/* The restored sums or rests of a round. Takes over the tensors of the record. NULL: no memory. */
+/* The restored sums or residuals of a round. Takes over the tensors of the record. NULL: no
+ * memory. */
 struct results *results_restore(struct core *core, struct part *part, const struct record *record);
 
 /* NULL is allowed in both. */

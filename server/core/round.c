@@ -19,7 +19,8 @@ static bool has_quorum_rule(const struct part *part)
 /* -- Memory -- */
 
 enum {
-    KEY_BYTES = 2 * (sizeof(struct push_key) + sizeof(int32_t)), /* a table can be half empty */
+    KEY_BYTES =
+        2 * (sizeof(struct idempotency_key) + sizeof(int32_t)), /* a table can be half empty */
     UNCLOSED = 2 /* rounds: one that is open, and one that closes */
 };
 
@@ -151,9 +152,9 @@ void round_free(struct core *core, struct round *round)
     free_sums(round);
     if (round->state == ROUND_CLOSING)
         end_closing(core, round);
-    push_keys_free(&round->keys);
+    idempotency_keys_free(&round->keys);
     results_retire(core, round->results);
-    results_unref(core, round->rests);
+    results_unref(core, round->residuals);
     heap_remove(&core->graces, &round->grace);
     list_remove(&round->due);
     list_remove(&round->link);
@@ -324,11 +325,11 @@ static void hold_push(struct round *round, struct push *push)
     list_append(held, &push->link);
 }
 
-const struct push_key *round_count_push(struct round *round, const struct push *push)
+const struct idempotency_key *round_count_push(struct round *round, const struct push *push)
 {
-    struct push_keys *keys = &round->keys;
+    struct idempotency_keys *keys = &round->keys;
     must(keys->count < keys->n_buckets);
-    struct push_key *key = push_keys_insert(keys, push->worker, push->sequence);
+    struct idempotency_key *key = idempotency_keys_insert(keys, push->worker, push->sequence);
     key->print = push->print;
     key->ignored = push->ignored;
     round->pushed[push->worker / 64] |= UINT64_C(1) << (push->worker % 64);

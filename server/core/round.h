@@ -10,8 +10,8 @@
 
 #include "base/heap.h"
 #include "core/core.h"
+#include "core/idempotency_keys.h"
 #include "core/part.h"
-#include "core/push_keys.h"
 #include "core/results.h"
 #include "core/slots.h"
 
@@ -31,8 +31,8 @@ struct round {
     uint64_t *pushed; /* one bit for each worker with an accepted push */
     uint32_t n_final;
     struct traces *traces;
-    struct heap_node grace; /* when the round starts to close */
-    struct push_keys keys;  /* the keys of the accepted pushes */
+    struct heap_node grace;       /* when the round starts to close */
+    struct idempotency_keys keys; /* the keys of the accepted pushes */
 
     struct slot *slots;    /* one for each node; NULL: the round is closed */
     struct list staged;    /* struct push.link: accepted pushes that have staging */
@@ -47,15 +47,15 @@ struct round {
     struct in_place *in_place; /* NULL: no push could be folded in place */
     bool stuck;              /* an early fold has freed nothing: its accumulators need more room */
     struct results *results; /* NULL: no node has a sum yet */
-    struct results *rests;   /* what rounding took away, until the next round closes; NULL: none */
-    struct sums_copy copy;   /* the sums that the store copies */
-    bool storing;            /* the store copies the sums, until EVENT_STORED */
-    uint64_t fold_at_ms;     /* no fold begins earlier: the store was full */
-    struct list pulls;       /* struct pull.link: waiting pulls */
-    struct action action;    /* ACTION_ROUND_CLOSED */
-    struct record closing;   /* RECORD_CLOSING */
-    struct record sums;      /* RECORD_SUMS */
-    struct record carried;   /* RECORD_RESTS */
+    struct results *residuals; /* the quantization error, until the next round closes; NULL: none */
+    struct sums_copy copy;     /* the sums that the store copies */
+    bool storing;              /* the store copies the sums, until EVENT_STORED */
+    uint64_t fold_at_ms;       /* no fold begins earlier: the store was full */
+    struct list pulls;         /* struct pull.link: waiting pulls */
+    struct action action;      /* ACTION_ROUND_CLOSED */
+    struct record closing;     /* RECORD_CLOSING */
+    struct record sums;        /* RECORD_SUMS */
+    struct record residuals_record; /* RECORD_RESIDUALS */
 };
 
 /* What the rounds that exist at a time need apart from tensors: by themselves, and for so many
@@ -92,9 +92,9 @@ void round_due(struct core *core, struct round *round);
  * stays open and tries again soon. */
 bool round_start_closing(struct core *core, struct round *round, uint64_t now_ms);
 
-/* Counts an accepted push, and returns its push key, which must be new. push_keys_reserve() has
- * made room for it. */
-const struct push_key *round_count_push(struct round *round, const struct push *push);
+/* Counts an accepted push, and returns its idempotency key, which must be new.
+ * idempotency_keys_reserve() has made room for it. */
+const struct idempotency_key *round_count_push(struct round *round, const struct push *push);
 
 /* Stages a counted push, or holds it until its worker is final. Frees a push without terms. The
  * final push of the last worker starts to close the round. */

@@ -37,7 +37,7 @@ static void remember_final_pushes(struct part *part, const struct round *round)
 {
     uint32_t left = round->n_final; /* they are among the newest keys */
     for (uint32_t i = round->keys.count; i > 0 && left > 0; i--) {
-        const struct push_key *key = &round->keys.table[i - 1];
+        const struct idempotency_key *key = &round->keys.table[i - 1];
         if (!key->print.final)
             continue;
         part->retired_pushes[key->worker] =
@@ -67,20 +67,20 @@ static uint64_t first_retained(const struct round *closed)
     return closed->number < retain_rounds ? 0 : closed->number + 1 - retain_rounds;
 }
 
-/* The rests of a round that closes take the place of those of the round before. */
-static void replace_rests(struct core *core, struct round *round)
+/* The residuals of a round that closes take the place of those of the round before. */
+static void replace_residuals(struct core *core, struct round *round)
 {
     struct round *before = round_before(round);
-    record_add(core, round->part, &round->carried,
-               (struct record){.kind = RECORD_RESTS,
+    record_add(core, round->part, &round->residuals_record,
+               (struct record){.kind = RECORD_RESIDUALS,
                                .round = round->number,
-                               .sums = {.data = round->rests->data,
-                                        .bytes = round->rests->bytes,
-                                        .stored = round->copy.stored.rests}});
+                               .sums = {.data = round->residuals->data,
+                                        .bytes = round->residuals->bytes,
+                                        .stored = round->copy.stored.residuals}});
     if (before == NULL)
         return;
-    results_unref(core, before->rests);
-    before->rests = NULL;
+    results_unref(core, before->residuals);
+    before->residuals = NULL;
 }
 
 static void close_round(struct core *core, struct update *update, struct round *round,
@@ -88,19 +88,19 @@ static void close_round(struct core *core, struct update *update, struct round *
 {
     const struct results *sums = round->results;
     round_set_closed(core, round, now_ms);
-    record_add(
-        core, round->part, &round->sums,
-        (struct record){.kind = RECORD_SUMS,
-                        .round = round->number,
-                        .sums = {.data = sums == NULL ? NULL : sums->data,
-                                 .bytes = sums == NULL ? 0 : sums->bytes,
-                                 .nodes = sums == NULL ? NULL : sums->nodes,
-                                 .n_nodes = sums == NULL ? 0 : round->part->tape.size,
-                                 .first_round = first_retained(round),
-                                 .needed = in_place || (round->part->rules.carry && sums != NULL),
-                                 .stored = round->copy.stored.sums}});
-    if (round->rests != NULL)
-        replace_rests(core, round);
+    record_add(core, round->part, &round->sums,
+               (struct record){.kind = RECORD_SUMS,
+                               .round = round->number,
+                               .sums = {.data = sums == NULL ? NULL : sums->data,
+                                        .bytes = sums == NULL ? 0 : sums->bytes,
+                                        .nodes = sums == NULL ? NULL : sums->nodes,
+                                        .n_nodes = sums == NULL ? 0 : round->part->tape.size,
+                                        .first_round = first_retained(round),
+                                        .needed = in_place || (round->part->rules.error_feedback &&
+                                                               sums != NULL),
+                                        .stored = round->copy.stored.sums}});
+    if (round->residuals != NULL)
+        replace_residuals(core, round);
     core->stats.rounds_closed++;
     round->action.kind = ACTION_ROUND_CLOSED;
     round->action.round = round;
@@ -115,16 +115,18 @@ static void close_round(struct core *core, struct update *update, struct round *
 static bool store_sums(struct core *core, struct update *update, struct round *round, bool in_place)
 {
     const struct results *sums = round->results;
-    if (!is_recorded(core, round->part) || sums == NULL || !(in_place || round->part->rules.carry))
+    if (!is_recorded(core, round->part) || sums == NULL ||
+        !(in_place || round->part->rules.error_feedback))
         return false;
     if (update == &core->restoring) /* a restart only reads the store, and copies no sums to it */
         return false;
-    round->copy = (struct sums_copy){.action.kind = ACTION_STORE,
-                                     .round = round,
-                                     .data = sums->data,
-                                     .bytes = sums->bytes,
-                                     .rests = round->rests == NULL ? NULL : round->rests->data,
-                                     .rests_bytes = round->part->rests_bytes};
+    round->copy =
+        (struct sums_copy){.action.kind = ACTION_STORE,
+                           .round = round,
+                           .data = sums->data,
+                           .bytes = sums->bytes,
+                           .residuals = round->residuals == NULL ? NULL : round->residuals->data,
+                           .residuals_bytes = round->part->residuals_bytes};
     round->copy.action.copy = &round->copy;
     round->storing = true;
     part_ref(round->part);
@@ -179,9 +181,9 @@ bool schedule_early(struct core *core, struct update *update, struct part *part)
     struct round *round = round_open(part);
     if (round->batch != NULL || part->n_closing > 0)
         return true;
-    if (part->room.accumulators > 0 && round->staged_bytes > 0 && !round->stuck) {
+    if (part->reservation.accumulators > 0 && round->staged_bytes > 0 && !round->stuck) {
         struct batch *started = NULL;
-        part->accumulators.bytes_max = part->room.accumulators;
+        part->accumulators.bytes_max = part->reservation.accumulators;
         if (batch_start(core, update, round, BATCH_EARLY, &started) && started != NULL)
             return true;
         round->stuck = true;

@@ -1,9 +1,9 @@
 /* Memory for the bodies of pushes. The pushes of a part get it in the order of their offers.
  *
  * For the first waiting push of each part, the first of these that is possible happens:
- * 1. The push fits the room of its part.
+ * 1. The push fits the reservation of its part.
  * 2. The push borrows memory, if a fold can give it back.
- * 3. The round has more pushes than the part has room for: the part asks for a larger room.
+ * 3. The round has more pushes than the part has room for: the part asks for a larger reservation.
  * 4. The part drops an interrupted push.
  * 5. The push waits for a fold or for other bodies of its part. An early fold starts if it can.
  * 6. The push is refused, because it would wait for ever.
@@ -52,12 +52,12 @@ static uint64_t open_bytes(const struct part *part)
     return round_open(part)->staged_bytes + part->arriving_bytes;
 }
 
-/* True if folds can bring the part back into its room, with a push of this cost. */
+/* True if folds can bring the part back into its reservation, with a push of this cost. */
 static bool can_repay(const struct part *part, uint64_t cost)
 {
-    if (part->room.accumulators > 0 && !round_open(part)->stuck)
-        return cost <= part->room.staging;
-    return open_bytes(part) + cost <= part->room.staging;
+    if (part->reservation.accumulators > 0 && !round_open(part)->stuck)
+        return cost <= part->reservation.staging;
+    return open_bytes(part) + cost <= part->reservation.staging;
 }
 
 /* Steps 1 to 6. Returns false if the push has to wait. */
@@ -73,15 +73,16 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
                           "values (--memory)");
         return core->has_stuck_loan;
     }
-    if (needs_no_staging(push) || memory_fits_room(part, USE_STAGING, cost) ||
+    if (needs_no_staging(push) || memory_fits_reservation(part, USE_STAGING, cost) ||
         (can_repay(part, cost) && memory_can_lend(&core->memory, cost))) {
         grant_staging(core, update, peer);
         return true;
     }
     struct reply *reply = reply_to_push(peer, push);
     if (!can_repay(part, cost)) {
-        const struct room room = admission_room_for_pushes(part, open_bytes(part), cost);
-        if (admission_grow(core, part, &room, reply) == CODE_OK)
+        const struct reservation reservation =
+            admission_reservation_for_pushes(part, open_bytes(part), cost);
+        if (admission_grow(core, part, &reservation, reply) == CODE_OK)
             return true;
     }
     if (interrupted_end_first(core, part))
@@ -102,11 +103,12 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
  * values may exceed the memory a little. */
 static void recall_loan(struct core *core, struct update *update, struct part *part)
 {
-    while (!memory_fits_room(part, USE_STAGING, 0) && interrupted_end_first(core, part))
+    while (!memory_fits_reservation(part, USE_STAGING, 0) && interrupted_end_first(core, part))
         ;
-    while (!memory_fits_room(part, USE_STAGING, 0) && !schedule_early(core, update, part)) {
-        const struct room room = admission_room_for_pushes(part, part->staged_bytes, 0);
-        const uint64_t more = room_bytes(part, &room) - part->reserved_bytes;
+    while (!memory_fits_reservation(part, USE_STAGING, 0) && !schedule_early(core, update, part)) {
+        const struct reservation reservation =
+            admission_reservation_for_pushes(part, part->staged_bytes, 0);
+        const uint64_t more = reservation_bytes(part, &reservation) - part->reserved_bytes;
         struct memory *memory = &core->memory;
         const bool is_gone = job_is_gone(core, part->job);
         if (round_open(part)->stuck && !is_gone &&
@@ -114,7 +116,7 @@ static void recall_loan(struct core *core, struct update *update, struct part *p
             core->has_stuck_loan = true;
             return;
         }
-        admission_set_room(core, part, &room);
+        admission_set_reservation(core, part, &reservation);
         if (is_gone && memory_is_overbooked(memory)) {
             memory->need = NEED_ADMISSION;
             return;

@@ -42,8 +42,8 @@ struct core {
     uint64_t steps;  /* number of this step */
 
     struct memory memory;
-    struct list creditors;  /* struct job.creditor: jobs whose room is still lent to others */
-    bool has_stuck_loan;    /* creditors would wait for ever */
+    struct list creditors; /* struct job.creditor: jobs whose reservation is still lent to others */
+    bool has_stuck_loan;   /* creditors would wait for ever */
     bool has_too_many_jobs; /* the next step deletes a job that is gone: see LIMIT_JOBS */
     struct lost_part losses[REMEMBERED_LOSSES]; /* a ring */
     unsigned n_losses;
@@ -117,7 +117,7 @@ void reply_send(struct core *core, struct update *update, struct action *action,
 /* Answers a push that does not count. repeated: the key of the same push, sent earlier. NULL: the
  * push is refused with reply->error. */
 void reply_not_counted(struct core *core, struct update *update, struct reply *reply,
-                       uint32_t worker, uint64_t round, const struct push_key *repeated);
+                       uint32_t worker, uint64_t round, const struct idempotency_key *repeated);
 
 /* -- record.c -- */
 
@@ -131,13 +131,13 @@ enum code record_check_room(const struct core *core, const struct part *part, st
 uint64_t record_room_of_part(const struct part *part);
 uint64_t record_room_of_push(const struct push *push);
 
-/* Adds the RECORD_ROOM of the part to the records of this step, or updates it there. */
-void record_room(struct core *core, struct part *part);
+/* Adds the RECORD_RESERVATION of the part to the records of this step, or updates it there. */
+void record_reservation(struct core *core, struct part *part);
 
 /* The part whose records tell about the whole job. NULL: no store hears of the job. */
 struct part *record_part_of(const struct core *core, const struct job *job);
 
-/* The room for the records that end a round of the part: CLOSING, SUMS and RESTS. */
+/* The room for the records that end a round of the part: CLOSING, SUMS and RESIDUALS. */
 uint64_t record_room_of_end(const struct part *part);
 
 /* The room that is kept for the end of the part and of its open round. */
@@ -185,7 +185,7 @@ enum code push_refuse_key(const struct push *push, struct error *error);
 /* Checks the round, the key and the worker of a push. Sets *repeated if the same push was accepted
  * before, else *round. Before the push is sampled, its tensors are not compared. */
 enum code push_check_round(const struct part *part, const struct push *push, struct round **round,
-                           const struct push_key **repeated, struct error *error);
+                           const struct idempotency_key **repeated, struct error *error);
 
 /* Counts one more contribution to the node in slot.offered, and checks that the node has room for
  * it and for its weight. */
@@ -200,32 +200,36 @@ enum code push_check_expected(const struct push *push, struct round *round, stru
 /* Sets part.needs of a new part. Any thread can call it. */
 void admission_plan(struct part *part);
 
-/* The room with which the open round of the part can take one more push, and close. */
-struct room admission_room_for_round(const struct part *part);
+/* The reservation with which the open round of the part can take one more push, and close. */
+struct reservation admission_reservation_for_round(const struct part *part);
 
-/* The next larger room for a push of this cost, beside open_bytes of pushes in the open round. */
-struct room admission_room_for_pushes(const struct part *part, uint64_t open_bytes, uint64_t cost);
+/* The next larger reservation for a push of this cost, beside open_bytes of pushes in the open
+ * round. */
+struct reservation admission_reservation_for_pushes(const struct part *part, uint64_t open_bytes,
+                                                    uint64_t cost);
 
-/* The room of the part, with so many bytes for the keys that clients put. */
-struct room admission_room_for_keys(const struct part *part, uint64_t bytes);
+/* The reservation of the part, with so many bytes for the keys that clients put. */
+struct reservation admission_reservation_for_keys(const struct part *part, uint64_t bytes);
 
-/* May the part have the room? Else returns CODE_RESOURCE_EXHAUSTED in the reply. job: as for
+/* May the part have the reservation? Else returns CODE_RESOURCE_EXHAUSTED in the reply. job: as for
  * memory_of_job() */
 MUST_USE enum code admission_check(const struct core *core, const struct job *job,
-                                   const struct part *part, const struct room *room,
+                                   const struct part *part, const struct reservation *reservation,
                                    struct reply *reply);
 
-/* Gives the part the room without a check, and records that. */
-void admission_set_room(struct core *core, struct part *part, const struct room *room);
+/* Gives the part the reservation without a check, and records that. */
+void admission_set_reservation(struct core *core, struct part *part,
+                               const struct reservation *reservation);
 
 /* The part has got more room. Notes what others have to give up or give back for that. */
 void admission_collect(struct core *core, struct part *part);
 
 /* The three functions above, for a part that exists. */
-MUST_USE enum code admission_grow(struct core *core, struct part *part, const struct room *room,
-                                  struct reply *reply);
+MUST_USE enum code admission_grow(struct core *core, struct part *part,
+                                  const struct reservation *reservation, struct reply *reply);
 
-/* Makes sure of admission_room_for_round(). CODE_UNAVAILABLE: too many rounds are closing. */
+/* Makes sure of admission_reservation_for_round(). CODE_UNAVAILABLE: too many rounds are
+ * closing. */
 MUST_USE enum code admission_continue(struct core *core, struct part *part, struct reply *reply);
 
 /* True if the job has ended and has no worker. Also true if it has one of the two, and no worker
@@ -328,8 +332,8 @@ void job_leave(struct core *core, struct peer *peer, struct job *job);
 /* A client says that the job has ended. */
 void job_end(struct core *core, struct job *job);
 
-/* The job goes on after its end, because the part is used. A helper does not count: a worker may
- * leave after the others. */
+/* The job goes on after its end, because the part is used. An internal part does not count: a
+ * worker may leave after the others. */
 void job_resume(struct core *core, const struct part *used);
 
 /* Asks for a tick at the time when the job may be gone. */

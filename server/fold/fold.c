@@ -265,16 +265,17 @@ static void decode(enum dtype dtype, const unsigned char *codes, float scale, do
 }
 
 /* Notes what encoding has taken away from the sums. What is not finite is dropped. */
-static void keep_rest(const float *sums, const double *values, float *rest, unsigned n)
+static void keep_residuals(const float *sums, const double *values, float *residual, unsigned n)
 {
     for (unsigned i = 0; i < n; i++) {
         float x = (float)(sums[i] - values[i]);
-        rest[i] = isfinite(x) ? x : 0;
+        residual[i] = isfinite(x) ? x : 0;
     }
 }
 
-/* Writes all blocks that are encoded together with `block`, their first. carry: NULL is allowed. */
-static void read_encoded(const struct readout *r, enum dtype dtype, const struct carry *carry,
+/* Writes all blocks that are encoded together with `block`, their first. feedback: NULL is
+ * allowed. */
+static void read_encoded(const struct readout *r, enum dtype dtype, const struct feedback *feedback,
                          uint64_t block, uint64_t elements, unsigned char *out)
 {
     float sums[SCALE_ELEMENTS_MAX];
@@ -285,7 +286,8 @@ static void read_encoded(const struct readout *r, enum dtype dtype, const struct
     const unsigned n = left < most ? (unsigned)left : most;
     for (unsigned i = 0; i * FOLD_BLOCK < n; i++)
         must(read_block(r, block + i, elements, (unsigned char *)(sums + i * FOLD_BLOCK)));
-    const float *before = carry == NULL || carry->before == NULL ? NULL : carry->before + first;
+    const float *before =
+        feedback == NULL || feedback->before == NULL ? NULL : feedback->before + first;
     for (unsigned i = 0; before != NULL && r->n > 0 && i < n; i++)
         sums[i] += before[i];
     const unsigned each = dtype_scale_elements(dtype);
@@ -296,29 +298,29 @@ static void read_encoded(const struct readout *r, enum dtype dtype, const struct
         const float scale = encode(dtype, sums + i, codes, count);
         if (dtype_has_scales(dtype))
             memcpy(out + dtype_scales_bytes(dtype, first + i), &scale, sizeof scale);
-        if (carry != NULL)
+        if (feedback != NULL)
             decode(dtype, codes, scale, values + i, count);
     }
     if (before != NULL && r->n == 0)
-        memcpy(carry->after + first, before, n * sizeof *before);
-    else if (carry != NULL)
-        keep_rest(sums, values, carry->after + first, n);
+        memcpy(feedback->after + first, before, n * sizeof *before);
+    else if (feedback != NULL)
+        keep_residuals(sums, values, feedback->after + first, n);
 }
 
-bool fold_can_carry(enum dtype dtype)
+bool fold_has_residuals(enum dtype dtype)
 {
     return dtype == DTYPE_F16 || dtype == DTYPE_BF16 || dtype_has_scales(dtype);
 }
 
-/* carry: NULL is allowed. */
-static bool read_blocks(const struct fold_rule *rule, const struct carry *carry,
+/* feedback: NULL is allowed. */
+static bool read_blocks(const struct fold_rule *rule, const struct feedback *feedback,
                         const struct accumulator *acc, const struct terms *terms, uint64_t n,
                         uint64_t elements, unsigned char *out, uint64_t block, uint64_t n_blocks)
 {
     const uint64_t weight = terms->weight == 0 ? n : terms->weight;
     must(n <= weight && weight <= UINT32_MAX);
     struct fold_rule sums = rule_of_sums(rule);
-    if (carry != NULL)
+    if (feedback != NULL)
         sums.dtype = DTYPE_F32; /* accumulators of all dtypes below f64 are alike */
     struct readout r = {
         .rule = &sums,
@@ -332,7 +334,7 @@ static bool read_blocks(const struct fold_rule *rule, const struct carry *carry,
         if (sums.dtype == rule->dtype)
             in_range &= read_block(&r, b, elements, out + b * FOLD_BLOCK * dtype_size(rule->dtype));
         else if (b % encoded_blocks(rule->dtype) == 0)
-            read_encoded(&r, rule->dtype, carry, b, elements, out);
+            read_encoded(&r, rule->dtype, feedback, b, elements, out);
     }
     return in_range;
 }
@@ -344,12 +346,12 @@ bool fold_read(const struct fold_rule *rule, const struct accumulator *acc,
     return read_blocks(rule, NULL, acc, terms, n, elements, out, block, n_blocks);
 }
 
-void fold_read_carried(const struct fold_rule *rule, const struct carry *carry,
-                       const struct accumulator *acc, const struct terms *terms, uint64_t n,
-                       uint64_t elements, void *out, uint64_t block, uint64_t n_blocks)
+void fold_read_with_feedback(const struct fold_rule *rule, const struct feedback *feedback,
+                             const struct accumulator *acc, const struct terms *terms, uint64_t n,
+                             uint64_t elements, void *out, uint64_t block, uint64_t n_blocks)
 {
-    must(fold_can_carry(rule->dtype) && rule->accumulation == ACCUMULATION_EXACT);
-    must(read_blocks(rule, carry, acc, terms, n, elements, out, block, n_blocks));
+    must(fold_has_residuals(rule->dtype) && rule->accumulation == ACCUMULATION_EXACT);
+    must(read_blocks(rule, feedback, acc, terms, n, elements, out, block, n_blocks));
 }
 
 /* -- Non-finite values ------------------------------------------------------------------------- */

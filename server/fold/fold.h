@@ -112,22 +112,22 @@ MUST_USE bool fold_read(const struct fold_rule *rule, const struct accumulator *
                         const struct terms *terms, uint64_t n, uint64_t elements, void *out,
                         uint64_t block, uint64_t n_blocks);
 
-/* What rounding takes away from the sums of a node: an f32 for each element. It is added to the
+/* The quantization error of the sums of a node: an f32 for each element. It is added to the
  * next sums, so that small values are not lost for ever. */
-struct carry {
-    const float *before; /* the rests of the round before; NULL: none */
-    float *after;        /* gets the rests of this round */
+struct feedback {
+    const float *before; /* the residuals of the round before; NULL: none */
+    float *after;        /* gets the residuals of this round */
 };
 
 /* Does rounding to the dtype take away much of an f32? */
-bool fold_can_carry(enum dtype dtype);
+bool fold_has_residuals(enum dtype dtype);
 
-/* Like fold_read(), for an exact sum of a dtype that can carry. The sum is rounded to f32, added to
- * carry->before, and then rounded to the dtype. Without contributions, carry->after becomes
- * carry->before. */
-void fold_read_carried(const struct fold_rule *rule, const struct carry *carry,
-                       const struct accumulator *acc, const struct terms *terms, uint64_t n,
-                       uint64_t elements, void *out, uint64_t block, uint64_t n_blocks);
+/* Like fold_read(), for an exact sum of a dtype with residuals. The sum is rounded to f32, added to
+ * feedback->before, and then rounded to the dtype. Without contributions, feedback->after becomes
+ * feedback->before. */
+void fold_read_with_feedback(const struct fold_rule *rule, const struct feedback *feedback,
+                             const struct accumulator *acc, const struct terms *terms, uint64_t n,
+                             uint64_t elements, void *out, uint64_t block, uint64_t n_blocks);
 
 enum {
     FOLD_ALL_FINITE = -1

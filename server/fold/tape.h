@@ -21,9 +21,9 @@ struct node {
     uint32_t expected; /* contributions that complete the node early; 0: only the close does */
     uint64_t elements;
     uint64_t bytes;
-    uint64_t offset; /* where the sum begins in a round's results; frozen nodes have none */
-    bool carries;    /* what rounding takes away from a sum, its rests, is added to the next sum */
-    uint64_t rests_offset; /* where the node's rests begin in a round's rests */
+    uint64_t offset;    /* where the sum begins in a round's results; frozen nodes have none */
+    bool has_residuals; /* error feedback: residuals are added to the next sum */
+    uint64_t residuals_offset; /* where the node's residuals begin in a round's residuals */
 };
 
 struct tape {

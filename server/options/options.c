@@ -41,7 +41,7 @@ const struct command_option options_table[] = {
      .kind = OPTION_TEXT,
      .help = "also accept workers on a Unix socket; workers on this host then share\n"
              "memory with the server instead of sending tensors; off: only on --listen\n"
-             "[default: in a new folder of /tmp, for the server's own user]",
+             "[default: in a new directory of /tmp, for the server's own user]",
      .variable = "GRADFOLDD_UNIX"},
     {.name = "unix-mode",
      .value = "MODE",

@@ -14,8 +14,8 @@
  * 5. Bodies are kept until their round is retired. Their space is used again when the record that
  *    retires the round is safe. A restart folds closed rounds again, so no sums are written. The
  *    exception is a round that was folded in place: of its pushes there are no bodies, so its sums
- *    take their place before the pushes count. Sums that carry on what rounding took away are
- *    written, too. Their rests are kept until the next round is closed.
+ *    take their place before the pushes count. Sums with error feedback are
+ *    written, too. Their residuals are kept until the next round is closed.
  * 6. If the log has grown, its copy is renewed without what is over, and written to a new file that
  *    replaces the old one.
  *
@@ -64,7 +64,7 @@ struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
         .log_max = MIN(memory_bytes / 3 * 2 + 2 * bodies, STATE_LOG_BYTES_MAX / 2)};
 }
 
-/* A range of the file `tensors`: a body, or the sums or rests of a round. */
+/* A range of the file `tensors`: a body, or the sums or residuals of a round. */
 struct disk_body {
     struct stored_body stored; /* first: intake.stored and sums_copy.stored point here */
     struct list place;         /* disk_store.bodies */
@@ -72,7 +72,7 @@ struct disk_body {
     uint64_t bytes;            /* size of the range: `length` in whole blocks */
     uint64_t part;             /* id of the body's part; 0: no record names the body yet */
     uint64_t round;
-    bool is_rests;
+    bool is_residuals;
     bool is_small;       /* its memory is not aligned, and ends before its last block does */
     uint64_t over_after; /* the range is free when this batch is safe */
 
@@ -315,7 +315,8 @@ static struct stored_body *begin_copy(struct disk_store *w, struct sums_copy *co
 bool disk_store_keep_sums(struct store *store, struct sums_copy *copy)
 {
     copy->stored.sums = begin_copy(on_disk(store), copy, copy->data, copy->bytes);
-    copy->stored.rests = begin_copy(on_disk(store), copy, copy->rests, copy->rests_bytes);
+    copy->stored.residuals =
+        begin_copy(on_disk(store), copy, copy->residuals, copy->residuals_bytes);
     return copy->unwritten == 0;
 }
 
@@ -329,7 +330,7 @@ static void forget_copy(struct store *store, struct stored_body *stored)
 void disk_store_forget_sums(struct store *store, struct stored_sums stored)
 {
     forget_copy(store, stored.sums);
-    forget_copy(store, stored.rests);
+    forget_copy(store, stored.residuals);
 }
 
 /* -- Records -- */
@@ -339,17 +340,17 @@ static void name_body(struct disk_store *w, const struct record *record, struct 
 {
     body->part = record->part;
     body->round = record->round;
-    body->is_rests = record->kind == RECORD_RESTS;
+    body->is_residuals = record->kind == RECORD_RESIDUALS;
     list_append(&w->parts[record->part % PART_LISTS], &body->list);
 }
 
-/* Takes over the body, sums or rests that a new record names. */
+/* Takes over the body, sums or residuals that a new record names. */
 static void take_over_body(struct disk_store *w, const struct record *record)
 {
     struct disk_body *body = NULL;
     if (record->kind == RECORD_PUSH && record->push.n_terms > 0)
         body = disk_body_of(record->push.stored);
-    else if (record->kind == RECORD_SUMS || record->kind == RECORD_RESTS)
+    else if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS)
         body = disk_body_of(record->sums.stored);
     if (body == NULL)
         return;
@@ -360,12 +361,13 @@ static void take_over_body(struct disk_store *w, const struct record *record)
     w->has_bodies = true;
 }
 
-/* The rounds of the part before this one do not need their bodies, or only their rests. */
-static void end_bodies(struct disk_store *w, uint64_t part, uint64_t first_round, bool only_rests)
+/* The rounds of the part before this one do not need their bodies, or only their residuals. */
+static void end_bodies(struct disk_store *w, uint64_t part, uint64_t first_round,
+                       bool only_residuals)
 {
     list_each (link, &w->parts[part % PART_LISTS]) {
         struct disk_body *body = list_entry(link, struct disk_body, list);
-        if (body->part != part || (only_rests && !body->is_rests))
+        if (body->part != part || (only_residuals && !body->is_residuals))
             continue;
         if (body->round >= first_round)
             return;
@@ -402,7 +404,7 @@ bool disk_store_write(struct store *store, const struct list *records)
         take_over_body(w, record);
         if (record->kind == RECORD_SUMS)
             end_bodies(w, record->part, record->sums.first_round, false);
-        else if (record->kind == RECORD_RESTS && record->sums.stored != NULL)
+        else if (record->kind == RECORD_RESIDUALS && record->sums.stored != NULL)
             end_bodies(w, record->part, record->round, true);
         else if (record->kind == RECORD_GONE)
             end_bodies(w, record->part, UINT64_MAX, false);
@@ -686,7 +688,7 @@ static enum code restore_from_disk(struct feeding *feeding, struct record *recor
     if (record->kind == RECORD_PUSH && record->push.stored != NULL)
         load(w, record, record->push.stored, record->push.key.print.body_bytes, &record->push.body,
              error);
-    if ((record->kind == RECORD_SUMS || record->kind == RECORD_RESTS) &&
+    if ((record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS) &&
         record->sums.stored != NULL)
         load(w, record, record->sums.stored, record->sums.bytes, &record->sums.data, error);
     return error->code != CODE_OK ? error->code

@@ -21,8 +21,8 @@ struct entry_part { /* followed by the names of the job and the part, and by the
     int32_t accumulation;
     int32_t non_finite;
     uint32_t retain_rounds;
-    uint32_t carry;
-    uint32_t helper;
+    uint32_t error_feedback;
+    uint32_t internal;
     uint32_t number;
     uint32_t expendable;
     uint64_t n_nodes;
@@ -58,7 +58,7 @@ struct entry_term {
     uint32_t dtype;
 };
 
-struct entry_sums { /* followed by the counts and small sums; rests have no counts */
+struct entry_sums { /* followed by the counts and small sums; residuals have no counts */
     struct entry head;
     uint64_t bytes;
     uint64_t n_nodes; /* 0: no node has a contribution */
@@ -143,8 +143,8 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .accumulation = (int32_t)rules->accumulation,
                               .non_finite = (int32_t)rules->non_finite,
                               .retain_rounds = rules->retain_rounds,
-                              .carry = rules->carry,
-                              .helper = spec->helper,
+                              .error_feedback = rules->error_feedback,
+                              .internal = spec->internal,
                               .expendable = spec->expendable,
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
@@ -166,7 +166,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
 
 static void put_push(struct entry_room *room, const struct record *record)
 {
-    const struct push_key *key = &record->push.key;
+    const struct idempotency_key *key = &record->push.key;
     uint32_t n_terms = record->push.n_terms;
     uint64_t body_bytes = n_terms == 0 ? 0 : key->print.body_bytes;
     const struct stored_body *stored = n_terms == 0 ? NULL : record->push.stored;
@@ -214,7 +214,7 @@ static void put_sums(struct entry_room *room, const struct record *record)
         put_bytes(room, record->sums.data, sums.bytes);
 }
 
-static void put_reservation(struct entry_room *room, const struct room *reserved)
+static void put_reservation(struct entry_room *room, const struct reservation *reserved)
 {
     const struct entry_reservation entry = {.sums = reserved->sums,
                                             .staging = reserved->staging,
@@ -270,11 +270,11 @@ void entry_write(struct entry_room *room, const struct record *record)
         put_push(room, record);
         break;
     case RECORD_SUMS:
-    case RECORD_RESTS:
+    case RECORD_RESIDUALS:
         put_sums(room, record);
         break;
-    case RECORD_ROOM:
-        put_reservation(room, &record->room);
+    case RECORD_RESERVATION:
+        put_reservation(room, &record->reservation);
         break;
     case RECORD_KEYS:
         put_keys(room, &record->keys);
@@ -396,7 +396,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
     *spec = (struct part_spec){.job = job,
                                .name = name,
                                .number = part->number,
-                               .helper = part->helper != 0,
+                               .internal = part->internal != 0,
                                .expendable = part->expendable != 0,
                                .round_bytes = part->round_bytes,
                                .nodes = nodes,
@@ -409,7 +409,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                          .non_finite = (enum non_finite)part->non_finite,
                                          .retain_rounds = part->retain_rounds,
                                          .durability = DURABILITY_SERVER,
-                                         .carry = part->carry != 0}};
+                                         .error_feedback = part->error_feedback != 0}};
     record->spec = spec;
     return NULL;
 }
@@ -450,7 +450,7 @@ static const char *read_push(struct entry_rest *rest, struct arena *scratch, str
         push == NULL ? NULL : get_array(rest, push->n_terms, sizeof *from);
     if (from == NULL || push->n_terms > UINT32_MAX)
         return too_short;
-    record->push.key = (struct push_key){
+    record->push.key = (struct idempotency_key){
         .sequence = push->sequence,
         .worker = push->worker,
         .ignored = push->ignored,
@@ -506,12 +506,12 @@ static const char *read_reservation(struct entry_rest *rest, struct record *reco
     const struct entry_reservation *entry = get_bytes(rest, sizeof *entry);
     if (entry == NULL)
         return too_short;
-    record->room = (struct room){.sums = entry->sums,
-                                 .staging = entry->staging,
-                                 .accumulators = entry->accumulators,
-                                 .keys = entry->keys,
-                                 .further = entry->further,
-                                 .values = entry->values};
+    record->reservation = (struct reservation){.sums = entry->sums,
+                                               .staging = entry->staging,
+                                               .accumulators = entry->accumulators,
+                                               .keys = entry->keys,
+                                               .further = entry->further,
+                                               .values = entry->values};
     return NULL;
 }
 
@@ -560,9 +560,9 @@ const char *entry_read(const struct entry *entry, struct arena *scratch, struct 
     case RECORD_PUSH:
         return read_push(&rest, scratch, record);
     case RECORD_SUMS:
-    case RECORD_RESTS:
+    case RECORD_RESIDUALS:
         return read_sums(&rest, scratch, record);
-    case RECORD_ROOM:
+    case RECORD_RESERVATION:
         return read_reservation(&rest, record);
     case RECORD_KEYS:
         return read_keys(&rest, scratch, record);

@@ -63,7 +63,7 @@ static bool note_entry(struct state_log *log, const struct entry *entry)
                           .kind = entry->kind,
                           .worker = entry_final_worker(entry)};
     const bool is_alone =
-        run.worker != NOT_FINAL || run.kind == RECORD_ROOM || is_about_end(run.kind);
+        run.worker != NOT_FINAL || run.kind == RECORD_RESERVATION || is_about_end(run.kind);
     if (!is_alone && last != NULL && last->worker == NOT_FINAL && last->round == run.round &&
         last->part == run.part && last->kind == run.kind)
         return true;
@@ -177,7 +177,7 @@ struct part_life {
     uint64_t part;
     uint64_t first_round; /* the oldest round that is not retired */
     uint64_t open_round;  /* the oldest round that is not closed */
-    uint64_t reservation; /* where the newest RECORD_ROOM lies; 0: there is none */
+    uint64_t reservation; /* where the newest RECORD_RESERVATION lies; 0: there is none */
     uint64_t last_end;    /* where the newest ENDED or RESUMED lies; 0: there is none */
     uint64_t generation;  /* the round of the newest RECORD_KEYS */
     uint32_t retain_rounds;
@@ -251,7 +251,7 @@ static enum code read_lives(const struct state_log *log, struct part_lives *live
                              "an entry names part %" PRIu64 ", which is not there", run->part);
         if (run->kind == RECORD_GONE)
             life->deleted = true;
-        if (run->kind == RECORD_ROOM)
+        if (run->kind == RECORD_RESERVATION)
             life->reservation = run->at;
         if (is_about_end(run->kind))
             life->last_end = run->at;
@@ -287,13 +287,13 @@ static enum code find_final_pushes(const struct state_log *log, const struct par
 /* Does a new core need the entries of the run? */
 static bool run_is_alive(const struct part_life *life, const struct log_run *run)
 {
-    if (run->kind == RECORD_ROOM)
+    if (run->kind == RECORD_RESERVATION)
         return !life->deleted && run->at == life->reservation;
     if (is_about_end(run->kind))
         return !life->deleted && run->at == life->last_end;
     if (run->kind == RECORD_KEYS)
         return !life->deleted && run->round == life->generation;
-    if (run->kind == RECORD_RESTS && run->round + 1 != life->open_round)
+    if (run->kind == RECORD_RESIDUALS && run->round + 1 != life->open_round)
         return false;
     if (life->deleted || run->kind == RECORD_PART || run->round >= life->first_round)
         return !life->deleted;

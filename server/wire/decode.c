@@ -38,7 +38,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .job = text_or_empty(from->name),
         .name = text_or_empty(from->part),
         .number = from->number,
-        .helper = from->helper,
+        .internal = from->internal,
         .expendable = from->expendable,
         .round_bytes = from->round_bytes,
         .nodes = nodes,
@@ -51,7 +51,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
                   .non_finite = (enum non_finite)FIELD(from, non_finite, NON_FINITE_REJECT),
                   .durability = (enum durability)FIELD(from, durability, DURABILITY_SERVER),
                   .retain_rounds = from->retain_rounds,
-                  .carry = from->carry},
+                  .error_feedback = from->error_feedback},
     };
     to->event.spec = &to->spec;
     to->event.reserve_bytes = message->reserve_bytes;

@@ -142,7 +142,7 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     spec->name = (char *)part->job->name;
     spec->part = (char *)part->name;
     SET(spec, number, part->number);
-    SET(spec, helper, part->helper);
+    SET(spec, internal, part->internal);
     if (part->expendable)
         SET(spec, expendable, true);
     if (part->round_bytes > 0)
@@ -151,7 +151,7 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     SET(spec, quorum, rules->quorum);
     SET(spec, grace_ms, rules->grace_ms);
     SET(spec, reduction, (Gradfold__V1__Reduction)rules->reduction);
-    SET(spec, carry, rules->carry);
+    SET(spec, error_feedback, rules->error_feedback);
     SET(spec, accumulation, (Gradfold__V1__Accumulation)rules->accumulation);
     SET(spec, non_finite, (Gradfold__V1__NonFinite)rules->non_finite);
     SET(spec, retain_rounds, rules->retain_rounds);
@@ -351,11 +351,11 @@ void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request_
         RESULT(to, end_view, END_VIEW, gradfold__v1__end_view_result__init);
 }
 
-void encode_heartbeat(struct encoded *to, const char *obstacle)
+void encode_heartbeat(struct encoded *to, const char *stall_reason)
 {
     encode_status(to, 0, CODE_OK, "");
     RESULT(to, heartbeat, HEARTBEAT, gradfold__v1__heartbeat__init);
-    to->heartbeat.obstacle = (char *)obstacle;
+    to->heartbeat.stall_reason = (char *)stall_reason;
 }
 
 size_t encode_verdict(const struct reply *reply, uint8_t to[static VERDICT_BYTES_MAX])

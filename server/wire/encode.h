@@ -59,8 +59,8 @@ void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request_
 
 /* Encodes a response that belongs to no request, and shows that the connection works. */
 
-/* obstacle: borrowed until the response is packed; NULL: none. */
-void encode_heartbeat(struct encoded *to, const char *obstacle);
+/* stall_reason: borrowed until the response is packed; NULL: none. */
+void encode_heartbeat(struct encoded *to, const char *stall_reason);
 
 enum {
     VERDICT_BYTES_MAX = 64

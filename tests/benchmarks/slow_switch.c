@@ -5,7 +5,7 @@
  * machines need fixed neighbours, because the switch drops broadcasts.
  *
  * Packets wait in the receive queue of one socket, where the kernel notes their time of arrival.
- * Large packets of TCP stay in one piece, so the switch needs little processor time. */
+ * Large packets of TCP stay in one piece, so the switch needs little CPU time. */
 #include <arpa/inet.h>
 #include <errno.h>
 #include <linux/if_ether.h>

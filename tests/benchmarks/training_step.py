@@ -65,7 +65,7 @@ def work(bench, rank, workers, rendezvous):
     elif bench["exchange"] != "none":
         torch.distributed.init_process_group("gloo", **rendezvous)
         trained = torch.nn.parallel.DistributedDataParallel(model)
-    elif not rendezvous:  # machines that share processors must compute at the same time
+    elif not rendezvous:  # machines that share CPUs must compute at the same time
         torch.distributed.init_process_group("gloo")
         torch.distributed.barrier()
     if bench["exchange"] == "ddp16":

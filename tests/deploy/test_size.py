@@ -35,5 +35,5 @@ class Size(ServerCase):
     def test_a_quorum_needs_all_pushes(self):
         self.expect_need(102 * SIZE, 100, quorum=2)
 
-    def test_carry_adds_8_bytes_for_each_element(self):
-        self.expect_need((3 * 2 + 8) * ELEMENTS, 1, BF16, carry=True)
+    def test_error_feedback_adds_8_bytes_for_each_element(self):
+        self.expect_need((3 * 2 + 8) * ELEMENTS, 1, BF16, error_feedback=True)

@@ -62,11 +62,11 @@ static void check_accounts(const struct rig *rig)
         must(job->reserved_bytes == memory_of_job(job, NULL, NULL));
         reserved += job->reserved_bytes;
         for (const struct part *p = NULL; (p = job_next_part(job, p)) != NULL;) {
-            must(p->reserved_bytes == room_bytes(p, &p->room));
-            must(key_table_bytes(&p->key_table) <= p->room.values);
-            must(atomic_load(&p->accumulators.bytes_used) <= p->room.accumulators);
-            lent +=
-                left_of(p->sums_bytes, p->room.sums) + left_of(p->staged_bytes, p->room.staging);
+            must(p->reserved_bytes == reservation_bytes(p, &p->reservation));
+            must(key_table_bytes(&p->key_table) <= p->reservation.values);
+            must(atomic_load(&p->accumulators.bytes_used) <= p->reservation.accumulators);
+            lent += left_of(p->sums_bytes, p->reservation.sums) +
+                    left_of(p->staged_bytes, p->reservation.staging);
         }
     }
     must(core->memory.reserved == reserved);

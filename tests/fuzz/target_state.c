@@ -32,7 +32,7 @@ static struct entry *take_entry(struct span *in)
 /* There is no file `tensors`. */
 static bool needs_file(const struct record *record)
 {
-    if (record->kind == RECORD_SUMS || record->kind == RECORD_RESTS)
+    if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS)
         return record->sums.stored != NULL;
     return record->kind == RECORD_PUSH && record->push.stored != NULL;
 }
@@ -40,7 +40,7 @@ static bool needs_file(const struct record *record)
 /* The core does not take over the tensors of a record that it refuses. */
 static void free_tensors(const struct record *record)
 {
-    if (record->kind == RECORD_SUMS || record->kind == RECORD_RESTS)
+    if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS)
         pool_free_block(record->sums.data, record->sums.bytes);
     else if (record->kind == RECORD_PUSH && record->push.key.print.body_bytes > PUSH_INLINE_BYTES)
         pool_free_block(record->push.body, record->push.key.print.body_bytes);

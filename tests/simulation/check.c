@@ -74,7 +74,7 @@ static bool may_fold_again(const struct sim *sim)
 {
     bool carries = false;
     for (unsigned i = 0; i < sim->plan.n_jobs; i++)
-        carries |= sim->plan.jobs[i].spec.rules.carry;
+        carries |= sim->plan.jobs[i].spec.rules.error_feedback;
     return carries && sim->update.wake_at_ms <= sim->now_ms + 10;
 }
 

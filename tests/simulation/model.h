@@ -21,7 +21,7 @@ struct model_sum {
     uint32_t contributions;
     uint64_t weight;
     unsigned char *bytes;
-    float *rests; /* what rounding took away, if the job carries it on */
+    float *residuals; /* the quantization error, if the job carries it on */
 };
 
 struct model_round {

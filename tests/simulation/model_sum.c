@@ -70,7 +70,8 @@ static double half_value(enum dtype dtype, uint64_t bits)
     return bits >> 15 != 0 ? -value : value;
 }
 
-/* Adds the rests of the round before to sums of f32. Encodes the result, and notes its rests. */
+/* Adds the residuals of the round before to sums of f32. Encodes the result, and notes its
+ * residuals. */
 static void carry_on(enum dtype dtype, uint64_t elements, struct model_sum *sum,
                      const float *before)
 {
@@ -91,8 +92,8 @@ static void carry_on(enum dtype dtype, uint64_t elements, struct model_sum *sum,
             bits_store(dtype, sum->bytes, e, bits);
             value = half_value(dtype, bits);
         }
-        float rest = (float)(sums[e] - value);
-        sum->rests[e] = isfinite(rest) ? rest : 0;
+        float residual = (float)(sums[e] - value);
+        sum->residuals[e] = isfinite(residual) ? residual : 0;
     }
     free(sums);
 }
@@ -101,7 +102,7 @@ static void add_up(const struct model_job *job, size_t node, struct model_sum *s
                    const struct addend *addends, const float *before)
 {
     enum dtype dtype = sums_dtype((enum dtype)job->plan->nodes[node].dtype);
-    if (sum->rests != NULL)
+    if (sum->residuals != NULL)
         dtype = DTYPE_F32;
     uint64_t elements = job->plan->elements[node];
     uint64_t divisor = job->plan->spec.rules.reduction == REDUCTION_MEAN ? sum->weight : 1;
@@ -120,7 +121,7 @@ static void add_up(const struct model_job *job, size_t node, struct model_sum *s
         sum->in_range &= in_range;
     }
     oracle_clear(&oracle);
-    if (sum->rests != NULL)
+    if (sum->residuals != NULL)
         carry_on((enum dtype)job->plan->nodes[node].dtype, elements, sum, before);
     else if (dtype_has_scales((enum dtype)job->plan->nodes[node].dtype))
         oracle_encode((enum dtype)job->plan->nodes[node].dtype, sum->bytes, elements);
@@ -142,16 +143,16 @@ const struct model_sum *model_sum(struct model_job *job, struct model_round *rou
     for (uint32_t k = 0; k < sum->contributions; k++)
         sum->weight += addends[k].message->offer.weight;
     const float *before = NULL;
-    if (plan_carries(job->plan, node)) {
-        sum->rests = calloc(job->plan->elements[node] + 1, sizeof *sum->rests);
-        must(sum->rests != NULL);
+    if (plan_has_residuals(job->plan, node)) {
+        sum->residuals = calloc(job->plan->elements[node] + 1, sizeof *sum->residuals);
+        must(sum->residuals != NULL);
         if (round->number > 0)
-            before = model_sum(job, &job->rounds[round->number - 1], node)->rests;
+            before = model_sum(job, &job->rounds[round->number - 1], node)->residuals;
     }
     if (sum->contributions > 0)
         add_up(job, node, sum, addends, before);
     else if (before != NULL)
-        memcpy(sum->rests, before, job->plan->elements[node] * sizeof *before);
+        memcpy(sum->residuals, before, job->plan->elements[node] * sizeof *before);
     return sum;
 }
 
@@ -159,7 +160,7 @@ static void free_round(struct model_round *round)
 {
     for (size_t i = 0; i < PLAN_NODES; i++) {
         free(round->sums[i].bytes);
-        free(round->sums[i].rests);
+        free(round->sums[i].residuals);
     }
     while (round->pushes != NULL) {
         struct counted *c = round->pushes;

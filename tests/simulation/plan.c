@@ -10,10 +10,10 @@ uint64_t plan_sum_bytes(const struct plan_job *job, uint64_t node)
     return dtype_array_bytes((enum dtype)job->nodes[node].dtype, job->elements[node]);
 }
 
-bool plan_carries(const struct plan_job *job, size_t node)
+bool plan_has_residuals(const struct plan_job *job, size_t node)
 {
     int dtype = job->nodes[node].dtype;
-    return job->spec.rules.carry && job->nodes[node].requires_grad &&
+    return job->spec.rules.error_feedback && job->nodes[node].requires_grad &&
            (dtype == DTYPE_F16 || dtype == DTYPE_BF16 || dtype == DTYPE_I8_BLOCK ||
             dtype == DTYPE_I4_BLOCK);
 }
@@ -106,7 +106,7 @@ static void make_job(struct plan_job *job, unsigned number, struct random *r)
         job->spec.rules.non_finite = NON_FINITE_PROPAGATE;
         job->values = random_one_in(r, 2) ? VALUES_SPECIAL : job->values;
     }
-    job->spec.rules.carry =
+    job->spec.rules.error_feedback =
         job->spec.rules.accumulation == ACCUMULATION_EXACT && random_one_in(r, 3);
     job->weighted = !job->small_integers && random_one_in(r, 3);
     for (size_t i = 0; i < job->spec.n_nodes; i++)
@@ -120,7 +120,7 @@ uint64_t plan_needed_bytes(const struct plan_job *job)
 {
     struct draft draft;
     core_draft(&job->spec, &draft);
-    const uint64_t bytes = room_bytes(draft.part, &draft.part->needs);
+    const uint64_t bytes = reservation_bytes(draft.part, &draft.part->needs);
     draft_free(&draft);
     return bytes;
 }

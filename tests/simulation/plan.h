@@ -57,8 +57,8 @@ struct plan {
 /* Bytes of the sum of a node. */
 uint64_t plan_sum_bytes(const struct plan_job *job, uint64_t node);
 
-/* Is what rounding takes away from the node's sums added to the next ones? */
-bool plan_carries(const struct plan_job *job, size_t node);
+/* Is the quantization error of the node's sums added to the next ones? */
+bool plan_has_residuals(const struct plan_job *job, size_t node);
 
 /* What the job reserves when it is created. */
 uint64_t plan_needed_bytes(const struct plan_job *job);

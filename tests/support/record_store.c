@@ -103,9 +103,9 @@ static void close_round(struct record_store *store, uint64_t part, uint64_t clos
     list_each (link, &store->kept) {
         struct kept_record *k = list_entry(link, struct kept_record, link);
         if (k->record.part != part || k->record.kind == RECORD_PART ||
-            k->record.kind == RECORD_ROOM)
+            k->record.kind == RECORD_RESERVATION)
             continue;
-        if (k->record.round < created->round || k->record.kind == RECORD_RESTS)
+        if (k->record.round < created->round || k->record.kind == RECORD_RESIDUALS)
             retire(store, k);
     }
 }
@@ -127,7 +127,7 @@ static void keep(struct record_store *store, const struct record *record)
         k->copy = copy_of(record->push.body, k->bytes);
     } else if (record->kind == RECORD_SUMS && !record->sums.needed) {
         k->record.sums.fold_again = true;
-    } else if (record->kind == RECORD_RESTS ||
+    } else if (record->kind == RECORD_RESIDUALS ||
                (record->kind == RECORD_SUMS && record->sums.nodes != NULL)) {
         k->list = copy_of(record->sums.nodes, record->sums.n_nodes * sizeof(struct node_sum));
         k->bytes = record->sums.bytes;
@@ -136,11 +136,11 @@ static void keep(struct record_store *store, const struct record *record)
     }
 }
 
-static void forget_room(struct record_store *store, uint64_t part)
+static void forget_reservation(struct record_store *store, uint64_t part)
 {
     list_each (link, &store->kept) {
         struct kept_record *k = list_entry(link, struct kept_record, link);
-        if (k->record.part == part && k->record.kind == RECORD_ROOM)
+        if (k->record.part == part && k->record.kind == RECORD_RESERVATION)
             forget(k);
     }
 }
@@ -153,8 +153,8 @@ void record_store_write(struct record_store *store, const struct list *records)
             forget_part(store, record->part);
             continue;
         }
-        if (record->kind == RECORD_ROOM)
-            forget_room(store, record->part);
+        if (record->kind == RECORD_RESERVATION)
+            forget_reservation(store, record->part);
         if (record->kind == RECORD_SUMS)
             close_round(store, record->part, record->round);
         keep(store, record);
@@ -178,14 +178,14 @@ void record_store_keep_sums(struct record_store *store, struct sums_copy *copy)
     if (turn % 8 == 0) /* the record carries them */
         return;
     copy->stored.sums = copy_sums(copy->data, copy->bytes);
-    if (copy->rests_bytes > 0)
-        copy->stored.rests = copy_sums(copy->rests, copy->rests_bytes);
+    if (copy->residuals_bytes > 0)
+        copy->stored.residuals = copy_sums(copy->residuals, copy->residuals_bytes);
 }
 
 void record_store_forget_sums(struct stored_sums stored)
 {
     free(stored.sums);
-    free(stored.rests);
+    free(stored.residuals);
 }
 
 /* Memory that the core can take over. */
@@ -204,7 +204,7 @@ static struct record restored(const struct kept_record *k)
         record.push.terms = k->list;
         record.push.n_terms = k->list == NULL ? 0 : record.push.n_terms;
         record.push.body = k->bytes > PUSH_INLINE_BYTES ? lend(k) : k->copy;
-    } else if ((record.kind == RECORD_SUMS || record.kind == RECORD_RESTS) && k->list != NULL) {
+    } else if ((record.kind == RECORD_SUMS || record.kind == RECORD_RESIDUALS) && k->list != NULL) {
         record.sums.nodes = k->list;
         record.sums.data = lend(k);
     }

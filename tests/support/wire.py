@@ -54,8 +54,8 @@ Node: name=1 string, dtype=2 enum, shape=3 packed uint64, requires_grad=4 bool (
 expected=5 uint32, auxiliary=6 bool
 JobSpec: name=1 string, nodes=2 repeated Node, world_size=3 uint32, quorum=4 uint32, \
 grace_ms=5 uint64, reduction=6 enum (1), accumulation=7 enum (1), non_finite=8 enum (1), \
-retain_rounds=9 uint32 (2), durability=10 enum (1), carry=20 bool, \
-part=21 string, number=22 uint32, helper=23 bool, expendable=24 bool, round_bytes=25 uint64
+retain_rounds=9 uint32 (2), durability=10 enum (1), error_feedback=20 bool, \
+part=21 string, number=22 uint32, internal=23 bool, expendable=24 bool, round_bytes=25 uint64
 RoundStatus: round=1 uint64, state=2 enum, final_workers=3 packed uint32, pushes=4 uint64, \
 bytes=5 uint64, age_ms=6 uint64
 JobStatus: spec=1 JobSpec, rounds=2 repeated RoundStatus
@@ -68,7 +68,7 @@ heartbeats=24 bool, host=25 string
 HelloResult: protocol=1 uint32, server_version=2 string, max_header_bytes=3 uint64, \
 max_body_bytes=4 uint64, unix_path=16 string, survives=18 enum, ticket=19 string, \
 proof=20 string, heartbeat_ms=24 uint32, memory_left=25 uint64, started_us=26 uint64
-Heartbeat: obstacle=1 string
+Heartbeat: stall_reason=1 string
 CreateJob: spec=1 JobSpec, reserve_bytes=2 uint64
 CreateJobResult: job=1 JobStatus, created=2 bool
 DescribeJob: job=1 string, part=21 string

@@ -204,7 +204,7 @@ static void create_job(struct power_job *job, struct lane *lane)
                                    .rules.reduction = 1,
                                    .rules.accumulation = job->carries ? ACCUMULATION_EXACT
                                                                       : 1 + (int)(job->rounds % 2),
-                                   .rules.carry = job->carries,
+                                   .rules.error_feedback = job->carries,
                                    .rules.non_finite = NON_FINITE_REJECT,
                                    .rules.retain_rounds = job->retain_rounds,
                                    .rules.durability = DURABILITY_SERVER};

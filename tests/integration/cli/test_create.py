@@ -15,7 +15,7 @@ SPEC = {
     "non_finite": "propagate",
     "retain_rounds": 7,
     "durability": "memory",
-    "carry": False,
+    "error_feedback": False,
     "nodes": [
         {"name": "a", "dtype": "f32", "shape": [2, 3]},
         {"dtype": "i64", "shape": [], "requires_grad": False},
@@ -102,7 +102,7 @@ class Create(Case):
                 seen["non_finite"],
                 seen["retain_rounds"],
                 seen["durability"],
-                seen["carry"],
+                seen["error_feedback"],
             ),
             (4, 0, "sum", "exact", "reject", 2, "server", False),
         )

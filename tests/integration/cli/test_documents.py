@@ -11,7 +11,7 @@ from tool import TOP, Case, binary, node
 
 PAGES = os.path.join(TOP, "deploy", "man")
 COMPLETION = os.path.join(TOP, "deploy", "completion", "gradfold")
-COMMANDS = "run check create describe close delete jobs ping status top page token".split()
+COMMANDS = "run check create describe close delete jobs ping status top dashboard token".split()
 
 
 @functools.cache

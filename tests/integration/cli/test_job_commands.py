@@ -132,7 +132,7 @@ class Common(Case):
             self.assertIn("--server or GRADFOLD_SERVER", said)
 
     def test_help_of_every_command(self):
-        for command in "create describe close delete jobs ping status top page".split():
+        for command in "create describe close delete jobs ping status top dashboard".split():
             long = self.output(command, "--help", "--nonsense")
             self.assertEqual(long, self.output("help", command))
             self.assertEqual(long, self.output(command, "-h"))
@@ -145,7 +145,7 @@ class Common(Case):
 
     def test_without_arguments_it_shows_examples(self):
         text = self.output()
-        for command in ("status", "page", "token", "close", "delete"):
+        for command in ("status", "dashboard", "token", "close", "delete"):
             self.assertRegex(text, rf"\n  gradfold {command} ")
 
     def test_wrong_command_lines_are_refused_in_one_sentence(self):

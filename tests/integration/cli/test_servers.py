@@ -1,4 +1,4 @@
-# Tests page_command.c.
+# Tests dashboard_command.c.
 """gradfold with several servers."""
 
 import json
@@ -34,12 +34,12 @@ class Several(Case):
         super().setUp()
         self.jobs = [self.create([node("a", "f32", [1])]) for _ in range(3)]
         self.wide = self.jobs[-1]  # has a part on each server
-        for number, helper in ((1, True), (1, False), (2, False)):
+        for number, internal in ((1, True), (1, False), (2, False)):
             self.create_part(
                 self.wide,
-                f"{'helper' if helper else 'part'}-{number}",
+                f"{'internal' if internal else 'part'}-{number}",
                 number,
-                helper,
+                internal,
                 to=self.server_of(self.wide, number),
             )
 
@@ -63,7 +63,7 @@ class Several(Case):
         lines = self.output("status", "--parts", self.wide).splitlines()
         self.assertEqual(
             sorted(line.split()[0] for line in lines if line.startswith(self.wide)),
-            [self.wide] + [f"{self.wide}/{part}" for part in ("helper-1", "part-1", "part-2")],
+            [self.wide] + [f"{self.wide}/{part}" for part in ("internal-1", "part-1", "part-2")],
         )
         self.output("delete", self.wide)
         for one in self.all:
@@ -117,16 +117,16 @@ class Several(Case):
         text = self.output("top", GRADFOLD_ADMIN=ports)
         self.assertIn(f"NO ANSWER: cannot get '/metrics' from '{NOBODY}'", text)
 
-    def test_page_answers_like_one_server(self):
-        page = subprocess.Popen(
-            [binary(), "page", "--port", "0"],
+    def test_dashboard_answers_like_one_server(self):
+        dashboard = subprocess.Popen(
+            [binary(), "dashboard", "--port", "0"],
             stdout=subprocess.PIPE,
             text=True,
             env=self.environment(),
         )
-        self.addCleanup(page.stdout.close)
-        self.addCleanup(page.kill)  # does nothing at the end of the test
-        address = page.stdout.readline().split()[0].rstrip("/")
+        self.addCleanup(dashboard.stdout.close)
+        self.addCleanup(dashboard.kill)  # does nothing at the end of the test
+        address = dashboard.stdout.readline().split()[0].rstrip("/")
 
         def get(path, **headers):
             request = urllib.request.Request(address + path, headers=headers)
@@ -149,7 +149,7 @@ class Several(Case):
             {
                 (one["number"], one["part"])
                 for one in found
-                if one["name"] == self.wide and not one["helper"]
+                if one["name"] == self.wide and not one["internal"]
             },
             parts,
         )
@@ -176,8 +176,8 @@ class Several(Case):
             with self.assertRaises(urllib.error.HTTPError) as caught:
                 urllib.request.urlopen(f"{port}{secret}/v1/jobs", timeout=SECONDS)
             self.assertEqual(caught.exception.code, 404)
-        page.terminate()
-        self.assertEqual(page.wait(SECONDS), DONE)
+        dashboard.terminate()
+        self.assertEqual(dashboard.wait(SECONDS), DONE)
 
     def test_the_http_addresses_follow_from_the_list(self):
         """Nobody listens on port 7434 of these addresses."""

@@ -176,7 +176,7 @@ class Status(Case):
             self.assertRegex(text, line)
 
     def test_a_job_whose_workers_meet(self):
-        self.create_part("meets", "meeting", helper=True)
+        self.create_part("meets", "meeting", internal=True)
         self.push("meets", part="meeting")
         self.assertRegex(self.output("status"), r"\nmeets .* - .* waits for workers to join\n")
         self.assertRegex(self.output("status", "--parts"), r"\nmeets/meeting .* 1/2 .* 1\n")

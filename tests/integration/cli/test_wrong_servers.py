@@ -98,7 +98,7 @@ class Counter(Admin):
         job = {
             "name": "job",
             "number": 2**63 - 1,
-            "helper": self.path == "/v1/jobs",
+            "internal": self.path == "/v1/jobs",
             "rounds": [{"round": number, "pushes": 1, "missing_workers": [2**63 - 1, -(2**63)]}],
         }
         self.send_response(200)

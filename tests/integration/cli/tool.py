@@ -105,7 +105,7 @@ class Case(unittest.TestCase):
         conn.close()
         self.assertEqual(reply.code, OK, reply)
 
-    def create_part(self, job, part, number=0, helper=False, to=None):
+    def create_part(self, job, part, number=0, internal=False, to=None):
         spec = new(
             "JobSpec",
             name=job,
@@ -113,7 +113,7 @@ class Case(unittest.TestCase):
             world_size=2,
             part=part,
             number=number,
-            helper=helper,
+            internal=internal,
         )
         conn = (to or self.server).connect()
         reply = conn.call("create_job", spec=spec)

@@ -1,5 +1,5 @@
-# Tests page.c.
-"""The web page of gradfoldd in a real browser, with a real server and real workers.
+# Tests dashboard.c.
+"""The dashboard of gradfoldd in a real browser, with a real server and real workers.
 
 `digits` is a training with four workers. It runs during all tests."""
 
@@ -24,10 +24,10 @@ import gradfold
 pytestmark = pytest.mark.slow
 
 SCREENSHOTS = os.path.join(BUILD, "screenshots")
-PAGE_BYTES = 300_000
+DASHBOARD_BYTES = 300_000
 MARKUP = "<mark>name</mark>"
 
-# Changes what the page receives: CHANGE gets the text of each answer and its path.
+# Changes what the dashboard receives: CHANGE gets the text of each answer and its path.
 REPLACE_ANSWERS = """
 const real = window.fetch;
 window.fetch = async (path, options) => {
@@ -93,7 +93,7 @@ def push_rounds(client, name, world_size, rounds):
     return job
 
 
-class Page(unittest.TestCase):
+class Dashboard(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         folder = cls.enterClassContext(tempfile.TemporaryDirectory(prefix="gradfold-"))
@@ -112,7 +112,7 @@ class Page(unittest.TestCase):
         self.expect_clean_log()
 
     def open(self, job="", text="live"):
-        """Opens the page and waits for a text."""
+        """Opens the dashboard and waits for a text."""
         self.browser.open("http://{}:{}/#{}".format(*self.server.admin, job))
         self.until_text(text)
 
@@ -132,7 +132,7 @@ class Page(unittest.TestCase):
         self.browser.log("browser")
 
     def print_result(self, name, value):
-        print(f"result: page, {name}: {value}", flush=True)
+        print(f"result: dashboard, {name}: {value}", flush=True)
 
     # -- What people see --------------------------------------------------------------------------
 
@@ -180,7 +180,7 @@ class Page(unittest.TestCase):
                     nodes=[wire.node()],
                     world_size=72,
                     part=part,
-                    helper=part == "meeting",
+                    internal=part == "meeting",
                 ),
             )
             self.open("new", text)
@@ -251,7 +251,7 @@ class Page(unittest.TestCase):
         self.expect_drawn("tbody canvas")
 
     @pytest.mark.exhaustive
-    def test_page_goes_on_after_a_restart_of_the_server(self):
+    def test_dashboard_goes_on_after_a_restart_of_the_server(self):
         self.open("digits", text="running")
         first = self.rounds("digits")[0]
         events = self.browser.text(".events")
@@ -275,19 +275,19 @@ class Page(unittest.TestCase):
         self.browser.log("browser")  # has the failed requests
 
     @pytest.mark.exhaustive
-    def test_one_page_shows_all_servers(self):
+    def test_one_dashboard_shows_all_servers(self):
         tool = os.path.join(os.path.dirname(binary()), "gradfold")
         with Server() as other:
             addresses = ",".join("{}:{}".format(*one.admin) for one in (self.server, other))
             with gradfold.connect("{}:{}".format(*other.address)) as client:
                 push_rounds(client, "elsewhere", 2, 3)
-            page = subprocess.Popen(
-                [tool, "page", "--port", "0", "--admin", addresses],
+            dashboard = subprocess.Popen(
+                [tool, "dashboard", "--port", "0", "--admin", addresses],
                 stdout=subprocess.PIPE,
                 text=True,
             )
             try:
-                self.browser.open(page.stdout.readline().split()[0])
+                self.browser.open(dashboard.stdout.readline().split()[0])
                 for name in ("digits", "elsewhere"):
                     self.until_text(name, ".jobs")
                 self.browser.run("location.hash = '#elsewhere'")
@@ -299,9 +299,9 @@ class Page(unittest.TestCase):
                 self.until_text("running", ".state")
             finally:
                 self.leave()
-                page.terminate()
-                self.assertEqual(page.wait(), 0)
-                page.stdout.close()
+                dashboard.terminate()
+                self.assertEqual(dashboard.wait(), 0)
+                dashboard.stdout.close()
 
     def rounds(self, job):
         return json.loads(self.server.http(f"/v1/jobs/{job}/rounds"))["rounds"]
@@ -382,7 +382,7 @@ class Page(unittest.TestCase):
     # -- Size and speed ---------------------------------------------------------------------------
 
     @pytest.mark.exhaustive
-    def test_page_is_small(self):
+    def test_dashboard_is_small(self):
         self.open("digits", text="loss")
         # The text is in the document before the browser has painted it.
         paints = "return performance.getEntriesByName('first-contentful-paint')"
@@ -394,10 +394,10 @@ class Page(unittest.TestCase):
         self.print_result("first paint", f"{paint:.0f} ms")
         self.print_result("size", f"{size / 1000:.0f} kB")
         self.assertGreater(size, 10_000)
-        self.assertLess(size, PAGE_BYTES)
+        self.assertLess(size, DASHBOARD_BYTES)
 
     def make_rounds(self, most):
-        """The page gets a thousand new rounds, and more later if it has fewer than `most`."""
+        """The dashboard gets a thousand new rounds, and more later if it has fewer than `most`."""
         change = MANY_ROUNDS.replace("MOST", str(most))
         self.browser.run(REPLACE_ANSWERS.replace("CHANGE", change))
         self.browser.run("return turn = turn.then(update)")
@@ -415,7 +415,7 @@ class Page(unittest.TestCase):
         return [min(column) for column in zip(*sizes)]
 
     @pytest.mark.exhaustive
-    def test_page_can_stay_open(self):
+    def test_dashboard_can_stay_open(self):
         self.open("digits", text="loss")
         self.browser.devtools("Performance.enable")
         self.make_rounds(most=1 << 30)
@@ -461,7 +461,7 @@ class Page(unittest.TestCase):
 
 @pytest.mark.exhaustive
 def test_screenshot_for_the_documentation():
-    """The source of deploy/picture/page.png: one of four workers is a straggler now and then."""
+    """Makes deploy/picture/dashboard.png: one of four workers is a straggler now and then."""
     os.makedirs(SCREENSHOTS, exist_ok=True)
     with Server() as server, Workers() as workers, Browser() as browser:
         training = start_training(workers, "{}:{}".format(*server.address), "digits", 0.25)
@@ -473,4 +473,4 @@ def test_screenshot_for_the_documentation():
             time.sleep(0.5)
             os.kill(training[2].pid, signal.SIGCONT)
         time.sleep(6)
-        browser.picture(os.path.join(SCREENSHOTS, "page.png"))
+        browser.picture(os.path.join(SCREENSHOTS, "dashboard.png"))

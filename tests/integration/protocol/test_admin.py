@@ -41,7 +41,7 @@ class Admin(ServerCase):
     def test_the_web_page_comes_from_the_server_alone(self):
         url = "http://%s:%d" % self.server.admin
         total, paths = 0, {"/"}
-        for path in ("/", "/page.js", "/page.css", "/dygraph.js", "/icon.svg"):
+        for path in ("/", "/dashboard.js", "/dashboard.css", "/dygraph.js", "/icon.svg"):
             with urllib.request.urlopen(url + path) as answer:
                 body = answer.read()
                 self.assertIn("default-src 'self'", answer.headers["Content-Security-Policy"])
@@ -49,7 +49,7 @@ class Admin(ServerCase):
             if path == "/":
                 text = gzip.decompress(body).decode()
                 paths = set(re.findall(r'(?:src|href)="([^"#]+)"', text)) - {"v1/jobs"}
-        self.assertEqual(paths, {"page.js", "page.css", "dygraph.js", "icon.svg"})
+        self.assertEqual(paths, {"dashboard.js", "dashboard.css", "dygraph.js", "icon.svg"})
         self.assertLess(total, 300_000)
 
     def test_metrics_are_there(self):
@@ -111,14 +111,14 @@ class Admin(ServerCase):
         job = self.name()
         for part, number in (("meeting", 0), ("b", 2), ("a", 1)):
             self.create(
-                [node(F32, [1])], name=job, part=part, number=number, helper=part == "meeting"
+                [node(F32, [1])], name=job, part=part, number=number, internal=part == "meeting"
             )
         self.assertEqual(parts("/v1/jobs"), ["a"])
         self.assertEqual(parts("/v1/jobs?parts=1"), ["meeting", "b", "a"])
         for query, part in (("", "a"), ("?part=meeting", "meeting")):
             page = json.loads(self.server.http(f"/v1/jobs/{job}{query}"))
             self.assertEqual(
-                (page["name"], page["part"], page["helper"]), (job, part, part == "meeting")
+                (page["name"], page["part"], page["internal"]), (job, part, part == "meeting")
             )
         self.assertEqual(self.status(f"/v1/jobs/{job}?part=none"), 404)
 

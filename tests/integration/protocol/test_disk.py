@@ -252,8 +252,8 @@ class FullDisk(Disk, ServerCase):
         self.restart()
         self.assertEqual(self.conn.call("list_jobs").result.jobs, [durable])
 
-    def test_carried_sums_wait_for_space(self):
-        job = self.create([wire.node(wire.BF16, [LARGE])], carry=True)
+    def test_sums_with_error_feedback_wait_for_space(self):
+        job = self.create([wire.node(wire.BF16, [LARGE])], error_feedback=True)
         self.accept(job, [tensor(0, [3] * LARGE, wire.BF16)])
         folds = self.metric("folds_total")
         self.set_full(True)

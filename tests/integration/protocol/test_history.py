@@ -125,13 +125,13 @@ class History(ServerCase):
 
     def test_a_job_has_the_history_of_its_main_part(self):
         job = self.name()
-        for part, number, helper in (
+        for part, number, internal in (
             ("meeting", 0, True),
             ("b", 2, False),
             ("a", 1, False),
             ("later", 1, False),
         ):
-            self.create([node(F32, [1])], name=job, part=part, number=number, helper=helper)
+            self.create([node(F32, [1])], name=job, part=part, number=number, internal=internal)
             self.accept(job, [tensor(0, [1])], part=part, final=True)
             self.pull(job, part=part, wait_ms=10000)
             self.push(job, [tensor(0, [1, 2])], wire.SHAPE_MISMATCH, part=part, round=1)

@@ -213,30 +213,30 @@ class Admitted(MemoryCase):
         wait_until(has_closed, "the round")
 
 
-class Helpers(MemoryCase):
-    """A helper begins with the sums of one round. Each way into its second round must grow."""
+class InternalParts(MemoryCase):
+    """An internal part begins with the sums of one round. Each way into the second must grow."""
 
     def setUp(self):
         self.start(16 * MIB)
         self.conn = self.connect()
 
-    def test_a_helper_that_carries_closes_a_round_without_contributions(self):
+    def test_an_internal_part_with_error_feedback_closes_a_round_without_contributions(self):
         spec = new(
             "JobSpec",
             name="j",
             nodes=[node(wire.BF16, [1000])],
             world_size=1,
-            helper=True,
-            carry=True,
+            internal=True,
+            error_feedback=True,
         )
         self.ok(self.conn.call("create_job", spec=spec))
         for round, tensors in enumerate(([tensor(0, dtype=wire.BF16, data=bytes(2000))], [])):
             self.ok(self.conn.call("push", *push_message("j", tensors, round=round, final=True)))
         self.ok(self.conn.call("pull", job="j", round=1, wait_ms=LONG))
 
-    def test_a_push_to_a_helper_can_count_in_a_later_round(self):
+    def test_a_push_to_an_internal_part_can_count_in_a_later_round(self):
         late = self.connect()
-        self.ok(self.create(self.conn, "j", 4000, helper=True))
+        self.ok(self.create(self.conn, "j", 4000, internal=True))
         message, body = push_message(
             "j", [tensor(0, data=filled(1, 4000))], round=None, final=True, any_round=True
         )
@@ -356,8 +356,8 @@ class Gone(MemoryCase):
         self.ok(self.create(conns["running"], "running", 4, part="sums"))
         running = self.held_by("running")
         for job, part, fields in (
-            ("silent", "state", {"helper": True}),
-            ("running", "cache", {"helper": True, "expendable": True}),
+            ("silent", "state", {"internal": True}),
+            ("running", "cache", {"internal": True, "expendable": True}),
             ("ended", "sums", {}),
             ("silent", "sums", {"durability": wire.IN_MEMORY}),
         ):

@@ -453,7 +453,7 @@ class Limits(unittest.TestCase):
             self.assertEqual(first.call("list_jobs").result.jobs, ["job"])
             first.close()
 
-    def test_descriptors_exhausted_do_not_burn_the_processor(self):
+    def test_descriptors_exhausted_do_not_burn_the_cpu(self):
         def few():
             resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
 

@@ -47,7 +47,7 @@ class Keys(ServerCase):
 
     def setUp(self):
         super().setUp()
-        self.job = self.create([], helper=True)
+        self.job = self.create([], internal=True)
 
     def restart(self):
         self.server.kill()
@@ -161,7 +161,7 @@ class Memory(ServerCase):
         return conn.call("create_job", spec=self.spec([wire.node(wire.F32, [2**19])]))
 
     def test_keys_reserve_memory_and_keep_it_while_a_client_uses_them(self):
-        job = self.create([], helper=True)
+        job = self.create([], internal=True)
         count = self.fill(job)
         self.assertGreater(count, 10)
         self.expect(self.conn.call("put", put_message(job, "", None)), OK)

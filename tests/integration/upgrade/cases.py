@@ -181,7 +181,7 @@ class Carry:
         return client.pull("carry", round)["w"]
 
     def before(self, client):
-        client.create_job("carry", [Node("w", (SMALL,), "f16")], 1, carry=True)
+        client.create_job("carry", [Node("w", (SMALL,), "f16")], 1, error_feedback=True)
         expect(self.exchange(client, 0, (2048, 1)), np.full(SMALL, 2048))
 
     def after(self, client):
@@ -220,7 +220,7 @@ class Parts:
         client.ping()
         for number, name in enumerate(("helper", "main", "deleted")):
             client.create_job(
-                Part("parts", name, number), [Node("w", (SMALL,))], 1, helper=name == "helper"
+                Part("parts", name, number), [Node("w", (SMALL,))], 1, internal=name == "helper"
             )
         client.push_pull(Part("parts", "main", 1), 0, 0, 0, {"w": ramp(SMALL, 3)})
         client.delete_job(Part("parts", "deleted", 2))

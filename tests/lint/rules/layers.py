@@ -15,7 +15,7 @@ MAY_SEE = {
     "proto": {"proto", "base"},
     "common/tls": {"tls", "proto", "base"},
     "common/access": {"access", "tls", "base"},
-    "common/page": {"page"},
+    "common/dashboard": {"dashboard"},
     "server/memory": {"memory", "base"},
     "server/crowd": {"crowd", "base"},
     "server/log": {"log", "base"},
@@ -38,7 +38,7 @@ MAY_SEE = {
     },
     "server/admin": {
         "admin",
-        "page",
+        "dashboard",
         "access",
         "crowd",
         "tls",
@@ -69,7 +69,7 @@ MAY_SEE = {
         "cli",
         "gradfold",
         "environment",
-        "page",
+        "dashboard",
         "access",
         "tls",
         "base/command_line.h",
@@ -139,7 +139,7 @@ SYSTEM_ONLY = {
 }
 # Libraries that only some folders may use.
 LIBRARY_OF = {
-    "microhttpd.h": {"server/admin", "common/page", "client/cli"},
+    "microhttpd.h": {"server/admin", "common/dashboard", "client/cli"},
     "jansson.h": {"server/admin", "client/cli"},
     "uv.h": {"server", "server/net", "server/admin", "server/store"},
 }

@@ -51,7 +51,7 @@ def test_a_quantized_dtype_never_reaches_pytorch():
         unpack(forged({"tensor": ["torch.qint8", [BYTES + 1], [0]]}))
 
 
-def test_unusual_but_honest_states_are_loaded():
+def test_unusual_but_honest_checkpoints_are_loaded():
     values = ["[" * 400 + CONTROL, '\\"' + "{" * 400, nested(200), 1 << 100]
     assert unpack(pack(values)) == values
     for shape in (0, 1 << 30), (100_000, 0):

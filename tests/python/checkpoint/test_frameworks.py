@@ -36,7 +36,7 @@ def train(again, tool, every=None, dies=None, stops=None, **options):
 
 
 @pytest.mark.parametrize("tool", [with_trainer, with_accelerate, with_lightning])
-def test_a_new_start_ends_with_the_same_bits(address, name, tool):
+def test_a_resumed_run_is_bitwise_identical(address, name, tool):
     right = start(address, None, 2, train, tool=tool)
     for every, dies in (2, 4), (3, 9), (4, 12):  # in the first epoch, between two, in a later one
         found = start(address, f"{name}-{every}", 2, train, tool=tool, every=every, dies=dies)
@@ -49,7 +49,7 @@ def test_a_new_start_ends_with_the_same_bits(address, name, tool):
     assert "already finished this loop (step 9)" in ended.said
 
 
-def test_the_stored_state_replaces_a_later_checkpoint_of_the_trainer(address, name):
+def test_the_checkpoint_replaces_a_later_one_of_the_trainer(address, name):
     found = start(
         address, name, 2, train, tool=with_trainer, every=5, dies=14, own_checkpoints=True
     )
@@ -57,7 +57,7 @@ def test_the_stored_state_replaces_a_later_checkpoint_of_the_trainer(address, na
     assert "resumed from step 5" in found.said
 
 
-def test_lightning_stores_a_state_when_its_ranks_get_sigterm_in_different_steps(address, name):
+def test_lightning_saves_a_checkpoint_when_its_ranks_get_sigterm_in_different_steps(address, name):
     with pytest.raises(Failure, match="SystemExit: 143"):
         start(address, name, 2, train, tool=with_lightning, every=100, stops=6)
     found = start(address, name, 2, train, tool=with_lightning)
@@ -76,7 +76,7 @@ def with_a_limit(again, max_steps, stops):
     return len(list(zip(range(stops), batches)))
 
 
-def test_accelerate_makes_no_step_if_the_state_lies_beyond_its_last_one(address, name):
+def test_accelerate_makes_no_step_if_the_checkpoint_lies_beyond_its_last_one(address, name):
     assert start(address, name, 1, with_a_limit, max_steps=6, stops=5).results == [5]
     assert start(address, name, 2, with_a_limit, max_steps=3, stops=5).results == [0, 0]
 
@@ -109,7 +109,7 @@ def in_a_shared_folder(again):
     return weights_of(model), os.listdir("out")
 
 
-def test_machines_with_a_shared_folder_end_with_the_best_model(address, name):
+def test_machines_with_a_shared_directory_end_with_the_best_model(address, name):
     found = start(address, name, 2, in_a_shared_folder)
     assert_same(found, start(address, None, 2, in_a_shared_folder))
     assert found.results[1][1] == ["checkpoint-2"]

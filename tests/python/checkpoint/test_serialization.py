@@ -15,7 +15,7 @@ from gradfold._checkpoint.optimizer_state import describe_optimizer, load_optimi
 from gradfold._checkpoint.serialization import pack, unpack  # noqa: E402
 
 
-def test_a_state_comes_back_as_it_was():
+def test_a_checkpoint_comes_back_as_it_was():
     tensors = [
         torch.randn(2, 3).t(),
         torch.zeros(()),
@@ -50,7 +50,7 @@ def test_a_window_of_old_values_keeps_its_length():
 
 
 @pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")
-def test_lists_and_texts_in_the_state_of_an_optimizer_are_loaded_as_they_were():
+def test_lists_and_strings_in_the_state_of_an_optimizer_are_loaded_as_they_were():
     """SOAP and Shampoo keep lists of matrices, with more bits than the weights have."""
     model, opt = training()
     third = torch.tensor([1 / 3], dtype=torch.float64)
@@ -62,7 +62,7 @@ def test_lists_and_texts_in_the_state_of_an_optimizer_are_loaded_as_they_were():
     assert (matrix.item(), empty, side) == (1 / 3, [], "left")
 
 
-def test_a_state_cannot_contain_code():
+def test_a_checkpoint_cannot_contain_code():
     with pytest.raises(TypeError, match="cannot save or send a .*function"):
         pack({"lambda": print})
 
@@ -80,7 +80,7 @@ def forged(description):
     return len(text).to_bytes(8, "little") + text + bytes(100)
 
 
-def test_a_state_cannot_make_a_package_import_more(monkeypatch):
+def test_a_checkpoint_cannot_make_a_package_import_more(monkeypatch):
     asked, package = [], types.ModuleType("on_demand")
     package.__getattr__ = asked.append
     monkeypatch.setitem(sys.modules, "on_demand", package)
@@ -89,7 +89,7 @@ def test_a_state_cannot_make_a_package_import_more(monkeypatch):
     assert "more" not in asked
 
 
-def test_the_tensors_of_a_state_cannot_be_larger_than_its_bytes():
+def test_the_tensors_of_a_checkpoint_cannot_be_larger_than_its_bytes():
     with pytest.raises(ValueError, match="negative size"):
         unpack(forged([{"tensor": ["torch.uint8", [-1], [0]]}] * 10))
 
@@ -112,7 +112,7 @@ def test_a_fused_optimizer_gets_no_state_of_another_shape(fused_by, key):
     assert opt.state[model.bias][key].tolist() == [1, 1]
 
 
-def test_a_truncated_state_is_refused():
+def test_a_truncated_checkpoint_is_refused():
     data = pack(describe_optimizer(*training()))
     for end in range(0, len(data), 5):
         with pytest.raises(ValueError, match="cannot load"):

@@ -94,11 +94,11 @@ def test_an_incomplete_version_is_not_read(store, client, name):
 
 def test_parts_without_a_number_are_ignored(client, name):
     for part in ("saved0.x", "saved0.", "saved0.1.2", "saved0.7"):
-        client.create_job(gradfold.Part(name, part), [], 1, helper=True)
+        client.create_job(gradfold.Part(name, part), [], 1, internal=True)
     assert Parts(name).saved(0).numbers(client) == [7]
 
 
-def test_sending_makes_no_copy_of_the_state(store, monkeypatch):
+def test_sending_makes_no_copy_of_the_checkpoint(store, monkeypatch):
     monkeypatch.setattr(server_store, "CHUNK", 1 << 16)
     weights = torch.ones(LARGE)
     assert peak_bytes(lambda: store.send(0, pieces(weights))) < weights.nbytes / 2

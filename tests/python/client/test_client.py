@@ -107,8 +107,8 @@ def test_a_job_says_how_much_memory_it_needs(client, name):
 
 
 def test_what_rounding_takes_away_is_carried_on(client, name):
-    job = client.create_job(name, {"weight": gradfold.quantize(W)}, 1, carry=True)
-    assert job.carry and client.describe(name).carry
+    job = client.create_job(name, {"weight": gradfold.quantize(W)}, 1, error_feedback=True)
+    assert job.error_feedback and client.describe(name).error_feedback
     large, small, total = np.zeros_like(W), np.full_like(W, 1e-3), np.zeros_like(W)
     large.flat[0] = 1
     for round in range(50):

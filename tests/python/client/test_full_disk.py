@@ -64,7 +64,7 @@ def test_a_push_that_cannot_be_stored(disk, running, client):
 
 
 def test_sums_that_cannot_be_stored(disk, running, client):
-    client.create_job("j", LARGE, world_size=2, carry=True)
+    client.create_job("j", LARGE, world_size=2, error_feedback=True)
     client.push("j", 0, 0, 0, LARGE, final=True)
     disk.fill()
     client.push("j", 0, 1, 0, {}, final=True)

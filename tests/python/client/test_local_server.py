@@ -81,7 +81,7 @@ def test_other_users_reach_only_a_dashboard_that_needs_its_key(local, caplog):
         [(site, key)] = re.findall(r"(http://[\d.:]+)/([0-9a-f]{32})/$", caplog.messages[0])
         with open(f"/proc/{server}/cmdline", encoding="utf-8") as file:
             assert key not in file.read()
-        for page in ("/", "/page.js", "/v1/jobs", "/metrics"):
+        for page in ("/", "/dashboard.js", "/v1/jobs", "/metrics"):
             urllib.request.urlopen(f"{site}/{key}{page}").close()
             for wrong in ("", f"/{key[:-1]}", f"/{key[:-1]}x", f"/{key}0"):
                 with pytest.raises(urllib.error.HTTPError, match="404") as refusal:

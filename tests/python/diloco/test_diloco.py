@@ -488,7 +488,7 @@ def on_device(rank, device, dtype):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_a_device_gets_the_bits_of_the_cpu_through_pinned_memory(far, name, dtype):
+def test_a_device_matches_the_cpu_through_pinned_memory(far, name, dtype):
     def run_on(device):
         body = functools.partial(on_device, device=device, dtype=dtype)
         return ranks.run(body, (1, 1), far.where, name, backend=None, GRADFOLD_SYNC_EVERY="10")

@@ -171,7 +171,7 @@ def test_a_job_takes_little_memory_and_gives_it_back(far, name):
             "calls"
         ]
     [job] = [job for job in json.loads(far.http("/v1/jobs"))["jobs"] if job["name"] == name]
-    assert (job["state"], job["helper"], job["world_size"]) == ("finished", False, 2)
+    assert (job["state"], job["internal"], job["world_size"]) == ("finished", False, 2)
 
 
 # These tests want the name or the words of gloo.

@@ -66,7 +66,7 @@ def doomed():
         yield server
 
 
-def test_a_part_that_a_late_worker_creates_anew_is_noticed(servers, doomed, name):
+def test_a_part_that_a_straggler_recreates_is_noticed(servers, doomed, name):
     """The server has accepted the pushes of the early worker, and lost them. No call fails."""
     proxy = Proxy(doomed.address)
     with (

@@ -88,7 +88,7 @@ def three_machines(rank):
     return train(model, rank)
 
 
-def test_ddp_and_fsdp2_have_the_bits_of_one_process_with_any_buckets_and_order(far, name):
+def test_ddp_and_fsdp2_match_one_process_with_any_buckets_and_order(far, name):
     first, *others = ranks.run(three_machines, [1, 1, 1], far.where, name)
     assert others == [first] * 2
 

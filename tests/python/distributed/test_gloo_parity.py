@@ -258,7 +258,7 @@ def check(server, name, *programs):
         assert with_gradfold == with_gloo and second[program] == [with_gloo] * 2, program
 
 
-def test_programs_without_libraries(far, name):
+def test_scripts_without_libraries(far, name):
     check(far, name, gathered_negatives, mean_of_a_metric, uneven_data, sparse_embedding)
 
 
@@ -273,7 +273,7 @@ def test_programs_without_libraries(far, name):
     ],
     ids=["vision and privacy", "language"],
 )
-def test_programs_with_libraries(far, name, libraries, programs):
+def test_scripts_with_libraries(far, name, libraries, programs):
     if not all(map(importlib.util.find_spec, libraries.split())):
         pytest.skip(f"needs {libraries}")
     check(far, name, *programs)

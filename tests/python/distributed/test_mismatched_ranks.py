@@ -22,7 +22,7 @@ def error_of(call, *arguments, **keywords):
 
 
 def page_of(server, name):
-    """What the web page gets about the job."""
+    """What the dashboard gets about the job."""
     jobs = json.loads(server.http("/v1/jobs"))["jobs"]
     return next((job for job in jobs if job["name"] == name), {})
 
@@ -164,7 +164,7 @@ def come_late(folder, rank):
     return ranks.said
 
 
-def test_the_page_and_a_warning_name_a_late_rank_until_it_comes(far, name, tmp_path):
+def test_the_dashboard_and_a_warning_name_a_straggler_until_it_comes(far, name, tmp_path):
     late = r"rank 0 on host0 has waited \d+ s for rank 1 on host1 in collective 2, all_reduce\("
 
     def look():

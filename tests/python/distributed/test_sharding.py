@@ -24,7 +24,7 @@ DDP = torch.nn.parallel.DistributedDataParallel
 
 
 @pytest.mark.parametrize("machines", range(2, 9))
-def test_the_shares_give_all_links_the_same_load(machines):
+def test_the_shards_give_all_links_the_same_load(machines):
     for spare in range(machines + 2):
         shares = _sharding.shard_weights([False] * machines + [True] * spare)
         own, other = shares[0] / sum(shares), shares[-1] / sum(shares)
@@ -40,7 +40,7 @@ def large_mean(rank):
     return values.unique().tolist()
 
 
-def test_each_server_sums_its_share(far, servers, name):
+def test_each_server_sums_its_shard(far, servers, name):
     with contextlib.ExitStack() as stack:
         proxies = [stack.enter_context(Proxy(one.address)) for one in servers]
         listed = [
@@ -205,7 +205,7 @@ def with_a_lost_result(rank):
 
 
 def test_a_rounded_mean_that_only_some_have_got_is_handed_over(tmp_path):
-    """The restarted server has lost its rests. It would round the same pushes to another mean."""
+    """The restarted server lost its residuals. It would round the same pushes to another mean."""
     with ranks.Restartable() as server, Proxy(server.address) as proxy:
 
         def harm():

@@ -196,7 +196,7 @@ OTHERS = [
 @pytest.mark.parametrize(
     "row", [*SAMPLE, *(pytest.param(row, marks=pytest.mark.exhaustive) for row in OTHERS)]
 )
-def test_the_device_gives_the_bits_of_the_cpu(row, address, name):
+def test_the_device_is_bitwise_identical_to_the_cpu(row, address, name):
     found = hashes(row, DEVICE, address, name)
     found += hashes(row, "cpu", address, name)
     assert len(set(found)) == 1, found

@@ -42,7 +42,7 @@ serve '*'
 
 
 @pytest.mark.slow
-def test_gradfold_run_continues_after_a_requeue(tmp_path_factory):
+def test_gradfold_run_resumes_after_a_requeue(tmp_path_factory):
     needs_launcher()
     folder = tmp_path_factory.mktemp("s")
     (folder / "train.py").write_text(

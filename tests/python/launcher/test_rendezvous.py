@@ -276,7 +276,7 @@ def test_long_attempts_are_progress_unless_they_fail_after_the_same_time(duratio
 
 
 def store_a_checkpoint(client, job):
-    client.create_job(gradfold.Part(job, "saved"), {"x": np.zeros(1, np.float32)}, 1, helper=True)
+    client.create_job(gradfold.Part(job, "saved"), {"x": np.zeros(1, np.float32)}, 1, internal=True)
     client.put(job, "state/step", b"7")
 
 

@@ -1,4 +1,4 @@
-foreach(noun any_round hostile jobs memory pull push push_keys quorum restore round staging
+foreach(noun any_round hostile jobs memory pull push idempotency_keys quorum restore round staging
         random traces views)
     gradfold_test(test_core_${noun} SOURCES test_${noun}.c fixture.c LINKS core_rig)
 endforeach()

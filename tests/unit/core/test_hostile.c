@@ -1,11 +1,11 @@
-/* Tests push_keys.c, pulls.c, staging.c. */
+/* Tests idempotency_keys.c, pulls.c, staging.c. */
 /* Clients that choose their requests to cost the server much time or memory. The tests count steps
  * and bytes, and never the time. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <xxhash.h>
 
-#include "core/push_keys.h"
+#include "core/idempotency_keys.h"
 #include "fixture.h"
 
 /* -- Names -- */
@@ -75,7 +75,7 @@ static uint64_t run_with_hash_0(uint32_t i)
 }
 
 /* The most keys that a search can read. */
-static uint32_t longest_search(const struct push_keys *keys)
+static uint32_t longest_search(const struct idempotency_keys *keys)
 {
     uint32_t longest = 0;
     for (uint32_t b = 0; b < keys->n_buckets; b++) {
@@ -89,14 +89,14 @@ static uint32_t longest_search(const struct push_keys *keys)
 
 static uint32_t longest_search_with(uint64_t seed)
 {
-    struct push_keys keys = {.seed = seed};
+    struct idempotency_keys keys = {.seed = seed};
     for (uint32_t i = 0; keys.count < 2000; i++) {
-        assert_true(push_keys_reserve(&keys, 1));
+        assert_true(idempotency_keys_reserve(&keys, 1));
         if (run_with_hash_0(i) <= UINT64_MAX / 64)
-            push_keys_insert(&keys, 0, run_with_hash_0(i) * 64);
+            idempotency_keys_insert(&keys, 0, run_with_hash_0(i) * 64);
     }
     uint32_t longest = longest_search(&keys);
-    push_keys_free(&keys);
+    idempotency_keys_free(&keys);
     return longest;
 }
 

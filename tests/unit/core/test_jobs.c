@@ -114,13 +114,13 @@ static void names_and_lists_of_nodes_have_a_limit(void **state)
     expect_refusal(f, CODE_RESOURCE_EXHAUSTED, "65537 nodes");
 }
 
-static void carry_and_scales_need_exact_sums(void **state)
+static void error_feedback_and_scales_need_exact_sums(void **state)
 {
     struct fixture *f = *state;
     f->spec.rules.accumulation = ACCUMULATION_IN_ORDER;
-    f->spec.rules.carry = true;
-    expect_refusal(f, CODE_INVALID_ARGUMENT, "carry needs accumulation EXACT");
-    f->spec.rules.carry = false;
+    f->spec.rules.error_feedback = true;
+    expect_refusal(f, CODE_INVALID_ARGUMENT, "error_feedback needs accumulation EXACT");
+    f->spec.rules.error_feedback = false;
     f->nodes[W].dtype = DTYPE_I8_BLOCK;
     expect_refusal(f, CODE_INVALID_ARGUMENT, "needs accumulation EXACT");
     f->spec.rules.accumulation = ACCUMULATION_EXACT;
@@ -160,16 +160,16 @@ static void an_auxiliary_node_differs_from_a_gradient(void **state)
 }
 
 /* Returns the name of the job's main part afterwards. */
-static const char *add_part(struct fixture *f, const char *name, uint32_t number, bool helper)
+static const char *add_part(struct fixture *f, const char *name, uint32_t number, bool internal)
 {
     f->spec.name = name;
     f->spec.number = number;
-    f->spec.helper = helper;
+    f->spec.internal = internal;
     assert_code(create(f), CODE_OK);
     return job_main_part(core_find_job(f->rig.core, "job"))->name;
 }
 
-static void the_main_part_has_the_lowest_number_and_is_no_helper(void **state)
+static void the_main_part_has_the_lowest_number_and_is_not_internal(void **state)
 {
     struct fixture *f = *state;
     assert_string_equal(add_part(f, "state", 0, true), "state");
@@ -322,11 +322,11 @@ int main(void)
         TEST(each_rule_of_a_spec_is_checked),
         TEST(nodes_without_a_name_need_not_be_unique),
         TEST(names_and_lists_of_nodes_have_a_limit),
-        TEST(carry_and_scales_need_exact_sums),
+        TEST(error_feedback_and_scales_need_exact_sums),
         TEST(an_unknown_durability_is_refused),
         TEST(the_first_node_with_a_repeated_name_is_named),
         TEST(an_auxiliary_node_differs_from_a_gradient),
-        TEST(the_main_part_has_the_lowest_number_and_is_no_helper),
+        TEST(the_main_part_has_the_lowest_number_and_is_not_internal),
         TEST(deleting_a_part_leaves_the_others),
         TEST(a_job_has_a_bounded_number_of_parts),
         TEST(the_number_of_jobs_is_limited_and_an_ended_job_makes_room),

@@ -118,7 +118,7 @@ static void a_job_reserves_what_the_formula_says(void **state)
     static const struct {
         uint32_t workers, quorum, retain_rounds, expected;
         uint64_t round_bytes;
-        bool helper;
+        bool internal;
         unsigned models;
     } rows[] = {
         {1, 0, 1, .models = 2 + 1},
@@ -128,7 +128,7 @@ static void a_job_reserves_what_the_formula_says(void **state)
         {8, 0, 1, .expected = 2, .models = 2 + 2},
         {8, 3, 1, .round_bytes = 4 * MODEL, .models = 2 + 4},
         {1, 0, 1, .round_bytes = MODEL * 9, .models = 2 + 1 + 4},
-        {1, 0, 1, .round_bytes = 100, .helper = true, .models = 1},
+        {1, 0, 1, .round_bytes = 100, .internal = true, .models = 1},
     };
     struct fixture *f = *state;
     for (size_t i = 0; i < sizeof rows / sizeof *rows; i++) {
@@ -136,7 +136,7 @@ static void a_job_reserves_what_the_formula_says(void **state)
         f->spec.rules.quorum = rows[i].quorum;
         f->spec.rules.retain_rounds = rows[i].retain_rounds;
         f->spec.round_bytes = rows[i].round_bytes;
-        f->spec.helper = rows[i].helper;
+        f->spec.internal = rows[i].internal;
         f->nodes[W].expected = rows[i].expected;
         assert_int_equal(create(f, 0, "job", 0), CODE_OK);
         assert_models(MEMORY - left(f), rows[i].models);
@@ -224,11 +224,11 @@ static void further_parts_use_the_room_that_a_part_keeps_for_them(void **state)
     assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
 }
 
-static void a_helper_gets_room_for_the_round_in_which_its_push_counts(void **state)
+static void an_internal_part_gets_room_for_the_round_in_which_its_push_counts(void **state)
 {
     static const float body[ELEMENTS];
     struct fixture *f = *state;
-    f->spec.helper = true;
+    f->spec.internal = true;
     create(f, 0, "job", 0);
     struct push_offer late = offer_of("job", 1, 9, true);
     late.any_round = true;
@@ -265,7 +265,7 @@ static void the_keys_of_very_many_pushes_are_a_new_admission(void **state)
         rig_push(&f->rig, 0, offer_empty(0, n++, false), NULL);
     } while (rig_last(&f->rig)->error.code == CODE_OK && n < MODEL);
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
-    assert_in_range(n, 200, MODEL / sizeof(struct push_key));
+    assert_in_range(n, 200, MODEL / sizeof(struct idempotency_key));
 }
 
 static void only_so_many_rounds_are_closing_at_a_time(void **state)
@@ -380,7 +380,7 @@ static void a_restart_with_less_memory_carries_on_what_rounding_took_away(void *
     struct fixture *f = *state;
     f->nodes[W] = (struct node_spec){"w", DTYPE_BF16, shape, 1, true, 16, false};
     f->spec.rules = rig_rules(16);
-    f->spec.rules.carry = true;
+    f->spec.rules.error_feedback = true;
     create(f, 0, "job", 0);
     f->rig.hold_folds = true;
     for (uint32_t i = 0; i < 32; i++) {
@@ -580,14 +580,14 @@ static void an_ended_job_stays_for_its_other_workers(void **state)
     assert_true(exists(f, "next", ""));
 }
 
-static void only_a_part_that_is_no_helper_lets_an_ended_job_go_on(void **state)
+static void only_a_part_that_is_not_internal_lets_an_ended_job_go_on(void **state)
 {
     struct fixture *f = *state;
-    f->spec.helper = true;
+    f->spec.internal = true;
     make_used_part(f, "job", "state");
     for (int goes_on = 0; goes_on < 2; goes_on++) {
         rig_end(&f->rig, 0, "job");
-        f->spec.helper = !goes_on;
+        f->spec.internal = !goes_on;
         f->spec.rules.durability = DURABILITY_MEMORY; /* the record is that of another part */
         make_used_part(f, "job", goes_on ? "" : "barrier");
         rig_restart(&f->rig, &config);
@@ -611,7 +611,7 @@ static void a_loan_or_an_expendable_part_deletes_only_ended_jobs(void **state)
     assert_false(exists(f, "ended", ""));
     f->spec.name = "optional";
     f->spec.rules.world_size = 1;
-    f->spec.helper = f->spec.expendable = true;
+    f->spec.internal = f->spec.expendable = true;
     assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
     assert_true(exists(f, "silent", ""));
     f->spec.expendable = false;
@@ -640,7 +640,7 @@ int main(void)
         TEST(an_admitted_job_makes_its_rounds_on_a_full_server_and_after_a_restart),
         TEST(more_pushes_are_a_new_admission_that_survives_a_restart),
         TEST(further_parts_use_the_room_that_a_part_keeps_for_them),
-        TEST(a_helper_gets_room_for_the_round_in_which_its_push_counts),
+        TEST(an_internal_part_gets_room_for_the_round_in_which_its_push_counts),
         TEST(a_quota_limits_the_jobs_of_a_token_together),
         TEST(the_keys_of_very_many_pushes_are_a_new_admission),
         TEST(only_so_many_rounds_are_closing_at_a_time),
@@ -658,7 +658,7 @@ int main(void)
         TEST(what_hurts_least_is_taken_first_and_the_stored_state_last),
         TEST(a_job_that_comes_back_is_admitted_again_also_after_a_restart),
         TEST(an_ended_job_stays_for_its_other_workers),
-        TEST(only_a_part_that_is_no_helper_lets_an_ended_job_go_on),
+        TEST(only_a_part_that_is_not_internal_lets_an_ended_job_go_on),
         TEST(a_loan_or_an_expendable_part_deletes_only_ended_jobs),
         TEST(an_ended_job_is_deleted_after_a_week),
     };

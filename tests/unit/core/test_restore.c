@@ -118,10 +118,10 @@ static void a_round_that_was_closing_is_folded_again(void **state)
 }
 
 /* Otherwise the stored states of a training would need twice their memory after a restart. */
-static void a_helper_with_one_round_reserves_no_more_after_a_restart(void **state)
+static void an_internal_part_with_one_round_reserves_no_more_after_a_restart(void **state)
 {
     struct fixture *f = *state;
-    f->spec.helper = true;
+    f->spec.internal = true;
     rig_create(&f->rig, 0, &f->spec);
     push_w(f, 0, 1, 1, true);
     push_w(f, 1, 1, 1, true);
@@ -236,7 +236,7 @@ static void complete_nodes_need_no_more_staging_at_a_restart_than_before(void **
     rig_create(&f->rig, 0,
                &(struct part_spec){.job = "state",
                                    .name = "",
-                                   .helper = true,
+                                   .internal = true,
                                    .round_bytes = sizeof body,
                                    .nodes = nodes,
                                    .n_nodes = CHUNKS,
@@ -281,7 +281,7 @@ static void a_record_refused_for_lack_of_memory_changes_nothing(void **state)
     struct fixture *f = *state;
     f->spec.rules.quorum = 1;
     f->spec.rules.grace_ms = 1000;
-    f->spec.rules.carry = true; /* so the sums are stored */
+    f->spec.rules.error_feedback = true; /* so the sums are stored */
     rig_create(&f->rig, 0, &f->spec);
     push_w(f, 0, 1, 1, true);
     push_w(f, 1, 1, 2, true);
@@ -427,22 +427,22 @@ static void a_job_that_has_ended_stays_so_until_a_push_comes(void **state)
     assert_int_equal(core_find_job(f->rig.core, "job")->ended_ms, 0);
 }
 
-static void pushes_and_rests_that_the_job_cannot_have_are_refused(void **state)
+static void pushes_and_residuals_that_the_job_cannot_have_are_refused(void **state)
 {
     struct fixture *f = *state;
     struct term term = {.node = W, .dtype = DTYPE_F32};
     struct record push = {.kind = RECORD_PUSH, .part = 1, .round = 3, .push.key.worker = 2};
-    struct record rests = {.kind = RECORD_RESTS, .part = 1, .round = 3};
+    struct record residuals = {.kind = RECORD_RESIDUALS, .part = 1, .round = 3};
     for (int round = 0; round < 3; round++)
         rig_close(&f->rig, 0, "job", (uint64_t)round);
     expect_refusal(f, &push, "a worker that does not exist");
     push = (struct record){.kind = RECORD_PUSH, .part = 1, .push = {.terms = &term, .n_terms = 1}};
     expect_refusal(f, &push, "a retired round has contributions");
-    expect_refusal(f, &rests, "do not belong to its sums"); /* the round is open */
-    rests.round = 2;
-    expect_refusal(f, &rests, "do not belong to its sums"); /* no bytes */
-    rests.sums.bytes = 16;
-    expect_refusal(f, &rests, "do not belong to its sums"); /* the job carries nothing on */
+    expect_refusal(f, &residuals, "do not belong to its sums"); /* the round is open */
+    residuals.round = 2;
+    expect_refusal(f, &residuals, "do not belong to its sums"); /* no bytes */
+    residuals.sums.bytes = 16;
+    expect_refusal(f, &residuals, "do not belong to its sums"); /* the job has no error feedback */
 }
 
 static void a_push_to_a_node_that_does_not_exist_is_refused(void **state)
@@ -480,8 +480,9 @@ int main(void)
     const struct CMUnitTest tests[] = {
         TEST(accepted_pushes_count_after_a_restart),
         TEST(a_round_that_was_closing_is_folded_again),
-        cmocka_unit_test_setup_teardown(a_helper_with_one_round_reserves_no_more_after_a_restart,
-                                        setup_with_store, teardown),
+        cmocka_unit_test_setup_teardown(
+            an_internal_part_with_one_round_reserves_no_more_after_a_restart, setup_with_store,
+            teardown),
         TEST(a_retained_round_keeps_its_sums_and_keys),
         TEST(a_final_push_of_a_retired_round_is_not_forgotten),
         TEST(a_quorum_gets_its_whole_grace_again),
@@ -495,7 +496,7 @@ int main(void)
         TEST(a_job_in_memory_has_no_records),
         TEST(each_round_that_closes_has_room_in_the_store),
         TEST(a_job_that_has_ended_stays_so_until_a_push_comes),
-        TEST(pushes_and_rests_that_the_job_cannot_have_are_refused),
+        TEST(pushes_and_residuals_that_the_job_cannot_have_are_refused),
         TEST(a_push_to_a_node_that_does_not_exist_is_refused),
         TEST(sums_of_another_job_are_refused),
         cmocka_unit_test_setup_teardown(records_that_contradict_each_other_are_refused,

@@ -5,7 +5,8 @@ add_library(fold_trials STATIC expect.c oracle.c run.c trial.c values.c)
 target_include_directories(fold_trials PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_link_libraries(fold_trials PUBLIC fold PkgConfig::GMP m)
 
-foreach(name tape grads accumulator carry finite squares fold_changing fold_exact fold_in_order)
+foreach(name tape grads accumulator error_feedback finite squares fold_changing
+        fold_exact fold_in_order)
     gradfold_test(test_${name} SOURCES test_${name}.c LINKS fold_trials definition)
 endforeach()
 

@@ -1,6 +1,6 @@
 /* fold_speed [scalar|avx2|avx512]: measures the fold in GB/s of contributions.
  *
- * Each result is the best of several runs, by the thread's own processor time. */
+ * Each result is the best of several runs, by the thread's own CPU time. */
 
 #include <stdio.h>
 #include <stdlib.h>

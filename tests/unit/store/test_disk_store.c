@@ -74,7 +74,7 @@ static void create(struct life *l, bool carries)
                                       .expected = carries};
     struct part_spec spec = {
         .job = "job", .name = "", .nodes = nodes, .n_nodes = 2, .rules = rig_rules(1)};
-    spec.rules.carry = carries;
+    spec.rules.error_feedback = carries;
     spec.rules.retain_rounds = 1;
     rig_create(&l->rig, 0, &spec);
     assert_int_equal(last_code(l), CODE_OK);
@@ -180,7 +180,7 @@ static void only_pushes_of_open_rounds_count_as_restored(void **state)
 }
 
 /* The nodes are read out one by one here, so no fold closes the round. */
-static void sums_that_carry_on_do_not_fill_the_log(void **state)
+static void sums_with_error_feedback_do_not_fill_the_log(void **state)
 {
     enum {
         ROUNDS = 12
@@ -414,7 +414,7 @@ int main(void)
         WRITTEN_TEST(accepted_pushes_are_there_after_a_restart),
         WRITTEN_TEST(the_end_of_a_job_outlasts_its_round),
         WRITTEN_TEST(only_pushes_of_open_rounds_count_as_restored),
-        WRITTEN_TEST(sums_that_carry_on_do_not_fill_the_log),
+        WRITTEN_TEST(sums_with_error_feedback_do_not_fill_the_log),
         WRITTEN_TEST(a_full_disk_refuses_pushes_and_answers_the_rest),
         WRITTEN_TEST(a_long_log_refuses_pushes_until_it_can_shrink),
         WRITTEN_TEST(small_bodies_go_to_the_file_if_the_log_is_long),

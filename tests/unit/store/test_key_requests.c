@@ -152,7 +152,7 @@ static void kill_server(void)
 static void create(void)
 {
     const struct part_spec spec = {
-        .job = "job", .name = "keys", .helper = true, .rules = rig_rules(1)};
+        .job = "job", .name = "keys", .internal = true, .rules = rig_rules(1)};
     rig_create(&w.rig, 0, &spec);
     assert_int_equal(w.reply.error.code, CODE_OK);
 }

@@ -105,7 +105,7 @@ static void entries_with_any_contents_are_read_safely(void **state)
             if (good && record.kind == RECORD_PUSH && record.push.n_terms > 0 &&
                 record.push.key.print.body_bytes > PUSH_INLINE_BYTES)
                 free(record.push.body);
-            if (good && (record.kind == RECORD_SUMS || record.kind == RECORD_RESTS))
+            if (good && (record.kind == RECORD_SUMS || record.kind == RECORD_RESIDUALS))
                 free(record.sums.data);
             entry_part_sizes(copy, &retain_rounds, &world_size);
             entry_job(copy);
@@ -167,9 +167,9 @@ static void a_copy_has_the_newest_reservation_of_each_living_part(void **state)
     (void)state;
     make_log(&log);
     sample_records(records, &all, 2);
-    struct record more[] = {{.kind = RECORD_ROOM, .part = 1, .room = {.sums = 9}},
-                            {.kind = RECORD_ROOM, .part = 2, .room = {.sums = 8}},
-                            {.kind = RECORD_ROOM, .part = 2, .room = {1, 2, 3, 4, 5}},
+    struct record more[] = {{.kind = RECORD_RESERVATION, .part = 1, .reservation = {.sums = 9}},
+                            {.kind = RECORD_RESERVATION, .part = 2, .reservation = {.sums = 8}},
+                            {.kind = RECORD_RESERVATION, .part = 2, .reservation = {1, 2, 3, 4, 5}},
                             {.kind = RECORD_GONE, .part = 1},
                             {.kind = RECORD_CLOSING, .part = 2, .round = 1},
                             {.kind = RECORD_SUMS, .part = 2, .round = 1}}; /* retires round 0 */
@@ -180,11 +180,11 @@ static void a_copy_has_the_newest_reservation_of_each_living_part(void **state)
     assert_int_equal(state_log_copy(&log, &copy, &error), CODE_OK);
     unsigned n = 0;
     for (const struct entry *e = NULL; (e = next_entry(&copy, e)) != NULL;) {
-        if (e->kind != RECORD_ROOM)
+        if (e->kind != RECORD_RESERVATION)
             continue;
         assert_null(entry_read(e, NULL, &record));
         assert_int_equal(record.part, 2);
-        assert_memory_equal(&record.room, &more[2].room, sizeof record.room);
+        assert_memory_equal(&record.reservation, &more[2].reservation, sizeof record.reservation);
         n++;
     }
     assert_int_equal(n, 1);

@@ -1,7 +1,7 @@
 """Memory that the server keeps for parts that a training creates later.
 
 The server reserves the memory of a part when the part is created. But a training replaces each
-state by the next one. Another job could take the memory in between. So a helper part without nodes
+state by the next one. Another job could take the memory in between. So a part without nodes
 asks for this memory with `reserve_bytes`. It survives a restart of the server. The sizes follow the
 formula of gradfoldd(8).
 """
@@ -28,5 +28,5 @@ class Reservation:
     def require(self, size: int) -> None:
         """Increases the reservation to so many bytes, or raises ResourceExhausted."""
         self._client.create_job(
-            self._part, [], 1, retain_rounds=1, helper=True, reserve_bytes=size + SMALL
+            self._part, [], 1, retain_rounds=1, internal=True, reserve_bytes=size + SMALL
         )

@@ -87,7 +87,7 @@ class Store:
                 nodes,
                 1,
                 retain_rounds=1,
-                helper=True,
+                internal=True,
                 round_bytes=under_way,
             )
         except errors.AlreadyExists:

@@ -349,8 +349,8 @@ class Client:
         non_finite: str = "reject",
         retain_rounds: int = 2,
         durability: str = "server",
-        carry: bool = False,
-        helper: bool = False,
+        error_feedback: bool = False,
+        internal: bool = False,
         expendable: bool = False,
         round_bytes: int = 0,
         reserve_bytes: int = 0,
@@ -376,10 +376,10 @@ class Client:
             retain_rounds: Number of closed rounds that can still be pulled.
             durability: "server": the job survives what the server's state directory survives;
                 "memory": it ends with the server, and its pushes wait for no disk.
-            carry: Enables error feedback: the quantization error in sums of "bf16", "f16",
+            error_feedback: Enables error feedback: the quantization error in sums of "bf16", "f16",
                 "i8_block" and "i4_block" is added to those of the next round, so that small values
                 are not lost.
-            helper: True for a part without sums that people care about: `gradfold status` and the
+            internal: True for a part without sums that people care about: `gradfold status` and the
                 dashboard do not show it.
             expendable: True: the server deletes the part if another part needs the memory.
             round_bytes: Size of all pushes of one round, for which the server reserves memory; 0:
@@ -416,9 +416,9 @@ class Client:
                 spec, unsigned("quorum", quorum, 32), unsigned("grace", round(grace * 1000), 64)
             )
             lib.gf_spec_set_retain_rounds(spec, unsigned("retain_rounds", retain_rounds, 32))
-            lib.gf_spec_set_carry(spec, bool(carry))
+            lib.gf_spec_set_error_feedback(spec, bool(error_feedback))
             job_module.add_nodes(spec, nodes)
-            lib.gf_spec_set_part(spec, to_c(part), bool(helper))
+            lib.gf_spec_set_part(spec, to_c(part), bool(internal))
             lib.gf_spec_set_expendable(spec, bool(expendable))
             lib.gf_spec_set_round_bytes(spec, unsigned("round_bytes", round_bytes, 64))
             lib.gf_spec_set_reserve_bytes(spec, unsigned("reserve_bytes", reserve_bytes, 64))
@@ -431,7 +431,7 @@ class Client:
     def describe(self, job: AnyJob, timeout: float | None = None) -> Job:
         """Returns the current state of a job, or of one of its parts.
 
-        For the name of a job with several parts, returns the newest one that is no helper.
+        For the name of a job with several parts, returns the newest one that is not internal.
 
         Args:
             job: The name of the job, a `Job`, or a `Part`.
@@ -866,7 +866,7 @@ class Client:
 
         All workers make the same call.
 
-        The keys lie in the helper part "keys". They survive a restart of the server, and end with
+        The keys lie in the internal part "keys". They survive a restart of the server, and end with
         the job. Any other part can have keys, too: give its `Part` to put() and read().
 
         Args:
@@ -878,7 +878,7 @@ class Client:
             True if the job had no key-value store.
         """
         return self.create_job(
-            Part(job, KEYS_PART), [], 1, retain_rounds=1, helper=True, timeout=timeout
+            Part(job, KEYS_PART), [], 1, retain_rounds=1, internal=True, timeout=timeout
         ).created
 
     def put(

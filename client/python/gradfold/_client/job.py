@@ -101,7 +101,7 @@ class Job:
     durability: str
     retain_rounds: int
     rounds: tuple[Round, ...]
-    carry: bool = False
+    error_feedback: bool = False
     created: bool = False
     round_bytes: int = 0
 
@@ -209,7 +209,14 @@ def job_of(handle: CData, place: Place, nodes: tuple[Node, ...] | None, created:
     job, part = place
     rules = {
         name: getattr(lib, f"gf_job_{name}")(handle)
-        for name in ("world_size", "quorum", "retain_rounds", "carry", "round_bytes", *_POLICIES)
+        for name in (
+            "world_size",
+            "quorum",
+            "retain_rounds",
+            "error_feedback",
+            "round_bytes",
+            *_POLICIES,
+        )
     }
     for policy, values in _POLICIES.items():
         names = {code: name for name, code in values.items()}

@@ -2,7 +2,7 @@
 
 from gradfold._client.ffi import CData, ffi, lib, to_str
 
-KEYS_PART = "keys"  # the helper part that has the keys of a whole job
+KEYS_PART = "keys"  # the internal part that has the keys of a whole job
 
 Values = dict[str, tuple[int, bytes | None]]  # {key: (version, value)}
 

@@ -331,8 +331,8 @@ class Communicator:
                 pushed_once=kind.reduction == "move",
                 non_finite="propagate",
                 reduction="mean" if kind.reduction == "mean" else "sum",
-                carry=round_.result is not None,
-                helper=not (self._is_shown and kind == _CALLS),
+                error_feedback=round_.result is not None,
+                internal=not (self._is_shown and kind == _CALLS),
                 reserve_bytes=1,
             )  # so that the part does not use the memory kept for states
             try:
@@ -460,7 +460,7 @@ class Communicator:
             len(table),
             retain_rounds=1,
             durability="memory",
-            helper=True,
+            internal=True,
             timeout=CALL_SECONDS,
         )
         self._client.push(

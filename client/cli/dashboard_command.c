@@ -1,4 +1,4 @@
-/* gradfold page shows the web page of all servers together, on this machine.
+/* gradfold dashboard shows the dashboard of all servers together, on this machine.
  *
  * A browser asks this command, and the command asks the servers, with the token of the user. Its
  * answers look like those of gradfoldd:
@@ -8,7 +8,7 @@
  *   /v1/jobs/NAME/rounds  the entries of all servers; "last" has an id for each server
  *
  * All paths begin with a random key. Without the address that this command prints, other users of
- * the machine and other web pages cannot read the jobs.
+ * the machine and other dashboards cannot read the jobs.
  *
  * One thread answers all requests in turn. Servers that do not answer are asked again so rarely
  * that this takes at most a tenth of the time. */
@@ -21,8 +21,8 @@
 #include <string.h>
 #include <sys/random.h>
 
+#include "dashboard/dashboard.h"
 #include "interrupt.h"
-#include "page/page.h"
 #include "snapshot.h"
 
 enum {
@@ -33,7 +33,7 @@ enum {
     KEY_BYTES = 16
 };
 
-const struct command_option page_options[] = {
+const struct command_option dashboard_options[] = {
     {.name = "port",
      .letter = 'p',
      .value = "N",
@@ -54,7 +54,7 @@ const struct command_option page_options[] = {
     OPTION_HELP,
 };
 
-struct page {
+struct dashboard {
     char key[2 * KEY_BYTES + 2]; /* the secret start of all paths: "/" and hexadecimal digits */
     struct http_clients http;
     double pause_ends_s[SERVERS_MAX]; /* until then, a server that did not answer is not asked */
@@ -63,20 +63,20 @@ struct page {
 /* -- Asking the servers -- */
 
 /* Returns NULL after a failure, which http.one[i] describes. */
-static json_t *ask_server(struct page *page, size_t i, const char *path)
+static json_t *ask_server(struct dashboard *dashboard, size_t i, const char *path)
 {
-    struct http_client *server = &page->http.one[i];
+    struct http_client *server = &dashboard->http.one[i];
     const double start_s = clock_seconds();
-    if (start_s < page->pause_ends_s[i])
+    if (start_s < dashboard->pause_ends_s[i])
         return NULL;
     json_t *json = http_get_json(server, path);
     if (json != NULL || (server->status != STATUS_TIMEOUT && server->status != STATUS_UNREACHABLE))
         return json;
     const double now_s = clock_seconds();
     int silent_servers = 1;
-    for (size_t other = 0; other < page->http.n; other++)
-        silent_servers += page->pause_ends_s[other] > now_s;
-    page->pause_ends_s[i] = now_s + (double)PAUSE_S + 10 * (now_s - start_s) * silent_servers;
+    for (size_t other = 0; other < dashboard->http.n; other++)
+        silent_servers += dashboard->pause_ends_s[other] > now_s;
+    dashboard->pause_ends_s[i] = now_s + (double)PAUSE_S + 10 * (now_s - start_s) * silent_servers;
     return NULL;
 }
 
@@ -87,32 +87,32 @@ static json_t *refuse(int status, const char *message)
 }
 
 /* Tells why no server has an answer. */
-static json_t *explain_silence(const struct page *page)
+static json_t *explain_silence(const struct dashboard *dashboard)
 {
-    for (size_t i = 0; i < page->http.n; i++)
-        if (!page->http.one[i].not_found)
-            return refuse(MHD_HTTP_BAD_GATEWAY, page->http.one[i].error);
+    for (size_t i = 0; i < dashboard->http.n; i++)
+        if (!dashboard->http.one[i].not_found)
+            return refuse(MHD_HTTP_BAD_GATEWAY, dashboard->http.one[i].error);
     return refuse(MHD_HTTP_NOT_FOUND, "no such job");
 }
 
 /* parts: all parts of the jobs, not only the main ones. */
-static json_t *get_all_jobs(struct page *page, bool parts)
+static json_t *get_all_jobs(struct dashboard *dashboard, bool parts)
 {
     json_auto_t *found = json_object();
     json_auto_t *jobs = json_array();
     json_auto_t *errors = json_array();
     const char *key;
     json_t *job;
-    for (size_t i = 0; i < page->http.n; i++) {
-        json_auto_t *answer = ask_server(page, i, parts ? "/v1/jobs?parts=1" : "/v1/jobs");
+    for (size_t i = 0; i < dashboard->http.n; i++) {
+        json_auto_t *answer = ask_server(dashboard, i, parts ? "/v1/jobs?parts=1" : "/v1/jobs");
         const json_t *listed = json_object_get(answer, "jobs");
         for (size_t at = 0; at < json_array_size(listed); at++)
             job_add(found, json_array_get(listed, at), parts);
         if (answer == NULL)
-            json_array_append_new(errors, json_string(page->http.one[i].error));
+            json_array_append_new(errors, json_string(dashboard->http.one[i].error));
     }
-    if (json_array_size(errors) == page->http.n)
-        return explain_silence(page);
+    if (json_array_size(errors) == dashboard->http.n)
+        return explain_silence(dashboard);
     json_object_foreach(found, key, job)
     {
         json_array_append(jobs, job);
@@ -120,7 +120,7 @@ static json_t *get_all_jobs(struct page *page, bool parts)
     return json_pack("{s:O, s:O}", "jobs", jobs, "errors", errors);
 }
 
-static json_t *get_one_job(struct page *page, const char *url, const char *nodes)
+static json_t *get_one_job(struct dashboard *dashboard, const char *url, const char *nodes)
 {
     char path[PATH_ROOM];
     json_auto_t *found = json_object();
@@ -128,17 +128,17 @@ static json_t *get_one_job(struct page *page, const char *url, const char *nodes
         snprintf(path, sizeof path, "%s", url);
     else
         snprintf(path, sizeof path, "%s?nodes=%llu", url, strtoull(nodes, NULL, 10));
-    for (size_t i = 0; i < page->http.n; i++) {
-        json_auto_t *answer = ask_server(page, i, path);
+    for (size_t i = 0; i < dashboard->http.n; i++) {
+        json_auto_t *answer = ask_server(dashboard, i, path);
         if (answer != NULL)
             job_add(found, answer, false);
     }
     json_t *job = json_object_iter_value(json_object_iter(found));
-    return job != NULL ? json_incref(job) : explain_silence(page);
+    return job != NULL ? json_incref(job) : explain_silence(dashboard);
 }
 
 /* after: an id for each server, with commas between them, or one for all. */
-static json_t *get_history(struct page *page, const char *url, const char *after)
+static json_t *get_history(struct dashboard *dashboard, const char *url, const char *after)
 {
     json_auto_t *rounds = json_array();
     json_auto_t *events = json_array();
@@ -146,14 +146,14 @@ static json_t *get_history(struct page *page, const char *url, const char *after
     uint64_t id = 0;
     bool more = false;
     bool found = false;
-    for (size_t i = 0; i < page->http.n; i++) {
+    for (size_t i = 0; i < dashboard->http.n; i++) {
         char path[PATH_ROOM];
         char *end = NULL;
         if (after != NULL)
             id = strtoull(after, &end, 10);
         after = end != NULL && *end == ',' ? end + 1 : NULL;
         snprintf(path, sizeof path, "%s?after=%" PRIu64, url, id);
-        json_auto_t *answer = ask_server(page, i, path);
+        json_auto_t *answer = ask_server(dashboard, i, path);
         json_array_extend(rounds, json_object_get(answer, "rounds"));
         json_array_extend(events, json_object_get(answer, "events"));
         more = more || json_is_true(json_object_get(answer, "more"));
@@ -163,7 +163,7 @@ static json_t *get_history(struct page *page, const char *url, const char *after
                  answer != NULL ? member_integer(answer, "last") : (long long)id);
     }
     if (!found)
-        return explain_silence(page);
+        return explain_silence(dashboard);
     return json_pack("{s:O, s:O, s:s, s:b}", "rounds", rounds, "events", events, "last", last,
                      "more", more);
 }
@@ -183,17 +183,18 @@ static bool is_job_path(const char *url, bool *rounds)
     return strspn(name, ".") < n && n < PATH_ROOM / 2 && (*rounds || name[n] == '\0');
 }
 
-static json_t *answer_json(struct page *page, struct MHD_Connection *browser, const char *url)
+static json_t *answer_json(struct dashboard *dashboard, struct MHD_Connection *browser,
+                           const char *url)
 {
     const char *after = MHD_lookup_connection_value(browser, MHD_GET_ARGUMENT_KIND, "after");
     const char *nodes = MHD_lookup_connection_value(browser, MHD_GET_ARGUMENT_KIND, "nodes");
     bool rounds;
     if (strcmp(url, "/v1/jobs") == 0)
-        return get_all_jobs(
-            page, MHD_lookup_connection_value(browser, MHD_GET_ARGUMENT_KIND, "parts") != NULL);
+        return get_all_jobs(dashboard, MHD_lookup_connection_value(browser, MHD_GET_ARGUMENT_KIND,
+                                                                   "parts") != NULL);
     if (!is_job_path(url, &rounds))
         return refuse(MHD_HTTP_NOT_FOUND, "no such page");
-    return rounds ? get_history(page, url, after) : get_one_job(page, url, nodes);
+    return rounds ? get_history(dashboard, url, after) : get_one_job(dashboard, url, nodes);
 }
 
 /* response NULL: there was no memory for it. */
@@ -218,7 +219,7 @@ static enum MHD_Result browser_json(struct MHD_Connection *browser, json_t *json
     json_decref(json);
     free(text);
     if (response != NULL)
-        page_add_headers(response, "application/json");
+        dashboard_add_headers(response, "application/json");
     return browser_send(browser, refusal >= 400 ? (unsigned)refusal : MHD_HTTP_OK, response);
 }
 
@@ -226,69 +227,70 @@ static enum MHD_Result on_request(void *context, struct MHD_Connection *browser,
                                   const char *method, const char *version, const char *upload,
                                   size_t *upload_size, void **request)
 {
-    struct page *page = context;
+    struct dashboard *dashboard = context;
     const char *host = MHD_lookup_connection_value(browser, MHD_HEADER_KIND, "Host");
-    const size_t n = sizeof page->key - 1;
+    const size_t n = sizeof dashboard->key - 1;
     (void)version, (void)upload, (void)upload_size, (void)request;
     if (strcmp(method, "GET") != 0)
         return MHD_NO;
-    if (host != NULL && !page_allows_host(host))
+    if (host != NULL && !dashboard_allows_host(host))
         return browser_json(browser,
                             refuse(MHD_HTTP_MISDIRECTED_REQUEST, "use 127.0.0.1 in the address"));
-    if (strlen(url) <= n || CRYPTO_memcmp(url, page->key, n) != 0)
-        return browser_json(browser, refuse(MHD_HTTP_NOT_FOUND,
-                                            "use the whole address that 'gradfold page' prints"));
-    if (page_has(url + n))
-        return browser_send(browser, MHD_HTTP_OK, page_file(url + n));
-    return browser_json(browser, answer_json(page, browser, url + n));
+    if (strlen(url) <= n || CRYPTO_memcmp(url, dashboard->key, n) != 0)
+        return browser_json(
+            browser,
+            refuse(MHD_HTTP_NOT_FOUND, "use the whole address that 'gradfold dashboard' prints"));
+    if (dashboard_has(url + n))
+        return browser_send(browser, MHD_HTTP_OK, dashboard_file(url + n));
+    return browser_json(browser, answer_json(dashboard, browser, url + n));
 }
 
-static struct MHD_Daemon *start_daemon(struct page *page, unsigned port)
+static struct MHD_Daemon *start_daemon(struct dashboard *dashboard, unsigned port)
 {
     const struct sockaddr_in address = {.sin_family = AF_INET,
                                         .sin_port = htons((uint16_t)port),
                                         .sin_addr = {htonl(INADDR_LOOPBACK)}};
     signal(SIGPIPE, SIG_IGN); /* a closed connection must not end the command */
     return MHD_start_daemon(MHD_USE_INTERNAL_POLLING_THREAD | MHD_USE_EPOLL, 0, NULL, NULL,
-                            on_request, page, MHD_OPTION_SOCK_ADDR, &address,
+                            on_request, dashboard, MHD_OPTION_SOCK_ADDR, &address,
                             MHD_OPTION_CONNECTION_TIMEOUT, (unsigned)IDLE_S, MHD_OPTION_END);
 }
 
-static bool make_key(struct page *page)
+static bool make_key(struct dashboard *dashboard)
 {
     unsigned char random[KEY_BYTES];
     if (getrandom(random, sizeof random, 0) != sizeof random)
         return false;
-    page->key[0] = '/';
+    dashboard->key[0] = '/';
     for (size_t i = 0; i < sizeof random; i++)
-        snprintf(page->key + 1 + 2 * i, 3, "%02x", random[i]);
+        snprintf(dashboard->key + 1 + 2 * i, 3, "%02x", random[i]);
     return true;
 }
 
-static enum exit_status serve_page(struct page *page, unsigned port)
+static enum exit_status serve_dashboard(struct dashboard *dashboard, unsigned port)
 {
     interrupt_catch();
-    struct MHD_Daemon *daemon = make_key(page) ? start_daemon(page, port) : NULL;
+    struct MHD_Daemon *daemon = make_key(dashboard) ? start_daemon(dashboard, port) : NULL;
     if (daemon == NULL) {
         print_failure(STATUS_FAILED, "cannot listen on port %u: %s", port, strerror(errno));
         print_hint("choose another port with --port");
         return STATUS_FAILED;
     }
     printf("http://127.0.0.1:%u%s/ shows the jobs of %zu server%s. Ctrl-C ends this command.\n",
-           MHD_get_daemon_info(daemon, MHD_DAEMON_INFO_BIND_PORT)->port, page->key, page->http.n,
-           text_plural(page->http.n));
+           MHD_get_daemon_info(daemon, MHD_DAEMON_INFO_BIND_PORT)->port, dashboard->key,
+           dashboard->http.n, text_plural(dashboard->http.n));
     fflush(stdout);
     interrupt_wait(-1, -1);
     MHD_stop_daemon(daemon);
     return STATUS_DONE;
 }
 
-enum exit_status page_command(const struct command_line *line)
+enum exit_status dashboard_command(const struct command_line *line)
 {
-    static struct page page;
-    enum exit_status status = http_clients_open(&page.http, line);
+    static struct dashboard dashboard;
+    enum exit_status status = http_clients_open(&dashboard.http, line);
     if (status == STATUS_DONE)
-        status = serve_page(&page, (unsigned)command_line_number(line, "port"));
-    http_clients_close(&page.http);
+        status = serve_dashboard(&dashboard, (unsigned)command_line_number(line, "port"));
+    http_clients_close(&dashboard.http);
     return status;
 }

@@ -1,4 +1,4 @@
-"""Jobs that carry what rounding takes away from one round to the next, also over `kill -9`."""
+"""Jobs with error feedback, also over `kill -9`."""
 
 import os
 import random
@@ -12,11 +12,11 @@ from case import ServerCase, push_message, tensor
 from server import Server
 from wire import BF16, F32, I4_BLOCK, I8_BLOCK, IN_ORDER, INVALID_ARGUMENT, OK, node
 
-SIZE = 3 * 2048 + 5  # with its rests, a node of this size has a place of its own on a disk
+SIZE = 3 * 2048 + 5  # with its residuals, a node of this size has a place of its own on a disk
 ROUNDS = 9
 
 
-class Carry(ServerCase):
+class ErrorFeedback(ServerCase):
     def ask(self, conn, *arguments, **fields):
         return self.expect(conn.call(*arguments, **fields), OK)
 
@@ -27,7 +27,7 @@ class Carry(ServerCase):
             node(BF16, [7]),
             node(F32, [7]),
         ]
-        return self.spec(nodes, 2, retain_rounds=3, carry=True, **fields)
+        return self.spec(nodes, 2, retain_rounds=3, error_feedback=True, **fields)
 
     def message(self, job, round, worker):
         rng = random.Random(2 * round + worker)
@@ -35,7 +35,7 @@ class Carry(ServerCase):
             tensor(1, dtype=I8_BLOCK, shape=[SIZE], data=exact.draw_blocks(I8_BLOCK, rng, SIZE, 9)),
             tensor(3, [rng.random() for _ in range(7)]),
         ]
-        if round % 3 != 1:  # without contributions, the rests stay
+        if round % 3 != 1:  # without contributions, the residuals stay
             tensors += [
                 tensor(
                     0,
@@ -89,8 +89,8 @@ class Carry(ServerCase):
             self.assertTrue(is_ == should, f"round {round}")
 
     def test_small_values_are_not_lost(self):
-        for carry, least, most in ((False, 0, 0), (True, 36, 44)):
-            job = self.create([node(I8_BLOCK, [2])], carry=carry)
+        for error_feedback, least, most in ((False, 0, 0), (True, 36, 44)):
+            job = self.create([node(I8_BLOCK, [2])], error_feedback=error_feedback)
             total = 0
             for round in range(40):  # 1 / 127 is the smallest step beside 1000
                 data = struct.pack("<f2b", 1000 / 127, 127, 0)
@@ -109,12 +109,12 @@ class Carry(ServerCase):
             self.assertTrue(least <= total <= most, total)
 
     def test_retained_rounds_cost_only_their_sums(self):
-        size, rounds = 1 << 17, 65  # the rests of all rounds would be 34 MB, their sums are 4.5
+        size, rounds = 1 << 17, 65  # the residuals of all rounds would be 34 MB, their sums are 4.5
         data = exact.draw_blocks(I4_BLOCK, random.Random(1), size, 9)
         tensors = [tensor(0, dtype=I4_BLOCK, shape=[size], data=data)]
         with tempfile.TemporaryDirectory(prefix="gradfold-", dir="/var/tmp") as folder:
             options = "--memory", "32MiB", "--state-dir", folder
-            spec = self.spec([node(I4_BLOCK, [size])], 1, retain_rounds=rounds, carry=True)
+            spec = self.spec([node(I4_BLOCK, [size])], 1, retain_rounds=rounds, error_feedback=True)
             sums = []
             with Server(*options) as server:
                 conn = server.connect()
@@ -149,7 +149,7 @@ class Carry(ServerCase):
             )
 
     def test_it_needs_exact_sums(self):
-        spec = self.spec([node(BF16, [1])], carry=True, accumulation=IN_ORDER)
+        spec = self.spec([node(BF16, [1])], error_feedback=True, accumulation=IN_ORDER)
         self.expect(self.conn.call("create_job", spec=spec), INVALID_ARGUMENT, "EXACT")
 
 

@@ -1,38 +1,38 @@
-/* Tests push_keys.c, sample.c. */
-#include "core/push_keys.h"
+/* Tests idempotency_keys.c, sample.c. */
+#include "core/idempotency_keys.h"
 #include "fixture.h"
 
 static void keys_are_found_again_among_many(void **state)
 {
     (void)state;
-    struct push_keys keys = {0};
+    struct idempotency_keys keys = {0};
     for (uint32_t w = 0; w < 30; w++) {
         for (uint64_t s = 0; s < 300; s++) {
-            assert_true(push_keys_reserve(&keys, 1));
-            push_keys_insert(&keys, w, s << 32)->ignored = w * 1000 + (uint32_t)s;
+            assert_true(idempotency_keys_reserve(&keys, 1));
+            idempotency_keys_insert(&keys, w, s << 32)->ignored = w * 1000 + (uint32_t)s;
         }
     }
     assert_int_equal(keys.count, 9000);
     for (uint32_t w = 0; w < 30; w++)
         for (uint64_t s = 0; s < 300; s++)
-            assert_int_equal(push_keys_find(&keys, w, s << 32)->ignored, w * 1000 + s);
-    assert_null(push_keys_find(&keys, 30, 0));
-    assert_null(push_keys_find(&keys, 0, 1));
-    push_keys_free(&keys);
+            assert_int_equal(idempotency_keys_find(&keys, w, s << 32)->ignored, w * 1000 + s);
+    assert_null(idempotency_keys_find(&keys, 30, 0));
+    assert_null(idempotency_keys_find(&keys, 0, 1));
+    idempotency_keys_free(&keys);
 }
 
 static void what_cannot_be_reserved_changes_nothing(void **state)
 {
     (void)state;
-    struct push_keys keys = {.hint = 1000};
-    assert_false(push_keys_reserve(&keys, UINT32_MAX));
-    assert_true(push_keys_reserve(&keys, 1));
-    push_keys_insert(&keys, 1, 2)->ignored = 3;
-    assert_false(push_keys_reserve(&keys, UINT32_MAX));
+    struct idempotency_keys keys = {.hint = 1000};
+    assert_false(idempotency_keys_reserve(&keys, UINT32_MAX));
+    assert_true(idempotency_keys_reserve(&keys, 1));
+    idempotency_keys_insert(&keys, 1, 2)->ignored = 3;
+    assert_false(idempotency_keys_reserve(&keys, UINT32_MAX));
     assert_int_equal(keys.count, 1);
-    assert_int_equal(push_keys_find(&keys, 1, 2)->ignored, 3);
-    assert_null(push_keys_find(&keys, 2, 1));
-    push_keys_free(&keys);
+    assert_int_equal(idempotency_keys_find(&keys, 1, 2)->ignored, 3);
+    assert_null(idempotency_keys_find(&keys, 2, 1));
+    idempotency_keys_free(&keys);
 }
 
 static void retry_after_lost_reply_counts_once(void **state)

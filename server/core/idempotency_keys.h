@@ -1,4 +1,4 @@
-/* The push keys of a round's accepted pushes. They make a retried push count once.
+/* The idempotency keys of a round's accepted pushes. They make a retried push count once.
  *
  * The table maps (worker, sequence) to the print of the push that used the key. Keys are stored
  * in the order of their insertion. Each bucket of a hash has the index of its newest key, and each
@@ -21,7 +21,7 @@ struct key_print {
     uint32_t weight;
 };
 
-struct push_key {
+struct idempotency_key {
     uint64_t sequence;
     uint32_t worker;
     uint32_t ignored; /* contributions to frozen nodes, for the reply to a retry */
@@ -33,10 +33,10 @@ enum {
     KEYS_MIN = 16 /* the least room that a round reserves */
 };
 
-struct push_keys {
-    struct push_key *table; /* `count` keys; there is room for `n_buckets` */
-    int32_t *newest;        /* of each bucket: 1 + the index of its newest key, or 0 */
-    uint32_t n_buckets;     /* number of buckets, and of keys that fit the table */
+struct idempotency_keys {
+    struct idempotency_key *table; /* `count` keys; there is room for `n_buckets` */
+    int32_t *newest;               /* of each bucket: 1 + the index of its newest key, or 0 */
+    uint32_t n_buckets;            /* number of buckets, and of keys that fit the table */
     uint32_t count;
     uint64_t seed; /* seed of the hash: any fixed number that clients do not know */
     uint32_t hint; /* the expected number of keys: the first allocation has room for them */
@@ -44,13 +44,15 @@ struct push_keys {
 
 bool key_print_equal(const struct key_print *a, const struct key_print *b);
 
-/* Returns NULL for a new key. The pointer is valid until push_keys_reserve(). */
-struct push_key *push_keys_find(const struct push_keys *keys, uint32_t worker, uint64_t sequence);
+/* Returns NULL for a new key. The pointer is valid until idempotency_keys_reserve(). */
+struct idempotency_key *idempotency_keys_find(const struct idempotency_keys *keys, uint32_t worker,
+                                              uint64_t sequence);
 
 /* Makes room for n more keys. Returns false when memory is lacking. */
-MUST_USE bool push_keys_reserve(struct push_keys *keys, uint32_t n);
+MUST_USE bool idempotency_keys_reserve(struct idempotency_keys *keys, uint32_t n);
 
 /* Inserts a key, which must be new and have room. The caller fills in its print. */
-struct push_key *push_keys_insert(struct push_keys *keys, uint32_t worker, uint64_t sequence);
+struct idempotency_key *idempotency_keys_insert(struct idempotency_keys *keys, uint32_t worker,
+                                                uint64_t sequence);
 
-void push_keys_free(struct push_keys *keys);
+void idempotency_keys_free(struct idempotency_keys *keys);

@@ -1,7 +1,7 @@
 /* Comments that begin with an @ sign are for the prover; the contracts are in
- * tests/verification/proof/contracts/push_keys.acsl. */
+ * tests/verification/proof/contracts/idempotency_keys.acsl. */
 
-#include "core/push_keys.h"
+#include "core/idempotency_keys.h"
 
 #include <stdlib.h>
 
@@ -42,7 +42,8 @@ bool key_print_equal(const struct key_print *a, const struct key_print *b)
            a->final == b->final && a->weight == b->weight;
 }
 
-struct push_key *push_keys_find(const struct push_keys *keys, uint32_t worker, uint64_t sequence)
+struct idempotency_key *idempotency_keys_find(const struct idempotency_keys *keys, uint32_t worker,
+                                              uint64_t sequence)
 {
     if (keys->count == 0)
         return NULL;
@@ -55,7 +56,7 @@ struct push_key *push_keys_find(const struct push_keys *keys, uint32_t worker, u
       @ loop assigns at;
       @ loop variant at; */
     while (at > 0) {
-        struct push_key *k = &keys->table[at - 1];
+        struct idempotency_key *k = &keys->table[at - 1];
         if (k->worker == worker && k->sequence == sequence)
             return k;
         /*@ assert \forall integer i; k->older <= i < at - 1 ==>
@@ -67,8 +68,8 @@ struct push_key *push_keys_find(const struct push_keys *keys, uint32_t worker, u
 }
 
 /* Makes key i the newest one of its bucket. */
-static void link_key(struct push_key *table, int32_t *newest, uint64_t seed, uint32_t n_buckets,
-                     uint32_t i)
+static void link_key(struct idempotency_key *table, int32_t *newest, uint64_t seed,
+                     uint32_t n_buckets, uint32_t i)
 {
     uint32_t b = bucket_at(table[i].worker, table[i].sequence, seed, n_buckets);
     int32_t older = newest[b];
@@ -85,8 +86,8 @@ static void link_key(struct push_key *table, int32_t *newest, uint64_t seed, uin
 }
 
 /* Links the first n keys to their buckets, which must be empty. */
-static void link_all(struct push_key *table, int32_t *newest, uint64_t seed, uint32_t n_buckets,
-                     uint32_t n)
+static void link_all(struct idempotency_key *table, int32_t *newest, uint64_t seed,
+                     uint32_t n_buckets, uint32_t n)
 {
     /*@ loop invariant 0 <= i <= n;
       @ loop invariant older_ok(table, seed, n_buckets, i);
@@ -99,12 +100,12 @@ static void link_all(struct push_key *table, int32_t *newest, uint64_t seed, uin
 
 /* Makes room for n keys, in n empty buckets. Returns false, with nothing changed, when memory is
  * lacking. */
-static bool keys_grow(struct push_keys *keys, uint32_t n)
+static bool keys_grow(struct idempotency_keys *keys, uint32_t n)
 {
     int32_t *newest = calloc(n, sizeof *newest);
     if (newest == NULL)
         return false;
-    struct push_key *table = realloc(keys->table, n * sizeof *table);
+    struct idempotency_key *table = realloc(keys->table, n * sizeof *table);
     if (table == NULL) {
         free(newest);
         return false;
@@ -116,7 +117,7 @@ static bool keys_grow(struct push_keys *keys, uint32_t n)
     return true;
 }
 
-bool push_keys_reserve(struct push_keys *keys, uint32_t n)
+bool idempotency_keys_reserve(struct idempotency_keys *keys, uint32_t n)
 {
     uint64_t count = (uint64_t)keys->count + n;
     if (count <= keys->n_buckets)
@@ -136,8 +137,8 @@ bool push_keys_reserve(struct push_keys *keys, uint32_t n)
 }
 
 /* Stores a key behind the n keys of the table. */
-static void append_key(struct push_key *table, int32_t *newest, uint64_t seed, uint32_t n_buckets,
-                       uint32_t n, uint32_t worker, uint64_t sequence)
+static void append_key(struct idempotency_key *table, int32_t *newest, uint64_t seed,
+                       uint32_t n_buckets, uint32_t n, uint32_t worker, uint64_t sequence)
 {
     table[n].worker = worker;
     table[n].sequence = sequence;
@@ -148,7 +149,8 @@ static void append_key(struct push_key *table, int32_t *newest, uint64_t seed, u
     link_key(table, newest, seed, n_buckets, n);
 }
 
-struct push_key *push_keys_insert(struct push_keys *keys, uint32_t worker, uint64_t sequence)
+struct idempotency_key *idempotency_keys_insert(struct idempotency_keys *keys, uint32_t worker,
+                                                uint64_t sequence)
 {
     uint32_t n = keys->count++;
     /*@ assert \forall integer i; 0 <= i < n ==>
@@ -161,9 +163,9 @@ struct push_key *push_keys_insert(struct push_keys *keys, uint32_t worker, uint6
     return &keys->table[n];
 }
 
-void push_keys_free(struct push_keys *keys)
+void idempotency_keys_free(struct idempotency_keys *keys)
 {
     free(keys->table);
     free(keys->newest);
-    *keys = (struct push_keys){0};
+    *keys = (struct idempotency_keys){0};
 }

@@ -1,18 +1,19 @@
-/* The web page, for gradfoldd and for `gradfold page`. Both answer the same requests for JSON. */
+/* The dashboard, for gradfoldd and for `gradfold dashboard`. Both answer the same requests for
+ * JSON. */
 #pragma once
 
 #include <microhttpd.h>
 #include <stdbool.h>
 
 /* Is there a file with this path, such as "/"? */
-bool page_has(const char *path);
+bool dashboard_has(const char *path);
 
 /* Makes the answer to a request for a file, with all headers. Returns NULL without memory. */
-struct MHD_Response *page_file(const char *path);
+struct MHD_Response *dashboard_file(const char *path);
 
 /* Adds the headers of all answers. type: for Content-Type */
-void page_add_headers(struct MHD_Response *response, const char *type);
+void dashboard_add_headers(struct MHD_Response *response, const char *type);
 
 /* Is it "localhost:7434", "127.0.0.1" or "[::1]:7434"? Another name in a request from this machine
  * may be that of a web page that tries to read the jobs through a browser. */
-bool page_allows_host(const char *host);
+bool dashboard_allows_host(const char *host);

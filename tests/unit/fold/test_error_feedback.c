@@ -1,5 +1,5 @@
 /* Tests fold.c, exact_floats.c. */
-/* What rounding takes away from a sum is added to the next one. So the total of all results stays
+/* The quantization error of a sum is added to the next one. So the total of all results stays
  * close to the total of all exact sums. */
 
 #include <math.h>
@@ -32,14 +32,14 @@ static void decode(enum dtype dtype, const unsigned char *tensor, double *values
 static double play(enum dtype dtype, bool carried, double *small)
 {
     static double total[ELEMENTS], exact[ELEMENTS], values[ELEMENTS];
-    static float data[2][ELEMENTS], rests[2][ELEMENTS];
+    static float data[2][ELEMENTS], residuals[2][ELEMENTS];
     static unsigned char out[ELEMENTS * 4];
     struct random r = random_seeded(3);
     struct tensor tensors[2];
     struct fold_rule rule = {dtype, ACCUMULATION_EXACT, REDUCTION_MEAN};
     memset(total, 0, sizeof total);
     memset(exact, 0, sizeof exact);
-    memset(rests, 0, sizeof rests);
+    memset(residuals, 0, sizeof residuals);
     for (unsigned round = 0; round < ROUNDS; round++) {
         for (unsigned k = 0; k < 2; k++) {
             for (unsigned i = 0; i < ELEMENTS; i++)
@@ -50,11 +50,11 @@ static double play(enum dtype dtype, bool carried, double *small)
         for (unsigned i = 0; i < ELEMENTS; i++)
             exact[i] += ((double)data[0][i] + (double)data[1][i]) / 2;
         struct terms terms = {.tensors = tensors, .count = 2};
-        struct carry carry = {.before = round == 0 ? NULL : rests[round % 2],
-                              .after = rests[(round + 1) % 2]};
+        struct feedback feedback = {.before = round == 0 ? NULL : residuals[round % 2],
+                                    .after = residuals[(round + 1) % 2]};
         if (carried)
-            fold_read_carried(&rule, &carry, NULL, &terms, 2, ELEMENTS, out, 0,
-                              fold_blocks(ELEMENTS));
+            fold_read_with_feedback(&rule, &feedback, NULL, &terms, 2, ELEMENTS, out, 0,
+                                    fold_blocks(ELEMENTS));
         else
             assert_true(fold_read(&rule, NULL, &terms, 2, ELEMENTS, out, 0, fold_blocks(ELEMENTS)));
         decode(dtype, out, values);
@@ -91,7 +91,7 @@ static void the_total_of_halves_stays_close(void **state)
     assert_true(play(DTYPE_BF16, false, &small) > 0.01);
 }
 
-static void rests_stay_without_contributions_and_are_finite(void **state)
+static void residuals_stay_without_contributions_and_are_finite(void **state)
 {
     (void)state;
     const float x[3] = {1.001F, INFINITY, 70000};
@@ -102,10 +102,11 @@ static void rests_stay_without_contributions_and_are_finite(void **state)
     struct terms terms = {.tensors = &tensor, .count = 1};
     struct terms none = {.tensors = &tensor};
     struct fold_rule rule = {DTYPE_F16, ACCUMULATION_EXACT, REDUCTION_SUM};
-    fold_read_carried(&rule, &(struct carry){before, after}, NULL, &none, 0, 3, out, 0, 1);
+    fold_read_with_feedback(&rule, &(struct feedback){before, after}, NULL, &none, 0, 3, out, 0, 1);
     assert_memory_equal(after, before, sizeof after);
     assert_memory_equal(out, (uint16_t[3]){0}, sizeof out);
-    fold_read_carried(&rule, &(struct carry){before, after}, NULL, &terms, 1, 3, out, 0, 1);
+    fold_read_with_feedback(&rule, &(struct feedback){before, after}, NULL, &terms, 1, 3, out, 0,
+                            1);
     assert_true(after[0] != 0 && fabsf(after[0]) < 0.001F);
     assert_true(after[1] == 0 && after[2] == 0);
 }
@@ -115,7 +116,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(small_values_beside_large_ones_are_not_lost),
         cmocka_unit_test(the_total_of_halves_stays_close),
-        cmocka_unit_test(rests_stay_without_contributions_and_are_finite),
+        cmocka_unit_test(residuals_stay_without_contributions_and_are_finite),
     };
-    return cmocka_run_group_tests_name("fold carry", tests, NULL, NULL);
+    return cmocka_run_group_tests_name("fold feedback", tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* The page asks its server once a second while it is visible, and draws what it gets. The server is
- * gradfoldd, or `gradfold page` for several of them.
+/* The dashboard asks its server once a second while it is visible, and draws what it gets. The
+ * server is gradfoldd, or `gradfold dashboard` for several of them.
  *
  *   #       all jobs         from v1/jobs
  *   #NAME   one job, live    from v1/jobs, v1/jobs/NAME and v1/jobs/NAME/rounds
@@ -8,8 +8,8 @@
 "use strict";
 
 const POLL_MS = 1000;
-const ROUNDS_MAX = 2000; // that the page remembers
-const EVENTS_MAX = 50;   // on the page
+const ROUNDS_MAX = 2000; // that the dashboard remembers
+const EVENTS_MAX = 50;   // on the dashboard
 const SCALARS_MAX = 20;  // each has a chart
 const WEIGHT = "weight"; // the scalar that tells how much a worker counts in means
 const LANE_ROUNDS = 120; // at most; on a phone, there are fewer
@@ -78,7 +78,7 @@ function workersText(workers) {
 /* What a job does, and since when. missing: the workers it waits for, if they are known. */
 function sentence(job, missing) {
   const time = timeText(job.state_ms / 1000);
-  if (job.helper) // the workers have not found each other yet
+  if (job.internal) // the workers have not found each other yet
     return ["waits for workers to join", ""];
   switch (job.state) {
   case "waiting": return [`waits for ${missing ? workersText(missing) : "workers"}`, `for ${time}`];
@@ -111,7 +111,7 @@ function show(template) {
 
 /* -- Charts -- */
 
-/* The page has its own legends. That of dygraphs needs styles that the Content-Security-Policy
+/* The dashboard has its own legends. That of dygraphs needs styles that the Content-Security-Policy
  * forbids. */
 Dygraph.PLUGINS = Dygraph.PLUGINS.filter((plugin) => plugin !== Dygraph.Plugins.Legend);
 
@@ -224,7 +224,7 @@ class JobView {
       this.drawEvents(this.take(news));
     } while (news.more);
     setText(part(this.view, "notice"), job?.notice ?? "");
-    part(this.view, "rest").hidden = (!job || job.helper) && this.rounds.length === 0;
+    part(this.view, "rest").hidden = (!job || job.internal) && this.rounds.length === 0;
     if (job)
       await this.drawJob();
     else
@@ -493,7 +493,7 @@ class JobsView {
   close() {}
 }
 
-/* -- The page -- */
+/* -- The dashboard -- */
 
 let view = null;
 let shown = null;

@@ -1,0 +1,22 @@
+add_compile_options(-fno-lto) # dashboard.c names its files in assembler
+
+gradfold_layer(dashboard SOURCES dashboard.c LINKS PkgConfig::MICROHTTPD)
+
+# The dashboard: compressed here, and put into the program by dashboard.c.
+find_file(DYGRAPH_JS dygraph.min.js PATHS /usr/share/javascript/dygraphs NO_DEFAULT_PATH REQUIRED)
+find_program(GZIP gzip REQUIRED)
+set(dashboard_folder ${CMAKE_CURRENT_BINARY_DIR}/files)
+file(MAKE_DIRECTORY ${dashboard_folder})
+set(sources index.html dashboard.css dashboard.js icon.svg ${DYGRAPH_JS})
+foreach(source IN LISTS sources)
+    get_filename_component(source ${source} ABSOLUTE)
+    get_filename_component(name ${source} NAME)
+    string(REPLACE .min.js .js name ${name})
+    add_custom_command(OUTPUT ${dashboard_folder}/${name}.gz
+        COMMAND ${GZIP} -9nc ${source} > ${dashboard_folder}/${name}.gz
+        DEPENDS ${source} VERBATIM)
+    list(APPEND compressed ${dashboard_folder}/${name}.gz)
+endforeach()
+set_source_files_properties(dashboard.c PROPERTIES
+    COMPILE_DEFINITIONS "DASHBOARD_FOLDER=\"${dashboard_folder}\""
+    OBJECT_DEPENDS "${compressed}")
