@@ -19,8 +19,6 @@ from server import SCALE, wait_until
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 
-from gradfold.distributed import _communicator  # noqa: E402
-
 SECONDS = 60 * SCALE
 said = []  # the warnings of gradfold in this rank
 
@@ -49,7 +47,6 @@ def _rank(body, rank, folder, environment, backend, seconds):
     os.environ.update(environment)
     socket.gethostname = lambda: environment["HOST"]
     torch.set_num_threads(1)
-    _communicator._LEAVING_SECONDS *= SCALE
     handler = logging.Handler(logging.WARNING)
     handler.emit = lambda record: said.append(record.getMessage())
     logging.getLogger("gradfold").addHandler(handler)

@@ -93,9 +93,22 @@ def test_a_part_that_a_straggler_recreates_is_noticed(servers, doomed, name):
         late.begin(lambda _: Part(name))
         proxy.cut_all()
         wait_until(lambda: early.wait(0.1), "the end of the round")
-        with pytest.raises(gradfold.NotFound):
+        with pytest.raises(_pipeline.ServerLost, match=proxy.address):
             early.results()
         early.cancel()
+
+
+def test_a_sum_that_lacks_a_lost_first_push_is_refused(doomed, name):
+    with gradfold.connect(doomed.where) as client:
+        nodes, ones = [Node("", (), "i32", expected=2)], np.ones((), np.int32)
+        late = Rounds([_pipeline.Server(client)], nodes, 1, 2)
+        late.begin(lambda _: Part(name))
+        client.push(name, 0, 0, 1, final=True)  # all that the new part gets from the early worker
+        late.send([_pipeline.Chunk(0, ones, np.empty_like(ones))], 1)
+        late.finish({}, {})
+        wait_until(lambda: late.wait(0.1), "the end of the round")
+        with pytest.raises(_pipeline.ServerLost):
+            late.results()
 
 
 def test_an_unknown_compression_raises(monkeypatch):

@@ -182,7 +182,7 @@ def test_ranks_beside_the_server_are_its_workers(running, name):
 @pytest.mark.parametrize(
     "seed, count", [(7, 50), pytest.param(8, 600, marks=pytest.mark.exhaustive)]
 )
-def test_killed_servers_and_cut_connections_change_no_bit(seed, count):
+def test_cut_connections_change_no_bit(seed, count):
     machines, draw, harms = [1, 2, 1], random.Random(seed), []
     with ranks.Restartable() as server, Proxy(server.address) as proxy:
 
@@ -191,7 +191,7 @@ def test_killed_servers_and_cut_connections_change_no_bit(seed, count):
             if proxy.bytes > (harms[-1] if harms else 10_000) + draw.choice([2e5, 3e7]) * (
                 len(harms) % 3 != 1
             ):
-                (server.restart if draw.random() < 0.7 else proxy.cut_all)()
+                proxy.cut_all()
                 harms.append(proxy.bytes)
             time.sleep(0.05)
 

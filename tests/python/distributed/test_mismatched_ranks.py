@@ -1,4 +1,4 @@
-"""Ranks that make different calls, that are missing, or that lack a result after a restart."""
+"""Ranks that make different calls, that are missing, or whose server is restarted."""
 
 import datetime
 import functools
@@ -11,6 +11,7 @@ import ranks
 from proxy import Proxy
 from ranks import dist, torch
 
+import gradfold
 from gradfold._client import deadline
 from gradfold.distributed import _hierarchical
 
@@ -193,23 +194,62 @@ def test_several_hosts_need_a_server():
         ranks.run(print, [1, 1], None)
 
 
-def lose_a_result(folder, leaves, rank):
+def lose_a_server(folder, is_first, rank):
+    """Rank 2 comes after the restart. No rank ends before all have their error."""
+    if not is_first:
+        dist.all_reduce(torch.ones(100_000))
+    (folder / f"ready{rank}").touch()
+    if rank == 2:
+        ranks.await_file(folder / "restarted")
+    error = error_of(dist.all_reduce, torch.ones(100_000))
+    (folder / f"failed{rank}").touch()
+    for other in range(3):
+        ranks.await_file(folder / f"failed{other}")
+    return error
+
+
+@pytest.mark.parametrize("lost, is_first", [("main", True), ("main", False), ("shard", False)])
+def test_a_restarted_server_is_named_on_all_ranks(tmp_path, lost, is_first):
+    with ranks.Restartable() as main, ranks.Restartable() as shard:
+        server = main if lost == "main" else shard
+
+        def restart():
+            if len(list(tmp_path.glob("ready*"))) == 3 and not (tmp_path / "restarted").exists():
+                server.restart()
+                if is_first:
+                    ranks.await_file(tmp_path / "failed0")
+                (tmp_path / "restarted").touch()
+            time.sleep(0.02)
+
+        errors = ranks.run(
+            functools.partial(lose_a_server, tmp_path, is_first),
+            [2, 1],
+            main.where,
+            meanwhile=restart,
+            GRADFOLD_SHARD_SERVERS=json.dumps(
+                [{"address": shard.where, "token": None, "machine": None}]
+            ),
+        )
+        for error in errors:
+            assert f"the server {server.where} has lost the data" in error
+        with gradfold.connect(shard.where) as client:
+            assert not client.jobs()
+
+
+def end_before_the_other(folder, rank):
     dist.all_reduce(torch.ones(1000))
     (folder / f"ready{rank}").touch()
     ranks.await_file(folder / "go")
     total = torch.full((1000,), rank + 1.0)
     dist.all_reduce(total)
-    (folder / f"got{rank}").touch()
-    if rank == 0:
-        ranks.await_file(folder / ("killed" if leaves else "got1"))
-    if not leaves:
-        dist.all_reduce(total)
+    if rank == 1:
+        assert "rank 0 on host0 has ended" in error_of(dist.recv, torch.ones(1), 0)
+    dist.destroy_process_group()
+    (folder / f"ended{rank}").touch()
     return total.unique().tolist()
 
 
-@pytest.mark.parametrize("leaves", [False, True], ids=["is busy", "leaves"])
-def test_a_result_that_one_machine_lacks_after_a_restart_is_made_again(tmp_path, leaves):
-    """The other machine has the result, and its program makes no further call until then."""
+def test_a_slow_rank_gets_its_last_result_after_the_other_has_ended(tmp_path):
     with ranks.Restartable() as server, Proxy(server.address) as proxy:
 
         def disturb():
@@ -219,15 +259,14 @@ def test_a_result_that_one_machine_lacks_after_a_restart_is_made_again(tmp_path,
                 ranks.await_file(tmp_path / f"ready{rank}")
             proxy.is_deaf = True
             (tmp_path / "go").touch()
-            ranks.await_file(tmp_path / "got0")
-            server.restart((tmp_path / "killed").touch)
+            ranks.await_file(tmp_path / "ended0")
             proxy.is_deaf = False
-            proxy.cut_all()  # a connection may have lost the answer to its first request
+            proxy.cut_all()
 
         results = ranks.run(
-            functools.partial(lose_a_result, tmp_path, leaves),
+            functools.partial(end_before_the_other, tmp_path),
             [1, 1],
             [server.where, proxy.address],
             meanwhile=disturb,
         )
-    assert results == [[3.0 if leaves else 6.0]] * 2
+    assert results == [[3.0]] * 2

@@ -5,10 +5,8 @@ import copy
 import functools
 import json
 import math
-import os
 import random
 import time
-from pathlib import Path
 
 import pytest
 import ranks
@@ -62,7 +60,7 @@ def test_each_server_sums_its_shard(far, servers, name):
 @pytest.mark.parametrize(
     "seed, count", [(3, 50), pytest.param(4, 500, marks=pytest.mark.exhaustive)]
 )
-def test_collectives_stay_exact_while_any_server_is_killed(seed, count):
+def test_collectives_stay_exact_while_any_connection_is_cut(seed, count):
     machines, draw, harms = [1, 2, 1], random.Random(seed), [0]
     with contextlib.ExitStack() as stack:
         servers = [stack.enter_context(ranks.Restartable()) for _ in range(3)]
@@ -72,7 +70,7 @@ def test_collectives_stay_exact_while_any_server_is_killed(seed, count):
             """Waits for some traffic, so that the ranks make progress on a slow machine, too."""
             carried = sum(proxy.bytes for proxy in proxies)
             if carried > harms[-1] + draw.choice([1e6, 1e7, 1e8, 1e8]):
-                draw.choice(servers).restart()
+                draw.choice(proxies).cut_all()
                 harms.append(carried)
             time.sleep(0.02)
 
@@ -186,43 +184,3 @@ def test_sparse_gradients_stay_exact_and_machines_count_by_their_ranks(far, name
     assert torch.allclose(exact[0], rounded[0], rtol=1e-6, atol=0)
     assert not torch.allclose(exact[1], rounded[1], rtol=1e-4, atol=0)
     assert (exact[1] - rounded[1]).abs().max() < exact[1].abs().max() / 50
-
-
-def with_a_lost_result(rank):
-    """Rank 1 does not get the result of step 5, whose server is then restarted."""
-    folder = Path(os.environ["SIGNALS"])
-    model = DDP(Given(500))
-    opt = torch.optim.SGD(model.parameters(), lr=1.0)
-    for step in range(8):
-        if step == 5:
-            (folder / f"waits{rank}").touch()
-            ranks.await_file(folder / "deaf")
-        opt.zero_grad()
-        model(gradient_of(10 * step + rank, 500)).backward()
-        opt.step()
-        (folder / f"made{rank}.{step}").touch()
-    return sha_of(model)
-
-
-def test_a_rounded_mean_that_only_some_have_got_is_handed_over(tmp_path):
-    """The restarted server lost its residuals. It would round the same pushes to another mean."""
-    with ranks.Restartable() as server, Proxy(server.address) as proxy:
-
-        def harm():
-            if len(list(tmp_path.glob("waits*"))) == 2 and not (tmp_path / "deaf").exists():
-                proxy.is_deaf = True
-                (tmp_path / "deaf").touch()
-                ranks.await_file(tmp_path / "made0.5")
-                assert not (tmp_path / "made1.5").exists()
-                server.restart(lambda: setattr(proxy, "is_deaf", False) or proxy.cut_all())
-            time.sleep(0.02)
-
-        first, second = ranks.run(
-            with_a_lost_result,
-            [1, 1],
-            [server.where, proxy.address],
-            meanwhile=harm,
-            GRADFOLD_COMPRESSION="int4",
-            SIGNALS=str(tmp_path),
-        )
-    assert first == second

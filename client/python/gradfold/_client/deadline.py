@@ -1,25 +1,12 @@
-"""How long a process waits for others, and what it logs meanwhile."""
+"""How long a process waits for others, and when it reports the wait."""
 
-import logging
 import time
 
 from gradfold import errors
-from gradfold._client.operation import Operation, Result, wait_any
-from gradfold._log import printable
-
-logger = logging.getLogger(__name__)
 
 FIRST_REPORT = 10.0  # seconds until a process logs what it waits for
 POLL = 0.02  # seconds between two requests to the server
 NO_ANSWER = (TimeoutError, errors.Unreachable, errors.Unavailable)
-
-
-def completes(operation: Operation[Result], seconds: float) -> bool:
-    """Returns True as soon as the operation is complete or has failed, or False after `seconds`."""
-    try:
-        return wait_any([operation], seconds) is operation
-    except TimeoutError:
-        return False
 
 
 class Deadline:
@@ -47,8 +34,3 @@ class Deadline:
             return False
         self._report = self._began + 2 * self.waited
         return True
-
-    def report(self, message: str) -> None:
-        """Logs a warning when it is time for one."""
-        if self.start_report():
-            logger.warning("%s", printable(message))

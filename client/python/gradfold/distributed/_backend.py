@@ -46,7 +46,7 @@ def create(name: str, options: internals.BackendOptions, own_options: object) ->
     if not os.environ.get(env.SYNC_EVERY) and chosen_compression() != "none":
         watch_ddp()
     members = rendezvous(options.store, options.group_rank, ranks, is_default, seconds)
-    if not is_default and len(ranks) < dist.get_world_size() and len(set(members.machines)) == 1:
+    if members.is_local_subgroup:
         return internals.create_own_backend(name, options, own_options)
     return Backend(name, members, seconds, is_default)
 
@@ -103,7 +103,7 @@ class Backend(internals.Backend):
         self._name, self._size = name, len(members.ranks)
         self._ends_job = is_default and env.ATTEMPT_ID not in os.environ
         self._group = Group(members, seconds, is_shown=is_default)
-        self._queue = WorkQueue(self._group.poll, self._group.leave)
+        self._queue = WorkQueue(self._group.leave)
         self._p2p = PointToPoint(self._group)
         self._ending: list[WorkQueue | threading.Thread] = []  # to join
         self._devices: set[torch.device] = set()  # with streams, of all calls so far
@@ -150,6 +150,7 @@ class Backend(internals.Backend):
             self.begin_shutdown()
             for thread in self._ending:
                 thread.join()
+            self._group.roster.close(self._size)
             if self._ends_job:
                 self._group.end_job()
 

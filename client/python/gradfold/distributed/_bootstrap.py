@@ -5,9 +5,12 @@
 2. The first rank chooses the job and a random name for the group. If no server is given and all
    ranks are on its host, it starts a local server.
 3. For the default group, the first rank deletes the parts and the notice of earlier attempts.
+4. The first rank creates the roster: see _roster.
 """
 
 import contextlib
+import functools
+import hashlib
 import json
 import os
 import secrets
@@ -15,17 +18,19 @@ import socket
 import threading
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
+
+import torch.distributed as dist
 
 from gradfold import errors
 from gradfold._client import env
 from gradfold._client.client import Client
 from gradfold._client.deadline import POLL
-from gradfold._client.job import Part
 from gradfold._client.local_server import choose_server
 from gradfold._torch_utils.internals import Store
-from gradfold.distributed._communicator import PREFIX
 from gradfold.distributed._pipeline import Server
+from gradfold.distributed._roster import PREFIX, Roster, delete_parts
 from gradfold.distributed._sharding import client_of, summing_servers
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
@@ -40,6 +45,7 @@ class Members(NamedTuple):
         ranks: The numbers in the default group.
         machines: Equal for the ranks of one machine.
         is_colocated: All ranks and the servers are on one host, and share memory.
+        is_local_subgroup: The group lacks some ranks, is on one machine, and uses no server.
         server: None: that of the environment.
     """
 
@@ -51,6 +57,7 @@ class Members(NamedTuple):
     job: str
     server: str | None
     is_colocated: bool
+    is_local_subgroup: bool
 
     def workers(self) -> list[list[int]]:
         """The ranks of each worker of the server. Without a link to spare, each rank is one."""
@@ -89,7 +96,9 @@ def rendezvous(
     attempt = os.environ.get(env.ATTEMPT_ID) or os.environ.get("TORCHELASTIC_RESTART_COUNT")
     prefix = f"gradfold/{attempt}/{store.add(f'gradfold/{attempt}/count/{me}', 1)}/"
     host, node = socket.gethostname(), os.environ.get("GROUP_RANK")
-    store.set(f"{prefix}{me}", json.dumps([host, f"{host}/{node}" if node else str(me)]))
+    store.set(
+        f"{prefix}{me}", json.dumps([host, f"{host}/{node}" if node else str(me), _network_id()])
+    )
     wait = Wait(
         f"rank {ranks[me]} on {host}", "the creation of a process group", seconds, threading.Event()
     )
@@ -106,9 +115,10 @@ def rendezvous(
         return json.loads(store.get(f"{prefix}{key}"))
 
     if me == 0:
-        hosts, machines = zip(*map(get, range(len(ranks))))
+        hosts, machines, networks = zip(*map(get, range(len(ranks))))
+        is_one_host = len(set(hosts)) == len(set(networks)) == 1
         try:
-            store.set(f"{prefix}all", json.dumps(_choose(hosts, machines, is_default)))
+            store.set(f"{prefix}all", json.dumps(_choose(hosts, machines, is_one_host, is_default)))
         except (errors.Error, OSError, ValueError) as error:
             store.set(f"{prefix}all", json.dumps({"error": str(error)}))
             raise
@@ -120,15 +130,18 @@ def rendezvous(
     return Members(me, list(ranks), **chosen)
 
 
-def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> dict[str, Any]:
-    name = secrets.token_hex(6)
+def _choose(
+    hosts: Sequence[str], machines: Sequence[str], is_one_host: bool, is_default: bool
+) -> dict[str, Any]:
+    attempt = _attempt_tag(os.getpid())
+    name = attempt + secrets.token_hex(4)
     run = os.environ.get("TORCHELASTIC_RUN_ID", "none")  # stays the same after a restart
     job = os.environ.get(env.JOB) or (f"torch-{name}" if run == "none" else run)
     server = None
     if _default and not is_default:
         job, server = _default["job"], _default["server"]
     elif not os.environ.get(env.SERVER):
-        if len(set(hosts)) > 1:
+        if not is_one_host:
             raise ValueError(
                 "cannot determine the server: this script runs on several machines. "
                 "Set GRADFOLD_SERVER to the same address on all of them"
@@ -137,22 +150,41 @@ def _choose(hosts: Sequence[str], machines: Sequence[str], is_default: bool) -> 
     client = client_of(server or os.environ.get(env.SERVER))
     if is_default:
         for shard_server in {Server(client), *summing_servers(client)}:
-            _delete_parts(shard_server, job)
+            delete_parts(
+                shard_server,
+                job,
+                lambda part: part.startswith(PREFIX) and not part.startswith(PREFIX + attempt),
+            )
         with contextlib.suppress(errors.NotFound):
             client.put(job, _NOTICE, None, exact=True)
+    is_local_subgroup = (
+        not is_default and len(hosts) < dist.get_world_size() and len(set(machines)) == 1
+    )
+    if not is_local_subgroup:
+        Roster(client, job, name, 0).create()
     return {
         "hosts": hosts,
         "machines": machines,
         "name": name,
         "job": job,
         "server": server,
-        "is_colocated": len(set(hosts)) == 1 and client.ping().shared_memory,
+        "is_colocated": is_one_host and client.ping().shared_memory,
+        "is_local_subgroup": is_local_subgroup,
     }
 
 
-def _delete_parts(server: Server, job: str) -> None:
-    with contextlib.suppress(errors.NotFound):
-        for part in server.client.parts(Part(job, "", server.number)):
-            with contextlib.suppress(errors.NotFound):
-                if part.startswith(PREFIX):
-                    server.client.delete_job(Part(job, part, server.number))
+@functools.cache
+def _attempt_tag(_process: int) -> str:
+    """Begins the names of groups. An attempt can have several default backends at a time."""
+    attempt = os.environ.get(env.ATTEMPT_ID) or secrets.token_hex()
+    return hashlib.sha256(attempt.encode()).hexdigest()[:8]
+
+
+def _network_id() -> str:
+    """Differs between machines or containers that have the same host name."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text() + os.readlink(
+            "/proc/self/ns/net"
+        )
+    except OSError:
+        return ""

@@ -283,7 +283,7 @@ def all_to_all(group: Group, outputs: Tensors, inputs: Tensors) -> None:
         call,
         [Chunk([source], [target], table[source][target]) for source, target in pairs],
         {
-            target * size + group.me: raw(tensor).clone()
+            target * size + group.me: raw(tensor).clone() if target == group.me else raw(tensor)
             for target, tensor in enumerate(_on_host(inputs))
         },
     )

@@ -78,7 +78,6 @@ class Compressor:
     Attributes:
         sent: An array for each chunk, which encode() fills.
         received: An array for each chunk, which decode() reads.
-        result: The memory of all received arrays.
     """
 
     def __init__(self, lengths: Sequence[int], dtype: str):
@@ -90,9 +89,9 @@ class Compressor:
             self._chunks.append(_Chunk(start, length, word))
             start += length
             word += (outline((length,), dtype).nbytes + 3) // 4
-        self._pushed, self.result = np.zeros(word, np.int32), np.zeros(word, np.int32)
+        self._pushed, self._pulled = np.zeros(word, np.int32), np.zeros(word, np.int32)
         self.sent = [self._view(self._pushed, chunk) for chunk in self._chunks]
-        self.received = [self._view(self.result, chunk) for chunk in self._chunks]
+        self.received = [self._view(self._pulled, chunk) for chunk in self._chunks]
 
     def _view(self, words: NDArray[np.int32], chunk: _Chunk) -> Array:
         shape = (chunk.length,)
@@ -112,7 +111,7 @@ class Compressor:
 
     def decode(self, mean: NDArray[np.float32]) -> None:
         """Writes the values of `received` to `mean`."""
-        values, words = self._floats(mean), ffi.from_buffer("int32_t[]", self.result)
+        values, words = self._floats(mean), ffi.from_buffer("int32_t[]", self._pulled)
         for start, length, word in self._chunks:
             lib.gf_dequantize(CODES[self._dtype], words + word, length, values + start)
 

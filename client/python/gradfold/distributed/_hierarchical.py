@@ -25,13 +25,13 @@ from gradfold.distributed._chunking import kind_for
 from gradfold.distributed._communicator import Bytes, Communicator, Mismatch
 from gradfold.distributed._error_feedback import Bucket
 from gradfold.distributed._ipc import Link, readable
+from gradfold.distributed._roster import Roster
 from gradfold.distributed._sharding import summing_servers
 from gradfold.distributed._watchdog import CALL_SECONDS, Failure, Wait
 
 logger = logging.getLogger(__name__)
 
 _CALL_CHARACTERS = 200  # of a call in the message about different calls
-_LEAVING_SECONDS = 60.0  # how long the end of a group waits for a server that does not answer
 
 Chunks = dict[int, torch.Tensor]
 LocalInputs = Callable[
@@ -70,12 +70,12 @@ class Group:
         self._local = workers[self._worker]
         self._leader = self._local[0]
         sums = self.me == self._leader and len(workers) > 1
+        self.roster = Roster(members.client(), members.job, members.name, self.me)
         self._communicator = Communicator(
-            members.client(),
-            members.job,
-            members.name,
+            self.roster,
+            "all",
             self._worker,
-            [members.describe(*ranks) for ranks in workers],
+            {ranks[0]: members.describe(*ranks) for ranks in workers},
             len(self.all),
             is_shown,
             summing_servers(members.client()) if sums else (),
@@ -95,22 +95,12 @@ class Group:
         with _best_effort():
             self.members.show(text)
 
-    def poll(self) -> None:
-        """Must be called often while the group has no work."""
-        self._communicator.poll(lambda: self.wait(f"the repetition of collective {self.calls}"))
-
-    def leave(self, communicator: Communicator | None = None) -> None:
-        """Ends the group, or another communicator of its ranks."""
-        if communicator is None:
-            for link in self._links.values():
-                link.close()
-        wait = Wait(
-            self.members.describe(self.me),
-            "the end of a process group",
-            min(self.seconds, _LEAVING_SECONDS),
-            threading.Event(),
-        )
-        (communicator or self._communicator).leave(wait)
+    def leave(self) -> None:
+        """Further collectives of the other ranks fail."""
+        for link in self._links.values():
+            link.close()
+        if self.me == self._leader:
+            self._communicator.leave()
 
     # -- The collectives. `call` is a text that must be equal on all ranks, and that determines all
     # other arguments but the contents of tensors. ------------------------------------------------
@@ -370,7 +360,6 @@ class Group:
                 calls[absent.pop(link)] = link.read(wait).decode()
                 link.write(b"", wait)
             if absent:
-                self.poll()  # the absent rank may wait for a machine that needs help
                 wait.tick(lambda: " and ".join(link.other for link in absent))
         if len(set(calls.values())) > 1:
             with contextlib.suppress(Mismatch):  # which the other machines get, too

@@ -20,7 +20,7 @@ from gradfold.distributed._collectives import raw, write
 from gradfold.distributed._communicator import Bytes, Communicator
 from gradfold.distributed._hierarchical import Group, bytes_of, host_empty
 from gradfold.distributed._ipc import Link
-from gradfold.distributed._watchdog import TICK, Failure, Wait
+from gradfold.distributed._watchdog import Failure, Wait
 from gradfold.distributed._work import Work, WorkQueue
 
 
@@ -33,11 +33,10 @@ class _Route:
         self._is_local = members.machines[source] == members.machines[target]
         self._link: Link | None = None
         self._communicator = Communicator(
-            members.client(),
-            members.job,
-            self._name,
+            group.roster,
+            f"{source}-{target}",
             int(not self._sends),
-            [members.describe(source), members.describe(target)],
+            {rank: members.describe(rank) for rank in (source, target)},
             lanes=1,
         )
 
@@ -59,13 +58,11 @@ class _Route:
         else:
             self._link.read_into(data, wait)
 
-    def poll(self) -> None:
-        self._communicator.poll(lambda: self._group.wait("the repetition of a message"))
-
     def leave(self) -> None:
         if self._link:
             self._link.close()
-        self._group.leave(self._communicator)
+        if not self._is_local:
+            self._communicator.leave()
 
 
 class _PendingRecv(NamedTuple):
@@ -93,7 +90,7 @@ class PointToPoint:
         with self._changed:
             if target not in self._senders and target != group.me:
                 route = _Route(group, group.me, target)
-                self._senders[target] = route, WorkQueue(route.poll, route.leave)
+                self._senders[target] = route, WorkQueue(route.leave)
         if target == group.me:
             work.run(lambda: self._arrive(target, tag, raw(tensor).clone()))
             work.finish()
@@ -143,7 +140,9 @@ class PointToPoint:
 
     def close(self) -> list[WorkQueue | threading.Thread]:
         """Returns the threads, which end soon."""
-        self._stop.set()
+        with self._changed:
+            self._stop.set()
+            self._changed.notify_all()
         for _, queue in self._senders.values():
             queue.close()
         return [*(queue for _, queue in self._senders.values()), *self._receivers.values()]
@@ -157,14 +156,14 @@ class PointToPoint:
         wait.is_quiet = True
         try:
             while True:
-                wait.tick(str)
                 with self._changed:
-                    is_wanted = self._changed.wait_for(
-                        lambda: any(recv.source in (source, None) for recv in self._pending), TICK
+                    self._changed.wait_for(
+                        lambda: (
+                            self._stop.is_set()
+                            or any(recv.source in (source, None) for recv in self._pending)
+                        )
                     )
-                if not is_wanted:
-                    route.poll()
-                    continue
+                wait.tick(str)
                 header = np.empty(2, np.int64)
                 route.transfer(header.view(np.uint8), wait)
                 tag, size = header.tolist()

@@ -1,7 +1,7 @@
 """How buckets of gradients travel between the backend and the servers.
 
-A bucket is a set of arrays, one for each of some nodes. `Memory` lends the memory in which its
-arrays lie. `Rounds` pushes buckets and pulls their sums:
+A bucket is a set of arrays, one for each of some nodes. `Rounds` pushes buckets and pulls their
+sums:
 
 1. Large arrays are cut into chunks, and each chunk is a node. place() gives each node to a server.
    An exact sum is the same on any server.
@@ -14,7 +14,7 @@ arrays lie. `Rounds` pushes buckets and pulls their sums:
 5. Last, each server gets a final push. Its pull is complete when the round is closed.
 
 Parts are in memory only, so that no step waits for a disk. If a server loses a part, results()
-raises NotFound, and the caller repeats the round in new parts.
+raises ServerLost.
 """
 
 import collections
@@ -27,8 +27,6 @@ from typing import (
     Any,
     NamedTuple,
 )
-
-from numpy.typing import NDArray
 
 from gradfold import errors
 from gradfold._client.arrays import Array, empty, outline
@@ -46,8 +44,15 @@ _ASK_SECONDS = 1.0  # without a sum, after which the servers are asked whether t
 Arrays = Mapping[int, Array]
 
 
-class Interrupted(errors.Error):
-    """An exception, such as that of Ctrl-C, has come while chunks were sent. One may be lost."""
+class ServerLost(Exception):
+    """A server no longer has a part, or the pushes that it had accepted."""
+
+    def __init__(self, address: str):
+        super().__init__(
+            f"the server {address} has lost the data of the process group, probably in a restart. "
+            "Start all ranks again from a checkpoint"
+        )
+        self.address = address
 
 
 class Server(NamedTuple):
@@ -83,30 +88,6 @@ def place(nodes: Sequence[Node], order: Iterable[int], servers: Sequence[Server]
         )
         given[places[node]] += size
     return places
-
-
-def _references(buffers: list[Any], i: int) -> int:
-    return sys.getrefcount(buffers[i])
-
-
-_UNUSED = _references([object()], 0)  # references to an object that only a list holds
-
-
-class Memory:
-    """Buffers of one size, which a server on the same machine reads without a copy."""
-
-    def __init__(self, client: Client):
-        self._client = client
-        self._buffers: list[NDArray[Any]] = []
-
-    def take(self, words: int) -> NDArray[Any]:
-        """Returns so many int32 that no array or tensor uses any more. Their values are unknown."""
-        self._buffers = [buffer for buffer in self._buffers if not self._client.is_stale(buffer)]
-        for i in range(len(self._buffers)):
-            if _references(self._buffers, i) == _UNUSED:
-                return self._buffers[i]
-        self._buffers.append(self._client.buffer(words, "i32"))
-        return self._buffers[-1]
 
 
 class Chunk(NamedTuple):
@@ -184,14 +165,13 @@ class Rounds:
         self._stalls = 0  # since the last sum; each doubles the window
         self._last_sum = self._asked = -math.inf
         self._quiet_since = 0.0  # the last sum, or the first push after a pause
-        self._failure: errors.Error | None = None
+        self._failure: ServerLost | None = None
         self.round = 0
 
     def begin(self, part_of: Callable[[int], Part], timeout: float | None = None) -> None:
-        """Cancels all buckets, and continues with round 0 of parts that are created if needed.
+        """Creates the parts, unless another worker has.
 
         part_of: takes the number of a server"""
-        self.cancel()
         for i, share in enumerate(self.shares):
             part, began = part_of(share.number), time.monotonic()
             server = share.client.ping(timeout, part)
@@ -208,7 +188,6 @@ class Rounds:
                 timeout=timeout,
                 **self._rules,
             )
-        self.round = 0
 
     def delete(self, timeout: float) -> None:
         """Deletes the parts, unless another worker has."""
@@ -256,23 +235,19 @@ class Rounds:
 
     def advance(self) -> None:
         """Sends what fits into the window. Does not wait."""
-        try:
-            while self._in_window and all(
-                operation.done for operation in self._in_window[0].operations
-            ):
-                self._see_sum()
-                self._window.see_arrival(
-                    self._in_window.popleft().nbytes, self._quiet_since, is_full=bool(self._waiting)
-                )
-            room = self._limit - sum(stripe.nbytes for stripe in self._in_window)
-            while self._waiting and room > 0:
-                room -= self._send_stripe()
-            if self._last and not self._waiting:
-                last, self._last = self._last, None
-                last()
-        except BaseException:
-            self._failure = Interrupted("the round was interrupted")
-            raise
+        while self._in_window and all(
+            operation.done for operation in self._in_window[0].operations
+        ):
+            self._see_sum()
+            self._window.see_arrival(
+                self._in_window.popleft().nbytes, self._quiet_since, is_full=bool(self._waiting)
+            )
+        room = self._limit - sum(stripe.nbytes for stripe in self._in_window)
+        while self._waiting and room > 0:
+            room -= self._send_stripe()
+        if self._last and not self._waiting:
+            last, self._last = self._last, None
+            last()
 
     @property
     def _limit(self) -> int:
@@ -359,14 +334,12 @@ class Rounds:
         """A restarted server has lost pushes that it had accepted. If a late worker has created the
         part anew, no operation fails, and the round never closes."""
         now = time.monotonic()
-        if len(self.shares) > 1 and now > max(self._quiet_since, self._asked) + _ASK_SECONDS:
+        if now > max(self._quiet_since, self._asked) + _ASK_SECONDS:
             for share in self.shares:
                 with contextlib.suppress(errors.Error):
                     server = share.client.ping(_ASK_SECONDS, share.part.part)
                     if server.started_us != share.started_us:
-                        self._failure = errors.NotFound(
-                            "a server was restarted, and has lost the round"
-                        )
+                        self._failure = ServerLost(share.client.address)
             self._asked = time.monotonic()
 
     # -- Results ----------------------------------------------------------------------------------
@@ -375,8 +348,19 @@ class Rounds:
         """All sums of the round, by the numbers of their nodes. Raises the first error."""
         if self._failure:
             raise self._failure.with_traceback(None)
-        results = [(share, operation.wait()) for share, operation in self._sent]
-        return self._joined([(share, both[1]) for share, both in results if type(both) is tuple])
+        pulls = []
+        for share, operation in self._sent:
+            try:
+                result = operation.wait()
+            except (errors.NotFound, errors.FutureRound, errors.Unavailable) as error:
+                raise ServerLost(share.client.address) from error
+            if type(result) is tuple:
+                # A part that a late worker has created again lacks the first pushes of the others.
+                counts = result[1].contributions
+                if any(count < share.nodes[i].expected for i, count in counts.items()):
+                    raise ServerLost(share.client.address)
+                pulls.append((share, result[1]))
+        return self._joined(pulls)
 
     def _joined(self, pulls: list[tuple[_Shard, Any]]) -> PullResult:
         if len(pulls) == len(self.shares) == 1:

@@ -107,12 +107,11 @@ class WorkQueue:
     """A thread that makes calls in their order. After an error, all calls fail.
 
     Args:
-        idle: Called again and again while there is no call.
         end: Called last.
     """
 
-    def __init__(self, idle: Callable[[], None], end: Callable[[], None]):
-        self._idle, self._end = idle, end
+    def __init__(self, end: Callable[[], None]):
+        self._end = end
         self._queue: queue.SimpleQueue[tuple[Work, Callable[[], object]] | None] = (
             queue.SimpleQueue()
         )
@@ -139,22 +138,10 @@ class WorkQueue:
         self._thread.join()
 
     def _serve(self) -> None:
-        while True:
-            try:
-                call = self._queue.get(timeout=TICK)
-            except queue.Empty:
-                self._poll()
-                continue
-            if call is None:
-                return self._end()
+        while call := self._queue.get():
             self._execute(*call)
             del call  # and with it the tensors
-
-    def _poll(self) -> None:
-        try:
-            self._idle()
-        except Exception as error:
-            self._error = self._error or error
+        self._end()
 
     def _execute(self, work: Work, body: Callable[[], object]) -> None:
         work.error = self._error
