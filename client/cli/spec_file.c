@@ -112,7 +112,6 @@ static const struct spec_field job_fields[] = {
     {"durability", FIELD_WORD, false, 0, durabilities},
     {"error_feedback", FIELD_TRUTH, false, 0, NULL},
     {"round_bytes", FIELD_NUMBER, false, INT64_MAX, NULL},
-    {"reserve_bytes", FIELD_NUMBER, false, INT64_MAX, NULL},
     {"nodes", FIELD_NODES, true, 0, NULL},
     {NULL, FIELD_TEXT, false, 0, NULL},
 };
@@ -276,7 +275,6 @@ static void set_spec_rules(gf_spec *spec, const json_t *job)
     gf_spec_set_durability(spec, (gf_durability)WORD("durability", durabilities));
     gf_spec_set_error_feedback(spec, json_is_true(json_object_get(job, "error_feedback")));
     gf_spec_set_round_bytes(spec, (uint64_t)member_integer(job, "round_bytes"));
-    gf_spec_set_reserve_bytes(spec, (uint64_t)member_integer(job, "reserve_bytes"));
     if (json_object_get(job, "retain_rounds") != NULL)
         gf_spec_set_retain_rounds(spec, (uint32_t)member_integer(job, "retain_rounds"));
 }

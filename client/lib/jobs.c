@@ -161,8 +161,6 @@ gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_m
     Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
     create.spec = (Gradfold__V1__JobSpec *)(uintptr_t)&spec->message;
-    create.has_reserve_bytes = spec->reserve_bytes != 0;
-    create.reserve_bytes = spec->reserve_bytes;
     message.op_case = GRADFOLD__V1__REQUEST__OP_CREATE_JOB;
     message.create_job = &create;
     const gf_part part = {.number = spec->message.number};

@@ -198,17 +198,6 @@ void gf_spec_set_round_bytes(gf_spec *spec, uint64_t bytes)
     spec->message.round_bytes = bytes;
 }
 
-void gf_spec_set_reserve_bytes(gf_spec *spec, uint64_t bytes)
-{
-    spec->reserve_bytes = bytes;
-}
-
-void gf_spec_set_expendable(gf_spec *spec, bool expendable)
-{
-    spec->message.has_expendable = true;
-    spec->message.expendable = expendable;
-}
-
 void gf_spec_set_error_feedback(gf_spec *spec, bool error_feedback)
 {
     spec->message.has_error_feedback = true;

@@ -7,7 +7,6 @@
 struct gf_spec {
     Gradfold__V1__JobSpec message; /* owns all that it points to */
     size_t capacity;               /* nodes that message.nodes has room for */
-    uint64_t reserve_bytes;        /* a field of the request, not of the job's spec */
     gf_error trouble;              /* the first error, which gf_job_create() returns */
 };
 

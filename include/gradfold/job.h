@@ -69,10 +69,6 @@ GF_API uint64_t gf_spec_add_node(gf_spec *spec, const char *name, gf_dtype dtype
  * care about, so `gradfold status` and the dashboard do not show it. */
 GF_API void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool internal);
 
-/* The server deletes the part if it would otherwise refuse another one for lack of memory.
- * Default: false. */
-GF_API void gf_spec_set_expendable(gf_spec *spec, bool expendable);
-
 /* The node has other numbers than gradients. The dashboard does not show their norm. */
 GF_API void gf_spec_mark_auxiliary(gf_spec *spec, uint64_t node);
 
@@ -104,11 +100,6 @@ GF_API void gf_spec_set_retain_rounds(gf_spec *spec, uint32_t rounds);
  * the server has free memory. 0, the default: each node gets its expected contributions, or else
  * one from each worker. gradfoldd(8) has the formula for the memory of a job. */
 GF_API void gf_spec_set_round_bytes(gf_spec *spec, uint64_t bytes);
-
-/* While this part exists, the server keeps so many bytes for the other parts of the job. So parts
- * that fit into these bytes can be created on a full server. gf_job_create() with a larger number
- * raises the reservation of a part that exists; a smaller number changes nothing. Default: 0. */
-GF_API void gf_spec_set_reserve_bytes(gf_spec *spec, uint64_t bytes);
 
 /* -- A snapshot of a job --------------------------------------------------------------------------
  *

@@ -10,8 +10,7 @@
  *   - With a quorum, a push counts only if its worker becomes final. So it cannot be folded early,
  *     and the part needs P.
  *   - A small part gets accumulators in any case, so its workers can push a node many times.
- *   - An internal part, such as a stored state, mostly has one round. It begins with the sums of
- *     one.
+ *   - An internal part begins with the sums of one round.
  *   - The room for keys that clients put begins with the first put, and grows with them.
  *   - A part with error feedback also needs the residuals of two rounds. */
 #include <inttypes.h>
@@ -111,7 +110,6 @@ struct reservation admission_reservation_for_round(const struct part *part)
         .staging = most(has->staging, part->needs.staging),
         .accumulators = most(has->accumulators, part->needs.accumulators),
         .keys = keys > has->keys ? 2 * keys : has->keys,
-        .further = has->further,
         .values = has->values};
 }
 
@@ -149,7 +147,7 @@ struct reservation admission_reservation_for_keys(const struct part *part, uint6
 static bool is_same_reservation(const struct reservation *a, const struct reservation *b)
 {
     return a->sums == b->sums && a->staging == b->staging && a->accumulators == b->accumulators &&
-           a->keys == b->keys && a->further == b->further && a->values == b->values;
+           a->keys == b->keys && a->values == b->values;
 }
 
 void admission_set_reservation(struct core *core, struct part *part,
@@ -172,51 +170,37 @@ bool job_is_gone(const struct core *core, const struct job *job)
 }
 
 /* What the job does not give up of its reservation. */
-static uint64_t held_by(const struct core *core, const struct job *job, enum need need)
+static uint64_t held_by(const struct core *core, const struct job *job)
 {
-    const bool is_gone = job_is_gone(core, job);
-    if (need == NEED_OPTIONAL)
-        return is_gone && job->ended_ms != 0 ? 0 : job->reserved_bytes;
-    return is_gone ? 0 : job->reserved_bytes - job->expendable_bytes;
+    return job_is_gone(core, job) ? 0 : job->reserved_bytes;
 }
 
 /* What the jobs of the quota do not give up. */
-static uint64_t held_by_all(const struct core *core, const struct quota *quota, enum need need)
+static uint64_t held_by_all(const struct core *core, const struct quota *quota)
 {
     uint64_t bytes = 0;
     list_each (link, &core->jobs) {
         const struct job *job = list_entry(link, struct job, link);
         if (quota->n == 0 || strncmp(job->name, quota->job, quota->n) == 0)
-            bytes += held_by(core, job, need);
+            bytes += held_by(core, job);
     }
     return bytes;
-}
-
-static uint64_t available(const struct core *core, enum need need)
-{
-    const struct quota all_jobs = {.n = 0};
-    return left_of(core->memory.max, held_by_all(core, &all_jobs, need) + core->memory.pinned);
 }
 
 uint64_t core_memory_used(const struct core *core)
 {
     const struct quota all_jobs = {.n = 0};
-    return held_by_all(core, &all_jobs, NEED_ADMISSION) + core->memory.pinned;
+    return held_by_all(core, &all_jobs) + core->memory.pinned;
 }
 
 uint64_t core_memory_left(const struct core *core)
 {
-    return available(core, NEED_ADMISSION);
+    return left_of(core->memory.max, core_memory_used(core));
 }
 
 uint64_t core_memory_held(const struct core *core, const struct job *job)
 {
-    return held_by(core, job, NEED_ADMISSION) + job->pinned_bytes;
-}
-
-static enum need need_of(const struct part *part)
-{
-    return part->expendable ? NEED_OPTIONAL : NEED_ADMISSION;
+    return held_by(core, job) + job->pinned_bytes;
 }
 
 enum code admission_check(const struct core *core, const struct job *job, const struct part *part,
@@ -230,8 +214,8 @@ enum code admission_check(const struct core *core, const struct job *job, const 
     if (more == 0)
         return CODE_OK;
     const uint64_t allowed =
-        quota->bytes == 0 ? more : left_of(quota->bytes, held_by_all(core, quota, need_of(part)));
-    const uint64_t free_bytes = available(core, need_of(part));
+        quota->bytes == 0 ? more : left_of(quota->bytes, held_by_all(core, quota));
+    const uint64_t free_bytes = core_memory_left(core);
     reply->lack = more > allowed ? LACK_OF_QUOTA : more > free_bytes ? LACK_OF_MEMORY : LACK_NONE;
     if (more > allowed)
         return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
@@ -249,8 +233,8 @@ enum code admission_check(const struct core *core, const struct job *job, const 
 void admission_collect(struct core *core, struct part *part)
 {
     struct memory *memory = &core->memory;
-    if (memory_is_overbooked(memory) && memory->need < need_of(part))
-        memory->need = need_of(part);
+    if (memory_is_overbooked(memory))
+        memory->need = NEED_ADMISSION;
     if (memory_is_overdrawn(memory) && list_empty(&part->job->creditor))
         list_append(&core->creditors, &part->job->creditor);
 }

@@ -192,8 +192,7 @@ struct event {
     union { /* borrowed until the actions of the step are carried out */
         struct {
             const struct part_spec *spec;
-            struct draft *draft;    /* made by core_draft() from the spec */
-            uint64_t reserve_bytes; /* the least room.further of the part */
+            struct draft *draft; /* made by core_draft() from the spec */
         };
         struct {
             const char *job;  /* DESCRIBE_JOB, DELETE_JOB; LIST_JOBS, where "" asks for all jobs */

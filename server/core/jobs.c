@@ -250,22 +250,14 @@ static enum code check_counts(const struct core *core, const struct job *job, st
     return CODE_OK;
 }
 
-static struct reservation with_further(struct reservation reservation, const struct event *event)
-{
-    reservation.further = most(reservation.further, least(event->reserve_bytes, MEMORY_BYTES_MAX));
-    return reservation;
-}
-
 /* Takes the part of the event's draft, if there is room for it. */
 static enum code create_part(struct core *core, const struct event *event, const struct job *job,
                              struct reply *reply)
 {
     struct error *error = &reply->error;
     struct part *part = event->draft->part;
-    const struct reservation reservation = with_further(part->needs, event);
-    const uint64_t reserved_before = core->memory.reserved;
     if (check_counts(core, job, error) != CODE_OK ||
-        admission_check(core, job, part, &reservation, reply) != CODE_OK ||
+        admission_check(core, job, part, &part->needs, reply) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK ||
         parts_add(core, event->spec->job, part, core->parts_made + 1, 0, event->now_ms, error) !=
             CODE_OK)
@@ -273,9 +265,7 @@ static enum code create_part(struct core *core, const struct event *event, const
     event->draft->part = NULL;
     record_add(core, part, &part->record,
                (struct record){.kind = RECORD_PART, .spec = event->spec});
-    admission_set_reservation(core, part, &reservation);
-    if (core->memory.reserved > reserved_before)
-        admission_collect(core, part);
+    admission_collect(core, part);
     job_use(core, event->peer, part->job);
     job_watch(core, part->job);
     core->has_too_many_jobs = core->stats.jobs > LIMIT_JOBS;
@@ -288,11 +278,11 @@ static enum code create_part(struct core *core, const struct event *event, const
 static enum code confirm_part(struct core *core, const struct event *event, struct part *part,
                               struct reply *reply)
 {
-    struct reservation reservation = with_further(part->reservation, event);
+    struct reservation reservation = part->reservation;
     if (part_compare(part, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
     if (!part->internal)
-        reservation = with_further(admission_reservation_for_round(part), event);
+        reservation = admission_reservation_for_round(part);
     if (admission_grow(core, part, &reservation, reply) != CODE_OK)
         return reply->error.code;
     reply->part = part;

@@ -12,36 +12,17 @@ uint64_t reservation_bytes(const struct part *part, const struct reservation *re
            reservation->keys + reservation->values;
 }
 
-/* The parts of a job, by what they do with reservation.further. */
-struct job_total {
-    uint64_t own;     /* parts that keep room for others, and expendable parts */
-    uint64_t further; /* the reservation that they keep */
-    uint64_t others;  /* parts that use this reservation first */
-};
-
-static void add_reservation(struct job_total *total, const struct part *part,
-                            const struct reservation *reservation)
-{
-    if (part->expendable || reservation->further > 0)
-        total->own += reservation_bytes(part, reservation);
-    else
-        total->others += reservation_bytes(part, reservation);
-    total->further += reservation->further;
-}
-
 uint64_t memory_of_job(const struct job *job, const struct part *part,
                        const struct reservation *reservation)
 {
-    struct job_total total = {0};
-    if (part != NULL)
-        add_reservation(&total, part, reservation);
+    uint64_t total = part == NULL ? 0 : reservation_bytes(part, reservation);
     if (job != NULL)
         list_each (link, &job->parts) {
             const struct part *other = list_entry(link, struct part, of_job);
             if (other != part)
-                add_reservation(&total, other, &other->reservation);
+                total += reservation_bytes(other, &other->reservation);
         }
-    return total.own + most(total.others, total.further);
+    return total;
 }
 
 /* What the part uses beyond its reservation. */
@@ -63,8 +44,6 @@ static void set_reservation(struct memory *memory, struct part *part,
     memory->used -= uncounted;
     memory->freed += left_of(uncounted, own - reservation->sums - reservation->staging);
     memory->lent -= lent_to(part);
-    if (part->expendable)
-        job->expendable_bytes += own - part->reserved_bytes;
     part->reservation = *reservation;
     part->reserved_bytes = own;
     memory->used += part->reserved_bytes - part->reservation.sums - part->reservation.staging;

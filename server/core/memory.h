@@ -7,8 +7,8 @@
  *    So a job that has just got more room waits for these folds: see staging.c.
  * 4. A client can keep a view for as long as it likes. So the sums of a view are pinned: they leave
  *    the reservation of their part, and no job can reserve their memory.
- * 5. The memory of jobs whose workers are gone counts as available. So does that of expendable
- *    parts. The next step takes what a new reservation needs of it: see reclaim.c.
+ * 5. The memory of jobs whose workers are gone counts as available. The next step takes what a new
+ *    reservation needs of it: see reclaim.c.
  *
  * This file keeps the accounts. It decides nothing. */
 #pragma once
@@ -19,8 +19,8 @@
 /* How urgently memory is needed. */
 enum need {
     NEED_NONE,
-    NEED_OPTIONAL,  /* for a loan or an expendable part: only ended jobs are deleted */
-    NEED_ADMISSION, /* for any other reservation */
+    NEED_OPTIONAL,  /* for a loan: only ended jobs are deleted */
+    NEED_ADMISSION, /* for a reservation */
 };
 
 /* All numbers are bytes. */

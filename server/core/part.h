@@ -24,17 +24,16 @@ struct job {
     struct list bucket; /* core.job_buckets, by name */
     struct list parts;  /* struct part.of_job, oldest first; empty: the job was deleted */
     unsigned n_parts;
-    unsigned n_workers;        /* number of peers that have the job in their `jobs` */
-    unsigned refs;             /* number of its parts, deleted ones included, and of its workers */
-    uint64_t used_ms;          /* when a worker last made a request, or left */
-    uint64_t ended_ms;         /* when the job ended; 0: the job goes on */
-    struct record end;         /* RECORD_ENDED or RECORD_RESUMED */
-    uint64_t reserved_bytes;   /* see core/memory.h */
-    uint64_t expendable_bytes; /* what expendable parts have of reserved_bytes */
-    uint64_t pinned_bytes;     /* sums that views show */
-    struct list creditor;      /* core.creditors */
-    bool is_shrunk;            /* the workers are gone, and the parts keep only what they use */
-    uint64_t waiting_numbers;  /* nodes and dimensions in all waiting pulls of the job */
+    unsigned n_workers;       /* number of peers that have the job in their `jobs` */
+    unsigned refs;            /* number of its parts, deleted ones included, and of its workers */
+    uint64_t used_ms;         /* when a worker last made a request, or left */
+    uint64_t ended_ms;        /* when the job ended; 0: the job goes on */
+    struct record end;        /* RECORD_ENDED or RECORD_RESUMED */
+    uint64_t reserved_bytes;  /* see core/memory.h */
+    uint64_t pinned_bytes;    /* sums that views show */
+    struct list creditor;     /* core.creditors */
+    bool is_shrunk;           /* the workers are gone, and the parts keep only what they use */
+    uint64_t waiting_numbers; /* nodes and dimensions in all waiting pulls of the job */
     uint64_t refused[CODE_COUNT]; /* number of refused requests, by code */
     char name[LIMIT_NAME + 1];
 };
@@ -50,7 +49,6 @@ struct part {
     char *name;
     uint32_t number; /* decides which of several servers has the part */
     bool internal;   /* the part has no sums that people care about */
-    bool expendable; /* the part is deleted if others need its memory */
     struct part_rules rules;
     struct tape tape;     /* owned, with its names and shapes */
     uint64_t grads_bytes; /* size of the sums of one round */

@@ -3,8 +3,7 @@
  * 1. what jobs whose workers are gone have reserved, and do not use;
  * 2. the parts of these jobs that would not survive a restart;
  * 3. jobs that have ended;
- * 4. expendable parts;
- * 5. the other jobs whose workers are gone, with their stored state.
+ * 4. the other jobs whose workers are gone, with their stored state.
  *
  * Of two equal ones, the job that was used last stays. For NEED_OPTIONAL, only jobs that have ended
  * lose parts. */
@@ -17,7 +16,6 @@ enum loss {
     LOSS_UNUSED_RESERVATION,
     LOSS_UNSTORED_PART,
     LOSS_ENDED_JOB,
-    LOSS_EXPENDABLE_PART,
     LOSS_SILENT_JOB,
     LOSS_NONE
 };
@@ -35,7 +33,7 @@ static enum loss next_loss(const struct core *core, const struct part *part, enu
         return LOSS_UNSTORED_PART;
     if (has_ended)
         return LOSS_ENDED_JOB;
-    return part->expendable ? LOSS_EXPENDABLE_PART : is_gone ? LOSS_SILENT_JOB : LOSS_NONE;
+    return is_gone ? LOSS_SILENT_JOB : LOSS_NONE;
 }
 
 /* The reservation that the part needs as long as no request comes. A grace can still close its
@@ -105,7 +103,7 @@ static bool take_least(struct core *core, struct update *update, enum need need)
     }
     if (smallest == LOSS_UNUSED_RESERVATION)
         shrink_job(core, victim->job);
-    else if (smallest == LOSS_UNSTORED_PART || smallest == LOSS_EXPENDABLE_PART)
+    else if (smallest == LOSS_UNSTORED_PART)
         take_part(core, update, victim, "the part was deleted, because a job needed its memory");
     else if (smallest != LOSS_NONE)
         take_job(core, update, victim->job);

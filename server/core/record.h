@@ -73,7 +73,6 @@ struct reservation {
     uint64_t staging;      /* for the bodies of its pushes */
     uint64_t accumulators; /* for early folds; 0: the staging holds all pushes of a round */
     uint64_t keys;         /* for the keys and the records of the pushes of its rounds */
-    uint64_t further;      /* for other parts of the job */
     uint64_t values;       /* for the keys that clients put, with their values */
 };
 

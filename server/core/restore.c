@@ -76,7 +76,7 @@ static enum code restore_reservation(struct core *core, struct part *part,
                                      struct reservation reservation, struct error *error)
 {
     if ((reservation.sums | reservation.staging | reservation.accumulators | reservation.keys |
-         reservation.further | reservation.values) >>
+         reservation.values) >>
             60 !=
         0)
         return contradiction(error, "a reservation is too large");

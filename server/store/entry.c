@@ -24,7 +24,7 @@ struct entry_part { /* followed by the names of the job and the part, and by the
     uint32_t error_feedback;
     uint32_t internal;
     uint32_t number;
-    uint32_t expendable;
+    uint32_t unused;
     uint64_t n_nodes;
 };
 
@@ -78,7 +78,7 @@ struct entry_reservation {
     uint64_t staging;
     uint64_t accumulators;
     uint64_t keys;
-    uint64_t further;
+    uint64_t unused;
     uint64_t values;
 };
 
@@ -145,7 +145,6 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .retain_rounds = rules->retain_rounds,
                               .error_feedback = rules->error_feedback,
                               .internal = spec->internal,
-                              .expendable = spec->expendable,
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
@@ -220,7 +219,6 @@ static void put_reservation(struct entry_room *room, const struct reservation *r
                                             .staging = reserved->staging,
                                             .accumulators = reserved->accumulators,
                                             .keys = reserved->keys,
-                                            .further = reserved->further,
                                             .values = reserved->values};
     put_bytes(room, &entry, sizeof entry);
 }
@@ -397,7 +395,6 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                .name = name,
                                .number = part->number,
                                .internal = part->internal != 0,
-                               .expendable = part->expendable != 0,
                                .round_bytes = part->round_bytes,
                                .nodes = nodes,
                                .n_nodes = part->n_nodes,
@@ -510,7 +507,6 @@ static const char *read_reservation(struct entry_rest *rest, struct record *reco
                                                .staging = entry->staging,
                                                .accumulators = entry->accumulators,
                                                .keys = entry->keys,
-                                               .further = entry->further,
                                                .values = entry->values};
     return NULL;
 }

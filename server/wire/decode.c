@@ -39,7 +39,6 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .name = text_or_empty(from->part),
         .number = from->number,
         .internal = from->internal,
-        .expendable = from->expendable,
         .round_bytes = from->round_bytes,
         .nodes = nodes,
         .n_nodes = from->n_nodes,
@@ -54,7 +53,6 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
                   .error_feedback = from->error_feedback},
     };
     to->event.spec = &to->spec;
-    to->event.reserve_bytes = message->reserve_bytes;
     return CODE_OK;
 }
 

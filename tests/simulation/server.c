@@ -110,7 +110,7 @@ static void step(struct sim *sim, struct event event)
     model_advance(&sim->model, sim->now_ms);
     sim->verdict_due = false;
     if (event.kind == EVENT_CREATE_JOB)
-        event.reserve_bytes = greed_of(sim, sim->current_request->job);
+        sim->rig.extra_bytes = greed_of(sim, sim->current_request->job);
     expect_before(sim, sim->current_request, &event);
     rig_decide(&sim->rig, event, &sim->update);
     list_each (link, &sim->update.actions) /* this explains the replies before it */

@@ -181,6 +181,9 @@ void rig_decide(struct rig *rig, struct event event, struct update *update)
         event.kind == EVENT_STORED ? event.copy->stored : (struct stored_sums){0};
     if (event.kind == EVENT_CREATE_JOB) {
         core_draft(event.spec, &draft);
+        if (draft.part != NULL)
+            draft.part->needs.values += rig->extra_bytes;
+        rig->extra_bytes = 0;
         event.draft = &draft;
     }
     event.now_ms = rig->now_ms;

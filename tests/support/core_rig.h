@@ -43,6 +43,7 @@ struct rig {
     struct peer peers[RIG_PEERS];
     uint64_t now_ms;
     uint64_t wake_at_ms;
+    uint64_t extra_bytes;        /* that the next new part reserves beyond its needs */
     bool hold_folds;             /* keep fold tasks until rig_run_folds() */
     bool hold_bodies;            /* keep all answered pulls in rig->viewed */
     bool hold_views;             /* keep views in rig->viewed */

@@ -55,7 +55,7 @@ expected=5 uint32, auxiliary=6 bool
 JobSpec: name=1 string, nodes=2 repeated Node, world_size=3 uint32, quorum=4 uint32, \
 grace_ms=5 uint64, reduction=6 enum (1), accumulation=7 enum (1), non_finite=8 enum (1), \
 retain_rounds=9 uint32 (2), durability=10 enum (1), error_feedback=20 bool, \
-part=21 string, number=22 uint32, internal=23 bool, expendable=24 bool, round_bytes=25 uint64
+part=21 string, number=22 uint32, internal=23 bool, round_bytes=25 uint64
 RoundStatus: round=1 uint64, state=2 enum, final_workers=3 packed uint32, pushes=4 uint64, \
 bytes=5 uint64, age_ms=6 uint64
 JobStatus: spec=1 JobSpec, rounds=2 repeated RoundStatus
@@ -69,7 +69,7 @@ HelloResult: protocol=1 uint32, server_version=2 string, max_header_bytes=3 uint
 max_body_bytes=4 uint64, unix_path=16 string, survives=18 enum, ticket=19 string, \
 proof=20 string, heartbeat_ms=24 uint32, memory_left=25 uint64, started_us=26 uint64
 Heartbeat: stall_reason=1 string
-CreateJob: spec=1 JobSpec, reserve_bytes=2 uint64
+CreateJob: spec=1 JobSpec
 CreateJobResult: job=1 JobStatus, created=2 bool
 DescribeJob: job=1 string, part=21 string
 DescribeJobResult: job=1 JobStatus

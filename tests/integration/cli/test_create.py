@@ -28,7 +28,7 @@ NODE = '{"dtype": "f32", "shape": [2]}'
 # Wrong specs with their errors. The error must name the position of the @.
 WRONG = (
     ('{"name": "x",\n "world_size": 2,\n @"nodez": []}', "nodez: unknown field"),
-    ('{@"x": 1}', '"reserve_bytes" or "nodes"'),
+    ('{@"x": 1}', '"round_bytes" or "nodes"'),
     ('{"name": "x", "nodes": [],\n  @"world_size": "two"}', "world_size: expected a whole number"),
     ('{"name": "x", "nodes": [], @"world_size": 2.5}', "world_size: expected a whole number"),
     ('{"name": "x", "nodes": [], @"world_size": -1}', "world_size: expected a whole number"),
@@ -130,16 +130,6 @@ class Create(Case):
     def test_round_bytes_belong_to_the_spec(self):
         self.run_tool("create", "-", "-n", "sized", stdin=json.dumps({**SPEC, "round_bytes": 99}))
         self.assertEqual(json.loads(self.output("describe", "--spec", "sized"))["round_bytes"], 99)
-
-    def test_reserve_bytes_reach_the_server(self):
-        self.assertIn(
-            "RESOURCE_EXHAUSTED",
-            self.error(
-                "create",
-                "-",
-                stdin=json.dumps({**SPEC, "name": "greedy", "reserve_bytes": 1 << 50}),
-            ),
-        )
 
     def test_a_spec_cannot_control_the_terminal(self):
         for text, status in (

@@ -70,11 +70,11 @@ class MemoryCase(unittest.TestCase):
         self.assertTrue(found, reply)
         return int(found[1]), int(found[2])
 
-    def create(self, conn, job, size, world_size=1, reserve_bytes=None, **fields):
+    def create(self, conn, job, size, world_size=1, **fields):
         spec = new(
             "JobSpec", name=job, nodes=[node(F32, [size // 4])], world_size=world_size, **fields
         )
-        return conn.call("create_job", spec=spec, reserve_bytes=reserve_bytes)
+        return conn.call("create_job", spec=spec)
 
     def push(self, conn, job, size, **fields):
         return conn.call("push", *push_message(job, [tensor(0, data=filled(1, size))], **fields))
@@ -351,13 +351,12 @@ class Gone(MemoryCase):
     def test_what_hurts_least_is_taken_first(self):
         size = 4 * MIB
         self.start(64 * MIB, "--job-timeout", "100ms", *self.state_dir())
-        order = [("silent", "sums"), ("ended", "sums"), ("running", "cache"), ("silent", "state")]
+        order = [("silent", "sums"), ("ended", "sums"), ("silent", "state")]
         conns = {job: self.connect() for job, _ in order}
         self.ok(self.create(conns["running"], "running", 4, part="sums"))
         running = self.held_by("running")
         for job, part, fields in (
             ("silent", "state", {"internal": True}),
-            ("running", "cache", {"internal": True, "expendable": True}),
             ("ended", "sums", {}),
             ("silent", "sums", {"durability": wire.IN_MEMORY}),
         ):
@@ -370,14 +369,15 @@ class Gone(MemoryCase):
 
         conn, lost_at = self.connect(), {}
         for mib in range(1, 60):
-            self.ok(self.create(conn, "new", 4, reserve_bytes=mib * MIB))
+            self.ok(self.create(conn, "new", 4, 2, quorum=1, round_bytes=mib * MIB))
+            self.ok(conn.call("delete_job", job="new"))
             for job, part in order:
                 if conn.call("describe_job", job=job, part=part).code == wire.NOT_FOUND:
                     lost_at.setdefault((job, part), mib)
         self.assertEqual(list(lost_at), order)
-        # Rooms without tensors went before any part. The expendable part has room for a push, too.
-        self.assertEqual(list(lost_at.values()), [40, 44, 48, 56])
-        self.refused(self.create(conn, "new", 4, reserve_bytes=60 * MIB))
+        # Rooms without tensors went before any part.
+        self.assertEqual(list(lost_at.values()), [48, 52, 56])
+        self.refused(self.create(conn, "new", 4, 2, quorum=1, round_bytes=60 * MIB))
         self.play(conns["running"], "running", 4, 0, part="sums")
 
         def logged():

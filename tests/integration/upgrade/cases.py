@@ -125,7 +125,6 @@ class Rules:
         "accumulation": "in_order",
         "non_finite": "propagate",
         "retain_rounds": 3,
-        "expendable": True,
     }
     tensors = {
         "f64": np.full((2, 4), np.inf),

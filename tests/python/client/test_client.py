@@ -102,8 +102,6 @@ def test_a_job_says_how_much_memory_it_needs(client, name):
     job = client.create_job(name, {"weight": W}, 8, round_bytes=1000)
     assert job.round_bytes == client.describe(name).round_bytes == 1000
     assert (left - client.ping().memory_left) >> 20 == 0
-    client.create_job(name, {"weight": W}, 8, round_bytes=1000, reserve_bytes=8 << 20)
-    assert (left - client.ping().memory_left) >> 20 == 8
 
 
 def test_what_rounding_takes_away_is_carried_on(client, name):

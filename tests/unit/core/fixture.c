@@ -1,5 +1,7 @@
 #include "fixture.h"
 
+#include "core/memory.h"
+
 static const uint64_t shape4[] = {4};
 static const uint64_t shape2[] = {2};
 static const uint64_t shape3[] = {3};
@@ -76,12 +78,16 @@ struct rig_reply *push_final(struct fixture *f, uint32_t worker)
 void take_memory(struct fixture *f, uint64_t left_bytes)
 {
     static const struct node_spec node = {"frozen", DTYPE_F32, shape3, 1, false, 0, false};
-    const struct part_spec spec = {
-        .job = "greedy", .name = "", .nodes = &node, .n_nodes = 1, .rules = rig_rules(1)};
-    struct event event = {
+    struct part_spec spec = {
+        .job = "greedy", .name = "", .nodes = &node, .n_nodes = 1, .rules = rig_rules(2)};
+    struct draft draft;
+    spec.rules.quorum = 1; /* so the part reserves all its round_bytes */
+    core_draft(&spec, &draft);
+    spec.round_bytes = core_memory_left(f->rig.core) - left_bytes -
+                       reservation_bytes(draft.part, &draft.part->needs);
+    draft_free(&draft);
+    const struct event event = {
         .kind = EVENT_CREATE_JOB, .peer = &f->rig.peers[RIG_PEERS - 1], .spec = &spec};
-    rig_step(&f->rig, event);
-    event.reserve_bytes = core_memory_left(f->rig.core) - left_bytes;
     rig_step(&f->rig, event);
     assert_code(rig_last(&f->rig), CODE_OK);
 }

@@ -31,14 +31,13 @@ static int setup_memory(void **state)
 }
 
 /* Peer p creates the part of f->spec in this job. */
-static enum code create(struct fixture *f, int p, const char *job, uint64_t reserve_bytes)
+static enum code create(struct fixture *f, int p, const char *job, uint64_t extra_bytes)
 {
+    f->rig.extra_bytes = extra_bytes;
     f->spec.job = job;
     rig_forget(&f->rig);
-    rig_step(&f->rig, (struct event){.kind = EVENT_CREATE_JOB,
-                                     .peer = &f->rig.peers[p],
-                                     .spec = &f->spec,
-                                     .reserve_bytes = reserve_bytes});
+    rig_step(&f->rig,
+             (struct event){.kind = EVENT_CREATE_JOB, .peer = &f->rig.peers[p], .spec = &f->spec});
     return f->rig.replies[0].error.code;
 }
 
@@ -166,7 +165,6 @@ static void a_job_is_admitted_if_and_only_if_it_fits(void **state)
 static void numbers_beyond_all_memory_are_refused(void **state)
 {
     struct fixture *f = *state;
-    assert_int_equal(create(f, 0, "job", UINT64_MAX), CODE_RESOURCE_EXHAUSTED);
     f->spec.rules.quorum = 1;
     f->spec.round_bytes = UINT64_MAX;
     assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
@@ -209,21 +207,6 @@ static void more_pushes_are_a_new_admission_that_survives_a_restart(void **state
     assert_in_range(reserved(f, "late"), 0, 12 * MODEL);
 }
 
-static void further_parts_use_the_room_that_a_part_keeps_for_them(void **state)
-{
-    struct fixture *f = *state;
-    create(f, 0, "job", MODEL);
-    assert_int_equal(create(f, 0, "job", 5 * MODEL), CODE_OK);
-    assert_int_equal(create(f, 0, "job", 0), CODE_OK);
-    assert_models(reserved(f, "job"), 4 + 5);
-    take_memory(f, 0);
-    rig_restart(&f->rig, &config);
-    f->spec.name = "second";
-    assert_int_equal(create(f, 0, "job", 0), CODE_OK);
-    f->spec.name = "third";
-    assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
-}
-
 static void an_internal_part_gets_room_for_the_round_in_which_its_push_counts(void **state)
 {
     static const float body[ELEMENTS];
@@ -249,7 +232,8 @@ static void a_quota_limits_the_jobs_of_a_token_together(void **state)
     assert_int_equal(create(f, 0, "a-2", 0), CODE_OK);
     assert_int_equal(create(f, 0, "a-3", 0), CODE_RESOURCE_EXHAUSTED);
     assert_said(f, "of the token's 9437184 are free");
-    assert_int_equal(create(f, 0, "a-2", MODEL), CODE_RESOURCE_EXHAUSTED);
+    f->spec.name = "second";
+    assert_int_equal(create(f, 0, "a-2", 0), CODE_RESOURCE_EXHAUSTED);
     rig_end(&f->rig, 0, "a-1");
     assert_int_equal(create(f, 0, "a-3", 0), CODE_OK);
 }
@@ -520,8 +504,7 @@ static void a_job_keeps_its_memory_while_a_worker_is_connected_and_for_a_time(vo
 
 static void what_hurts_least_is_taken_first_and_the_stored_state_last(void **state)
 {
-    static const char *const order[][2] = {
-        {"silent", "unstored"}, {"ended", ""}, {"running", "optional"}, {"silent", ""}};
+    static const char *const order[][2] = {{"silent", "unstored"}, {"ended", ""}, {"silent", ""}};
     struct fixture *f = *state;
     make_used_part(f, "silent", "");
     f->spec.rules.durability = DURABILITY_MEMORY;
@@ -530,9 +513,6 @@ static void what_hurts_least_is_taken_first_and_the_stored_state_last(void **sta
     make_used_part(f, "ended", "");
     rig_end(&f->rig, 0, "ended");
     make_used_part(f, "running", "");
-    f->spec.expendable = true;
-    make_used_part(f, "running", "optional");
-    f->spec.expendable = false;
     rig_lose(&f->rig, 0);
     create(f, 0, "running", 0);
     rig_advance(&f->rig, DEFAULT_JOB_TIMEOUT_MS);
@@ -540,13 +520,14 @@ static void what_hurts_least_is_taken_first_and_the_stored_state_last(void **sta
     assert_int_equal(create(f, 1, "new", left(f)), CODE_RESOURCE_EXHAUSTED); /* takes nothing */
     size_t taken = 0;
     for (uint64_t bytes = 1; create(f, 1, "new", bytes) == CODE_OK; bytes += MODEL / 8) {
-        taken += taken < 4 && !exists(f, order[taken][0], order[taken][1]);
-        for (size_t i = taken; i < 4; i++)
+        taken += taken < 3 && !exists(f, order[taken][0], order[taken][1]);
+        for (size_t i = taken; i < 3; i++)
             assert_true(exists(f, order[i][0], order[i][1]));
         if (taken > 0)
             assert_in_range(bytes, MEMORY - 14 * MODEL, MEMORY); /* unused room went first */
+        rig_delete(&f->rig, 1, "new");
     }
-    assert_int_equal(taken, 4);
+    assert_int_equal(taken, 3);
     assert_int_equal(stats(f).jobs_removed, 2);
     assert_int_equal(push(f, "silent", 0, 1, true), CODE_NOT_FOUND);
     assert_said(f, "after its workers were gone");
@@ -595,7 +576,7 @@ static void only_a_part_that_is_not_internal_lets_an_ended_job_go_on(void **stat
     }
 }
 
-static void a_loan_or_an_expendable_part_deletes_only_ended_jobs(void **state)
+static void a_loan_deletes_only_ended_jobs(void **state)
 {
     struct fixture *f = *state;
     make_used_part(f, "silent", "");
@@ -609,13 +590,7 @@ static void a_loan_or_an_expendable_part_deletes_only_ended_jobs(void **state)
     assert_true(exists(f, "ended", ""));
     play_round(f, "job", 1);
     assert_false(exists(f, "ended", ""));
-    f->spec.name = "optional";
-    f->spec.rules.world_size = 1;
-    f->spec.internal = f->spec.expendable = true;
-    assert_int_equal(create(f, 0, "job", 0), CODE_RESOURCE_EXHAUSTED);
     assert_true(exists(f, "silent", ""));
-    f->spec.expendable = false;
-    assert_int_equal(create(f, 0, "job", 0), CODE_OK);
 }
 
 static void an_ended_job_is_deleted_after_a_week(void **state)
@@ -639,7 +614,6 @@ int main(void)
         TEST(numbers_beyond_all_memory_are_refused),
         TEST(an_admitted_job_makes_its_rounds_on_a_full_server_and_after_a_restart),
         TEST(more_pushes_are_a_new_admission_that_survives_a_restart),
-        TEST(further_parts_use_the_room_that_a_part_keeps_for_them),
         TEST(an_internal_part_gets_room_for_the_round_in_which_its_push_counts),
         TEST(a_quota_limits_the_jobs_of_a_token_together),
         TEST(the_keys_of_very_many_pushes_are_a_new_admission),
@@ -659,7 +633,7 @@ int main(void)
         TEST(a_job_that_comes_back_is_admitted_again_also_after_a_restart),
         TEST(an_ended_job_stays_for_its_other_workers),
         TEST(only_a_part_that_is_not_internal_lets_an_ended_job_go_on),
-        TEST(a_loan_or_an_expendable_part_deletes_only_ended_jobs),
+        TEST(a_loan_deletes_only_ended_jobs),
         TEST(an_ended_job_is_deleted_after_a_week),
     };
     return cmocka_run_group_tests_name("core: memory", tests, NULL, NULL);

@@ -351,9 +351,7 @@ class Client:
         durability: str = "server",
         error_feedback: bool = False,
         internal: bool = False,
-        expendable: bool = False,
         round_bytes: int = 0,
-        reserve_bytes: int = 0,
         timeout: float | None = None,
     ) -> Job:
         """Creates a job.
@@ -381,11 +379,8 @@ class Client:
                 are not lost.
             internal: True for a part without sums that people care about: `gradfold status` and the
                 dashboard do not show it.
-            expendable: True: the server deletes the part if another part needs the memory.
             round_bytes: Size of all pushes of one round, for which the server reserves memory; 0:
                 each node gets its `expected` contributions, or else one from each worker.
-            reserve_bytes: Memory that the server keeps for other parts of the job while this part
-                exists. A call with a larger number raises the reservation.
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
 
@@ -419,9 +414,7 @@ class Client:
             lib.gf_spec_set_error_feedback(spec, bool(error_feedback))
             job_module.add_nodes(spec, nodes)
             lib.gf_spec_set_part(spec, to_c(part), bool(internal))
-            lib.gf_spec_set_expendable(spec, bool(expendable))
             lib.gf_spec_set_round_bytes(spec, unsigned("round_bytes", round_bytes, 64))
-            lib.gf_spec_set_reserve_bytes(spec, unsigned("reserve_bytes", reserve_bytes, 64))
             created, handle = ffi.new("bool *"), ffi.new("gf_job **")
             self._call(lib.gf_job_create, spec, timeout=timeout, results=[created, handle])
         finally:
