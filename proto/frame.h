@@ -1,4 +1,4 @@
-/* Finds the frames in a stream of bytes. README.md describes a frame.
+/* Finds the frames in a stream of bytes. docs/reference/protocol.md describes a frame.
  *
  * The reader takes the prefix and the header of each frame. The caller takes the body, because it
  * knows where the body belongs. */

@@ -61,7 +61,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with: {pattern: files-*, merge-multiple: true, path: files}
-      - run: gh release create "$GITHUB_REF_NAME" --draft --notes "deploy/CHANGELOG.md" files/*
+      - run: gh release create "$GITHUB_REF_NAME" --draft --notes "docs/changelog.md" files/*
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}

@@ -1,5 +1,5 @@
-/* Rounds float32 to few bits, and back, by the rule of proto/README.md. The loops are written so
- * that the compiler can make vector instructions of them. */
+/* Rounds float32 to few bits, and back, by the rule of docs/reference/protocol.md. The loops are
+ * written so that the compiler can make vector instructions of them. */
 #include <math.h>
 #include <string.h>
 

@@ -21,5 +21,5 @@ struct servers {
 MUST_USE const char *servers_read(const char *list, struct servers *servers);
 
 /* Returns which of n servers has a part of the job. All clients must agree, so the rule never
- * changes: proto/README.md describes it. */
+ * changes: docs/reference/protocol.md describes it. */
 size_t server_of_part(const char *job, uint32_t number, size_t n);

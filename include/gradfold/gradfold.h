@@ -7,7 +7,7 @@
  *     gf_push_pull(client, &push, &pull, NULL, NULL, &error);
  *     gf_close(client);
  *
- * client/README.md has a complete program.
+ * docs/c-client.md has a complete program.
  *
  * ARGUMENTS. A structure of arguments begins with its size: `{.size = sizeof args, …}`. A field
  * that is 0 has its default. A program can use a library of another version: fields that the
@@ -86,7 +86,8 @@ GF_API gf_code gf_connect(const char *address, const gf_options *options, gf_cli
                           gf_error *error);
 
 /* Makes a token that allows less than the given one, without a server. rules: such as
- * "job=digits-1,worker=3" (proto/README.md lists them). out: room for the new token and its final
+ * "job=digits-1,worker=3" (docs/reference/protocol.md lists them). out: room for the new token and
+ * its final
  * 0; at most 4,096 bytes are needed. GF_PERMISSION_DENIED: the given token does not allow this.
  * GF_INVALID_ARGUMENT: a text is not valid, or there is no room. */
 GF_API gf_code gf_token_narrow(const char *token, const char *rules, char *out, size_t room,

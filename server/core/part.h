@@ -101,7 +101,7 @@ static inline uint32_t part_traced_workers(const struct part *part)
     return part->rules.world_size < TRACED_WORKERS ? part->rules.world_size : TRACED_WORKERS;
 }
 
-/* Checks the spec against the rules of the protocol (proto/README.md). */
+/* Checks the spec against the rules of the protocol (docs/reference/protocol.md). */
 MUST_USE enum code part_check(const struct part_spec *spec, struct error *error);
 
 /* Checks the spec and makes a part without rounds. Sets *part only if it returns CODE_OK. */

@@ -1,4 +1,4 @@
-/* The rules that a CreateJob must obey (proto/README.md, "Jobs"). */
+/* The rules that a CreateJob must obey (docs/reference/protocol.md, "Jobs"). */
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>

@@ -106,8 +106,9 @@ static inline uint64_t fold_blocks(uint64_t elements)
  * elements: of the whole node
  * out:      the whole node's result, in its dtype; may be one of the terms' tensors of that dtype
  *
- * Sums of a dtype with scales are rounded to f32 and then encoded as proto/README.md says. If two
- * blocks share a scale, the call for the first one writes the scale and the codes of both. */
+ * Sums of a dtype with scales are rounded to f32 and then encoded as docs/reference/protocol.md
+ * says. If two blocks share a scale, the call for the first one writes the scale and the codes of
+ * both. */
 MUST_USE bool fold_read(const struct fold_rule *rule, const struct accumulator *acc,
                         const struct terms *terms, uint64_t n, uint64_t elements, void *out,
                         uint64_t block, uint64_t n_blocks);

@@ -6,11 +6,11 @@ from pathlib import Path
 TOP = Path(__file__).resolve().parents[2]
 PAGES = (
     "README.md",
-    "client/python/README.md",
-    "client/python/DISTRIBUTED.md",
-    "client/python/TOOLS.md",
-    "client/README.md",
-    "deploy/README.md",
+    "docs/parameter-server.md",
+    "docs/fault-tolerance.md",
+    "docs/clusters.md",
+    "docs/c-client.md",
+    "docs/operations.md",
 )
 
 

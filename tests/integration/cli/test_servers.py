@@ -44,7 +44,7 @@ class Several(Case):
             )
 
     def server_of(self, job, number=0):
-        """The server of a part, as README.md of proto/ says."""
+        """The server of a part, as docs/reference/protocol.md says."""
         value = 0x811C9DC5
         for byte in job.encode():
             value = (value ^ byte) * 0x01000193 % (1 << 32)

@@ -461,7 +461,7 @@ class Dashboard(unittest.TestCase):
 
 @pytest.mark.exhaustive
 def test_screenshot_for_the_documentation():
-    """Makes deploy/picture/dashboard.png: one of four workers is a straggler now and then."""
+    """Makes docs/images/dashboard.png: one of four workers is a straggler now and then."""
     os.makedirs(SCREENSHOTS, exist_ok=True)
     with Server() as server, Workers() as workers, Browser() as browser:
         training = start_training(workers, "{}:{}".format(*server.address), "digits", 0.25)

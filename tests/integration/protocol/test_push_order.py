@@ -1,4 +1,4 @@
-"""A push that breaks two rules gets the error of the first check in proto/README.md.
+"""A push that breaks two rules gets the error of the first check in docs/reference/protocol.md.
 
 The test tries each pair of rules on a job with three workers. Round 0 is closed and round 1 is
 open. Worker 1 is final in round 1. Worker 0 has used the key (round 1, sequence 7), and worker 2

@@ -35,7 +35,7 @@ def encode(key):
 
 
 def narrow(token, *rules):
-    """Appends rules, as README.md of proto/ says."""
+    """Appends rules, as docs/reference/protocol.md says."""
     head, key = token.rsplit(",key=", 1)
     key = base64.urlsafe_b64decode(key + "=")
     for rule in rules:

@@ -11,8 +11,8 @@ import gradfold
 
 
 def documented_rule():
-    """The function in proto/README.md."""
-    with open(os.path.join(ROOT, "proto/README.md"), encoding="utf-8") as file:
+    """The function in docs/reference/protocol.md."""
+    with open(os.path.join(ROOT, "docs/reference/protocol.md"), encoding="utf-8") as file:
         code = re.search(r"^```python\n(def server_of_part.*?)^```$", file.read(), re.S | re.M)
     found = {}
     exec(code.group(1), found)  # pylint: disable=exec-used

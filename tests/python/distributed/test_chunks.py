@@ -39,7 +39,7 @@ def test_a_worker_rounds_and_carries_by_the_rule_of_the_server(wire):
 
 
 def by_the_rule(values, wire):
-    """The rule of proto/README.md."""
+    """The rule of docs/reference/protocol.md."""
     if wire == "bf16":
         return torch.from_numpy(values).bfloat16().float().numpy()
     block, limit = {"int8": (2048, 127), "int4": (128, 7)}[wire]

@@ -53,8 +53,8 @@ def test_links_lead_to_files_and_headings(page):
 
 
 def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
-    several = pasted("deploy/README.md", "gradfold token init")
-    token = pasted("deploy/README.md", "--note alice")
+    several = pasted("docs/operations.md", "gradfold token init")
+    token = pasted("docs/operations.md", "--note alice")
     said = run_script(
         tmp_path,
         f"""
@@ -79,12 +79,12 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
 )
 def test_the_c_program_is_built_and_adds(tmp_path):
     library = Path(os.environ["GRADFOLD_LIBRARY"])
-    (tmp_path / "worker.c").write_text(pasted("client/README.md", "int main", "c"))
+    (tmp_path / "worker.c").write_text(pasted("docs/c-client.md", "int main", "c"))
     (tmp_path / "gradfold.pc").write_text(
         f"Name: gradfold\nDescription: the build\nVersion: 0\nCflags: -I{TOP}/include\n"
         f"Libs: {library} -Wl,-rpath,{library.parent}\n"
     )
-    commands = pasted("client/README.md", "cc -o worker")
+    commands = pasted("docs/c-client.md", "cc -o worker")
     said = run_script(
         tmp_path,
         f"""
@@ -100,5 +100,5 @@ def test_the_c_program_is_built_and_adds(tmp_path):
 def test_gradfold_run_passes_the_arguments_on(tmp_path):
     pytest.importorskip("torch", minversion="2.14")
     (tmp_path / "train.py").write_text("import sys; print(sys.argv[1:])")
-    said = run_script(tmp_path, pasted("client/python/DISTRIBUTED.md", "train.py --epochs"))
+    said = run_script(tmp_path, pasted("docs/fault-tolerance.md", "train.py --epochs"))
     assert "['--epochs', '3']" in said

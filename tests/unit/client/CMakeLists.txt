@@ -22,14 +22,14 @@ add_test(NAME test_client_local
     COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/test_local.py
             $<TARGET_FILE:gradfoldd> $<TARGET_FILE:local_worker>)
 
-# The program in client/README.md.
-set(readme ${CMAKE_CURRENT_SOURCE_DIR}/../../../client/README.md)
+# The program in docs/c-client.md.
+set(readme ${CMAKE_CURRENT_SOURCE_DIR}/../../../docs/c-client.md)
 set(program ${CMAKE_CURRENT_BINARY_DIR}/readme_program.c)
 add_custom_command(
     OUTPUT ${program}
     COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/extract_program.py ${readme} ${program}
     DEPENDS ${readme} ${CMAKE_CURRENT_SOURCE_DIR}/extract_program.py
-    COMMENT "Extracting the program of client/README.md"
+    COMMENT "Extracting the program of docs/c-client.md"
     VERBATIM)
 add_executable(readme_program ${program})
 target_link_libraries(readme_program PRIVATE gradfold_shared)

@@ -120,7 +120,8 @@ static void wrong_lists_are_refused(void **state)
 }
 
 /* Clients of other versions and in other languages compute the same: these numbers never change.
- * tests/python/client/test_multiple_servers.py has the rule of proto/README.md in Python. */
+ * tests/python/client/test_multiple_servers.py has the rule of docs/reference/protocol.md in
+ * Python. */
 static void a_name_always_leads_to_the_same_server(void **state)
 {
     (void)state;

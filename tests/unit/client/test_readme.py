@@ -1,4 +1,4 @@
-"""Runs the program in client/README.md: two workers and one server.
+"""Runs the program in docs/c-client.md: two workers and one server.
 
 One worker is linked with the shared library and connects to the Unix socket. The other is linked
 with the static library and connects by TCP.

@@ -7,7 +7,7 @@ target_link_options(test_proto_transport PRIVATE -Wl,--wrap=readv,--wrap=recvmsg
 find_package(Python3 REQUIRED COMPONENTS Interpreter)
 add_test(NAME test_proto_readme
     COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/test_readme.py
-            $<TARGET_FILE:gradfoldd> ${CMAKE_CURRENT_SOURCE_DIR}/../../../proto/README.md)
+            $<TARGET_FILE:gradfoldd> ${PROJECT_SOURCE_DIR}/docs/reference/protocol.md)
 add_test(NAME test_proto_schema
     COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/test_schema.py
             ${CMAKE_CURRENT_SOURCE_DIR}/../../../proto/gradfold.proto)

@@ -1,4 +1,4 @@
-"""The conversation in proto/README.md, byte for byte, with a server.
+"""The conversation in docs/reference/protocol.md, byte for byte, with a server.
 
 usage: test_readme.py GRADFOLDD README.md"""
 

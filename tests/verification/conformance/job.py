@@ -1,4 +1,4 @@
-"""A job as in proto/README.md, based on the definitions of model.py: keys, rounds and final
+"""A job as in docs/reference/protocol.md, based on model.py: keys, rounds and final
 workers.
 
 The model takes one request after the other and returns an Answer. Its rounds close at once. A real
@@ -86,7 +86,7 @@ class Job:
         except Refused as refused:
             return refused.answer
 
-    # -- push: the checks have the order of proto/README.md -----------------------------------
+    # -- push: the checks have the order of docs/reference/protocol.md ------------------------
 
     def push(self, push):
         if push.worker >= self.spec.world_size:
