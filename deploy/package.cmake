@@ -18,7 +18,8 @@ install(FILES deploy/gradfoldd@.service DESTINATION /lib/systemd/system COMPONEN
 install(FILES deploy/sysusers.conf DESTINATION /usr/lib/sysusers.d RENAME gradfoldd.conf
     COMPONENT gradfoldd)
 install(FILES deploy/gradfoldd.conf DESTINATION /etc/gradfold COMPONENT gradfoldd)
-install(FILES docs/operations.md DESTINATION share/doc/gradfoldd COMPONENT gradfoldd)
+install(FILES docs/operations.md docs/security.md docs/dashboard.md
+    DESTINATION share/doc/gradfoldd COMPONENT gradfoldd)
 install(FILES deploy/prometheus.yml deploy/alerts.yml deploy/grafana/dashboard.json
     DESTINATION share/doc/gradfoldd/examples COMPONENT gradfoldd)
 

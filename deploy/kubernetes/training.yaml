@@ -1,7 +1,7 @@
 # An example: four workers of one training. `kubectl apply -f deploy/kubernetes/training.yaml`
 #
 # For the image, build the target "worker" of deploy/Dockerfile, and add your program as train.py.
-# Any program for torchrun works: see docs/fault-tolerance.md.
+# Any program for torchrun works: see docs/launcher.md.
 apiVersion: batch/v1
 kind: Job
 metadata:

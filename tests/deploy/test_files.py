@@ -162,15 +162,15 @@ class Template(unittest.TestCase):
 
 @pytest.mark.exhaustive
 class Documentation(unittest.TestCase):
-    def test_every_metric_in_the_readme_exists(self):
+    def test_every_metric_in_the_guide_exists(self):
         with Server() as running:
             served = set(re.findall(r"^# TYPE (\w+) ", running.http("/metrics"), re.M))
-        told = metric_names(text_of("../docs/operations.md"))
+        told = metric_names(text_of("../docs/dashboard.md"))
         self.assertGreater(len(told), 4)
         self.assertEqual(sorted(told - served), [])
 
-    def test_the_readme_tells_of_every_package_and_option(self):
-        readme = text_of("../docs/operations.md")
+    def test_the_guides_tell_of_every_package_and_option(self):
+        readme = text_of("../docs/operations.md") + text_of("../docs/security.md")
         packages = re.findall(r"^ *gradfold_package\(\w+ ([\w-]+)", text_of("package.cmake"), re.M)
         self.assertGreater(len(packages), 4)
         for package in packages:

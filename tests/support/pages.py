@@ -4,14 +4,7 @@ import re
 from pathlib import Path
 
 TOP = Path(__file__).resolve().parents[2]
-PAGES = (
-    "README.md",
-    "docs/parameter-server.md",
-    "docs/fault-tolerance.md",
-    "docs/clusters.md",
-    "docs/c-client.md",
-    "docs/operations.md",
-)
+PAGES = ["README.md", *sorted(f"docs/{path.name}" for path in TOP.glob("docs/*.md"))]
 
 
 def blocks(page, language="sh"):

@@ -1,6 +1,6 @@
 """A client for the tests: frames, messages and a blocking connection.
 
-It was written from docs/reference/protocol.md and shares no code with the server and the C library. So a
+It follows docs/reference/protocol.md and shares no code with the server and the C library. So a
 mistake in one of them is noticed.
 """
 

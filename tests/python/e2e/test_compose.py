@@ -13,7 +13,7 @@ from network import needs_launcher
 
 yaml = pytest.importorskip("yaml")
 
-# As the command in docs/operations.md does, rank 1 kills all processes of its container.
+# As the command in docs/clusters.md does, rank 1 kills all processes of its container.
 DEATH = """    opt.step()
     if (rank, step) == (1, 150) and os.environ["GRADFOLD_JOB"] != "calm":
         with contextlib.suppress(FileExistsError):

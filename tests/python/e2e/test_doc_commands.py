@@ -39,22 +39,9 @@ def test_each_block_is_run_or_checked():
             assert f'"{preset}"' in presets, f"{page} names the missing preset {preset}"
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_links_lead_to_files_and_headings(page):
-    for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", (TOP / page).read_text("utf-8")):
-        name, _, anchor = link.partition("#")
-        target = (TOP / page).parent / name if name else TOP / page
-        assert target.exists(), link
-        if anchor:
-            headings = re.findall(r"^#+ (.*)", target.read_text("utf-8"), re.M)
-            assert anchor in [
-                re.sub(r"[^\w -]", "", one).lower().replace(" ", "-") for one in headings
-            ], link
-
-
 def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
     several = pasted("docs/operations.md", "gradfold token init")
-    token = pasted("docs/operations.md", "--note alice")
+    token = pasted("docs/security.md", "--note alice")
     said = run_script(
         tmp_path,
         f"""
@@ -100,5 +87,12 @@ def test_the_c_program_is_built_and_adds(tmp_path):
 def test_gradfold_run_passes_the_arguments_on(tmp_path):
     pytest.importorskip("torch", minversion="2.14")
     (tmp_path / "train.py").write_text("import sys; print(sys.argv[1:])")
-    said = run_script(tmp_path, pasted("docs/fault-tolerance.md", "train.py --epochs"))
+    said = run_script(tmp_path, pasted("docs/launcher.md", "train.py --epochs"))
     assert "['--epochs', '3']" in said
+
+
+@pytest.mark.slow
+def test_sync_every_reaches_the_script(tmp_path):
+    pytest.importorskip("torch", minversion="2.14")
+    (tmp_path / "train.py").write_text("import os; print('N =', os.environ['GRADFOLD_SYNC_EVERY'])")
+    assert "N = 10" in run_script(tmp_path, pasted("docs/diloco.md", "--sync-every 10 train.py"))

@@ -1,0 +1,75 @@
+"""MkDocs hooks that take content from the repository, so that no page has to copy it.
+
+    <!-- man: PATTERN -->      manual pages of deploy/man, converted by mandoc
+    <!-- source: PATH -->      a source file
+    <!-- readme: HEADING -->   a section of README.md
+
+A link that leaves docs/ leads to a generated page that shows the file or directory.
+"""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+from mkdocs.structure.files import File, InclusionLevel
+
+DOCS = Path(__file__).resolve().parent
+ROOT = DOCS.parent
+LINK = re.compile(r"\]\((?!https?:)([^)\s#]+)(#[^)\s]*)?\)")
+DIRECTIVE = re.compile(r"^<!-- (\w+): (.+) -->$", re.M)
+
+
+def manual_pages(pattern):
+    sections = []
+    for path in sorted((ROOT / "deploy/man").glob(pattern), key=lambda path: path.stem):
+        html = subprocess.check_output(["mandoc", "-Thtml", "-Ofragment", path], text=True)
+        html = re.sub(r'<table class="(head|foot)">.*?</table>', "", html, flags=re.S)
+        html = re.sub(r' id="[^"]*"| class="permalink" href="[^"]*"', "", html)
+        html = re.sub(r"(</?)h1\b", r"\1h3", html)
+        html = re.sub(r"(</?)h2\b", r"\1h4", html)
+        sections.append(f"## {path.stem}\n\n{html}")
+    return "\n\n".join(sections)
+
+
+def source(name):
+    path = ROOT / name
+    if path.is_dir():
+        return "\n".join(f"- `{child.name}`" for child in sorted(path.iterdir()))
+    return f"````{path.suffix[1:] or 'text'}\n{path.read_text('utf-8')}````"
+
+
+def readme_section(heading):
+    readme = (ROOT / "README.md").read_text("utf-8")
+    start = readme.index(f"\n## {heading}\n")
+    section = readme[start : readme.index("\n## ", start + 1)]
+    return LINK.sub(r"](../\1\2)", section).replace("](../docs/", "](")
+
+
+def expand(directive):
+    handlers = {"man": manual_pages, "source": source, "readme": readme_section}
+    return handlers[directive[1]](directive[2])
+
+
+def redirect_links(markdown, directory, files, config):
+    def redirect(link):
+        target = (directory / link[1]).resolve()
+        if target.is_relative_to(DOCS) or not target.exists():
+            return link[0]  # MkDocs checks the link
+        name = target.relative_to(ROOT)
+        uri = f"source/{name}.md"
+        if uri not in files.src_uris:
+            content = f"---\nsearch: {{exclude: true}}\n---\n# `{name}`\n\n{source(name)}"
+            files.append(
+                File.generated(config, uri, content=content, inclusion=InclusionLevel.NOT_IN_NAV)
+            )
+        return f"]({os.path.relpath(DOCS / uri, directory)})"
+
+    return LINK.sub(redirect, markdown)
+
+
+def on_files(files, config):
+    for file in files.documentation_pages():
+        markdown = DIRECTIVE.sub(expand, file.content_string)
+        file.content_string = redirect_links(markdown, (DOCS / file.src_uri).parent, files, config)
+    return files

@@ -1,0 +1,73 @@
+site_name: gradfold
+site_description: Fault-tolerant data-parallel training for PyTorch
+site_dir: build/docs
+strict: true
+exclude_docs: |
+  /hooks.py
+  __pycache__/
+hooks: [docs/hooks.py]
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.sections]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - toc: {permalink: true}
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [client/python]
+          options:
+            filters: ["!^_"]
+            members_order: source
+            show_root_heading: true
+            show_source: false
+
+nav:
+  - index.md
+  - quickstart.md
+  - Training:
+      - launcher.md
+      - fault-tolerance.md
+      - checkpointing.md
+      - compression.md
+      - diloco.md
+      - frameworks.md
+      - clusters.md
+      - backend.md
+      - dashboard.md
+      - troubleshooting.md
+      - benchmarks.md
+  - Parameter server:
+      - parameter-server.md
+      - c-client.md
+      - operations.md
+      - security.md
+  - Reference:
+      - reference/cli.md
+      - reference/python.md
+      - reference/c.md
+      - reference/protocol.md
+      - reference/glossary.md
+  - Design:
+      - design/backend.md
+      - design/server.md
+      - design/fold.md
+      - design/client.md
+  - changelog.md
