@@ -7,7 +7,7 @@
  *     gf_push_pull(client, &push, &pull, NULL, NULL, &error);
  *     gf_close(client);
  *
- * client/README.md has a complete program.
+ * docs/c-client.md has a complete program.
  *
  * ARGUMENTS. A structure of arguments begins with its size: `{.size = sizeof args, …}`. A field
  * that is 0 has its default. A program can use a library of another version: fields that the
@@ -86,7 +86,8 @@ GF_API gf_code gf_connect(const char *address, const gf_options *options, gf_cli
                           gf_error *error);
 
 /* Makes a token that allows less than the given one, without a server. rules: such as
- * "job=digits-1,worker=3" (proto/README.md lists them). out: room for the new token and its final
+ * "job=digits-1,worker=3" (docs/reference/protocol.md lists them). out: room for the new token and
+ * its final
  * 0; at most 4,096 bytes are needed. GF_PERMISSION_DENIED: the given token does not allow this.
  * GF_INVALID_ARGUMENT: a text is not valid, or there is no room. */
 GF_API gf_code gf_token_narrow(const char *token, const char *rules, char *out, size_t room,
@@ -169,7 +170,7 @@ typedef struct gf_tensor {
  * be new in the whole job: a random number is best. */
 #define GF_OPEN_ROUND UINT64_MAX
 
-/* A number that people can watch on the server's web page, such as the loss. */
+/* A number that people can watch on the server's dashboard, such as the loss. */
 typedef struct gf_scalar {
     const char *name; /* 1 to 31 of the characters A-Z a-z 0-9 . _ - */
     double value;
@@ -264,8 +265,8 @@ GF_API gf_code gf_push_pull(gf_client *client, const gf_push_args *push, const g
 /* -- Keys: named values that the clients of a job share -----------------------------------------
  *
  * Every part of a job can have keys. They end with the part, and survive what the part survives.
- * The Python package keeps the keys of a whole job in the part "keys": a helper with one worker and
- * no nodes. Each change gets a version. Versions rise, and no version is used twice.
+ * The Python package keeps the keys of a whole job in the part "keys": an internal part with one
+ * worker and no nodes. Each change gets a version. Versions rise, and no version is used twice.
  *
  * GF_NOT_FOUND: there is no such job or part. Neither call creates one. */
 
@@ -336,9 +337,10 @@ GF_API void gf_keys_free(gf_keys *keys); /* NULL is allowed */
  * GF_I8_BLOCK or GF_I4_BLOCK. All memory is borrowed for the call, and must not overlap. */
 
 /* Rounds n values as the server rounds sums. array: room for a tensor of n elements of the dtype.
- * rest: NULL, or n numbers that are added to the values first. They are then replaced by what the
- * rounding has taken away, or by 0 if that is not finite. */
-GF_API bool gf_quantize(gf_dtype dtype, const float *values, size_t n, float *rest, void *array);
+ * residual: NULL, or n numbers that are added to the values first. They are then replaced by what
+ * the rounding has taken away, or by 0 if that is not finite. */
+GF_API bool gf_quantize(gf_dtype dtype, const float *values, size_t n, float *residual,
+                        void *array);
 
 /* Writes the n values of a tensor of the dtype. */
 GF_API bool gf_dequantize(gf_dtype dtype, const void *array, size_t n, float *values);

@@ -120,8 +120,8 @@ struct sums_copy {
     struct round *round;
     const unsigned char *data;
     uint64_t bytes;
-    const unsigned char *rests; /* what rounding took away from the sums */
-    uint64_t rests_bytes;       /* 0: the part carries nothing on */
+    const unsigned char *residuals; /* the quantization error of the sums */
+    uint64_t residuals_bytes;       /* 0: the part has no error feedback */
 
     /* Set by the store. */
     struct stored_sums stored;
@@ -192,8 +192,7 @@ struct event {
     union { /* borrowed until the actions of the step are carried out */
         struct {
             const struct part_spec *spec;
-            struct draft *draft;    /* made by core_draft() from the spec */
-            uint64_t reserve_bytes; /* the least room.further of the part */
+            struct draft *draft; /* made by core_draft() from the spec */
         };
         struct {
             const char *job;  /* DESCRIBE_JOB, DELETE_JOB; LIST_JOBS, where "" asks for all jobs */

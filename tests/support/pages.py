@@ -4,14 +4,7 @@ import re
 from pathlib import Path
 
 TOP = Path(__file__).resolve().parents[2]
-PAGES = (
-    "README.md",
-    "client/python/README.md",
-    "client/python/DISTRIBUTED.md",
-    "client/python/TOOLS.md",
-    "client/README.md",
-    "deploy/README.md",
-)
+PAGES = ["README.md", *sorted(f"docs/{path.name}" for path in TOP.glob("docs/*.md"))]
 
 
 def blocks(page, language="sh"):

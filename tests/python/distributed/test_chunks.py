@@ -39,7 +39,7 @@ def test_a_worker_rounds_and_carries_by_the_rule_of_the_server(wire):
 
 
 def by_the_rule(values, wire):
-    """The rule of proto/README.md."""
+    """The rule of docs/reference/protocol.md."""
     if wire == "bf16":
         return torch.from_numpy(values).bfloat16().float().numpy()
     block, limit = {"int8": (2048, 127), "int4": (128, 7)}[wire]
@@ -66,7 +66,7 @@ def doomed():
         yield server
 
 
-def test_a_part_that_a_late_worker_creates_anew_is_noticed(servers, doomed, name):
+def test_a_part_that_a_straggler_recreates_is_noticed(servers, doomed, name):
     """The server has accepted the pushes of the early worker, and lost them. No call fails."""
     proxy = Proxy(doomed.address)
     with (
@@ -93,9 +93,22 @@ def test_a_part_that_a_late_worker_creates_anew_is_noticed(servers, doomed, name
         late.begin(lambda _: Part(name))
         proxy.cut_all()
         wait_until(lambda: early.wait(0.1), "the end of the round")
-        with pytest.raises(gradfold.NotFound):
+        with pytest.raises(_pipeline.ServerLost, match=proxy.address):
             early.results()
         early.cancel()
+
+
+def test_a_sum_that_lacks_a_lost_first_push_is_refused(doomed, name):
+    with gradfold.connect(doomed.where) as client:
+        nodes, ones = [Node("", (), "i32", expected=2)], np.ones((), np.int32)
+        late = Rounds([_pipeline.Server(client)], nodes, 1, 2)
+        late.begin(lambda _: Part(name))
+        client.push(name, 0, 0, 1, final=True)  # all that the new part gets from the early worker
+        late.send([_pipeline.Chunk(0, ones, np.empty_like(ones))], 1)
+        late.finish({}, {})
+        wait_until(lambda: late.wait(0.1), "the end of the round")
+        with pytest.raises(_pipeline.ServerLost):
+            late.results()
 
 
 def test_an_unknown_compression_raises(monkeypatch):

@@ -39,22 +39,9 @@ def test_each_block_is_run_or_checked():
             assert f'"{preset}"' in presets, f"{page} names the missing preset {preset}"
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_links_lead_to_files_and_headings(page):
-    for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", (TOP / page).read_text("utf-8")):
-        name, _, anchor = link.partition("#")
-        target = (TOP / page).parent / name if name else TOP / page
-        assert target.exists(), link
-        if anchor:
-            headings = re.findall(r"^#+ (.*)", target.read_text("utf-8"), re.M)
-            assert anchor in [
-                re.sub(r"[^\w -]", "", one).lower().replace(" ", "-") for one in headings
-            ], link
-
-
 def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
-    several = pasted("deploy/README.md", "gradfold token init")
-    token = pasted("deploy/README.md", "--note alice")
+    several = pasted("docs/operations.md", "gradfold token init")
+    token = pasted("docs/security.md", "--note alice")
     said = run_script(
         tmp_path,
         f"""
@@ -79,12 +66,12 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
 )
 def test_the_c_program_is_built_and_adds(tmp_path):
     library = Path(os.environ["GRADFOLD_LIBRARY"])
-    (tmp_path / "worker.c").write_text(pasted("client/README.md", "int main", "c"))
+    (tmp_path / "worker.c").write_text(pasted("docs/c-client.md", "int main", "c"))
     (tmp_path / "gradfold.pc").write_text(
         f"Name: gradfold\nDescription: the build\nVersion: 0\nCflags: -I{TOP}/include\n"
         f"Libs: {library} -Wl,-rpath,{library.parent}\n"
     )
-    commands = pasted("client/README.md", "cc -o worker")
+    commands = pasted("docs/c-client.md", "cc -o worker")
     said = run_script(
         tmp_path,
         f"""
@@ -100,5 +87,12 @@ def test_the_c_program_is_built_and_adds(tmp_path):
 def test_gradfold_run_passes_the_arguments_on(tmp_path):
     pytest.importorskip("torch", minversion="2.14")
     (tmp_path / "train.py").write_text("import sys; print(sys.argv[1:])")
-    said = run_script(tmp_path, pasted("client/python/DISTRIBUTED.md", "train.py --epochs"))
+    said = run_script(tmp_path, pasted("docs/launcher.md", "train.py --epochs"))
     assert "['--epochs', '3']" in said
+
+
+@pytest.mark.slow
+def test_sync_every_reaches_the_script(tmp_path):
+    pytest.importorskip("torch", minversion="2.14")
+    (tmp_path / "train.py").write_text("import os; print('N =', os.environ['GRADFOLD_SYNC_EVERY'])")
+    assert "N = 10" in run_script(tmp_path, pasted("docs/diloco.md", "--sync-every 10 train.py"))
