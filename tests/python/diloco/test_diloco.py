@@ -122,9 +122,9 @@ def reference(_, sizes, sync_every, shards=1):
     return mean(weights) + mean(corrections)
 
 
-def plain_sgd(_, wrap=DDP, optimizer=torch.optim.SGD):
+def plain_sgd(_, wrap=DDP, optimizer=torch.optim.SGD, is_eval_mode=False):
     fragments.BUCKET_ELEMENTS = 5  # less than a row
-    model = wrap(network())
+    model = wrap(network()).train(not is_eval_mode)
     train(model, optimizer(model.parameters(), lr=0.05))
     gradfold.torch.average_weights()
     return flat(model.parameters())
@@ -148,7 +148,7 @@ class MasterWeights(torch.optim.Optimizer):
     "machines, every, arguments",
     [
         ((1, 1), 10, {}),
-        ((1, 1), 1, {}),
+        ((1, 1), 1, {"is_eval_mode": True}),
         ((2, 1, 1), 13, {}),
         ((1, 2), 3, {"optimizer": MasterWeights}),
         ((2, 2), 10, {"wrap": shard_within_machines}),
@@ -274,17 +274,17 @@ def test_training_continues_while_a_fragment_is_in_flight(run, tmp_path):
 def evaluating_alone(rank):
     model = DDP(network())
     optimizer = torch.optim.AdamW(model.parameters())
-    for finish in (dist.barrier, gradfold.torch.average_weights):
-        train(model.train(), optimizer)
-        finish()
-        if rank == 0:
-            loss_of(model.eval(), 0, 0)  # without no_grad()
-        dist.barrier()
+    train(model, optimizer)
+    if rank == 0:
+        with torch.no_grad():
+            loss_of(model.eval(), 0, 0)  # and no train() afterwards
+    train(model, optimizer)
+    train(model.train(), optimizer, range(1))
+    gradfold.torch.average_weights()
+    if rank == 0:
+        loss_of(model.eval(), 0, 0)  # without no_grad()
+    dist.barrier()
     return flat(model.parameters())
-
-
-def training_in_eval_mode(rank):
-    return plain_sgd(rank, wrap=lambda module: DDP(module).eval())
 
 
 def with_teacher(_):
@@ -309,9 +309,7 @@ def in_two_stages(_):
     return flat(module.parameters())
 
 
-@pytest.mark.parametrize(
-    "script", [evaluating_alone, training_in_eval_mode, with_teacher, in_two_stages]
-)
+@pytest.mark.parametrize("script", [evaluating_alone, with_teacher, in_two_stages])
 def test_an_unusual_script_ends_with_one_model(run, script):
     the_same(run(script, (2, 1)))
 

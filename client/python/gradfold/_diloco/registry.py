@@ -50,6 +50,13 @@ class Registry:
         """A new model takes its parameters over from older ones, as in a training with stages."""
         for number, older in list(self._synchronizers.items()):
             if not set(older.trained).isdisjoint(synchronizer.trained):
+                if older.is_running and not set(older.trained) <= set(
+                    synchronizer.model.parameters
+                ):
+                    raise RuntimeError(
+                        "cannot wrap a part of a model within a round of --sync-every: call "
+                        "gradfold.torch.average_weights() first"
+                    )
                 self._synchronizers.pop(number).reset()
         synchronizer.number = self.count
         synchronizer.total_steps = self._loaded_steps.get(self.count, 0)

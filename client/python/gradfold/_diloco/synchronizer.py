@@ -61,7 +61,7 @@ class Synchronizer:
         self._in_flight: dist.Work | None = None
         self._frozen_sums: list[torch.Tensor] = []  # at the start
         self._has_reduced = False  # since the last forward pass
-        self._was_in_eval_mode = self._trains_in_eval_mode = False
+        self._trained_in_train_mode = False
         self._starts = 0
         self._steps = 0  # since the start
         self._sent = 0  # fragments since the start
@@ -75,12 +75,18 @@ class Synchronizer:
         """Returns False for a forward pass that evaluates, which a single rank may make alone."""
         if not torch.is_grad_enabled():
             return False
-        self._was_in_eval_mode = is_eval_mode
-        return self._trains_in_eval_mode or not is_eval_mode
+        # Scripts often evaluate without no_grad() after the loop. Within it, the mode says nothing.
+        if (
+            is_eval_mode
+            and self._trained_in_train_mode
+            and not (self.is_running or self._has_reduced)
+        ):
+            return False
+        self._trained_in_train_mode = not is_eval_mode
+        return True
 
     def after_reduction(self) -> None:
         self._has_reduced = True
-        self._trains_in_eval_mode |= self._was_in_eval_mode
 
     def before_forward(self) -> None:
         if any(parameter.requires_grad for parameter in self._frozen):
@@ -113,6 +119,7 @@ class Synchronizer:
         self._wait()
         self._fragments = self._outer = None
         self._steps = self._sent = 0
+        self._has_reduced = False
 
     def verify(self) -> None:
         """Raises RuntimeError if the machines have different global parameters."""
@@ -195,4 +202,4 @@ def _sum_of(parameter: torch.Tensor) -> torch.Tensor:
     """Returns a number that changes with a parameter. Quantized parameters do not change."""
     if is_opaque(parameter) or not parameter.is_floating_point() or parameter.element_size() == 1:
         return torch.zeros((), device="cpu")
-    return real_data(parameter).sum(dtype=torch.float32)
+    return real_data(parameter).sum(dtype=torch.float32).cpu()
