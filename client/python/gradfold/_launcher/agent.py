@@ -11,6 +11,7 @@
 """
 
 import dataclasses
+import itertools
 import logging
 import os
 import signal
@@ -33,6 +34,8 @@ from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
 from gradfold._torch_utils import internals
 from gradfold.distributed._store import Store
+
+_log_numbers = itertools.count()
 
 
 class Agent:
@@ -121,7 +124,7 @@ class _RendezvousHandler(elastic.RendezvousHandler):
 
 
 class _RestartCounter(LogsSpecs):
-    """Gives the job's restart count to workers and log directories. torchrun's own stays 0."""
+    """Gives the job's restart count to the workers. torchrun's own stays 0."""
 
     def __init__(self, inner: LogsSpecs, restarts: Callable[[], int], limit: int | None) -> None:
         super().__init__()
@@ -134,10 +137,17 @@ class _RestartCounter(LogsSpecs):
         return self._inner.root_log_dir
 
     def reify(self, envs: dict[int, dict[str, str]]) -> LogsDest:
+        # torchrun names a log directory after this count, and would delete one that exists.
+        number = str(next(_log_numbers))
         for variables in envs.values():
-            variables["TORCHELASTIC_RESTART_COUNT"] = str(self._restarts())
-            variables["TORCHELASTIC_MAX_RESTARTS"] = str(self._limit or 0)
-        return self._inner.reify(envs)
+            variables["TORCHELASTIC_RESTART_COUNT"] = number
+        destinations = self._inner.reify(envs)
+        restarts = self._restarts()
+        limit = restarts + 1 if self._limit is None else self._limit
+        for variables in envs.values():
+            variables["TORCHELASTIC_RESTART_COUNT"] = str(restarts)
+            variables["TORCHELASTIC_MAX_RESTARTS"] = str(limit)
+        return destinations
 
 
 def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, list[str]]:
@@ -151,6 +161,7 @@ def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, li
         args.nproc_per_node = "auto" if torch.accelerator.is_available() else "1"
     if (
         not (args.log_dir or args.logs_specs or args.local_ranks_filter)
+        and not (args.duplicate_stdout_filters or args.duplicate_stderr_filters)
         and args.redirects == args.tee == "0"
     ):
         args.log_dir = os.devnull  # torchrun would leave a temporary directory behind
@@ -159,8 +170,8 @@ def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, li
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup
         names = config.signals_to_handle.split(",")
         config.signals_to_handle = ",".join(name for name in names if name != "SIGHUP")
-    # torchrun would expand ${local_rank} and $$.
-    return config, [word.replace("$", "$$") for word in (str(executable), *arguments)]
+    # torchrun expands ${local_rank}, and would also turn $$ into $.
+    return config, [word.replace("$$", "$$$$") for word in (str(executable), *arguments)]
 
 
 def _silence_torchrun() -> None:
