@@ -1,6 +1,10 @@
 """gradfold as a backend of torch.distributed: `init_process_group("gradfold")`.
 
 Scripts need not import this package. PyTorch finds it through entry points.
+
+A bucket of DDP takes this way: `_backend` gets the call, `_collectives` copies the tensor to the
+host, `_hierarchical` sums within the machine, `_communicator` cuts the sum into rounds, and
+`_pipeline` pushes and pulls their chunks. `_comm_hook` takes part only with gradient compression.
 """
 
 import re
