@@ -352,7 +352,7 @@ class Gone(MemoryCase):
         size = 4 * MIB
         self.start(64 * MIB, "--job-timeout", "100ms", *self.state_dir())
         order = [("silent", "sums"), ("ended", "sums"), ("silent", "state")]
-        conns = {job: self.connect() for job, _ in order}
+        conns = {job: self.connect() for job in ("silent", "ended", "running")}
         self.ok(self.create(conns["running"], "running", 4, part="sums"))
         running = self.held_by("running")
         for job, part, fields in (
@@ -369,7 +369,7 @@ class Gone(MemoryCase):
 
         conn, lost_at = self.connect(), {}
         for mib in range(1, 60):
-            self.ok(self.create(conn, "new", 4, 2, quorum=1, round_bytes=mib * MIB))
+            self.ok(self.create(conn, "new", mib * MIB // 3, retain_rounds=1))
             self.ok(conn.call("delete_job", job="new"))
             for job, part in order:
                 if conn.call("describe_job", job=job, part=part).code == wire.NOT_FOUND:
@@ -377,7 +377,7 @@ class Gone(MemoryCase):
         self.assertEqual(list(lost_at), order)
         # Rooms without tensors went before any part.
         self.assertEqual(list(lost_at.values()), [48, 52, 56])
-        self.refused(self.create(conn, "new", 4, 2, quorum=1, round_bytes=60 * MIB))
+        self.refused(self.create(conn, "new", 60 * MIB // 3, retain_rounds=1))
         self.play(conns["running"], "running", 4, 0, part="sums")
 
         def logged():

@@ -9,6 +9,7 @@ A hello with the name of a case begins each connection.
 
 import collections
 import contextlib
+import copy
 import json
 import os
 import socket
@@ -22,7 +23,7 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(HERE)))
 sys.path.insert(0, os.path.join(TOP, "tests", "support"))
 
 import wire  # noqa: E402  (after the path is set)
-from protobuf import Message  # noqa: E402
+from protobuf import Message, Schema  # noqa: E402
 from server import Server  # noqa: E402
 
 # Fields that depend on the machine, the time or the options. Messages of errors may change, too.
@@ -51,6 +52,13 @@ VARIABLE = {
     "ReadResult": {"version"},
     "KeyValue": {"version"},
 }
+
+# Recordings also have fields that were removed since. These are replayed, but not compared.
+REMOVED = Schema("JobSpec: expendable=24 bool\nCreateJob: reserve_bytes=2 uint64")
+SCHEMA = copy.deepcopy(wire.SCHEMA)
+for removed_from in REMOVED.by_name:
+    SCHEMA.by_name[removed_from].update(REMOVED.by_name[removed_from])
+    SCHEMA.by_number[removed_from].update(REMOVED.by_number[removed_from])
 
 Frame = collections.namedtuple("Frame", "message body")
 
@@ -110,7 +118,7 @@ def read_frame(file, kind):
     """Returns the next frame that is no heartbeat, or None at the end."""
     while prefix := file.read(wire.PREFIX.size):
         _, header_bytes, body_bytes = wire.PREFIX.unpack(prefix)
-        frame = Frame(wire.SCHEMA.decode(kind, file.read(header_bytes)), file.read(body_bytes))
+        frame = Frame(SCHEMA.decode(kind, file.read(header_bytes)), file.read(body_bytes))
         if not frame.message.has("heartbeat"):
             return frame
     return None
