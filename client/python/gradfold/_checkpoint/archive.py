@@ -65,11 +65,22 @@ def make_blank(path: Path) -> None:
 
 
 class ArchiveWriter:
-    """Overwrites an open file. Blobs can come in any order. Methods raise OSError."""
+    """Overwrites an open file. Blobs can come in any order. Methods raise OSError.
 
-    def __init__(self, descriptor: int, manifest: Manifest, names: Iterable[str]) -> None:
+    Args:
+        mapping: Of the file's start. A copy into memory that is mapped takes half of the time.
+    """
+
+    def __init__(
+        self,
+        descriptor: int,
+        manifest: Manifest,
+        names: Iterable[str],
+        mapping: mmap.mmap | None = None,
+    ) -> None:
         self.id = secrets.token_hex(4)
         self._descriptor = descriptor
+        self._mapping = mapping
         names = list(names)
         index = json.dumps({"id": self.id, "manifest": manifest.to_json(), "blobs": names}).encode()
         self._header = _HEADER.pack(_MAGIC, len(index), xxhash.xxh3_128_digest(index))
@@ -77,7 +88,11 @@ class ArchiveWriter:
         write_at(descriptor, _HEADER.pack(_INCOMPLETE, 0, b"") + index, 0)
 
     def write(self, name: str, start: int, data: Bytes) -> None:
-        write_at(self._descriptor, data.data, self._offsets[name] + start)
+        offset = self._offsets[name] + start
+        if self._mapping and offset + len(data) <= len(self._mapping):
+            self._mapping[offset : offset + len(data)] = data.data
+        else:
+            write_at(self._descriptor, data.data, offset)
 
     def finish(self) -> None:
         write_at(self._descriptor, self._header, 0)

@@ -17,6 +17,7 @@ import gc
 import itertools
 import json
 import logging
+import mmap
 import os
 import secrets
 import time
@@ -85,12 +86,14 @@ class CheckpointStorage:
         self._ranks = ranks
         self._store = store
         self._loop = loop
+        self._is_training = False
         self._machines = ranks.gather(int(os.environ.get("GROUP_RANK", "0")), int)
         self._machine = self._machines[ranks.rank]
         self._local_ranks = [r for r in range(ranks.size) if self._machines[r] == self._machine]
         self._local_rank = self._local_ranks.index(ranks.rank)
         self._snapshot = dict(enumerate(store.snapshots)).get(self._local_rank)
         self._archives = ArchiveSet()
+        self._mapping: mmap.mmap | None = None  # of the snapshot
         self._donor = 0
 
     @property
@@ -107,6 +110,7 @@ class CheckpointStorage:
 
     def save(self, step: int, is_final: bool, state: StateDict, replica: StateDict) -> Saved:
         """Raises RankError if some machine could not save. The previous checkpoint then stays."""
+        self._is_training = True
         with self._ranks.fail_together():
             state_blobs, replica_blobs = to_blobs(state), to_blobs(replica)
             offer = _Offer(
@@ -195,8 +199,12 @@ class CheckpointStorage:
 
     def _write_snapshot(self, manifest: Manifest, names: list[str], chunks: Chunks) -> None:
         assert self._snapshot
-        with locked([self._snapshot]), open(self._snapshot, "r+b") as file:
-            _fill(ArchiveWriter(file.fileno(), manifest, names), chunks)
+        # A fetch waits for other machines. It has no snapshot to lose, and must not delay a stop.
+        lock = locked([self._snapshot] if self._is_training else [])
+        with lock, open(self._snapshot, "r+b") as file:
+            _fill(ArchiveWriter(file.fileno(), manifest, names, self._mapping), chunks)
+            if self._mapping is None or len(self._mapping) < 0.9 * self._mapping.size():
+                self._mapping = mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE)
 
     def _write_file(self, manifest: Manifest, names: list[str], chunks: Chunks) -> Path:
         with contextlib.closing(NewFile(self._store.loop_directory(self._loop))) as file:
