@@ -16,7 +16,7 @@ RUN cmake --workflow --preset deb
 FROM debian:trixie-slim AS worker
 RUN apt-get update && \
     apt-get install -q -y --no-install-recommends ca-certificates python3-cffi python3-numpy \
-        python3-venv systemd-standalone-sysusers && \
+        python3-venv python3-xxhash systemd-standalone-sysusers && \
     rm -rf /var/lib/apt/lists/* /var/cache/apt/* && \
     python3 -m venv --system-site-packages /opt/venv && \
     useradd --uid 1000 --create-home worker
@@ -29,6 +29,8 @@ RUN apt-get update && \
     apt-get install -q -y --no-install-recommends /packages/gradfoldd_*.deb \
         /packages/gradfold_*.deb /packages/libgradfold0_*.deb /packages/python3-gradfold_*.deb && \
     rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/*
+# A new volume gets the owner of the directory on which it is mounted.
+RUN install -d -m 0700 -o worker -g worker /checkpoints
 USER 1000:1000
 WORKDIR /var/lib/worker
 ENTRYPOINT ["gradfold", "run"]

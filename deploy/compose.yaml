@@ -1,4 +1,9 @@
-# A server, three workers that train, Prometheus and Grafana. Run in the top folder:
+# Three workers that train. They need no server. Run in the top folder:
+#
+#   export GRADFOLD_JOIN="$(openssl rand -hex 16)@gradfold-worker-{1..3}"
+#   docker compose -f deploy/compose.yaml up --build --no-deps worker
+#
+# Without GRADFOLD_JOIN, the workers use a dedicated server, with Prometheus and Grafana:
 #
 #   docker compose -f deploy/compose.yaml up --build
 #
@@ -10,7 +15,7 @@
 # 2. The service "tokens" makes two tokens: that of the workers allows only their job, and that of
 #    Prometheus only /metrics. Both end after an hour, and are replaced every 20 minutes.
 # 3. The workers train. If one dies, the others wait until Docker has started its container again.
-#    Then all continue from the state on the server.
+#    Then all resume from the last checkpoint. Its files are in the volume "checkpoints".
 # 4. Prometheus starts, and checks the certificate of the server.
 name: gradfold
 
@@ -47,11 +52,14 @@ services:
     deploy:
       replicas: 3
     environment:
-      GRADFOLD_SERVER: gradfoldd:7433
       GRADFOLD_JOB: training
+      GRADFOLD_CHECKPOINT_DIR: /checkpoints
+      GRADFOLD_JOIN: ${GRADFOLD_JOIN:-} # if it is set, the next two variables are ignored
+      GRADFOLD_SERVER: gradfoldd:7433
       GRADFOLD_TOKEN_FILE: /worker-token/token
     volumes:
       - ../client/examples/ddp.py:/var/lib/worker/train.py:ro # your program
+      - checkpoints:/checkpoints
       - worker-token:/worker-token:ro
     networks: [workers]
     depends_on:
@@ -130,6 +138,7 @@ networks:
   monitoring:
 
 volumes:
+  checkpoints:
   secrets:
   tokens:
   worker-token:

@@ -85,7 +85,7 @@ gradfold_package(development libgradfold-dev libdevel "client library of gradfol
 gradfold_package(python python3-gradfold python "summation service for distributed training (Python 3)"
     "Pushes and pulls NumPy arrays without a copy. With PyTorch 2.14 or newer,\n\
 the package is also a backend of torch.distributed."
-    "python3" "python3-cffi-backend" "python3-numpy" "libgradfold0 (${this})")
+    "python3" "python3-cffi-backend" "python3-numpy" "python3-xxhash" "libgradfold0 (${this})")
 set(CPACK_DEBIAN_PYTHON_PACKAGE_ARCHITECTURE all)
 if(TARGET gradfold)
     gradfold_package(gradfold gradfold net "command-line tool of the gradfold parameter server"

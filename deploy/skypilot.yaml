@@ -1,13 +1,19 @@
-# Trains on spot machines. The server runs elsewhere, and keeps the state when they are replaced.
-# The job name is SkyPilot's task id. Set GRADFOLD_SERVER, and run in the top folder:
+# Trains on spot machines, without a server. A bucket keeps the checkpoints when SkyPilot replaces
+# all machines. The job name is SkyPilot's task id. Run in the top folder:
 #
-#   eval "$(gradfold token new --job 'sky-*')"
+#   export JOIN_SECRET=$(openssl rand -hex 16)
 #   deploy/wheels x86_64 && cp build/wheels/*_x86_64.whl client/examples
-#   sky jobs launch deploy/skypilot.yaml --env GRADFOLD_SERVER --secret GRADFOLD_TOKEN
+#   sky jobs launch deploy/skypilot.yaml --env BUCKET=your-bucket --secret JOIN_SECRET
 num_nodes: 2
 resources: {use_spot: true}
 workdir: client/examples
-envs: {GRADFOLD_SERVER: null}
-secrets: {GRADFOLD_TOKEN: null}
+envs: {BUCKET: null}
+secrets: {JOIN_SECRET: null}
+file_mounts:
+  /checkpoints: {name: "${BUCKET}", mode: MOUNT_CACHED}
 setup: pip install torch==2.16.0 gradfold-*.whl
-run: gradfold run --job $SKYPILOT_TASK_ID --nnodes $SKYPILOT_NUM_NODES ddp.py
+# A bucket has no locks between machines, so each machine gets a directory of its own.
+run: |
+  export GRADFOLD_JOIN="$JOIN_SECRET@$(echo $SKYPILOT_NODE_IPS | tr ' ' ,)"
+  env -u JOIN_SECRET gradfold run --job $SKYPILOT_TASK_ID --nnodes $SKYPILOT_NUM_NODES \
+    --checkpoint-dir /checkpoints/$SKYPILOT_NODE_RANK ddp.py

@@ -1,6 +1,7 @@
 """Runs ddp.py on a Ray cluster, with one `gradfold run` for each machine.
 
 If a machine dies, Ray starts its task again, and the training resumes from the last checkpoint.
+The new task fetches it from the other machine. Ray chooses the hosts, so they meet at a server.
 Set GRADFOLD_SERVER, GRADFOLD_TOKEN and GRADFOLD_JOB. Then, in this directory:
 
     RAY_DEDUP_LOGS=0 python3 ray_cluster.py

@@ -1,12 +1,10 @@
-# Kubeflow Trainer 2: each TrainJob gets a server beside its nodes. Nodes may fail at any time.
+# Kubeflow Trainer 2: the nodes of a TrainJob need no server, and may fail at any time.
 #
-#   gradfold token init secrets
-#   gradfold token new --identity secrets --job 'ddp-*' --quiet > secrets/worker.token
-#   kubectl create secret generic gradfold-identity --from-file secrets
-#   kubectl create secret generic gradfold-token --from-file secrets/worker.token
+#   openssl rand -hex 16 | tr -d '\n' |
+#     kubectl create secret generic gradfold-join --from-file secret=/dev/stdin
 #   kubectl apply -f kubeflow.yaml
 #
-# The state of a training ends with the pod of its server. The servers of servers.yaml keep it.
+# All TrainJobs of this runtime share the secret and the volume, so their owners must be trusted.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
 metadata: {name: gradfold}
@@ -14,37 +12,7 @@ spec:
   mlPolicy: {numNodes: 1, torch: {}} # sets PET_NODE_RANK and PET_NNODES
   template:
     spec:
-      successPolicy: {operator: All, targetReplicatedJobs: [node]} # ends the server, too
       replicatedJobs:
-        - name: server
-          template:
-            spec:
-              template:
-                metadata:
-                  labels: {app: gradfold-of-trainjob}
-                spec:
-                  restartPolicy: OnFailure
-                  automountServiceAccountToken: false
-                  securityContext:
-                    runAsNonRoot: true
-                    seccompProfile: {type: RuntimeDefault}
-                    fsGroup: 743 # the group of the server may read the secrets
-                  containers:
-                    - name: server
-                      image: gradfoldd:0.9.0 # of deploy/Dockerfile
-                      env:
-                        - {name: GRADFOLDD_IDENTITY, value: /secrets}
-                        - {name: GRADFOLDD_LOCAL, value: token} # as in servers.yaml
-                        - {name: GRADFOLDD_STATE_DIR, value: /state/jobs}
-                      securityContext:
-                        allowPrivilegeEscalation: false
-                        capabilities: {drop: [ALL]}
-                      volumeMounts:
-                        - {name: secrets, mountPath: /secrets}
-                        - {name: state, mountPath: /state}
-                  volumes:
-                    - {name: secrets, secret: {secretName: gradfold-identity, defaultMode: 0440}}
-                    - {name: state, emptyDir: {}}
         - name: node
           template:
             metadata:
@@ -52,11 +20,14 @@ spec:
             spec:
               backoffLimit: 100
               template:
+                metadata:
+                  labels: {app: gradfold-of-trainjob}
                 spec:
-                  restartPolicy: OnFailure # also if the server has not started yet
+                  restartPolicy: OnFailure
                   securityContext:
                     runAsNonRoot: true
                     runAsUser: 1000
+                    fsGroup: 1000 # the nodes may write to the volume
                     seccompProfile: {type: RuntimeDefault}
                   containers:
                     - name: node
@@ -65,16 +36,19 @@ spec:
                           valueFrom:
                             fieldRef:
                               fieldPath: metadata.labels['jobset.sigs.k8s.io/jobset-name']
-                        - name: GRADFOLD_SERVER
-                          value: $(GRADFOLD_JOB)-server-0-0.$(GRADFOLD_JOB):7433
-                        - {name: GRADFOLD_TOKEN_FILE, value: /token/worker.token}
+                        - name: JOIN_SECRET
+                          valueFrom:
+                            secretKeyRef: {name: gradfold-join, key: secret}
+                        - name: GRADFOLD_JOIN # two nodes tell the addresses of all others
+                          value: $(JOIN_SECRET)@$(GRADFOLD_JOB)-node-0-{0..1}.$(GRADFOLD_JOB)
+                        - {name: GRADFOLD_CHECKPOINT_DIR, value: /checkpoints}
                       securityContext:
                         allowPrivilegeEscalation: false
                         capabilities: {drop: [ALL]}
                       volumeMounts:
-                        - {name: token, mountPath: /token}
+                        - {name: checkpoints, mountPath: /checkpoints}
                   volumes:
-                    - {name: token, secret: {secretName: gradfold-token}}
+                    - {name: checkpoints, persistentVolumeClaim: {claimName: gradfold-checkpoints}}
 ---
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
@@ -86,14 +60,22 @@ spec:
     image: training:1 # the target "worker" of deploy/Dockerfile, with client/examples/ddp.py
     command: [gradfold, run, --nnodes, $(PET_NNODES), ddp.py]
 ---
-# Only pods of this namespace reach these servers, and only as workers.
+# Only pods of this namespace reach the nodes.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: gradfold-of-trainjob}
 spec:
   podSelector:
     matchLabels: {app: gradfold-of-trainjob}
-  policyTypes: [Ingress, Egress]
+  policyTypes: [Ingress]
   ingress:
     - from: [{podSelector: {}}]
-      ports: [{port: 7433}]
+---
+# The file system of the volume needs flock between machines, as NFS 4 has.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: gradfold-checkpoints}
+spec:
+  accessModes: [ReadWriteMany]
+  resources:
+    requests: {storage: 10Gi} # two checkpoints for each pod

@@ -10,7 +10,8 @@
 # 2. Push the image of deploy/Dockerfile to your registry, and write its name and version below.
 # 3. Run `kubectl apply -k deploy/kubernetes`.
 #
-# training.yaml is an example of the workers. To revoke a token, run
+# Workers get the address from the ConfigMap "gradfold-workers", and their token from the Secret of
+# that name. The workers of training.yaml need no server. To revoke a token, run
 # `gradfold token revoke --identity secrets ID`, and apply again.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

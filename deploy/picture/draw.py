@@ -170,7 +170,7 @@ def picture(undisturbed: list[Lane], disturbed: list[Lane], killed: Step, resume
     canvas.event(killed.time - start, TOP - 24, f"machine {killed.rank} is killed", "red")
     canvas.event(resumed.time - start, TOP, f"resume: step {resumed.number}", "green")
 
-    command = f"gradfold run --server HOST --job digits --nnodes {len(disturbed)} train.py"
+    command = f"gradfold run --nnodes {len(disturbed)} train.py"
     canvas.box(24, WIDTH - 24, BOTTOM + 44, 36, "idle")
     canvas.text(38, BOTTOM + 67, command, "code ink")
     return canvas.svg()

@@ -3,8 +3,9 @@
 usage: run.py numpy | run.py pytorch PICTURE
 
 numpy:   one worker and then three workers train through the parameter server.
-pytorch: three machines run train.py twice. In the second run, one is killed and started again.
-         A machine is a `gradfold run` on this computer.
+pytorch: three machines run train.py twice, without a dedicated server. In the second run, the
+         first is killed, loses its disk, and is replaced. A machine is a `gradfold run` on this
+         computer, with a directory as its disk.
 
 A part fails unless all its workers end with the same weights.
 """
@@ -12,8 +13,12 @@ A part fails unless all its workers end with the same weights.
 import contextlib
 import ctypes
 import json
+import os
 import re
+import secrets
+import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -25,6 +30,7 @@ import draw
 
 HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parents[1] / "client/examples"
+LOOPBACK = "127.0.0.1"
 MACHINES = 3
 KILL_AT_STEP = 110
 TIMEOUT_SECONDS = 600
@@ -42,8 +48,9 @@ def die_with_parent() -> None:
 class Process:
     """A child process whose output goes to a file."""
 
-    def __init__(self, command: list[str], log: Path) -> None:
+    def __init__(self, command: list[str], variables: dict[str, str], log: Path) -> None:
         self.command = command
+        self.variables = variables
         self.log = log
         self.start()
 
@@ -51,6 +58,7 @@ class Process:
         with self.log.open("ab") as output:
             self.child = subprocess.Popen(
                 self.command,
+                env=os.environ | self.variables,
                 stdout=output,
                 stderr=output,
                 start_new_session=True,  # after Ctrl-C, the demo stops its processes in order
@@ -74,27 +82,30 @@ class Process:
 
 
 class Cluster:
-    """A server and its workers. Closing the stack stops them and deletes their files."""
+    """The processes of a part. Closing the stack stops them and deletes their files."""
 
     def __init__(self, stack: contextlib.ExitStack) -> None:
         self.stack = stack
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-")))
         self.processes: list[Process] = []
+
+    def start_server(self) -> str:
+        """Returns the address of a new parameter server."""
         ports = self.directory / "ports"
         self.start(
             "gradfoldd",
-            "--listen=127.0.0.1:0",
+            f"--listen={LOOPBACK}:0",
             "--admin=off",
             f"--port-file={ports}",
             f"--identity={self.directory}/identity",
         )
         self.wait_until(ports.exists, "the server")
-        self.address = ports.read_text("utf-8").split()[1]
+        return ports.read_text("utf-8").split()[1]
 
-    def start(self, *command: str) -> Process:
+    def start(self, *command: str, **variables: str) -> Process:
         # A killed machine cannot delete its temporary files, so they must lie in our directory.
         log = self.directory / f"{len(self.processes)}.log"
-        process = Process(["env", f"TMPDIR={self.directory}", *command], log)
+        process = Process(list(command), variables | {"TMPDIR": str(self.directory)}, log)
         self.processes.append(process)
         self.stack.callback(process.stop)
         return process
@@ -122,10 +133,11 @@ def check_identical(hashes: list[str]) -> None:
 
 
 def show_parameter_server(cluster: Cluster) -> None:
+    address = cluster.start_server()
     hashes = []
     for count in (1, MACHINES):
         command = [sys.executable, str(EXAMPLES / "same_weights.py"), f"--workers={count}"]
-        command += [f"--server={cluster.address}", f"--job=digits-{count}"]
+        command += [f"--server={address}", f"--job=digits-{count}"]
         workers = [cluster.start(*command, f"--worker={index}") for index in range(count)]
         cluster.join(workers)
         for worker in workers:
@@ -134,11 +146,32 @@ def show_parameter_server(cluster: Cluster) -> None:
     check_identical(hashes)
 
 
+def free_ports(count: int) -> list[int]:
+    with contextlib.ExitStack() as stack:
+        probes = [stack.enter_context(socket.create_server((LOOPBACK, 0))) for _ in range(count)]
+        return [probe.getsockname()[1] for probe in probes]
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((LOOPBACK, port)) == 0
+
+
 def start_machines(cluster: Cluster, job: str) -> list[Process]:
-    options = ["--server", cluster.address, "--job", job, "--nnodes", str(MACHINES)]
-    print("  gradfold run", *options, "train.py")
-    command = ["gradfold", "run", *options, str(HERE / "train.py")]
-    return [cluster.start(*command) for _ in range(MACHINES)]
+    ports = free_ports(MACHINES)
+    hosts = ",".join(f"{LOOPBACK}:{port}" for port in ports)
+    join = f"{secrets.token_hex(16)}@{hosts}"
+    print(f"  GRADFOLD_JOIN=SECRET@HOSTS gradfold run --nnodes {MACHINES} train.py")
+
+    def start(rank: int) -> Process:
+        options = [f"--nnodes={MACHINES}", f"--node-rank={rank}", f"--listen={LOOPBACK}"]
+        command = ["gradfold", "run", *options, str(HERE / "train.py")]
+        disk = cluster.directory / f"{job}-{rank}"
+        return cluster.start(*command, GRADFOLD_JOIN=join, XDG_STATE_HOME=str(disk))
+
+    first = start(0)  # its server is the oldest, and so it coordinates
+    cluster.wait_until(lambda: any(map(is_listening, ports)), "the first machine")
+    return [first, *map(start, range(1, MACHINES))]
 
 
 def finish(cluster: Cluster, machines: list[Process]) -> list[draw.Lane]:
@@ -156,11 +189,13 @@ def show_fault_tolerance(cluster: Cluster, picture: Path) -> None:
     undisturbed = finish(cluster, start_machines(cluster, "undisturbed"))
 
     machines = start_machines(cluster, "with-failure")
-    victim = machines[1]
+    victim = machines[0]
     cluster.wait_until(lambda: len(victim.steps()) > KILL_AT_STEP, f"step {KILL_AT_STEP}")
     victim.stop(signal.SIGKILL)  # the kernel then kills its worker and its server
+    shutil.rmtree(victim.variables["XDG_STATE_HOME"])
     killed = victim.steps()[-1]
-    print(f"    machine {killed.rank} is killed after step {killed.number}, and started again")
+    print(f"    machine {killed.rank} is killed after step {killed.number}, and loses its disk")
+    print("    a replacement starts, and fetches the checkpoint from the others")
     victim.start()
     cluster.wait_until(lambda: len(draw.attempts(victim.steps())) > 1, "the restart")
     resumed = draw.attempts(victim.steps())[1][0]

@@ -274,10 +274,20 @@ class Kubernetes(unittest.TestCase):
 
     def test_clients_of_a_proxy_in_the_pod_need_a_token(self):
         """The proxy of a service mesh connects from a loopback address."""
-        jobs = self.objects("kubeflow.yaml")[0]["spec"]["template"]["spec"]["replicatedJobs"]
-        for servers in (self.objects("servers.yaml")[0], jobs[0]["template"]):
-            container = servers["spec"]["template"]["spec"]["containers"][0]
-            self.assertIn({"name": "GRADFOLDD_LOCAL", "value": "token"}, container["env"])
+        [container] = self.objects("servers.yaml")[0]["spec"]["template"]["spec"]["containers"]
+        self.assertIn({"name": "GRADFOLDD_LOCAL", "value": "token"}, container["env"])
+
+    def test_workers_have_the_names_of_gradfold_join_and_a_lasting_volume(self):
+        job, service, claim = self.objects("training.yaml")
+        pod = job["spec"]["template"]["spec"]
+        [container], [volume] = pod["containers"], pod["volumes"]
+        variables = {variable["name"]: variable.get("value") for variable in container["env"]}
+        hosts = f"{job['metadata']['name']}-{{0..{job['spec']['completions'] - 1}}}"
+        self.assertEqual(variables["GRADFOLD_JOIN"], f"$(JOIN_SECRET)@{hosts}.{pod['subdomain']}")
+        self.assertEqual(pod["subdomain"], service["metadata"]["name"])
+        mount = {"name": volume["name"], "mountPath": variables["GRADFOLD_CHECKPOINT_DIR"]}
+        self.assertIn(mount, container["volumeMounts"])
+        self.assertEqual(volume["persistentVolumeClaim"]["claimName"], claim["metadata"]["name"])
 
     def test_prometheus_checks_the_server_and_has_a_narrow_token(self):
         monitor, _, renewal = self.objects("monitor.yaml")[:3]
@@ -293,8 +303,8 @@ class Kubernetes(unittest.TestCase):
         self.assertEqual(policy["spec"]["podSelector"], servers["spec"]["selector"])
         self.assertTrue(all(rule["from"] and rule["ports"] for rule in policy["spec"]["ingress"]))
 
-    def test_a_network_policy_covers_the_server_of_kubeflow(self):
-        runtime, _, policy = self.objects("kubeflow.yaml")
+    def test_a_network_policy_covers_the_nodes_of_kubeflow(self):
+        runtime, _, policy, _ = self.objects("kubeflow.yaml")
         pod = runtime["spec"]["template"]["spec"]["replicatedJobs"][0]["template"]["spec"]
         self.assertEqual(
             policy["spec"]["podSelector"]["matchLabels"], pod["template"]["metadata"]["labels"]

@@ -230,6 +230,7 @@ class Conda(unittest.TestCase):
                 "python=3.11",
                 "cffi",
                 "numpy",
+                "python-xxhash",
                 "pip",
                 "actionlint",
                 "sysroot_linux-64=2.28",

@@ -11,7 +11,9 @@ from tool import TOP, Case, binary, node
 
 PAGES = os.path.join(TOP, "deploy", "man")
 COMPLETION = os.path.join(TOP, "deploy", "completion", "gradfold")
-COMMANDS = "run check create describe close delete jobs ping status top dashboard token".split()
+COMMANDS = (
+    "run check checkpoints export create describe close delete jobs ping status top dashboard token"
+).split()
 
 
 @functools.cache
@@ -75,7 +77,8 @@ class Pages(unittest.TestCase):
         helped = set(re.findall(r"GRADFOLD_\w+", "".join(tool("help", c) for c in COMMANDS)))
         with open(os.path.join(TOP, "client/lib/client.c"), encoding="utf-8") as file:
             helped |= set(re.findall(r'"(GRADFOLD_\w+)"', file.read()))
-        helped |= {"GRADFOLD_JOB", "GRADFOLD_COMPRESSION"}  # gradfold run --help names none
+        # gradfold run --help does not name these variables.
+        helped |= {"GRADFOLD_JOB", "GRADFOLD_COMPRESSION", "GRADFOLD_CHECKPOINT_DIR"}
         self.assertEqual(set(re.findall(r"\.It Ev (\w+)", page("gradfold.1"))), helped)
 
     def test_functions_of_the_library_exist(self):

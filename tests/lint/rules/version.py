@@ -5,7 +5,6 @@ import re
 HEADER = "include/gradfold/types.h"
 COPIES = (
     "client/python/gradfold/_version.py",
-    "deploy/kubernetes/kubeflow.yaml",
     "deploy/kubernetes/kustomization.yaml",
 )
 

@@ -15,8 +15,6 @@ from network import needs_launcher
 
 pytest.importorskip("torch")
 
-import gradfold
-
 WEIGHTS = r"weights [0-9a-f]{16}"
 # Rank 1 kills its `gradfold run`, once.
 DEATH = """    opt.step()
@@ -98,40 +96,39 @@ import os, shlex, sky, yaml
 from sky.skylet import constants
 from sky.utils.common_utils import get_global_job_id
 os.chdir(os.environ["TOP"])
-server, token = ([(name, os.environ[name])] for name in ("GRADFOLD_SERVER", "GRADFOLD_TOKEN"))
-task = sky.Task.from_yaml_config(yaml.safe_load(open("deploy/skypilot.yaml")), server, token)
+bucket, secret = [("BUCKET", "bucket")], [("JOIN_SECRET", os.environ["JOIN_SECRET"])]
+task = sky.Task.from_yaml_config(yaml.safe_load(open("deploy/skypilot.yaml")), bucket, secret)
 task.expand_and_validate_workdir()
 job = get_global_job_id("sky-2026-01-01-00-00-00-000000", "task", "1", 0, is_managed_job=True)
 print(f"export {constants.TASK_ID_ENV_VAR}={job} {constants.SKYPILOT_NUM_NODES}={task.num_nodes}")
-print(f"rank={constants.SKYPILOT_NODE_RANK} run={shlex.quote(task.run)}")""")
-    [jobs] = re.findall(r"--job ('.*')", text_of("deploy/skypilot.yaml"))
+print(f"export {constants.SKYPILOT_NODE_IPS}='127.0.0.1\\n127.0.0.2'")
+[mount] = task.storage_mounts
+run = task.run.replace(mount, f"..{mount}")
+print(f"rank={constants.SKYPILOT_NODE_RANK} run={shlex.quote(run)}")""")
+    [export_secret] = re.findall(r"^#   (export .*)", text_of("deploy/skypilot.yaml"), re.M)
     (tmp_path / "work").mkdir()
     shutil.copy(f"{TOP}/client/examples/ddp.py", tmp_path / "work")
     said = run_script(
         tmp_path,
         f"""
-        serve {jobs}
+        {export_secret}
         SKYPILOT_DISABLE_USAGE_COLLECTION=1 python3 read.py >task
         . ./task"""
         + two_nodes("$rank", 'eval "$run"'),
     )
     zero, one = re.findall(r"^weights \w+$", said, re.M)
-    assert zero == one
+    assert zero == one and list(tmp_path.glob("checkpoints/1/sky-*/*/*/*.ckpt"))
 
 
 def pod_script(pod, job):
-    """A script that makes the volumes of a pod below the current folder, and sets its variables."""
+    """A script that sets the variables of a pod. Its volumes are below the current folder."""
     [container], lines = pod["containers"], []
-    secrets = {volume["name"]: volume.get("secret") for volume in pod["volumes"]}
-    for mount in container["volumeMounts"]:
-        folder, secret = f"pod{mount['mountPath']}", secrets[mount["name"]]
-        lines.append(f"mkdir -p {folder}")
-        if secret:
-            mode = secret.get("defaultMode", 0o644)
-            lines.append(f"install -m {mode:o} {secret['secretName']}/* {folder}")
     for variable in container["env"]:
         value = re.sub(r"\((\w+)\)", r"{\1}", variable.get("value", job))
-        lines.append(f"export {variable['name']}={re.sub('^/', '$PWD/pod/', value)}")
+        if secret := variable.get("valueFrom", {}).get("secretKeyRef"):
+            value = f"$(cat {secret['name']}/{secret['key']})"
+        value = re.sub("^/", "$PWD/pod/", value)
+        lines.append(f'export {variable["name"]}="{value}"')
     return "; ".join(lines)
 
 
@@ -142,28 +139,23 @@ def test_kubeflow_trainer(check):
     from kubeflow_trainer_api import models
 
     text = text_of("deploy/kubernetes/kubeflow.yaml")
-    runtime, job, _ = yaml.safe_load_all(text)
+    runtime, job, *_ = yaml.safe_load_all(text)
     for thing in (runtime, job):  # from_dict() drops unknown fields
         schema = getattr(models, f"TrainerV1alpha1{thing['kind']}")
         assert schema.from_dict(thing).to_dict() == thing
     assert job["spec"]["runtimeRef"] == {"kind": runtime["kind"], **runtime["metadata"]}
-    pods = {
-        one["name"]: one["template"]["spec"]["template"]["spec"]
-        for one in runtime["spec"]["template"]["spec"]["replicatedJobs"]
-    }
-    assert pods["server"]["containers"][0]["image"] == f"gradfoldd:{gradfold.__version__}"
+    [nodes] = runtime["spec"]["template"]["spec"]["replicatedJobs"]
+    pod = nodes["template"]["spec"]["template"]["spec"]
     commands = "\n".join(re.findall(r"^#   (.*)", text, re.MULTILINE))
     called, trainer = job["metadata"]["name"], job["spec"]["trainer"]
     command = shlex.join(trainer["command"]).replace("$(PET_NNODES)", str(trainer["numNodes"]))
     check(
         f"""
-        kubectl() {{ test $1 = apply || {{ mkdir $4; find $6 -type f -exec cp -t $4 {{}} +; }}; }}
+        kubectl() {{ test $1 = apply || {{ mkdir $4; cat >$4/${{6%=*}}; }}; }}
         {commands}
-        ({pod_script(pods["server"], called)}; gradfoldd --listen 0.0.0.0:7433 --port-file ports) &
-        await test -e ports
-        echo 127.0.0.2 {called}-server-0-0.{called} >hosts
+        echo 127.0.0.2 {called}-{nodes["name"]}-0-{{0..1}}.{called} >hosts
         mount --bind hosts /etc/hosts
-        {pod_script(pods["node"], called)}
+        {pod_script(pod, called)}
         export PET_NNODES={trainer["numNodes"]}
         """
         + two_nodes("PET_NODE_RANK", command)

@@ -1,5 +1,7 @@
 """The workers of deploy/compose.yaml train, and one of them is killed.
 
+That training uses GRADFOLD_JOIN. The undisturbed one uses the dedicated server.
+
 There is no Docker: a container is a namespace for processes and the host name, and a loop does what
 `restart` says. tests/deploy/containers builds the images.
 """
@@ -15,7 +17,7 @@ yaml = pytest.importorskip("yaml")
 
 # As the command in docs/clusters.md does, rank 1 kills all processes of its container.
 DEATH = """    opt.step()
-    if (rank, step) == (1, 150) and os.environ["GRADFOLD_JOB"] != "calm":
+    if (rank, step) == (1, 150) and os.environ["GRADFOLD_JOB"] == "joined":
         with contextlib.suppress(FileExistsError):
             os.mkdir("killed")
             os.kill(-1, 9)
@@ -34,11 +36,12 @@ def test_a_killed_worker_comes_back_and_the_weights_are_the_same(tmp_path):
     )
 
     def here(text):
-        text = re.sub(r"/(tokens|worker-token)/", r"./\1/", text)
+        text = re.sub(r"/(tokens|worker-token|checkpoints)\b", r"./\1", text)
         return re.sub(r" -o \d+", "", text).replace("gradfoldd:", "127.0.0.1:")
 
     tokens = services["tokens"]["command"][0].replace("/var/lib/gradfold", "identity")
-    variables = shlex.join(f"{name}={here(value)}" for name, value in worker["environment"].items())
+    variables = " ".join(f'{name}="{here(value)}"' for name, value in worker["environment"].items())
+    [export_join] = re.findall(r"^#   (export .*)", text_of("deploy/compose.yaml"), re.M)
     command = shlex.join([*worker["command"][:-1], "200"])
     policy, restarts = worker["restart"].split(":")
     assert policy == "on-failure"
@@ -46,7 +49,7 @@ def test_a_killed_worker_comes_back_and_the_weights_are_the_same(tmp_path):
         tmp_path,
         f"""
         export GRADFOLDD_IDENTITY=$PWD/identity
-        serve calm
+        serve training
         container() {{
             unshare --pid --uts --fork --mount-proc \\
                 bash -c "hostname worker$1; gradfold run {command}; exit \\$?"
@@ -60,16 +63,21 @@ def test_a_killed_worker_comes_back_and_the_weights_are_the_same(tmp_path):
             done
             for pid in $pids; do wait $pid; done
         }}
-        GRADFOLD_JOB=calm up &
-        calm=$!
         unset GRADFOLD_TOKEN
         mkdir tokens worker-token
         bash -ec {shlex.quote(here(tokens))} &
         await test -s tokens/prometheus
         export {variables}
-        up
+        up &
+        calm=$!
+        echo 127.0.0.1 localhost gradfold-worker-{{1..3}} >hosts
+        mount --bind hosts /etc/hosts
+        {export_join}:7500  # here, the dedicated server has the default port
+        export {variables}
+        GRADFOLD_JOB=joined up
         wait $calm""",
     )
     assert (tmp_path / "killed").exists() and said.count("step 0:") == 2, said
+    assert list(tmp_path.glob("checkpoints/joined/*/*/*.ckpt"))
     weights = re.findall(r"^weights (\w+)$", said, re.M)
     assert len(weights) == 2 * worker["deploy"]["replicas"] and len(set(weights)) == 1, said

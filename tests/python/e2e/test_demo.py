@@ -36,9 +36,10 @@ def test_a_killed_machine_ends_with_the_weights_of_an_undisturbed_run(tmp_path, 
     needs_launcher()
     picture = tmp_path / "training.svg"
     temporary = tmp_path_factory.mktemp("t")  # short, for Unix sockets
-    demo = run_demo("--out", picture, TMPDIR=str(temporary), GRADFOLD_TEST_VENV=sys.prefix)
+    directories = dict.fromkeys(("TMPDIR", "XDG_STATE_HOME"), str(temporary))
+    demo = run_demo("--out", picture, **directories, GRADFOLD_TEST_VENV=sys.prefix)
     assert demo.returncode == 0, demo.stdout
-    assert "download" not in demo.stdout
+    assert "download" not in demo.stdout and "machine 0 is killed" in demo.stdout
     assert int(re.search(r"checkpoint of step (\d+)", demo.stdout)[1]) >= 100
     hashes = re.findall(r"machine \d: weights (\w+)", demo.stdout)
     assert hashes == [hashes[0]] * 6

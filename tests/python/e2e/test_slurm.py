@@ -32,12 +32,13 @@ NodeName=a NodeHostname=localhost Port=7001
 NodeName=b NodeHostname=localhost Port=7002
 PartitionName=all Nodes=a,b Default=YES
 END
+echo 127.0.0.1 localhost a b >hosts
+mount --bind hosts /etc/hosts
 mkdir state a b
 slurmctld -D 2>slurmctld.log &
 slurmd -D -N a 2>a.log &
 slurmd -D -N b 2>b.log &
 is() { test "$(squeue --noheader --format %T)" = "$1"; }
-serve '*'
 """
 
 
@@ -60,7 +61,7 @@ def test_gradfold_run_resumes_after_a_requeue(tmp_path_factory):
     said = run_script(
         folder,
         f"""{SLURM}
-        GRADFOLD_JOB=ddp sbatch "$TOP"/{command}
+        sbatch "$TOP"/{command}
         await test -e waits
         scontrol requeue 1
         await is PENDING
@@ -68,5 +69,6 @@ def test_gradfold_run_resumes_after_a_requeue(tmp_path_factory):
         await is ''
         """,
     )
+    assert list(folder.glob("checkpoints/slurm-1/*/*/*.ckpt")), said
     zero, one = re.findall(r"^weights \w+$", said, re.M)
     assert zero == one and said.count("step 0:") == 1, said

@@ -237,7 +237,7 @@ def _add_process_options(parser: Parser) -> None:
         help="restarts after failed workers; a lost machine never counts "
         "[default: until three attempts in a row make no progress]",
     )
-    parser.add("--standalone", action="store_true", help="train alone, with a local server")
+    parser.add("--standalone", action="store_true", help="train alone, without a dedicated server")
     parser.add("-m --module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add("--no-python", action="store_true", help="SCRIPT is an executable")
     # The default is shorter than torchrun's: Lightning catches SIGTERM, and waits for dead ranks.
