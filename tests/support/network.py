@@ -207,7 +207,7 @@ class Machine(Host):
         self.address = f"{subnet}.{last_byte}"
         self.shell(
             f"ip address flush dev eth0; ip address add {self.address}/24 dev eth0\n"
-            f"ip route replace default via {subnet}.1"
+            f"ip route replace 10.9.0.0/16 via {subnet}.1"
         )
 
     def cable(self, state):
@@ -283,10 +283,10 @@ class Network:
         wait_until(ports.exists, "the server's port file")
 
     def connect_machines(self):
-        """The server's host becomes a router."""
+        """The server's host becomes a router. A default route would make name lookups slow."""
         self.server.shell("echo 1 > /proc/sys/net/ipv4/ip_forward")
         for number, machine in enumerate(self.machines):
-            machine.shell(f"ip route replace default via 10.9.{number + 1}.1")
+            machine.shell(f"ip route replace 10.9.0.0/16 via 10.9.{number + 1}.1")
 
     def run(self, job, program, *arguments, machines=None, processes=None, options=()):
         """Starts a training on all machines, and forgets the output of earlier ones.

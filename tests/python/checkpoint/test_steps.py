@@ -349,7 +349,7 @@ def test_a_model_that_is_built_without_a_seed_continues(address, name):
 
 def test_one_state_stays_with_shared_weights_once_and_no_frozen_ones(address, name):
     start(address, name, 3, simple, width=20_000, frozen=1_000_000, rate=1e-5)
-    [file] = stores.directory(name).glob("*/*")
+    [file] = stores.directory(name).glob("*/*.ckpt")
     stored = file.stat().st_size
     once = 3 * 4 * 5 * 20_000  # weights, momentum and gradients
     assert once < stored < 1.1 * once

@@ -32,7 +32,7 @@ def random_manifest(rng):
         for _ in range(rng.randint(1, 3)):
             state = common + of_machine + blobs(f"rank{len(entries)}")
             entries.append(RankBlobs(machine, state, replica + blobs(f"shard{len(entries)}")))
-    return Manifest("id", 0, 0, 1, 1, False, False, entries)
+    return Manifest("id", 0, 0, 1, 1, False, entries)
 
 
 def test_every_placement_survives_the_loss_of_any_machine():
@@ -102,7 +102,7 @@ def run(far, name):
 
 
 def files(job, machine):
-    return sorted(stores.directory(job, machine).glob("*/*"))
+    return sorted(stores.directory(job, machine).glob("*/*.*"))
 
 
 def flip_a_bit(path):
@@ -128,7 +128,7 @@ def test_with_diloco_only_a_new_machine_takes_the_replica_of_another(run, name):
 
 
 def test_the_loss_of_two_neighbours_with_shards_is_an_error(run, name):
-    run("sharded", saves=[1, 2])
+    run("sharded", saves=[1])
     for machine in (1, 2):
         shutil.rmtree(stores.directory(name, machine))
     assert all("on none of these machines" in message for _, message in run("sharded"))
@@ -176,6 +176,8 @@ def test_a_torn_snapshot_or_a_failed_copy_leaves_the_older_file(run, name, monke
     monkeypatch.setattr(local_store, "write_at", no_space)
     with pytest.raises(WriteError, match="No space"):
         store.persist()
+    flip_a_bit(store.snapshots[0])
+    assert store.persist() == 0
     with open(store.snapshots[0], "r+b") as file:
         archive.ArchiveWriter(file.fileno(), store.complete_snapshots()[0].manifest, [])
     assert store.persist() == 0 and files(name, 0) == older
@@ -206,7 +208,7 @@ def test_two_halves_on_a_shared_volume_keep_their_files_and_more_work_wins(run, 
 def test_no_changed_byte_of_an_archive_gives_other_content(tmp_path):
     blobs = [torch.arange(size, dtype=torch.uint8) for size in (70, 0, 3)]
     names = replication.names_of(blobs)
-    manifest = Manifest("id", 0, 0, 7, 7, False, False, [RankBlobs(0, names, [])])
+    manifest = Manifest("id", 0, 0, 7, 7, False, [RankBlobs(0, names, [])])
     path = tmp_path / "archive"
     with open(path, "wb") as file:
         writer = archive.ArchiveWriter(file.fileno(), manifest, names)
@@ -264,4 +266,6 @@ def test_with_diloco_each_machine_resumes_with_its_own_model_and_optimizer(far, 
 
     first, _, second = train((2, 1))
     assert first != second
+    leader_alone = [stores.directory(name) / "snapshot0"]
+    assert LocalStore(stores.directory(name), snapshots=leader_alone).persist() == 0
     assert train((2, 1, 1)) == [first, first, second, first]

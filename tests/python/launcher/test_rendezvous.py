@@ -230,7 +230,7 @@ def test_a_training_goes_on_with_fewer_machines_and_takes_them_back(launch):
     a, b, c = (launch(host, (2, 3)) for host in "abc")
     ranks_in_attempt(1, a, b, c)
     a.kill()
-    b.wait_for("waiting for a. Start the same command there or on another machine, or all go on")
+    b.wait_for("waiting for a. Another machine can replace it, or all go on")
     b.rendezvous._grace = 0
     assert ranks_in_attempt(2, b, c) == [0, 1]
     b.rendezvous._grace = NEVER
@@ -290,6 +290,27 @@ def test_fresh_begins_a_generation_once_and_never_in_a_running_job(launch):
     b = launch("b", 2, fresh=True, generation=10**13)
     ranks_in_attempt(2, a, b)
     assert b.rendezvous.attempt.generation == 10**12 + 1 and b.has_said("--fresh has no effect")
+
+
+@pytest.mark.parametrize(
+    "generations, running, expected",
+    [
+        ([0, 0], 0, 100),
+        ([5, 0, 0], 0, 5),
+        ([7, 7, 5], 0, 7),
+        ([5, 5, 7], 0, None),
+        ([5, 7], 0, None),
+        ([5, 7], 1, 5),
+        ([5, 3, 3], 1, 5),
+    ],
+)
+def test_the_checkpoint_of_another_run_never_wins_by_its_step(generations, running, expected):
+    machines = [
+        Machine("host", 1, 1, 3, f"id{i}", generation=value, attempts=i < running, saved_steps=i)
+        for i, value in enumerate(generations)
+    ]
+    attempt = membership.next_attempt(View(machines[0], Attempt(), machines), machines, "x", 100)
+    assert (None if attempt.fatal_error else attempt.generation) == expected
 
 
 def test_machines_bring_ranks_and_counts_to_an_empty_server(launch):

@@ -115,6 +115,7 @@ class Archive:
             magic, length, checksum = _HEADER.unpack(file.read(_HEADER.size).ljust(_HEADER.size))
             if magic != _MAGIC:
                 raise DamagedArchive(path, "it has no header of this version of gradfold")
+            self.modified = os.fstat(file.fileno()).st_mtime
             self._mapping = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE | _MAP_NORESERVE)
         encoded = self._mapping[_HEADER.size : _HEADER.size + length]
         if xxhash.xxh3_128_digest(encoded) != checksum:

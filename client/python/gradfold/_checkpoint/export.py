@@ -62,16 +62,13 @@ def model_state_dict(archives: ArchiveSet, manifest: Manifest, model: int) -> St
 
 
 def _state_of(archives: ArchiveSet, manifest: Manifest, rank: int) -> Any:
-    def is_intact(names: Sequence[str] | set[str]) -> bool:
-        return all(archives.find(manifest, name) for name in names)
-
     def read(names: Sequence[str]) -> StateDict:
         return from_blobs([archives.require(manifest, name).view(name) for name in names])
 
     own = manifest.ranks[rank]
     machines = [entry.machine for entry in manifest.ranks]
-    donor = next((m for m in machines if is_intact(manifest.replica_of(m))), None)
-    if donor is None or not is_intact(own.state):
+    donor = archives.donor(manifest)
+    if donor is None or not archives.has_all(manifest, own.state):
         raise MissingBlobs(f"step {manifest.step} lacks tensors of machine {own.machine}")
     replicas, local_rank = manifest.ranks_of(donor), rank - machines.index(own.machine)
     return with_replica(read(own.state), read(replicas[local_rank % len(replicas)].replica))

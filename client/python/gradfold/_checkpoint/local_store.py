@@ -19,7 +19,7 @@ import re
 import secrets
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -28,6 +28,7 @@ from gradfold._checkpoint.manifest import Manifest
 
 logger = logging.getLogger(__name__)
 
+_COMPLETE_MARK = "complete"  # a file that says: this loop must not start from scratch
 _COPY_BYTES = 4 << 20
 _LOCK_POLL_SECONDS = 0.01
 
@@ -126,6 +127,14 @@ class ArchiveSet:
                     self._report(archive.path, str(error))
         return self._verified.get(key)
 
+    def has_all(self, manifest: Manifest, names: Iterable[str]) -> bool:
+        return all(self.find(manifest, name) for name in names)
+
+    def donor(self, manifest: Manifest, preferred: int = 0) -> int | None:
+        """Returns a machine whose whole replica is in these archives."""
+        machines = sorted({rank.machine for rank in manifest.ranks}, key=lambda m: m != preferred)
+        return next((m for m in machines if self.has_all(manifest, manifest.replica_of(m))), None)
+
     def require(self, manifest: Manifest, name: str) -> Archive:
         """Like find(), but raises ValueError."""
         archive = self.find(manifest, name)
@@ -145,7 +154,7 @@ class LocalStore:
 
     Attributes:
         directory: Only this machine writes there. The parent is the directory of the job.
-        generation: Checkpoints of other generations are ignored.
+        generation: Identifies the run. Checkpoints of other runs are ignored, and stay.
         is_shared: The directories of other machines are read, too.
         snapshots: One for each local rank. Without snapshots, workers write files.
     """
@@ -192,15 +201,31 @@ class LocalStore:
         """Adds all archives of a loop, those that are fastest to read first."""
         paths = [a.path for a in self.complete_snapshots() if a.manifest.loop == loop]
         paths += self.loop_directory(loop).glob("*.ckpt")
-        if self.is_shared:
-            paths += self.directory.parent.glob(f"*/{self.loop_directory(loop).name}/*.ckpt")
+        paths += self._glob(f"{self.loop_directory(loop).name}/*.ckpt")
         for path in paths:
             archives.add(path)
 
-    def newest_generation(self) -> int:
+    def had_complete_file(self, loop: int) -> bool:
+        return bool(self._glob(f"{self.loop_directory(loop).name}/{_COMPLETE_MARK}"))
+
+    def saved_generation(self) -> int:
+        """Returns the generation that was last in use, or 0 if that has no file."""
+        directories = sorted(self._glob("generation*-loop*"), key=lambda path: path.stat().st_mtime)
+        numbers = re.findall(r"generation(\d+)", " ".join(path.name for path in directories))
+        return (
+            int(numbers[-1]) if numbers and self._glob(f"generation{numbers[-1]}-*/*.ckpt") else 0
+        )
+
+    def _glob(self, pattern: str) -> list[Path]:
         machines = "*" if self.is_shared else self.directory.name
-        names = " ".join(path.name for path in self.directory.parent.glob(f"{machines}/*"))
-        return max(map(int, re.findall(r"generation(\d+)-loop", names)), default=0)
+        return list(self.directory.parent.glob(f"{machines}/{pattern}"))
+
+    def _can_resume(self, manifest: Manifest) -> bool:
+        """Returns False if a local rank has not written its part, or if a checksum is wrong."""
+        archives = ArchiveSet()
+        self.scan(manifest.loop, archives)
+        has_states = all(archives.has_all(manifest, rank.state) for rank in manifest.ranks)
+        return has_states and archives.donor(manifest) is not None
 
     def saved_steps(self) -> int:
         """Returns the steps of the newest checkpoints on this machine, summed over all loops."""
@@ -215,13 +240,13 @@ class LocalStore:
         """Copies the snapshots to files. The caller has their locks.
 
         Returns:
-            The bytes written, which are 0 if the files exist.
+            The bytes written, which are 0 if the files exist or the snapshots are incomplete.
 
         Raises:
             WriteError: The older files are unharmed.
         """
         snapshots = self.complete_snapshots()
-        if not snapshots:
+        if not snapshots or not self._can_resume(snapshots[0].manifest):
             return 0
         manifest, written, start_time = snapshots[0].manifest, 0, time.monotonic()
         directory = self.loop_directory(manifest.loop)
@@ -250,11 +275,13 @@ class LocalStore:
         for snapshot in self.complete_snapshots():
             if snapshot.manifest.loop == manifest.loop and snapshot.manifest.id != manifest.id:
                 make_blank(snapshot.path)
-        for path in self.loop_directory(manifest.loop).glob("*"):
-            if not path.match(self.path_of(manifest, "*").name):
+        mark = self.loop_directory(manifest.loop) / _COMPLETE_MARK
+        for path in mark.parent.glob("*"):
+            if path != mark and not path.match(self.path_of(manifest, "*").name):
                 with contextlib.suppress(OSError):  # NFS keeps a file that is still open
                     path.unlink()
-        self.delete_other_generations()
+        with contextlib.suppress(OSError):  # the next file reports a full disk
+            mark.touch()
 
     def delete_other_generations(self) -> None:
         for directory in self.directory.glob("generation*"):

@@ -40,11 +40,10 @@ class RankBlobs:
 @dataclass(frozen=True)
 class Manifest:
     id: str  # random
-    generation: int  # rises with each --fresh
+    generation: int  # when the run started from scratch, in seconds since 1970
     loop: int  # the number of the loop in the script
     step: int
     rank_steps: int  # the sum of the world sizes of all steps so far
-    is_first: bool  # the loop had no checkpoint before
     is_final: bool  # the loop has ended
     ranks: list[RankBlobs]
 

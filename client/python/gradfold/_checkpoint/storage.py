@@ -148,7 +148,6 @@ class CheckpointStorage:
             loop=self._loop,
             step=step,
             rank_steps=rank_steps,
-            is_first=self.manifest is None,
             is_final=is_final,
             ranks=[
                 RankBlobs(machine, offer.state, offer.replica)
@@ -235,7 +234,7 @@ class CheckpointStorage:
         if damage := sorted(set().union(*self._gather(self._archives.damage.values()))):
             raise IncompleteCheckpoint("; ".join(damage[:3]))
         # A failure during the very first save leaves nothing older to go back to.
-        if not all(manifest.is_first for manifest in manifests):
+        if any(self._ranks.gather(self._store.had_complete_file(self._loop), bool)):
             raise IncompleteCheckpoint(
                 "parts of its checkpoint are on none of these machines. Bring back the machines "
                 f"or directories that had them. This machine has '{self._store.directory}'"
@@ -278,15 +277,7 @@ class CheckpointStorage:
         return _Fetch(placement.plan_transfers(dict(enumerate(missing)), held), donor)
 
     def _local_donor(self, manifest: Manifest) -> int | None:
-        """Returns a machine whose whole replica is here, if possible this machine."""
-        if self._is_leader:
-            machines = {rank.machine for rank in manifest.ranks}
-            for machine in sorted(machines, key=lambda machine: machine != self._machine):
-                if all(
-                    self._archives.find(manifest, name) for name in manifest.replica_of(machine)
-                ):
-                    return machine
-        return None
+        return self._archives.donor(manifest, self._machine) if self._is_leader else None
 
     def _intact(self, manifest: Manifest, names: set[str]) -> set[str]:
         return self._ranks.run_long(

@@ -139,6 +139,8 @@ class _RendezvousHandler(elastic.RendezvousHandler):
         return elastic.RendezvousInfo(store, rendezvous.rank, len(attempt.members), master)
 
     def num_nodes_waiting(self) -> int:
+        if not self._rendezvous.complete_seconds:
+            self.snapshots.hurry()
         if reason := self._servers.reason_to_restart():
             self._rendezvous.leave(reason)
             return 1

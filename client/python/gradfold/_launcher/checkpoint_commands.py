@@ -130,9 +130,10 @@ def _open(directories: Iterable[Path]) -> ArchiveSet:
 
 
 def _newest_first(archives: ArchiveSet) -> list[Manifest]:
-    """Returns the checkpoints of the last loop since the last --fresh."""
-    last = max(((m.generation, m.loop) for m in archives.manifests), default=None)
-    manifests = [m for m in archives.manifests if (m.generation, m.loop) == last]
+    """Returns the checkpoints of the last loop, in the run that has written last."""
+    last = max(archives.archives.values(), key=lambda archive: archive.modified, default=None)
+    manifests = [m for m in archives.manifests if last and m.generation == last.manifest.generation]
+    manifests = [m for m in manifests if m.loop == max(other.loop for other in manifests)]
     return sorted(manifests, key=lambda manifest: manifest.progress, reverse=True)
 
 

@@ -29,7 +29,7 @@ from gradfold._client import env
 from gradfold._client.client import Client
 from gradfold._launcher import addresses, links
 from gradfold._launcher.errors import ExitStatus, LaunchError
-from gradfold._launcher.join import DEFAULT_PORT, Join
+from gradfold._launcher.join import DEFAULT_PORT, PLACEHOLDER, Join
 from gradfold._launcher.machine_server import MachineServer
 from gradfold._launcher.options import RunOptions
 
@@ -209,12 +209,13 @@ class PeerCoordinator:
             servers += self.peers()
         hosts = ",".join(server.removesuffix(f":{DEFAULT_PORT}") for server in servers)
         # A secret that the user has supplied does not belong into the logs of a scheduler.
-        secret = self._join.secret if sys.stderr.isatty() or not self._join.servers else "SECRET"
+        secret = self._join.secret if sys.stderr.isatty() or not self._join.servers else PLACEHOLDER
         variable = f"{env.JOIN}={shlex.quote(f'{secret}@{hosts}')}"
         command = shlex.join(self._options.for_other_machines(is_first_attempt))
         if variable not in self._explained:
             self._explained = {variable}
-            logger.warning("run this on each machine that is missing:")
+            hint = f", with the job's secret in place of {secret}" if secret == PLACEHOLDER else ""
+            logger.warning("run this on each machine that is missing%s:", hint)
             print(f"\n    {variable} gradfold run {command}\n", file=sys.stderr, flush=True)
 
     def _explain_silence(self) -> None:

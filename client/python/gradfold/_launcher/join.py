@@ -17,6 +17,7 @@ from gradfold._launcher import addresses
 from gradfold._launcher.errors import ExitStatus, LaunchError
 
 DEFAULT_PORT = 7433
+PLACEHOLDER = "SECRET"  # in logs
 MIN_SECRET_LENGTH = 22  # 128 bits in Base64
 
 
@@ -52,6 +53,12 @@ class Join:
         if not secret or not pairs or not all(host for host, _ in pairs):
             raise LaunchError(
                 f"cannot use {env.JOIN}: it needs the form SECRET@HOST[:PORT],...", ExitStatus.USAGE
+            )
+        if secret == PLACEHOLDER:
+            raise LaunchError(
+                f"cannot use {env.JOIN}: replace the word {secret} by the secret with which the "
+                "other machines were started",
+                ExitStatus.USAGE,
             )
         if len(secret) < MIN_SECRET_LENGTH:
             raise LaunchError(

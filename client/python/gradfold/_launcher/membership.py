@@ -45,7 +45,7 @@ class Machine:
 
     # The server may be new, so a machine brings these values of its last attempt along.
     slot: int | None = None
-    generation: int = 0
+    generation: int = 0  # 0 if the machine has had no attempt, and has no checkpoint
     attempts: int = 0  # the attempt's number; 0 if this launcher has had none
     restarts: int = 0
     failures: int = 0
@@ -61,7 +61,7 @@ class Attempt:
     hosts: list[str] = field(default_factory=list)  # the last host in each slot
     world_size: int = 0
     fresh: bool = False  # the job starts from scratch with this attempt
-    generation: int = 0  # of the checkpoints that count; --fresh begins a new one
+    generation: int = 0  # of the checkpoints that count; new for each start from scratch
     saved_steps: int = 0  # in the newest checkpoints before this attempt
     restarts: int = 0  # after failed workers, since the command was given
     failures: int = 0  # in a row before this attempt, without progress
@@ -218,13 +218,11 @@ def next_attempt(view: View, members: list[Machine], nonce: str, now: int) -> At
     if counted.fatal_error:
         return counted
 
-    # --fresh cannot delete the files of an absent machine. A higher generation outranks them.
     fresh = view.me.fresh and not newest.attempts
-    generation = max(machine.generation for machine in members)
-    if fresh:
-        generation = max(generation + 1, now)
-    elif newest.attempts and view.me.min_nodes == view.me.max_nodes:
-        generation = newest.generation  # a replacement may have files of any other run
+    try:
+        generation = _choose_generation(members, fresh, now)
+    except LaunchError as conflict:
+        generation, counted = 0, replace(counted, fatal_error=str(conflict))
 
     slots = _assign_slots(last, members)
     hosts = dict(enumerate(last.hosts))
@@ -240,6 +238,26 @@ def next_attempt(view: View, members: list[Machine], nonce: str, now: int) -> At
         fresh=fresh,
         generation=generation,
         saved_steps=0 if fresh else saved_steps,
+    )
+
+
+def _choose_generation(members: list[Machine], fresh: bool, now: int) -> int:
+    """Decides which run goes on. Raises LaunchError if only the user can know.
+
+    A machine may bring checkpoints of another run with this name: --fresh cannot delete the files
+    of an absent machine. Their steps say nothing, however high they are.
+    """
+    if running := [machine for machine in members if machine.attempts]:
+        return max(running, key=lambda machine: machine.saved_steps).generation
+    saved = [machine.generation for machine in members if machine.generation]
+    if fresh or not saved:
+        return max(now, max(saved, default=0) + 1)
+    if 2 * saved.count(max(saved)) > len(saved):
+        return max(saved)
+    newer = ", ".join(machine.host for machine in members if machine.generation == max(saved))
+    raise LaunchError(
+        f"the machines have checkpoints of different runs, and the newest run is that on {newer}. "
+        "Delete the unwanted ones with `gradfold checkpoints --delete`, or use --fresh"
     )
 
 

@@ -124,6 +124,7 @@ class Parser(argparse.ArgumentParser):
             epilog=f"The manual page gradfold-{command}(1) explains more.",
             allow_abbrev=False,
         )
+        self.from_environment: list[str] = []  # defaults that variables have set, as options
 
     def error(self, message: str) -> NoReturn:
         raise LaunchError(message, ExitStatus.USAGE)
@@ -132,6 +133,7 @@ class Parser(argparse.ArgumentParser):
         """Adds an option in both of torchrun's spellings, with a default from the environment."""
         if os.environ.get(variable):
             settings["default"] = os.environ[variable]
+            self.from_environment.append(f"{names.split()[-1]}={os.environ[variable]}")
         self.add_argument(*names.split(), **settings)
         name = names.rpartition("--")[2]
         if "-" in name:
@@ -356,7 +358,7 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
     """Raises LaunchError for a wrong command line."""
     parser = run_parser()
     args = parser.parse_args(argv, argparse.Namespace(torchrun_args=[]))
-    args.given = list(argv[: len(argv) - len(args.command)])
+    args.given = parser.from_environment + list(argv[: len(argv) - len(args.command)])
     if args.command[:1] == ["--"]:
         del args.command[0]
     if not args.command:

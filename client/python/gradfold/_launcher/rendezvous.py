@@ -271,9 +271,10 @@ class Rendezvous:
 
     def _watch_coordinator(self) -> None:
         while not self._closed.wait(self._lease / 25):
+            view = self._view
             if reason := self._coordinator.reason_to_move(is_in_attempt=bool(self.attempt.id)):
                 self._abandon(reason)
-            elif self._status:
+            elif self._status and not (view and len(view.present) >= self.me.max_nodes):
                 self._coordinator.explain_how_to_join(is_first_attempt=not self.me.attempts)
 
     def _abandon(self, reason: str) -> None:
@@ -364,8 +365,8 @@ class Rendezvous:
             ranks = ", ".join(map(str, missing))
             lost = f"machine {ranks} was" if len(missing) == 1 else f"machines {ranks} were"
             status = (
-                f"{lost} lost: waiting for {', '.join(missing.values())}. Start the same command "
-                "there or on another machine"
+                f"{lost} lost: waiting for {', '.join(missing.values())}. Another machine can "
+                "replace it"
             )
             if len(present) >= self.me.min_nodes:
                 status += f", or all go on without it after {self._grace:g} s"

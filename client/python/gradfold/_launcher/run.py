@@ -71,6 +71,7 @@ class _Launcher:
         temporary = stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-run-"))
         self._private = Path(temporary).absolute()
         self._default_root = self._prepare_default_root()
+        self._secret_file = self._default_root / self._name / SECRET_FILE
         self._directory = stack.enter_context(contextlib.closing(self._claim_directory()))
         self._server: MachineServer | None = None
         self._coordinator = self._start_network()
@@ -83,7 +84,7 @@ class _Launcher:
         options = self._options
         agent = Agent(options, self._job, self._private / "error")
         store = LocalStore(self._directory.path, is_shared=options.checkpoint_dir is not None)
-        store.generation = store.newest_generation()
+        store.generation = store.saved_generation()
         machine = self._describe_machine(agent.workers, store)
         _export(options, self._job)
         logger.info('torch.distributed uses gradfold, also if the script asks for "nccl" or "gloo"')
@@ -110,6 +111,7 @@ class _Launcher:
                     machine = rendezvous.me
         self._directory.record.finished_at = time.time()
         self._directory.save_record()
+        self._secret_file.unlink(missing_ok=True)  # an old log must not open the next run
 
     def _on_attempt(self, rendezvous: Rendezvous) -> None:
         record = self._directory.record
@@ -198,7 +200,7 @@ class _Launcher:
             os.environ[env.TOKEN] = server.token
             return FixedCoordinator(server.local_address, self._job, options.timeout)
 
-        join = options.join or Join.of_first_machine(self._default_root / self._name / SECRET_FILE)
+        join = options.join or Join.of_first_machine(self._secret_file)
         ports = [
             *(addresses.split(server)[1] for server in join.servers),
             record.port,

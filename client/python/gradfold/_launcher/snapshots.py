@@ -4,6 +4,7 @@ import contextlib
 import logging
 import os
 import threading
+import time
 from pathlib import Path
 
 from gradfold._checkpoint.archive import make_blank
@@ -32,7 +33,8 @@ class Snapshots:
         self._interval = interval
         self._descriptors = [os.memfd_create("gradfold-snapshot") for _ in range(count)]
         store.snapshots = [Path(f"/proc/{os.getpid()}/fd/{fd}") for fd in self._descriptors]
-        self._persisted = self._stamp()
+        self._seen = self._stamp()
+        self._due = 0.0  # the earliest time for the next file
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._keep_persisting, daemon=True)
         self._thread.start()
@@ -54,9 +56,9 @@ class Snapshots:
         if generation == store.generation:
             return
         if store.saved_steps() and not is_fresh:
+            self._persist()
             logger.warning(
-                "ignoring the checkpoint in '%s': it is of another run, because of --fresh",
-                store.directory,
+                "ignoring the checkpoint of another run in '%s'", store.loop_directory(0)
             )
         with self.untouched():
             for path in store.snapshots:
@@ -64,30 +66,37 @@ class Snapshots:
             store.generation = generation
             if is_fresh:
                 store.delete_other_generations()
-            store.loop_directory(0).mkdir(exist_ok=True)  # which records the generation
+            with contextlib.suppress(OSError):  # the first file reports a full disk
+                store.loop_directory(0).mkdir(exist_ok=True)
+                os.utime(store.loop_directory(0))  # see saved_generation()
+
+    def hurry(self) -> None:
+        """Writes the snapshot soon, because it may be the last copy."""
+        self._due = 0.0
 
     def _stamp(self) -> list[bytes]:
         """Returns the headers, which change with each snapshot."""
         return [os.pread(descriptor, 64, 0) for descriptor in self._descriptors]
 
     def _keep_persisting(self) -> None:
-        pause = _POLL_SECONDS
-        while not self._closed.wait(pause):
-            pause = _POLL_SECONDS
-            if self._stamp() != self._persisted and self.store.complete_snapshots():
-                size = self._persist()
-                pause = self._interval or max(_MIN_INTERVAL_SECONDS, size / _BYTES_PER_SECOND)
+        while not self._closed.wait(_POLL_SECONDS):
+            is_new = time.monotonic() >= self._due and self._stamp() != self._seen
+            if is_new and self.store.complete_snapshots():
+                self._persist()
 
-    def _persist(self) -> int:
-        """Returns the bytes written."""
+    def _persist(self) -> None:
         with self.untouched() as is_locked:
             if not is_locked:
                 logger.warning("cannot write the snapshot to a file: a worker hangs while it saves")
-                return 0
+                return
+            self._seen = self._stamp()
             try:
-                size = self.store.persist()
+                if size := self.store.persist():
+                    self._pause(size)
             except WriteError as error:
                 logger.warning("%s. The newest checkpoint of this machine is only in memory", error)
-                return 0
-            self._persisted = self._stamp()
-            return size
+                self._pause(0)
+
+    def _pause(self, written_bytes: int) -> None:
+        default = max(_MIN_INTERVAL_SECONDS, written_bytes / _BYTES_PER_SECOND)
+        self._due = time.monotonic() + (self._interval or default)
