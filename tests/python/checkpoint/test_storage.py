@@ -195,12 +195,12 @@ def test_two_halves_on_a_shared_volume_keep_their_files_and_more_work_wins(run, 
         return run("replicated", [1] * size, saves=saves, before=before)
 
     half(0, 2, saves=[4])
-    pair = files(name, 0) + files(name, 1)
+    pair = [files(name, machine)[0].parent for machine in (0, 1)]
     for path in pair:  # the lone machine must start before these files exist
-        path.rename(path.with_suffix(".hidden"))
+        path.rename(path.with_name("hidden"))
     half(2, 1, saves=[6, 7])
     for path in pair:
-        path.with_suffix(".hidden").rename(path)
+        path.with_name("hidden").rename(path)
     assert half(5, 2, saves=[8]) == [(4, None)] * 2
     assert [len(files(name, machine)) for machine in (0, 1, 2, 5, 6)] == [1] * 5
 

@@ -238,7 +238,7 @@ def test_a_shared_volume_outlasts_a_split_and_the_loss_of_all_machines(tmp_path)
         network.wait_until_held(22)
         network.partition(*network.machines)
         for machine in network.machines:
-            machine.wait_for("machine . of 2(?s:.*)machine 0 of 1")
+            machine.wait_for("machine . of 2(?s:.*)machine 0 of 1(?s:.*)resumed from step 20")
         network.release(22)
         for machine in network.machines:
             machine.wait_for("wrote the checkpoint of step 40")
