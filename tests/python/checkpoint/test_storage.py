@@ -16,7 +16,7 @@ from gradfold._checkpoint import archive, host_memory, local_store, placement, r
 from gradfold._checkpoint.local_store import ArchiveSet, LocalStore, WriteError
 from gradfold._checkpoint.manifest import Manifest, RankBlobs, total_size
 from gradfold._checkpoint.ranks import RankError, Ranks
-from gradfold._checkpoint.storage import CheckpointStorage, IncompleteCheckpoint
+from gradfold._checkpoint.storage import CheckpointStorage, HashedState, IncompleteCheckpoint
 
 LARGE = 400_000  # elements; ranks that differ in so many are sharded
 
@@ -82,7 +82,7 @@ def attempt(rank, kind, saves=(), before=lambda rank, store: None):
     storage.release()
     for saved_step in saves:
         try:
-            storage.save(saved_step, False, *state_of(kind, rank, saved_step))
+            storage.save(saved_step, False, HashedState(*state_of(kind, rank, saved_step)))
         except RankError as error:
             note = str(error)
     if state:  # neither a save nor a write to an equal tensor has changed it

@@ -30,7 +30,7 @@ from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.replica_check import InputCheck, ReplicaCheck
 from gradfold._checkpoint.serialization import StateDict, loading
 from gradfold._checkpoint.state_dict import TrainingState, with_replica
-from gradfold._checkpoint.storage import CheckpointStorage, IncompleteCheckpoint
+from gradfold._checkpoint.storage import CheckpointStorage, HashedState, IncompleteCheckpoint
 from gradfold._client import env
 from gradfold._diloco.registry import registry
 from gradfold._log import once_per_machine
@@ -291,12 +291,8 @@ class CheckpointManager:
         start_time = time.monotonic()
         registry.verify()
         self._input_check.compare()
-        self._replica_check.compare(step, max(step - self._schedule.last_save, 1))
         try:
-            with self.ranks.fail_together():
-                state, replica = self._state.state_dict()
-                state["fingerprint"] = self._fingerprint.to_dict()
-            saved = self._storage.save(step, is_final, state, replica)
+            saved = self._storage.save(step, is_final, self._hash_and_compare(step))
         except RankError as error:
             logger.log(
                 logging.DEBUG if self._last_save_failed else logging.WARNING,
@@ -322,6 +318,22 @@ class CheckpointManager:
             self._last_save_failed = False
         self._schedule.after_save(step, self._max_elapsed(start_time))
         self._last_save_time = time.monotonic()
+
+    def _hash_and_compare(self, step: int) -> HashedState:
+        """The checksums of the checkpoint also show whether the replicas are equal."""
+        steps = max(step - self._schedule.last_save, 1)
+        try:
+            hashed = self._hash_state()
+        except RankError:
+            self._replica_check.compare(step, steps, {})
+            raise
+        has_changed = self._replica_check.compare(step, steps, hashed.name_at)
+        return self._hash_state() if has_changed else hashed
+
+    def _hash_state(self) -> HashedState:
+        with self.ranks.fail_together():
+            state, replica = self._state.state_dict()
+            return HashedState(state | {"fingerprint": self._fingerprint.to_dict()}, replica)
 
     @not_compiled
     def finish(self, step: int) -> None:

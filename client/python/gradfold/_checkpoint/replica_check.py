@@ -49,14 +49,22 @@ class ReplicaCheck:
         self._parts = [part for module in modules for part in _replicated(module, ranks.size)]
 
     @torch.no_grad()
-    def compare(self, step: int, steps_since_check: int) -> None:
+    def compare(
+        self, step: int, steps_since_check: int, checksums: Mapping[tuple[int, int], str]
+    ) -> bool:
         """Gives all ranks the weights of rank 0 if they differ by rounding.
+
+        Args:
+            checksums: Those that are known, by the address and the bytes of a tensor.
+
+        Returns:
+            True on all ranks if the weights of any rank have changed.
 
         Raises:
             RuntimeError: On all ranks, if the weights differ by more.
         """
         if self._ranks.size == 1:
-            return
+            return False
         weights = [
             (name, parameter)
             for part in self._parts
@@ -65,7 +73,10 @@ class ReplicaCheck:
         ]
         group = self._parts[0].process_group if self._parts else torch.distributed.group.WORLD
         replicas = torch.distributed.get_process_group_ranks(group)
-        rows = self._ranks.gather([hashes(parameter) for _, parameter in weights], list)
+        row = [checksums.get((p.data_ptr(), p.nbytes)) or hashes(p) for _, p in weights]
+        rows = self._ranks.gather(row, list)
+        if all(other == row for other in rows):
+            return False
         rows = [rows[rank] for rank in replicas]
         different = [
             weight
@@ -109,6 +120,7 @@ class ReplicaCheck:
                 step,
                 different[0][0],
             )
+        return any(self._ranks.gather(bool(different), bool))
 
 
 class InputCheck:

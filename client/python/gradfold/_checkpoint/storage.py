@@ -49,6 +49,24 @@ class IncompleteCheckpoint(Exception):
     """The loop had a checkpoint, but the machines no longer have all of it."""
 
 
+class HashedState:
+    """The blobs of this rank. They refer to its tensors, which must not change before the save.
+
+    Attributes:
+        name_at: The name of each blob, by its address and its size.
+    """
+
+    def __init__(self, state: StateDict, replica: StateDict) -> None:
+        state_blobs = to_blobs(state)
+        blobs = state_blobs + to_blobs(replica)
+        names = replication.names_of(blobs)
+        self.state, self.replica = names[: len(state_blobs)], names[len(state_blobs) :]
+        self.blobs = dict(zip(names, blobs, strict=True))
+        self.name_at = {
+            (blob.data_ptr(), len(blob)): name for name, blob in zip(names, blobs, strict=True)
+        }
+
+
 @dataclass(frozen=True)
 class Saved:
     size_bytes: int  # of this rank's state
@@ -108,19 +126,17 @@ class CheckpointStorage:
 
     # -- Saving -----------------------------------------------------------------------------------
 
-    def save(self, step: int, is_final: bool, state: StateDict, replica: StateDict) -> Saved:
+    def save(self, step: int, is_final: bool, hashed: HashedState) -> Saved:
         """Raises RankError if some machine could not save. The previous checkpoint then stays."""
         self._is_training = True
-        with self._ranks.fail_together():
-            state_blobs, replica_blobs = to_blobs(state), to_blobs(replica)
-            offer = _Offer(
-                state=replication.names_of(state_blobs),
-                replica=replication.names_of(replica_blobs),
-                snapshot_bytes=self._snapshot.stat().st_size if self._snapshot else None,
-                spare_bytes=host_memory.spare_bytes(),
-                nonce=secrets.token_hex(6),
-            )
-        blobs = dict(zip(offer.state + offer.replica, state_blobs + replica_blobs, strict=True))
+        blobs = hashed.blobs
+        offer = _Offer(
+            state=hashed.state,
+            replica=hashed.replica,
+            snapshot_bytes=self._snapshot.stat().st_size if self._snapshot else None,
+            spare_bytes=host_memory.spare_bytes(),
+            nonce=secrets.token_hex(6),
+        )
         offers = [
             _Offer(**json.loads(row)) for row in self._ranks.gather(json.dumps(vars(offer)), str)
         ]
