@@ -280,6 +280,7 @@ def evaluating_alone(rank):
             loss_of(model.eval(), 0, 0)  # and no train() afterwards
     train(model, optimizer)
     train(model.train(), optimizer, range(1))
+    loss_of(model.eval(), 0, 0)  # on all ranks
     gradfold.torch.average_weights()
     if rank == 0:
         loss_of(model.eval(), 0, 0)  # without no_grad()

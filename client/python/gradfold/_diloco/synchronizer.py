@@ -63,7 +63,7 @@ class Synchronizer:
         self._frozen_sums: list[torch.Tensor] = []  # at the start
         self._has_reduced = False  # since the last forward pass
         self._loaded: Sequence[np.ndarray] = ()
-        self._trained_in_train_mode = False
+        self._was_in_train_mode = self._trained_in_train_mode = False
         self._starts = 0
         self._steps = 0  # since the start
         self._sent = 0  # fragments since the start
@@ -84,11 +84,12 @@ class Synchronizer:
             and not (self.is_running or self._has_reduced)
         ):
             return False
-        self._trained_in_train_mode = not is_eval_mode
+        self._was_in_train_mode = not is_eval_mode
         return True
 
     def after_reduction(self) -> None:
         self._has_reduced = True
+        self._trained_in_train_mode = self._was_in_train_mode
 
     def before_forward(self) -> None:
         if any(parameter.requires_grad for parameter in self._frozen):
