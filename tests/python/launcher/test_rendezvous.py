@@ -313,6 +313,13 @@ def test_the_checkpoint_of_another_run_never_wins_by_its_step(generations, runni
     assert (None if attempt.fatal_error else attempt.generation) == expected
 
 
+def test_a_late_machine_does_not_give_its_run_up_for_an_elastic_one_from_scratch(launch):
+    early = launch("early", (1, 2), grace=0)
+    ranks_in_attempt(1, early)
+    assert "another run than early" in launch("late", (1, 2), generation=5).ending()
+    assert ranks_in_attempt(2, early, launch("late", (1, 2), generation=5, fresh=True)) == [0, 1]
+
+
 def test_machines_bring_ranks_and_counts_to_an_empty_server(launch):
     history = {"attempts": 4, "restarts": 2, "generation": 7}
     a, b = launch("twin", 3, slot=2, **history), launch("twin", 3, slot=0, **history)

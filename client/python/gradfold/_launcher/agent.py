@@ -125,6 +125,7 @@ class _RendezvousHandler(elastic.RendezvousHandler):
 
     def next_rendezvous(self) -> elastic.RendezvousInfo:
         rendezvous, checkpoints = self._rendezvous, self.snapshots.store
+        self.snapshots.hurry()
         attempt = rendezvous.next_attempt(checkpoints.saved_steps())
         self.snapshots.set_generation(attempt.generation, attempt.fresh)
         self._on_attempt(rendezvous)

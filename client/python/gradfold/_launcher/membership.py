@@ -132,12 +132,22 @@ class View:
 
     def is_compatible(self, machine: Machine) -> bool:
         ahead = self.present[: self.present.index(machine)]
-        has_free_rank = not any(_claim_one_rank(machine, other) for other in ahead)
-        return has_free_rank and self.options_of(machine) == self.options_of(self.me)
+        if any(
+            _claim_one_rank(machine, other) or _has_other_run(machine, other) for other in ahead
+        ):
+            return False
+        return self.options_of(machine) == self.options_of(self.me)
 
 
 def _claim_one_rank(machine: Machine, other: Machine) -> bool:
     return machine.node_rank is not None and machine.node_rank == other.node_rank
+
+
+def _has_other_run(newcomer: Machine, member: Machine) -> bool:
+    """An elastic job may have started from scratch only because this newcomer was late."""
+    is_elastic = member.min_nodes < member.max_nodes
+    is_undecided = member.attempts > 0 and not (newcomer.attempts or newcomer.fresh)
+    return is_elastic and is_undecided and newcomer.generation not in (0, member.generation)
 
 
 def check_admission(view: View, job: str) -> None:
@@ -154,6 +164,12 @@ def check_admission(view: View, job: str) -> None:
                     f"{prefix}: {other.host} has {theirs}, and this machine has {mine}. Use the "
                     "same options on all machines"
                 )
+        if _has_other_run(me, other):
+            raise LaunchError(
+                f"{prefix}: this machine has step {me.saved_steps} of another run than {other.host}. "
+                "Add --fresh to join anyway. To resume this machine's run, stop the others and "
+                "use `gradfold checkpoints --delete` there"
+            )
         if _claim_one_rank(me, other):
             raise LaunchError(f"{prefix}: {other.host} has --node-rank {me.node_rank}, too")
     hosts = [machine.host for machine in ahead if view.is_member(machine)]
