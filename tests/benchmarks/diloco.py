@@ -38,7 +38,8 @@ def run_variant(options: argparse.Namespace, variant: str) -> dict[str, float]:
         words += [HERE / "diloco_training.py", options.benchmark, options.build / "base_model.pt"]
         words += ["--batch-size", "16" if variant == "batch-x4" else "4"]
     else:
-        words += [HERE / "diloco_timing.py", options.benchmark, "5" if variant == "ddp" else "50"]
+        steps = "5" if variant == "ddp" else {"step": "50", "cpu": "20"}[options.benchmark]
+        words += [HERE / "diloco_timing.py", options.benchmark, steps]
     mbit, round_trip_ms = (10, 50) if options.benchmark == "step" else (0, 0)
     with ethernet.machines([mbit] * machines, round_trip_ms, options.build / "bin") as hosts:
         return launch.through_one_server(hosts, options.build, words)

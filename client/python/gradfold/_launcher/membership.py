@@ -166,7 +166,7 @@ def check_admission(view: View, job: str) -> None:
                 )
         if _has_other_run(me, other):
             raise LaunchError(
-                f"{prefix}: this machine has step {me.saved_steps} of another run than {other.host}. "
+                f"{prefix}: this machine has a checkpoint of another run than {other.host}. "
                 "Add --fresh to join anyway. To resume this machine's run, stop the others and "
                 "use `gradfold checkpoints --delete` there"
             )
