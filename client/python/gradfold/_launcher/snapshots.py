@@ -32,7 +32,8 @@ class Snapshots:
         self.store = store
         self._interval = interval
         self._descriptors = [os.memfd_create("gradfold-snapshot") for _ in range(count)]
-        store.snapshots = [Path(f"/proc/{os.getpid()}/fd/{fd}") for fd in self._descriptors]
+        process = Path("/proc/self").resolve()  # in a PID namespace, getpid() may name another
+        store.snapshots = [process / f"fd/{fd}" for fd in self._descriptors]
         self._seen = self._stamp()
         self._due = 0.0  # the earliest time for the next file
         self._closed = threading.Event()
