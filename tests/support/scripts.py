@@ -347,7 +347,7 @@ class GradualUnfreezing(Script):
 
 
 class Accumulation(Script):
-    """Checkpoints lie between two optimizer steps, so they need the gradients."""
+    """Checkpoints become due between two optimizer steps, and wait for the next one."""
 
     def step(self, step: int) -> None:
         self.loss().backward()

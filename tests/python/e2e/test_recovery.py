@@ -16,7 +16,7 @@ torch = pytest.importorskip("torch")
 
 import stores  # noqa: E402
 from machines import die, weights_of  # noqa: E402
-from scripts import SCRIPTS, Buffers, MasterWeights, RandomNumbers, Script  # noqa: E402
+from scripts import SCRIPTS, Accumulation, Buffers, MasterWeights, Overflow, RandomNumbers, Script  # noqa: E402
 from server import wait_until  # noqa: E402
 from starts import start  # noqa: E402
 
@@ -122,8 +122,11 @@ def cases():
 def test_training_resumes(address, name, script, failure, mode):
     expected_results = undisturbed(address, script, mode)
     run = start(address, name, 2, train, script_class=script, mode=mode, failure=failure)
+    resumed_step = failure.resumed_step
+    if script is Accumulation or (script is Overflow and mode != "diloco"):
+        resumed_step += 1  # no optimizer makes a step in step 7, so the checkpoint waits
     for result, expected in zip(run.results, expected_results, strict=True):
-        assert result.steps == list(range(failure.resumed_step, STEPS)), run.said
+        assert result.steps == list(range(resumed_step, STEPS)), run.said
         assert result.learning_rates == expected.learning_rates
         assert result.next_batch == expected.next_batch
         assert np.array_equal(result.parameters, run.results[0].parameters)
