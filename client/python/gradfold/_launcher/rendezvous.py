@@ -48,7 +48,14 @@ Record = TypeVar("Record")
 
 
 def _encode(record: object) -> bytes:
-    return json.dumps(vars(record)).encode()
+    """Omits the fields that have their default, because a lease is sent each second."""
+    defaults = vars(type(record))
+    fields = {
+        name: value
+        for name, value in vars(record).items()
+        if name not in defaults or value != defaults[name]
+    }
+    return json.dumps(fields, separators=(",", ":")).encode()
 
 
 def _decode(record_type: type[Record], value: bytes | None) -> Record:
