@@ -214,7 +214,8 @@ class CheckpointStorage:
 
     def _write_snapshot(self, manifest: Manifest, names: list[str], chunks: Chunks) -> None:
         assert self._snapshot
-        # A fetch waits for other machines. It has no snapshot to lose, and must not delay a stop.
+        # Before training, the chunks come from other machines, which can take long. The lock would
+        # delay a shutdown for that time, and there is no snapshot to protect yet.
         lock = locked([self._snapshot] if self._is_training else [])
         with lock, open(self._snapshot, "r+b") as file:
             _fill(ArchiveWriter(file.fileno(), manifest, names, self._mapping), chunks)

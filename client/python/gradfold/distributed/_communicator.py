@@ -45,7 +45,7 @@ class _Round(NamedTuple):
     pull: Arrays
     weight: int = 1
     scalars: Mapping[str, float] = {}  # for the dashboard
-    nodes: Sequence[Node] = ()  # by default those of _layout
+    nodes: Sequence[Node] = ()  # by default those of _chunking
     is_compressed: bool = False
 
 
@@ -117,7 +117,7 @@ class Communicator:
     def average(
         self, call: str, wait: Wait, bucket: Bucket, gradient: NDArray[np.float32], weight: int
     ) -> None:
-        """Replaces a gradient by the mean of all workers, with few bits. Raises as exchange()."""
+        """Replaces a gradient by the compressed mean of all workers. Raises as exchange()."""
         state, unused = self._buckets.use(bucket, gradient.size)
         compressor, order = state.compressor, range(len(state.nodes) - 1, -1, -1)
         compressor.encode(gradient)

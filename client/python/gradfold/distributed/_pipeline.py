@@ -7,8 +7,8 @@ sums:
    An exact sum is the same on any server.
 2. Workers send the chunks in the same order, as a rule. A server answers the pull of a chunk as
    soon as all workers have pushed it.
-3. A worker sends the next chunks when the sums of earlier ones have come: see _window. The worker
-   that has sent least gets all its sums, so that the workers cannot wait for each other for ever.
+3. A worker sends the next chunks when the sums of earlier ones have come: see _flow_control. The
+   worker that has sent least gets all its sums, so that the workers cannot deadlock.
 4. If no sum comes for a while, a worker is late, lacks a gradient, or has another order. Then the
    chunks in flight no longer count against the window.
 5. Last, each server gets a final push. Its pull is complete when the round is closed.
