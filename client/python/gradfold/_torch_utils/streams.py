@@ -50,11 +50,6 @@ class Copy:
             event.synchronize()
         self._events = []
 
-    def is_complete(self) -> bool:
-        """Does not block."""
-        self._events = [(device, event) for device, event in self._events if not event.query()]
-        return not self._events
-
     def precede(self) -> None:
         """Lets later work of the caller's stream begin after this work. Does not block."""
         for device, event in self._events:
