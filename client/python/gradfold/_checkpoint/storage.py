@@ -8,7 +8,7 @@ To save:
    delete the older files only when the new ones are enough to resume.
 
 To resume:
-4. Nothing was committed. The newest checkpoint counts whose blobs are all intact on some machine.
+4. The ranks choose the newest checkpoint of which each blob is intact on some machine.
 5. Each machine fetches what it must keep. So every blob has two copies before the first step.
 """
 

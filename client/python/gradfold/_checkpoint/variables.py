@@ -11,7 +11,7 @@ from gradfold._checkpoint.serialization import hash_of, hash_of_order
 from gradfold._torch_utils.devices import device_of, placed
 from gradfold._torch_utils.dtensor import is_opaque, is_sharded, local
 
-_KEPT = "gradfold.kept"  # the only key of a dictionary that stands for a initial object in a state
+_KEPT = "gradfold.kept"  # the only key of a dict that stands for an initial object in a state
 
 
 def hashes(tensor: torch.Tensor) -> list[int]:
@@ -57,9 +57,8 @@ class Variables:
 
     def state(self) -> object:
         present = set(map(id, _objects_in(self._variables)))
-        self._initial = [
-            obj if id(obj) in present else None for obj in self._initial
-        ]  # frees memory
+        # Objects that the script has dropped must not stay in memory.
+        self._initial = [obj if id(obj) in present else None for obj in self._initial]
         return self._marked(
             self._variables, {id(obj): i for i, obj in enumerate(self._initial) if obj is not None}
         )

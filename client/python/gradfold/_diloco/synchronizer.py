@@ -4,8 +4,8 @@
    equally many. Optimizer steps would not do: a GradScaler skips them on single machines.
 2. The first forward pass gives all machines the weights of machine 0. Only then has the script
    loaded its own checkpoint. After gradfold has loaded one, each machine keeps its own weights.
-3. One fragment is always in flight. Ten times in a round, its correction is added to the weights,
-   and the next fragment starts. The delay is a fixed number of steps, so timing changes no bit.
+3. One fragment is always in flight. Up to ten times in a round, its correction is added to the
+   weights, and the next one starts. The delay is a fixed number of steps, so timing changes no bit.
 4. finish() gives all machines the mean of their weights. A later forward pass starts at step 2.
 """
 

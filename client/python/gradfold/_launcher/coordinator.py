@@ -201,7 +201,7 @@ class PeerCoordinator:
         return f"the coordinator at {choice.address} is lost, and another machine takes over"
 
     def explain_how_to_join(self, is_first_attempt: bool) -> None:
-        if is_first_attempt and self._join.servers:  # the user has a line already
+        if is_first_attempt and self._join.servers:  # the user has set GRADFOLD_JOIN
             self._explain_silence()
             return
         servers = self._own_addresses()

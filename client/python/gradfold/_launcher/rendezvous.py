@@ -231,7 +231,7 @@ class Rendezvous:
 
     def finish(self) -> None:
         """Records that the workers of all machines have succeeded."""
-        if not self._update_attempt(is_finished=True):
+        if not self._mark_finished():
             raise AttemptAborted
         self.attempt = dataclasses.replace(self.attempt, is_finished=True)
         with contextlib.suppress(errors.Error):  # only a dedicated server outlives the job
@@ -334,24 +334,27 @@ class Rendezvous:
                 )
                 self.client.put(self.job, _ATTEMPT, _encode(attempt), if_version=view.version)
 
-    def _update_attempt(self, **changes: Any) -> bool:
+    def _read_attempt(self) -> tuple[int, Attempt]:
+        """Returns the version of the key and the newest attempt, from the server."""
+        _, entries = self.client.read(self.job, _ATTEMPT, exact=True, timeout=math.inf)
+        version, value = entries.get(_ATTEMPT, (0, None))
+        return version, _decode(Attempt, value)
+
+    def _mark_finished(self) -> bool:
         """Returns False if the current attempt is no longer the newest one."""
         while True:
-            _, entries = self.client.read(self.job, _ATTEMPT, exact=True, timeout=math.inf)
-            version, value = entries.get(_ATTEMPT, (0, None))
-            attempt = _decode(Attempt, value)
+            version, attempt = self._read_attempt()
             if attempt.id != self.attempt.id:
                 return False
-            value = _encode(dataclasses.replace(attempt, **changes))
-            if not changes or self.client.put(
-                self.job, _ATTEMPT, value, if_version=version, timeout=math.inf
-            ):
+            value = _encode(dataclasses.replace(attempt, is_finished=True))
+            if self.client.put(self.job, _ATTEMPT, value, if_version=version, timeout=math.inf):
                 return True
 
     def _clear(self) -> None:
         """Deletes the keys of earlier attempts."""
         _, keys = self.client.read(self.job, job_keys.ATTEMPTS, values=False, timeout=math.inf)
-        if self._update_attempt():  # else some keys may be of a newer attempt
+        _, newest = self._read_attempt()
+        if newest.id == self.attempt.id:  # else some keys may be of a newer attempt
             for attempt_id in {key.split("/")[1] for key in keys} - {self.attempt.id}:
                 prefix = job_keys.attempt_prefix(attempt_id)
                 self.client.put(self.job, prefix, None, timeout=math.inf)

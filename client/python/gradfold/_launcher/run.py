@@ -111,7 +111,8 @@ class _Launcher:
                     machine = rendezvous.me
         self._directory.record.finished_at = time.time()
         self._directory.save_record()
-        self._secret_file.unlink(missing_ok=True)  # an old log must not open the next run
+        # The secret was printed to the log, so the next run gets a new one.
+        self._secret_file.unlink(missing_ok=True)
 
     def _on_attempt(self, rendezvous: Rendezvous) -> None:
         record = self._directory.record

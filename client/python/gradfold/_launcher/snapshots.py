@@ -13,15 +13,15 @@ from gradfold._checkpoint.local_store import LocalStore, WriteError, locked
 logger = logging.getLogger(__name__)
 
 _MIN_INTERVAL_SECONDS = 60.0
-_BYTES_PER_SECOND = 20e6  # on average by default. Each snapshot would wear out an SSD in a month
+_BYTES_PER_SECOND = 20e6  # the default limit of the average write rate, which spares the SSD
 _POLL_SECONDS = 0.2
 _LOCK_SECONDS = 30.0  # a worker that needs longer for a snapshot hangs
 
 
 class Snapshots:
-    """Gives a store its snapshots. close() writes them a last time.
+    """Creates the snapshots of a store, and copies them to files, for the last time in close().
 
-    The first snapshot is written at once. They are no files in /dev/shm, which is small in Docker.
+    The first snapshot goes to a file at once. Snapshots are memfds: /dev/shm is small in Docker.
 
     Args:
         count: The number of local ranks.
