@@ -26,10 +26,9 @@ install(FILES deploy/prometheus.yml deploy/alerts.yml deploy/grafana/dashboard.j
 configure_file(deploy/debian/changelog.in ${CMAKE_BINARY_DIR}/changelog @ONLY)
 execute_process(COMMAND gzip -9nf ${CMAKE_BINARY_DIR}/changelog COMMAND_ERROR_IS_FATAL ANY)
 
-install(DIRECTORY client/python/gradfold DESTINATION lib/python3/dist-packages COMPONENT python
+install(DIRECTORY client/python/gradfold client/python/_gradfold_startup
+    DESTINATION lib/python3/dist-packages COMPONENT python
     PATTERN __pycache__ EXCLUDE)
-install(FILES client/python/_gradfold_autoload.py DESTINATION lib/python3/dist-packages
-    COMPONENT python)
 install(DIRECTORY ${GRADFOLD_DIST_INFO} DESTINATION lib/python3/dist-packages COMPONENT python)
 
 set(CPACK_GENERATOR DEB)

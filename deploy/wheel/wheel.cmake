@@ -15,7 +15,6 @@ endforeach()
 install(TARGETS gradfoldd gradfold RUNTIME DESTINATION ${SKBUILD_SCRIPTS_DIR} COMPONENT wheel)
 install(PROGRAMS $<TARGET_FILE:gradfold_shared> DESTINATION gradfold RENAME libgradfold.so.0
     COMPONENT wheel)
-install(FILES client/python/_gradfold_autoload.py DESTINATION . COMPONENT wheel)
 
 set(notice ${CMAKE_BINARY_DIR}/NOTICE)
 file(COPY_FILE ${CMAKE_SOURCE_DIR}/deploy/wheel/NOTICE ${notice})

@@ -23,6 +23,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+import _gradfold_startup
 from gradfold._checkpoint.local_store import LocalStore
 from gradfold._client import env
 from gradfold._launcher import addresses, checkpoint_directory
@@ -253,6 +254,8 @@ def _export(options: RunOptions, job: str) -> None:
         env.OUTER_MOMENTUM: options.outer_momentum,
     }
     os.environ.update({name: str(value) for name, value in values.items() if value is not None})
+    site = os.path.join(os.path.dirname(_gradfold_startup.__file__), "site")
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [site, os.environ.get("PYTHONPATH")]))
 
 
 def _hash(*words: str) -> str:

@@ -1,0 +1,28 @@
+"""Runs at the start of each Python process of a worker, and at the end of each `import torch`.
+
+An error here would stop every program that uses PyTorch. So this package needs only the standard
+library, and does nothing unless `gradfold run` has started the process. It is outside the package
+gradfold, whose import loads NumPy and the C library.
+"""
+
+import os
+
+_ATTEMPT_ID = "GRADFOLD_ATTEMPT_ID"
+
+
+def on_start_of_python() -> None:
+    """Is called by site/sitecustomize.py, before the first line of the script."""
+    if _ATTEMPT_ID in os.environ:
+        from _gradfold_startup import exceptions, seeds, sources
+
+        exceptions.watch()
+        seeds.set_initial_seeds()
+        sources.watch()
+
+
+def on_import_of_torch() -> None:
+    """Is called through PyTorch's entry point torch.backends."""
+    if _ATTEMPT_ID in os.environ:
+        from gradfold import _worker
+
+        _worker.prepare()

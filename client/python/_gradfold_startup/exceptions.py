@@ -1,0 +1,45 @@
+"""Reports the exception that ends a process, so that the terminals of all machines can show it."""
+
+import functools
+import sys
+from typing import Any, NoReturn
+
+from _gradfold_startup.reports import Kind, report
+
+
+def watch() -> None:
+    sys.addaudithook(_on_event)  # libraries replace sys.excepthook
+    original = sys.exit
+
+    @functools.wraps(original)
+    def exit(status: Any = None, /) -> NoReturn:
+        """Hydra and argparse catch an exception, print it, and exit."""
+        handled = sys.exc_info()[1]
+        if isinstance(status, str):
+            report(Kind.EXCEPTION, f"SystemExit: {status}")
+        elif status and isinstance(handled, Exception):
+            _report(handled)
+        original(status)
+
+    sys.exit = exit
+
+
+def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
+    if event == "sys.excepthook" and isinstance(arguments[2], Exception):
+        _report(arguments[2])
+
+
+def _report(error: Exception) -> None:
+    text = " ".join(f"{type(error).__name__}: {error}".split())
+    report(Kind.CONSEQUENCE if _is_consequence(error) else Kind.EXCEPTION, text)
+
+
+def _is_consequence(error: BaseException) -> bool:
+    """Returns True if this rank has only waited for another one, or has heard of its failure."""
+    if getattr(error, "is_of_other_rank", False):
+        return True
+    # DDP raises a plain RuntimeError with the text of a failed collective.
+    names = [kind.__name__ for kind in type(error).__mro__]
+    if "DistError" in names or "ConnectionError" in names or "Failure: " in str(error):
+        return True
+    return error.__cause__ is not None and _is_consequence(error.__cause__)

@@ -1,0 +1,53 @@
+"""Adapts a library when the script imports it. Importing it for the script would take seconds."""
+
+import contextlib
+import importlib.util
+import sys
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+Callback = Callable[[ModuleType], None]
+
+
+def after_import(name: str, callback: Callback) -> None:
+    """Passes a module to the callback at the end of its import, or now if that has begun."""
+    if name in sys.modules:
+        callback(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _Finder(name, callback))
+
+
+class _Finder:
+    """Stays until the module is executed, because libraries also look for modules as a test."""
+
+    def __init__(self, name: str, callback: Callback) -> None:
+        self._name = name
+        self._callback = callback
+        self._is_searching = False
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        if name != self._name or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._is_searching = False
+        if spec and spec.loader:
+            self._wrap(spec.loader)
+        return spec
+
+    def _wrap(self, loader: Any) -> None:
+        original = loader.exec_module
+
+        def exec_module(module: ModuleType) -> None:
+            original(module)
+            if module.__name__ == self._name:  # one loader may serve many modules
+                self._name = ""
+                with contextlib.suppress(AttributeError):
+                    del loader.exec_module
+                self._callback(module)
+
+        loader.exec_module = exec_module

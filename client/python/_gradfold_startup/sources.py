@@ -1,0 +1,78 @@
+"""Reports the local modules and the configuration files that the script reads before it trains."""
+
+import os
+import re
+import sys
+from typing import Any
+
+from _gradfold_startup.reports import Kind, report
+
+CONFIGURATION_SUFFIXES = (
+    ".cfg",
+    ".conf",
+    ".gin",
+    ".ini",
+    ".json",
+    ".jsonnet",
+    ".py",
+    ".toml",
+    ".yaml",
+    ".yml",
+)
+MAX_FILES = 200  # a data set may consist of many small JSON files
+_FOREIGN = re.compile(r"(^|/)(\.[^./]|site-packages/|dist-packages/|lib/python\d|wandb/)")
+_SYSTEM = ("/etc/", "/usr/share/")  # a container may run the script in /
+
+
+class _Watcher:
+    def __init__(self) -> None:
+        self.is_training = False
+        self.roots: list[str] = []
+        self._seen: dict[str, Kind] = {}
+
+    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Runs for each audit event of Python, and some of those are frequent."""
+        if event == "open":
+            is_write = arguments[2] & (os.O_WRONLY | os.O_RDWR)
+            self._note(arguments[0], Kind.WRITTEN if is_write else Kind.READ)
+        elif event == "os.rename":
+            self._note(arguments[1], Kind.WRITTEN)
+        elif event == "exec" and getattr(arguments[0], "co_name", "") == "<module>":
+            self._note(arguments[0].co_filename, Kind.READ)
+
+    def _note(self, file: object, kind: Kind) -> None:
+        if not isinstance(file, (str, os.PathLike)):
+            return
+        try:
+            name = os.fsdecode(file)
+            path = os.path.abspath(name) if name.endswith(CONFIGURATION_SUFFIXES) else ""
+        except (OSError, TypeError):  # the script's own call decides whether that is an error
+            return
+        if not path or self._seen.get(path) in (kind, Kind.WRITTEN):
+            return
+        is_new = path not in self._seen
+        if is_new and (self.is_training or len(self._seen) >= MAX_FILES):
+            return
+        if self._is_local(path):
+            self._seen[path] = kind
+            report(kind, path)
+
+    def _is_local(self, path: str) -> bool:
+        return not path.startswith(_SYSTEM) and any(
+            path.startswith(root) and not _FOREIGN.search(path[len(root) :]) for root in self.roots
+        )
+
+
+_watcher = _Watcher()
+
+
+def watch() -> None:
+    """Local files are those below the current directory, or below that of the script."""
+    directories = os.getcwd(), os.path.dirname(os.path.abspath(sys.argv[0]))
+    _watcher.roots = [os.path.join(directory, "") for directory in directories]
+    sys.addaudithook(_watcher.on_event)
+
+
+def begin_training() -> None:
+    """From now on, new files are data or results."""
+    _watcher.is_training = True
