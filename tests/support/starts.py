@@ -11,7 +11,7 @@ import stores
 from machines import Machine
 from server import SCALE
 
-from gradfold import _worker
+from gradfold import _first_step, _worker
 from gradfold._log import log_to_stderr
 
 
@@ -27,6 +27,7 @@ def _rank(program, **options):
         os.environ["GRADFOLD_ATTEMPT_ID"] = os.getenv("MASTER_PORT", "1")
         stores.use(os.environ["GRADFOLD_JOB"])
         log_to_stderr("gradfold")
+        _first_step.install()
         _worker.register_backend("gloo")
     return program(**options)
 

@@ -39,7 +39,8 @@ def _is_consequence(error: BaseException) -> bool:
     if getattr(error, "is_of_other_rank", False):
         return True
     # DDP raises a plain RuntimeError with the text of a failed collective.
-    names = [kind.__name__ for kind in type(error).__mro__]
-    if "DistError" in names or "ConnectionError" in names or "Failure: " in str(error):
+    kinds = type(error).__mro__
+    is_ours = any(kind.__module__ == "gradfold.errors" for kind in kinds)
+    if is_ours or any(kind.__name__ == "DistError" for kind in kinds) or "Failure: " in str(error):
         return True
     return error.__cause__ is not None and _is_consequence(error.__cause__)

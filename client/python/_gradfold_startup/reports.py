@@ -18,7 +18,7 @@ class Kind(enum.Enum):
     WRITTEN = enum.auto()  # the text is the path of a file that only looks like a configuration
     EXCEPTION = enum.auto()  # the text is the exception that ends a process
     CONSEQUENCE = enum.auto()  # an exception whose cause is in another rank or in the network
-    FATAL = enum.auto()  # the text says why another attempt would fail, too
+    FATAL = enum.auto()  # the text begins with "cannot", and another attempt would fail, too
 
 
 class Report(NamedTuple):

@@ -7,7 +7,7 @@ from typing import Any
 
 from _gradfold_startup.reports import Kind, report
 
-CONFIGURATION_SUFFIXES = (
+_SUFFIXES = (
     ".cfg",
     ".conf",
     ".gin",
@@ -28,6 +28,7 @@ class _Watcher:
     def __init__(self) -> None:
         self.is_training = False
         self.roots: list[str] = []
+        self.arguments: set[str] = set()
         self._seen: dict[str, Kind] = {}
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
@@ -45,7 +46,7 @@ class _Watcher:
             return
         try:
             name = os.fsdecode(file)
-            path = os.path.abspath(name) if name.endswith(CONFIGURATION_SUFFIXES) else ""
+            path = os.path.abspath(name) if name.endswith(_SUFFIXES) else ""
         except (OSError, TypeError):  # the script's own call decides whether that is an error
             return
         if not path or self._seen.get(path) in (kind, Kind.WRITTEN):
@@ -53,7 +54,7 @@ class _Watcher:
         is_new = path not in self._seen
         if is_new and (self.is_training or len(self._seen) >= MAX_FILES):
             return
-        if self._is_local(path):
+        if path in self.arguments or self._is_local(path):
             self._seen[path] = kind
             report(kind, path)
 
@@ -67,12 +68,13 @@ _watcher = _Watcher()
 
 
 def watch() -> None:
-    """Local files are those below the current directory, or below that of the script."""
+    """Watches the files that an argument names, and those below two directories."""
     directories = os.getcwd(), os.path.dirname(os.path.abspath(sys.argv[0]))
     _watcher.roots = [os.path.join(directory, "") for directory in directories]
+    _watcher.arguments = {os.path.abspath(word.rpartition("=")[2]) for word in sys.argv[1:]}
     sys.addaudithook(_watcher.on_event)
 
 
-def begin_training() -> None:
-    """From now on, new files are data or results."""
+def stop() -> None:
+    """From now on, only writes to files that were read are reported."""
     _watcher.is_training = True

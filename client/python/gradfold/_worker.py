@@ -18,8 +18,10 @@ def prepare() -> None:
     except RuntimeError as error:  # the script has started another Python, which must not fail
         logger.debug("%s", error)
         return
+    from gradfold import _first_step
     from gradfold.distributed._store import serve_workers
 
+    _first_step.install()
     register_backend("gloo")
     register_backend("nccl")
     serve_workers()

@@ -83,7 +83,7 @@ def resume(
         epoch.completed = epoch.completed * manager.saved_world_size // manager.ranks.size
     number, begins_step = epoch.number, True
     try:
-        while number < end and step < last and not (manager and manager.is_finished):
+        while number < end and step < last:
             for batch in _rest_of_epoch(accelerator, loader, epoch, number, is_own):
                 if manager and begins_step:
                     counter["batches"] = accelerator.step

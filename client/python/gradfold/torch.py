@@ -1,10 +1,12 @@
 """Automatic checkpointing and metrics for DDP and FSDP2 scripts, under `gradfold run`."""
 
 import logging
+import sys
 from collections.abc import Iterable, Iterator
 from typing import SupportsFloat
 
 from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
+from gradfold._checkpoint.resume_checks import LoopVariables
 from gradfold._checkpoint.state_dict import check_stateful, lacks_scheduler
 from gradfold._client.metrics import logged
 from gradfold._diloco.registry import registry
@@ -29,8 +31,9 @@ def steps(total: int, *stateful: object, every: int | None = None) -> Iterable[i
     Checkpoints also include the attributes of a model that the loop changes: numbers, and lists,
     arrays and tensors up to 1 MB. Names that begin with `_` are left out.
 
-    Each loop of a script has its own checkpoint. After a restart, a finished loop loads its final
-    checkpoint and yields nothing. A failed save is logged, and training continues.
+    Each loop of a script has its own checkpoint. After a restart, a finished loop repeats its
+    last step. A failed save is logged, and training continues. Weights that have become NaN or
+    infinite are not saved.
 
     Example:
         ```python
@@ -50,7 +53,7 @@ def steps(total: int, *stateful: object, every: int | None = None) -> Iterable[i
 
     Raises:
         TypeError: An object cannot be checkpointed, or the model is on XLA.
-        ValueError: The checkpoint belongs to another model or training run.
+        ValueError: The checkpoint belongs to another model.
         RuntimeError: During the loop, if DDP's replicas differ by more than rounding.
     """
     numbers = range(total)
@@ -58,7 +61,9 @@ def steps(total: int, *stateful: object, every: int | None = None) -> Iterable[i
     check_interval(every)
     if not is_launched():
         return numbers
-    manager = CheckpointManager(stateful, len(numbers), every)
+    saved_names = [name for obj in stateful if isinstance(obj, dict) for name in obj]
+    variables = LoopVariables(sys._getframe(1), saved_names)
+    manager = CheckpointManager(stateful, len(numbers), every, variables)
     if lacks_scheduler(stateful):
         logger.warning(
             "the optimizer has a scheduler. If this loop uses it, pass it to steps(), too: "
@@ -69,10 +74,9 @@ def steps(total: int, *stateful: object, every: int | None = None) -> Iterable[i
 
 def _loop(manager: CheckpointManager, total: int) -> Iterator[int]:
     try:
-        if not manager.is_finished:
-            for step in range(manager.step, total):
-                manager.before_step(step)
-                yield step
+        for step in range(manager.step, total):
+            manager.before_step(step)
+            yield step
         manager.finish(max(total, manager.step))  # more ranks may plan fewer steps than were made
     finally:
         manager.close()

@@ -154,8 +154,7 @@ class _Resume(_Callback):  # type: ignore[misc]
                 epoch.completed = 0
             self._first_epoch = epoch.number
             self._first_batch = epoch.completed * accumulation_steps
-        trainer.control.should_training_stop |= manager.is_finished
-        if manager.is_finished or kwargs["epoch"] < self._first_epoch:
+        if kwargs["epoch"] < self._first_epoch:
             return
         kwargs.update(
             epochs_trained=self._first_epoch, steps_trained_in_current_epoch=self._first_batch

@@ -4,7 +4,6 @@ import json
 import os
 import random
 import re
-import sys
 
 import numpy as np
 import pytest
@@ -16,7 +15,6 @@ from machines import Failure, die, weights_of  # noqa: E402
 from starts import assert_same, start  # noqa: E402
 from torch.nn.utils import prune  # noqa: E402
 
-from gradfold._checkpoint.local_store import LocalStore  # noqa: E402
 from gradfold._checkpoint.manager import SaveSchedule  # noqa: E402
 from gradfold.torch import log, steps  # noqa: E402
 
@@ -130,9 +128,9 @@ def test_a_new_start_ends_with_the_bits_of_a_plain_range(address, name, kind):
     assert re.findall(r"gradfold: (?!saved)(.*?)(?: \(.*)?\n", found.said) == [
         f"job '{name}' resumed from step 6"
     ]
-    ended = start(address, name, 2, everything, kind=kind, dies=11)
+    ended = start(address, name, 2, everything, kind=kind, dies=10)
     assert_same(ended, right)
-    assert "already finished this loop (step 12)" in ended.said
+    assert "resumed from step 11" in ended.said and "differs" not in ended.said
     if kind != "ddp":
         with pytest.raises(Failure, match="sharded over another number of ranks"):
             start(address, name, 3, everything, kind=kind)
@@ -145,30 +143,19 @@ def simple(
     width=3,
     frozen=3,
     rate=0.1,
-    seed=0,
     base=0,
-    scale=1,
-    arguments=(),
     drift=0.0,
     same_data=False,
     more=None,
     stops=None,
-    momentum=0.5,
-    adagrad=False,
 ):
     """Each step has the same 6 samples with any number of ranks."""
     rank, size = join(), int(os.environ.get("WORLD_SIZE", 1))
-    sys.argv[1:] = arguments
-    torch.manual_seed(seed)
+    torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, width), nn.Linear(width, 1))
-    model[0].weight.data *= scale
     model.base = nn.Parameter(torch.full((frozen,), float(base)), requires_grad=False)
     trained = nn.parallel.DistributedDataParallel(model) if size > 1 else model
-    opt = (
-        torch.optim.Adagrad(model.parameters(), rate)
-        if adagrad
-        else torch.optim.SGD(model.parameters(), rate, momentum)
-    )
+    opt = torch.optim.SGD(model.parameters(), rate, 0.5)
     for step in steps(total, trained, opt, more, every=2):
         if step == dies and not again:
             die()
@@ -193,33 +180,15 @@ def test_ddp_goes_on_with_another_number_of_ranks(address, name, size):
     )
 
 
-def test_the_state_of_another_training_is_refused(address, name):
+def test_a_checkpoint_that_does_not_fit_is_refused(address, name):
     start(address, name, 1, simple, stops=3)
     for other, said in [
         ({"width": 4}, "the parameter 0.bias differs"),
-        ({"rate": 0.2}, "other options"),
         ({"base": 1}, "frozen parameter base has other values"),
-        ({"seed": 1}, "the seed 0"),
-        ({"arguments": ["--fold=2"]}, r"arguments \[\]"),
-        ({"total": 7}, "planned for 6 steps"),
         ({"more": {}}, "other objects"),
     ]:
         with pytest.raises(Failure, match=f"ValueError: cannot resume job .*{said}.*--fresh"):
             start(address, name, 1, simple, **other)
-    said = start(address, name, 1, simple, scale=2).said
-    assert "resumed from step 2" in said and "began with other weights" in said
-
-
-def from_file(again, path):
-    sys.argv[0] = sys.modules["__main__"].__file__ = path
-    simple(again)
-
-
-def test_a_changed_program_gets_a_warning(address, name, tmp_path):
-    for text, is_changed in ("dropout = 0.2", False), ("dropout = 0.2", False), ("p = 0.5", True):
-        (tmp_path / "train.py").write_text(text)
-        said = start(address, name, 1, from_file, path=str(tmp_path / "train.py")).said
-        assert ("train.py has changed since the checkpoint" in said) == is_changed
 
 
 def with_scheduler(again, how):
@@ -232,21 +201,6 @@ def with_scheduler(again, how):
 def test_only_a_forgotten_scheduler_gets_a_warning(address, name, how):
     said = start(address, name, 1, with_scheduler, how=how).said
     assert ("the optimizer has a scheduler" in said) == (how == "forgotten")
-
-
-def test_an_optimizer_that_begins_with_a_state_hides_no_other_training(address, name):
-    start(address, name, 1, simple, stops=3, adagrad=True)
-    with pytest.raises(Failure, match="other options"):
-        start(address, name, 1, simple, rate=0.2, adagrad=True)
-
-
-def test_another_number_of_ranks_may_change_only_what_depends_on_it(address, name):
-    start(address, name, 2, simple, stops=5, seed=14)
-    for other, said in ({"seed": 1}, "the seed 14"), ({"momentum": 0.9}, "other options"):
-        with pytest.raises(Failure, match=said):
-            start(address, name, 1, simple, **other)
-    assert "resumed from step 4" in start(address, name, 1, simple, rate=0.05, total=3, seed=7).said
-    assert LocalStore(stores.directory(name)).saved_steps() == 4
 
 
 def with_variables(again, dies=None):
@@ -313,7 +267,7 @@ def with_replaced_buffers(again, dies=None):
 
 @pytest.mark.parametrize("program", [with_variables, with_replaced_buffers])
 def test_variables_with_two_names_and_non_persistent_buffers_continue(address, name, program):
-    found = start(address, name, 1, program, dies=5)
+    found = start(address, name, 1, program, dies=4)
     assert_same(found, start(address, None, 1, program))
     assert "resumed from step 4" in found.said
 
@@ -338,7 +292,7 @@ def without_seed(again):
         nn.Linear(1, 1),
     )
     torch.manual_seed(0)
-    for _ in steps(1, model):
+    for _ in steps(2, model):
         pass
     return weights_of(model)
 
@@ -349,7 +303,7 @@ def test_a_model_that_is_built_without_a_seed_continues(address, name):
 
 def test_one_state_stays_with_shared_weights_once_and_no_frozen_ones(address, name):
     start(address, name, 3, simple, width=20_000, frozen=1_000_000, rate=1e-5)
-    [file] = stores.directory(name).glob("*/*.ckpt")
+    [file] = stores.directory(name).glob("*/*-final-*.ckpt")
     stored = file.stat().st_size
     once = 3 * 4 * 5 * 20_000  # weights, momentum and gradients
     assert once < stored < 1.1 * once
@@ -433,10 +387,7 @@ def several_loops(again, dies=None):
 def test_the_program_between_loops_sees_what_it_saw_the_first_time(address, name):
     found = start(address, name, 1, several_loops, dies=(1, 0, 3))
     assert_same(found, start(address, None, 1, several_loops))
-    assert re.findall(r"loop \(step \d\)|from step \d", found.said) == [
-        "loop (step 5)",
-        *["from step 2"] * 2,
-    ]
+    assert re.findall(r"from step (\d)", found.said) == ["4", "2", "2"]
 
 
 def uneven(again, dies=None):

@@ -42,7 +42,7 @@ class Failure:
 FAILURES = {
     "killed_twice": Failure(("step 5", "step 10"), 8),
     "killed_while_saving": Failure(("checkpoint 8",), 8),
-    "killed_after_the_loop": Failure(("end",), STEPS),
+    "killed_after_the_loop": Failure(("end",), STEPS - 1),
 }
 
 
@@ -127,13 +127,12 @@ def test_training_resumes(address, name, script, failure, mode):
         resumed_step += 1  # no optimizer makes a step in step 7, so the checkpoint waits
     for result, expected in zip(run.results, expected_results, strict=True):
         assert result.steps == list(range(resumed_step, STEPS)), run.said
+        assert "differs" not in run.said and "has reset" not in run.said
         assert result.learning_rates == expected.learning_rates
         assert result.next_batch == expected.next_batch
         assert np.array_equal(result.parameters, run.results[0].parameters)
         if mode != "diloco":
             np.testing.assert_array_equal(result.model_state, expected.model_state)
-        elif failure.resumed_step == STEPS:
-            np.testing.assert_array_equal(result.parameters, expected.parameters)
         else:
             distance = np.linalg.norm(expected.parameters - expected.initial_parameters)
             error = np.linalg.norm(result.parameters - expected.parameters)

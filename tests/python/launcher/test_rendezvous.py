@@ -4,19 +4,22 @@ import contextlib
 import dataclasses
 import queue
 import threading
+import time
 
 import numpy as np
 import pytest
 from server import wait_until
 
 import gradfold
+from _gradfold_startup.reports import Kind
 from gradfold._client import job_keys
 from gradfold._launcher import membership
 from gradfold._launcher.coordinator import FixedCoordinator
-from gradfold._launcher.errors import CoordinatorLost, JobFinished, LaunchError
+from gradfold._launcher.errors import AttemptAborted, CoordinatorLost, JobFinished, LaunchError
 from gradfold._launcher.membership import Attempt, Machine, View
 from gradfold._launcher.options import parse_run_options
 from gradfold._launcher.rendezvous import Rendezvous
+from gradfold._launcher.worker_reports import Failure
 
 LEASE = 1.0
 NEVER = 1e6  # a grace
@@ -40,11 +43,46 @@ class Cable:
         return call
 
 
+class Workers:
+    """In place of WorkerReports. kinds: what the workers report as soon as they have started"""
+
+    def __init__(self, kinds, files):
+        self.kinds, self.files, self._has_started = kinds, files, False
+
+    def begin_attempt(self):
+        self._has_started = True
+
+    def describe(self, names=(), reread=False):
+        self.files = dict.fromkeys(names, "") | self.files
+        return {
+            "files": self.files,
+            "is_checkpointing": self._has_started and Kind.CHECKPOINTING in self.kinds,
+            "has_trained": self._has_started and Kind.TRAINING in self.kinds,
+        }
+
+    def end_attempt(self):
+        return Failure()
+
+    stop_signal = end_attempt
+
+
 class Launcher(threading.Thread):
     """Makes the calls of torchrun. `attempts` has (name, rank, machines) of each attempt."""
 
-    def __init__(self, client, job, log, host, machines, grace=NEVER, compression="none", **fields):
+    def __init__(
+        self,
+        client,
+        job,
+        log,
+        host,
+        machines,
+        grace=NEVER,
+        compression="none",
+        reports=(Kind.CHECKPOINTING, Kind.TRAINING),
+        **fields,
+    ):
         super().__init__(daemon=True)
+        self.workers = Workers(reports, fields.get("files", {}))
         nodes = machines if isinstance(machines, tuple) else (machines, machines)
         self.cable, self.attempts, self.end = Cable(client), [], None
         self._log, self._orders = log, queue.SimpleQueue()
@@ -52,7 +90,9 @@ class Launcher(threading.Thread):
         shared = parse_run_options(words.split()).shared()
         machine = Machine(host, 1, *nodes, shared_options=shared, **fields)
         coordinator = FixedCoordinator(client.address, job, timeout=10)
-        self.rendezvous = Rendezvous(self.cable, job, machine, grace, coordinator, lease=LEASE)
+        self.rendezvous = Rendezvous(
+            self.cable, job, machine, grace, coordinator, self.workers, lease=LEASE
+        )
         self.name, self.saved_steps = (
             self.rendezvous.me.id,
             0,
@@ -76,15 +116,14 @@ class Launcher(threading.Thread):
             (rendezvous.attempt.id, rendezvous.rank, len(rendezvous.attempt.members))
         )
         while not rendezvous.must_leave():
-            with contextlib.suppress(queue.Empty):
+            with contextlib.suppress(queue.Empty, AttemptAborted):
                 order = self._orders.get(timeout=0.02)
                 if order == "finish":
                     rendezvous.finish()
                     return False
                 fatal = order if "another model" in order else ""
-                rendezvous.leave(
-                    order, failure=order, fatal_error=fatal, saved_steps=self.saved_steps
-                )
+                failure = Failure(order, time.time(), "waited" in order, fatal)
+                rendezvous.leave(order, failure, saved_steps=self.saved_steps)
         return True
 
     def order(self, text):
@@ -147,7 +186,7 @@ def test_machines_keep_their_ranks_and_a_replacement_gets_the_free_one(launch):
     assert ranks_in_attempt(1, a, b, c) == [0, 1, 2]
     b.order("rank 1 has failed")
     assert ranks_in_attempt(2, a, b, c) == [0, 1, 2]
-    assert c.has_said("rank 1 has failed, so all") and c.has_said("gradfold.torch.steps(")
+    assert c.has_said("rank 1 has failed. All workers stop")
     a.kill(), c.kill()
     b.wait_for("machines 0, 2 were lost: waiting for node8, node10.")
     new, c = launch("a-spare", 3), launch("node10", 3)
@@ -165,7 +204,7 @@ def test_a_pulled_cable_causes_no_restart(launch):
     a.wait_for("machine 1 was lost: waiting for b."), b.wait_for("waiting for the server")
     b.cable.is_pulled = False
     a.wait_for("all machines answer again"), b.wait_for("all machines answer again")
-    a.order("finish")
+    a.order("finish"), b.order("finish")
     assert a.ending() == b.ending() == "finished" and len(a.attempts) == len(b.attempts) == 1
 
 
@@ -190,14 +229,18 @@ def test_a_machine_that_comes_back_after_its_replacement_is_one_too_many(launch)
             "a has --compression none, and this machine has --compression int8",
         ),
         ({"machines": 2, "fresh": True}, "a has no --fresh, and this machine has --fresh"),
+        ({"machines": 2, "script": "other.py"}, "and this machine runs other.py"),
+        ({"machines": 2, "files": {"model.py": "old"}}, "model.py differs between b and a"),
     ],
 )
 def test_the_later_of_two_machines_that_disagree_is_refused(launch, options, sentence):
-    a = launch("a", 2)
+    a = launch("a", 2, files={"model.py": "new"})
     a.wait_for("waiting for more machines")
     assert sentence in launch("b", **options).ending()
-    b = launch("b", 2, command_hash="another")
-    assert ranks_in_attempt(1, a, b) == [0, 1] and a.has_said("arguments differ on b")
+    b = launch("b", 2, arguments=["--out", "b"])
+    assert ranks_in_attempt(1, a, b) == [0, 1] and a.has_said(
+        "b has the arguments '--out b' instead of ''"
+    )
 
 
 def test_node_ranks_go_before_host_names_and_must_differ(launch):
@@ -216,7 +259,7 @@ def test_max_restarts_counts_failed_workers_but_no_lost_machine(launch):
     for number in (2, 3):
         ranks_in_attempt(number, a, b)
         b.order(f"failure {number}")
-    assert "failure 3, and --max-restarts 1 allows no further restart" in a.ending()
+    assert "--max-restarts 1 allows no further restart. The cause: failure 3" in a.ending()
 
 
 def test_the_options_of_a_killed_launcher_do_not_count(launch):
@@ -254,7 +297,7 @@ def test_all_give_up_after_three_failures_without_a_newer_checkpoint(launch, cli
     )
     assert not a.has_said("start again") and '"finished"' not in running.http(f"/v1/jobs/{name}")
     a, b = launch("a", 2), launch("b", 2)
-    assert ranks_in_attempt(7, a, b) == [0, 1]
+    assert ranks_in_attempt(8, a, b) == [0, 1]
 
 
 def test_all_give_up_at_once_if_the_script_rejects_the_checkpoint(launch, client, name):
@@ -263,9 +306,86 @@ def test_all_give_up_at_once_if_the_script_rejects_the_checkpoint(launch, client
     b.order("it is of another model")
     assert a.ending() == b.ending() == "giving up: it is of another model"
     a, b = launch("a", 2), launch("b", 2)
-    ranks_in_attempt(2, a, b)
-    b.order("a failure")
     ranks_in_attempt(3, a, b)
+    b.order("a failure")
+    ranks_in_attempt(4, a, b)
+
+
+PLAIN = {"reports": [Kind.TRAINING]}  # a script without automatic checkpoints
+
+
+def test_a_plain_script_is_not_restarted_and_all_name_the_real_failure(launch):
+    a, b = launch("a", 2, **PLAIN), launch("b", 2, **PLAIN)
+    ranks_in_attempt(1, a, b)
+    b.workers.end_attempt = lambda: Failure("the file is missing", time.time())
+    a.order("rank 0 has waited")
+    assert a.ending() == b.ending()
+    assert a.ending().endswith("needs --max-restarts. The cause: the file is missing")
+    assert len(a.attempts) == 1
+
+
+def test_neither_a_newcomer_nor_a_replacement_restarts_a_plain_script(launch):
+    a, b = (launch(host, (2, 3), grace=0, **PLAIN) for host in "ab")
+    ranks_in_attempt(1, a, b)
+    wait_until(lambda: a.rendezvous.me.has_trained, "the first step")
+    assert "without a restart" in launch("c", (2, 3)).ending() and not a.has_said("stop")
+    b.kill()
+    a.wait_for("It must come back without a restart")
+    assert launch("c", (2, 3)).ending() == a.ending() and "The job has lost b" in a.ending()
+
+
+@pytest.mark.parametrize("options", [{"reports": []}, {"max_restarts": 1, **PLAIN}])
+def test_a_plain_script_survives_a_lost_machine_before_it_trains_or_if_allowed(launch, options):
+    a, b = launch("a", 2, **options), launch("b", 2, **options)
+    ranks_in_attempt(1, a, b)
+    b.kill()
+    ranks_in_attempt(2, a, launch("c", 2, **options))
+
+
+def test_a_newcomer_that_differs_or_cannot_start_is_turned_away(launch):
+    same = {"arguments": ["--epochs", "30"], "files": {"config.yaml": "new"}}
+    a = launch("a", (1, 2), grace=0, **same)
+    ranks_in_attempt(1, a)
+    typo, stale = {"arguments": ["--epochs", "3"]}, {"files": {"config.yaml": "old"}}
+    assert "'--epochs 30' instead of '--epochs 3'" in launch("b", (1, 2), **same | typo).ending()
+    assert "config.yaml differs" in launch("b", (1, 2), resume=True, **same | stale).ending()
+    assert len(a.attempts) == 1
+
+    b = launch("b", (1, 2), reports=[], resume=True, **same | typo)
+    ranks_in_attempt(2, a, b)
+    assert not a.rendezvous.attempt.resume
+    b.order("it has another model")
+    assert b.ending().endswith("whose other machines stay: it has another model")
+    ranks_in_attempt(3, a)
+
+    b = launch("b", (1, 2), reports=[], **same)
+    ranks_in_attempt(4, a, b)
+    a.order("with another model for each world size")
+    assert "whose other machines stay" in b.ending()
+    ranks_in_attempt(5, a)
+
+
+def test_files_that_workers_read_later_are_compared_but_end_only_a_first_attempt(launch):
+    for number, is_first in (1, True), (3, False):
+        a, b = launch("a", 2), launch("b", 2)
+        ranks_in_attempt(number, a, b)
+        if not is_first:
+            a.order("a failure")
+            ranks_in_attempt(number + 1, a, b)
+        a.workers.files, b.workers.files = {"model.py": "new"}, {"model.py": "old"}
+        if is_first:
+            assert "model.py differs between" in a.ending() and a.ending() == b.ending()
+    a.wait_for("model.py differs between a and b")
+    a.order("finish"), b.order("finish")
+    assert a.ending() == b.ending() == "finished"
+
+
+def test_only_a_machine_that_rejoins_needs_no_answer_to_its_objection(launch):
+    assert launch("a", 2, objection="it has finished").ending() == "it has finished"
+    a, b = launch("a", 2), launch("b", 2)
+    ranks_in_attempt(1, a, b)
+    b.kill()
+    ranks_in_attempt(2, a, launch("b", 2, objection="it has finished"))
 
 
 @pytest.mark.parametrize(
@@ -273,7 +393,10 @@ def test_all_give_up_at_once_if_the_script_rejects_the_checkpoint(launch, client
     [([5, 60, 20], True), ([7000, 7100, 6900], True), ([7000, 900, 20000, 5, 3000, 7000], False)],
 )
 def test_long_attempts_are_progress_unless_they_fail_after_the_same_time(durations, gives_up):
-    me, attempt = Machine("a", 1, 1, 1, "id"), Attempt("1-x", 1, ["id"], ["a"])
+    me, attempt = (
+        Machine("a", 1, 1, 1, "id", is_checkpointing=True),
+        Attempt("1-x", 1, ["id"], ["a"]),
+    )
     for seconds in durations:
         assert not attempt.fatal_error
         me = dataclasses.replace(
@@ -284,12 +407,12 @@ def test_long_attempts_are_progress_unless_they_fail_after_the_same_time(duratio
 
 
 def test_fresh_begins_a_generation_once_and_never_in_a_running_job(launch):
-    a, b = launch("a", 2, fresh=True, generation=10**12), launch("b", 2, fresh=True)
+    a, b = launch("a", 2, fresh=True, generation=10**17), launch("b", 2, fresh=True)
     ranks_in_attempt(1, a, b)
     b.kill()
-    b = launch("b", 2, fresh=True, generation=10**13)
+    b = launch("b", 2, fresh=True, generation=10**18)
     ranks_in_attempt(2, a, b)
-    assert b.rendezvous.attempt.generation == 10**12 + 1 and b.has_said("--fresh has no effect")
+    assert b.rendezvous.attempt.generation == 10**17 + 1 and b.has_said("--fresh has no effect")
 
 
 @pytest.mark.parametrize(

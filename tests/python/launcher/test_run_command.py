@@ -55,6 +55,7 @@ def said(command, status):
         ("--standalone --nnodes 2 train.py", 2, "cannot use --standalone"),
         ("--node_rank 1 train.py", 2, "--node-rank must be less"),
         ("--outer-momentum 0.5 train.py", 2, "needs --sync-every"),
+        ("--fresh --resume train.py", 2, "cannot use --fresh with --resume"),
         ("--no-python train.py", 3, "no such executable"),
         ("tarin.py", 3, "cannot run 'tarin.py': no such file"),
     ],
@@ -141,7 +142,7 @@ sys.exit(7)
 """
 
 
-def test_a_script_gets_its_arguments_and_three_tries(run, address, name):
+def test_a_script_gets_its_arguments_and_its_restarts(run, address, name):
     needs_launcher()
     text = said(
         run(
@@ -152,6 +153,7 @@ def test_a_script_gets_its_arguments_and_three_tries(run, address, name):
             name,
             "--nproc-per-node",
             "2",
+            "--max-restarts=2",
             "-m",
             "train",
             "--fresh",
@@ -163,8 +165,7 @@ def test_a_script_gets_its_arguments_and_three_tries(run, address, name):
     )
     assert "its own 30 s" not in text
     assert len(set(re.findall(r"^(\S+) \['--fresh', '\$\$', '--'\]$", text, re.M))) == 3, text
-    assert re.search("giving up: .* 3 times .* rank 1 on .* ended with exit status 7", text)
-    assert text.count("whatever it loads itself") == 2 and "gradfold.torch.steps(" in text
+    assert re.search("giving up: --max-restarts 2 .* rank 1 on .* ended with exit status 7", text)
 
 
 def test_every_option_of_torchrun_is_accepted_or_names_its_replacement():
@@ -272,8 +273,12 @@ def test_sigterm_writes_the_snapshot_for_a_second_command(run, tmp_path):
     assert "wrote the checkpoint of step 3" in said(first, 130)
     (tmp_path / "hold").unlink()
     assert re.findall(r"^step (\d)", said(run(STEPS, "train.py"), 0), re.M) == ["3"]
-    other = run(STEPS.replace("Linear(1, 1)", "Linear(2, 1)"), "train.py")
+    assert "it has finished. Add --resume" in said(run(STEPS, "train.py"), 1)
+    other = run(STEPS.replace("Linear(1, 1)", "Linear(2, 1)"), "--resume", "train.py")
     assert other.status() == 1 and other.output().count("gradfold run: attempt ") == 1
-    assert "giving up: cannot resume job" in other.output().splitlines()[-1]
+    assert re.search("giving up: rank 0 on .* cannot resume job", other.output().splitlines()[-1])
     text = said(run(STEPS, "--fresh", "train.py"), 0)
     assert re.findall(r"^step (\d)", text, re.M) == list("0123") and "http://127.0.0.1:" in text
+    [previous] = re.findall(r"`--job (\S+) --resume` continues it", text)
+    longer = run(STEPS.replace("steps(4", "steps(6"), "--job", previous, "--resume", "train.py")
+    assert re.findall(r"^step (\d)", said(longer, 0), re.M) == ["4", "5"]

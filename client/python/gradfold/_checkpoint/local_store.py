@@ -5,6 +5,8 @@ files from time to time. One lock for each snapshot keeps a worker and the launc
 
     JOB/MACHINE/generationG-loopL/stepS-CHECKPOINT-ARCHIVE.ckpt
 
+A loop that has ended keeps two checkpoints: that before its last step, and the final one.
+
 A file gets its name only when it is complete and on the disk. Older files are deleted after that,
 and only in the directory of this machine.
 """
@@ -17,7 +19,6 @@ import math
 import os
 import re
 import secrets
-import shutil
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -183,8 +184,24 @@ class LocalStore:
         return self.directory / f"generation{self.generation}-loop{loop}"
 
     def path_of(self, manifest: Manifest, archive_id: str) -> Path:
-        name = f"step{manifest.step}-{manifest.id}-{archive_id}.ckpt"
+        kind = "-final" if manifest.is_final else ""
+        name = f"step{manifest.step}{kind}-{manifest.id}-{archive_id}.ckpt"
         return self.loop_directory(manifest.loop) / name
+
+    def replay_record(self, manifest: Manifest) -> Path:
+        """The file that describes the step after a checkpoint. See ReplayCheck."""
+        return self.path_of(manifest, "next").with_suffix(".json")
+
+    def delete_replay_record(self, manifest: Manifest) -> None:
+        """Is called when a newer checkpoint exists. The record of a checkpoint file stays."""
+        record = self.replay_record(manifest)
+        if not any(record.parent.glob(self.path_of(manifest, "*").name)):
+            with contextlib.suppress(OSError):
+                record.unlink()
+
+    def delete_replay_records(self) -> None:
+        for record in self.directory.glob("generation*/*.json"):
+            record.unlink(missing_ok=True)
 
     def complete_snapshots(self) -> list[Archive]:
         archives = []
@@ -273,20 +290,26 @@ class LocalStore:
     def prune(self, manifest: Manifest) -> None:
         """Deletes what the files of a checkpoint replace. The caller has the snapshots' locks."""
         for snapshot in self.complete_snapshots():
-            if snapshot.manifest.loop == manifest.loop and snapshot.manifest.id != manifest.id:
+            old = snapshot.manifest
+            is_other = old.loop == manifest.loop and old.id != manifest.id
+            if is_other and _replaces(manifest, old.step, old.is_final):
                 make_blank(snapshot.path)
         mark = self.loop_directory(manifest.loop) / _COMPLETE_MARK
         for path in mark.parent.glob("*"):
-            if path != mark and not path.match(self.path_of(manifest, "*").name):
+            final = re.match(r"step(\d+)-final-", path.name)
+            is_other = path != mark and f"-{manifest.id}-" not in path.name
+            if is_other and _replaces(manifest, int(final[1]) if final else 0, bool(final)):
                 with contextlib.suppress(OSError):  # NFS keeps a file that is still open
                     path.unlink()
-        with contextlib.suppress(OSError):  # the next file reports a full disk
-            mark.touch()
+        if not manifest.is_final:  # a loop of one step has no other checkpoint, and repeats it
+            with contextlib.suppress(OSError):  # the next file reports a full disk
+                mark.touch()
 
-    def delete_other_generations(self) -> None:
-        for directory in self.directory.glob("generation*"):
-            if not directory.match(f"generation{self.generation}-*"):
-                shutil.rmtree(directory, ignore_errors=True)
+
+def _replaces(new: Manifest, old_step: int, is_old_final: bool) -> bool:
+    if is_old_final:
+        return new.is_final or new.step >= old_step
+    return not new.is_final
 
 
 def _copy(snapshot: Archive, path: Path) -> None:

@@ -1,14 +1,15 @@
 """Saves and resumes the checkpoints of one training loop, under `gradfold run`.
 
 1. The loops of a script are numbered in the order in which they begin. Each has its own checkpoint.
-2. If the loop has a checkpoint, all ranks check its fingerprint and load it. If it is the final
-   checkpoint, the script skips the loop and continues with the result.
+2. If the loop has a checkpoint, all ranks check its fingerprint and load it.
 3. Before some steps, the ranks exchange how long steps take. So all choose the same step for the
    next such check. Other steps have no collective for checkpointing.
 4. At a check, the ranks save a checkpoint if enough time has passed. A failed save is a warning:
    training continues, and the previous checkpoint stays. `storage` has the details.
-5. The end of the loop saves a final checkpoint. A `break` saves none, because the other ranks may
-   be elsewhere. The next attempt then repeats the last steps, and comes to the same `break`.
+5. The ranks also save before the last step. So after a later failure, they repeat only that step,
+   which sets the script's variables again.
+6. The end of the loop saves a final checkpoint, for `gradfold export` and for a longer run. A
+   `break` saves none. The next attempt repeats the last steps, and comes to the same `break`.
 """
 
 import contextlib
@@ -16,22 +17,29 @@ import itertools
 import logging
 import math
 import os
-import sys
 import time
 import weakref
 from collections.abc import Iterable
-from pathlib import Path
 
 import torch
 
+import _gradfold_startup
+from _gradfold_startup.reports import Kind, report
 from gradfold._checkpoint.fingerprint import Fingerprint
+from gradfold._checkpoint.hyperparameters import Hyperparameters, Overrides, learning_rates
 from gradfold._checkpoint.local_store import LocalStore
 from gradfold._checkpoint.ranks import RankError, Ranks
 from gradfold._checkpoint.replica_check import InputCheck, ReplicaCheck
+from gradfold._checkpoint.resume_checks import (
+    LoopVariables,
+    ReplayCheck,
+    warn_of_persistent_workers,
+)
 from gradfold._checkpoint.serialization import StateDict, loading
 from gradfold._checkpoint.state_dict import TrainingState, with_replica
 from gradfold._checkpoint.storage import CheckpointStorage, HashedState, IncompleteCheckpoint
 from gradfold._client import env
+from gradfold._diloco import config
 from gradfold._diloco.registry import registry
 from gradfold._log import once_per_machine
 from gradfold._torch_utils.devices import tensors_in
@@ -140,56 +148,70 @@ class CheckpointManager:
         stateful: The objects to checkpoint, as for gradfold.torch.steps().
         total: The number of steps that this rank plans, if it is known.
         every: Steps between two checkpoints, or None to adapt the interval.
+        variables: Those of a loop over steps(). Only such a loop ends exactly between two steps.
+            So only it resumes from its final checkpoint, if it now plans more steps.
 
     Attributes:
         step: The step of the loaded checkpoint, or 0.
-        is_finished: The loaded checkpoint is the final one of the loop.
         is_resuming: A checkpoint was loaded, and the loop continues from it.
         saved_world_size: The number of ranks that saved the checkpoint.
         is_own: This rank is one of those ranks. Otherwise it loads the state of the last one.
 
     Raises:
-        ValueError: The checkpoint cannot be read, or belongs to another training run.
+        ValueError: The checkpoint cannot be read, or does not fit the objects.
     """
 
     @not_compiled
-    def __init__(self, stateful: Iterable[object], total: int | None, every: int | None):
+    def __init__(
+        self,
+        stateful: Iterable[object],
+        total: int | None,
+        every: int | None,
+        variables: LoopVariables | None = None,
+    ):
         if _open_managers:
             raise RuntimeError(
                 "cannot begin a checkpointed loop inside of another one: a restart could not "
                 "tell which inner loop a checkpoint belongs to. Keep only one of the two"
             )
         self.ranks = Ranks()
-        store = LocalStore.from_json(os.environ[env.CHECKPOINTS])
+        self._store = store = LocalStore.from_json(os.environ[env.CHECKPOINTS])
         self._job = store.job
         self._state = TrainingState(stateful)
-        self._fingerprint = Fingerprint.of(self._state, total)
+        self._fingerprint = Fingerprint.of(self._state)
+        self._variables = variables
         # With DDP's join(), a rank with fewer steps takes no part in later collectives.
         totals = set(self.ranks.gather(total or 0, int))
         self._common_steps = math.inf if len(totals) == 1 else min(totals)
+        self._last_step = min(totals) - 1
 
         loop = next(_loop_numbers)
         if loop == 0:
             self._state.check_loaders_not_started()
         if loop + 1 == _MANY_LOOPS:
             logger.warning(
-                "each machine keeps the final checkpoint of each loop of this script. To save "
+                "each machine keeps two checkpoints of each loop of this script. To save "
                 "disk space, use one loop for all epochs"
             )
+
+        _gradfold_startup.on_loop()
+        report(Kind.CHECKPOINTING)
 
         start_time = time.monotonic()
         self._storage = CheckpointStorage(self.ranks, store, loop)
         try:
-            self._storage.restore()
+            self._storage.restore(final_before=min(totals) if variables else 0)
         except IncompleteCheckpoint as error:
             raise _fatal(f"cannot resume job '{self._job}': {error}") from None
         manifest = self._storage.manifest
         self.step = manifest.step if manifest else 0
-        self.is_finished = manifest is not None and manifest.is_final
-        self.is_resuming = manifest is not None and not manifest.is_final
+        self.is_resuming = manifest is not None
         self.saved_world_size = len(manifest.ranks) if manifest else self.ranks.size
         self.is_own = self.ranks.rank < self.saved_world_size
+        self._hyperparameters = Hyperparameters.of(self._state, total, loop)
+        self._overrides: Overrides | None = None
         self._loaded: StateDict | None = None  # kept until the first step
+        self._replay_check = ReplayCheck(self._state.optimizers, self.ranks.rank)
         if manifest:
             self._resume(start_time)
 
@@ -204,61 +226,79 @@ class CheckpointManager:
         _open_managers.add(self)
 
     def _resume(self, start_time: float) -> None:
+        is_same_size = self.ranks.size == self.saved_world_size
         try:
-            saved, state = self.ranks.run_long(self._read)
+            saved, hyperparameters, state = self.ranks.run_long(self._read)
             with self.ranks.fail_together():
-                self._fingerprint.check(saved, self.ranks, self.saved_world_size)
+                self._fingerprint.check(saved, is_same_size)
                 self._state.check_frozen(state)
+                self._choose_hyperparameters(hyperparameters, state)
         except RankError as error:
-            raise _fatal(
-                f"cannot resume job '{self._job}' from step {self.step}: {error}"
-            ) from None
+            problem = f"cannot resume job '{self._job}' from step {self.step}: {error}"
+            if error.is_of_other_rank:
+                raise ValueError(problem) from error
+            raise _fatal(problem) from None
         self._loaded = state
         self.load()
         size = sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(state))
-        self._log_resume(saved, _size_and_time(size, start_time))
-
-    @loading()
-    def _read(self) -> tuple[Fingerprint, StateDict]:
-        state = with_replica(*self._storage.load())
-        return Fingerprint.from_dict(state.pop("fingerprint")), state
-
-    def _log_resume(self, saved: Fingerprint, cost: str) -> None:
-        if self.is_finished:
+        cost = _size_and_time(size, start_time)
+        logger.info("job '%s' resumed from step %d (%s)", self._job, self.step, cost)
+        if not is_same_size:
             logger.warning(
-                "job '%s' already finished this loop (step %d). Loaded its final checkpoint (%s). "
-                "Use `gradfold run --fresh` to start from scratch",
-                self._job,
-                self.step,
-                cost,
-            )
-        else:
-            logger.info("job '%s' resumed from step %d (%s)", self._job, self.step, cost)
-        if self.is_resuming and self.ranks.size != self.saved_world_size:
-            logger.warning(
-                "training continues with %d ranks instead of %d. The learning rate stays, and "
-                "some data may be repeated or skipped",
+                "training continues with %d ranks instead of %d, so the weights will differ from "
+                "those of an undisturbed run",
                 self.ranks.size,
                 self.saved_world_size,
             )
-        if saved.script_hash != self._fingerprint.script_hash:
+        elif not self._overrides:
+            self._watch_next_step()
+        loaded_rates = set(self._hyperparameters.loaded_rates)
+        if os.environ.get(env.IS_RESUME_GIVEN) and loaded_rates - set(learning_rates(self._state)):
             logger.warning(
-                "%s has changed since the checkpoint was saved. If that changes the training "
-                "run, stop it and use `gradfold run --fresh`",
-                sys.argv[0],
+                "the script has loaded an optimizer itself, so the learning rate of gradfold's "
+                "checkpoint stays. Set a new rate after steps(), or use --fresh"
             )
-        if self._fingerprint.has_other_weights(saved):
+        warn_of_persistent_workers()
+        if self._variables:
+            self._variables.warn_of_lost(state["variables"])
+
+    @loading()
+    def _read(self) -> tuple[Fingerprint, Hyperparameters, StateDict]:
+        state = with_replica(*self._storage.load())
+        return Fingerprint(**state["fingerprint"]), Hyperparameters(**state["options"]), state
+
+    @loading()
+    def _choose_hyperparameters(self, saved: Hyperparameters, state: StateDict) -> None:
+        """The script's count after --resume. Otherwise those of the checkpoint stay."""
+        own = self._hyperparameters
+        changes = ", ".join(own.changes_since(saved))
+        if os.environ.get(env.IS_RESUME_GIVEN):
+            if changes:
+                logger.info("because of --resume, training continues with %s", changes)
+            if changes or own.total_steps != saved.total_steps:
+                self._overrides = Overrides(self._state, own, saved, state["objects"])
+            return
+        self._hyperparameters = saved
+        if changes:
             logger.warning(
-                "job '%s' began with other weights than this attempt, and its checkpoint replaces "
-                "them. That is right for a model that is built without a seed. If this is another "
-                "training run, use `gradfold run --fresh`",
-                self._job,
+                "the script sets %s, but the values of the checkpoint stay. To change them, use "
+                "`gradfold run --resume`",
+                changes,
             )
+
+    def _watch_next_step(self) -> None:
+        """Compression and DiLoCo have state that no checkpoint has, so their steps may differ."""
+        is_exact = os.environ.get(env.COMPRESSION, "none") == "none" and not config.is_enabled()
+        manifest = self._storage.manifest
+        if manifest and is_exact and os.environ.get("LOCAL_RANK", "0") == "0":
+            self._replay_check.watch(self._store.replay_record(manifest), manifest.step)
 
     def load(self) -> None:
         """Loads the checkpoint again, if the loop has not made a step yet."""
         if self._loaded:
             self._state.load_state_dict(self._loaded, self.is_own)
+            if self._overrides:
+                self._overrides.apply()
 
     def _finish_loading(self) -> None:
         if self._loaded and self.is_own:  # a loader's new iterator has advanced the RNG
@@ -271,6 +311,9 @@ class CheckpointManager:
         """Saves a checkpoint if one is due. The caller must be able to resume at this point."""
         self._finish_loading()
         is_accumulating = self._accumulation.next_step()
+        if step == self._last_step and step > self._schedule.last_save:
+            self.save(step, to_file=True)  # now, so that the disk never needs room for three
+            return
         if not self._schedule.next_check <= step < self._common_steps:
             return
         is_busy = self._skips_when_busy and self._storage.is_busy
@@ -282,7 +325,7 @@ class CheckpointManager:
     def _max_elapsed(self, start_time: float) -> float:
         return max(self.ranks.gather(time.monotonic() - start_time, float))
 
-    def save(self, step: int, is_final: bool = False) -> None:
+    def save(self, step: int, is_final: bool = False, to_file: bool = False) -> None:
         """Saves a checkpoint, or logs why that failed.
 
         Raises:
@@ -292,7 +335,8 @@ class CheckpointManager:
         registry.verify()
         self._input_check.compare()
         try:
-            saved = self._storage.save(step, is_final, self._hash_and_compare(step))
+            hashed = self._hash_and_compare(step)
+            saved = self._storage.save(step, is_final, hashed, to_file)
         except RankError as error:
             logger.log(
                 logging.DEBUG if self._last_save_failed else logging.WARNING,
@@ -304,6 +348,8 @@ class CheckpointManager:
             )
             self._last_save_failed = True
         else:
+            _gradfold_startup.on_training()
+            self._watch_next_step()
             level = logging.DEBUG
             if (
                 is_final
@@ -333,21 +379,26 @@ class CheckpointManager:
     def _hash_state(self) -> HashedState:
         with self.ranks.fail_together():
             state, replica = self._state.state_dict()
-            return HashedState(state | {"fingerprint": self._fingerprint.to_dict()}, replica)
+            state["fingerprint"] = vars(self._fingerprint)
+            state["options"] = vars(self._hyperparameters)
+            state["variables"] = self._variables.changed() if self._variables else {}
+            return HashedState(state, replica)
 
     @not_compiled
     def finish(self, step: int) -> None:
         """Saves the final checkpoint, when the loop has ended on all ranks."""
         self._finish_loading()
         registry.finish()
-        if not self.is_finished and self._common_steps == math.inf:
-            self.save(step, is_final=True)
+        if self._common_steps == math.inf:
+            self.save(step, is_final=True, to_file=True)
         self.close()
 
     def close(self) -> None:
         """Releases all resources. Needs no other rank, and may be called repeatedly."""
         _open_managers.discard(self)
         self._loaded = None
+        self._variables = None
+        self._replay_check.close()
         self._input_check.close()
         self._accumulation.close()
         self._storage.release()
@@ -356,8 +407,7 @@ class CheckpointManager:
 def _fatal(problem: str) -> ValueError:
     """Tells the launcher that another attempt would fail, too. Returns the error to raise."""
     message = f"{problem}. To start from scratch, use `gradfold run --fresh`, or another job name"
-    if env.ERROR_FILE in os.environ:
-        Path(os.environ[env.ERROR_FILE]).write_text(message, errors="replace")
+    report(Kind.FATAL, message)
     return ValueError(message)
 
 

@@ -40,7 +40,7 @@ class RankBlobs:
 @dataclass(frozen=True)
 class Manifest:
     id: str  # random
-    generation: int  # when the run started from scratch, in seconds since 1970
+    generation: int  # when the run started from scratch, in microseconds since 1970
     loop: int  # the number of the loop in the script
     step: int
     rank_steps: int  # the sum of the world sizes of all steps so far

@@ -8,7 +8,7 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
 import numpy as np
@@ -29,6 +29,8 @@ T = TypeVar("T")
 
 class RankError(RuntimeError):
     """Raised on all ranks, with the message of the lowest rank that failed."""
+
+    is_of_other_rank = False  # this rank has not failed itself
 
 
 class Ranks:
@@ -70,9 +72,9 @@ class Ranks:
         try:
             yield
         except Exception as error:
-            _raise_first(self.gather(_message_of(error), str))
+            self._raise_first(self.gather(_message_of(error), str))
         else:
-            _raise_first(self.gather("", str))
+            self._raise_first(self.gather("", str))
 
     def run_long(self, function: Callable[[], T]) -> T:
         """Calls a function that may take longer than the timeout of a collective.
@@ -99,15 +101,15 @@ class Ranks:
             thread.join(_POLL_SECONDS)
             messages = self.gather(None if thread.is_alive() else message, (str, type(None)))
             if None not in messages:
-                _raise_first(messages)
+                self._raise_first(messages)
                 return results[0]
+
+    def _raise_first(self, messages: Sequence[str | None]) -> None:
+        if message := next(filter(None, messages), None):
+            error = RankError(printable(message))
+            error.is_of_other_rank = not messages[self.rank]
+            raise error
 
 
 def _message_of(error: Exception) -> str:
     return str(error) or type(error).__name__
-
-
-def _raise_first(messages: Iterable[str | None]) -> None:
-    for message in messages:
-        if message:
-            raise RankError(printable(message))

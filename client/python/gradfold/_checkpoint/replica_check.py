@@ -1,17 +1,19 @@
 """Finds ranks of DDP whose weights have drifted apart, and ranks that train on equal data."""
 
+import itertools
 import logging
 import zlib
 from collections.abc import Mapping
 
 import torch
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from gradfold._checkpoint.ranks import RankError, Ranks
+from gradfold._checkpoint.ranks import Ranks
 from gradfold._checkpoint.variables import hashes
 from gradfold._diloco import config
 from gradfold._log import once_per_machine
-from gradfold._torch_utils.dtensor import is_opaque, is_sharded
+from gradfold._torch_utils.dtensor import is_opaque, is_sharded, local
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
@@ -41,84 +43,96 @@ def _hashes_in(value: object) -> list[int]:
     return []
 
 
+class DivergedReplicas(RuntimeError):
+    """Raised on all ranks of a DDP model whose weights differ by more than rounding."""
+
+
+@torch.no_grad()
+def compare_replicas(
+    ddp: DistributedDataParallel,
+    moment: str,
+    steps: int,
+    checksums: Mapping[tuple[int, int], str] | None = None,
+    repair: bool = False,
+) -> list[str]:
+    """Compares the trained weights. All ranks of the model's process group must make this call.
+
+    Args:
+        moment: For the message of the error.
+        steps: Since the weights were last equal.
+        checksums: Those that are known, by the address and the bytes of a tensor.
+        repair: All ranks take the weights of the first one, where these differ by rounding.
+
+    Returns:
+        The names of the parameters that differ by rounding.
+
+    Raises:
+        DivergedReplicas: A parameter differs by more.
+    """
+    group = ddp.process_group
+    weights = [
+        (name, local(parameter))
+        for name, parameter in ddp.module.named_parameters()
+        if parameter.requires_grad and name not in ddp.parameters_to_ignore
+    ]
+    if group.size() == 1 or not weights:
+        return []
+
+    def all_gather(values: torch.Tensor) -> torch.Tensor:
+        values = values.to(weights[0][1].device)
+        rows = [torch.empty_like(values) for _ in range(group.size())]
+        dist.all_gather(rows, values, group)
+        return torch.stack(rows).cpu()
+
+    def checksum(weight: torch.Tensor) -> int:
+        known = checksums and checksums.get((weight.data_ptr(), weight.nbytes))
+        return zlib.crc32(repr(known or hashes(weight)).encode())
+
+    rows = all_gather(torch.tensor([checksum(weight) for _, weight in weights], device="cpu"))
+    different = list(itertools.compress(weights, (rows != rows[0]).any(0).tolist()))
+    ranks = dist.get_process_group_ranks(group)
+    for name, own in different:
+        first = own.clone(memory_format=torch.contiguous_format)
+        dist.broadcast(first, ranks[0], group)
+        unit = torch.finfo(own.dtype).eps
+        limit = min(_ROUNDINGS * unit * steps, max(_DRIFT, 4 * unit)) * float(first.abs().max())
+        distance = 0.0 if hashes(own) == hashes(first) else float((own - first).abs().max())
+        distances = all_gather(torch.tensor([distance], device="cpu")).flatten().tolist()
+        for rank, distance in zip(ranks, distances):
+            if distance != 0 and not distance <= limit:  # also if one of them is NaN
+                raise DivergedReplicas(
+                    f"the ranks do not train the same model: {moment}, {name} of rank {rank} "
+                    f"differs from that of rank {ranks[0]} by {distance:.3g}. All ranks "
+                    "must load the same checkpoint, need the same learning rate, and must change "
+                    "weights and gradients alike. Call the DDP model, not its `module`, and make "
+                    "the last backward pass of a step outside of no_sync()"
+                )
+        if repair:
+            own.copy_(first)
+    return [name for name, _ in different]
+
+
 class ReplicaCheck:
-    """Compares the trained weights of DDP. All ranks make the same calls."""
+    """Compares the replicas at each checkpoint. All ranks make the same calls."""
 
     def __init__(self, ranks: Ranks, modules: list[torch.nn.Module]):
         self._ranks, self._has_warned = ranks, False
         self._parts = [part for module in modules for part in _replicated(module, ranks.size)]
 
-    @torch.no_grad()
-    def compare(
-        self, step: int, steps_since_check: int, checksums: Mapping[tuple[int, int], str]
-    ) -> bool:
-        """Gives all ranks the weights of rank 0 if they differ by rounding.
-
-        Args:
-            checksums: Those that are known, by the address and the bytes of a tensor.
-
-        Returns:
-            True on all ranks if the weights of any rank have changed.
-
-        Raises:
-            RuntimeError: On all ranks, if the weights differ by more.
-        """
-        if self._ranks.size == 1:
-            return False
-        weights = [
-            (name, parameter)
-            for part in self._parts
-            for name, parameter in part.module.named_parameters()
-            if parameter.requires_grad and name not in part.parameters_to_ignore
-        ]
-        group = self._parts[0].process_group if self._parts else torch.distributed.group.WORLD
-        replicas = torch.distributed.get_process_group_ranks(group)
-        row = [checksums.get((p.data_ptr(), p.nbytes)) or hashes(p) for _, p in weights]
-        rows = self._ranks.gather(row, list)
-        if all(other == row for other in rows):
-            return False
-        rows = [rows[rank] for rank in replicas]
+    def compare(self, step: int, steps: int, checksums: Mapping[tuple[int, int], str]) -> bool:
+        """See compare_replicas(). Returns True on all ranks if the weights of any have changed."""
         different = [
-            weight
-            for weight, expected, *others in zip(weights, *rows)
-            if any(other != expected for other in others)
+            name
+            for part in self._parts
+            for name in compare_replicas(part, f"after {step} steps", steps, checksums, repair=True)
         ]
-        diverged: list[tuple[str, float]] = []
-        for name, own in different:
-            first = own.clone(memory_format=torch.contiguous_format)
-            torch.distributed.broadcast(first, replicas[0], group)
-            unit = torch.finfo(own.dtype).eps
-            limit = (
-                min(_ROUNDINGS * unit * steps_since_check, max(_DRIFT, 4 * unit))
-                * first.abs().max()
-            )
-            distance = (own - first).abs().max()
-            if distance <= limit or hashes(own) == hashes(first):
-                own.copy_(first)
-            else:
-                diverged.append((name, float(distance)))
-        try:
-            with self._ranks.fail_together():
-                if diverged:
-                    name, difference = diverged[0]
-                    raise ValueError(
-                        f"{name} of rank {self._ranks.rank} differs from that of rank "
-                        f"{replicas[0]} by {difference:.3g}"
-                    )
-        except RankError as error:
-            raise RuntimeError(
-                f"the ranks do not train the same model: after {step} steps, {error}. All "
-                "ranks need the same learning rate, and must change weights and gradients alike. "
-                "Call the DDP model, not its `module`, and make the last backward pass of a step "
-                "outside of no_sync()"
-            ) from None
         if different and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "after %d steps, %s differs between ranks by rounding, as on different hardware. "
                 "At each checkpoint, all ranks take the weights of rank 0",
                 step,
-                different[0][0],
+                different[0],
             )
         return any(self._ranks.gather(bool(different), bool))
 

@@ -199,21 +199,6 @@ def hash_of_order(tensor: torch.Tensor) -> int:
     )
 
 
-def hash_of_settings(state: object) -> int:
-    """A hash of everything in a state but weights and other floating-point tensors."""
-
-    def settings(value: object) -> object:
-        if isinstance(value, torch.Tensor):
-            return None if value.is_floating_point() else hash_of(value)
-        if isinstance(value, dict):
-            return [(key, settings(item)) for key, item in value.items() if not callable(item)]
-        if isinstance(value, (list, tuple)):
-            return [settings(item) for item in value]
-        return value if isinstance(value, _PLAIN) else None
-
-    return zlib.crc32(repr(settings(state)).encode())
-
-
 def integers(tensor: torch.Tensor) -> torch.Tensor:
     """The bits of a tensor as an array of integers."""
     flat: torch.Tensor = local(tensor).detach().contiguous().reshape(-1)

@@ -8,6 +8,7 @@ With --sync-every, the synchronized weights and their optimizers go into a secon
 """
 
 import collections.abc
+import itertools
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Any, TypeVar
 
@@ -126,6 +127,23 @@ def _omitted_frozen(parameters: Mapping[str, torch.Tensor]) -> dict[str, torch.T
     return frozen
 
 
+def _not_finite(parameters: Mapping[str, torch.Tensor]) -> set[str]:
+    """Returns the trained parameters with a NaN or an infinity. Unlike isfinite(), aminmax() needs
+    no memory of the tensor's size."""
+    bounds = {}
+    for name, parameter in parameters.items():
+        shard = local(parameter).detach()
+        is_plain = shard.layout == torch.strided and not (is_opaque(shard) or shard.is_meta)
+        if parameter.requires_grad and is_plain and shard.numel() and shard.element_size() > 1:
+            values = torch.view_as_real(shard) if shard.is_complex() else shard
+            bounds[name] = torch.stack(values.aminmax())
+    if not bounds:
+        return set()
+    device = next(iter(bounds.values())).device
+    is_finite = torch.stack([pair.to(device) for pair in bounds.values()]).cpu().isfinite().all(1)
+    return set(itertools.compress(bounds, (~is_finite).tolist()))
+
+
 def _local_optimizer(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     """Returns the optimizer with the state of this rank, which ZeroRedundancyOptimizer wraps."""
     if hasattr(optimizer, "consolidate_state_dict"):
@@ -203,6 +221,7 @@ class TrainingState:
         self.frozen_hashes = {
             name: hashes(parameter) for name, parameter in _omitted_frozen(parameters).items()
         }
+        self._not_finite = _not_finite(parameters)  # such as a mask of minus infinity
         self.is_sharded = any(map(is_sharded, parameters.values())) or any(
             _local_optimizer(optimizer) is not optimizer for optimizer in self.optimizers
         )
@@ -246,6 +265,8 @@ class TrainingState:
                 "load it. Change the model before the loop, as with prune.identity()"
             )
         parameters = self.parameters()
+        if broken := _not_finite(parameters) - self._not_finite:
+            raise ValueError(f"the parameter {short_name(min(broken))} has become NaN or infinite")
         frozen = {
             _storage_key(parameter): name
             for name, parameter in parameters.items()

@@ -126,7 +126,7 @@ class CheckpointStorage:
 
     # -- Saving -----------------------------------------------------------------------------------
 
-    def save(self, step: int, is_final: bool, hashed: HashedState) -> Saved:
+    def save(self, step: int, is_final: bool, hashed: HashedState, to_file: bool = False) -> Saved:
         """Raises RankError if some machine could not save. The previous checkpoint then stays."""
         self._is_training = True
         blobs = hashed.blobs
@@ -148,8 +148,10 @@ class CheckpointStorage:
         if plan.is_replicated:
             received = iter(list(received))
         own = replication.read({name: blobs[name] for name in names if name in blobs})
-        in_memory = plan.is_replicated and not is_final and self._fits_in_memory(plan, offers)
+        in_memory = plan.is_replicated and not to_file and self._fits_in_memory(plan, offers)
         self._write(manifest, names, itertools.chain(received, own), in_memory, plan.is_replicated)
+        if self.manifest and self._is_leader:
+            self._store.delete_replay_record(self.manifest)
         self.manifest = manifest
         location = "memory" if in_memory else str(self._store.loop_directory(self._loop))
         return Saved(total_size(blobs), location)
@@ -232,8 +234,11 @@ class CheckpointStorage:
 
     # -- Resuming ---------------------------------------------------------------------------------
 
-    def restore(self) -> None:
+    def restore(self, final_before: int = 0) -> None:
         """Sets `manifest` to the newest complete checkpoint, and brings it to all machines.
+
+        Args:
+            final_before: A final checkpoint counts only if it is of an earlier step.
 
         Raises:
             IncompleteCheckpoint: There are only parts of checkpoints, or damaged files.
@@ -243,6 +248,8 @@ class CheckpointStorage:
         known = [manifest.to_json() for manifest in self._archives.manifests if self._is_leader]
         manifests = [Manifest.from_json(string) for string in set().union(*self._gather(known))]
         for manifest in sorted(manifests, key=lambda manifest: manifest.progress, reverse=True):
+            if manifest.is_final and manifest.step >= final_before:
+                continue
             if fetch := self._plan_fetch(manifest):
                 self._fetch(manifest, fetch.transfers)
                 self.manifest, self._donor = manifest, fetch.donor

@@ -17,7 +17,6 @@ import signal
 import socket
 import sys
 from collections.abc import Callable
-from pathlib import Path
 
 import torch
 from torch.distributed import run as torchrun
@@ -26,6 +25,8 @@ from torch.distributed.elastic.multiprocessing import LogsDest, LogsSpecs, Signa
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
+from _gradfold_startup import seeds
+from _gradfold_startup.reports import VARIABLE as REPORTS_VARIABLE
 from gradfold._client import env, job_keys
 from gradfold._launcher.errors import AttemptAborted, ExitStatus, JobFinished, LaunchError
 from gradfold._launcher.machine_server import dying_with_launcher
@@ -33,30 +34,28 @@ from gradfold._launcher.options import RunOptions
 from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
 from gradfold._launcher.snapshots import Snapshots
+from gradfold._launcher.worker_reports import WorkerReports
 from gradfold._torch_utils import internals
 from gradfold.distributed._store import Store
 
+_HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
 _log_numbers = itertools.count()
 
 
 class Agent:
-    """The workers of this machine. Raises LaunchError if torchrun rejects an option.
+    """The workers of this machine. Raises LaunchError if torchrun rejects an option."""
 
-    Args:
-        error_file: Where a worker says why another attempt would fail, too.
-    """
-
-    def __init__(self, options: RunOptions, job: str, error_file: Path) -> None:
+    def __init__(self, options: RunOptions, job: str, reports: WorkerReports) -> None:
         _silence_torchrun()
         self._options = options
-        self._error_file = error_file
+        self._reports = reports
         self._handler: _RendezvousHandler
         elastic.rendezvous_handler_registry.register("gradfold", lambda _: self._handler)
         internals.control_stop_of_workers(
             options.shutdown_timeout, lambda: self._handler.snapshots.untouched()
         )
         os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have other sizes
-        os.environ[env.ERROR_FILE] = str(error_file)
+        os.environ[REPORTS_VARIABLE] = str(reports.path)
         try:
             self._config, self._command = _configure_torchrun(options, job)
         except ValueError as error:
@@ -91,17 +90,13 @@ class Agent:
             self._config.logs_specs, lambda: rendezvous.attempt.restarts, self._options.max_restarts
         )
         launch = elastic_launch(dataclasses.replace(self._config, logs_specs=logs), sys.executable)
-        self._error_file.write_text("")
         try:
             launch(*dying_with_launcher(*self._command))
             rendezvous.finish()
         except ChildFailedError as error:
-            rendezvous.leave(
-                _describe(error),
-                failure=_describe(error),
-                fatal_error=self._error_file.read_text(errors="replace"),
-                saved_steps=self._handler.snapshots.store.saved_steps(),
-            )
+            failure = self._reports.end_attempt(*_describe(error))
+            saved_steps = self._handler.snapshots.store.saved_steps()
+            rendezvous.leave(failure.failure, failure, saved_steps=saved_steps)
             return False
         except AttemptAborted:
             return False
@@ -130,6 +125,10 @@ class _RendezvousHandler(elastic.RendezvousHandler):
         self.snapshots.set_generation(attempt.generation, attempt.fresh)
         self._on_attempt(rendezvous)
         os.environ[env.ATTEMPT_ID] = attempt.id  # workers inherit the environment
+        os.environ[env.IS_RESUME_GIVEN] = "1" if attempt.resume else ""
+        os.environ[seeds.VARIABLE] = str(attempt.generation)
+        if not _HAS_HASH_SEED:
+            os.environ["PYTHONHASHSEED"] = str(attempt.generation % (2**32 - 1) + 1)
         os.environ[env.CHECKPOINTS] = checkpoints.to_json()
         os.environ[env.SHARD_SERVERS] = self._servers.negotiate()
         prefix = f"{job_keys.attempt_prefix(attempt.id)}torchrun/"
@@ -221,10 +220,9 @@ def _silence_torchrun() -> None:
                 logging.getLogger(name).setLevel(logging.CRITICAL)
 
 
-def _describe(error: ChildFailedError) -> str:
-    """Names the worker that failed. torchrun has ended the others with SIGTERM or SIGKILL."""
+def _describe(error: ChildFailedError) -> tuple[str, str]:
+    """Returns the rank that has failed, and how. torchrun has ended the others with a signal."""
     rank, failure = next(iter(error.failures.items()))
-    worker = f"rank {rank} on {socket.gethostname()}"
     if failure.exitcode > 0:
-        return f"{worker} ended with exit status {failure.exitcode}"
-    return f"{worker} was killed by {failure.signal_name()}"
+        return str(rank), f"ended with exit status {failure.exitcode}"
+    return str(rank), f"was killed by {failure.signal_name()}"

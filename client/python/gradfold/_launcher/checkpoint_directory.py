@@ -17,11 +17,13 @@ import time
 from pathlib import Path
 
 from gradfold._checkpoint.local_store import NewFile
+from gradfold._launcher.identity import Identity
 
 logger = logging.getLogger(__name__)
 
 EXPIRY_SECONDS = 7 * 24 * 3600  # of finished jobs in the default root
 SECRET_FILE = "secret"  # in the directory of a job, in the default root only
+PREVIOUS = ".previous"  # after the name of a job, for the run that --fresh has set aside
 _LOCK_FILE = "lock"
 _RECORD_FILE = "machine.json"
 
@@ -40,12 +42,15 @@ class MachineRecord:
     port: int = 0  # of its server
     peers: list[str] = dataclasses.field(default_factory=list)  # addresses of the other servers
     finished_at: float | None = None  # seconds since 1970
+    identity: Identity = Identity()  # of the command that has last trained here
+    is_named: bool = False  # that command had --job
 
     @classmethod
     def read(cls, directory: Path) -> "MachineRecord":
         try:
-            return cls(**json.loads((directory / _RECORD_FILE).read_bytes()))
-        except (OSError, TypeError, ValueError) as error:
+            fields = json.loads((directory / _RECORD_FILE).read_bytes())
+            return cls(**fields | {"identity": Identity(**fields.get("identity", {}))})
+        except (AttributeError, OSError, TypeError, ValueError) as error:
             logger.debug("cannot read the record in '%s': %s", directory, error)
             return cls()
 
@@ -72,10 +77,39 @@ class MachineDirectory:
     def save_record(self) -> None:
         try:
             with contextlib.closing(NewFile(self.path)) as file:
-                os.write(file.descriptor, json.dumps(vars(self.record)).encode())
+                os.write(file.descriptor, json.dumps(self.record, default=vars).encode())
                 file.commit(self.path / _RECORD_FILE)
         except OSError as error:
             logger.warning("cannot write to '%s': %s", self.path, error.strerror)
+
+    def set_aside(self, generation: int) -> None:
+        """Makes the checkpoints of other runs a job of their own, in place of an earlier one."""
+        runs = [
+            path
+            for path in self.path.glob("generation*")
+            if not path.match(f"generation{generation}-*") and any(path.glob("*.ckpt"))
+        ]
+        if not runs:
+            return
+        job = self.path.parent.with_name(self.path.parent.name + PREVIOUS)
+        target = job / self.path.name
+        try:
+            target.mkdir(parents=True, exist_ok=True)
+            with contextlib.closing(MachineDirectory(target)) as previous:
+                for path in target.glob("generation*"):
+                    shutil.rmtree(path)
+                for path in runs:
+                    path.rename(target / path.name)
+                previous.record = self.record
+                previous.save_record()
+        except OSError as error:
+            logger.warning("the previous checkpoint stays in '%s': %s", self.path, error)
+        else:
+            logger.info(
+                "the previous checkpoint is now in '%s'. `--job %s --resume` continues it",
+                target,
+                job.name,
+            )
 
     def delete(self) -> None:
         """Deletes the directory of the job, too, if no other machine has one there."""
@@ -114,9 +148,33 @@ def claim(job: Path, is_only_machine: bool) -> MachineDirectory:
         except BlockingIOError:
             if is_only_machine:
                 raise
-    directory.record.host, directory.record.finished_at = host, None
+    directory.record.host = host
     directory.save_record()
     return directory
+
+
+def find_run(root: Path, identity: Identity, host: str | None, is_any: bool) -> str | None:
+    """Returns the name of the last job with a checkpoint, this script and this working directory.
+
+    Args:
+        host: If given, the job must have run there.
+        is_any: If no job has these arguments, one with other arguments will do.
+    """
+    runs = []
+    for path in root.glob("*/machine-*"):
+        record = MachineRecord.read(path)
+        is_same = identity.arguments == record.identity.arguments
+        if (
+            identity.has_script_of(record.identity)
+            and (is_same or is_any)
+            and host in (None, record.host)
+            and not path.parent.name.endswith(PREVIOUS)
+            and (is_any or not record.is_named)
+        ):
+            with contextlib.suppress(FileNotFoundError):  # a running job has replaced a file
+                times = [file.stat().st_mtime for file in path.glob("generation*/*.ckpt")]
+                runs += [(is_same, seconds, path.parent.name) for seconds in times]
+    return max(runs)[2] if runs else None
 
 
 def delete_expired() -> None:

@@ -8,18 +8,24 @@
    slot. A missing member alone causes no restart, because its network may come back.
 4. A killed launcher keeps its lease for some seconds. So a machine counts as alive only when it has
    acknowledged the newest arrival.
-5. The job ends when the script has succeeded, has failed too often, or has rejected the checkpoint.
+5. A new machine that differs from the others, or whose workers fail to start, is turned away.
+6. The job ends when the script has succeeded, has failed too often, or has rejected the checkpoint.
+   A script without automatic checkpoints is not restarted: it might overwrite its own checkpoints.
 """
 
+import itertools
 import re
+import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from gradfold._launcher.errors import LaunchError
+from gradfold._launcher.identity import describe_arguments, different_files, list_files
 
 MAX_FAILURES = 3  # in a row without progress, unless --max-restarts is given
 _EARLY_CHECKPOINTS = 2  # each attempt saves after its first two steps, which is no progress
 LONG_ATTEMPT_SECONDS = 600.0  # a script that runs so long may make progress without a checkpoint
+NO_RESTART = "the script has begun no automatic checkpoints, so a restart needs --max-restarts"
 
 
 @dataclass(frozen=True)
@@ -33,12 +39,20 @@ class Machine:
     node_rank: int | None = None
     max_restarts: int | None = None
     fresh: bool = False  # --fresh, until the first attempt of this machine
+    resume: bool = False  # --resume
+    objection: str = ""  # why the checkpoint of this machine needs --resume or --fresh
     shared_options: dict[str, str] = field(default_factory=dict)  # see RunOptions.shared()
-    command_hash: str = ""  # of the script's name and arguments
+    script: str = ""  # like the next two fields, see Identity
+    arguments: list[str] = field(default_factory=list)
+    files: dict[str, str] = field(default_factory=dict)
+    is_checkpointing: bool = False  # workers of this launcher have begun automatic checkpoints
+    has_trained: bool = False  # workers of this launcher have made a step
     arrival: int = 0  # a number that rises with each arrival at the job
     acknowledged: int = 0  # the highest `arrival` that this machine has seen
     left_attempt: str = ""  # the id of the last attempt whose workers this machine has stopped
     failure: str = ""  # how a worker of this machine failed in `left_attempt`
+    failed_at: float = 0.0  # seconds since 1970
+    is_consequence: bool = False  # the worker has only waited for another one
     runtime_seconds: float = 0.0  # of the workers of `left_attempt`
     fatal_error: str = ""  # why a worker of `left_attempt` asks for no further attempt
     saved_steps: int = 0  # in the checkpoints of this machine, when it stopped its workers
@@ -47,8 +61,10 @@ class Machine:
     slot: int | None = None
     generation: int = 0  # 0 if the machine has had no attempt, and has no checkpoint
     attempts: int = 0  # the attempt's number; 0 if this launcher has had none
+    first_attempt: int = 0  # the number of this launcher's first one
     restarts: int = 0
     failures: int = 0
+    known_arguments: list[str] = field(default_factory=list)  # hashes, of all members so far
 
 
 @dataclass(frozen=True)
@@ -61,6 +77,8 @@ class Attempt:
     hosts: list[str] = field(default_factory=list)  # the last host in each slot
     world_size: int = 0
     fresh: bool = False  # the job starts from scratch with this attempt
+    resume: bool = False  # a member has --resume, so the script's hyperparameters count
+    known_arguments: list[str] = field(default_factory=list)  # hashes, of all members so far
     generation: int = 0  # of the checkpoints that count; new for each start from scratch
     saved_steps: int = 0  # in the newest checkpoints before this attempt
     restarts: int = 0  # after failed workers, since the command was given
@@ -91,11 +109,34 @@ class View:
 
     @property
     def present(self) -> list[Machine]:
-        """The members, and then the other machines in the order of arrival."""
+        """The members, the machines from another server, and the rest in the order of arrival."""
         machines = self.leases
         if self.attempt.has_ended:
             machines = [machine for machine in machines if not self.is_member(machine)]
-        return sorted(machines, key=lambda machine: (not self.is_member(machine), machine.arrival))
+        return sorted(machines, key=lambda m: (not self.is_member(m), not m.attempts, m.arrival))
+
+    @property
+    def running(self) -> list[Machine]:
+        """The machines whose launchers have started workers. Without any, the job is starting."""
+        return [m for m in self.present if m.attempts or self.is_member(m)]
+
+    @property
+    def may_restart(self) -> bool:
+        """The user allows restarts, or they resume from an automatic checkpoint."""
+        if self.me.max_restarts or any(machine.is_checkpointing for machine in self.running):
+            return True
+        return self.attempt.saved_steps > 0 and not any(m.has_trained for m in self.running)
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Until a script has trained, a change of the machines may restart it in any case."""
+        return not self.may_restart and any(machine.has_trained for machine in self.running)
+
+    @property
+    def failed(self) -> list[Machine]:
+        """The members whose workers have failed in this attempt, the first real failure first."""
+        machines = [m for m in self.members if m.failure and self.is_waiting(m)]
+        return sorted(machines, key=lambda machine: (machine.is_consequence, machine.failed_at))
 
     @property
     def members(self) -> list[Machine]:
@@ -126,17 +167,68 @@ class View:
 
     def options_of(self, machine: Machine) -> dict[str, str]:
         """The options that must be equal. A running job ignores --fresh."""
-        if self.members or any(other.attempts for other in self.present):
+        if self.running:
             return machine.shared_options
         return machine.shared_options | {"--fresh": "--fresh" if machine.fresh else "no --fresh"}
 
+    def ahead_of(self, machine: Machine) -> list[Machine]:
+        return list(itertools.takewhile(lambda other: other.id != machine.id, self.present))
+
     def is_compatible(self, machine: Machine) -> bool:
-        ahead = self.present[: self.present.index(machine)]
-        if any(
-            _claim_one_rank(machine, other) or _has_other_run(machine, other) for other in ahead
-        ):
+        if machine.objection and not self.running:
             return False
-        return self.options_of(machine) == self.options_of(self.me)
+        ahead = self.ahead_of(machine)
+        is_new = not (machine.attempts or self.is_member(machine))
+        if is_new and any(other.files.keys() - machine.files.keys() for other in ahead):
+            return False  # it has yet to look at those files
+        return not any(self.conflict(machine, other) for other in ahead)
+
+    def conflict(self, machine: Machine, other: Machine) -> str | None:
+        """Returns why a machine cannot join one that is ahead of it, in the words of the former."""
+        if self.is_member(machine):
+            return None
+        for name, mine in self.options_of(machine).items():
+            if (theirs := self.options_of(other).get(name)) != mine:
+                return (
+                    f"{other.host} has {theirs}, and this machine has {mine}. Use the same "
+                    "options on all machines"
+                )
+        if _claim_one_rank(machine, other):
+            return f"{other.host} has --node-rank {machine.node_rank}, too"
+        if machine.attempts:
+            return None
+        if _has_other_run(machine, other):
+            return (
+                f"this machine has a checkpoint of another run than {other.host}. Add --fresh to "
+                "join anyway. To resume this machine's run, stop the others and use `gradfold "
+                "checkpoints --delete` there"
+            )
+        if machine.script != other.script:
+            return f"{other.host} runs {other.script}, and this machine runs {machine.script}"
+        if names := different_files(machine.files, other.files):
+            return describe_files(names, machine, other)
+        known = [*self.attempt.known_arguments, *other.known_arguments, _hash_of_arguments(other)]
+        if (
+            other in self.running
+            and not machine.resume
+            and _hash_of_arguments(machine) not in known
+        ):
+            return (
+                f"{other.host} has {describe_arguments(other.arguments, machine.arguments)}. Use "
+                "the same arguments, or add --resume if they may differ"
+            )
+        return None
+
+
+def describe_files(names: list[str], first: Machine, second: Machine) -> str:
+    return (
+        f"{list_files(names)} {'differs' if len(names) == 1 else 'differ'} between {first.host} "
+        f"and {second.host}. Copy the same files to all machines"
+    )
+
+
+def _hash_of_arguments(machine: Machine) -> str:
+    return f"{zlib.crc32(repr(machine.arguments).encode()):x}"
 
 
 def _claim_one_rank(machine: Machine, other: Machine) -> bool:
@@ -153,31 +245,38 @@ def _has_other_run(newcomer: Machine, member: Machine) -> bool:
 def check_admission(view: View, job: str) -> None:
     """Raises LaunchError if this machine, which is no member, cannot join the job."""
     me, prefix = view.me, f"cannot join job '{job}'"
-    alive = [machine for machine in view.present if machine.acknowledged >= me.arrival]
-    ahead = [
-        machine for machine in alive if view.is_member(machine) or machine.arrival < me.arrival
-    ]
+    ahead = [machine for machine in view.ahead_of(me) if machine.acknowledged >= me.arrival]
     for other in ahead:
-        for name, mine in view.options_of(me).items():
-            if (theirs := view.options_of(other).get(name)) != mine:
-                raise LaunchError(
-                    f"{prefix}: {other.host} has {theirs}, and this machine has {mine}. Use the "
-                    "same options on all machines"
-                )
-        if _has_other_run(me, other):
-            raise LaunchError(
-                f"{prefix}: this machine has a checkpoint of another run than {other.host}. "
-                "Add --fresh to join anyway. To resume this machine's run, stop the others and "
-                "use `gradfold checkpoints --delete` there"
-            )
-        if _claim_one_rank(me, other):
-            raise LaunchError(f"{prefix}: {other.host} has --node-rank {me.node_rank}, too")
+        if conflict := view.conflict(me, other):
+            raise LaunchError(f"{prefix}: {conflict}")
     hosts = [machine.host for machine in ahead if view.is_member(machine)]
     if len(hosts) >= me.max_nodes:
         raise LaunchError(
             f"{prefix}: it has all its machines ({', '.join(hosts)}). Stop one of them first, or "
             "use another --job"
         )
+    if view.is_last_attempt and hosts and len(hosts) == len(view.attempt.members):
+        raise LaunchError(f"{prefix} without a restart: {NO_RESTART}")
+
+
+def failed_newcomers(view: View) -> list[Machine]:
+    """Returns the new members that must go, because the job cannot start with them."""
+    members = view.members
+    is_complete = len(members) == len(view.attempt.members)
+    if not (view.failed and is_complete and all(map(view.is_waiting, members))):
+        return []
+    oldest = min(machine.first_attempt for machine in members)
+    new = [m for m in members if m.first_attempt > oldest and not m.has_trained]
+    causes = [machine for machine in view.failed if not machine.is_consequence]
+    if causes and all(machine in new for machine in causes):
+        return causes
+    # The others may have failed only because of the new world size.
+    can_go_on = not causes or len(members) - len(new) >= view.me.min_nodes
+    return new if can_go_on and _count_failure(view, _saved_steps(members)).fatal_error else []
+
+
+def _saved_steps(members: list[Machine]) -> int:
+    return max(machine.saved_steps for machine in members)
 
 
 def reason_to_leave(view: View, is_grace_over: bool) -> str | None:
@@ -187,11 +286,12 @@ def reason_to_leave(view: View, is_grace_over: bool) -> str | None:
         is_grace_over: No machine has come or gone for the time of --grace.
     """
     stopped = [machine for machine in view.members if view.is_waiting(machine)]
-    for machine in stopped:
-        if machine.failure:
-            return machine.failure
+    if view.failed:
+        return view.failed[0].failure
     newcomers = [machine for machine in view.newcomers if view.is_compatible(machine)]
     count = len(view.members)
+    if view.is_last_attempt and count == len(view.attempt.members):
+        newcomers = []
     if newcomers and count < view.me.max_nodes and count + len(newcomers) >= view.me.min_nodes:
         return f"{newcomers[0].host} has joined"
     if view.me.min_nodes <= count < len(view.attempt.members) and is_grace_over:
@@ -204,6 +304,10 @@ def reason_to_leave(view: View, is_grace_over: bool) -> str | None:
 def next_members(view: View, is_grace_over: bool) -> list[Machine]:
     """Returns the members of the next attempt, or [] if it is too early for that attempt."""
     candidates = view.present[: view.me.max_nodes]
+    if view.is_last_attempt:  # the result only tells all machines that the job has ended
+        return candidates if all(map(view.is_waiting, candidates)) else []
+    if failed_newcomers(view):
+        return []
     newest = max((machine.arrival for machine in view.present), default=0)
     for machine in candidates:
         is_alive = machine.acknowledged >= newest
@@ -223,16 +327,16 @@ def next_attempt(view: View, members: list[Machine], nonce: str, now: int) -> At
 
     Args:
         nonce: A random string.
-        now: Seconds since 1970.
+        now: Microseconds since 1970. The initial random seeds of a new run depend on it.
     """
     last, newest = view.attempt, max(members, key=lambda machine: machine.attempts)
-    saved_steps = max(machine.saved_steps for machine in members)
+    saved_steps = _saved_steps(members)
     if view.members:
         counted = _count_failure(view, saved_steps)
     else:
         counted = Attempt(restarts=newest.restarts, failures=newest.failures)
-    if counted.fatal_error:
-        return counted
+    if view.is_last_attempt and not counted.fatal_error:
+        counted = replace(counted, fatal_error=f"{NO_RESTART}. {_describe_interruption(view)}")
 
     fresh = view.me.fresh and not newest.attempts
     try:
@@ -242,6 +346,7 @@ def next_attempt(view: View, members: list[Machine], nonce: str, now: int) -> At
 
     slots = _assign_slots(last, members)
     hosts = dict(enumerate(last.hosts))
+    arguments = {*newest.known_arguments, *map(_hash_of_arguments, members)}
     number = max(last.number, newest.attempts) + 1
     return replace(
         counted,
@@ -252,9 +357,23 @@ def next_attempt(view: View, members: list[Machine], nonce: str, now: int) -> At
         hosts=[machine.host if machine else hosts.get(i, "") for i, machine in enumerate(slots)],
         world_size=sum(machine.workers for machine in members),
         fresh=fresh,
+        resume=any(machine.resume for machine in view.running or members),
+        known_arguments=sorted(arguments),
         generation=generation,
         saved_steps=0 if fresh else saved_steps,
     )
+
+
+def _describe_interruption(view: View) -> str:
+    lost = [
+        host
+        for machine_id, host in zip(view.attempt.slots, view.attempt.hosts, strict=True)
+        if machine_id and all(machine.id != machine_id for machine in view.members)
+    ]
+    causes = [machine.failure for machine in view.failed if not machine.is_consequence]
+    if causes:
+        return f"The cause: {causes[0]}"
+    return f"The job has lost {', '.join(lost) or 'a server, or the network'}"
 
 
 def _choose_generation(members: list[Machine], fresh: bool, now: int) -> int:
@@ -282,12 +401,14 @@ def _count_failure(view: View, saved_steps: int) -> Attempt:
     attempt = view.attempt
     if saved_steps > attempt.saved_steps + _EARLY_CHECKPOINTS:
         attempt = replace(attempt, failures=0)
-    for machine in view.members:
+    if not view.failed or len(view.members) < len(attempt.members):  # a lost machine is the cause
+        return attempt
+    for machine in view.failed:
         if machine.fatal_error:
             return replace(attempt, fatal_error=machine.fatal_error)
-    failed = next((machine for machine in view.members if machine.failure), None)
-    if failed is None or len(view.members) < len(attempt.members):  # a lost machine is the cause
-        return attempt
+    failed = view.failed[0]
+    if view.me.max_restarts is None and not view.may_restart:
+        return replace(attempt, fatal_error=f"{NO_RESTART}. The cause: {failed.failure}")
 
     # A bug in a script that starts from scratch comes again after the same time.
     seconds = failed.runtime_seconds
@@ -298,8 +419,8 @@ def _count_failure(view: View, saved_steps: int) -> Attempt:
         message = f"the script has failed {failures} times without progress"
         return replace(attempt, fatal_error=f"{message}. The last time, {failed.failure}")
     if max_restarts is not None and attempt.restarts >= max_restarts:
-        message = f"{failed.failure}, and --max-restarts {max_restarts} allows no further restart"
-        return replace(attempt, fatal_error=message)
+        message = f"--max-restarts {max_restarts} allows no further restart"
+        return replace(attempt, fatal_error=f"{message}. The cause: {failed.failure}")
     return replace(
         attempt, restarts=attempt.restarts + 1, failures=failures, failed_after_seconds=seconds
     )

@@ -7,6 +7,7 @@ first, and `agent` passes those about processes and logs on to torchrun.
 import argparse
 import os
 import re
+import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -82,6 +83,8 @@ class RunOptions:
     checkpoint_interval: float | None  # seconds
     listen: str
     fresh: bool
+    resume: bool
+    no_integrations: bool
     grace: float  # seconds
     timeout: float  # seconds
     compression: str
@@ -106,9 +109,10 @@ class RunOptions:
             "--sync-every": self.sync_every,
             "--outer-momentum": self.outer_momentum,
             "--compression": self.compression,
+            "--no-integrations": "" if self.no_integrations else None,
         }
         return {
-            name: f"no {name}" if value is None else f"{name} {value}"
+            name: f"no {name}" if value is None else f"{name} {value}".strip()
             for name, value in values.items()
         }
 
@@ -237,7 +241,7 @@ def _add_process_options(parser: Parser) -> None:
         type=integer_from(0),
         metavar="N",
         help="restarts after failed workers; a lost machine never counts "
-        "[default: until three attempts in a row make no progress]",
+        "[default: 0; with automatic checkpoints, until three attempts in a row make no progress]",
     )
     parser.add("--standalone", action="store_true", help="train alone, without a dedicated server")
     parser.add("-m --module", action="store_true", help="SCRIPT is a module, as for python -m")
@@ -287,7 +291,19 @@ def _add_job_options(parser: Parser) -> None:
         metavar="TIME",
         help="time between two checkpoint files [default: 1m, or more for a large model]",
     )
-    parser.add("--fresh", action="store_true", help="delete the checkpoint, and start from scratch")
+    parser.add(
+        "--resume",
+        action="store_true",
+        help="continue from the checkpoint, if there is one, also after a change or after the end",
+    )
+    parser.add(
+        "--fresh", action="store_true", help="set the checkpoint aside, and start from scratch"
+    )
+    parser.add(
+        "--no-integrations",
+        action="store_true",
+        help="no automatic checkpoints for Trainer and Lightning, unless the script asks for them",
+    )
     parser.add(
         "--grace",
         type=duration,
@@ -335,7 +351,8 @@ def run_parser() -> Parser:
     parser = Parser(
         "run",
         "SCRIPT [ARGUMENT]...",
-        "Runs a training script like torchrun, with fault tolerance. One machine needs no option. "
+        "Runs a training script like torchrun, with fault tolerance. SCRIPT may also be a command "
+        "in PATH. One machine needs no option. "
         "With --nnodes, the first machine prints the command for the others, which sets "
         "GRADFOLD_JOIN. Options may also be spelled with underscores.",
     )
@@ -365,6 +382,11 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
         parser.error("SCRIPT is missing: gradfold run SCRIPT [ARGUMENT]...")
     if args.module and args.no_python:
         parser.error("cannot use -m with --no-python: remove one of them")
+    if args.fresh and args.resume:
+        parser.error("cannot use --fresh with --resume: remove one of them")
+    script = args.command[0]
+    if not (args.module or os.path.isfile(script)) and shutil.which(script):
+        args.no_python = True
     if args.standalone and (args.nnodes.max > 1 or args.server):
         parser.error("cannot use --standalone with --server or several machines")
     args.join = None

@@ -28,7 +28,9 @@ from gradfold._client.client import Client
 from gradfold._launcher import membership
 from gradfold._launcher.coordinator import Coordinator
 from gradfold._launcher.errors import AttemptAborted, CoordinatorLost, JobFinished, LaunchError
+from gradfold._launcher.identity import describe_arguments, different_files
 from gradfold._launcher.membership import Attempt, Machine, View
+from gradfold._launcher.worker_reports import Failure, WorkerReports
 
 logger = logging.getLogger(__name__)
 
@@ -85,6 +87,7 @@ class Rendezvous:
         me: Machine,
         grace: float,
         coordinator: Coordinator,
+        reports: WorkerReports,
         lease: float = LEASE_SECONDS,
     ) -> None:
         self.client = client
@@ -93,6 +96,8 @@ class Rendezvous:
         self.me = dataclasses.replace(me, id=secrets.token_hex(8))
         self._grace = grace
         self._coordinator = coordinator
+        self._reports = reports
+        self._compared: set[tuple[str, str]] = set()  # the id of a machine, and the name of a file
         self._lease = lease
         self._lease_lock = threading.Lock()
         self._lease_version = 0
@@ -100,7 +105,7 @@ class Rendezvous:
         self._error: Exception | None = None  # of the thread
         self._changed = threading.Event()
         self._closed = threading.Event()
-        self._attempt_start = self._stable_since = time.monotonic()
+        self._arrival_time = self._attempt_start = self._stable_since = time.monotonic()
         self._status = ""
 
     @contextlib.contextmanager
@@ -116,6 +121,9 @@ class Rendezvous:
             for watch in (self._watch_keys, self._watch_coordinator):
                 threading.Thread(target=watch, name=self.me.id, daemon=True).start()
             yield
+        except KeyboardInterrupt:
+            self._end_last_attempt()
+            raise
         except Exception as error:
             if isinstance(self._error, CoordinatorLost):  # and the closed client has raised
                 raise self._error from None
@@ -124,6 +132,18 @@ class Rendezvous:
             raise
         finally:
             self._depart(owns_server)
+
+    def _end_last_attempt(self) -> None:
+        """The other machines would wait in vain for this one to come back."""
+        self._try_publish(**self._reports.describe())
+        view = self._view
+        if view and view.is_member(self.me) and not view.attempt.has_ended:
+            if view.is_last_attempt or (self.me.has_trained and not view.may_restart):
+                reason = f"{membership.NO_RESTART}. {self.me.host} was stopped by a signal"
+                self.attempt = dataclasses.replace(view.attempt, fatal_error=reason)
+                with contextlib.suppress(errors.Error, RuntimeError):
+                    value = _encode(self.attempt)
+                    self.client.put(self.job, _ATTEMPT, value, if_version=view.version, timeout=1)
 
     def _depart(self, owns_server: bool = False) -> None:
         """Releases the lease, so that the other machines notice the departure at once."""
@@ -169,9 +189,14 @@ class Rendezvous:
                 self._propose_attempt(view)
             self._changed.wait(self._lease / 5)
         self._announce(view)
+        self._reports.begin_attempt()
         self.attempt, self._attempt_start, self._status = view.attempt, time.monotonic(), ""
         self._try_publish(
             fresh=False,
+            resume=self.attempt.resume,
+            objection="",
+            known_arguments=self.attempt.known_arguments,
+            first_attempt=self.me.first_attempt or self.attempt.number,
             slot=self.attempt.slots.index(self.me.id),
             generation=self.attempt.generation,
             attempts=self.attempt.number,
@@ -187,6 +212,9 @@ class Rendezvous:
         view = self._current_view()
         if view is None:
             return False
+        if not (state := self._reports.describe()).items() <= vars(self.me).items():
+            self._try_publish(**state)
+        self._compare_files(view.members)
         reason = membership.reason_to_leave(view, self._is_grace_over())
         if view.attempt.id != self.attempt.id:
             reason = "the other machines went on without this one"
@@ -202,19 +230,42 @@ class Rendezvous:
         if self.must_leave():
             raise AttemptAborted
 
-    def leave(self, reason: str, **failure: Any) -> None:
+    def leave(self, reason: str, failure: Failure | None = None, **fields: Any) -> None:
         """Tells the other machines that the current attempt cannot go on.
 
         Args:
-            failure: Fields of Machine, if a worker has failed.
+            failure: If a worker has ended. One that is still ending may have reported its own.
+            fields: Of Machine.
         """
         if self.me.left_attempt != self.attempt.id:
-            logger.warning("%s, so all workers stop until the next attempt", reason)
+            logger.warning("%s. All workers stop", reason.rstrip("."))
+            if failure is None:
+                failure = self._reports.end_attempt()
+            if not failure.failure:
+                failure = self._reports.stop_signal()
             self._try_publish(
                 left_attempt=self.attempt.id,
                 runtime_seconds=time.monotonic() - self._attempt_start,
-                **{"failure": "", "fatal_error": ""} | failure,
+                **vars(failure),
+                **self._reports.describe(reread=True),
+                **fields,
             )
+
+    def _compare_files(self, members: list[Machine]) -> None:
+        """The workers report most files only when they run. An automatic restart goes on anyway."""
+        me = self.me
+        for other in members:
+            common = {name for name in me.files if name in other.files}
+            new = {name for name in common if (other.id, name) not in self._compared}
+            self._compared.update((other.id, name) for name in new)
+            names = [name for name in different_files(me.files, other.files) if name in new]
+            if not names or other.id == me.id:
+                continue
+            message = membership.describe_files(names, me, other)
+            if self.attempt.number == me.first_attempt == other.first_attempt:
+                self.leave(message, Failure(message, fatal_error=message))
+            else:
+                logger.warning("%s", message)
 
     def all_gather(self, name: str, record: Record) -> list[Record]:
         """Returns a dataclass of JSON values from each member, by rank. Raises AttemptAborted."""
@@ -231,7 +282,12 @@ class Rendezvous:
 
     def finish(self) -> None:
         """Records that the workers of all machines have succeeded."""
-        if not self._mark_finished():
+        if (failure := self._reports.stop_signal()).failure:
+            self.leave(failure.failure, failure)
+            raise AttemptAborted
+        self._try_publish(**self._reports.describe())
+        self._compare_files(self.all_gather("finish", self.me))
+        if self.me.left_attempt == self.attempt.id or not self._mark_finished():
             raise AttemptAborted
         self.attempt = dataclasses.replace(self.attempt, is_finished=True)
         with contextlib.suppress(errors.Error):  # only a dedicated server outlives the job
@@ -257,14 +313,21 @@ class Rendezvous:
 
     def _watch_keys(self) -> None:
         version, acknowledged = None, self.me.acknowledged
+        foreign_files: set[str] = set()
         while not self._closed.is_set() and not self._error:
             try:
-                self._publish(acknowledged=acknowledged)
+                # A new machine is compared with the files that a restart would read.
+                reread = acknowledged != self.me.acknowledged
+                self._publish(
+                    acknowledged=acknowledged, **self._reports.describe(foreign_files, reread)
+                )
                 read = functools.partial(self.client.read, self.job, _NOW, timeout=self._lease)
                 if read(values=False, after_version=version, wait=self._lease / 5)[0] != version:
                     version, entries = read()
                     leases = self._update_view(entries).leases
                     acknowledged = max([acknowledged, *(machine.arrival for machine in leases)])
+                    is_new = not self.me.attempts
+                    foreign_files = {name for m in leases for name in m.files if is_new}
             except _NO_ANSWER as error:
                 if self._view and not self._closed.is_set():
                     self._report(f"waiting for the server at {self.client.address}: {error}")
@@ -322,15 +385,25 @@ class Rendezvous:
         return time.monotonic() > self._stable_since + self._grace
 
     def _propose_attempt(self, view: View) -> None:
-        if not view.is_member(self.me):
-            membership.check_admission(view, self.me.job_name)
+        me = self.me
+        if not view.is_member(me):
+            membership.check_admission(view, me.job_name)
+        if me.objection and not view.running:  # else this machine rejoins, and the others decide
+            has_waited = time.monotonic() > self._arrival_time + self._lease
+            if has_waited or len(view.present) >= me.max_nodes:
+                raise LaunchError(me.objection)
+        if any(machine.id == me.id for machine in membership.failed_newcomers(view)):
+            raise LaunchError(
+                f"cannot join job '{me.job_name}', whose other machines stay: "
+                f"{view.failed[0].failure}"
+            )
         members = membership.next_members(view, self._is_grace_over())
         if not members:
             self._report_missing(view)
-        elif any(machine.id == self.me.id for machine in members):
+        elif any(machine.id == me.id for machine in members):
             with contextlib.suppress(*_NO_ANSWER, errors.NotFound):  # the thread reports these
                 attempt = membership.next_attempt(
-                    view, members, secrets.token_hex(4), int(time.time())
+                    view, members, secrets.token_hex(4), time.time_ns() // 1000
                 )
                 self.client.put(self.job, _ATTEMPT, _encode(attempt), if_version=view.version)
 
@@ -378,7 +451,9 @@ class Rendezvous:
                 f"{lost} lost: waiting for {', '.join(missing.values())}. Another machine can "
                 "replace it"
             )
-            if len(present) >= self.me.min_nodes:
+            if view.is_last_attempt:
+                status = f"{status.partition('. ')[0]}. It must come back without a restart"
+            elif len(present) >= self.me.min_nodes:
                 status += f", or all go on without it after {self._grace:g} s"
             self._report(status)
         elif not view.members:
@@ -389,21 +464,24 @@ class Rendezvous:
 
     def _announce(self, view: View) -> None:
         attempt, me = view.attempt, self.me
-        hosts = [other.host for other in view.members if other.command_hash != me.command_hash]
-        if hosts and not self.attempt.id:
-            logger.warning("warning: the script or its arguments differ on %s", ", ".join(hosts))
+        self._compared.clear()
+        for other in view.members:
+            if other.arguments != me.arguments and not me.attempts:
+                difference = describe_arguments(other.arguments, me.arguments)
+                logger.warning("warning: %s has %s", other.host, difference)
+                break
         logger.info(
             f"attempt {attempt.number} of job '{me.job_name}': this is machine "
             f"{attempt.members.index(me.id)} of {len(attempt.members)}, with {me.workers} of "
             f"{attempt.world_size} workers"
         )
         if me.fresh and not attempt.fresh:
-            logger.warning("--fresh has no effect, because the job runs on other machines")
+            logger.info("--fresh has no effect, because the job runs on other machines")
         if attempt.fresh:
             logger.info("the job starts from scratch, because of --fresh")
         elif attempt.saved_steps and not any(member.attempts for member in view.members):
             logger.info("the job has a checkpoint. Use --fresh to start from scratch")
-        elif me.attempts and not (attempt.saved_steps or me.saved_steps):
+        elif me.has_trained and not any(member.is_checkpointing for member in view.members):
             logger.warning(
                 "the job has no checkpoint, so the script starts with whatever it loads itself. "
                 "For automatic checkpoints: for step in gradfold.torch.steps(N, model, optimizer)"

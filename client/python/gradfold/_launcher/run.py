@@ -1,13 +1,15 @@
 """`gradfold run`: sets this machine up, and takes part in attempts until the job ends.
 
 1. Mistakes that need no PyTorch are reported first, because its import takes seconds.
-2. The launcher claims a checkpoint directory, and starts its server.
+2. The launcher claims a checkpoint directory, and starts its server. If the checkpoint is that of
+   a finished or a different command, the user must choose --resume or --fresh.
 3. It meets the others at the coordinator, and `agent` runs the workers. If the coordinator is lost,
    the launcher repeats this step with the next one.
 4. However the command ends, the last snapshot goes to a file.
 """
 
 import contextlib
+import dataclasses
 import hashlib
 import importlib.metadata
 import importlib.util
@@ -24,12 +26,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import _gradfold_startup
+from _gradfold_startup import seeds
 from gradfold._checkpoint.local_store import LocalStore
 from gradfold._client import env
 from gradfold._launcher import addresses, checkpoint_directory
 from gradfold._launcher.checkpoint_directory import SECRET_FILE, MachineDirectory
 from gradfold._launcher.coordinator import Coordinator, FixedCoordinator, PeerCoordinator
 from gradfold._launcher.errors import CoordinatorLost, ExitStatus, LaunchError
+from gradfold._launcher.identity import Identity
 from gradfold._launcher.join import DEFAULT_PORT, Join, ServerKeys
 from gradfold._launcher.machine_server import MachineServer
 from gradfold._launcher.membership import Machine
@@ -37,6 +41,7 @@ from gradfold._launcher.options import RunOptions, parse_run_options
 from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
 from gradfold._launcher.snapshots import Snapshots
+from gradfold._launcher.worker_reports import WorkerReports
 from gradfold.distributed import check_pytorch
 
 logger = logging.getLogger(__name__)
@@ -50,6 +55,9 @@ def main(argv: Sequence[str]) -> int:
     if os.environ.pop(env.JOIN, None) and not options.join:  # workers get only a token
         logger.warning("ignoring %s, which is for several machines without --server", env.JOIN)
     _check_script(options)
+    if options.fresh and os.environ.get("SLURM_RESTART_COUNT", "0") != "0":
+        logger.info("--fresh has no effect, because Slurm has requeued this job")
+        options = dataclasses.replace(options, fresh=False)
     if options.sync_every and options.nnodes.max == 1:
         logger.warning("--sync-every has no effect on one machine, which all-reduces in every step")
     try:
@@ -67,13 +75,26 @@ class _Launcher:
     def __init__(self, options: RunOptions, stack: contextlib.ExitStack) -> None:
         self._options = options
         self._stack = stack
-        self._name = options.job or _default_name(options)
-        self._job = self._name if options.nnodes.max == 1 else options.job or _UNNAMED_JOB
         temporary = stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-run-"))
         self._private = Path(temporary).absolute()
         self._default_root = self._prepare_default_root()
+        self._root = (options.checkpoint_dir or self._default_root).absolute()
+        identity = Identity.of(options.command, not (options.module or options.no_python))
+        self._name = options.job or self._choose_name(identity)
+        self._job = self._name if options.nnodes.max == 1 else options.job or _UNNAMED_JOB
         self._secret_file = self._default_root / self._name / SECRET_FILE
         self._directory = stack.enter_context(contextlib.closing(self._claim_directory()))
+        self._store = LocalStore(self._directory.path, is_shared=options.checkpoint_dir is not None)
+        self._store.generation = self._store.saved_generation()
+        saved = self._directory.record.identity
+        has_run = self._store.generation != 0 and saved.script != "" and not options.fresh
+        if has_run:
+            identity = identity.with_files(saved.files)
+        self._changes = identity.changes_since(saved) if has_run else []
+        self._objection = self._find_objection() if has_run and not options.resume else ""
+        if self._objection and options.nnodes.max == 1:
+            raise LaunchError(self._objection)
+        self._reports = WorkerReports(self._private / "reports", identity, self._record_files)
         self._server: MachineServer | None = None
         self._coordinator = self._start_network()
         self._dashboard = ""
@@ -83,10 +104,10 @@ class _Launcher:
         from gradfold._launcher.agent import Agent
 
         options = self._options
-        agent = Agent(options, self._job, self._private / "error")
-        store = LocalStore(self._directory.path, is_shared=options.checkpoint_dir is not None)
-        store.generation = store.saved_generation()
-        machine = self._describe_machine(agent.workers, store)
+        agent = Agent(options, self._job, self._reports)
+        store = self._store
+        machine = self._describe_machine(agent.workers)
+        self._stack.callback(self._reports.poll)
         _export(options, self._job)
         logger.info('torch.distributed uses gradfold, also if the script asks for "nccl" or "gloo"')
         snapshots = Snapshots(store, agent.workers, options.checkpoint_interval)
@@ -95,7 +116,7 @@ class _Launcher:
                 client = self._coordinator.connect()
                 os.environ[env.SERVER] = client.address
                 rendezvous = Rendezvous(
-                    client, self._job, machine, options.grace, self._coordinator
+                    client, self._job, machine, options.grace, self._coordinator, self._reports
                 )
                 servers = ShardServers(rendezvous, options.listen, self._server)
                 try:
@@ -116,8 +137,18 @@ class _Launcher:
         self._secret_file.unlink(missing_ok=True)
 
     def _on_attempt(self, rendezvous: Rendezvous) -> None:
-        record = self._directory.record
-        record.slot = rendezvous.me.slot
+        record, attempt = self._directory.record, rendezvous.attempt
+        if attempt.fresh:
+            self._directory.set_aside(attempt.generation)
+        identity = self._reports.identity
+        if attempt.number == rendezvous.me.first_attempt:
+            record.identity, record.is_named = identity, self._options.job is not None
+            if self._changes and self._options.resume:
+                logger.info("resuming because of --resume, although %s", "; ".join(self._changes))
+                self._store.delete_replay_records()
+        elif changes := identity.changes_since(record.identity):
+            logger.warning("%s since the command was given. The job goes on", changes[0])
+        record.slot, record.finished_at = rendezvous.me.slot, None
         if isinstance(self._coordinator, PeerCoordinator):
             record.peers = self._coordinator.peers()
         self._directory.save_record()
@@ -135,9 +166,37 @@ class _Launcher:
     def _is_own(self, address: str) -> bool:
         return self._server is not None and address == self._server.local_address
 
-    def _describe_machine(self, workers: int, store: LocalStore) -> Machine:
+    def _record_files(self, identity: Identity) -> None:
+        """The record keeps the hashes with which the command has begun."""
+        record = self._directory.record
+        first = record.identity.files
+        files = {name: first.get(name) or digest for name, digest in identity.files.items()}
+        if files != first:
+            record.identity = dataclasses.replace(record.identity, files=files)
+            self._directory.save_record()
+
+    def _choose_name(self, identity: Identity) -> str:
         options = self._options
-        script, *arguments = options.command
+        host = socket.gethostname() if options.nnodes.max == 1 else None
+        name = checkpoint_directory.find_run(
+            self._root, identity, None if options.checkpoint_dir else host, is_any=options.resume
+        )
+        if name and options.resume:
+            logger.info("--resume takes job '%s', the last run of this script here", name)
+        return name or _default_name(options)
+
+    def _find_objection(self) -> str:
+        """Returns why only the user can say whether the checkpoint is to be resumed."""
+        finished = ["it has finished"] if self._directory.record.finished_at else []
+        if not (reasons := finished + self._changes):
+            return ""
+        return (
+            f"cannot start job '{self._name}', which has a checkpoint: {'; '.join(reasons)}. Add "
+            "--resume to continue from the checkpoint, or --fresh to start from scratch"
+        )
+
+    def _describe_machine(self, workers: int) -> Machine:
+        options, store, identity = self._options, self._store, self._reports.identity
         return Machine(
             host=socket.gethostname(),
             workers=workers,
@@ -147,8 +206,12 @@ class _Launcher:
             node_rank=options.node_rank,
             max_restarts=options.max_restarts,
             fresh=options.fresh,
+            resume=options.resume,
+            objection=self._objection,
             shared_options=options.shared(),
-            command_hash=_hash(os.path.basename(script), *arguments),
+            script=identity.script_name,
+            arguments=identity.arguments,
+            files=identity.files,
             slot=self._directory.record.slot,
             generation=store.generation,
             saved_steps=store.saved_steps(),
@@ -169,7 +232,7 @@ class _Launcher:
         return self._private / "checkpoints"
 
     def _claim_directory(self) -> MachineDirectory:
-        job = (self._options.checkpoint_dir or self._default_root).absolute() / self._name
+        job = self._root / self._name
         try:
             directory = checkpoint_directory.claim(job, self._options.nnodes.max == 1)
         except BlockingIOError as error:
@@ -236,7 +299,7 @@ def _check_script(options: RunOptions) -> None:
         raise LaunchError(f"cannot run '{script}': no such executable", ExitStatus.FILE)
     if not (options.no_python or options.module or os.path.exists(script)):
         raise LaunchError(
-            f"cannot run '{script}': no such file. For a module, use -m", ExitStatus.FILE
+            f"cannot run '{script}': no such file or command. For a module, use -m", ExitStatus.FILE
         )
     if importlib.util.find_spec("torch") is None:
         raise LaunchError(
@@ -252,6 +315,7 @@ def _export(options: RunOptions, job: str) -> None:
         env.COMPRESSION: options.compression,
         env.SYNC_EVERY: options.sync_every,
         env.OUTER_MOMENTUM: options.outer_momentum,
+        env.INTEGRATIONS: "off" if options.no_integrations else "on",
     }
     os.environ.update({name: str(value) for name, value in values.items() if value is not None})
     site = os.path.join(os.path.dirname(_gradfold_startup.__file__), "site")
@@ -279,6 +343,7 @@ def _default_name(options: RunOptions) -> str:
 
 def _import_torch() -> None:
     os.environ.pop(env.ATTEMPT_ID, None)  # this process is no worker
+    seeds.pass_to_child()
     try:
         check_pytorch()
     except RuntimeError as error:

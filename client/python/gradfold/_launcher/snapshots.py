@@ -65,8 +65,6 @@ class Snapshots:
             for path in store.snapshots:
                 make_blank(path)
             store.generation = generation
-            if is_fresh:
-                store.delete_other_generations()
             with contextlib.suppress(OSError):  # the first file reports a full disk
                 store.loop_directory(0).mkdir(exist_ok=True)
                 os.utime(store.loop_directory(0))  # see saved_generation()

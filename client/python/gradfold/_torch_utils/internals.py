@@ -286,6 +286,15 @@ def is_joining(ddp: DistributedDataParallel) -> bool:
     return bool(ddp._join_config.enable)
 
 
+def has_reduced_gradients(ddp: DistributedDataParallel) -> bool:
+    """True if the last forward pass has prepared an all-reduce in which all ranks take part."""
+    return bool(ddp._lazy_init_ran and ddp.require_forward_param_sync) and not is_joining(ddp)
+
+
+def has_own_communication_hook(ddp: DistributedDataParallel) -> bool:
+    return bool(ddp._comm_hooks)
+
+
 def broadcast_coalesced(
     group: dist.ProcessGroup, tensors: list[torch.Tensor], bucket_bytes: int
 ) -> None:

@@ -1,0 +1,90 @@
+"""What `gradfold run` does at the first optimizer step of every script, with or without steps().
+
+It tells the launcher that training has begun, and compares the replicas of each DDP model. They
+differ, for example, if only one machine had a checkpoint file that the script loads.
+"""
+
+import functools
+import logging
+import weakref
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+import _gradfold_startup
+from gradfold._log import once_per_machine
+from gradfold._torch_utils import internals
+
+logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
+
+
+class _Unchecked:
+    """A DDP model that waits for the first step of its optimizer."""
+
+    def __init__(self, ddp: DistributedDataParallel) -> None:
+        self.ddp = weakref.ref(ddp)
+        self.optimizer_id: int | None = None  # the outermost one: ZeRO has another one inside
+        self._other_optimizers: set[int] = set()
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        ddp = self.ddp()
+        if ddp is None or self.optimizer_id or id(optimizer) in self._other_optimizers:
+            return
+        optimized = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        if optimized.isdisjoint(map(id, ddp.parameters())):
+            self._other_optimizers.add(id(optimizer))
+        else:
+            self.optimizer_id = id(optimizer)
+
+
+_unchecked: list[_Unchecked] = []
+
+
+@functools.cache  # once in a process
+def install() -> None:
+    internals.call_after(
+        DistributedDataParallel, "__init__", lambda ddp: _unchecked.append(_Unchecked(ddp))
+    )
+    register_optimizer_step_pre_hook(_before_optimizer_step)
+    register_optimizer_step_post_hook(_after_optimizer_step)
+
+
+def _before_optimizer_step(optimizer: Optimizer, *_: object) -> None:
+    if torch.compiler.is_compiling():  # a graph break would be an error with fullgraph=True
+        return
+    _on_first_step()
+    for model in _unchecked:
+        model.before_step(optimizer)
+
+
+@functools.cache  # once in a process
+def _on_first_step() -> None:
+    _gradfold_startup.on_training()
+
+
+def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:
+    if torch.compiler.is_compiling():
+        return
+    for model in list(_unchecked):
+        ddp = model.ddp()
+        if ddp is None or model.optimizer_id == id(optimizer):
+            _unchecked.remove(model)
+            if ddp is not None and internals.has_reduced_gradients(ddp):
+                _compare(ddp)
+
+
+def _compare(ddp: DistributedDataParallel) -> None:
+    from gradfold._checkpoint.replica_check import DivergedReplicas, compare_replicas
+
+    try:
+        compare_replicas(ddp, "after the first step", steps=1)
+    except DivergedReplicas as error:
+        if not internals.has_own_communication_hook(ddp):
+            raise
+        logger.warning("%s. Training continues, because a communication hook may intend it", error)
