@@ -48,7 +48,7 @@ services:
         PIP_PACKAGES: torch==2.16.0 # add the libraries of your program
     image: gradfold-worker
     # The arguments of `gradfold run`. --nnodes and replicas must be equal.
-    command: [--nnodes, "3", train.py, "10000"]
+    command: [--resume, --nnodes, "3", train.py, "10000"]
     deploy:
       replicas: 3
     environment:

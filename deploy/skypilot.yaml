@@ -15,5 +15,5 @@ setup: pip install torch==2.16.0 gradfold-*.whl
 # A bucket has no locks between machines, so each machine gets a directory of its own.
 run: |
   export GRADFOLD_JOIN="$JOIN_SECRET@$(echo $SKYPILOT_NODE_IPS | tr ' ' ,)"
-  env -u JOIN_SECRET gradfold run --job $SKYPILOT_TASK_ID --nnodes $SKYPILOT_NUM_NODES \
+  env -u JOIN_SECRET gradfold run --job $SKYPILOT_TASK_ID --resume --nnodes $SKYPILOT_NUM_NODES \
     --checkpoint-dir /checkpoints/$SKYPILOT_NODE_RANK ddp.py

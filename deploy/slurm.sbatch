@@ -1,10 +1,10 @@
 #!/bin/sh
 # Runs a command once on each node. The nodes need no server. In a shared directory, run:
 #
-#   sbatch deploy/slurm.sbatch gradfold run --nnodes 2 train.py
+#   sbatch deploy/slurm.sbatch gradfold run --job first --resume --nnodes 2 train.py
 #
-# A requeued job resumes from ./checkpoints, also on other nodes. To resume in a new Slurm job, give
-# `gradfold run` the same --job both times.
+# A requeued job resumes from ./checkpoints, also on other nodes. So does a new Slurm job with the
+# same --job. Without that option, each Slurm job is a training run of its own.
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --requeue

@@ -19,7 +19,7 @@ VARIABLES = ("GRADFOLD_SERVER", "GRADFOLD_TOKEN", "GRADFOLD_JOB")
 # To train on GPUs, add num_gpus=N with the number of GPUs in a machine.
 @ray.remote(scheduling_strategy="SPREAD", max_retries=3, retry_exceptions=True)
 def run_machine() -> None:
-    subprocess.run(["gradfold", "run", "--nnodes", str(MACHINES), "ddp.py"], check=True)
+    subprocess.run(["gradfold", "run", "--resume", "--nnodes", str(MACHINES), "ddp.py"], check=True)
 
 
 environment = {name: os.environ[name] for name in VARIABLES}

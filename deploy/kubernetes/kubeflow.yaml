@@ -58,7 +58,7 @@ spec:
   trainer:
     numNodes: 2
     image: training:1 # the target "worker" of deploy/Dockerfile, with client/examples/ddp.py
-    command: [gradfold, run, --nnodes, $(PET_NNODES), ddp.py]
+    command: [gradfold, run, --resume, --nnodes, $(PET_NNODES), ddp.py]
 ---
 # Only pods of this namespace reach the nodes.
 apiVersion: networking.k8s.io/v1

@@ -28,7 +28,7 @@ spec:
       containers:
         - name: worker
           image: training:1
-          command: [gradfold, run, --job, digits-1, --nnodes, "4", train.py]
+          command: [gradfold, run, --job, digits-1, --resume, --nnodes, "4", train.py]
           env:
             - name: JOIN_SECRET
               valueFrom:

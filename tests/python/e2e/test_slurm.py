@@ -69,6 +69,6 @@ def test_gradfold_run_resumes_after_a_requeue(tmp_path_factory):
         await is ''
         """,
     )
-    assert list(folder.glob("checkpoints/slurm-1/*/*/*.ckpt")), said
+    assert list(folder.glob("checkpoints/first/*/*/*.ckpt")), said
     zero, one = re.findall(r"^weights \w+$", said, re.M)
     assert zero == one and said.count("step 0:") == 1, said
