@@ -5,7 +5,6 @@ library, and does nothing unless `gradfold run` has started the process. It is o
 gradfold, whose import loads NumPy and the C library.
 """
 
-import functools
 import os
 
 _ATTEMPT_ID = "GRADFOLD_ATTEMPT_ID"
@@ -27,20 +26,3 @@ def on_import_of_torch() -> None:
         from gradfold import _worker
 
         _worker.prepare()
-
-
-def on_loop() -> None:
-    """Is called when a training loop begins. Files that the script reads from now on are data."""
-    from _gradfold_startup import signals, sources
-
-    sources.stop()
-    signals.watch()
-
-
-@functools.cache  # once in a process
-def on_training() -> None:
-    """Is called at each sign that the script trains."""
-    from _gradfold_startup.reports import Kind, report
-
-    on_loop()
-    report(Kind.TRAINING)

@@ -18,6 +18,7 @@ class Kind(enum.Enum):
     WRITTEN = enum.auto()  # the text is the path of a file that only looks like a configuration
     EXCEPTION = enum.auto()  # the text is the exception that ends a process
     CONSEQUENCE = enum.auto()  # an exception whose cause is in another rank or in the network
+    SIGNAL = enum.auto()  # the text names a signal that has asked the script to stop
     FATAL = enum.auto()  # the text begins with "cannot", and another attempt would fail, too
 
 

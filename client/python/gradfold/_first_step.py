@@ -16,9 +16,8 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-import _gradfold_startup
 from gradfold._log import once_per_machine
-from gradfold._torch_utils import internals
+from gradfold._torch_utils import internals, progress
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
@@ -65,7 +64,7 @@ def _before_optimizer_step(optimizer: Optimizer, *_: object) -> None:
 
 @functools.cache  # once in a process
 def _on_first_step() -> None:
-    _gradfold_startup.on_training()
+    progress.on_training()
 
 
 def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:

@@ -46,12 +46,12 @@ def worker(tmp_path, monkeypatch):
 
 
 READS = """
-import json, os, pathlib, sys, _gradfold_startup, models.net
+import json, os, pathlib, sys, _gradfold_startup.sources, models.net
 for path in "configs/a.yaml", sys.argv[1][9:], "../other.yaml", ".cache/b.json", "data.txt":
     pathlib.Path(path).read_text()
 json.load(open("progress.json"))
 open("generated.json", "w").close(), open("generated.json").close()
-_gradfold_startup.on_loop()
+_gradfold_startup.sources.stop()
 open("sample.json").close()
 open("new", "w").close(), os.replace("new", "progress.json")
 """
@@ -108,8 +108,9 @@ def test_a_real_exception_goes_before_an_earlier_one_of_a_rank_that_waited(worke
 @pytest.mark.parametrize("name, stops", [("SIGTERM", True), ("SIGUSR1", False)])
 def test_a_handled_request_to_stop_is_noted(worker, name, stops):
     script = f"""
-import os, signal, _gradfold_startup
-_gradfold_startup.on_loop()
+import signal
+from gradfold._torch_utils import progress
+progress.on_loop()
 signal.signal(signal.{name}, lambda *_: print("handled"))
 signal.raise_signal(signal.{name})
 """

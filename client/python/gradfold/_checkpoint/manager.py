@@ -23,7 +23,6 @@ from collections.abc import Iterable
 
 import torch
 
-import _gradfold_startup
 from _gradfold_startup.reports import Kind, report
 from gradfold._checkpoint.fingerprint import Fingerprint
 from gradfold._checkpoint.hyperparameters import Hyperparameters, Overrides, learning_rates
@@ -42,6 +41,7 @@ from gradfold._client import env
 from gradfold._diloco import config
 from gradfold._diloco.registry import registry
 from gradfold._log import once_per_machine
+from gradfold._torch_utils import progress
 from gradfold._torch_utils.devices import tensors_in
 from gradfold._torch_utils.internals import not_compiled
 
@@ -194,7 +194,7 @@ class CheckpointManager:
                 "disk space, use one loop for all epochs"
             )
 
-        _gradfold_startup.on_loop()
+        progress.on_loop()
         report(Kind.CHECKPOINTING)
 
         start_time = time.monotonic()
@@ -348,7 +348,7 @@ class CheckpointManager:
             )
             self._last_save_failed = True
         else:
-            _gradfold_startup.on_training()
+            progress.on_training()
             self._watch_next_step()
             level = logging.DEBUG
             if (

@@ -1,7 +1,6 @@
 """Reads what the workers of this machine report. _gradfold_startup has the other side."""
 
 import dataclasses
-import signal
 import socket
 import threading
 import time
@@ -9,7 +8,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from _gradfold_startup import reports, signals
+from _gradfold_startup import reports
 from _gradfold_startup.reports import Kind, Report
 from gradfold._launcher.identity import Identity
 
@@ -54,8 +53,6 @@ class WorkerReports:
         with self._lock:
             self.poll()
             self.path.write_bytes(b"")
-            for path in self._signal_files():
-                path.unlink()
             self._reports, self._offset, self._start_time = [], 0, time.monotonic()
 
     def describe(self, names: Iterable[str] = (), reread: bool = False) -> dict[str, Any]:
@@ -136,12 +133,9 @@ class WorkerReports:
 
     def stop_signal(self) -> Failure:
         """Returns a failure if a worker has handled a signal that asks it to stop."""
-        for path in self._signal_files():
-            for number in {signal.SIGTERM, signal.SIGINT}.intersection(path.read_bytes()):
-                worker = f"rank {path.name.rpartition(signals.SUFFIX)[2]} on {socket.gethostname()}"
-                name = signal.Signals(number).name
-                return Failure(f"{worker} has stopped after {name}", path.stat().st_mtime)
+        self.poll()
+        for report in self._reports:
+            if report.kind is Kind.SIGNAL:
+                worker = f"rank {report.rank} on {socket.gethostname()}"
+                return Failure(f"{worker} has stopped after {report.text}", report.time)
         return Failure()
-
-    def _signal_files(self) -> list[Path]:
-        return sorted(self.path.parent.glob(f"{self.path.name}{signals.SUFFIX}*"))

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from gradfold._client import env
 from gradfold._torch_utils import internals
 from gradfold._torch_utils.devices import RECORDING, check_device
+from gradfold._torch_utils.interrupt import interrupt
 from gradfold.distributed import _collectives as collectives
 from gradfold.distributed._bootstrap import Members, rendezvous
 from gradfold.distributed._collectives import Operation, Tensors
@@ -22,7 +23,6 @@ from gradfold.distributed._comm_hook import watch_ddp
 from gradfold.distributed._compression import chosen_compression
 from gradfold.distributed._error_feedback import Bucket
 from gradfold.distributed._hierarchical import Group
-from gradfold.distributed._interrupt import interrupt
 from gradfold.distributed._p2p import PointToPoint
 from gradfold.distributed._work import Work, WorkQueue
 

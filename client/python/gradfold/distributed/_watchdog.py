@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 from gradfold._client.deadline import Deadline
 from gradfold._log import printable
-from gradfold.distributed._interrupt import interrupt
+from gradfold._torch_utils.interrupt import interrupt
 
 logger = logging.getLogger(__name__)
 

@@ -8,9 +8,14 @@ buckets of DDP, or for the thread in which a device runs its backward pass.
 3. If it stays there for some seconds, calls that wait for other ranks fail. backward() then ends,
    and Python raises KeyboardInterrupt.
 
+The thread also reports SIGTERM and SIGINT to the launcher: a script that stops after one of these
+has not finished.
+
 A script with its own handler for SIGINT, or with its own pipe, as in asyncio, is left alone.
 """
 
+import atexit
+import contextlib
 import os
 import signal
 import sys
@@ -18,6 +23,9 @@ import threading
 import time
 from types import FrameType
 
+from _gradfold_startup.reports import Kind, report
+
+_END = b"\0"  # no signal has this number
 _SECONDS = 2.0  # a backward pass that ends in this time leaves the process groups usable
 
 
@@ -49,10 +57,23 @@ class Interrupt:
         other = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
         if other >= 0:
             signal.set_wakeup_fd(other)
-        threading.Thread(target=self._read, args=(reader,), name="gradfold", daemon=True).start()
+        thread = threading.Thread(target=self._read, args=(reader,), name="gradfold", daemon=True)
+        thread.start()
+        atexit.register(self._finish, thread)
+
+    def _finish(self, thread: threading.Thread) -> None:
+        """A script may exit at once after a signal, which must still be reported."""
+        if thread.is_alive():  # not in a fork
+            with contextlib.suppress(OSError):
+                os.write(self._writer, _END)
+            thread.join(_SECONDS)
 
     def _read(self, reader: int) -> None:
         while numbers := os.read(reader, 256):
+            for number in {signal.SIGTERM, signal.SIGINT}.intersection(numbers):
+                report(Kind.SIGNAL, signal.Signals(number).name)
+            if _END in numbers:
+                return
             if (
                 signal.SIGINT in numbers
                 and signal.getsignal(signal.SIGINT) is signal.default_int_handler

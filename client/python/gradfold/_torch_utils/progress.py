@@ -1,0 +1,20 @@
+"""Tells the launcher how far the script has come."""
+
+import functools
+
+from _gradfold_startup import sources
+from _gradfold_startup.reports import Kind, report
+from gradfold._torch_utils.interrupt import interrupt
+
+
+def on_loop() -> None:
+    """Is called when a training loop begins. Files that the script reads from now on are data."""
+    sources.stop()
+    interrupt.watch()
+
+
+@functools.cache  # once in a process
+def on_training() -> None:
+    """Is called at each sign that the script trains."""
+    on_loop()
+    report(Kind.TRAINING)
