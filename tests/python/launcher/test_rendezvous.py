@@ -229,18 +229,25 @@ def test_a_machine_that_comes_back_after_its_replacement_is_one_too_many(launch)
             "a has --compression none, and this machine has --compression int8",
         ),
         ({"machines": 2, "fresh": True}, "a has no --fresh, and this machine has --fresh"),
-        ({"machines": 2, "script": "other.py"}, "and this machine runs other.py"),
-        ({"machines": 2, "files": {"model.py": "old"}}, "model.py differs between b and a"),
     ],
 )
 def test_the_later_of_two_machines_that_disagree_is_refused(launch, options, sentence):
-    a = launch("a", 2, files={"model.py": "new"})
+    a = launch("a", 2)
     a.wait_for("waiting for more machines")
     assert sentence in launch("b", **options).ending()
     b = launch("b", 2, arguments=["--out", "b"])
     assert ranks_in_attempt(1, a, b) == [0, 1] and a.has_said(
         "b has the arguments '--out b' instead of ''"
     )
+
+
+@pytest.mark.parametrize(
+    "other, sentence",
+    [({"script": "old.py"}, "b runs old.py"), ({"files": {"model.py": "old"}}, "model.py differs")],
+)
+def test_all_give_up_if_they_start_with_other_code(launch, other, sentence):
+    a, b = launch("a", 2, files={"model.py": "new"}), launch("b", 2, **other)
+    assert sentence in a.ending() and sentence in b.ending() and not a.attempts
 
 
 def test_node_ranks_go_before_host_names_and_must_differ(launch):

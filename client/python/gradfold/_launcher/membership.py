@@ -195,7 +195,7 @@ class View:
                 )
         if _claim_one_rank(machine, other):
             return f"{other.host} has --node-rank {machine.node_rank}, too"
-        if machine.attempts:
+        if machine.attempts or other not in self.running:
             return None
         if _has_other_run(machine, other):
             return (
@@ -203,21 +203,22 @@ class View:
                 "join anyway. To resume this machine's run, stop the others and use `gradfold "
                 "checkpoints --delete` there"
             )
-        if machine.script != other.script:
-            return f"{other.host} runs {other.script}, and this machine runs {machine.script}"
-        if names := different_files(machine.files, other.files):
-            return describe_files(names, machine, other)
+        if difference := _compare_code(machine, other):
+            return difference
         known = [*self.attempt.known_arguments, *other.known_arguments, _hash_of_arguments(other)]
-        if (
-            other in self.running
-            and not machine.resume
-            and _hash_of_arguments(machine) not in known
-        ):
+        if not machine.resume and _hash_of_arguments(machine) not in known:
             return (
                 f"{other.host} has {describe_arguments(other.arguments, machine.arguments)}. Use "
                 "the same arguments, or add --resume if they may differ"
             )
         return None
+
+
+def _compare_code(first: Machine, second: Machine) -> str:
+    if first.script != second.script:
+        return f"{first.host} runs {first.script}, but {second.host} runs {second.script}"
+    names = different_files(first.files, second.files)
+    return describe_files(names, first, second) if names else ""
 
 
 def describe_files(names: list[str], first: Machine, second: Machine) -> str:
@@ -337,6 +338,9 @@ def next_attempt(view: View, members: list[Machine], nonce: str, now: int) -> At
         counted = Attempt(restarts=newest.restarts, failures=newest.failures)
     if view.is_last_attempt and not counted.fatal_error:
         counted = replace(counted, fatal_error=f"{NO_RESTART}. {_describe_interruption(view)}")
+    if not view.running:  # no machine is known to be the right one, so all give up
+        differences = (_compare_code(*pair) for pair in itertools.combinations(members, 2))
+        counted = replace(counted, fatal_error=next(filter(None, differences), ""))
 
     fresh = view.me.fresh and not newest.attempts
     try:
