@@ -70,7 +70,7 @@ def test_a_job_is_listed_and_deleted_unless_it_runs(far, name, capsys):
         with pytest.raises(LaunchError, match="cannot delete a running job"):
             checkpoints([*root, "--delete", name])
     checkpoints(root)
-    assert re.search(rf"\n{name} +2 +unfinished +1\d\.\d MB .* {job}\n", capsys.readouterr().out)
+    assert re.search(rf"\n{name} +2 +unfinished +3\d\.\d MB .* {job}\n", capsys.readouterr().out)
     checkpoints([*root, "--delete", name])
     assert not job.exists()
     with pytest.raises(LaunchError, match="cannot find job"):

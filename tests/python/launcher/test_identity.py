@@ -161,6 +161,7 @@ def test_only_resume_takes_the_last_run_with_other_arguments(tmp_path):
     for seconds, (job, identity) in enumerate(jobs.items()):
         with contextlib.closing(checkpoint_directory.claim(tmp_path / job, True)) as directory:
             directory.record.identity = identity
+            directory.record.default_name = repr(identity.arguments)
             directory.save_record()
             file = directory.path / "generation1-loop0/step1.ckpt"
             file.parent.mkdir(), file.touch(), os.utime(file, (seconds, seconds))
@@ -170,6 +171,7 @@ def test_only_resume_takes_the_last_run_with_other_arguments(tmp_path):
         (command("train.py", "3"), False, None),
         (command("train.py", "3"), True, "second"),
         (command("trl", "sft", "--epochs=2"), True, "tool"),
-        (command("trl", "dpo"), True, None),
+        (command("trl", "dpo", "--beta=1"), True, None),
     ]:
-        assert checkpoint_directory.find_run(tmp_path, identity, None, resume) == expected
+        default_name, resumed = repr(identity.arguments), identity if resume else None
+        assert checkpoint_directory.find_run(tmp_path, default_name, resumed) == expected

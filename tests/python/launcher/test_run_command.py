@@ -13,6 +13,7 @@ from harness import die_with_the_tests
 from network import Command, environment, needs_launcher
 from server import Server
 
+import _gradfold_startup
 import gradfold
 from gradfold._launcher.options import run_parser
 
@@ -78,7 +79,8 @@ def test_the_active_environment_needs_gradfold_and_pytorch(run, tmp_path):
         *xxhash.__path__,
         numpy,
         f"{numpy}.libs",
-        os.path.dirname(gradfold.__file__),
+        *gradfold.__path__,
+        *_gradfold_startup.__path__,
     ):
         (tmp_path / "only" / os.path.basename(path)).symlink_to(path)
     assert f"cannot find PyTorch in '{python}'" in said(
@@ -256,7 +258,7 @@ def test_nccl_gloo_and_no_backend_are_gradfold(run, address, name):
 STEPS = """
 import os, time, torch, gradfold.torch
 torch.distributed.init_process_group()
-for step in gradfold.torch.steps(4, torch.nn.Linear(1, 1), every=1):
+for step in gradfold.torch.steps(5, torch.nn.Linear(1, 1), every=1):
     print("step", step)
     while step == 3 and os.path.exists("hold"):
         time.sleep(0.05)
@@ -272,13 +274,13 @@ def test_sigterm_writes_the_snapshot_for_a_second_command(run, tmp_path):
     first.process.terminate()
     assert "wrote the checkpoint of step 3" in said(first, 130)
     (tmp_path / "hold").unlink()
-    assert re.findall(r"^step (\d)", said(run(STEPS, "train.py"), 0), re.M) == ["3"]
+    assert re.findall(r"^step (\d)", said(run(STEPS, "train.py"), 0), re.M) == ["3", "4"]
     assert "it has finished. Add --resume" in said(run(STEPS, "train.py"), 1)
     other = run(STEPS.replace("Linear(1, 1)", "Linear(2, 1)"), "--resume", "train.py")
     assert other.status() == 1 and other.output().count("gradfold run: attempt ") == 1
     assert re.search("giving up: rank 0 on .* cannot resume job", other.output().splitlines()[-1])
     text = said(run(STEPS, "--fresh", "train.py"), 0)
-    assert re.findall(r"^step (\d)", text, re.M) == list("0123") and "http://127.0.0.1:" in text
+    assert re.findall(r"^step (\d)", text, re.M) == list("01234") and "http://127.0.0.1:" in text
     [previous] = re.findall(r"`--job (\S+) --resume` continues it", text)
-    longer = run(STEPS.replace("steps(4", "steps(6"), "--job", previous, "--resume", "train.py")
-    assert re.findall(r"^step (\d)", said(longer, 0), re.M) == ["4", "5"]
+    longer = run(STEPS.replace("steps(5", "steps(7"), "--job", previous, "--resume", "train.py")
+    assert re.findall(r"^step (\d)", said(longer, 0), re.M) == ["5", "6"]

@@ -16,18 +16,21 @@ import gradfold
 from gradfold._launcher.addresses import Route, host_of, route_to, servers_of
 from gradfold._launcher.coordinator import FixedCoordinator
 from gradfold._launcher.errors import AttemptAborted
+from gradfold._launcher.identity import Identity
 from gradfold._launcher.join import ServerKeys
 from gradfold._launcher.machine_server import MachineServer
 from gradfold._launcher.membership import Machine
 from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
+from gradfold._launcher.worker_reports import WorkerReports
 
 
 class Launcher:
     def __init__(self, stack, client, job, directory, listen):
         coordinator = FixedCoordinator(client.address, job, timeout=10)
+        reports = WorkerReports(directory / "reports", Identity(), lambda _: None)
         self.rendezvous = Rendezvous(
-            client, job, Machine(directory.name, 1, 2, 2), 1e6, coordinator
+            client, job, Machine(directory.name, 1, 2, 2), 1e6, coordinator, reports
         )
         stack.enter_context(self.rendezvous.joined())
         self.server = MachineServer(directory, ServerKeys.random(), job, "127.0.0.1", [0])

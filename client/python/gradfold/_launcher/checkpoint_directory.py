@@ -43,7 +43,7 @@ class MachineRecord:
     peers: list[str] = dataclasses.field(default_factory=list)  # addresses of the other servers
     finished_at: float | None = None  # seconds since 1970
     identity: Identity = Identity()  # of the command that has last trained here
-    is_named: bool = False  # that command had --job
+    default_name: str = ""  # of that command; after --resume, not that of its job
 
     @classmethod
     def read(cls, directory: Path) -> "MachineRecord":
@@ -153,28 +153,23 @@ def claim(job: Path, is_only_machine: bool) -> MachineDirectory:
     return directory
 
 
-def find_run(root: Path, identity: Identity, host: str | None, is_any: bool) -> str | None:
-    """Returns the name of the last job with a checkpoint, this script and this working directory.
+def find_run(root: Path, default_name: str, resumed: Identity | None) -> str | None:
+    """Returns the job whose checkpoint a command without --job continues.
 
-    Args:
-        host: If given, the job must have run there.
-        is_any: If no job has these arguments, one with other arguments will do.
+    That is the job in which the same command has last run. For the identity of a command with
+    --resume, it is otherwise the last job of that script in that working directory.
     """
     runs = []
     for path in root.glob("*/machine-*"):
         record = MachineRecord.read(path)
-        is_same = identity.arguments == record.identity.arguments
-        if (
-            identity.has_script_of(record.identity)
-            and (is_same or is_any)
-            and host in (None, record.host)
-            and not path.parent.name.endswith(PREVIOUS)
-            and (is_any or not record.is_named)
-        ):
+        is_same = record.default_name == default_name
+        is_candidate = is_same or (resumed and resumed.has_script_of(record.identity))
+        if is_candidate and not path.parent.name.endswith(PREVIOUS):
+            is_here = record.host == socket.gethostname()  # hosts may share a home directory
             with contextlib.suppress(FileNotFoundError):  # a running job has replaced a file
                 times = [file.stat().st_mtime for file in path.glob("generation*/*.ckpt")]
-                runs += [(is_same, seconds, path.parent.name) for seconds in times]
-    return max(runs)[2] if runs else None
+                runs += [(is_same, is_here, seconds, path.parent.name) for seconds in times]
+    return max(runs)[-1] if runs else None
 
 
 def delete_expired() -> None:

@@ -142,7 +142,8 @@ class _Launcher:
             self._directory.set_aside(attempt.generation)
         identity = self._reports.identity
         if attempt.number == rendezvous.me.first_attempt:
-            record.identity, record.is_named = identity, self._options.job is not None
+            record.identity = identity
+            record.default_name = "" if self._options.job else _default_name(self._options)
             if self._changes and self._options.resume:
                 logger.info("resuming because of --resume, although %s", "; ".join(self._changes))
                 self._store.delete_replay_records()
@@ -177,10 +178,8 @@ class _Launcher:
 
     def _choose_name(self, identity: Identity) -> str:
         options = self._options
-        host = socket.gethostname() if options.nnodes.max == 1 else None
-        name = checkpoint_directory.find_run(
-            self._root, identity, None if options.checkpoint_dir else host, is_any=options.resume
-        )
+        resumed = identity if options.resume else None
+        name = checkpoint_directory.find_run(self._root, _default_name(options), resumed)
         if name and options.resume:
             logger.info("--resume takes job '%s', the last run of this script here", name)
         return name or _default_name(options)
