@@ -1,4 +1,4 @@
-"""Ordinary programs for several ranks, each with its added line."""
+"""Ordinary programs for several ranks, which add a line only to choose the interval."""
 
 import os
 
@@ -56,7 +56,8 @@ def with_trainer(model, every, own_checkpoints=False):
         save_strategy="steps" if own_checkpoints else "no",
     )
     trainer = transformers.Trainer(model, args, train_dataset=samples(), eval_dataset=samples()[:4])
-    gradfold.transformers.resume(trainer, every)
+    if every:
+        gradfold.transformers.resume(trainer, every)
     loss = trainer.train(own_checkpoints and os.path.isdir("out/checkpoint-2")).training_loss
     return loss, [row.get("loss", row.get("eval_loss")) for row in trainer.state.log_history[:7]]
 
@@ -122,7 +123,7 @@ def with_lightning(model, every):
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        callbacks=[stopping, gradfold.lightning.Resume(every)],
+        callbacks=[stopping, gradfold.lightning.Resume(every)] if every else [stopping],
     )
     trainer.fit(
         module,

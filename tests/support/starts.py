@@ -11,6 +11,7 @@ import stores
 from machines import Machine
 from server import SCALE
 
+from _gradfold_startup import integrations
 from gradfold import _first_step, _worker
 from gradfold._log import log_to_stderr
 
@@ -29,6 +30,7 @@ def _rank(program, **options):
         log_to_stderr("gradfold")
         _first_step.install()
         _worker.register_backend("gloo")
+        integrations.install()
     return program(**options)
 
 

@@ -40,6 +40,17 @@ def report(kind: Kind, text: str = "") -> None:
             os.close(descriptor)
 
 
+def count_own(kind: Kind) -> int:
+    """Counts the reports of one kind that this rank's processes have made in this attempt."""
+    try:
+        with open(os.environ.get(VARIABLE, ""), "rb") as file:
+            reports = [parse(line) for line in file]
+    except OSError:
+        return 0
+    rank = os.environ.get("RANK", "0")
+    return sum(own.kind is kind and own.rank == rank for own in reports if own)
+
+
 def parse(line: bytes) -> Report | None:
     """Returns None for a line that a full disk has cut."""
     try:

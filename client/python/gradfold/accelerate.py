@@ -5,8 +5,10 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
+import torch
+
 from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
-from gradfold._checkpoint.rng import Epoch
+from gradfold._checkpoint.rng import Epoch, batch_size_of
 from gradfold._checkpoint.state_dict import check_stateful
 
 __all__ = ["resume"]
@@ -54,13 +56,18 @@ def resume(
         raise ValueError(
             "cannot skip batches of this loader: pass the result of accelerator.prepare(loader)"
         )
-    epoch, counter = Epoch(), {"batches": 0}  # the counter is that of accumulate()
+    epoch, order = Epoch(), _Order(loader)
+    counter = {"batches": 0}  # that of accumulate()
     epoch.number = loader.iteration
     end = math.inf if max_steps is not None else epoch.number + epochs
     last = math.inf if max_steps is None else max_steps  # fewer ranks may have made more steps
+    accumulation = accelerator.gradient_accumulation_steps
+    batch_samples = batch_size_of(loader)
+    if not accelerator.split_batches:
+        batch_samples *= accelerator.num_processes
     total = max_steps
     with contextlib.suppress(TypeError):  # a stream has no length
-        total = total or epochs * math.ceil(len(loader) / accelerator.gradient_accumulation_steps)
+        total = total or epochs * math.ceil(len(loader) / accumulation)
     manager = None
     if is_launched():
         manager = CheckpointManager(
@@ -72,19 +79,26 @@ def resume(
                 *accelerator._custom_objects,
                 *stateful,
                 epoch,
+                order,
                 counter,
             ],
             total,
             every,
         )
     step, is_own = (manager.step, manager.is_own) if manager else (0, True)
-    if manager and step > 0:
+    if step > 0:
         accelerator.step = counter["batches"]
-        epoch.completed = epoch.completed * manager.saved_world_size // manager.ranks.size
     number, begins_step = epoch.number, True
     try:
         while number < end and step < last:
-            for batch in _rest_of_epoch(accelerator, loader, epoch, number, is_own):
+            epoch.begin(number, [loader], is_own, batch_samples, accumulation)
+            order.begin()
+            if epoch.is_resized:
+                accelerator.step = 0
+            if manager and total and max_steps is None:  # earlier steps may have had other sizes
+                remaining = int(end - number) * (total // epochs) - epoch.completed // accumulation
+                manager.replan(step + remaining)
+            for batch in _rest_of_epoch(accelerator, loader, epoch):
                 if manager and begins_step:
                     counter["batches"] = accelerator.step
                     manager.before_step(step)
@@ -99,21 +113,62 @@ def resume(
                 raise RuntimeError(f"cannot make {max_steps} steps: the loader has no batches")
             number += 1
         loader.set_epoch(number)  # for a later loop over this loader
-        epoch.begin(number, [loader], is_own)
         if manager:
-            counter["batches"] = accelerator.step
             manager.finish(step)
     finally:
         if manager:
             manager.close()
 
 
-def _rest_of_epoch(
-    accelerator: Any, loader: Any, epoch: Epoch, number: int, is_own: bool
-) -> Iterator[Any]:
-    loader.set_epoch(number)
-    epoch.begin(number, [loader], is_own)
+def _rest_of_epoch(accelerator: Any, loader: Any, epoch: Epoch) -> Iterator[Any]:
+    loader.set_epoch(epoch.number)
     rest = accelerator.skip_first_batches(loader, epoch.completed) if epoch.completed else loader
-    rest.set_epoch(number)
+    rest.set_epoch(epoch.number)
     batches: Iterator[Any] = iter(rest)
     return batches
+
+
+class _Order:
+    """Keeps the order of a shuffled epoch when one rank becomes several, or several become one.
+
+    Accelerate gives the sampler a generator only if there are several ranks. Without one, the
+    sampler draws a seed from PyTorch's global generator.
+    """
+
+    def __init__(self, loader: Any):
+        self._loader = loader
+        sampler = loader
+        while hasattr(sampler, "batch_sampler"):
+            sampler = sampler.batch_sampler
+        sampler = getattr(sampler, "sampler", None)
+        self._sampler = sampler if type(sampler) is torch.utils.data.RandomSampler else None
+        self._state: dict[str, Any] = {}
+        self._is_loaded = False
+
+    def begin(self) -> None:
+        """Call this directly before iterating."""
+        sampler = self._sampler
+        if sampler is None:
+            return
+        if self._is_loaded and self._state and (sampler.generator or self._state["has_generator"]):
+            sampler.generator = sampler.generator or torch.Generator()
+            sampler.generator.set_state(self._state["generator"])
+        self._is_loaded = False
+        self._state = {
+            "generator": (sampler.generator or self._next_generator()).get_state(),
+            "has_generator": sampler.generator is not None,
+        }
+
+    def _next_generator(self) -> torch.Generator:
+        """The generator that the sampler is about to make for itself."""
+        source = torch.default_generator.clone_state()
+        seed = torch.empty((), dtype=torch.int64, device="cpu")
+        if self._loader.generator is None:
+            seed.random_(generator=source)  # the loader first draws the seed of its workers
+        return torch.Generator().manual_seed(int(seed.random_(generator=source)))
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._state, self._is_loaded = state, True

@@ -44,14 +44,14 @@ def test_a_resumed_run_is_bitwise_identical(address, name, tool):
         assert re.findall(r"gradfold: job .* (resumed from step \d+)", found.said) == [
             f"resumed from step {every}"
         ]
-    ended = start(address, f"{name}-{every}", 2, train, tool=tool, dies=0)
+    ended = start(address, f"{name}-{every}", 2, train, tool=tool)
     assert_same(ended, right)
-    assert "already finished this loop (step 9)" in ended.said
+    assert "resumed from step 8" in ended.said
 
 
 def test_the_checkpoint_replaces_a_later_one_of_the_trainer(address, name):
     found = start(
-        address, name, 2, train, tool=with_trainer, every=5, dies=14, own_checkpoints=True
+        address, name, 2, train, tool=with_trainer, every=5, dies=12, own_checkpoints=True
     )
     assert_same(found, start(address, None, 2, train, tool=with_trainer))
     assert "resumed from step 5" in found.said

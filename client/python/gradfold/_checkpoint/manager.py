@@ -13,7 +13,7 @@
 """
 
 import contextlib
-import itertools
+import functools
 import logging
 import math
 import os
@@ -23,7 +23,7 @@ from collections.abc import Iterable
 
 import torch
 
-from _gradfold_startup.reports import Kind, report
+from _gradfold_startup.reports import Kind, count_own, report
 from gradfold._checkpoint.fingerprint import Fingerprint
 from gradfold._checkpoint.hyperparameters import Hyperparameters, Overrides, learning_rates
 from gradfold._checkpoint.local_store import LocalStore
@@ -53,13 +53,46 @@ _MANY_LOOPS = 3
 _MAX_ACCUMULATION = 256  # steps for which a checkpoint waits for a step of an optimizer
 _LOG_SECONDS = 60.0  # between two INFO lines about saves
 
-_loop_numbers = itertools.count()
+_loop_count = 0  # of this process
 _open_managers: "weakref.WeakSet[CheckpointManager]" = weakref.WeakSet()
 
 
 def is_launched() -> bool:
     """True under `gradfold run`."""
     return bool(os.environ.get(env.ATTEMPT_ID))
+
+
+def is_inside_loop() -> bool:
+    return bool(_open_managers)
+
+
+def has_had_loop() -> bool:
+    return _loop_count > 0
+
+
+def skip_loop() -> None:
+    """Gives a loop its number without a manager. In another attempt, that loop may have one."""
+    global _loop_count
+    _loop_count += 1
+
+
+@functools.cache
+def _loops_of_earlier_processes() -> int:
+    """A shell script may run several trainings, one after the other. This is a collective call."""
+    return max(Ranks().gather(count_own(Kind.CHECKPOINTING), int))
+
+
+def has_checkpoint() -> bool:
+    """True if the next loop of an integration will resume. All ranks must make this call."""
+    store = LocalStore.from_json(os.environ[env.CHECKPOINTS])
+    storage = CheckpointStorage(Ranks(), store, _loops_of_earlier_processes() + _loop_count)
+    try:
+        storage.restore()
+    except IncompleteCheckpoint:
+        return True  # the manager will report that
+    finally:
+        storage.release()
+    return storage.manifest is not None
 
 
 def check_interval(every: int | None) -> None:
@@ -185,7 +218,9 @@ class CheckpointManager:
         self._common_steps = math.inf if len(totals) == 1 else min(totals)
         self._last_step = min(totals) - 1
 
-        loop = next(_loop_numbers)
+        loop = _loop_count
+        number = _loops_of_earlier_processes() + loop
+        skip_loop()
         if loop == 0:
             self._state.check_loaders_not_started()
         if loop + 1 == _MANY_LOOPS:
@@ -198,7 +233,7 @@ class CheckpointManager:
         report(Kind.CHECKPOINTING)
 
         start_time = time.monotonic()
-        self._storage = CheckpointStorage(self.ranks, store, loop)
+        self._storage = CheckpointStorage(self.ranks, store, number)
         try:
             self._storage.restore(final_before=min(totals) if variables else 0)
         except IncompleteCheckpoint as error:
@@ -299,6 +334,11 @@ class CheckpointManager:
             self._state.load_state_dict(self._loaded, self.is_own)
             if self._overrides:
                 self._overrides.apply()
+
+    def replan(self, total: int) -> None:
+        """Corrects the number of steps, if those before the checkpoint had another size."""
+        if self._common_steps == math.inf:
+            self._last_step = total - 1
 
     def _finish_loading(self) -> None:
         if self._loaded and self.is_own:  # a loader's new iterator has advanced the RNG

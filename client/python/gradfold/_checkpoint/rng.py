@@ -110,6 +110,15 @@ def generators_in(loaders: Iterable[object]) -> dict[str, Generator]:
     return generators
 
 
+def batch_size_of(loader: object) -> int:
+    """The samples in a batch of a loader, or 1 if the loader does not tell."""
+    while loader is not None:
+        if isinstance(size := getattr(loader, "batch_size", None), int):
+            return size
+        loader = getattr(loader, "batch_sampler", None)
+    return 1
+
+
 class Epoch:
     """The position of a framework's loop in its data, as a stateful object.
 
@@ -118,34 +127,59 @@ class Epoch:
 
     Attributes:
         number: The index of the epoch.
-        completed: The batches or steps of this epoch that are done.
+        completed: The batches of this epoch that are done.
+        is_resized: The epoch continues with batches or steps of another number of samples.
     """
 
     def __init__(self) -> None:
         self.number = self.completed = 0
+        self.is_resized = False
+        self._batch_samples = self._accumulation = 1
         self._initial_rng: dict[str, Any] = {}
         self._is_loaded = False
 
-    def begin(self, number: int, loaders: Iterable[object], is_own: bool) -> None:
-        """Call this before iterating. After loading this rank's own state, it restores the RNG."""
+    def begin(
+        self,
+        number: int,
+        loaders: Iterable[object],
+        is_own: bool,
+        batch_samples: int,
+        accumulation: int,
+    ) -> None:
+        """Call this before iterating. After loading, it restores the position in the data.
+
+        Args:
+            number: The index of the epoch.
+            loaders: Their generators get the states from the first beginning of this epoch.
+            is_own: The loaded state is this rank's own.
+            batch_samples: The samples in one batch of all ranks together.
+            accumulation: The batches in one step.
+        """
         generators = generators_in(loaders)
         if self._is_loaded and is_own:
             set_process_state(self._initial_rng["process"])
             for path in generators.keys() & self._initial_rng["loaders"].keys():
                 set_state(generators[path], self._initial_rng["loaders"][path])
-        self.number = number
-        if not self._is_loaded:
+        is_same = (batch_samples, accumulation) == (self._batch_samples, self._accumulation)
+        self.is_resized = self._is_loaded and not is_same
+        if self.is_resized:  # repeats less than one step
+            steps = self.completed * self._batch_samples // (batch_samples * accumulation)
+            self.completed = steps * accumulation
+        elif not self._is_loaded:
             self.completed = 0
-        self._is_loaded = False
+        self.number, self._is_loaded = number, False
+        self._batch_samples, self._accumulation = batch_samples, accumulation
         self._initial_rng = {
             "process": process_state(),
             "loaders": {path: state_of(generator) for path, generator in generators.items()},
         }
 
     def state_dict(self) -> dict[str, Any]:
-        return {"number": self.number, "completed": self.completed, "rng": self._initial_rng}
+        position = [self.number, self.completed, self._batch_samples, self._accumulation]
+        return {"position": position, "rng": self._initial_rng}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if not self._initial_rng:  # a second load must not undo begin()
-            self.number, self.completed = int(state["number"]), int(state["completed"])
+            position = map(int, state["position"])
+            self.number, self.completed, self._batch_samples, self._accumulation = position
             self._initial_rng, self._is_loaded = state["rng"], True

@@ -66,6 +66,18 @@ def check_stateful(objects: Iterable[object]) -> None:
             )
 
 
+def check_modules(model: torch.nn.Module) -> None:
+    """Raises TypeError for a model that cannot be checkpointed."""
+    for module in model.modules():
+        if type(module).__name__ in _UNSUPPORTED:
+            raise TypeError(
+                f"cannot checkpoint a {type(module).__name__}: use DDP or "
+                "fully_shard(), or its own checkpoints on a shared disk"
+            )
+    for parameter in model.parameters():
+        check_device(parameter.device)
+
+
 def lacks_scheduler(objects: Iterable[object]) -> bool:
     """True if one of the optimizers has a scheduler that cannot be among these objects. PyTorch's
     schedulers, except ReduceLROnPlateau, write "initial_lr" into their optimizer."""
@@ -203,12 +215,7 @@ class TrainingState:
         self.wrapped_modules = [obj for obj in objects if isinstance(obj, torch.nn.Module)]
         self.objects = list(map(_unwrapped, objects))
         self._modules = torch.nn.ModuleList(self._of_kind(torch.nn.Module))
-        for module in self._modules.modules():
-            if type(module).__name__ in _UNSUPPORTED:
-                raise TypeError(
-                    f"cannot checkpoint a {type(module).__name__}: use DDP or "
-                    "fully_shard(), or its own checkpoints on a shared disk"
-                )
+        check_modules(self._modules)
         self.optimizers = self._of_kind(torch.optim.Optimizer)
         self._variables = {id(obj): Variables(obj) for obj in self._of_kind(dict)}
         self._buffers = [Buffers(module) for module in self._modules]

@@ -1,0 +1,298 @@
+"""Resumes the Trainer of `transformers`. A checkpoint is taken when a step has read its batches."""
+
+import contextlib
+import importlib
+import inspect
+import logging
+import os
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from gradfold._checkpoint.manager import CheckpointManager, skip_loop
+from gradfold._checkpoint.rng import Epoch
+from gradfold._integrations import support
+from gradfold._integrations.patches import replaced
+from gradfold._log import once_per_machine
+from gradfold.torch import average_weights, log
+
+logger = logging.getLogger(__name__)
+logger.addFilter(once_per_machine)
+
+# A type checker gives the same result with and without the package.
+_Callback: Any = importlib.import_module("transformers").TrainerCallback
+_EVERY = "_gradfold_every"  # an attribute of a Trainer whose script has called resume()
+# Each of these methods calls the next one.
+_LOOP = ("train", "_inner_training_loop", "_run_epoch", "get_batch_samples")
+_PATCHED = (
+    "_init_training_state",
+    "_run_epoch",
+    "get_batch_samples",
+    "_save_checkpoint",
+    "_finalize_training",
+)
+# What a checkpoint has of the Trainer's `state`, and of the Trainer itself
+_PROGRESS = (
+    "epoch",
+    "global_step",
+    "num_input_tokens_seen",
+    "total_flos",
+    "log_history",
+    "best_metric",
+    "best_global_step",
+    "best_model_checkpoint",
+)
+_SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos")
+
+
+def request(trainer: Any, every: int | None) -> None:
+    """Notes that the script itself asks for checkpoints."""
+    if obstacle := _class_obstacle(trainer):
+        support.refuse(obstacle, is_explicit=True)
+    setattr(trainer, _EVERY, every)
+
+
+def create(original: Callable[..., None], trainer: Any, *args: object, **kwargs: object) -> None:
+    """Runs in the place of Trainer.__init__(). A subclass may never call Trainer.train()."""
+    original(trainer, *args, **kwargs)
+    if support.is_automatic() and (obstacle := _class_obstacle(trainer)):
+        support.refuse(obstacle, is_explicit=False)
+
+
+def train(
+    original: Callable[..., object],
+    trainer: Any,
+    resume_from_checkpoint: object = None,
+    *args: object,
+    **kwargs: object,
+) -> object:
+    """Runs in the place of Trainer.train()."""
+    is_explicit = hasattr(trainer, _EVERY)
+    with contextlib.ExitStack() as cleanup:
+        if is_explicit or support.is_automatic():
+            if obstacle := _class_obstacle(trainer) or _setup_obstacle(trainer):
+                support.refuse(obstacle, is_explicit)
+            else:
+                if not is_explicit:  # before the progress bar begins
+                    support.announce("the Trainer of transformers")
+                if support.replaces(resume_from_checkpoint):
+                    resume_from_checkpoint = None
+                _Resume(trainer, cleanup, is_explicit).attach()
+        return original(trainer, resume_from_checkpoint, *args, **kwargs)
+
+
+def _class_obstacle(trainer: Any) -> str | None:
+    if obstacle := support.version_obstacle("transformers"):
+        return obstacle
+    for name, callee in zip(_LOOP, _LOOP[1:]):
+        code = getattr(inspect.unwrap(getattr(type(trainer), name)), "__code__", None)
+        if code and name not in code.co_names and callee not in code.co_names:
+            return f"{type(trainer).__name__} has its own {name}()"
+    return None
+
+
+def _setup_obstacle(trainer: Any) -> str | None:
+    if trainer.is_deepspeed_enabled:
+        return "it uses DeepSpeed"
+    if trainer.is_fsdp_enabled and not trainer.accelerator.is_fsdp2:
+        return "it uses FSDP1"
+    if trainer.hp_search_backend is not None:
+        return "it is a trial of a hyperparameter search"
+    if trainer.args.world_size != support.world_size():
+        return (
+            f"it uses {trainer.args.world_size} of {support.world_size()} ranks, so the ranks "
+            "train apart (on CPUs, set use_cpu=True)"
+        )
+    return support.caller_obstacle() or support.backend_obstacle()
+
+
+class _Progress:
+    """The counters of a Trainer, and the states of callbacks such as that for early stopping.
+
+    Attributes:
+        extra_steps: The steps that were made, minus those that the same samples would take now.
+            It is 0 until the number of samples in a step changes.
+    """
+
+    def __init__(self, trainer: Any):
+        self.extra_steps = 0
+        self._trainer = trainer
+        self._sums = [*_SUMS, *filter(vars(trainer).__contains__, support.NEWER_TRAINER_SUMS)]
+        self._callbacks = [
+            callback
+            for callback in trainer.callback_handler.callbacks
+            if callable(getattr(callback, "state", None))
+        ]
+
+    def state_dict(self) -> dict[str, Any]:
+        trainer = self._trainer
+        return {
+            "state": {name: getattr(trainer.state, name) for name in _PROGRESS},
+            "sums": {name: getattr(trainer, name) for name in self._sums},
+            "loss": trainer._tr_loss,
+            "extra_steps": self.extra_steps,
+            "callbacks": [callback.state().get("attributes", {}) for callback in self._callbacks],
+        }
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        trainer, current = self._trainer, self.state_dict()
+        for owner, names, values in (
+            (trainer.state, _PROGRESS, saved["state"]),
+            (trainer, self._sums, saved["sums"]),
+            *zip(self._callbacks, current["callbacks"], saved["callbacks"]),
+        ):
+            for name in names:
+                setattr(owner, name, values.get(name, getattr(owner, name, None)))
+        trainer._tr_loss.copy_(saved["loss"])
+        self.extra_steps = saved["extra_steps"]
+        best = trainer.state.best_model_checkpoint
+        if best and not os.path.isdir(best):
+            trainer.state.best_model_checkpoint = None
+            if trainer.args.should_save:
+                logger.warning("the best checkpoint so far is not on this machine: %r", best)
+
+
+class _Resume(_Callback):  # type: ignore[misc]
+    """Serves one call of train(). Methods that have the name of the Trainer's replace them."""
+
+    def __init__(self, trainer: Any, cleanup: contextlib.ExitStack, is_explicit: bool):
+        self._trainer, self._cleanup, self._is_explicit = trainer, cleanup, is_explicit
+        self._manager: CheckpointManager | None = None
+        self._originals = {name: getattr(trainer, name) for name in _PATCHED}
+
+    def attach(self) -> None:
+        for name in _PATCHED:
+            self._cleanup.enter_context(replaced(self._trainer, name, getattr(self, name)))
+        self._trainer.add_callback(self)
+        self._cleanup.callback(self._trainer.pop_callback, self)
+        self._cleanup.callback(self._close)
+
+    def _init_training_state(self, *args: object, **kwargs: object) -> object:
+        """Notes where the script's own checkpoint begins."""
+        original = self._originals["_init_training_state"]
+        self._first_epoch, self._first_batch = original(*args, **kwargs)
+        return self._first_epoch, self._first_batch
+
+    def on_train_begin(self, args: object, state: Any, control: Any, **_: object) -> None:
+        self._close()  # auto_find_batch_size begins again
+        trainer = self._trainer
+        self._progress, self._epoch = _Progress(trainer), Epoch()
+        stateful = [
+            trainer.model_wrapped,
+            trainer.optimizer,
+            trainer.lr_scheduler,
+            trainer.accelerator.scaler,
+            self._progress,
+            self._epoch,
+        ]
+        if obstacle := support.state_obstacle(stateful):
+            support.refuse(obstacle, self._is_explicit)
+            skip_loop()
+            return
+        self._manager = CheckpointManager(stateful, state.max_steps, getattr(trainer, _EVERY, None))
+        self._must_skip = self._manager.is_resuming
+        if self._must_skip:
+            self._first_epoch, self._first_batch = self._epoch.number, 0
+
+    def _run_epoch(self, **kwargs: Any) -> None:
+        if not self._manager:
+            self._originals["_run_epoch"](**kwargs)
+            return
+        trainer, number = self._trainer, kwargs["epoch"]
+        if number >= self._first_epoch:
+            self._run_rest_of_epoch(self._manager, kwargs)
+        # If earlier steps had more samples, max_steps takes more epochs than the Trainer plans.
+        if trainer.args.max_steps > 0 and number + 1 == trainer.state.num_train_epochs:
+            while self._lacks_steps():
+                number = max(number + 1, self._first_epoch)
+                trainer.control = trainer.callback_handler.on_epoch_begin(
+                    trainer.args, trainer.state, trainer.control
+                )
+                self._run_rest_of_epoch(self._manager, kwargs | {"epoch": number})
+
+    def _lacks_steps(self) -> bool:
+        is_ahead = self._must_skip or self._progress.extra_steps < 0
+        return is_ahead and not self._trainer.control.should_training_stop
+
+    def _run_rest_of_epoch(self, manager: CheckpointManager, kwargs: dict[str, Any]) -> None:
+        trainer, epoch = self._trainer, self._epoch
+        accumulation = trainer.args.gradient_accumulation_steps
+        loaders = [kwargs["train_dataloader"]]
+        epoch.begin(kwargs["epoch"], loaders, manager.is_own, _batch_samples(trainer), accumulation)
+        if not self._must_skip:
+            if kwargs["epoch"] == self._first_epoch:
+                epoch.completed = self._first_batch
+            self._originals["_run_epoch"](**kwargs)
+            return
+
+        self._must_skip = False
+        if trainer.args.ignore_data_skip:
+            epoch.completed = 0
+        self._plan_remaining_steps(manager, kwargs["num_update_steps_per_epoch"])
+        if trainer.state.global_step >= trainer.state.max_steps:
+            trainer.control.should_training_stop = True
+            return
+        position = {
+            "epochs_trained": epoch.number,
+            "steps_trained_in_current_epoch": epoch.completed,
+            "resume_from_checkpoint": os.devnull if epoch.completed else None,
+        }
+        with replaced(trainer, "_load_rng_state", lambda _: None):  # skip batches, but read no file
+            self._originals["_run_epoch"](**kwargs | position)
+
+    def _plan_remaining_steps(self, manager: CheckpointManager, steps_per_epoch: int) -> None:
+        """The Trainer plans as if all steps had today's number of samples."""
+        trainer, epoch, progress = self._trainer, self._epoch, self._progress
+        is_in_epochs = trainer.args.max_steps <= 0
+        if epoch.is_resized:
+            steps = epoch.completed // trainer.args.gradient_accumulation_steps
+            steps += epoch.number * steps_per_epoch
+            progress.extra_steps = trainer.state.global_step - steps
+            is_planned = isinstance(trainer.lr_scheduler, torch.optim.lr_scheduler.LambdaLR)
+            if is_in_epochs and is_planned and trainer._created_lr_scheduler:
+                trainer.lr_scheduler.last_epoch = steps - 1
+                trainer.lr_scheduler.step()
+        if is_in_epochs:
+            trainer.state.max_steps += progress.extra_steps
+            manager.replan(trainer.state.max_steps)
+
+    def get_batch_samples(self, *args: object, **kwargs: object) -> object:
+        samples = self._originals["get_batch_samples"](*args, **kwargs)
+        if samples[0] and self._manager:
+            self._manager.before_step(self._trainer.state.global_step)
+            self._epoch.completed += self._trainer.args.gradient_accumulation_steps
+        return samples
+
+    def on_log(
+        self, args: object, state: Any, control: object, logs: dict[str, float], **_: object
+    ) -> None:
+        if "loss" in logs:
+            log(loss=logs["loss"])
+
+    def on_step_end(self, args: object, state: Any, control: Any, **_: object) -> None:
+        if control.should_training_stop:  # before the last evaluation
+            average_weights()
+
+    def _save_checkpoint(self, *args: object, **kwargs: object) -> None:
+        if self._trainer.control.should_training_stop:  # an evaluation may have stopped it early
+            average_weights()
+        self._originals["_save_checkpoint"](*args, **kwargs)
+
+    def _finalize_training(self, *args: object, **kwargs: object) -> object:
+        if self._manager:
+            self._manager.finish(self._trainer.state.global_step)
+        return self._originals["_finalize_training"](*args, **kwargs)
+
+    def _close(self) -> None:
+        manager, self._manager = self._manager, None
+        if manager:
+            manager.close()
+
+
+def _batch_samples(trainer: Any) -> int:
+    """The samples in one batch of all ranks."""
+    if trainer.accelerator.split_batches:
+        return int(trainer._train_batch_size)
+    step_samples = trainer.get_total_train_batch_size(trainer.args)
+    return int(step_samples // trainer.args.gradient_accumulation_steps)

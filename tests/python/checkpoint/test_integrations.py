@@ -1,0 +1,337 @@
+"""Trainer and Lightning in scripts that do not mention gradfold, and their position in the data."""
+
+import collections
+import importlib.util
+import os
+import re
+import signal
+import time
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+import recorded  # noqa: E402
+from machines import Failure, die, weights_of  # noqa: E402
+from recorded import Model, with_accelerate, with_lightning, with_trainer  # noqa: E402
+from starts import assert_same, start  # noqa: E402
+
+pytestmark = pytest.mark.skipif(
+    not all(map(importlib.util.find_spec, ("transformers", "pytorch_lightning"))),
+    reason="needs the libraries of requirements.txt",
+)
+
+AUTOMATIC = "saves checkpoints automatically"
+
+
+def lines_of_gradfold(run):
+    return [line for line in run.said.splitlines() if line.startswith("gradfold: ")]
+
+
+def killed(again, script, dies=15, variables=(), **options):
+    """Calls script(model, **options), and kills rank 0 before one batch of the first attempt."""
+    os.environ.update(variables)
+    model = Model(before_batch=lambda batch: batch == dies and not again and die())
+    return script(model, **options), weights_of(model)
+
+
+# -- Resuming -------------------------------------------------------------------------------------
+
+
+def with_lightning_package(model):
+    return with_lightning(model, package="lightning")
+
+
+def trainer_with_last_checkpoint(model):
+    """Only rank 0 has the weights. The directory of rank 1 has only its RNG state."""
+    from transformers.trainer_utils import get_last_checkpoint
+
+    trainer = recorded.make_trainer(model, save_strategy="steps", save_steps=5)
+    os.makedirs(trainer.args.output_dir, exist_ok=True)
+    return trainer.train(get_last_checkpoint(trainer.args.output_dir)).global_step
+
+
+def trainer_with_checkpoint_on_rank_0(model):
+    trainer = recorded.make_trainer(model, save_strategy="steps", save_steps=5)
+    has_checkpoint = os.path.isdir(f"{trainer.args.output_dir}/checkpoint-5")
+    is_given = has_checkpoint and trainer.is_world_process_zero()
+    return trainer.train(resume_from_checkpoint=is_given).global_step
+
+
+def trainer_with_best_model(model):
+    options = {"eval_strategy": "steps", "eval_steps": 5, "save_strategy": "steps", "save_steps": 5}
+    return with_trainer(model, load_best_model_at_end=True, save_total_limit=1, **options)
+
+
+def trainer_twice(model):
+    trainer = recorded.make_trainer(model, num_train_epochs=1)
+    return trainer.train().global_step, trainer.train().global_step
+
+
+def lightning_with_torn_checkpoint(model):
+    path = f"last{os.environ['RANK']}.ckpt"
+    exists = os.path.exists(path)
+    open(path, "wb").close()
+    return with_lightning(model, ckpt_path=path if exists else None)
+
+
+def lightning_twice(model):
+    trainer, module = recorded.make_lightning(model, max_epochs=1)
+    trainer.fit(module, recorded.loader())
+    trainer.fit_loop.max_epochs = 2
+    trainer.fit(module, recorded.loader())
+    return trainer.global_step
+
+
+def lightning_after_a_finished_stage(model):
+    """The first fit() makes no step. It must not take the checkpoint of the second one."""
+    trainer, module = recorded.make_lightning(Model(), max_steps=0)
+    trainer.fit(module, recorded.loader())
+    trainer.save_checkpoint("stage.ckpt")
+    assert with_lightning(Model(), max_steps=0, ckpt_path="stage.ckpt") == 0
+    return with_lightning(model)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        with_trainer,
+        trainer_with_last_checkpoint,
+        trainer_with_checkpoint_on_rank_0,
+        trainer_with_best_model,
+        trainer_twice,
+        with_lightning,
+        with_lightning_package,
+        lightning_with_torn_checkpoint,
+        lightning_twice,
+        lightning_after_a_finished_stage,
+    ],
+)
+def test_an_unchanged_script_resumes_bitwise_identical(address, name, script):
+    if script is with_lightning_package and not importlib.util.find_spec("lightning"):
+        pytest.skip("needs the package lightning")
+    run = start(address, name, 2, killed, script=script)
+    assert_same(run, start(address, None, 2, killed, script=script, dies=None))
+    assert run.said.count(AUTOMATIC) == 2 and "resumed from step" in run.said
+    assert "cannot" not in "".join(lines_of_gradfold(run))
+
+
+@pytest.mark.parametrize("script", [with_trainer, with_lightning])
+def test_a_healthy_run_logs_only_the_integration_and_its_checkpoints(address, name, script):
+    first, *others = lines_of_gradfold(start(address, name, 2, killed, script=script, dies=None))
+    assert AUTOMATIC in first
+    assert others and all("saved a checkpoint" in line for line in others)
+
+
+@pytest.mark.parametrize("script", [with_trainer, with_lightning])
+def test_the_option_turns_off_only_what_the_script_has_not_asked_for(address, name, script):
+    options = {"script": script, "variables": {"GRADFOLD_INTEGRATIONS": "off"}}
+    assert lines_of_gradfold(start(address, name, 2, killed, **options)) == []
+    assert "resumed from step 14" in start(address, name, 2, killed, every=7, **options).said
+
+
+def stopped_by_sigterm(again, is_stopped, is_jit):
+    def before_batch(batch):
+        if batch == 10 and is_stopped:
+            os.kill(os.getpid(), signal.SIGTERM)
+            while is_jit and not jit.is_checkpoint_requested:
+                time.sleep(0.01)
+
+    model = Model(before_batch=before_batch)
+    trainer = recorded.make_trainer(model, enable_jit_checkpoint=is_jit)
+    if is_jit:
+        callbacks = trainer.callback_handler.callbacks
+        (jit,) = (callback.jit_manager for callback in callbacks if "JIT" in repr(callback))
+        jit.kill_wait = 0
+    else:
+        signal.signal(
+            signal.SIGTERM, lambda *_: setattr(trainer.control, "should_training_stop", True)
+        )
+    return trainer.train().global_step, weights_of(model)
+
+
+@pytest.mark.parametrize("is_jit", [False, True])
+def test_a_trainer_that_has_stopped_on_sigterm_continues(address, name, is_jit):
+    def run(job, is_stopped):
+        return start(address, job, 2, stopped_by_sigterm, is_stopped=is_stopped, is_jit=is_jit)
+
+    assert run(name, is_stopped=True).results[0][0] == 11
+    assert_same(run(name, is_stopped=False), run(None, is_stopped=False))
+
+
+def as_a_stage(again, reports, epochs):
+    """One of the commands of a shell script. They all have the same launcher's file."""
+    os.environ["GRADFOLD_REPORTS"] = str(reports)
+    return with_trainer(Model(), num_train_epochs=epochs)
+
+
+def test_each_training_of_a_shell_script_has_its_own_checkpoint(address, name, tmp_path):
+    reports = tmp_path / "reports"
+    for resumed in ([], []), (["23"], ["11"]):  # two attempts
+        reports.write_bytes(b"")
+        for epochs, steps in zip((2, 1), resumed):
+            run = start(address, name, 2, as_a_stage, reports=reports, epochs=epochs)
+            assert re.findall(r"resumed from step (\d+)", run.said) == steps
+
+
+@pytest.mark.parametrize(
+    "script, option", [(with_trainer, "num_train_epochs"), (with_lightning, "max_epochs")]
+)
+def test_a_finished_script_continues_with_more_epochs(address, name, script, option):
+    options = {"script": script, "dies": None, "variables": {"GRADFOLD_IS_RESUME_GIVEN": "1"}}
+    start(address, name, 2, killed, **options)
+    run = start(address, name, 2, killed, **options, **{option: 3})
+    assert "resumed from step 23" in run.said and run.results[0][0] == 36
+
+
+# -- Where gradfold cannot resume -----------------------------------------------------------------
+
+
+def inside_steps(model):
+    import gradfold.torch
+
+    trainer = recorded.make_trainer(model)
+    return [trainer.train().global_step for _ in gradfold.torch.steps(1, model)]
+
+
+def search_of_the_trainer(model):
+    trainer = recorded.make_trainer(model)
+    trainer.hp_search_backend = "a backend"  # as in hyperparameter_search()
+    return trainer.train().global_step
+
+
+def search_of_the_script(model):
+    library = {"__name__": "optuna.study._optimize"}
+    return eval("lambda objective: objective()", library)(lambda: with_lightning(model))
+
+
+def process_without_group(model):
+    """Without a GPU, the Trainer makes a process group only with use_cpu=True."""
+    return with_trainer(model, use_cpu=False)
+
+
+def own_train(model):
+    import transformers
+
+    class Own(transformers.Trainer):
+        def train(self):
+            return 0
+
+    return recorded.make_trainer(model, kind=Own).train()
+
+
+def own_inner_loop(model):
+    import transformers
+
+    class Own(transformers.Trainer):
+        def _inner_training_loop(self, resume_from_checkpoint, **_):
+            return resume_from_checkpoint
+
+    return recorded.make_trainer(model, kind=Own).train()
+
+
+def old_version(model, every=None):
+    import transformers
+
+    transformers.__version__ = "5.5.4"
+    return with_trainer(model, every)
+
+
+def unsaved_state_on_one_rank(model):
+    trainer, module = recorded.make_lightning(model)
+    if os.environ["RANK"] == "1":
+        module.on_save_checkpoint = lambda checkpoint: checkpoint.update(thing=object())
+    trainer.fit(module, recorded.loader())
+    return trainer.global_step
+
+
+def tuner(model):
+    from pytorch_lightning.tuner import Tuner
+
+    trainer, module = recorded.make_lightning(model)
+    return Tuner(trainer).lr_find(module, recorded.loader(), num_training=3).results["lr"]
+
+
+@pytest.mark.parametrize(
+    "script, obstacle",
+    [
+        (inside_steps, "inside another checkpointed loop"),
+        (search_of_the_trainer, "hyperparameter search"),
+        (search_of_the_script, "hyperparameter search"),
+        pytest.param(
+            process_without_group,
+            "uses 1 of 2 ranks",
+            marks=pytest.mark.skipif(torch.accelerator.is_available(), reason="has a GPU"),
+        ),
+        (own_train, "Own has its own train()"),
+        (own_inner_loop, "Own has its own _inner_training_loop()"),
+        (old_version, "transformers 5.5.4 is older than 5.6"),
+        (unsaved_state_on_one_rank, "object"),
+        (tuner, "tuner"),
+    ],
+)
+def test_an_unsupported_script_runs_as_without_gradfold(address, name, script, obstacle):
+    run = start(address, name, 2, killed, script=script, dies=None)
+    assert_same(run, start(address, None, 2, killed, script=script, dies=None))
+    (line,) = (line for line in lines_of_gradfold(run) if "saved a checkpoint" not in line)
+    assert "cannot resume this Trainer" in line and obstacle in line
+    assert script is inside_steps or "saved a checkpoint" not in run.said
+
+
+def test_an_unsupported_script_that_asks_for_checkpoints_fails(address, name):
+    with pytest.raises(Failure, match="TypeError: cannot resume .* older than 5.6"):
+        start(address, name, 1, killed, script=old_version, every=2)
+
+
+@pytest.mark.parametrize("strategy, every", [("auto", None), ("ddp", None), ("auto", 2)])
+def test_lightning_without_num_nodes_is_told_the_remedy(address, name, strategy, every):
+    options = {"strategy": strategy, "every": every, "num_nodes": 1}
+    with pytest.raises(Failure, match="cannot train one model: .* Pass num_nodes=2, devices=1"):
+        start(address, name, 2, killed, script=with_lightning, **options)
+
+
+# -- The position in the data ---------------------------------------------------------------------
+
+
+def until_sample(again, script, record, stops, **options):
+    """Ends the attempt before the batch with which all ranks would pass `stops` samples."""
+    batch_samples = options.get("batch", 2) * int(os.environ.get("WORLD_SIZE", 1))
+
+    def before_batch(batch):
+        if stops and batch * batch_samples >= stops:
+            raise InterruptedError
+
+    os.environ.setdefault("MASTER_PORT", "0")  # Lightning's DDP with one rank
+    try:
+        return script(Model(record, before_batch), every=1, **options)
+    except InterruptedError:
+        return None
+
+
+@pytest.mark.parametrize("script", [with_trainer, with_accelerate, with_lightning])
+@pytest.mark.parametrize(
+    "attempts",  # the ranks, the samples that they train on, and their options
+    [
+        [(1, 32, {}), (2, 32, {}), (2, None, {})],
+        [(2, 60, {}), (1, 12, {}), (1, None, {})],
+        [(2, 24, {}), (2, None, {"batch": 3, "accumulate": 2})],
+    ],
+    ids=["more-ranks", "fewer-ranks", "larger-steps"],
+)
+def test_another_step_size_trains_on_each_sample_once_in_each_epoch(
+    address, name, tmp_path, script, attempts
+):
+    record = tmp_path / "record"
+    for size, stops, options in attempts:
+        start(
+            address, name, size, until_sample, script=script, record=record, stops=stops, **options
+        )
+    counts = collections.Counter(recorded.samples_in(record))
+    assert counts == dict.fromkeys(range(recorded.SAMPLES), 2)
+
+
+def test_a_trainer_with_fewer_ranks_still_makes_max_steps(address, name, tmp_path):
+    options = {"script": with_trainer, "record": tmp_path / "record", "max_steps": 40}
+    start(address, name, 2, until_sample, stops=120, **options)
+    assert start(address, name, 1, until_sample, stops=None, **options).results == [40]
+    assert len(recorded.samples_in(options["record"])) == 120 + 10 * 2
