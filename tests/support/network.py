@@ -288,7 +288,16 @@ class Network:
         for number, machine in enumerate(self.machines):
             machine.shell(f"ip route replace 10.9.0.0/16 via 10.9.{number + 1}.1")
 
-    def run(self, job, program, *arguments, machines=None, processes=None, options=()):
+    def run(
+        self,
+        job,
+        program,
+        *arguments,
+        machines=None,
+        processes=None,
+        options=(),
+        command=("train.py",),
+    ):
         """Starts a training on all machines, and forgets the output of earlier ones.
 
         machines: the value of --nnodes;  processes: a number for each machine"""
@@ -312,7 +321,7 @@ class Network:
                 "--nproc-per-node",
                 str(count),
                 *options,
-                "train.py",
+                *command,
                 *arguments,
             ]
             machine.start()
