@@ -4,6 +4,7 @@ import math
 import os
 import re
 import time
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +17,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook  # noqa: E
 from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: E402
 from torch.optim import lr_scheduler  # noqa: E402
 
+from _gradfold_startup import reports  # noqa: E402
 from gradfold._launcher.checkpoint_commands import export  # noqa: E402
 from gradfold.torch import steps  # noqa: E402
 
@@ -89,6 +91,21 @@ def test_without_resume_the_old_options_stay_and_the_new_ones_are_named(address,
     for resume, lr in (False, 0.1), (True, 0.2):
         run = start(address, name, 1, scheduled, schedule="none", total=3, lr=0.2, resume=resume)
         assert run.results[0][2][0] == lr and "lr = 0.2 instead of 0.1" in run.said
+
+
+def two_stages(again, first, signalled=False):
+    os.environ |= {"GRADFOLD_IS_RESUME_GIVEN": "1", reports.VARIABLE: "reports"}
+    Path("reports").touch()
+    list(steps(first, {}))
+    if signalled:
+        reports.report(reports.Kind.SIGNAL, "SIGTERM")
+    return list(steps(3, {}, every=1))
+
+
+def test_a_later_loop_does_not_hide_what_has_happened_to_an_earlier_one(address, name):
+    assert "saves no" in start(address, name, 1, two_stages, first=2, signalled=True).said
+    assert start(address, name, 1, two_stages, first=2).results == [[0, 1, 2]]
+    assert "replaces what an earlier loop" in start(address, name, 1, two_stages, first=4).said
 
 
 # -- The end of the loop --------------------------------------------------------------------------

@@ -54,6 +54,7 @@ _MAX_ACCUMULATION = 256  # steps for which a checkpoint waits for a step of an o
 _LOG_SECONDS = 60.0  # between two INFO lines about saves
 
 _loop_count = 0  # of this process
+_has_replanned_loop = False  # --resume has changed the number of steps of an earlier loop
 _open_managers: "weakref.WeakSet[CheckpointManager]" = weakref.WeakSet()
 
 
@@ -229,6 +230,11 @@ class CheckpointManager:
                 "disk space, use one loop for all epochs"
             )
 
+        if number > 0 and any(self.ranks.gather(count_own(Kind.SIGNAL), int)):
+            logger.warning(
+                "this loop saves no checkpoint: a signal may have cut the last one short"
+            )
+            self._common_steps, self._last_step = 0, -1
         progress.on_loop()
         report(Kind.CHECKPOINTING)
 
@@ -305,12 +311,20 @@ class CheckpointManager:
     @loading()
     def _choose_hyperparameters(self, saved: Hyperparameters, state: StateDict) -> None:
         """The script's count after --resume. Otherwise those of the checkpoint stay."""
+        global _has_replanned_loop
+        if _has_replanned_loop:
+            logger.warning(
+                "the checkpoint of this loop replaces what an earlier loop has done with its new "
+                "number of steps. To keep that, stop the job and use --fresh"
+            )
         own = self._hyperparameters
         changes = ", ".join(own.changes_since(saved))
         if os.environ.get(env.IS_RESUME_GIVEN):
             if changes:
                 logger.info("because of --resume, training continues with %s", changes)
-            if changes or own.total_steps != saved.total_steps:
+            is_replanned = own.total_steps != saved.total_steps
+            _has_replanned_loop |= is_replanned and self.ranks.size == self.saved_world_size
+            if changes or is_replanned:
                 self._overrides = Overrides(self._state, own, saved, state["objects"])
             return
         self._hyperparameters = saved
