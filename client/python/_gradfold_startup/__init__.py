@@ -1,8 +1,8 @@
 """Runs at the start of each Python process of a worker, and at the end of each `import torch`.
 
 An error here would stop every program that uses PyTorch. So this package needs only the standard
-library, and does nothing unless `gradfold run` has started the process. It is outside the package
-gradfold, whose import loads NumPy and the C library.
+library. Without `gradfold run`, it only makes the name of the backend known. It is outside the
+package gradfold, whose import loads NumPy and the C library.
 """
 
 import os
@@ -23,6 +23,9 @@ def on_start_of_python() -> None:
 
 def on_import_of_torch() -> None:
     """Is called through PyTorch's entry point torch.backends."""
+    from _gradfold_startup import backend_name
+
+    backend_name.register_on_first_use()
     if _ATTEMPT_ID in os.environ:
         from gradfold import _worker
 

@@ -35,7 +35,7 @@ from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
 from gradfold._launcher.snapshots import Snapshots
 from gradfold._launcher.worker_reports import WorkerReports
-from gradfold._torch_utils import internals
+from gradfold._torch_utils import compat, internals
 from gradfold.distributed._store import Store
 
 _HAS_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").isdecimal()  # the user's
@@ -192,7 +192,7 @@ class _RestartCounter(LogsSpecs):
 def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, list[str]]:
     """Returns torchrun's configuration, and the command of a worker."""
     script, *script_args = options.command
-    args = torchrun.get_args_parser().parse_args([*options.torchrun_args, "--", script])
+    args = compat.parse_torchrun_options(options.torchrun_args, script)
     args.training_script_args = script_args
     args.module, args.no_python, args.run_path = options.module, options.no_python, False
     args.nproc_per_node = options.nproc_per_node
@@ -207,8 +207,7 @@ def _configure_torchrun(options: RunOptions, job: str) -> tuple[LaunchConfig, li
     config, executable, arguments = torchrun.config_from_args(args)
     config = dataclasses.replace(config, run_id=job, rdzv_backend="gradfold", max_restarts=0)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup
-        names = config.signals_to_handle.split(",")
-        config.signals_to_handle = ",".join(name for name in names if name != "SIGHUP")
+        compat.keep_ignoring_sighup(config)
     # torchrun expands ${local_rank}, and would also turn $$ into $.
     return config, [word.replace("$$", "$$$$") for word in (str(executable), *arguments)]
 

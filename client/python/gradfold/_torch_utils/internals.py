@@ -1,11 +1,10 @@
-"""All uses of names that PyTorch does not promise to keep. test_private.py checks each."""
+"""Uses of names that PyTorch does not promise to keep. `compat` has those that vary by version."""
 
 import contextlib
 import functools
 import importlib
 import inspect
 import operator
-import threading
 import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -15,6 +14,8 @@ import torch.distributed as dist
 from torch._C import _autograd, _distributed_c10d
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
+
+from gradfold._torch_utils import compat
 
 if TYPE_CHECKING:
     from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
@@ -56,54 +57,6 @@ RootOptions = (
 Store = _distributed_c10d.Store
 FileStore = _distributed_c10d.FileStore
 GradBucket = _distributed_c10d.GradBucket
-BackendOptions = _distributed_c10d._DistributedBackendOptions
-_Work: Any = _distributed_c10d.Work
-_Backend: Any = _distributed_c10d.Backend
-_replaced: dict[str, Any] = {}  # PyTorch's own backends, by their names
-_asked = threading.local()  # .work: refers to the last Work whose future this thread has asked for
-
-
-class Work(_Work):  # type: ignore[misc]
-    """The base of calls in progress. `future` is set by the subclass."""
-
-    future: torch.futures.Future[list[torch.Tensor]]
-
-    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
-        _asked.work = weakref.ref(self)
-        return self.future
-
-
-@functools.cache  # once for each name
-def _forward(name: str, to: str) -> None:
-    """Before 2.16, PyTorch wraps each Work in one that passes on only wait() and get_future(). So
-    is_completed() would never be true. The call of get_future() finds the Work inside."""
-    original = getattr(_Work, name)
-
-    def method(wrapper: dist.Work) -> object:
-        _asked.work = None
-        with contextlib.suppress(RuntimeError):  # some backends have no futures
-            wrapper.get_future()
-        work_ref: Any = _asked.work
-        return getattr(work_ref(), to)() if work_ref else original(wrapper)
-
-    setattr(_Work, name, method)
-
-
-class Backend(_Backend):  # type: ignore[misc]
-    """The base of backends. A subclass of ProcessGroup would fail in functional collectives."""
-
-    # In PyTorch 2.14, the inherited properties call themselves without end.
-    supports_coalescing = supports_reconfigure = supports_shrinking = False
-    supports_splitting = supports_time_estimate = supports_window = False
-
-    def calls_made(self) -> int:
-        raise NotImplementedError
-
-    def _set_sequence_number_for_group(self) -> None:
-        pass
-
-    def _get_sequence_number_for_group(self) -> int:
-        return self.calls_made()
 
 
 def hide_from_compiler(*classes: type) -> None:
@@ -130,42 +83,6 @@ def refuse_collectives(
         ):
             library.impl(name, lambda *_, **__: refuse(torch.device(device)), dispatch_key)  # type: ignore[no-untyped-call]
     return library
-
-
-def _own_backend(name: str) -> Any:
-    """Returns how PyTorch made a backend before gradfold took its name. PyTorch registers its own
-    backends when they are first needed."""
-    if name not in _replaced:
-        dist.Backend._ensure_backend_registered(name)
-        _replaced[name] = dist.Backend._plugins.get(name.upper())
-    return _replaced[name]
-
-
-def register_backend(
-    name: str,
-    create: Callable[[BackendOptions, object], _distributed_c10d.Backend],
-    devices: Sequence[str],
-) -> None:
-    """create: takes the options of the group, and those that the script gives to the backend"""
-    version: Any = torch.__version__  # which can be compared with numbers
-    if version < (2, 16):
-        for method in ("is_completed", "result", "source_rank", "_source_rank"):
-            _forward(method, method.lstrip("_"))
-    if name != "gradfold":
-        _own_backend(name)
-    dist.Backend.register_backend(name, create, extended_api=True, devices=list(devices))
-
-
-def create_own_backend(name: str, options: BackendOptions, own_options: object) -> Any:
-    """Returns gloo if the script has asked for it or has no accelerator, else the usual backend
-    of the accelerator."""
-    device = torch.accelerator.current_accelerator(check_available=True)
-    usual = dist.Backend.default_device_backend_map.get(device.type if device else "cpu")
-    chosen = "gloo" if name == "gloo" or usual in (None, "gradfold") else usual
-    plugin = _own_backend(str(chosen))
-    if plugin.extended_api:
-        return plugin.creator_fn(options, own_options)
-    return plugin.creator_fn(options.store, options.group_rank, options.group_size, options.timeout)
 
 
 def backend_of(process_group: dist.ProcessGroup) -> Any:
@@ -313,7 +230,9 @@ class FsdpRoot:
     def __init__(self, state: "FSDPState") -> None:
         self._context = state._state_ctx
         self._groups = [
-            group for inner in self._context.all_states for group in inner._fsdp_param_groups
+            group
+            for inner in self._context.all_states
+            for group in compat.fsdp_parameter_groups(inner)
         ]
         self.module = torch.nn.ModuleList(state._modules)
         self.meshes = [group.mesh_info.mesh for group in self._groups]

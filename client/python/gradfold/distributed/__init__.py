@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-OLDEST_PYTORCH = (2, 14)
+OLDEST_PYTORCH = (2, 9)
 
 
 def check_pytorch() -> None:
@@ -39,9 +39,9 @@ def register(name: str = "gradfold", *, before_new_group: Callable[[], None] | N
     check_pytorch()
     import torch
 
-    from gradfold._torch_utils import internals
+    from gradfold._torch_utils import compat
 
-    def create(options: internals.BackendOptions, own_options: object) -> Any:
+    def create(options: compat.BackendOptions, own_options: object) -> Any:
         # Imported late, because register() may run during `import torch`.
         from gradfold.distributed import _backend
 
@@ -50,4 +50,4 @@ def register(name: str = "gradfold", *, before_new_group: Callable[[], None] | N
         return _backend.create(name, options, own_options)
 
     device = torch.accelerator.current_accelerator()
-    internals.register_backend(name, create, ["cpu", device.type] if device else ["cpu"])
+    compat.register_backend(name, create, ["cpu", device.type] if device else ["cpu"])

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from gradfold._client import env
-from gradfold._torch_utils import internals
+from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold._torch_utils.interrupt import interrupt
 from gradfold.distributed import _collectives as collectives
@@ -31,7 +31,7 @@ T = TypeVar("T")
 _open_backends: list["Backend"] = []
 
 
-def create(name: str, options: internals.BackendOptions, own_options: object) -> Any:
+def create(name: str, options: compat.BackendOptions, own_options: object) -> Any:
     """Returns the backend of a new group: PyTorch's own for a part of the ranks of one machine.
 
     Args:
@@ -47,8 +47,16 @@ def create(name: str, options: internals.BackendOptions, own_options: object) ->
         watch_ddp()
     members = rendezvous(options.store, options.group_rank, ranks, is_default, seconds)
     if members.is_local_subgroup:
-        return internals.create_own_backend(name, options, own_options)
+        return compat.create_own_backend(_local_backend(name), options, own_options)
     return Backend(name, members, seconds, is_default)
+
+
+def _local_backend(name: str) -> str:
+    """Returns "gloo" if the script has asked for it or has no accelerator, else the usual backend
+    of the accelerator."""
+    device = torch.accelerator.current_accelerator(check_available=True)
+    usual = dist.Backend.default_device_backend_map.get(device.type if device else "cpu")
+    return "gloo" if name == "gloo" or usual in (None, "gradfold") else str(usual)
 
 
 @atexit.register
@@ -69,7 +77,9 @@ def _operation(options: internals.ReduceOptions, tensors: Tensors) -> Operation:
             raise ValueError(f"cannot reduce complex or sparse tensors with {name}")
         if name in ("BAND", "BOR", "BXOR") and any(map(torch.is_floating_point, tensors)):
             raise ValueError(f"cannot reduce floats with {name}")
-    return Operation("SUM", reduce_op.factor) if name == "PREMUL_SUM" else Operation(name)
+    if name == "PREMUL_SUM":
+        return Operation("SUM", compat.premul_factor(reduce_op))
+    return Operation(name)
 
 
 def _check(name: str, tensors: Tensors, count: int, like: torch.Tensor, times: int = 1) -> None:
@@ -93,7 +103,7 @@ def _only(tensors: Sequence[T]) -> T:
     return tensors[0]
 
 
-class Backend(internals.Backend):
+class Backend(compat.Backend):
     """One process group. The names of the methods are those of c10d's Backend."""
 
     def __init__(self, name: str, members: Members, seconds: float, is_default: bool):
@@ -366,4 +376,4 @@ class Backend(internals.Backend):
         )
 
 
-internals.hide_from_compiler(Backend, Work)
+internals.hide_from_compiler(Backend, Work, compat.ProcessGroup)

@@ -11,7 +11,7 @@ from typing import cast
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from gradfold._torch_utils import internals
+from gradfold._torch_utils import compat, internals
 from gradfold.distributed._compression import chosen_compression, saves_bytes
 from gradfold.distributed._error_feedback import Bucket
 
@@ -41,7 +41,7 @@ class _Hook:
             and not gradients.is_sparse
             and saves_bytes(self._compression, gradients.element_size())
         )
-        work: internals.Work = internals.backend_of(self._ddp.process_group).average(
+        work: compat.Work = internals.backend_of(self._ddp.process_group).average(
             gradients, self._name(bucket) if compresses else None
         )
         return work.get_future().then(lambda future: future.value()[0])

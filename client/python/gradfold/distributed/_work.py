@@ -15,12 +15,12 @@ from typing import Any
 
 import torch
 
-from gradfold._torch_utils import internals
+from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.streams import has_streams, side_streams, started
 from gradfold.distributed._watchdog import TICK, Failure
 
 
-class Work(internals.Work):
+class Work(compat.Work):
     """An asynchronous collective, send or receive.
 
     Args:

@@ -1,0 +1,347 @@
+"""All differences between the versions of PyTorch. Other modules are written for the newest one.
+
+Before 2.14, Python cannot subclass Backend, and "gloo" and "nccl" are no plugins. There, a subclass
+of ProcessGroup passes each call on to gradfold's backend.
+"""
+
+import argparse
+import contextlib
+import functools
+import importlib
+import inspect
+import signal
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch._C import _distributed_c10d as c10d
+
+from _gradfold_startup.imports import after_import
+
+if TYPE_CHECKING:
+    from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
+
+BackendOptions = c10d._DistributedBackendOptions
+# Takes the options of the group, and those that the script gives to the backend.
+Creator = Callable[[BackendOptions, object], Any]
+
+_VERSION: Any = torch.__version__  # which can be compared with numbers
+_HAS_PYTHON_BACKENDS = hasattr(dist.Backend, "_ensure_backend_registered")  # from 2.14 on
+
+# -- Calls in progress ----------------------------------------------------------------------------
+
+_Work: Any = c10d.Work
+_asked = threading.local()  # .work: refers to the last Work whose future this thread has asked for
+
+
+class Work(_Work):  # type: ignore[misc]
+    """The base of calls in progress. `future` is set by the subclass."""
+
+    future: torch.futures.Future[list[torch.Tensor]]
+
+    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
+        _asked.work = weakref.ref(self)
+        return self.future
+
+
+@functools.cache  # once for each name
+def _forward_to_inner_work(name: str, to: str) -> None:
+    """Before 2.16, PyTorch wraps each Work in one that passes on only wait() and get_future(). So
+    is_completed() would never be true. The call of get_future() finds the Work inside."""
+    original = getattr(_Work, name)
+
+    def method(wrapper: dist.Work) -> object:
+        _asked.work = None
+        with contextlib.suppress(RuntimeError):  # some backends have no futures
+            wrapper.get_future()
+        work_ref: Any = _asked.work
+        return getattr(work_ref(), to)() if work_ref else original(wrapper)
+
+    setattr(_Work, name, method)
+
+
+def premul_factor(operation: dist.ReduceOp) -> Any:
+    """The factor of PREMUL_SUM. Old versions show it only to pickle."""
+    state: Any = operation.__getstate__()
+    return state[1]
+
+
+# -- Backends -------------------------------------------------------------------------------------
+
+
+class _PlainBackend:
+    """Stands for the class Backend before 2.14."""
+
+    def __init__(self, rank: int, size: int) -> None:
+        pass
+
+    def name(self) -> str:
+        return "gradfold"
+
+
+_Backend: Any = c10d.Backend if _HAS_PYTHON_BACKENDS else _PlainBackend
+
+
+class Backend(_Backend):  # type: ignore[misc]
+    """The base of backends."""
+
+    # In PyTorch 2.14, the inherited properties call themselves without end.
+    supports_coalescing = supports_reconfigure = supports_shrinking = False
+    supports_splitting = supports_time_estimate = supports_window = False
+
+    def calls_made(self) -> int:
+        raise NotImplementedError
+
+    def _set_sequence_number_for_group(self) -> None:
+        pass
+
+    def _get_sequence_number_for_group(self) -> int:
+        return self.calls_made()
+
+
+_creators: dict[str, Creator] = {}  # before 2.14: by the names that gradfold has taken
+_replaced: dict[str, Any] = {}  # from 2.14 on: PyTorch's own plugins, by their names
+
+
+def register_backend(name: str, create: Creator, devices: Sequence[str]) -> None:
+    """The name may be that of one of PyTorch's own backends."""
+    if _VERSION < (2, 16):
+        for method in ("is_completed", "result", "source_rank", "_source_rank"):
+            _forward_to_inner_work(method, method.lstrip("_"))
+    if not _HAS_PYTHON_BACKENDS:
+        _creators[name] = create
+        _redirect_new_groups(tuple(devices))
+        return
+    if name != "gradfold":
+        _own_plugin(name)
+    dist.Backend.register_backend(name, create, extended_api=True, devices=list(devices))
+
+
+def create_own_backend(name: str, options: BackendOptions, own_options: Any) -> Any:
+    """Creates a backend of PyTorch, also if gradfold has taken its name."""
+    place = options.store, options.group_rank, options.group_size
+    if _HAS_PYTHON_BACKENDS or name.upper() in dist.Backend._plugins:
+        plugin = _own_plugin(name)
+        if plugin.extended_api:
+            return plugin.creator_fn(options, own_options)
+        return plugin.creator_fn(*place, options.timeout)
+    if name == "gloo":
+        return c10d.ProcessGroupGloo(*place, options.timeout)
+    backend_type = getattr(c10d, f"ProcessGroup{name.upper()}")
+    own_options = own_options or backend_type.Options()
+    own_options._timeout = options.timeout
+    own_options.global_ranks_in_group = options.global_ranks_in_group
+    own_options.group_name = options.group_id
+    return backend_type(*place, own_options)
+
+
+def _own_plugin(name: str) -> Any:
+    if name not in _replaced:
+        if _HAS_PYTHON_BACKENDS:  # PyTorch registers its own backends when they are first needed
+            dist.Backend._ensure_backend_registered(name)
+        _replaced[name] = dist.Backend._plugins.get(name.upper())
+    return _replaced[name]
+
+
+# -- Process groups before 2.14 -------------------------------------------------------------------
+
+
+@functools.cache  # once
+def _redirect_new_groups(devices: tuple[str, ...]) -> None:
+    """A group that asks for a name in _creators is created with the plugin "gradfold"."""
+    module: Any = dist.distributed_c10d
+    original = module._new_process_group_helper
+    asked = threading.local()  # .name: for which the script has asked
+
+    def create(options: BackendOptions, own_options: object) -> Any:
+        backend = _creators[asked.name](options, own_options)
+        if isinstance(backend, Backend):
+            return ProcessGroup(backend, options, devices)
+        return backend
+
+    @functools.wraps(original)
+    def new_group(*args: Any, **kwargs: Any) -> Any:
+        call = inspect.signature(original).bind(*args, **kwargs)
+        backend = call.arguments["backend"]
+        names = module.BackendConfig(backend).get_device_backend_map().values()
+        taken = [name for name in _creators if name in names]
+        if not taken:
+            return original(*args, **kwargs)
+        asked.name = "nccl" if "nccl" in taken else taken[0]
+        call.arguments["backend"] = "gradfold"
+        group, store = original(*call.args, **call.kwargs)
+        if group in module._world.pg_map:  # for dist.get_backend()
+            module._world.pg_map[group] = backend, store
+        return group, store
+
+    module._new_process_group_helper = new_group
+    dist.Backend.register_backend("gradfold", create, extended_api=True, devices=list(devices))
+    after_import("torch._dynamo.variables.distributed", _show_groups_to_compiler)
+
+
+def _show_groups_to_compiler(module: Any) -> None:
+    """torch.compile() would not accept a subclass of ProcessGroup in a collective."""
+    if variable := getattr(module, "ProcessGroupVariable", None):
+        original = variable.is_process_group
+        variable.is_process_group = staticmethod(
+            lambda value: type(value) is ProcessGroup or original(value)
+        )
+
+
+def _collective(name: str, options_type: type) -> Callable[..., Any]:
+    """Returns a method of ProcessGroup that calls the method of the backend with this name."""
+
+    def method(group: "ProcessGroup", *args: Any, opts: object = None) -> Any:
+        if not (args and isinstance(args[-1], options_type)):
+            args = (*args, opts or options_type())
+        return getattr(group.backend, name)(*args)
+
+    return method
+
+
+def _overloaded(name: str, options_type: type) -> Callable[..., Any]:
+    """Like _collective(), for methods with short forms, such as `group.allreduce(tensor)`. The base
+    class completes the arguments, and calls the method again."""
+
+    def method(group: "ProcessGroup", *args: Any, **kwargs: Any) -> Any:
+        if args and isinstance(args[-1], options_type):
+            return getattr(group.backend, name)(*args)
+        return getattr(dist.ProcessGroup, name)(group, *args, **kwargs)
+
+    return method
+
+
+_ProcessGroup: Any = dist.ProcessGroup
+
+
+class ProcessGroup(_ProcessGroup):  # type: ignore[misc]
+    """Passes each call on to a backend. Names in camel case are those that C++ asks for."""
+
+    def __init__(self, backend: Backend, options: BackendOptions, devices: Sequence[str]) -> None:
+        super().__init__(options.group_rank, options.group_size)
+        self.backend = backend
+        self._store = options.store
+        self._devices = [torch.device(device) for device in devices]
+        self._name = self._description = ""
+
+    allreduce = _overloaded("allreduce", c10d.AllreduceOptions)
+    allgather = _overloaded("allgather", c10d.AllgatherOptions)
+    barrier = _overloaded("barrier", c10d.BarrierOptions)
+    broadcast = _overloaded("broadcast", c10d.BroadcastOptions)
+    reduce_scatter = _overloaded("reduce_scatter", c10d.ReduceScatterOptions)
+    allgather_coalesced = _collective("allgather_coalesced", c10d.AllgatherOptions)
+    allreduce_coalesced = _collective("allreduce_coalesced", c10d.AllreduceCoalescedOptions)
+    alltoall = _collective("alltoall", c10d.AllToAllOptions)
+    gather = _collective("gather", c10d.GatherOptions)
+    reduce = _collective("reduce", c10d.ReduceOptions)
+    scatter = _collective("scatter", c10d.ScatterOptions)
+    _allgather_base = all_gather_single = _collective("all_gather_single", c10d.AllgatherOptions)
+    alltoall_base = all_to_all_single = _collective("all_to_all_single", c10d.AllToAllOptions)
+    _reduce_scatter_base = reduce_scatter_single = _collective(
+        "reduce_scatter_single", c10d.ReduceScatterOptions
+    )
+    allgather_into_tensor_coalesced = all_gather_single_coalesced = _collective(
+        "all_gather_single_coalesced", c10d.AllgatherOptions
+    )
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced = _collective(
+        "reduce_scatter_single_coalesced", c10d.ReduceScatterOptions
+    )
+
+    def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+        options = c10d.BarrierOptions()
+        if timeout is not None:
+            options.timeout = timeout
+        self.backend.monitored_barrier(options, wait_all_ranks)
+
+    def send(self, *args: Any) -> Any:
+        return self.backend.send(*args)
+
+    def recv(self, *args: Any) -> Any:
+        return self.backend.recv(*args)
+
+    def recv_anysource(self, *args: Any) -> Any:
+        return self.backend.recv_anysource(*args)
+
+    def set_timeout(self, timeout: Any) -> None:
+        self.backend.set_timeout(timeout)
+
+    def shutdown(self) -> None:
+        self.backend.shutdown()
+
+    def abort(self) -> None:
+        self.backend.abort()
+
+    def get_group_store(self) -> c10d.Store:
+        return self._store
+
+    def getBackendName(self) -> str:
+        return "gradfold"
+
+    def getGroupName(self) -> str:
+        return self._name
+
+    def setGroupName(self, name: str) -> None:
+        self._name = name
+
+    def getGroupDesc(self) -> str:
+        return self._description
+
+    def setGroupDesc(self, description: str) -> None:
+        self._description = description
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        return self._devices
+
+    def _get_backend(self, device: torch.device) -> Backend:
+        return self.backend
+
+    def _get_sequence_number_for_group(self) -> int:
+        return self.backend.calls_made()
+
+
+# -- FSDP2 ----------------------------------------------------------------------------------------
+
+
+def fsdp_parameter_groups(state: "FSDPState") -> list[Any]:
+    """Before 2.12, a sharded module has at most one group."""
+    if hasattr(state, "_fsdp_param_groups"):
+        return state._fsdp_param_groups
+    return [state._fsdp_param_group] if state._fsdp_param_group else []
+
+
+# -- torchrun -------------------------------------------------------------------------------------
+
+
+def parse_torchrun_options(options: Sequence[str], script: str) -> argparse.Namespace:
+    """Raises ValueError for an option that only a newer torchrun has."""
+    from torch.distributed import run
+
+    parser = run.get_args_parser()  # type: ignore[no-untyped-call]
+    for option in options:
+        if (name := option.partition("=")[0]) not in parser._option_string_actions:
+            raise ValueError(f"PyTorch {_VERSION} has no {name}. Remove it, or upgrade PyTorch")
+    before_2_10 = argparse.Namespace(duplicate_stdout_filters=[], duplicate_stderr_filters=[])
+    args: argparse.Namespace = parser.parse_args([*options, "--", script])
+    return argparse.Namespace(**vars(before_2_10) | vars(args))
+
+
+def keep_ignoring_sighup(config: Any) -> None:
+    """Before 2.10, torchrun sets its handler for SIGHUP whenever it starts workers."""
+    if hasattr(config, "signals_to_handle"):
+        names = config.signals_to_handle.split(",")
+        config.signals_to_handle = ",".join(name for name in names if name != "SIGHUP")
+        return
+    context = importlib.import_module(
+        "torch.distributed.elastic.multiprocessing.api"
+    ).SubprocessContext
+    original = context._start
+
+    def start(self: object) -> None:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        original(self)
+
+    context._start = start
