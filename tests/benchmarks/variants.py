@@ -23,7 +23,7 @@ def has_current_pytorch():
         major, minor, *_ = importlib.metadata.version("torch").split(".")
     except importlib.metadata.PackageNotFoundError:
         return False
-    return (int(major), int(minor)) >= (2, 14)
+    return (int(major), int(minor)) >= (2, 9)
 
 
 class Variant:

@@ -13,10 +13,11 @@ _ATTEMPT_ID = "GRADFOLD_ATTEMPT_ID"
 def on_start_of_python() -> None:
     """Is called by site/sitecustomize.py, before the first line of the script."""
     if _ATTEMPT_ID in os.environ:
-        from _gradfold_startup import exceptions, integrations, seeds, sources
+        from _gradfold_startup import exceptions, integrations, launchers, seeds, sources
 
         exceptions.watch()
         integrations.install()
+        launchers.watch()
         seeds.set_initial_seeds()
         sources.watch()
 

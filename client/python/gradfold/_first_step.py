@@ -16,6 +16,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from _gradfold_startup import world
 from gradfold._log import once_per_machine
 from gradfold._torch_utils import internals, progress
 
@@ -65,6 +66,8 @@ def _before_optimizer_step(optimizer: Optimizer, *_: object) -> None:
 @functools.cache  # once in a process
 def _on_first_step() -> None:
     progress.on_training()
+    if place := world.place():
+        world.warn_if_alone(place.group_world_size)
 
 
 def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:

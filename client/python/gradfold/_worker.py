@@ -19,7 +19,7 @@ def prepare() -> None:
         logger.debug("%s", error)
         return
     from gradfold import _first_step
-    from gradfold.distributed._store import serve_workers
+    from gradfold.distributed._init_method import serve_workers
 
     _first_step.install()
     register_backend("gloo")

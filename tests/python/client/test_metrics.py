@@ -82,7 +82,7 @@ def test_curves_are_copied(client, name, running, tmp_path, target):
 
 @pytest.fixture
 def scalars():
-    pytest.importorskip("torch", minversion="2.14")
+    pytest.importorskip("torch", minversion="2.9")
     from gradfold._client.metrics import Metrics
 
     return Metrics()

@@ -85,7 +85,7 @@ def test_the_c_program_is_built_and_adds(tmp_path):
 
 @pytest.mark.slow
 def test_gradfold_run_passes_the_arguments_on(tmp_path):
-    pytest.importorskip("torch", minversion="2.14")
+    pytest.importorskip("torch", minversion="2.9")
     (tmp_path / "train.py").write_text("import sys; print(sys.argv[1:])")
     said = run_script(tmp_path, pasted("docs/launcher.md", "train.py --epochs"))
     assert "['--epochs', '3']" in said
@@ -93,6 +93,6 @@ def test_gradfold_run_passes_the_arguments_on(tmp_path):
 
 @pytest.mark.slow
 def test_sync_every_reaches_the_script(tmp_path):
-    pytest.importorskip("torch", minversion="2.14")
+    pytest.importorskip("torch", minversion="2.9")
     (tmp_path / "train.py").write_text("import os; print('N =', os.environ['GRADFOLD_SYNC_EVERY'])")
     assert "N = 10" in run_script(tmp_path, pasted("docs/diloco.md", "--sync-every 10 train.py"))

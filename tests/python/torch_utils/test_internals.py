@@ -83,7 +83,7 @@ def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
     closed = {}
 
     class Workers:
-        filtered_stdout = filtered_stderr = None
+        filtered_stdout = filtered_stderr = _stdout_tail = _stderr_tail = None
         _tail_logs = ()
         _close = staticmethod(closed.update)
 
@@ -92,16 +92,16 @@ def test_the_wait_for_stopped_workers_can_be_limited(monkeypatch):
 
 
 def test_no_other_file_has_a_private_name_of_a_module_of_pytorch():
-    assert [
+    assert {
         path.name
         for path in Path(gradfold.__file__).parent.glob("**/*.py")
         if re.search(
             r"(?<![.\w])(torch|dist)(\.\w+)*(\.| import )_[a-zA-Z]", path.read_text("utf-8")
         )
-    ] == ["internals.py"]
+    } == {"compat.py", "internals.py"}
 
 
 def test_an_older_pytorch_is_refused(monkeypatch):
-    monkeypatch.setattr(torch, "__version__", "2.13.1+cu130")
-    with pytest.raises(RuntimeError, match="PyTorch 2.13.1.* needs 2.14 or newer"):
+    monkeypatch.setattr(torch, "__version__", "2.8.1+cu130")
+    with pytest.raises(RuntimeError, match="PyTorch 2.8.1.* needs 2.9 or newer"):
         gradfold.distributed.register()

@@ -9,14 +9,15 @@
    way from that wait to step 1. So the Store raises an exception, and torchrun is called again.
 """
 
+import contextlib
 import dataclasses
 import itertools
 import logging
 import os
 import signal
-import socket
 import sys
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
 
 import torch
 from torch.distributed import run as torchrun
@@ -25,9 +26,11 @@ from torch.distributed.elastic.multiprocessing import LogsDest, LogsSpecs, Signa
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
-from _gradfold_startup import seeds
+from _gradfold_startup import seeds, world
+from _gradfold_startup.lifeline import Lifeline
 from _gradfold_startup.reports import VARIABLE as REPORTS_VARIABLE
 from gradfold._client import env, job_keys
+from gradfold._launcher import master_address
 from gradfold._launcher.errors import AttemptAborted, ExitStatus, JobFinished, LaunchError
 from gradfold._launcher.machine_server import dying_with_launcher
 from gradfold._launcher.options import RunOptions
@@ -51,9 +54,9 @@ class Agent:
         self._reports = reports
         self._handler: _RendezvousHandler
         elastic.rendezvous_handler_registry.register("gradfold", lambda _: self._handler)
-        internals.control_stop_of_workers(
-            options.shutdown_timeout, lambda: self._handler.snapshots.untouched()
-        )
+        self._lifeline = Lifeline(str(reports.path.with_name("lifeline")))
+        os.environ[world.NOTES] = tempfile.mkdtemp(dir=reports.path.parent)
+        internals.control_stop_of_workers(options.shutdown_timeout, self._stopping)
         os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have other sizes
         os.environ[REPORTS_VARIABLE] = str(reports.path)
         try:
@@ -73,15 +76,24 @@ class Agent:
         on_attempt: Callable[[Rendezvous], None],
     ) -> None:
         """Runs the script until it succeeds on all machines. A signal raises KeyboardInterrupt."""
-        self._handler = _RendezvousHandler(rendezvous, servers, snapshots, on_attempt)
+        self._handler = _RendezvousHandler(
+            rendezvous, servers, snapshots, on_attempt, self._options.listen
+        )
         try:
             while not self._launch(rendezvous):
                 pass
+            world.warn_if_alone(len(rendezvous.attempt.members))
         except SignalException:
             raise KeyboardInterrupt from None
         finally:  # torchrun has set its own handlers
             for number in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, signal.default_int_handler)
+
+    @contextlib.contextmanager
+    def _stopping(self) -> Iterator[None]:
+        seconds = self._options.shutdown_timeout
+        with self._handler.snapshots.untouched(), self._lifeline.stopping(seconds):
+            yield
 
     def _launch(self, rendezvous: Rendezvous) -> bool:
         """Calls torchrun once. Returns True if the script has succeeded on all machines."""
@@ -112,8 +124,10 @@ class _RendezvousHandler(elastic.RendezvousHandler):
         servers: ShardServers,
         snapshots: Snapshots,
         on_attempt: Callable[[Rendezvous], None],
+        listen: str,
     ) -> None:
         self.snapshots = snapshots
+        self._listen = listen
         self._rendezvous = rendezvous
         self._servers = servers
         self._on_attempt = on_attempt
@@ -133,9 +147,7 @@ class _RendezvousHandler(elastic.RendezvousHandler):
         os.environ[env.SHARD_SERVERS] = self._servers.negotiate()
         prefix = f"{job_keys.attempt_prefix(attempt.id)}torchrun/"
         store = Store(rendezvous.client, rendezvous.job, prefix, rendezvous.raise_if_aborted)
-        with socket.socket() as probe:  # for libraries that open MASTER_PORT themselves
-            probe.bind(("", 0))
-            master = elastic.RendezvousStoreInfo("127.0.0.1", probe.getsockname()[1])
+        master = elastic.RendezvousStoreInfo(*master_address.agree(rendezvous, self._listen))
         return elastic.RendezvousInfo(store, rendezvous.rank, len(attempt.members), master)
 
     def num_nodes_waiting(self) -> int:
@@ -186,6 +198,7 @@ class _RestartCounter(LogsSpecs):
         for variables in envs.values():
             variables["TORCHELASTIC_RESTART_COUNT"] = str(restarts)
             variables["TORCHELASTIC_MAX_RESTARTS"] = str(limit)
+            world.remember_place(variables)
         return destinations
 
 

@@ -112,7 +112,7 @@ def register_backend(name: str, create: Creator, devices: Sequence[str]) -> None
         for method in ("is_completed", "result", "source_rank", "_source_rank"):
             _forward_to_inner_work(method, method.lstrip("_"))
     if not _HAS_PYTHON_BACKENDS:
-        _creators[name] = create
+        _creators.setdefault(name, create)
         _redirect_new_groups(tuple(devices))
         return
     if name != "gradfold":
@@ -202,14 +202,20 @@ def _collective(name: str, options_type: type) -> Callable[..., Any]:
     return method
 
 
-def _overloaded(name: str, options_type: type) -> Callable[..., Any]:
-    """Like _collective(), for methods with short forms, such as `group.allreduce(tensor)`. The base
-    class completes the arguments, and calls the method again."""
+def _through_base(name: str) -> Callable[..., Any]:
+    """Like _collective(), for methods that the base class calls back. The base class completes
+    short forms, such as `group.allreduce(tensor)`. It also wraps the Work, whose Python half would
+    otherwise be freed while DDP's join() still needs it."""
+    state = threading.local()  # .is_callback
 
     def method(group: "ProcessGroup", *args: Any, **kwargs: Any) -> Any:
-        if args and isinstance(args[-1], options_type):
+        if vars(state).pop("is_callback", False):
             return getattr(group.backend, name)(*args)
-        return getattr(dist.ProcessGroup, name)(group, *args, **kwargs)
+        state.is_callback = True
+        try:
+            return getattr(dist.ProcessGroup, name)(group, *args, **kwargs)
+        finally:
+            state.is_callback = False
 
     return method
 
@@ -227,11 +233,11 @@ class ProcessGroup(_ProcessGroup):  # type: ignore[misc]
         self._devices = [torch.device(device) for device in devices]
         self._name = self._description = ""
 
-    allreduce = _overloaded("allreduce", c10d.AllreduceOptions)
-    allgather = _overloaded("allgather", c10d.AllgatherOptions)
-    barrier = _overloaded("barrier", c10d.BarrierOptions)
-    broadcast = _overloaded("broadcast", c10d.BroadcastOptions)
-    reduce_scatter = _overloaded("reduce_scatter", c10d.ReduceScatterOptions)
+    allreduce = _through_base("allreduce")
+    allgather = _through_base("allgather")
+    barrier = _through_base("barrier")
+    broadcast = _through_base("broadcast")
+    reduce_scatter = _through_base("reduce_scatter")
     allgather_coalesced = _collective("allgather_coalesced", c10d.AllgatherOptions)
     allreduce_coalesced = _collective("allreduce_coalesced", c10d.AllreduceCoalescedOptions)
     alltoall = _collective("alltoall", c10d.AllToAllOptions)

@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 import torch
 import torch.distributed as dist
 
+from _gradfold_startup import lifeline, world
 from gradfold._client import env
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.devices import RECORDING, check_device
@@ -45,7 +46,10 @@ def create(name: str, options: compat.BackendOptions, own_options: object) -> An
     # With --sync-every, compression applies to pseudo-gradients instead of DDP's buckets.
     if not os.environ.get(env.SYNC_EVERY) and chosen_compression() != "none":
         watch_ddp()
+    lifeline.hold()
     members = rendezvous(options.store, options.group_rank, ranks, is_default, seconds)
+    if is_default:
+        world.note_group(len(ranks), len(set(members.machines)))
     if members.is_local_subgroup:
         return compat.create_own_backend(_local_backend(name), options, own_options)
     return Backend(name, members, seconds, is_default)

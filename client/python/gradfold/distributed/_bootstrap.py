@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
+from _gradfold_startup import world
 from gradfold import errors
 from gradfold._client import env
 from gradfold._client.client import Client
@@ -99,9 +100,13 @@ def rendezvous(
     store.set(
         f"{prefix}{me}", json.dumps([host, f"{host}/{node}" if node else str(me), _network_id()])
     )
-    wait = Wait(
-        f"rank {ranks[me]} on {host}", "the creation of a process group", seconds, threading.Event()
-    )
+    call = "the creation of a process group"
+    if is_default and (place := world.place()) and len(ranks) > place.world_size:
+        call += (
+            f". The script asks for {len(ranks)} ranks, but `gradfold run` has started "
+            f"{place.world_size}: use WORLD_SIZE, or change --nproc-per-node or --nnodes"
+        )
+    wait = Wait(f"rank {ranks[me]} on {host}", call, seconds, threading.Event())
 
     def missing() -> str:
         absent = [rank for i, rank in enumerate(ranks) if not store.check([f"{prefix}{i}"])]

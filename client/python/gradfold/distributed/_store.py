@@ -1,20 +1,15 @@
 """The Store of torch.distributed, on keys of the server. So it needs no open port."""
 
-import itertools
 import math
-import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, TypeVar
-from urllib.parse import parse_qsl, urlparse
+from typing import TypeVar
 
 import torch.distributed as dist
 
 from gradfold import errors
-from gradfold._client import env
 from gradfold._client.client import Client
-from gradfold._client.job_keys import attempt_prefix
 from gradfold._torch_utils import internals
 
 T = TypeVar("T")
@@ -128,32 +123,3 @@ class Store(internals.Store):
         clone = Store(self._client, self._job, self._prefix, self._meanwhile)
         clone.set_timeout(self.timeout)
         return clone
-
-
-def serve_workers() -> None:
-    """From now on, init_process_group() of all ranks uses a Store on the server.
-
-    Some scripts make a tcp:// address of torchrun's variables, so those get this Store, too.
-    """
-    uses = itertools.count()  # a second init_process_group() must not find the keys of the first
-
-    def handler(
-        original: Callable[..., Iterator[object]], url: str, **options: Any
-    ) -> Iterator[object]:
-        given = dict(parse_qsl(urlparse(url).query))
-        size = os.environ.get("WORLD_SIZE")
-        if size is None or given.get("world_size", size) != size:  # a group of the script's own
-            yield from original(url, **options)
-            return
-        timeout = options.get("timeout") or dist.default_pg_timeout
-        client = Client(connect_timeout=timeout.total_seconds(), shared_memory=False)
-        store = Store(
-            client,
-            os.environ[env.JOB],
-            f"{attempt_prefix(os.environ[env.ATTEMPT_ID])}{next(uses)}/",
-        )
-        store.set_timeout(timeout)
-        yield store, int(given.get("rank") or os.environ["RANK"]), int(size)
-
-    for scheme in ("env", "tcp"):
-        internals.wrap_rendezvous_handler(scheme, handler)
