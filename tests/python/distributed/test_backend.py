@@ -17,6 +17,7 @@ from test_local_server import stop_servers
 from torch.distributed import _functional_collectives
 
 import gradfold
+from gradfold._torch_utils import compat
 
 PATH = os.pathsep.join(
     filter(None, [os.path.join(ROOT, "client/python"), os.environ.get("PYTHONPATH")])
@@ -72,7 +73,7 @@ def asynchronous(rank, folder):
         (event.input_shapes, event.is_async)
         for event in profile.events()
         if event.name == "gradfold:all_reduce"
-    ] == [([[2, 5]], True)]
+    ] == [([[2, 5]], compat.HAS_ASYNCHRONOUS_EVENTS)]
 
 
 def messages(rank):

@@ -137,8 +137,10 @@ def one_call(call, rank):
             "all_reduce": lambda: dist.all_reduce(own),
             "reduce": lambda: dist.reduce(own, 3),
             "broadcast": lambda: dist.broadcast(own, 1),
-            "all_gather": lambda: dist.all_gather_single(whole, own),
-            "reduce_scatter": lambda: dist.reduce_scatter_single(own, whole),
+            "all_gather": lambda: dist.all_gather(list(whole.chunk(dist.get_world_size())), own),
+            "reduce_scatter": lambda: dist.reduce_scatter(
+                own, list(whole.chunk(dist.get_world_size()))
+            ),
             "all_to_all": lambda: dist.all_to_all_single(torch.empty_like(whole), whole),
             "send": lambda: (dist.recv if rank % 2 else dist.send)(own, rank ^ 1),
         }[call]()

@@ -65,6 +65,24 @@ if RANK == 0:
 """
 
 
+SPAWNED_STEPS = """
+import gradfold.torch
+
+def train(local):
+    dist.init_process_group("gloo", rank=2 * RANK + local, world_size=2 * SIZE)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    done = []
+    for number in gradfold.torch.steps(4, model, every=1):
+        if (number, dist.get_rank(), os.environ["TORCHELASTIC_RESTART_COUNT"]) == (3, 3, "0"):
+            os.kill(os.getpid(), 9)
+        model(torch.ones(1)).backward()
+        done.append(number)
+    os.write(1, f"counted {dist.get_world_size()}, resumed: {done[0] > 0}\\n".encode())
+
+mp.start_processes(train, nprocs=2, start_method="fork")
+"""
+
+
 def row(name, script, counts, sentence=None, mark=exhaustive):
     return pytest.param(script, counts, sentence, id=name, marks=mark)
 
@@ -106,6 +124,7 @@ def network(tmp_path):
             ["4"] * 4 + ["2"] * 3,
             mark=slow,
         ),
+        row("own ranks with checkpoints", SPAWNED_STEPS, ["4, resumed: True"] * 2),
         row("own file", 'spawn(0, 2, init_method=f"file://{os.getcwd()}/a")', ["2"] * 2, "apart"),
         row("own size", 'os.environ.update(RANK="0", WORLD_SIZE="1"); count()', ["1"], "apart"),
         row("no group", "step(); step()", [], "works alone", slow),

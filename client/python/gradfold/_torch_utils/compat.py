@@ -30,6 +30,8 @@ Creator = Callable[[BackendOptions, object], Any]
 
 _VERSION: Any = torch.__version__  # which can be compared with numbers
 _HAS_PYTHON_BACKENDS = hasattr(dist.Backend, "_ensure_backend_registered")  # from 2.14 on
+# Before 2.12, the profiler drops an event that another thread ends.
+HAS_ASYNCHRONOUS_EVENTS: bool = _VERSION >= (2, 12)
 
 # -- Calls in progress ----------------------------------------------------------------------------
 

@@ -112,6 +112,9 @@ def begin_event(title: str, inputs: Sequence[torch.Tensor]) -> Callable[[], None
         return lambda: None
     begin: Any = _autograd._record_function_with_args_enter
     handle = begin(title, *inputs)
+    if not compat.HAS_ASYNCHRONOUS_EVENTS:
+        _autograd._record_function_with_args_exit(handle)
+        return lambda: None
     return lambda: _autograd._record_function_with_args_exit(handle)
 
 
