@@ -31,7 +31,7 @@ def watch() -> None:
 
 def _adapt_torchrun(api: Any) -> None:
     """All forms of torchrun end in launch_agent(), and so does Accelerate with several GPUs."""
-    from torch.distributed.elastic.utils import macros
+    from torch.distributed.elastic.utils.api import macros
 
     original = api.launch_agent
 

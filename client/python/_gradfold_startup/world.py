@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 logger = logging.getLogger("gradfold.world")
 
-NOTES = "GRADFOLD_NOTES"  # a directory of the launcher
+_NOTES = "GRADFOLD_NOTES"  # a directory of the launcher
 _PLACE = "GRADFOLD_PLACE"
 _JOINED = "GRADFOLD_RANK_PID"  # the process that has created a default process group
 
@@ -31,6 +31,13 @@ class Place(NamedTuple):
 
     def variables(self) -> dict[str, str]:
         return {name.upper(): str(value) for name, value in self._asdict().items()}
+
+
+def begin(notes: str) -> None:
+    """Is called by the launcher, which is no worker even if a worker has started it."""
+    os.environ[_NOTES] = notes
+    os.environ.pop(_PLACE, None)
+    forget_group()
 
 
 def remember_place(variables: dict[str, str]) -> None:
@@ -73,7 +80,7 @@ def note_group(size: int, machines: int) -> None:
 
 
 def forget_group() -> None:
-    """The function that was the rank has returned, and this process is a launcher again."""
+    """This process is a launcher, and no longer a rank."""
     os.environ.pop(_JOINED, None)
 
 
@@ -95,7 +102,7 @@ def warn_if_alone(machines: int) -> None:
 def _note(name: str) -> bool:
     """Returns True for the first call with this name on this machine."""
     try:
-        os.close(os.open(os.path.join(os.environ[NOTES], name), os.O_CREAT | os.O_EXCL, 0o600))
+        os.close(os.open(os.path.join(os.environ[_NOTES], name), os.O_CREAT | os.O_EXCL, 0o600))
     except (KeyError, OSError):
         return False
     return True

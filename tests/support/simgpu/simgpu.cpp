@@ -267,7 +267,8 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     {
         host_waits(clock_of(stream.id()));
     }
-    void waitStream(const c10::Stream &waiter, const c10::Stream &source) const override
+    // No `override`, because PyTorch 2.9 lacks this method.
+    void waitStream(const c10::Stream &waiter, const c10::Stream &source) const
     {
         stream_waits(waiter.id(), clock_of(source.id()));
     }
@@ -767,7 +768,7 @@ extern "C" {
 
 void simgpu_start()
 {
-    c10::impl::registerDeviceGuard(kType, new Guard);
+    static c10::impl::DeviceGuardImplRegistrar guard(kType, new Guard);
     c10::SetAllocator(kType, &device_memory);
     at::RegisterPrivateUse1HooksInterface(new Hooks);
     auto &all = *new torch::Library(torch::Library::IMPL, "_", DispatchKey::PrivateUse1, __FILE__,

@@ -55,7 +55,7 @@ class Agent:
         self._handler: _RendezvousHandler
         elastic.rendezvous_handler_registry.register("gradfold", lambda _: self._handler)
         self._lifeline = Lifeline(str(reports.path.with_name("lifeline")))
-        os.environ[world.NOTES] = tempfile.mkdtemp(dir=reports.path.parent)
+        world.begin(notes=tempfile.mkdtemp(dir=reports.path.parent))
         internals.control_stop_of_workers(options.shutdown_timeout, self._stopping)
         os.environ.pop("TORCH_ELASTIC_WORKER_IDENTICAL", None)  # machines may have other sizes
         os.environ[REPORTS_VARIABLE] = str(reports.path)

@@ -328,7 +328,7 @@ def parse_torchrun_options(options: Sequence[str], script: str) -> argparse.Name
     """Raises ValueError for an option that only a newer torchrun has."""
     from torch.distributed import run
 
-    parser = run.get_args_parser()  # type: ignore[no-untyped-call]
+    parser = run.get_args_parser()
     for option in options:
         if (name := option.partition("=")[0]) not in parser._option_string_actions:
             raise ValueError(f"PyTorch {_VERSION} has no {name}. Remove it, or upgrade PyTorch")

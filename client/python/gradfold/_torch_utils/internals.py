@@ -55,6 +55,7 @@ RootOptions = (
     | RootedReduceOptions
 )
 Store = _distributed_c10d.Store
+TCPStore = _distributed_c10d.TCPStore
 FileStore = _distributed_c10d.FileStore
 GradBucket = _distributed_c10d.GradBucket
 

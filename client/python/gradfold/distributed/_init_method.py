@@ -32,14 +32,14 @@ def serve_workers() -> None:
     """From now on, env:// and tcp:// lead to the server, and a TCPStore says why it waits."""
     for scheme in ("env", "tcp"):
         internals.wrap_rendezvous_handler(scheme, _meet)
-    _explain_waits_of(dist.TCPStore)
+    _explain_waits_of(internals.TCPStore)
 
 
 def _meet(original: Callable[..., Iterator[object]], url: str, **options: Any) -> Iterator[object]:
     parts, place = urlparse(url), world.place()
     given = dict(parse_qsl(parts.query))
-    rank = int(given.get("rank") or os.environ.get("RANK", -1))
-    size = int(given.get("world_size") or os.environ.get("WORLD_SIZE", -1))
+    rank = int(given.get("rank") or os.environ.get("RANK", "-1"))
+    size = int(given.get("world_size") or os.environ.get("WORLD_SIZE", "-1"))
     address = parts.netloc or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
     if place is None or not 0 <= rank < size or not _is_of_launcher(place, address, size):
         yield from original(url, **options)
