@@ -5,6 +5,7 @@ library. Without `gradfold run`, it only makes the name of the backend known. It
 package gradfold, whose import loads NumPy and the C library.
 """
 
+import functools
 import os
 
 _ATTEMPT_ID = "GRADFOLD_ATTEMPT_ID"
@@ -13,13 +14,20 @@ _ATTEMPT_ID = "GRADFOLD_ATTEMPT_ID"
 def on_start_of_python() -> None:
     """Is called by site/sitecustomize.py, before the first line of the script."""
     if _ATTEMPT_ID in os.environ:
-        from _gradfold_startup import exceptions, integrations, launchers, seeds, sources
+        from _gradfold_startup import seeds
 
-        exceptions.watch()
-        integrations.install()
-        launchers.watch()
+        _watch_script()
         seeds.set_initial_seeds()
-        sources.watch()
+
+
+@functools.cache  # once in a process
+def _watch_script() -> None:
+    from _gradfold_startup import exceptions, integrations, launchers, sources
+
+    exceptions.watch()
+    integrations.install()
+    launchers.watch()
+    sources.watch()
 
 
 def on_import_of_torch() -> None:
@@ -30,4 +38,5 @@ def on_import_of_torch() -> None:
     if _ATTEMPT_ID in os.environ:
         from gradfold import _worker
 
+        _watch_script()  # a wrapper may have replaced PYTHONPATH. For seeds, it is too late
         _worker.prepare()

@@ -12,11 +12,30 @@ Callback = Callable[[ModuleType], None]
 
 
 def after_import(name: str, callback: Callback) -> None:
-    """Passes a module to the callback at the end of its import, or now if that has begun."""
-    if name in sys.modules:
-        callback(sys.modules[name])
-    else:
+    """Passes a module to the callback at the end of its import, or now if that is over."""
+    if name not in sys.modules:
         sys.meta_path.insert(0, _Finder(name, callback))
+    elif _is_running(sys.modules[name]):
+        sys.meta_path.insert(0, _Follower(sys.modules[name], callback))
+    else:
+        callback(sys.modules[name])
+
+
+def _is_running(module: ModuleType) -> bool:
+    return getattr(module.__spec__, "_initializing", False)
+
+
+class _Follower:
+    """Calls back at the first other import after the end of one that had begun already."""
+
+    def __init__(self, module: ModuleType, callback: Callback) -> None:
+        self._module: ModuleType | None = module
+        self._callback = callback
+
+    def find_spec(self, *_: object) -> None:
+        if (module := self._module) and not _is_running(module):
+            self._module = None
+            self._callback(module)
 
 
 class _Finder:

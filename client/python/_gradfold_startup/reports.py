@@ -12,8 +12,9 @@ _MAX_TEXT = 1000  # characters
 
 
 class Kind(enum.Enum):
-    CHECKPOINTING = enum.auto()  # a loop with automatic checkpoints has begun
+    CHECKPOINTING = enum.auto()  # the text is the number of a checkpointed loop that has begun
     TRAINING = enum.auto()  # an optimizer has begun its first step
+    SEEDED = enum.auto()  # the text is a script that has got the seeds of its rank
     READ = enum.auto()  # the text is the path of a local module or of a configuration file
     WRITTEN = enum.auto()  # the text is the path of a file that only looks like a configuration
     EXCEPTION = enum.auto()  # the text is the exception that ends a process
@@ -40,7 +41,7 @@ def report(kind: Kind, text: str = "") -> None:
             os.close(descriptor)
 
 
-def count_own(kind: Kind) -> int:
+def count_own(kind: Kind, text: str | None = None) -> int:
     """Counts the reports of one kind that this rank's processes have made in this attempt."""
     try:
         with open(os.environ.get(VARIABLE, ""), "rb") as file:
@@ -48,7 +49,8 @@ def count_own(kind: Kind) -> int:
     except OSError:
         return 0
     rank = os.environ.get("RANK", "0")
-    return sum(own.kind is kind and own.rank == rank for own in reports if own)
+    texts = [own.text for own in reports if own and own.kind is kind and own.rank == rank]
+    return len(texts) if text is None else texts.count(text)
 
 
 def parse(line: bytes) -> Report | None:

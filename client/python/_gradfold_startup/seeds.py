@@ -6,8 +6,11 @@ Processes that the worker starts stay unseeded: equal random numbers would be a 
 
 import os
 import random
+import sys
+from types import ModuleType
 
 from _gradfold_startup.imports import after_import
+from _gradfold_startup.reports import Kind, count_own, report
 
 VARIABLE = "GRADFOLD_RUN_SEED"  # a number that the launchers choose for each training run
 _IS_USED = "GRADFOLD_RUN_SEED_USED"
@@ -17,11 +20,24 @@ def set_initial_seeds() -> None:
     if VARIABLE not in os.environ or _IS_USED in os.environ:
         return
     os.environ[_IS_USED] = "1"
-    source = random.Random(f"{os.environ[VARIABLE]} {os.environ.get('RANK')}")
+    # A shell script may run one training several times, to measure the variance.
+    repetition = count_own(Kind.SEEDED, sys.argv[0])
+    report(Kind.SEEDED, sys.argv[0])
+    source = random.Random(f"{os.environ[VARIABLE]} {os.environ.get('RANK')} {repetition}")
     python_seed, numpy_seed, torch_seed = (source.getrandbits(32) for _ in range(3))
+    process = os.getpid()
+
+    def seed_numpy(module: ModuleType) -> None:
+        if os.getpid() == process:  # NumPy imports this module on demand, maybe in each fork
+            module.seed(numpy_seed)
+
+    def seed_torch(module: ModuleType) -> None:
+        if os.getpid() == process:
+            module.manual_seed(torch_seed)
+
     random.seed(python_seed)
-    after_import("numpy.random", lambda module: module.seed(numpy_seed))
-    after_import("torch", lambda module: module.manual_seed(torch_seed))
+    after_import("numpy.random", seed_numpy)
+    after_import("torch", seed_torch)
 
 
 def pass_to_child() -> None:

@@ -1,5 +1,6 @@
 """Reports the local modules and the configuration files that the script reads before it trains."""
 
+import collections
 import os
 import re
 import sys
@@ -19,7 +20,7 @@ _SUFFIXES = (
     ".yaml",
     ".yml",
 )
-MAX_FILES = 200  # a data set may consist of many small JSON files
+MAX_FILES = 300  # of each suffix; a data set may consist of many small JSON files
 _FOREIGN = re.compile(r"(^|/)(\.[^./]|site-packages/|dist-packages/|lib/python\d|wandb/)")
 _SYSTEM = ("/etc/", "/usr/share/")  # a container may run the script in /
 
@@ -30,6 +31,7 @@ class _Watcher:
         self.roots: list[str] = []
         self.arguments: set[str] = set()
         self._seen: dict[str, Kind] = {}
+        self._counts = collections.Counter[str]()
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Runs for each audit event of Python, and some of those are frequent."""
@@ -52,10 +54,14 @@ class _Watcher:
         if not path or self._seen.get(path) in (kind, Kind.WRITTEN):
             return
         is_new = path not in self._seen
-        if is_new and (self.is_training or len(self._seen) >= MAX_FILES):
+        if is_new and self.is_training:
+            return
+        suffix = os.path.splitext(path)[1]
+        if is_new and path not in self.arguments and self._counts[suffix] >= MAX_FILES:
             return
         if path in self.arguments or self._is_local(path):
             self._seen[path] = kind
+            self._counts[suffix] += is_new
             report(kind, path)
 
     def _is_local(self, path: str) -> bool:

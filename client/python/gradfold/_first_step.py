@@ -78,12 +78,14 @@ def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:
         if ddp is None or model.optimizer_id == id(optimizer):
             _unchecked.remove(model)
             if ddp is not None and internals.has_reduced_gradients(ddp):
-                _compare(ddp)
+                _compare(ddp, optimizer)
 
 
-def _compare(ddp: DistributedDataParallel) -> None:
-    from gradfold._checkpoint.replica_check import DivergedReplicas, compare_replicas
+def _compare(ddp: DistributedDataParallel, optimizer: Optimizer) -> None:
+    from gradfold._checkpoint.replica_check import DivergedReplicas, compare_replicas, is_sharded_by
 
+    if is_sharded_by(ddp, optimizer):  # the script has yet to broadcast the new weights
+        return
     try:
         compare_replicas(ddp, "after the first step", steps=1)
     except DivergedReplicas as error:

@@ -108,6 +108,21 @@ def test_a_later_loop_does_not_hide_what_has_happened_to_an_earlier_one(address,
     assert "replaces what an earlier loop" in start(address, name, 1, two_stages, first=4).said
 
 
+def folds(again):
+    for target in (1.0, -1.0)[again:]:  # after the restart, the script skips the first one
+        model = build()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for step in steps(4, model, optimizer, every=9):
+            learn(model, optimizer, factor=target)
+            if (target, step) == (-1, 1):
+                die()
+
+
+def test_a_loop_does_not_finish_with_the_checkpoint_of_one_that_was_skipped(address, name):
+    with pytest.raises(Failure, match="must not skip those that have finished"):
+        start(address, name, 1, folds)
+
+
 # -- The end of the loop --------------------------------------------------------------------------
 
 
@@ -217,6 +232,8 @@ def plain(again, difference):
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
     if difference == "sharded optimizer":
         optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam)
+    if difference == "own shards":
+        optimizer = torch.optim.SGD(list(model.parameters())[rank::2], 0.1)
     if difference == "loaded weights" and rank == 0:
         module[1].bias.data += 1
     if difference == "loaded optimizer" and rank == 0:
@@ -236,6 +253,8 @@ def test_no_rank_gets_past_a_first_step_with_other_weights(address, name, differ
     assert "would save its" not in str(caught.value)
 
 
-@pytest.mark.parametrize("difference", ["ignored", "sharded optimizer", "local steps"])
+@pytest.mark.parametrize(
+    "difference", ["ignored", "sharded optimizer", "own shards", "local steps"]
+)
 def test_replicas_may_differ_on_purpose(address, name, difference):
     assert not warnings_in(start(address, name, 2, plain, difference=difference))

@@ -73,7 +73,7 @@ def test_the_files_of_a_run_are_its_modules_and_what_it_only_reads_before_its_lo
             file.write("1")
     now = Identity.of(["./train.py", "--config=../named.toml", "--lr", "2"], True)
     assert now.with_files(saved.files).changes_since(saved) == [
-        "it had the arguments '' instead of '--lr 2'",
+        "it had no arguments '--lr 2'",
         "configs/a.yaml, models/net.py have changed",
     ]
 
@@ -105,7 +105,7 @@ def test_a_real_exception_goes_before_an_earlier_one_of_a_rank_that_waited(worke
     assert failure.failure.startswith("rank 3") and not failure.is_consequence
 
 
-@pytest.mark.parametrize("name, stops", [("SIGTERM", True), ("SIGUSR1", False)])
+@pytest.mark.parametrize("name, stops", [("SIGTERM", True), ("SIGUSR1", True), ("SIGALRM", False)])
 def test_a_handled_request_to_stop_is_noted(worker, name, stops):
     script = f"""
 import signal
@@ -141,6 +141,32 @@ def test_seeds_depend_on_run_and_rank_and_yield_to_those_of_the_script(worker):
         assert [a == b for a, b in zip(first, other)] == expected
 
 
+REPEATS = """
+import multiprocessing, os, subprocess, sys, numpy, _gradfold_startup.seeds
+def draw(_):
+    print(numpy.random.rand(), flush=True)
+if sys.argv[1:]:
+    sys.exit(draw(0))
+for _ in range(2):
+    (fork := multiprocessing.get_context("fork").Process(target=draw, args=[0])).start()
+    fork.join()
+    _gradfold_startup.seeds.pass_to_child()
+    subprocess.run([sys.executable, "train.py", "repetition"])
+"""
+
+
+def test_forks_and_repetitions_get_numbers_of_their_own(worker):
+    first, second = (worker.run(REPEATS).split() for _ in range(2))
+    assert len(set(first)) == 4 and first[1::2] == second[1::2]
+
+
+def test_a_library_that_imports_pytorch_is_adapted_without_the_path_of_the_launcher(worker):
+    with open("pytorch_lightning.py", "w") as file:
+        file.write("import torch\nclass Trainer:\n    def fit(self): pass")
+    script = "import pytorch_lightning as pl, this; print(hasattr(pl.Trainer.fit, '__wrapped__'))"
+    assert worker.run(script, PYTHONPATH=os.environ["PYTHONPATH"]).endswith("True\n")
+
+
 def test_another_sitecustomize_still_runs(worker):
     os.mkdir("extra")
     with open("extra/sitecustomize.py", "w") as file:
@@ -157,6 +183,7 @@ def test_only_resume_takes_the_last_run_with_other_arguments(tmp_path):
         "second": command("train.py", "2"),
         "second.previous": command("train.py", "2"),
         "tool": command("trl", "sft"),
+        "wrapped": command("python", "-u", "a.py"),
     }
     for seconds, (job, identity) in enumerate(jobs.items()):
         with contextlib.closing(checkpoint_directory.claim(tmp_path / job, True)) as directory:
@@ -170,6 +197,8 @@ def test_only_resume_takes_the_last_run_with_other_arguments(tmp_path):
         (command("train.py", "1"), True, "first"),
         (command("train.py", "3"), False, None),
         (command("train.py", "3"), True, "second"),
+        (command("python", "a.py", "1e-3"), True, "wrapped"),
+        (command("python", "-u", "b.py", "1e-3"), True, None),
         (command("trl", "sft", "--epochs=2"), True, "tool"),
         (command("trl", "dpo", "--beta=1"), True, None),
     ]:

@@ -237,7 +237,7 @@ def test_the_later_of_two_machines_that_disagree_is_refused(launch, options, sen
     assert sentence in launch("b", **options).ending()
     b = launch("b", 2, arguments=["--out", "b"])
     assert ranks_in_attempt(1, a, b) == [0, 1] and a.has_said(
-        "b has the arguments '--out b' instead of ''"
+        "b has the further arguments '--out b'"
     )
 
 

@@ -44,7 +44,7 @@ class Hyperparameters:
         """Returns a few words for each changed option of an optimizer or a scheduler."""
         pairs = [pair for both in zip(self.groups, saved.groups) for pair in zip(*both)]
         changes = [
-            f"{key.lstrip('_')} = {new[key]} instead of {old[key]}"
+            f"other {key[1:]}" if key[0] == "_" else f"{key} = {new[key]} instead of {old[key]}"
             for new, old in [*pairs, *zip(self.schedulers, saved.schedulers)]
             for key in _changed(new, old)
         ]

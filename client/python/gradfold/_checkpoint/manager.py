@@ -224,7 +224,7 @@ class CheckpointManager:
         skip_loop()
         if loop == 0:
             self._state.check_loaders_not_started()
-        if loop + 1 == _MANY_LOOPS:
+        if variables and loop + 1 == _MANY_LOOPS:
             logger.warning(
                 "each machine keeps two checkpoints of each loop of this script. To save "
                 "disk space, use one loop for all epochs"
@@ -236,7 +236,9 @@ class CheckpointManager:
             )
             self._common_steps, self._last_step = 0, -1
         progress.on_loop()
-        report(Kind.CHECKPOINTING)
+        report(Kind.CHECKPOINTING, str(number))
+        with contextlib.suppress(OSError):  # later attempts see that this loop has begun
+            store.loop_directory(number).mkdir(exist_ok=True)
 
         start_time = time.monotonic()
         self._storage = CheckpointStorage(self.ranks, store, number)
@@ -340,7 +342,21 @@ class CheckpointManager:
         is_exact = os.environ.get(env.COMPRESSION, "none") == "none" and not config.is_enabled()
         manifest = self._storage.manifest
         if manifest and is_exact and os.environ.get("LOCAL_RANK", "0") == "0":
-            self._replay_check.watch(self._store.replay_record(manifest), manifest.step)
+            is_repeated = self._store.loop_directory(manifest.loop + 1).exists()
+            on_difference = self._reject_other_loop if is_repeated else None
+            self._replay_check.watch(
+                self._store.replay_record(manifest), manifest.step, on_difference
+            )
+
+    def _reject_other_loop(self) -> None:
+        """An earlier attempt was past this loop. The script may now have left it out."""
+        problem = (
+            f"cannot tell whether the checkpoint of job '{self._job}' belongs to this loop: loops "
+            "are told apart by their order, so the script must not skip those that have finished"
+        )
+        if not os.environ.get(env.IS_RESUME_GIVEN):
+            raise _fatal(f"{problem}. If it has skipped none, add --resume")
+        logger.warning("%s", problem)
 
     def load(self) -> None:
         """Loads the checkpoint again, if the loop has not made a step yet."""

@@ -1,5 +1,6 @@
 """Finds ranks of DDP whose weights have drifted apart, and ranks that train on equal data."""
 
+import functools
 import itertools
 import logging
 import zlib
@@ -47,6 +48,28 @@ class DivergedReplicas(RuntimeError):
     """Raised on all ranks of a DDP model whose weights differ by more than rounding."""
 
 
+def _all_gather(ddp: DistributedDataParallel, values: torch.Tensor) -> torch.Tensor:
+    """Returns a row for each replica. A group of NCCL takes only tensors of its device."""
+    values = values.to(next(ddp.parameters()).device)
+    rows = [torch.empty_like(values) for _ in range(ddp.process_group.size())]
+    dist.all_gather(rows, values, ddp.process_group)
+    return torch.stack(rows).cpu()
+
+
+def is_sharded_by(ddp: DistributedDataParallel, optimizer: torch.optim.Optimizer) -> bool:
+    """True if the optimizers of the ranks have different parameters. This is a collective call."""
+    if ddp.process_group.size() == 1:
+        return False
+    optimized = {id(p) for group in optimizer.param_groups for p in group["params"]}
+    names = [
+        name
+        for name, parameter in ddp.module.named_parameters()
+        if id(parameter) in optimized and name not in ddp.parameters_to_ignore
+    ]
+    rows = _all_gather(ddp, torch.tensor([zlib.crc32(repr(names).encode())], device="cpu"))
+    return bool((rows != rows[0]).any())
+
+
 @torch.no_grad()
 def compare_replicas(
     ddp: DistributedDataParallel,
@@ -78,11 +101,7 @@ def compare_replicas(
     if group.size() == 1 or not weights:
         return []
 
-    def all_gather(values: torch.Tensor) -> torch.Tensor:
-        values = values.to(weights[0][1].device)
-        rows = [torch.empty_like(values) for _ in range(group.size())]
-        dist.all_gather(rows, values, group)
-        return torch.stack(rows).cpu()
+    all_gather = functools.partial(_all_gather, ddp)
 
     def checksum(weight: torch.Tensor) -> int:
         known = checksums and checksums.get((weight.data_ptr(), weight.nbytes))

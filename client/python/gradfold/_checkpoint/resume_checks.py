@@ -1,4 +1,4 @@
-"""Finds what a checkpoint lacks. All checks here only warn, and only in a resumed run."""
+"""Finds what a checkpoint lacks. Only a resumed run hears of these checks."""
 
 import contextlib
 import dis
@@ -9,7 +9,7 @@ import logging
 import numbers
 import re
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -37,15 +37,15 @@ class ReplayCheck:
 
     def __init__(self, optimizers: Iterable[torch.optim.Optimizer], rank: int) -> None:
         self._rank = rank
-        self._pending: tuple[Path, int] | None = None
+        self._pending: tuple[Path, int, Callable[[], None] | None] | None = None
         self._hooks = []
         for optimizer in optimizers:
             with contextlib.suppress(AttributeError):  # a wrapper that skips Optimizer.__init__()
                 self._hooks.append(optimizer.register_step_post_hook(self._after_optimizer_step))
 
-    def watch(self, record: Path, step: int) -> None:
+    def watch(self, record: Path, step: int, on_difference: Callable[[], None] | None) -> None:
         """Compares the next optimizer step with a record, or writes that record."""
-        self._pending = record, step
+        self._pending = record, step, on_difference
 
     def close(self) -> None:
         for hook in self._hooks:
@@ -55,7 +55,7 @@ class ReplayCheck:
     def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if self._pending is None:
             return
-        (record, step), self._pending = self._pending, None
+        (record, step, on_difference), self._pending = self._pending, None
         norms, precision = _gradient_norms(optimizer)
         rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
         try:
@@ -85,6 +85,10 @@ class ReplayCheck:
                 np.linalg.norm(norms),
                 np.linalg.norm(first_norms),
             )
+        else:
+            return
+        if on_difference:
+            on_difference()
 
 
 @torch.no_grad()

@@ -98,6 +98,8 @@ def export(argv: Sequence[str]) -> int:
                 torch.save(weights, stream)
             file.commit(args.output)
         logger.info("wrote %d tensors of step %d to %s", len(weights), manifest.step, args.output)
+        if not manifest.is_final:
+            logger.info("these are not the final weights: the loop had not ended at that step")
         return 0
     raise LaunchError(
         "cannot find a complete checkpoint: copy the job's directories from the other machines, "

@@ -91,12 +91,15 @@ class MachineDirectory:
         ]
         if not runs:
             return
-        job = self.path.parent.with_name(self.path.parent.name + PREVIOUS)
+        # A repeated command with --fresh must not replace a finished run by its own few steps.
+        suffix = f"{PREVIOUS}-finished" if self.record.finished_at else PREVIOUS
+        job = self.path.parent.with_name(self.path.parent.name + suffix)
         target = job / self.path.name
         try:
             target.mkdir(parents=True, exist_ok=True)
             with contextlib.closing(MachineDirectory(target)) as previous:
                 for path in target.glob("generation*"):
+                    logger.info("deleting '%s', which an earlier --fresh has set aside", path)
                     shutil.rmtree(path)
                 for path in runs:
                     path.rename(target / path.name)
@@ -162,9 +165,9 @@ def find_run(root: Path, default_name: str, resumed: Identity | None) -> str | N
     runs = []
     for path in root.glob("*/machine-*"):
         record = MachineRecord.read(path)
-        is_same = record.default_name == default_name
+        is_same = default_name in (record.default_name, path.parent.name)
         is_candidate = is_same or (resumed and resumed.has_script_of(record.identity))
-        if is_candidate and not path.parent.name.endswith(PREVIOUS):
+        if is_candidate and PREVIOUS not in path.parent.name:
             is_here = record.host == socket.gethostname()  # hosts may share a home directory
             with contextlib.suppress(FileNotFoundError):  # a running job has replaced a file
                 times = [file.stat().st_mtime for file in path.glob("generation*/*.ckpt")]

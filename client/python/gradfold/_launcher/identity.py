@@ -34,12 +34,16 @@ class Identity:
 
     @classmethod
     def of(cls, command: list[str], is_python_file: bool) -> "Identity":
-        """Commands such as `trl sft` and `python train.py` have their script in two words."""
+        """A command such as `trl sft` or `python -u train.py` has its script in two words."""
         script, *arguments = command
-        if not is_python_file and arguments and not arguments[0].startswith("-"):
-            script += " " + arguments.pop(0)
+        if not is_python_file:
+            places = [i for i, word in enumerate(arguments) if word.endswith((".py", ".sh"))]
+            places += [i + 1 for i, word in enumerate(arguments[:-1]) if word == "-m"]
+            if places or (arguments and not arguments[0].startswith("-")):
+                script += " " + arguments.pop(min(places, default=0))
         identity = cls(script, arguments, os.getcwd())
-        return identity.with_files([identity.script_name] if is_python_file else [])
+        shell_scripts = [identity.name_of(os.path.abspath(w)) for w in command if w.endswith(".sh")]
+        return identity.with_files([identity.script_name] if is_python_file else shell_scripts)
 
     @property
     def script_name(self) -> str:
@@ -96,6 +100,8 @@ def describe_arguments(theirs: list[str], ours: list[str]) -> str:
     if start and is_value and re.fullmatch(r"-[^=]*", ours[start - 1]):
         start -= 1
     first, second = (shlex.join(words[start : len(words) - end]) for words in (theirs, ours))
+    if not (first and second):
+        return f"the further arguments '{first}'" if first else f"no arguments '{second}'"
     return f"the arguments '{first}' instead of '{second}'"
 
 

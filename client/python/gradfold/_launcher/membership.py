@@ -14,6 +14,7 @@
 """
 
 import itertools
+import os
 import re
 import zlib
 from collections.abc import Callable
@@ -217,8 +218,14 @@ class View:
 def _compare_code(first: Machine, second: Machine) -> str:
     if first.script != second.script:
         return f"{first.host} runs {first.script}, but {second.host} runs {second.script}"
-    names = different_files(first.files, second.files)
+    names = binding_files(different_files(first.files, second.files), first)
     return describe_files(names, first, second) if names else ""
+
+
+def binding_files(names: list[str], machine: Machine) -> list[str]:
+    """A JSON file that no argument names may have the results that only machine 0 writes."""
+    arguments = " ".join(machine.arguments)
+    return [n for n in names if not n.endswith(".json") or os.path.basename(n) in arguments]
 
 
 def describe_files(names: list[str], first: Machine, second: Machine) -> str:

@@ -262,7 +262,8 @@ class Rendezvous:
             if not names or other.id == me.id:
                 continue
             message = membership.describe_files(names, me, other)
-            if self.attempt.number == me.first_attempt == other.first_attempt:
+            is_first = self.attempt.number == me.first_attempt == other.first_attempt
+            if is_first and membership.binding_files(names, me):
                 self.leave(message, Failure(message, fatal_error=message))
             else:
                 logger.warning("%s", message)
@@ -479,7 +480,7 @@ class Rendezvous:
             logger.info("--fresh has no effect, because the job runs on other machines")
         if attempt.fresh:
             logger.info("the job starts from scratch, because of --fresh")
-        elif attempt.saved_steps and not any(member.attempts for member in view.members):
+        elif attempt.saved_steps and not (me.resume or any(m.attempts for m in view.members)):
             logger.info("the job has a checkpoint. Use --fresh to start from scratch")
         elif me.has_trained and not any(member.is_checkpointing for member in view.members):
             logger.warning(

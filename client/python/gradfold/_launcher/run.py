@@ -64,7 +64,8 @@ def main(argv: Sequence[str]) -> int:
         with contextlib.ExitStack() as stack:
             _Launcher(options, stack).run()
     except KeyboardInterrupt:
-        logger.info("stopped by a signal. The same command resumes the job")
+        command = "The command without --fresh" if options.fresh else "The same command"
+        logger.info("stopped by a signal. %s resumes from a checkpoint, if there is one", command)
         raise
     return 0
 
@@ -131,6 +132,12 @@ class _Launcher:
                     level = logging.WARNING if rendezvous.attempt.id else logging.DEBUG
                     logger.log(level, "%s. All workers restart from the checkpoint", loss)
                     machine = rendezvous.me
+        last_loop = self._reports.last_loop()
+        if last_loop >= 0 and store.loop_directory(last_loop + 1).exists():
+            logger.warning(
+                "the script has had fewer checkpointed loops than in an earlier attempt. If it "
+                "skips finished loops, later ones have got their checkpoints, and are wrong"
+            )
         self._directory.record.finished_at = time.time()
         self._directory.save_record()
         # The secret was printed to the log, so the next run gets a new one.

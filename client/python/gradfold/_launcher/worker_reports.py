@@ -131,6 +131,12 @@ class WorkerReports:
             return Failure(text, fatal[0].time, fatal_error=text)
         return first
 
+    def last_loop(self) -> int:
+        """Returns the number of the last checkpointed loop in this attempt, or -1."""
+        self.poll()
+        loops = [report.text for report in self._reports if report.kind is Kind.CHECKPOINTING]
+        return max(map(int, loops), default=-1)
+
     def stop_signal(self) -> Failure:
         """Returns a failure if a worker has handled a signal that asks it to stop."""
         self.poll()

@@ -8,7 +8,7 @@ buckets of DDP, or for the thread in which a device runs its backward pass.
 3. If it stays there for some seconds, calls that wait for other ranks fail. backward() then ends,
    and Python raises KeyboardInterrupt.
 
-The thread also reports SIGTERM and SIGINT to the launcher: a script that stops after one of these
+The thread also reports signals such as SIGTERM to the launcher: a script that stops after one
 has not finished.
 
 A script with its own handler for SIGINT, or with its own pipe, as in asyncio, is left alone.
@@ -25,6 +25,7 @@ from types import FrameType
 
 from _gradfold_startup.reports import Kind, report
 
+_STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
 _END = b"\0"  # no signal has this number
 _SECONDS = 2.0  # a backward pass that ends in this time leaves the process groups usable
 
@@ -70,7 +71,7 @@ class Interrupt:
 
     def _read(self, reader: int) -> None:
         while numbers := os.read(reader, 256):
-            for number in {signal.SIGTERM, signal.SIGINT}.intersection(numbers):
+            for number in _STOP_SIGNALS.intersection(numbers):
                 report(Kind.SIGNAL, signal.Signals(number).name)
             if _END in numbers:
                 return
