@@ -21,8 +21,9 @@ def set_initial_seeds() -> None:
         return
     os.environ[_IS_USED] = "1"
     # A shell script may run one training several times, to measure the variance.
-    repetition = count_own(Kind.SEEDED, sys.argv[0])
-    report(Kind.SEEDED, sys.argv[0])
+    script = sys.orig_argv[-len(sys.argv)][:200]  # unlike sys.argv, this has the name of a module
+    repetition = count_own(Kind.SEEDED, script)
+    report(Kind.SEEDED, script)
     source = random.Random(f"{os.environ[VARIABLE]} {os.environ.get('RANK')} {repetition}")
     python_seed, numpy_seed, torch_seed = (source.getrandbits(32) for _ in range(3))
     process = os.getpid()

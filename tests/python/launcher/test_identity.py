@@ -105,7 +105,7 @@ def test_a_real_exception_goes_before_an_earlier_one_of_a_rank_that_waited(worke
     assert failure.failure.startswith("rank 3") and not failure.is_consequence
 
 
-@pytest.mark.parametrize("name, stops", [("SIGTERM", True), ("SIGUSR1", True), ("SIGALRM", False)])
+@pytest.mark.parametrize("name, stops", [("SIGTERM", True), ("SIGUSR1", False)])
 def test_a_handled_request_to_stop_is_noted(worker, name, stops):
     script = f"""
 import signal

@@ -230,7 +230,7 @@ class CheckpointManager:
                 "disk space, use one loop for all epochs"
             )
 
-        if number > 0 and any(self.ranks.gather(count_own(Kind.SIGNAL), int)):
+        if number > 0 and any(self.ranks.gather(count_own(Kind.SIGNAL, "SIGTERM"), int)):
             logger.warning(
                 "this loop saves no checkpoint: a signal may have cut the last one short"
             )

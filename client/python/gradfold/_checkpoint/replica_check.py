@@ -50,7 +50,7 @@ class DivergedReplicas(RuntimeError):
 
 def _all_gather(ddp: DistributedDataParallel, values: torch.Tensor) -> torch.Tensor:
     """Returns a row for each replica. A group of NCCL takes only tensors of its device."""
-    values = values.to(next(ddp.parameters()).device)
+    values = values.to(ddp.device)
     rows = [torch.empty_like(values) for _ in range(ddp.process_group.size())]
     dist.all_gather(rows, values, ddp.process_group)
     return torch.stack(rows).cpu()

@@ -385,7 +385,8 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
     if args.fresh and args.resume:
         parser.error("cannot use --fresh with --resume: remove one of them")
     script = args.command[0]
-    if not (args.module or os.path.isfile(script)) and shutil.which(script):
+    is_python = args.module or (os.path.isfile(script) and not script.endswith(".sh"))
+    if not is_python and shutil.which(script):
         args.no_python = True
     if args.standalone and (args.nnodes.max > 1 or args.server):
         parser.error("cannot use --standalone with --server or several machines")

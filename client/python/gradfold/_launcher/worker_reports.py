@@ -141,7 +141,9 @@ class WorkerReports:
         """Returns a failure if a worker has handled a signal that asks it to stop."""
         self.poll()
         for report in self._reports:
-            if report.kind is Kind.SIGNAL:
+            # Other signals may only ask for a status. Repeating a last step does no harm then.
+            is_stop = report.text in ("SIGTERM", "SIGINT") or self._is_checkpointing
+            if report.kind is Kind.SIGNAL and is_stop:
                 worker = f"rank {report.rank} on {socket.gethostname()}"
                 return Failure(f"{worker} has stopped after {report.text}", report.time)
         return Failure()
