@@ -6,7 +6,8 @@ set(public_headers ${CMAKE_CURRENT_SOURCE_DIR}/../include)
 add_subdirectory(environment)
 add_subdirectory(link)
 add_subdirectory(lib)
-set(objects $<TARGET_OBJECTS:lib> $<TARGET_OBJECTS:link>)
+add_subdirectory(comm)
+set(objects $<TARGET_OBJECTS:comm> $<TARGET_OBJECTS:lib> $<TARGET_OBJECTS:link>)
 
 # The library as users get it: nothing but gf_ is visible.
 function(gradfold_public target)
@@ -35,7 +36,7 @@ add_custom_command(
             --start-group $<TARGET_FILE:environment> $<TARGET_FILE:access> $<TARGET_FILE:tls>
             $<TARGET_FILE:proto> $<TARGET_FILE:base> --end-group
     COMMAND ${CMAKE_OBJCOPY} --localize-hidden --remove-section=.gnu.*lto_* ${single}
-    DEPENDS lib link environment access tls proto base ${objects}
+    DEPENDS comm lib link environment access tls proto base ${objects}
     COMMAND_EXPAND_LISTS
     COMMENT "Linking gradfold.o"
     VERBATIM)

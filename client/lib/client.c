@@ -175,12 +175,11 @@ static gf_code client_report(gf_client *client, gf_error *error)
     return report(error, GF_OK, "cannot share memory with the server: %s", reason.message);
 }
 
-gf_code gf_connect(const char *address, const gf_options *options, gf_client **client,
-                   gf_error *error)
+gf_code client_open(const char *address, const gf_options *options, gf_client **client,
+                    gf_error *error)
 {
     gf_options known = {0};
     struct servers servers;
-    gf_error reason;
     gf_code code = GF_OK;
     const char *wrong = servers_read(address, &servers);
     if (wrong != NULL)
@@ -202,7 +201,20 @@ gf_code gf_connect(const char *address, const gf_options *options, gf_client **c
     }
     link_each (link, made)
         link->is_one_of_many = made->n_links > 1;
-    uint32_t timeout_ms = known.connect_timeout_ms;
+    made->connect_timeout_ms = known.connect_timeout_ms;
+    *client = made;
+    return GF_OK;
+}
+
+gf_code gf_connect(const char *address, const gf_options *options, gf_client **client,
+                   gf_error *error)
+{
+    gf_client *made = NULL;
+    gf_error reason;
+    gf_code code = client_open(address, options, &made, error);
+    if (made == NULL)
+        return code;
+    const uint32_t timeout_ms = made->connect_timeout_ms;
     code = client_meet(made, timeout_ms != 0 ? timeout_ms : REFUSED_TIMEOUT_MS, &reason);
     if (timeout_ms == 0 && client_may_wait(made) &&
         (code == GF_DEADLINE_EXCEEDED || (code != GF_OK && made->n_links > 1)))

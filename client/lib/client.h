@@ -18,6 +18,7 @@ struct gf_client {
     pthread_cond_t changed; /* signals the end of operations, of a read or write, or of driving */
     struct driver driver;
     uint32_t call_timeout_ms;
+    uint32_t connect_timeout_ms; /* as in gf_options */
 
     struct list buffers; /* all gf_buffer that are not freed */
     atomic_uint n_buffers;
@@ -28,6 +29,10 @@ struct gf_client {
     size_t n_links;
     struct link links[];
 };
+
+/* Like gf_connect(), but connects only with the first request. */
+gf_code client_open(const char *address, const gf_options *options, gf_client **client,
+                    gf_error *error);
 
 #define link_each(link, client) \
     for (struct link *link = (client)->links; link < (client)->links + (client)->n_links; link++)

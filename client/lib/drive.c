@@ -131,6 +131,34 @@ static void drive_turn(gf_client *client, uint64_t until_ms)
     drive_tick(client);
 }
 
+void drive_together(gf_client *const *clients, size_t n, struct pollfd *fds, size_t n_other,
+                    int timeout_ms)
+{
+    for (size_t i = 0; i < n; i++) {
+        pthread_mutex_lock(&clients[i]->lock);
+        drive_send(clients[i]);
+        fds[i] = link_interest(clients[i]->links);
+        const int due_ms = drive_poll_ms(clients[i], NEVER);
+        if (due_ms >= 0 && (timeout_ms < 0 || due_ms < timeout_ms))
+            timeout_ms = due_ms;
+        pthread_mutex_unlock(&clients[i]->lock);
+    }
+    if (poll(fds, n + n_other, timeout_ms) < 0) {
+        for (size_t i = 0; i < n + n_other; i++)
+            fds[i].revents = 0;
+        return;
+    }
+    const uint64_t now_ms = clock_now_ms();
+    for (size_t i = 0; i < n; i++) {
+        struct link *link = clients[i]->links;
+        pthread_mutex_lock(&clients[i]->lock);
+        if (!link_noted(link) && link_readable(link, fds[i].revents))
+            drive_receive(clients[i], link);
+        link_tick(link, now_ms);
+        pthread_mutex_unlock(&clients[i]->lock);
+    }
+}
+
 /* -- Waiting ----------------------------------------------------------------------------------- */
 
 static void drive_wake(gf_client *client)
@@ -280,22 +308,27 @@ static void *background_run(void *data)
     return NULL;
 }
 
+gf_code thread_start_quiet(pthread_t *thread, void *(*run)(void *), void *data, gf_error *error)
+{
+    sigset_t all;
+    sigset_t before;
+    sigfillset(&all);
+    pthread_sigmask(SIG_SETMASK, &all, &before);
+    int failure = pthread_create(thread, NULL, run, data);
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    if (failure != 0)
+        return report(error, GF_CLIENT_SYSTEM, "cannot start a thread: %s", strerror(failure));
+    return GF_OK;
+}
+
 gf_code background_start(gf_client *client, gf_error *error)
 {
     struct driver *driver = &client->driver;
     if (driver->background_started)
         return GF_OK;
-    /* The new thread blocks all signals: they are for the threads of the program. */
-    sigset_t all;
-    sigset_t before;
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
-    int failure = pthread_create(&driver->background, NULL, background_run, client);
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
-    if (failure != 0)
-        return report(error, GF_CLIENT_SYSTEM, "cannot start a thread: %s", strerror(failure));
-    driver->background_started = true;
-    return GF_OK;
+    const gf_code code = thread_start_quiet(&driver->background, background_run, client, error);
+    driver->background_started = code == GF_OK;
+    return code;
 }
 
 void background_stop(gf_client *client)

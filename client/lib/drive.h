@@ -12,6 +12,7 @@
  * use the caller's memory. */
 #pragma once
 
+#include <poll.h>
 #include <pthread.h>
 #include <stdbool.h>
 #include <stdint.h>
@@ -38,6 +39,15 @@ struct driver {
 /* Returns false if there is no descriptor. Call driver_free() in any case. */
 bool driver_init(struct driver *driver);
 void driver_free(struct driver *driver);
+
+/* One turn of n handles with one link each, which only the calling thread uses. Do not hold their
+ * locks. fds: n for these handles, and then n_other of the caller, which are polled, too.
+ * timeout_ms: as for poll(). */
+void drive_together(struct gf_client *const *clients, size_t n, struct pollfd *fds, size_t n_other,
+                    int timeout_ms);
+
+/* Starts a thread that blocks all signals: they are for the threads of the program. */
+gf_code thread_start_quiet(pthread_t *thread, void *(*run)(void *), void *data, gf_error *error);
 
 /* Hold the lock to call the functions below, except background_stop(). */
 

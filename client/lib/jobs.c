@@ -129,13 +129,10 @@ static gf_code job_call_start(gf_client *client, struct link *link, const struct
     return code;
 }
 
-/* Sends a request to one server, and waits for the results. */
-static gf_code job_call_run(gf_client *client, struct link *link, const struct request_kind *kind,
-                            Gradfold__V1__Request *message, uint32_t timeout_ms,
-                            const struct job_results *results, gf_error *error)
+/* Waits for the results of a request, and frees its operation. code: that of its start */
+static gf_code job_call_finish(gf_code code, struct gf_op *op, const struct job_results *results,
+                               gf_error *error)
 {
-    struct gf_op *op = NULL;
-    gf_code code = job_call_start(client, link, kind, message, timeout_ms, &op, error);
     if (code == GF_OK)
         code = gf_op_wait(op, error);
     struct job_call *call = op != NULL ? job_call_of(op->other) : NULL;
@@ -151,10 +148,20 @@ static gf_code job_call_run(gf_client *client, struct link *link, const struct r
     return code;
 }
 
+/* Sends a request to one server, and waits for the results. */
+static gf_code job_call_run(gf_client *client, struct link *link, const struct request_kind *kind,
+                            Gradfold__V1__Request *message, uint32_t timeout_ms,
+                            const struct job_results *results, gf_error *error)
+{
+    struct gf_op *op = NULL;
+    const gf_code code = job_call_start(client, link, kind, message, timeout_ms, &op, error);
+    return job_call_finish(code, op, results, error);
+}
+
 /* -- The calls --------------------------------------------------------------------------------- */
 
-gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, bool *created,
-                      gf_job **job, gf_error *error)
+gf_code job_create_start(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, gf_op **op,
+                         gf_error *error)
 {
     if (spec->trouble.code != GF_OK)
         return report_copy(error, &spec->trouble);
@@ -164,9 +171,29 @@ gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_m
     message.op_case = GRADFOLD__V1__REQUEST__OP_CREATE_JOB;
     message.create_job = &create;
     const gf_part part = {.number = spec->message.number};
-    const struct job_results results = {.created = created, .job = job};
-    return job_call_run(client, client_link(client, spec->message.name, &part), &create_kind,
-                        &message, timeout_ms, &results, error);
+    return job_call_start(client, client_link(client, spec->message.name, &part), &create_kind,
+                          &message, timeout_ms, op, error);
+}
+
+gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, bool *created,
+                      gf_job **job, gf_error *error)
+{
+    struct gf_op *op = NULL;
+    const gf_code code = job_create_start(client, spec, timeout_ms, &op, error);
+    return job_call_finish(code, op, &(struct job_results){.created = created, .job = job}, error);
+}
+
+gf_code job_delete_start(gf_client *client, const char *name, const gf_part *part,
+                         uint32_t timeout_ms, gf_op **op, gf_error *error)
+{
+    Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
+    Gradfold__V1__DeleteJob delete = GRADFOLD__V1__DELETE_JOB__INIT;
+    delete.job = (char *)(uintptr_t)name;
+    delete.part = part_text(part);
+    message.op_case = GRADFOLD__V1__REQUEST__OP_DELETE_JOB;
+    message.delete_job = &delete;
+    return job_call_start(client, client_link(client, name, part), &delete_kind, &message,
+                          timeout_ms, op, error);
 }
 
 gf_code gf_job_describe(gf_client *client, const char *name, const gf_part *part,

@@ -45,6 +45,12 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
     return report_ok(error);
 }
 
+gf_code transfer_start(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
+                       gf_op **op, gf_error *error)
+{
+    return transfer_submit(client, push, pull, true, false, op, error);
+}
+
 static gf_code transfer_run(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                             gf_push_result *pushed, gf_pull_result *pulled, gf_error *error)
 {

@@ -29,6 +29,7 @@ static const struct {
     {"CLIENT_PROTOCOL", "the server sent an invalid answer", false},
     {"CLIENT_BUFFER", "a gradient has another dtype or size than its node", false},
     {"CLIENT_SYSTEM", "the system refused a thread or a descriptor", true},
+    {"CLIENT_PENDING", "the collective is not complete yet", true},
 };
 
 static int own_index(gf_code code)

@@ -50,7 +50,8 @@ typedef enum gf_code {
     GF_CLIENT_CANCELLED = 102, /* the handle was closed before the operation was complete */
     GF_CLIENT_PROTOCOL = 103,  /* the server sent an invalid answer */
     GF_CLIENT_BUFFER = 104,    /* a gradient has another dtype or size than its node */
-    GF_CLIENT_SYSTEM = 105     /* the system refused a thread or a descriptor */
+    GF_CLIENT_SYSTEM = 105,    /* the system refused a thread or a descriptor */
+    GF_CLIENT_PENDING = 106    /* the collective is not complete yet */
 } gf_code;
 
 /* "NOT_FOUND", "CLIENT_UNREACHABLE"; "UNKNOWN" for other numbers. Static storage. */

@@ -14,6 +14,7 @@ PyTorch, see `gradfold.torch` and the command `gradfold run`.
 """
 
 from gradfold._client.client import Client, ServerInfo, connect, narrow
+from gradfold._client.communicator import Collective, Communicator, Member, ShardServer
 from gradfold._client.job import Job, Node, Part, Round
 from gradfold._client.operation import Operation, PullResult, PushResult, wait_any
 from gradfold._client.quantization import Quantized, dequantize, quantize
@@ -35,6 +36,7 @@ from gradfold.errors import (
     NonFinite,
     NotFound,
     OutOfRange,
+    Pending,
     PermissionDenied,
     ProtocolError,
     ResourceExhausted,
@@ -54,6 +56,8 @@ __all__ = [
     "Cancelled",
     "ChecksumMismatch",
     "Client",
+    "Collective",
+    "Communicator",
     "Conflict",
     "DeadlineExceeded",
     "DtypeMismatch",
@@ -63,6 +67,7 @@ __all__ = [
     "InvalidArgument",
     "Job",
     "Malformed",
+    "Member",
     "NoMemory",
     "Node",
     "NonFinite",
@@ -70,6 +75,7 @@ __all__ = [
     "Operation",
     "OutOfRange",
     "Part",
+    "Pending",
     "PermissionDenied",
     "ProtocolError",
     "PullResult",
@@ -79,6 +85,7 @@ __all__ = [
     "Round",
     "ServerInfo",
     "ShapeMismatch",
+    "ShardServer",
     "StaleRound",
     "SystemFailure",
     "TooLarge",

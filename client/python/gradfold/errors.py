@@ -179,6 +179,12 @@ class SystemFailure(Error):
     code = 105
 
 
+class Pending(Error, TimeoutError):
+    """The collective is not complete yet, and goes on."""
+
+    code = 106
+
+
 BY_CODE = {c.code: c for c in Error.__subclasses__()}
 
 

@@ -76,6 +76,7 @@ MAY_SEE = {
         "base/servers.h",
         "base/utf8.h",
     },
+    "client/comm": {"comm", "lib", "link", "proto", "base", "gradfold"},
     "client/lib": {"lib", "link", "environment", "proto", "access", "tls", "base", "gradfold"},
     "client/link": {"link", "proto", "access", "tls", "base"},
 }

@@ -21,7 +21,7 @@ import gradfold.torch
 from gradfold import _worker
 from gradfold._diloco import config, fragments, hooks
 from gradfold._diloco.registry import registry
-from gradfold.distributed._hierarchical import Group
+from gradfold.distributed._group import Group
 
 STEPS = 27
 
@@ -235,13 +235,13 @@ def counted_collectives(_):
     model = DDP(network(nn.BatchNorm1d), find_unused_parameters=True)
     optimizer = torch.optim.AdamW(model.parameters())
     train(model, optimizer, range(1))
-    calls, run_collective = collections.Counter(), Group._run
+    calls, next_call = collections.Counter(), Group._next_call
 
     def counting(group, call, *arguments):
         calls[call.partition("(")[0]] += 1
-        return run_collective(group, call, *arguments)
+        return next_call(group, call, *arguments)
 
-    Group._run = counting
+    Group._next_call = counting
     train(model, optimizer, range(50))
     registry.synchronizers[0].reset()
     return dict(calls)

@@ -3,17 +3,20 @@
 import datetime
 import functools
 import json
+import os
 import re
+import signal
 import time
+from pathlib import Path
 
 import pytest
 import ranks
 from proxy import Proxy
 from ranks import dist, torch
+from server import wait_until
 
 import gradfold
 from gradfold._client import deadline
-from gradfold.distributed import _hierarchical
 
 
 def error_of(call, *arguments, **keywords):
@@ -137,22 +140,21 @@ def test_a_recv_that_has_timed_out_takes_no_message(far, name, tmp_path):
     assert got == (0, 1)
 
 
-def hang_as_leader(folder, rank):
-    dist.barrier()
+def hang_as_leader(rank):
+    leader = torch.tensor(os.getpid())
+    dist.broadcast(leader, 0)
     if rank == 0:
-        _hierarchical.Group._sum = lambda *_: ranks.await_file(folder / "over") or 1 / 0
-        _hierarchical.Group._move = _hierarchical.Group._sum
-        (folder / "ready").touch()
-        return error_of(dist.barrier)
-    _hierarchical.CALL_SECONDS = 1.0
-    ranks.await_file(folder / "ready")
-    error = error_of(dist.barrier, timeout=datetime.timedelta(seconds=ranks.SCALE))
-    (folder / "over").touch()
+        dist.barrier(async_op=True)
+        time.sleep(0.2)
+        return os.kill(os.getpid(), signal.SIGSTOP)
+    wait_until(lambda: "(stopped)" in Path(f"/proc/{leader}/status").read_text(), "the stop")
+    error = error_of(dist.barrier, timeout=datetime.timedelta(seconds=1))
+    os.kill(leader.item(), signal.SIGCONT)
     return error
 
 
-def test_a_leader_that_hangs_within_a_collective_is_named(far, name, tmp_path):
-    _, error = ranks.run(functools.partial(hang_as_leader, tmp_path), [2], far.where, name)
+def test_a_leader_that_hangs_within_a_collective_is_named(far, name):
+    _, error = ranks.run(hang_as_leader, [2], far.where, name)
     assert re.match(r"timed out: rank 1 on host0 has waited \d+ s for rank 0 on host0", error)
 
 

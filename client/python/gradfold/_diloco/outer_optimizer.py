@@ -13,7 +13,7 @@ import xxhash
 
 from gradfold._torch_utils import internals
 from gradfold._torch_utils.streams import Copy
-from gradfold.distributed._error_feedback import Bucket
+from gradfold.distributed._compression import Bucket
 
 _BLOCK_ELEMENTS = 1 << 18  # the operands of a block stay in the CPU's cache
 

@@ -24,7 +24,7 @@ from gradfold._diloco.topology import Groups
 from gradfold._diloco.weight_copies import WeightCopies
 from gradfold._torch_utils import internals
 from gradfold._torch_utils.dtensor import is_opaque
-from gradfold.distributed._error_feedback import Bucket
+from gradfold.distributed._compression import Bucket
 
 MAX_FRAGMENTS = 10
 

@@ -5,6 +5,7 @@ import functools
 import importlib
 import inspect
 import operator
+import sys
 import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -210,6 +211,20 @@ def is_joining(ddp: DistributedDataParallel) -> bool:
 def has_reduced_gradients(ddp: DistributedDataParallel) -> bool:
     """True if the last forward pass has prepared an all-reduce in which all ranks take part."""
     return bool(ddp._lazy_init_ran and ddp.require_forward_param_sync) and not is_joining(ddp)
+
+
+def is_called_by_ddp_reducer() -> bool:
+    """True if C++ has called the caller of this function, within a backward pass."""
+    frame = sys._getframe(1).f_back  # the thread of a device has no frame of Python
+    return frame is None or frame.f_code.co_name == "_engine_run_backward"
+
+
+def address_span(tensor: torch.Tensor) -> tuple[int, int]:
+    """Returns addresses between which all elements lie. If they are unknown, that is everything."""
+    if type(tensor) is not torch.Tensor or tensor.layout != torch.strided:
+        return 0, 2**64
+    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride()))
+    return tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.element_size()
 
 
 def has_own_communication_hook(ddp: DistributedDataParallel) -> bool:

@@ -2,9 +2,9 @@
 
 Scripts need not import this package. PyTorch finds it through entry points.
 
-A bucket of DDP takes this way: `_backend` gets the call, `_collectives` copies the tensor to the
-host, `_hierarchical` sums within the machine, `_communicator` cuts the sum into rounds, and
-`_pipeline` pushes and pulls their chunks. `_comm_hook` takes part only with gradient compression.
+A bucket of DDP takes this way: `_backend` gets the call, `_work` queues it, `_collectives` copies
+the tensor to the host, and `_group` submits it to the communicator of the C library.
+client/comm/engine.h tells the rest. `_comm_hook` takes part only with gradient compression.
 """
 
 import re

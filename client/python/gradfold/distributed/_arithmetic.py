@@ -6,7 +6,6 @@ import torch
 
 _FLOATS = {torch.float32: "f32", torch.float64: "f64", torch.float16: "f16", torch.bfloat16: "bf16"}
 _NAMES = {**_FLOATS, torch.int32: "i32", torch.int64: "i64"}
-_BLOCK = 1 << 16  # elements that are widened at a time, so that they stay in the cache
 OTHER_OPERATIONS = {
     "MAX": torch.maximum,
     "MIN": torch.minimum,
@@ -26,30 +25,6 @@ def summed_as(dtype: torch.dtype) -> torch.dtype:
 
 def name_of(dtype: torch.dtype) -> str:
     return _NAMES[dtype]
-
-
-def sum_of_machine(tensors: Iterable[torch.Tensor], is_mean: bool, in_place: bool) -> torch.Tensor:
-    """Adds the flat tensors of the ranks in their order. Floats are added as float64.
-
-    Args:
-        in_place: The result may replace the first tensor. It does anyway if there is no other.
-    """
-    first, *others = tensors
-    # `.data` hides the change from autograd, as gloo does: a backward pass may need the tensor.
-    total = first.data.to(summed_as(first.dtype), copy=bool(others) and not in_place)
-    operations = len(others)
-    if others and is_mean:
-        operations += 1
-    if operations <= 1 or not total.is_floating_point():  # float64 would change no bit
-        for other in others:
-            total += other.to(total.dtype)
-        return total
-    for block, *blocks in zip(*(torch.split(tensor, _BLOCK) for tensor in (total, *others))):
-        wide = block.double()
-        for other in blocks:
-            wide += other.double()
-        block.copy_(wide.div_(1 + len(others)) if is_mean else wide)
-    return total
 
 
 def combine(operation: str, tensors: Iterable[torch.Tensor]) -> torch.Tensor:

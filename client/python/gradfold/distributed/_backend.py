@@ -19,15 +19,16 @@ from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold._torch_utils.interrupt import interrupt
 from gradfold.distributed import _collectives as collectives
 from gradfold.distributed._bootstrap import Members, rendezvous
-from gradfold.distributed._collectives import Operation, Tensors
+from gradfold.distributed._collectives import Finish, Operation, Tensors
 from gradfold.distributed._comm_hook import watch_ddp
-from gradfold.distributed._compression import chosen_compression
-from gradfold.distributed._error_feedback import Bucket
-from gradfold.distributed._hierarchical import Group
+from gradfold.distributed._compression import Bucket, chosen_compression
+from gradfold.distributed._group import Group
 from gradfold.distributed._p2p import PointToPoint
 from gradfold.distributed._work import Work, WorkQueue
 
 T = TypeVar("T")
+
+_WITH_SEVERAL_COLLECTIVES = ("all_to_all", "barrier", "broadcast", "sparse_all_reduce")
 
 _open_backends: list["Backend"] = []
 
@@ -117,9 +118,10 @@ class Backend(compat.Backend):
         self._name, self._size = name, len(members.ranks)
         self._ends_job = is_default and env.ATTEMPT_ID not in os.environ
         self._group = Group(members, seconds, is_shown=is_default)
-        self._queue = WorkQueue(self._group.leave)
+        self._queue = WorkQueue(self._leave)
         self._p2p = PointToPoint(self._group)
-        self._ending: list[WorkQueue | threading.Thread] = []  # to join
+        self._is_ending = False
+        self._routes: list[WorkQueue | threading.Thread] = []  # to join
         self._devices: set[torch.device] = set()  # with streams, of all calls so far
         _open_backends.append(self)
         interrupt.watch()
@@ -145,7 +147,9 @@ class Backend(compat.Backend):
 
     def run_async(self, title: str, function: Callable[[], None]) -> Work:
         """Calls a function in the thread of this group. It may wait for the group's collectives."""
-        return self._queue.submit(self._work(title, [], []), function)
+        work = self._work(title, [], [])
+        work.is_exclusive = True
+        return self._queue.submit(work, function)
 
     def calls_made(self) -> int:
         return self._group.calls
@@ -154,17 +158,22 @@ class Backend(compat.Backend):
         """Calls in progress are completed, unless the script ends because of an exception."""
         if sys.exc_info()[0] or getattr(sys, "last_value", None):
             self._group.stop.set()
-        if not self._ending:
+        if not self._is_ending:
+            self._is_ending = True
+            self._routes = self._p2p.close()
             self._queue.close()
-            self._ending = [self._queue, *self._p2p.close()]
+
+    def _leave(self) -> None:
+        """The routes of messages belong to the group, so they end first."""
+        for thread in self._routes:
+            thread.join()
+        self._group.leave()
 
     def shutdown(self) -> None:
         if self in _open_backends and self.process == os.getpid():
             _open_backends.remove(self)
             self.begin_shutdown()
-            for thread in self._ending:
-                thread.join()
-            self._group.roster.close(self._size)
+            self._queue.join()
             if self._ends_job:
                 self._group.end_job()
 
@@ -182,16 +191,23 @@ class Backend(compat.Backend):
         title: str,
         inputs: Tensors,
         outputs: Tensors,
-        collective: Callable[..., None],
+        options: object,
+        collective: Callable[..., Finish | None],
         *calls: Sequence[object],
     ) -> Work:
         """Queues `collective(group, *arguments)` for the arguments of each call."""
 
-        def body() -> None:
-            for arguments in calls:
-                collective(self._group, *arguments)
+        def start() -> Finish | None:
+            if len(calls) == 1:
+                return collective(self._group, *calls[0])
+            for arguments in calls:  # they may share tensors
+                if finish := collective(self._group, *arguments):
+                    finish()
+            return None
 
-        return self._queue.submit(self._work(title, inputs, outputs), body)
+        work = self._work(title, inputs, outputs)
+        work.is_exclusive = len(calls) != 1 or title in _WITH_SEVERAL_COLLECTIVES
+        return self._queue.submit(work, start, not getattr(options, "asyncOp", True))
 
     def _root(self, options: internals.RootOptions) -> int:
         return self._rank(options.rootRank)
@@ -215,6 +231,7 @@ class Backend(compat.Backend):
             title,
             tensors,
             tensors,
+            options,
             collectives.all_reduce,
             *((tensor, operation) for tensor in tensors),
         )
@@ -224,14 +241,14 @@ class Backend(compat.Backend):
         tensors = [tensor]
         if bucket:
             return self._start(
-                "all_reduce", tensors, tensors, collectives.average, (tensor, bucket)
+                "all_reduce", tensors, tensors, None, collectives.average, (tensor, bucket)
             )
         arguments = tensor, Operation("AVG")
-        return self._start("all_reduce", tensors, tensors, collectives.all_reduce, arguments)
+        return self._start("all_reduce", tensors, tensors, None, collectives.all_reduce, arguments)
 
     def reduce(self, tensors: Tensors, options: internals.RootedReduceOptions) -> Work:
         arguments = _only(tensors), _operation(options, tensors), self._root(options)
-        return self._start("reduce", tensors, tensors, collectives.reduce, arguments)
+        return self._start("reduce", tensors, tensors, options, collectives.reduce, arguments)
 
     def reduce_scatter(
         self, outputs: Tensors, inputs: Sequence[Tensors], options: internals.ReduceOptions
@@ -240,7 +257,12 @@ class Backend(compat.Backend):
         _check("reduce_scatter", rows, self._size, output, times=0)
         _check("reduce_scatter", [rows[self._group.me]], 1, output)
         return self._start(
-            "reduce_scatter", rows, outputs, collectives.reduce_scatter, (output, rows, operation)
+            "reduce_scatter",
+            rows,
+            outputs,
+            options,
+            collectives.reduce_scatter,
+            (output, rows, operation),
         )
 
     def reduce_scatter_single(
@@ -258,6 +280,7 @@ class Backend(compat.Backend):
             "reduce_scatter",
             inputs,
             outputs,
+            options,
             collectives.reduce_scatter_single,
             *((*pair, operation) for pair in zip(outputs, inputs)),
         )
@@ -266,14 +289,16 @@ class Backend(compat.Backend):
 
     def broadcast(self, tensors: Tensors, options: internals.RootOptions) -> Work:
         arguments = _only(tensors), self._root(options)
-        return self._start("broadcast", tensors, tensors, collectives.broadcast, arguments)
+        return self._start("broadcast", tensors, tensors, options, collectives.broadcast, arguments)
 
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, options: object) -> Work:
         return self.allgather_coalesced(
             [[output] for output in _only(outputs)], [_only(inputs)], options
         )
 
-    def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, _: object) -> Work:
+    def allgather_coalesced(
+        self, outputs: Sequence[Tensors], inputs: Tensors, options: object
+    ) -> Work:
         """`outputs[rank][i]` receives `inputs[i]` of that rank."""
         columns = [[row[i] for row in outputs] for i in range(len(inputs))]
         for column, tensor in zip(columns, inputs):
@@ -283,6 +308,7 @@ class Backend(compat.Backend):
             "all_gather",
             inputs,
             [tensor for row in outputs for tensor in row],
+            options,
             collectives.all_gather,
             *zip(columns, inputs),
         )
@@ -292,11 +318,18 @@ class Backend(compat.Backend):
     ) -> Work:
         return self.all_gather_single_coalesced([output], [tensor], options)
 
-    def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, _: object) -> Work:
+    def all_gather_single_coalesced(
+        self, outputs: Tensors, inputs: Tensors, options: object
+    ) -> Work:
         for output, tensor in zip(outputs, inputs):
             _check("all_gather", [output], 1, tensor, times=self._size)
         return self._start(
-            "all_gather", inputs, outputs, collectives.all_gather_single, *zip(outputs, inputs)
+            "all_gather",
+            inputs,
+            outputs,
+            options,
+            collectives.all_gather_single,
+            *zip(outputs, inputs),
         )
 
     def gather(
@@ -305,7 +338,9 @@ class Backend(compat.Backend):
         tensor, root = _only(inputs), self._root(options)
         rows = _only(outputs) if root == self._group.me else []
         _check("gather", rows, self._size if root == self._group.me else 0, tensor)
-        return self._start("gather", inputs, rows, collectives.gather, (rows, tensor, root))
+        return self._start(
+            "gather", inputs, rows, options, collectives.gather, (rows, tensor, root)
+        )
 
     def gather_single(
         self, output: torch.Tensor, tensor: torch.Tensor, options: internals.RootOptions
@@ -321,12 +356,16 @@ class Backend(compat.Backend):
         output, root = _only(outputs), self._root(options)
         rows = _only(inputs) if root == self._group.me else []
         _check("scatter", rows, self._size if root == self._group.me else 0, output)
-        return self._start("scatter", rows, outputs, collectives.scatter, (output, rows, root))
+        return self._start(
+            "scatter", rows, outputs, options, collectives.scatter, (output, rows, root)
+        )
 
-    def alltoall(self, outputs: Tensors, inputs: Tensors, _: object) -> Work:
+    def alltoall(self, outputs: Tensors, inputs: Tensors, options: object) -> Work:
         for tensors in (outputs, inputs):
             _check("all_to_all", tensors, self._size, inputs[0], times=0)
-        return self._start("all_to_all", inputs, outputs, collectives.all_to_all, (outputs, inputs))
+        return self._start(
+            "all_to_all", inputs, outputs, options, collectives.all_to_all, (outputs, inputs)
+        )
 
     def all_to_all_single(
         self,
@@ -334,7 +373,7 @@ class Backend(compat.Backend):
         tensor: torch.Tensor,
         output_rows: list[int],
         input_rows: list[int],
-        _: object,
+        options: object,
     ) -> Work:
         outputs, inputs = (
             torch.split(whole.data, rows or [len(whole) // self._size] * self._size)
@@ -343,7 +382,7 @@ class Backend(compat.Backend):
         for tensors in (outputs, inputs):
             _check("all_to_all", tensors, self._size, tensor, times=0)
         return self._start(
-            "all_to_all", [tensor], [output], collectives.all_to_all, (outputs, inputs)
+            "all_to_all", [tensor], [output], options, collectives.all_to_all, (outputs, inputs)
         )
 
     def barrier(self, options: internals.BarrierOptions) -> Work:
@@ -353,6 +392,7 @@ class Backend(compat.Backend):
             "barrier",
             [],
             [],
+            options,
             collectives.barrier,
             (seconds if seconds >= 0 else None, list(self._devices)),
         )

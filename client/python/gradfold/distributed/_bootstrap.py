@@ -5,7 +5,6 @@
 2. The first rank chooses the job and a random name for the group. If no server is given and all
    ranks are on its host, it starts a local server.
 3. For the default group, the first rank deletes the parts and the notice of earlier attempts.
-4. The first rank creates the roster: see _roster.
 """
 
 import contextlib
@@ -18,6 +17,7 @@ import socket
 import threading
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,13 +28,13 @@ from gradfold import errors
 from gradfold._client import env
 from gradfold._client.client import Client
 from gradfold._client.deadline import POLL
+from gradfold._client.job import Part
 from gradfold._client.local_server import choose_server
 from gradfold._torch_utils.internals import Store
-from gradfold.distributed._pipeline import Server
-from gradfold.distributed._roster import PREFIX, Roster, delete_parts
-from gradfold.distributed._sharding import client_of, summing_servers
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
+PREFIX = "c10d."  # of the names of all parts
+_CONNECT_SECONDS = 30.0
 _NOTICE = "notice"  # the key that the dashboard shows
 _default: dict[str, Any] = {}  # the job and the server of the default group
 
@@ -154,19 +154,12 @@ def _choose(
         server = choose_server(job)
     client = client_of(server or os.environ.get(env.SERVER))
     if is_default:
-        for shard_server in {Server(client), *summing_servers(client)}:
-            delete_parts(
-                shard_server,
-                job,
-                lambda part: part.startswith(PREFIX) and not part.startswith(PREFIX + attempt),
-            )
+        _delete_earlier_parts(client, job, attempt)
         with contextlib.suppress(errors.NotFound):
             client.put(job, _NOTICE, None, exact=True)
     is_local_subgroup = (
         not is_default and len(hosts) < dist.get_world_size() and len(set(machines)) == 1
     )
-    if not is_local_subgroup:
-        Roster(client, job, name, 0).create()
     return {
         "hosts": hosts,
         "machines": machines,
@@ -176,6 +169,41 @@ def _choose(
         "is_colocated": is_one_host and client.ping().shared_memory,
         "is_local_subgroup": is_local_subgroup,
     }
+
+
+def client_of(address: str | None) -> Client:
+    """All groups of a process share a connection for their keys."""
+    return _client(address, os.getpid())
+
+
+@functools.cache
+def _client(address: str | None, _process: int) -> Client:
+    return Client(address, connect_timeout=_CONNECT_SECONDS)
+
+
+def _delete_earlier_parts(main: Client, job: str, attempt: str) -> None:
+    """Many requests are in flight together, because the servers may be far away."""
+
+    def delete(client: Client, part: Part) -> None:
+        with contextlib.suppress(errors.NotFound):
+            client.delete_job(part, CALL_SECONDS)
+
+    with contextlib.ExitStack() as stack:
+        places = [(main, number) for number in range(main.ping().servers)]
+        for entry in json.loads(os.environ.get(env.SHARD_SERVERS) or "[]"):
+            client = Client(
+                entry["address"], token=entry["token"], connect_timeout=_CONNECT_SECONDS
+            )
+            places.append((stack.enter_context(client), 0))
+        pool = stack.enter_context(ThreadPoolExecutor(16))
+        for client, number in places:
+            with contextlib.suppress(errors.NotFound):
+                parts = [
+                    Part(job, name, number)
+                    for name in client.parts(Part(job, "", number), CALL_SECONDS)
+                    if name.startswith(PREFIX) and not name.startswith(PREFIX + attempt)
+                ]
+                list(pool.map(functools.partial(delete, client), parts))
 
 
 @functools.cache

@@ -12,8 +12,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from gradfold._torch_utils import compat, internals
-from gradfold.distributed._compression import chosen_compression, saves_bytes
-from gradfold.distributed._error_feedback import Bucket
+from gradfold.distributed._compression import Bucket, chosen_compression, saves_bytes
 
 
 class _Hook:
@@ -44,7 +43,7 @@ class _Hook:
         work: compat.Work = internals.backend_of(self._ddp.process_group).average(
             gradients, self._name(bucket) if compresses else None
         )
-        return work.get_future().then(lambda future: future.value()[0])
+        return work.future.then(lambda future: future.value()[0])
 
     def _name(self, bucket: internals.GradBucket) -> Bucket:
         """DDP rebuilds its buckets after the first step. A new version drops their residuals."""

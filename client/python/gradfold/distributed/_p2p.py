@@ -1,7 +1,7 @@
 """send() and recv().
 
-1. Each pair of a sender and a receiver has a route: a Communicator, or a Link if both are
-   on one machine. A message is its tag and its size, and then its bytes.
+1. Each pair of a sender and a receiver has a route, which is a group of two. A message is two
+   broadcasts: its tag and its size, and then its bytes.
 2. The receiver has a thread for each route. The thread takes messages while any recv() waits that
    could be for its sender.
 3. A message with another tag is kept for a later recv().
@@ -12,57 +12,36 @@ import math
 import threading
 from typing import NamedTuple
 
-import numpy as np
 import torch
 
-from gradfold.distributed._chunking import kind_for
-from gradfold.distributed._collectives import raw, write
-from gradfold.distributed._communicator import Bytes, Communicator
-from gradfold.distributed._hierarchical import Group, bytes_of, host_empty
-from gradfold.distributed._ipc import Link
+from gradfold._client.communicator import Segment
+from gradfold.distributed._collectives import flat, host_empty, write
+from gradfold.distributed._group import Group
 from gradfold.distributed._watchdog import Failure, Wait
 from gradfold.distributed._work import Work, WorkQueue
 
 
 class _Route:
-    def __init__(self, group: Group, source: int, target: int):
-        members = group.members
-        self._group, self._sends = group, source == group.me
-        self._name = f"{members.name}.{source}.{target}"
-        self._other = members.describe(target if self._sends else source)
-        self._is_local = members.machines[source] == members.machines[target]
-        self._link: Link | None = None
-        self._communicator = Communicator(
-            group.roster,
-            f"{source}-{target}",
-            int(not self._sends),
-            {rank: members.describe(rank) for rank in (source, target)},
-            lanes=1,
-        )
+    """Connects at its first use, so not in the thread of the script."""
 
-    def transfer(self, data: Bytes, wait: Wait) -> None:
-        """The sender sends the bytes, and the receiver fills them."""
-        if not self._is_local:
-            self._communicator.exchange(
-                "send",
-                wait,
-                kind_for("bytes", "i64", "move", data.size),
-                [data.size],
-                sent={0: data} if self._sends else None,
-                received=None if self._sends else {0: data},
-            )
-            return
-        self._link = self._link or Link(self._name, self._sends, self._other, wait)
-        if self._sends:
-            self._link.write(data, wait)
-        else:
-            self._link.read_into(data, wait)
+    def __init__(self, group: Group, source: int, target: int, stop: threading.Event):
+        self._group, self._ranks, self._stop = group, (source, target), stop
+        self._pair: Group | None = None
+
+    def transfer(self, data: torch.Tensor) -> None:
+        """Sends a flat tensor, or fills it. Only the sender has a timeout."""
+        if self._pair is None:
+            self._pair = Group(self._group.members, math.inf, is_shown=False, pair=self._ranks)
+            self._pair.stop = self._stop
+        is_receiver = self._pair.me == 1
+        segment = Segment(0, 1, data.nbytes, data.data_ptr(), data.data_ptr())
+        seconds = math.inf if is_receiver else self._group.seconds
+        pending = self._pair.exchange("send() and recv()", [segment], data, seconds=seconds)
+        pending.wait(is_quiet=is_receiver)
 
     def leave(self) -> None:
-        if self._link:
-            self._link.close()
-        if not self._is_local:
-            self._communicator.leave()
+        if self._pair:
+            self._pair.leave()
 
 
 class _PendingRecv(NamedTuple):
@@ -89,19 +68,19 @@ class PointToPoint:
         group = self._group
         with self._changed:
             if target not in self._senders and target != group.me:
-                route = _Route(group, group.me, target)
+                route = _Route(group, group.me, target, group.stop)
                 self._senders[target] = route, WorkQueue(route.leave)
         if target == group.me:
-            work.run(lambda: self._arrive(target, tag, raw(tensor).clone()))
+            work.run(lambda: self._arrive(target, tag, flat(tensor).clone()))
             work.finish()
             return work
         route, queue = self._senders[target]
 
         def body() -> None:
-            wait = group.wait(f"send({tensor.nbytes} bytes, tag {tag})")
-            route.transfer(np.array([tag, tensor.nbytes], np.int64).view(np.uint8), wait)
-            route.transfer(bytes_of(raw(tensor)), wait)
+            route.transfer(torch.tensor([tag, tensor.nbytes], device="cpu"))
+            route.transfer(flat(tensor))
 
+        work.is_exclusive = True
         return queue.submit(work, body)
 
     def receive(self, work: Work, tensor: torch.Tensor, source: int | None, tag: int) -> Work:
@@ -112,7 +91,7 @@ class PointToPoint:
         def tick() -> None:
             nonlocal wait
             if wait is None:
-                wait = group.wait(f"recv({tensor.nbytes} bytes, tag {tag})")
+                wait = group.wait(f"recv({tensor.nbytes} bytes, tag {tag})", group.seconds)
             wait.tick(lambda: "any rank" if source is None else group.members.describe(source))
 
         def give_up(error: Failure) -> bool:
@@ -151,9 +130,7 @@ class PointToPoint:
         return set(self._group.all) - {self._group.me} if source is None else {source}
 
     def _listen(self, source: int) -> None:
-        route = _Route(self._group, source, self._group.me)
-        wait = Wait(self._group.members.describe(self._group.me), "recv()", math.inf, self._stop)
-        wait.is_quiet = True
+        route = _Route(self._group, source, self._group.me, self._stop)
         try:
             while True:
                 with self._changed:
@@ -163,12 +140,13 @@ class PointToPoint:
                             or any(recv.source in (source, None) for recv in self._pending)
                         )
                     )
-                wait.tick(str)
-                header = np.empty(2, np.int64)
-                route.transfer(header.view(np.uint8), wait)
+                if self._stop.is_set():
+                    raise Failure("cannot finish recv(): its process group was destroyed")
+                header = host_empty(2, torch.int64)
+                route.transfer(header)
                 tag, size = header.tolist()
                 data = host_empty(size)
-                route.transfer(bytes_of(data), wait)
+                route.transfer(data)
                 self._arrive(source, tag, data)
         except Exception as error:
             with self._changed:
@@ -206,11 +184,11 @@ class PointToPoint:
             work.finish()
 
     def _fill(self, recv: _PendingRecv, data: torch.Tensor) -> None:
-        if len(data) != recv.tensor.nbytes:
+        if data.nbytes != recv.tensor.nbytes:
             describe = self._group.members.describe
             raise Failure(
                 f"{describe(self._group.me)} cannot finish recv({recv.tensor.nbytes} "
                 f"bytes, tag {recv.tag}): {describe(recv.work.source)} has sent "
-                f"{len(data)} bytes"
+                f"{data.nbytes} bytes"
             )
         write(recv.tensor, data)

@@ -1,23 +1,32 @@
 """Calls in progress, and the threads that make them.
 
+A call has two halves. Its *start* submits it to the communicator, and its *finish* waits for that
+and writes the outputs. Later calls start meanwhile, so consecutive buckets keep the link busy.
+
 With tensors of a device, the script waits as it does with NCCL:
 1. A call notes the work that the caller's stream has. The side stream waits for this work.
-2. The thread of the call copies the inputs to the host, and waits once for the device.
-3. The thread starts to copy the results back in the side stream, and the call is complete.
+2. The start copies the inputs to the host, and waits once for the device.
+3. The finish begins to copy the results back in the side stream, and the call is complete.
 4. wait() and the future let the stream of their caller wait for these copies.
 """
 
+import collections
 import datetime
-import queue
+import functools
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.streams import has_streams, side_streams, started
 from gradfold.distributed._watchdog import TICK, Failure
+
+T = TypeVar("T")
+Start = Callable[[], Callable[[], None] | None]  # returns the finish, or has done everything
+
+_STARTED_MAX = 4  # calls; each of a device has a copy in pinned memory
 
 
 class Work(compat.Work):
@@ -27,6 +36,10 @@ class Work(compat.Work):
         title: The name of the profiler's event.
         inputs: The tensors that the call reads.
         outputs: The tensors that the call writes, and its result.
+
+    Attributes:
+        is_exclusive: The call makes further collectives, or callbacks of its future may. Later
+            calls wait for its end, so that all ranks submit in the same order.
     """
 
     def __init__(self, title: str, inputs: Sequence[torch.Tensor], outputs: Sequence[torch.Tensor]):
@@ -35,7 +48,8 @@ class Work(compat.Work):
         self.error: Exception | None = None
         self.tick: Callable[[], None] = lambda: None  # called again and again during wait()
         self.give_up: Callable[[Failure], bool] = lambda error: False  # True: the call will end
-        self._outputs = list(outputs)
+        self.is_exclusive = False
+        self._inputs, self._outputs = list(inputs), list(outputs)
         self._done = threading.Event()
         self._finisher: int | None = None  # the thread that runs the callbacks of the future
         self.devices = {
@@ -47,20 +61,41 @@ class Work(compat.Work):
         self.future = self._inner.then(lambda inner: inner.value())
         self._end_event = internals.begin_event(title, inputs)
 
-    def run(self, body: Callable[[], object]) -> None:
+    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
+        if not internals.is_called_by_ddp_reducer():
+            self.is_exclusive = True
+        return super().get_future()
+
+    @functools.cached_property
+    def _spans(self) -> list[tuple[int, int]]:
+        return [internals.address_span(tensor) for tensor in (*self._inputs, *self._outputs)]
+
+    def must_precede(self, later: "Work") -> bool:
+        """A later call may use the results of this one, as on a stream of NCCL."""
+        return self.is_exclusive or any(
+            start < other_end and other_start < end
+            for start, end in self._spans
+            for other_start, other_end in later._spans
+        )
+
+    def run(self, body: Callable[[], T], is_first: bool = True) -> T | None:
+        """Notes an exception as the error of the call."""
         try:
             with (
                 torch.inference_mode(any(map(torch.is_inference, self._outputs))),
                 torch.no_grad(),
                 side_streams(self.devices),
             ):
-                self._ready.precede()
-                body()
+                if is_first:
+                    self._ready.precede()
+                return body()
         except Exception as error:
             self.error = error
+            return None
 
     def finish(self) -> None:
         self._end_event()
+        self._inputs = []
         self._finisher = threading.get_ident()
         with side_streams(self.devices):
             if self.error:
@@ -103,8 +138,19 @@ class Work(compat.Work):
         return self.source
 
 
+class _Entry:
+    def __init__(self, work: Work, start: Start) -> None:
+        self.work = work
+        self.start: Start | None = start  # None once a thread has taken it
+        self.is_started = False
+        self.finish: Callable[[], None] | None = None
+
+
 class WorkQueue:
-    """A thread that makes calls in their order. After an error, all calls fail.
+    """Starts and finishes calls in their order. After an error, all later calls fail.
+
+    The caller starts a call itself if that needs no wait. Otherwise one thread does. Another thread
+    finishes the calls, and runs the callbacks of their futures.
 
     Args:
         end: Called last.
@@ -112,40 +158,104 @@ class WorkQueue:
 
     def __init__(self, end: Callable[[], None]):
         self._end = end
-        self._queue: queue.SimpleQueue[tuple[Work, Callable[[], object]] | None] = (
-            queue.SimpleQueue()
-        )
+        self._changed = threading.Condition()
+        self._entries = collections.deque[_Entry]()  # not finished; the started ones come first
         self._error: Exception | None = None
         self._is_closed = False
-        self._thread = threading.Thread(target=self._serve, name="gradfold", daemon=True)
-        self._thread.start()
+        self._starter: threading.Thread | None = None
+        self._finisher = threading.Thread(target=self._keep_finishing, name="gradfold", daemon=True)
+        self._finisher.start()
 
-    def submit(self, work: Work, body: Callable[[], object]) -> Work:
+    def submit(self, work: Work, start: Start, is_synchronous: bool = False) -> Work:
+        """is_synchronous: the caller will wait at once, so no other thread needs to wake up"""
         if self._is_closed:
             raise Failure("cannot use a process group that was destroyed")
-        if threading.current_thread() is self._thread:  # a callback of a future, which may wait
-            self._execute(work, body)
-        else:
-            self._queue.put((work, body))
+        entry = _Entry(work, start)
+        is_callback = threading.current_thread() is self._finisher  # which may wait for the call
+        if is_callback or (is_synchronous and not (self._entries or work.devices)):
+            self._start(entry, start)
+            self._finish(entry)
+            return work
+        with self._changed:
+            self._entries.append(entry)
+            if not work.devices and self._next_to_start(len(self._entries)) is entry:
+                entry.start = None
+                self._start(entry, start)
+            elif self._starter is None and not work.is_exclusive:
+                self._starter = threading.Thread(
+                    target=self._keep_starting, name="gradfold", daemon=True
+                )
+                self._starter.start()
+            self._changed.notify_all()
         return work
 
     def close(self) -> None:
-        """The thread ends after the calls that it has."""
-        self._is_closed = True
-        self._queue.put(None)
+        """The threads end after the calls that they have."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
 
     def join(self) -> None:
-        self._thread.join()
+        self._finisher.join()
 
-    def _serve(self) -> None:
-        while call := self._queue.get():
-            self._execute(*call)
-            del call  # and with it the tensors
+    def _next_to_start(self, most: int) -> _Entry | None:
+        """Returns the first call that is not started, if it may run beside those before it."""
+        for position, entry in zip(range(most), self._entries):
+            if not entry.is_started:
+                earlier = (self._entries[i].work for i in range(position))
+                is_free = entry.start is not None and not entry.work.is_exclusive
+                if is_free and not any(work.must_precede(entry.work) for work in earlier):
+                    return entry
+                break
+        return None
+
+    def _keep_starting(self) -> None:
+        while True:
+            with self._changed:
+                while not (entry := self._next_to_start(_STARTED_MAX)):
+                    if self._is_closed:
+                        return
+                    self._changed.wait()
+                start, entry.start = entry.start, None
+            assert start
+            self._start(entry, start)
+            del entry, start  # and with them the tensors
+            with self._changed:
+                self._changed.notify_all()
+
+    def _keep_finishing(self) -> None:
+        while entry := self._take_oldest():
+            self._finish(entry)
+            del entry  # and with it the tensors
+            with self._changed:
+                self._entries.popleft()
+                self._changed.notify_all()
         self._end()
 
-    def _execute(self, work: Work, body: Callable[[], object]) -> None:
-        work.error = self._error
-        if not work.error:
-            work.run(body)
-        self._error = work.error
-        work.finish()
+    def _take_oldest(self) -> _Entry | None:
+        """Returns the oldest call once it is started, or None at the end."""
+        with self._changed:
+            while not (self._entries and (self._entries[0].is_started or self._entries[0].start)):
+                if self._is_closed and not self._entries:
+                    return None
+                self._changed.wait()
+            entry = self._entries[0]
+            start, entry.start = entry.start, None
+        if start:
+            self._start(entry, start)
+            with self._changed:
+                self._changed.notify_all()
+        return entry
+
+    def _start(self, entry: _Entry, start: Start) -> None:
+        entry.work.error = self._error
+        if not self._error:
+            entry.finish = entry.work.run(start)
+            self._error = self._error or entry.work.error
+        entry.is_started = True
+
+    def _finish(self, entry: _Entry) -> None:
+        if entry.finish:
+            entry.work.run(entry.finish, is_first=False)
+            self._error = self._error or entry.work.error
+        entry.work.finish()

@@ -1,0 +1,19 @@
+gradfold_layer(comm
+    SOURCES
+        arithmetic.c
+        buckets.c
+        collective.c
+        collectives.c
+        comm.c
+        engine.c
+        group.c
+        machine.c
+        plan.c
+        roster.c
+        shards.c
+    LINKS lib
+)
+
+# -O3 makes vector instructions. All machines must round alike: no fused operations.
+set_source_files_properties(arithmetic.c shards.c
+    PROPERTIES COMPILE_OPTIONS "-O3;-ffp-contract=off")

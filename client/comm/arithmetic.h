@@ -1,0 +1,16 @@
+/* What a leader computes itself: the sum of its machine, and conversions to and from float32.
+ * Elements need not be aligned. */
+#pragma once
+
+#include "gradfold/job.h"
+
+/* Adds `count` elements of each input in their order. Floats are added as float64, and rounded to
+ * float32 and then to the dtype, as PyTorch converts them. Integers wrap around. */
+void arithmetic_reduce(gf_dtype dtype, gf_reduction reduction, const uint8_t *const *inputs,
+                       size_t n_inputs, size_t count, uint8_t *result);
+
+void arithmetic_to_floats(gf_dtype dtype, const uint8_t *elements, size_t count, float *floats);
+void arithmetic_from_floats(gf_dtype dtype, const float *floats, size_t count, uint8_t *elements);
+
+/* Returns the largest magnitude that is finite, or 0. */
+float arithmetic_largest(const float *floats, size_t count);

@@ -1,0 +1,85 @@
+/* A communicator, and the thread that moves the chunks of its collectives.
+ *
+ * 1. Callers append collectives to `submitted`. The engine cuts them into chunks (plan.h).
+ * 2. It *issues* chunks in their order, up to WINDOW_CHUNKS ahead. A follower writes its data to its
+ *    mailbox (machine.h). A leader adds the data of its machine, and starts a trip to a server
+ *    (shards.h, buckets.h). The end of a collective does not stop this, so the links stay busy.
+ * 3. It *retires* chunks in the same order: the result goes to the targets. The last chunk completes
+ *    its collective.
+ *
+ * The first chunk of a collective sums the hashes of the calls. So no collective completes unless all
+ * ranks make the same call.
+ *
+ * What can go wrong:
+ *   2  a follower has ended, or makes another call
+ *   3  a connection is lost: its requests are repeated, and nothing fails
+ *   3  the calls differ, a server has restarted, or a rank has left (roster.h)
+ *   3  no chunk has ended for the timeout
+ * The first failure ends the thread, and is the outcome of all collectives that are not complete. */
+#pragma once
+
+#include "comm/buckets.h"
+#include "comm/machine.h"
+#include "comm/roster.h"
+
+/* A chunk in flight. */
+struct transfer {
+    struct chunk chunk;
+    struct trip trip;
+    struct bucket *bucket; /* NULL: the chunk is exact */
+    uint8_t *buffer;       /* CHUNK_BYTES_MAX, from its first use on */
+    const uint8_t *result; /* where a leader finds the result; NULL: its machine needs none */
+    int64_t hash, sum_of_hashes;
+    bool calls_differ; /* on this machine */
+};
+
+/* What the oldest collective waits for. */
+struct stall {
+    uint64_t since_ms; /* 0: nothing that this rank has to report */
+    uint32_t rank;     /* a rank of this machine; GF_ALL_RANKS: a round of `part` */
+    struct shard_part part;
+    uint64_t round;
+};
+
+struct gf_comm {
+    struct group group;
+    uint32_t timeout_ms;
+    bool is_shown;
+    int wake_fd; /* an eventfd that ends the engine's poll() */
+    pthread_t thread;
+
+    pthread_mutex_t lock; /* guards the fields up to `stall` */
+    struct list submitted;
+    uint64_t n_submitted;
+    bool is_closing;
+    gf_error abortion; /* GF_OK: none */
+    gf_error failure;  /* GF_OK: the engine runs */
+    struct stall stall;
+
+    /* Only the engine uses the following fields, until its thread has ended. */
+    struct shards shards;
+    struct machine machine;
+    struct roster roster;
+    struct buckets buckets;
+    struct shard_part calls;
+    struct list waiting; /* collectives without an issued chunk */
+    struct list begun;   /* the other collectives that are not complete */
+    struct plan plan;
+    struct bucket *bucket; /* of the plan, from its first chunk of data on */
+    struct transfer transfers[WINDOW_CHUNKS];
+    uint64_t issued, retired; /* chunks */
+    uint64_t completed;       /* collectives */
+    size_t trips_in_flight;
+    uint64_t progress_ms;   /* when a chunk has last ended, or a first collective has come */
+    uint64_t checked_ms;    /* when the roster was last read */
+    const uint8_t **inputs; /* room for one pointer for each rank of this machine */
+    struct pollfd *fds;     /* the connections, the neighbours, and wake_fd */
+};
+
+/* Starts the thread of a communicator whose other parts are ready. */
+gf_code engine_start(gf_comm *comm, gf_error *error);
+
+/* Any thread may call these. */
+void engine_submit(gf_comm *comm, gf_collective *collective);
+void engine_wake(gf_comm *comm);
+void engine_name_missing(gf_comm *comm, struct words *words);

@@ -1,0 +1,414 @@
+#include "comm/shards.h"
+
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "lib/op.h"
+#include "link/report.h"
+
+enum {
+    PING_MS = 1000,
+    NAMED_WORKERS_MAX = 8,
+    /* After a lost packet, CUBIC needs many round trips to get back to its rate. With 0.1 % loss, a
+     * connection carries about 450 Mbit/s divided by the milliseconds of a round trip. */
+    ROUND_TRIP_US_OF_CONNECTION = 2500
+};
+
+/* -- Connecting -------------------------------------------------------------------------------- */
+
+/* Divides the connections of a link between the servers behind it. */
+static size_t connections_wanted(const struct shards *shards, const gf_client *client)
+{
+    struct tcp_info info = {0};
+    socklen_t size = sizeof info;
+    if (getsockopt(client->links->stream.fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0)
+        return 1;
+    const size_t others = shards->n_summing > 1 ? shards->n_summing - 1 : 1;
+    const size_t wanted = info.tcpi_rtt / ROUND_TRIP_US_OF_CONNECTION / others;
+    return wanted < 1 ? 1 : wanted < CONNECTIONS_MAX ? wanted : CONNECTIONS_MAX;
+}
+
+/* Only the first connection is made at once. It tells the round trip, and the server's start. */
+static gf_code shard_connect(struct shards *shards, struct shard *shard, const gf_options *options,
+                             gf_error *error)
+{
+    gf_client *client = NULL;
+    gf_code code = gf_connect(shard->address, options, &client, error);
+    if (code != GF_OK)
+        return code;
+    shard->started_us = client->links->server.started_us;
+    const size_t wanted = shard->share > 0 ? connections_wanted(shards, client) : 1;
+    while (code == GF_OK) {
+        shards->clients[shards->n_clients++] = client;
+        shard->connections[shard->n_connections++].client = client;
+        if (shard->n_connections == wanted)
+            break;
+        code = client_open(shard->address, options, &client, error);
+    }
+    return code;
+}
+
+static gf_code shards_add(struct shards *shards, const gf_comm_server *server, uint32_t number,
+                          gf_options options, gf_error *error)
+{
+    const struct group *group = shards->group;
+    struct shard *shard = &shards->list[shards->n++];
+    if (server->address == NULL || strpbrk(server->address, ",{") != NULL)
+        return report(error, GF_INVALID_ARGUMENT, "cannot use a server without a single address");
+    snprintf(shard->address, sizeof shard->address, "%s", server->address);
+    shard->number = number;
+    shard->share = server->share;
+    shard->worker = GF_NO_MACHINE;
+    for (uint32_t rank = 0; rank < group->size && server->machine != GF_NO_MACHINE; rank++)
+        if (group->members[rank].machine == server->machine)
+            shard->worker = group->members[rank].worker;
+    if (server->token != NULL)
+        options.token = server->token;
+    gf_code code = client_open(shard->address, &options, &shard->control, error);
+    const bool is_used = shard == shards->list || group->workers > 1;
+    if (code == GF_OK && is_used && group->rank == group->leader)
+        code = shard_connect(shards, shard, &options, error);
+    return code;
+}
+
+static struct shard *home_of_worker(const struct shards *shards, uint32_t worker)
+{
+    for (size_t i = 0; i < shards->n; i++)
+        if (shards->list[i].worker == worker)
+            return &shards->list[i];
+    return NULL;
+}
+
+static bool find_homes(const struct shards *shards)
+{
+    if (shards->n_summing != shards->group->workers)
+        return false;
+    for (uint32_t worker = 0; worker < shards->group->workers; worker++) {
+        const struct shard *home = home_of_worker(shards, worker);
+        if (home == NULL || home->share * shards->n_summing != shards->all_shares)
+            return false;
+    }
+    return true;
+}
+
+static gf_code shards_add_all(struct shards *shards, const gf_comm_options *options,
+                              const struct servers *listed, const gf_options *client,
+                              gf_error *error)
+{
+    for (size_t i = 0; i < options->n_servers; i++) {
+        shards->n_summing += options->servers[i].share > 0;
+        shards->all_shares += options->servers[i].share;
+    }
+    const bool sums_on_listed = shards->n_summing == 0;
+    if (sums_on_listed)
+        shards->all_shares = shards->n_summing = listed->n;
+    gf_code code = GF_OK;
+    for (uint32_t i = 0; i < (sums_on_listed ? listed->n : 1) && code == GF_OK; i++) {
+        const gf_comm_server server = {.address =
+                                           listed->text[server_of_part(options->job, i, listed->n)],
+                                       .share = sums_on_listed,
+                                       .machine = GF_NO_MACHINE};
+        code = shards_add(shards, &server, i, *client, error);
+    }
+    for (size_t i = 0; i < options->n_servers && code == GF_OK; i++)
+        if (options->servers[i].share > 0)
+            code = shards_add(shards, &options->servers[i], 0, *client, error);
+    shards->has_homes = code == GF_OK && find_homes(shards);
+    return code;
+}
+
+gf_code shards_init(struct shards *shards, const struct group *group,
+                    const gf_comm_options *options, gf_error *error)
+{
+    struct servers listed;
+    gf_options client = {0};
+    *shards = (struct shards){.group = group};
+    const char *wrong = servers_read(options->address, &listed);
+    if (options->n_servers > SERVERS_MAX || (options->n_servers > 0 && options->servers == NULL))
+        wrong = "it can have at most 64 servers";
+    if (wrong != NULL)
+        return report(error, GF_INVALID_ARGUMENT, "cannot use the servers of '%s': %s", group->name,
+                      wrong);
+    if (options->client != NULL &&
+        args_read(&client, sizeof client, options->client, "gf_options", error) != GF_OK)
+        return GF_INVALID_ARGUMENT;
+    client.size = sizeof client;
+    const size_t most = listed.n + options->n_servers;
+    shards->list = calloc(most, sizeof *shards->list);
+    shards->clients = calloc(most * CONNECTIONS_MAX, sizeof(gf_client *));
+    if (shards->list == NULL || shards->clients == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for the servers");
+    return shards_add_all(shards, options, &listed, &client, error);
+}
+
+void shards_free(struct shards *shards)
+{
+    for (size_t i = 0; i < shards->n_clients; i++)
+        gf_close(shards->clients[i]);
+    for (size_t kind = 0; kind < SLOT_KINDS; kind++) {
+        free(shards->small[kind].slots);
+        for (size_t i = 0; i < shards->n; i++)
+            free(shards->list[i].large[kind].slots);
+    }
+    for (size_t i = 0; i < shards->n; i++)
+        gf_close(shards->list[i].control);
+    free(shards->clients);
+    free(shards->list);
+}
+
+const struct shard *shards_restarted(const struct shards *shards)
+{
+    for (const struct shard *shard = shards->list; shard < shards->list + shards->n; shard++) {
+        for (size_t i = 0; i < shard->n_connections; i++) {
+            const struct link *link = shard->connections[i].client->links;
+            if (link->state == LINK_READY && link->server.started_us != shard->started_us)
+                return shard;
+        }
+    }
+    return NULL;
+}
+
+/* -- Slots ------------------------------------------------------------------------------------- */
+
+struct shard *shards_least_loaded(const struct shards *shards, const struct shard_loads *loads,
+                                  uint64_t bytes)
+{
+    struct shard *best = NULL;
+    double lowest = 0;
+    for (size_t i = 0; i < shards->n; i++) {
+        if (shards->list[i].share == 0)
+            continue;
+        const double load = (loads->bytes[i] + (double)bytes) / shards->list[i].share;
+        if (best == NULL || load < lowest) {
+            best = &shards->list[i];
+            lowest = load;
+        }
+    }
+    return best;
+}
+
+/* Returns NULL if the chunk has no home. */
+static struct shard *home_of_chunk(const struct shards *shards, const struct plan *plan)
+{
+    const gf_segment *segment = plan->next.segment;
+    const uint32_t rank = plan->home == HOME_AT_SOURCE ? segment->source : segment->target;
+    if (!shards->has_homes || plan->home == HOME_ANYWHERE || rank == GF_ALL_RANKS)
+        return NULL;
+    return home_of_worker(shards, shards->group->members[rank].worker);
+}
+
+static bool ring_create(struct slot_ring *ring, const struct shards *shards, struct shard *shard,
+                        const struct plan *plan)
+{
+    const gf_collective *collective = plan->next.collective;
+    const size_t fair = (size_t)((uint64_t)LARGE_SLOTS * shard->share / shards->all_shares);
+    const char *dtype = collective->dtype != 0 ? gf_dtype_name(collective->dtype) : "bytes";
+    ring->n = plan->is_small ? SMALL_SLOTS : fair > LARGE_SLOTS_MIN ? fair : LARGE_SLOTS_MIN;
+    ring->slots = calloc(ring->n, sizeof *ring->slots);
+    for (size_t i = 0; ring->slots != NULL && i < ring->n; i++) {
+        ring->slots[i].shard = shard;
+        snprintf(ring->slots[i].name, PART_NAME_BYTES, "%s.%s%s.%s%td.%zu", shards->group->name,
+                 dtype, collective->reduction == GF_MEAN ? "-mean" : "",
+                 plan->is_small ? "small" : "large", shard - shards->list, i);
+    }
+    return ring->slots != NULL;
+}
+
+gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct shard_part **slot,
+                         gf_error *error)
+{
+    const struct chunk *chunk = &plan->next;
+    const size_t kind = 2 * chunk->collective->dtype + (chunk->collective->reduction == GF_MEAN);
+    struct shard *home = plan->is_small ? shards->list : home_of_chunk(shards, plan);
+    struct shard *shard = home ? home : shards_least_loaded(shards, &shards->loads, chunk->bytes);
+    struct slot_ring *ring = plan->is_small ? &shards->small[kind] : &shard->large[kind];
+    *slot = NULL;
+    if (ring->slots == NULL && !ring_create(ring, shards, shard, plan))
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for the slots of a server");
+    if (ring->slots[ring->next].is_busy)
+        return GF_OK;
+    *slot = &ring->slots[ring->next];
+    ring->next = (ring->next + 1) % ring->n;
+    if (home == NULL)
+        shards->loads.bytes[shard - shards->list] += (double)chunk->bytes;
+    return GF_OK;
+}
+
+gf_spec *shard_part_spec(const struct shards *shards, const struct shard_part *part, bool internal)
+{
+    gf_spec *spec = gf_spec_new(shards->group->job, shards->group->workers);
+    if (spec == NULL)
+        return NULL;
+    gf_spec_set_part(spec, &(gf_part){part->name, part->shard->number}, internal);
+    gf_spec_set_durability(spec, GF_IN_MEMORY);
+    gf_spec_set_retain_rounds(spec, 1);
+    gf_spec_set_non_finite(spec, GF_PROPAGATE);
+    return spec;
+}
+
+/* Node i has 2^i elements. */
+static gf_spec *slot_spec(const struct shards *shards, const struct plan *plan,
+                          const struct shard_part *slot, gf_dtype dtype)
+{
+    const gf_collective *collective = plan->next.collective;
+    const uint64_t bytes = plan->is_small ? SMALL_CHUNK_BYTES : CHUNK_BYTES_MAX;
+    gf_spec *spec = shard_part_spec(shards, slot, true);
+    if (spec == NULL)
+        return NULL;
+    for (uint64_t count = 1; gf_dtype_bytes(dtype, count) <= bytes; count *= 2)
+        gf_spec_mark_auxiliary(spec, gf_spec_add_node(spec, NULL, dtype, &count, 1));
+    gf_spec_set_reduction(spec, collective->reduction);
+    gf_spec_set_round_bytes(spec, collective->dtype != 0 ? shards->group->workers * bytes : bytes);
+    return spec;
+}
+
+gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const struct plan *plan,
+                          struct shard_part *slot, const uint8_t *push, uint8_t *pull,
+                          gf_error *error)
+{
+    const gf_collective *collective = plan->next.collective;
+    const gf_dtype dtype = collective->dtype != 0 ? collective->dtype : GF_I64;
+    const uint64_t width = gf_dtype_bytes(dtype, 1), count = (plan->next.bytes + width - 1) / width;
+    gf_tensor tensors[TRIP_NODES_MAX];
+    uint64_t shapes[TRIP_NODES_MAX], offset = 0;
+    size_t n = 0;
+    for (uint64_t node = TRIP_NODES_MAX; node-- > 0;) {
+        if ((count >> node & 1) == 0)
+            continue;
+        shapes[n] = UINT64_C(1) << node;
+        tensors[n] = (gf_tensor){node, dtype, &shapes[n], 1, push != NULL ? push + offset : NULL};
+        trip->gradients[n] = (gf_gradient){
+            .node = node, .data = pull != NULL ? pull + offset : NULL, .bytes = shapes[n] * width};
+        offset += shapes[n++] * width;
+    }
+    if (pull == NULL)
+        trip->gradients[0] = (gf_gradient){.data = &trip->ignored, .bytes = width};
+    const gf_push_args args = {
+        .final = true,
+        .tensors = tensors,
+        .n_tensors = push != NULL ? n : 0,
+        .weight = collective->reduction == GF_MEAN ? shards->group->local_size : 1};
+    gf_spec *spec = slot->creator == NULL ? slot_spec(shards, plan, slot, dtype) : NULL;
+    return trip_start(trip, shards, slot, spec, args, pull != NULL ? n : 1, error);
+}
+
+/* -- Trips ------------------------------------------------------------------------------------- */
+
+static struct shard_connection *choose_connection(const struct shard_part *part)
+{
+    struct shard *shard = part->shard;
+    struct shard_connection *best = shard->connections;
+    if (part->round == 0 && part->creator != NULL)
+        return part->creator;
+    for (size_t i = 1; i < shard->n_connections; i++)
+        if (shard->connections[i].bytes_in_flight < best->bytes_in_flight)
+            best = &shard->connections[i];
+    return best;
+}
+
+gf_code trip_start(struct trip *trip, const struct shards *shards, struct shard_part *part,
+                   gf_spec *spec, gf_push_args push, size_t n_gradients, gf_error *error)
+{
+    const gf_part name = {part->name, part->shard->number};
+    gf_code code = GF_OK;
+    trip->part = part;
+    trip->round = part->round;
+    trip->connection = choose_connection(part);
+    if (part->creator == NULL) {
+        part->creator = trip->connection;
+        code = spec == NULL ? report(error, GF_CLIENT_NO_MEMORY, "no memory for a part")
+                            : job_create_start(part->creator->client, spec, GF_NO_TIMEOUT,
+                                               &trip->creation, error);
+    }
+    gf_spec_free(spec);
+    push.size = sizeof push;
+    push.job = shards->group->job;
+    push.part = &name;
+    push.round = part->round;
+    push.worker = shards->group->worker;
+    push.timeout_ms = GF_NO_TIMEOUT;
+    const gf_pull_args pull = {.size = sizeof pull,
+                               .job = push.job,
+                               .part = &name,
+                               .round = part->round,
+                               .gradients = trip->gradients,
+                               .n_gradients = n_gradients,
+                               .timeout_ms = GF_NO_TIMEOUT};
+    if (code == GF_OK)
+        code = transfer_start(trip->connection->client, &push, &pull, &trip->op, error);
+    if (code != GF_OK)
+        return code;
+    trip->bytes = trip->op->push->body_bytes + trip->gradients[0].bytes;
+    trip->connection->bytes_in_flight += trip->bytes;
+    if (push.final) {
+        part->round++;
+        part->is_busy = true;
+    }
+    return GF_OK;
+}
+
+bool trip_has_ended(struct trip *trip)
+{
+    if (trip->part == NULL)
+        return true;
+    if (!gf_op_test(trip->op) || (trip->creation != NULL && !gf_op_test(trip->creation)))
+        return false;
+    if (trip->bytes > 0 && trip->part->round == trip->round + 1)
+        trip->part->is_busy = false;
+    trip->connection->bytes_in_flight -= trip->bytes;
+    trip->bytes = 0;
+    return true;
+}
+
+gf_code trip_outcome(const struct trip *trip, gf_error *error)
+{
+    gf_code code = trip->creation != NULL ? gf_op_wait(trip->creation, error) : GF_OK;
+    return code == GF_OK && trip->op != NULL ? gf_op_wait(trip->op, error) : code;
+}
+
+void trip_clear(struct trip *trip)
+{
+    gf_op_free(trip->op);
+    gf_op_free(trip->creation);
+    if (trip->bytes > 0)
+        trip->connection->bytes_in_flight -= trip->bytes;
+    trip->part = NULL;
+    trip->op = trip->creation = NULL;
+    trip->bytes = 0;
+}
+
+/* -- Who is missing ---------------------------------------------------------------------------- */
+
+static void name_absent_workers(const struct group *group, const gf_round *round,
+                                struct words *words)
+{
+    size_t present = 0, absent = 0;
+    for (uint32_t worker = 0; worker < group->workers; worker++) {
+        if (present < round->n_final_workers && round->final_workers[present] == worker) {
+            present++;
+        } else if (worker != group->worker && absent++ < NAMED_WORKERS_MAX) {
+            words_add(words, "%s", absent > 1 ? " and " : "");
+            group_name_worker(group, worker, words);
+        }
+    }
+    if (absent > NAMED_WORKERS_MAX)
+        words_add(words, " and %zu more", absent - NAMED_WORKERS_MAX);
+}
+
+void shards_name_missing(const struct shards *shards, const struct shard_part *part, uint64_t round,
+                         struct words *words)
+{
+    const struct shard *silent = part->shard;
+    const gf_part name = {part->name, silent->number};
+    gf_job *job = NULL;
+    gf_round open;
+    if (gf_job_describe(silent->control, shards->group->job, &name, PING_MS, &job, NULL) == GF_OK &&
+        gf_job_round(job, gf_job_round_count(job) - 1, &open) && open.round == round)
+        name_absent_workers(shards->group, &open, words);
+    gf_job_free(job);
+    if (words->text[0] == '\0')
+        words_add(words, "the server %s", silent->address);
+}

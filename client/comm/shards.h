@@ -1,0 +1,128 @@
+/* A leader's connections to the servers, and the trips of chunks over them.
+ *
+ * An exact chunk is one round of a *slot*: a part with a node for each power of two, so that it
+ * takes any length. Each worker makes one final push, and pulls the sum or one element. When that
+ * pull is complete, the round is closed, and the slot can take the next chunk. So no request depends
+ * on one in flight, and any connection can carry any chunk.
+ *
+ * All workers use the slots of a server in the same order. Their number limits the bytes in flight.
+ * Dividing a link between these bytes is left to TCP.
+ *
+ * Parts are in memory only, so that no step waits for a disk. Only the engine's thread calls these
+ * functions, unless a comment says otherwise. */
+#pragma once
+
+#include "comm/plan.h"
+#include "lib/client.h"
+
+enum {
+    MAIN_SHARD = 0,
+    TRIP_NODES_MAX = 18,
+    SLOT_KINDS = 2 * (GF_I64 + 1) /* for each dtype a sum and a mean; dtype 0 moves bytes */
+};
+
+struct shard_connection {
+    gf_client *client;
+    uint64_t bytes_in_flight;
+};
+
+struct shard_part {
+    char name[PART_NAME_BYTES];
+    struct shard *shard;
+    uint64_t round;                   /* the open one */
+    struct shard_connection *creator; /* carries all of round 0 behind the creation; NULL: unused */
+    bool is_busy;                     /* a slot's round is in flight */
+};
+
+struct slot_ring {
+    struct shard_part *slots; /* NULL: none is used so far */
+    size_t n;
+    size_t next;
+};
+
+struct shard {
+    char address[SERVER_TEXT_MAX];
+    uint32_t number; /* of its parts, so that clients with a list of servers find them */
+    uint32_t share;
+    uint32_t worker;     /* on whose machine the server runs, or GF_NO_MACHINE */
+    uint64_t started_us; /* another value means that the server has restarted */
+    gf_client *control;  /* for blocking calls, by any thread */
+    struct shard_connection connections[CONNECTIONS_MAX];
+    size_t n_connections; /* 0 for a follower */
+    struct slot_ring large[SLOT_KINDS];
+};
+
+/* The bytes that each shard has got so far. */
+struct shard_loads {
+    double bytes[SERVERS_MAX + 1];
+};
+
+struct shards {
+    const struct group *group;
+    struct shard *list; /* the main server is the first */
+    size_t n;
+    size_t n_summing; /* with a share */
+    uint64_t all_shares;
+    bool has_homes; /* each worker has a server, all with equal shares, and there are no others */
+    struct shard_loads loads;
+    struct slot_ring small[SLOT_KINDS];
+    gf_client **clients; /* of all connections */
+    size_t n_clients;
+};
+
+/* One push with its pull. */
+struct trip {
+    struct shard_part *part; /* NULL: no trip is in flight */
+    struct shard_connection *connection;
+    uint64_t round;
+    uint64_t bytes; /* counted in connection->bytes_in_flight */
+    gf_op *creation;
+    gf_op *op;
+    gf_gradient gradients[TRIP_NODES_MAX];
+    uint64_t ignored; /* the element that a worker pulls only to see the end of a round */
+};
+
+/* Opens the connections, which blocks. Call shards_free() in any case. */
+gf_code shards_init(struct shards *shards, const struct group *group,
+                    const gf_comm_options *options, gf_error *error);
+void shards_free(struct shards *shards);
+
+/* Returns the shard that keeps all loads in proportion to the shares if it gets so many bytes. */
+struct shard *shards_least_loaded(const struct shards *shards, const struct shard_loads *loads,
+                                  uint64_t bytes);
+
+/* Returns a server that has restarted since the first connection, or NULL. */
+const struct shard *shards_restarted(const struct shards *shards);
+
+/* Takes the slot for the plan's next chunk. *slot is NULL while that slot is busy. */
+gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct shard_part **slot,
+                         gf_error *error);
+
+/* Sends a chunk through its slot. push, pull: its bytes, padded to a multiple of 8 if they are
+ * moved; NULL: this worker has or needs none. They may be equal. */
+gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const struct plan *plan,
+                          struct shard_part *slot, const uint8_t *push, uint8_t *pull,
+                          gf_error *error);
+
+/* Returns the spec of a part without nodes, or NULL without memory. */
+gf_spec *shard_part_spec(const struct shards *shards, const struct shard_part *part, bool internal);
+
+/* Starts a trip in the part's open round, and pulls `n_gradients` of trip->gradients.
+ * spec: is freed; needed only while part->creator is NULL. push: its job, part, round and worker
+ * are set here. */
+gf_code trip_start(struct trip *trip, const struct shards *shards, struct shard_part *part,
+                   gf_spec *spec, gf_push_args push, size_t n_gradients, gf_error *error);
+
+/* Is the trip over, or is there none? Also updates the load of its connection. */
+bool trip_has_ended(struct trip *trip);
+
+/* The outcome of a trip that has ended. */
+gf_code trip_outcome(const struct trip *trip, gf_error *error);
+
+/* Frees the operations, and cancels them if they are in flight. */
+void trip_clear(struct trip *trip);
+
+/* Adds the workers that have not pushed in a round, or a server that does not answer. Blocks, and
+ * any thread may call it. */
+void shards_name_missing(const struct shards *shards, const struct shard_part *part, uint64_t round,
+                         struct words *words);

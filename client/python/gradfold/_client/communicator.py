@@ -1,0 +1,397 @@
+"""Collectives for NumPy arrays, on the communicator of the C library."""
+
+import collections
+import contextlib
+import dataclasses
+import os
+import threading
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+from numpy.typing import NDArray
+
+from gradfold import errors
+from gradfold._client import env
+from gradfold._client.arrays import dtype_name, milliseconds
+from gradfold._client.client import DEFAULT_ADDRESS
+from gradfold._client.ffi import CODES, CData, Struct, ffi, lib, to_str
+
+ALL_RANKS: int = lib.GF_ALL_RANKS
+Reduction = Literal["sum", "mean"]
+
+_REDUCTIONS = {"sum": lib.GF_SUM, "mean": lib.GF_MEAN}
+_CONNECT_SECONDS = 30.0
+
+
+@dataclasses.dataclass(frozen=True)
+class Member:
+    """A rank of a communicator.
+
+    Attributes:
+        machine: Ranks with equal numbers meet through shared memory, and share one link.
+        id: The rank's number in messages.
+        host: For messages.
+    """
+
+    machine: int
+    id: int
+    host: str = ""
+
+
+@dataclasses.dataclass(frozen=True)
+class ShardServer:
+    """A server that sums a shard of each large collective.
+
+    Attributes:
+        address: Of one server.
+        token: By default that of the main server.
+        share: The size of its shard, relative to those of the others.
+        machine: On which it runs, as in `Member`. None for a dedicated server.
+    """
+
+    address: str
+    token: str | None = None
+    share: int = 1
+    machine: int | None = None
+
+
+class Segment(NamedTuple):
+    """A gf_segment of communicator.h. `send` and `recv` are addresses, or 0."""
+
+    source: int
+    target: int
+    length: int
+    send: int
+    recv: int
+
+
+class Call(NamedTuple):
+    """A gf_call of communicator.h. The timeout is in seconds."""
+
+    description: str
+    timeout: float | None = None
+    scalars: Mapping[str, float] = {}
+
+    def to_struct(self) -> Struct:
+        names = [ffi.new("char[]", name.encode()) for name in self.scalars]
+        return Struct(
+            "gf_call",
+            keep_alive=names,
+            size=ffi.sizeof("gf_call"),
+            description=self.description.encode(),
+            timeout_ms=milliseconds(self.timeout),
+            scalars=ffi.new("gf_scalar[]", list(zip(names, self.scalars.values()))),
+            n_scalars=len(names),
+        )
+
+
+class Collective:
+    """A collective in flight. Its arrays must not be used until it is complete."""
+
+    def __init__(self, handle: CData, memory: object) -> None:
+        self._handle, self._memory = handle, memory
+
+    @property
+    def done(self) -> bool:
+        """True if `wait()` would not wait."""
+        if not self._handle:  # the submission has failed
+            return True
+        return bool(lib.gf_collective_wait(self._handle, 0, ffi.NULL) != lib.GF_CLIENT_PENDING)
+
+    def wait(self, timeout: float | None = None) -> None:
+        """Waits until the collective is complete.
+
+        Args:
+            timeout: Seconds. By default, only the communicator's timeout counts.
+
+        Raises:
+            Pending: The timeout of this call is over. The collective goes on.
+            Conflict: The ranks make different calls.
+            DeadlineExceeded: Nothing has arrived for the communicator's timeout.
+            Unavailable: A rank has left, or a server has restarted.
+        """
+        error = ffi.new("gf_error *")
+        wait_ms = 200 if timeout is None else milliseconds(timeout)  # Python must see Ctrl-C
+        code = lib.gf_collective_wait(self._handle, wait_ms, error)
+        while code == lib.GF_CLIENT_PENDING and timeout is None:
+            code = lib.gf_collective_wait(self._handle, wait_ms, error)
+        if code != lib.GF_CLIENT_PENDING:
+            self._memory = None
+        if code:
+            raise errors.failure(code, error)
+
+    def __del__(self) -> None:
+        if self.done:  # otherwise this is a fork, whose copy never completes
+            lib.gf_collective_free(self._handle)
+
+
+class Communicator:
+    """Asynchronous collectives as in NCCL and MPI, with exact sums on gradfold servers.
+
+    All ranks submit the same collectives in the same order. Each method returns at once. Arrays
+    must be contiguous. After a failure, all later collectives fail, too.
+
+    Example:
+        ```python
+        with gradfold.Communicator("train", "attempt-1", rank, world_size=4) as comm:
+            comm.all_reduce(gradient, "mean").wait()
+        ```
+
+    Args:
+        job: The name of the job on the servers.
+        name: Equal on all ranks, and never used before in the job.
+        rank: From 0.
+        world_size: The number of ranks.
+        address: The main server, as for `connect()`. Of a list, all servers take equal shards.
+        token: By default that of the environment.
+        members: One for each rank. By default, each rank is a machine.
+        servers: Those that sum large collectives, in place of `address`.
+        parent: The name of a communicator with these and more ranks. A rank that has left the
+            parent has also left this one.
+        timeout: Seconds for which a collective may make no progress. By default 30 minutes.
+        shown: The dashboard shows a round for each collective.
+
+    Raises:
+        Unreachable: A server does not answer within 30 seconds.
+        InvalidArgument: A name, the rank or an address is not valid.
+    """
+
+    def __init__(
+        self,
+        job: str,
+        name: str,
+        rank: int,
+        world_size: int,
+        *,
+        address: str | None = None,
+        token: str | None = None,
+        members: Sequence[Member] | None = None,
+        servers: Sequence[ShardServer] = (),
+        parent: str | None = None,
+        timeout: float | None = None,
+        shown: bool = True,
+    ) -> None:
+        if members is not None and len(members) != world_size:
+            raise ValueError(f"cannot use {len(members)} members for {world_size} ranks")
+        strings: list[CData] = []
+
+        def c_string(text: str | None) -> CData:
+            strings.append(ffi.NULL if text is None else ffi.new("char[]", text.encode()))
+            return strings[-1]
+
+        member_rows = [(m.machine, m.id, c_string(m.host)) for m in members or ()]
+        server_rows = [
+            (
+                c_string(server.address),
+                c_string(server.token),
+                server.share,
+                lib.GF_NO_MACHINE if server.machine is None else server.machine,
+            )
+            for server in servers
+        ]
+        options = Struct(
+            "gf_comm_options",
+            size=ffi.sizeof("gf_comm_options"),
+            address=c_string(address or os.environ.get(env.SERVER) or DEFAULT_ADDRESS),
+            client=Struct(
+                "gf_options",
+                size=ffi.sizeof("gf_options"),
+                connect_timeout_ms=milliseconds(_CONNECT_SECONDS),
+                token=c_string(token),
+            ),
+            job=c_string(job),
+            name=c_string(name),
+            rank=rank,
+            world_size=world_size,
+            members=ffi.new("gf_comm_member[]", member_rows) if member_rows else None,
+            servers=ffi.new("gf_comm_server[]", server_rows),
+            n_servers=len(server_rows),
+            parent=c_string(parent),
+            timeout_ms=milliseconds(timeout),
+            shown=shown,
+        )
+        slot = ffi.new("gf_comm **")
+        errors.checked(lib.gf_comm_init, options, slot)
+        self.rank, self.world_size = rank, world_size
+        self._handle, self._process = slot[0], os.getpid()
+        self._lock = threading.RLock()  # is held during each call that uses the handle
+        self._in_flight = collections.deque[Collective]()  # keeps their arrays alive
+        self._destroy = weakref.finalize(self, _destroy, slot[0], self._process, self._in_flight)
+
+    def __enter__(self) -> "Communicator":
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type:
+            self.abort()
+        self.close()
+
+    def close(self) -> None:
+        """Waits for the collectives in flight, and leaves. Further ones of other ranks fail."""
+        for collective in list(self._in_flight):
+            if self._process == os.getpid() and not collective.done:
+                with contextlib.suppress(errors.Error):
+                    collective.wait()
+        with self._lock:
+            self._destroy()
+
+    def abort(self, reason: str = "the communicator was aborted") -> None:
+        """Lets all collectives of this rank fail soon with `Cancelled`."""
+        with self._lock:
+            if self._destroy.alive and self._process == os.getpid():
+                lib.gf_comm_abort(self._handle, reason.encode())
+
+    @property
+    def stalled_seconds(self) -> float:
+        """For how long the oldest collective has made no progress, or 0."""
+        with self._lock:
+            return float(lib.gf_comm_stalled_ms(self._open_handle())) / 1000
+
+    def missing(self) -> str:
+        """Asks the servers for whom the oldest collective waits, such as "rank 2 on beta"."""
+        text = ffi.new("char[]", lib.GF_ERROR_MESSAGE_MAX)
+        with self._lock:
+            lib.gf_comm_missing(self._open_handle(), text, len(text))
+        return to_str(text)
+
+    def all_reduce(self, array: NDArray[Any], reduction: Reduction = "sum") -> Collective:
+        """Replaces an array by the sum or the mean of all ranks. A mean needs floats."""
+        data = _pointer(array, is_written=True)
+        kind = CODES[dtype_name(array.dtype)], _reduction(reduction)
+        return self._submit(lib.gf_all_reduce, data, data, data, array.size, *kind)
+
+    def all_reduce_quantized(
+        self, array: NDArray[Any], bucket: str, dtype: str = "i8_block"
+    ) -> Collective:
+        """Replaces floats by the mean of all ranks, quantized with error feedback.
+
+        Args:
+            array: The gradients of one step.
+            bucket: A name that these gradients have in each step.
+            dtype: "bf16", "i8_block" or "i4_block".
+        """
+        data = _pointer(array, is_written=True)
+        return self.quantize_at(data, array.size, dtype_name(array.dtype), (bucket, 0, dtype), data)
+
+    def reduce_scatter(
+        self, output: NDArray[Any], array: NDArray[Any], reduction: Reduction = "sum"
+    ) -> Collective:
+        """Rank r gets the reduction of the r-th of `world_size` equal parts of `array`."""
+        _check_parts(array, output, self.world_size)
+        send, recv = _pointer(array), _pointer(output, is_written=True)
+        kind = CODES[dtype_name(array.dtype)], _reduction(reduction)
+        return self._submit(lib.gf_reduce_scatter, (send, recv), send, recv, output.size, *kind)
+
+    def all_gather(self, output: NDArray[Any], array: NDArray[Any]) -> Collective:
+        """`output` has `world_size` parts, and gets the arrays of all ranks in their order."""
+        _check_parts(output, array, self.world_size)
+        send, recv = _pointer(array), _pointer(output, is_written=True)
+        return self._submit(lib.gf_all_gather, (send, recv), send, recv, array.nbytes)
+
+    def broadcast(self, array: NDArray[Any], root: int = 0) -> Collective:
+        """Replaces an array by that of the rank `root`."""
+        data = _pointer(array, is_written=root != self.rank)
+        return self._submit(lib.gf_broadcast, data, data, array.nbytes, root)
+
+    def all_to_all(self, output: NDArray[Any], array: NDArray[Any]) -> Collective:
+        """Both have `world_size` equal parts. Part j of rank i becomes part i of rank j."""
+        _check_parts(output, array, 1)
+        if array.size % self.world_size:
+            raise ValueError(f"cannot divide {array.size} elements among {self.world_size} ranks")
+        send, recv = _pointer(array), _pointer(output, is_written=True)
+        part_bytes = array.nbytes // self.world_size
+        return self._submit(lib.gf_all_to_all, (send, recv), send, recv, part_bytes)
+
+    def barrier(self) -> Collective:
+        """Is complete when all ranks have made this call."""
+        return self._submit(lib.gf_barrier, None)
+
+    # -- For the backend of PyTorch. `memory` is kept alive until the collective is complete. ------
+
+    def exchange_at(
+        self,
+        segments: Sequence[Segment],
+        kind: tuple[str, Reduction] | None,
+        memory: object,
+        call: Call,
+    ) -> Collective:
+        """gf_exchange() on addresses. kind: a dtype and a reduction, or None to move bytes"""
+        rows = [
+            (source, target, length, ffi.cast("void *", send), ffi.cast("void *", recv))
+            for source, target, length, send, recv in segments
+        ]
+        codes = (CODES[kind[0]], _REDUCTIONS[kind[1]]) if kind else (0, 0)
+        return self._submit(lib.gf_exchange, memory, rows, len(rows), *codes, call=call)
+
+    def quantize_at(
+        self,
+        address: CData,
+        length: int,
+        dtype: str,
+        bucket: tuple[str, int, str],
+        memory: object,
+        call: Call | None = None,
+    ) -> Collective:
+        """gf_all_reduce_quantized() on an address. bucket: its name, version and format"""
+        name, version, wire = bucket
+        fields = Struct(
+            "gf_bucket", name=name.encode(), version=version, format=CODES[dtype_name(wire)]
+        )
+        arguments = ffi.cast("void *", address), length, CODES[dtype], fields
+        return self._submit(lib.gf_all_reduce_quantized, memory, *arguments, call=call)
+
+    def _open_handle(self) -> CData:
+        if self._process != os.getpid():
+            raise RuntimeError("cannot use a communicator after fork(): make one in the child")
+        if not self._destroy.alive:
+            raise RuntimeError("the communicator is closed")
+        return self._handle
+
+    def _submit(
+        self,
+        function: Callable[..., int],
+        memory: object,
+        *arguments: object,
+        call: Call | None = None,
+    ) -> Collective:
+        slot = ffi.new("gf_collective **")
+        with self._lock:
+            while self._in_flight and self._in_flight[0].done:
+                self._in_flight.popleft()
+            # Ctrl-C right after the submission must not free the memory.
+            self._in_flight.append(collective := Collective(ffi.NULL, memory))
+            try:
+                errors.checked(
+                    function, self._open_handle(), *arguments, call and call.to_struct(), slot
+                )
+            finally:
+                collective._handle = slot[0]
+        return collective
+
+
+def _destroy(handle: CData, process: int, _in_flight: object) -> None:
+    """Is also called for a communicator that was not closed, whose ranks may never come."""
+    if process == os.getpid():
+        lib.gf_comm_abort(handle, b"the communicator was not closed")
+        lib.gf_comm_destroy(handle)
+
+
+def _pointer(array: NDArray[Any], is_written: bool = False) -> CData:
+    if not array.flags.c_contiguous or array.dtype.hasobject:
+        raise ValueError("cannot use the array: it must be contiguous, and contain no objects")
+    return ffi.from_buffer(array.reshape(-1).view("u1"), require_writable=is_written)
+
+
+def _reduction(name: str) -> int:
+    if name not in _REDUCTIONS:
+        raise ValueError(f'cannot use the reduction {name!r}: choose "sum" or "mean"')
+    return int(_REDUCTIONS[name])
+
+
+def _check_parts(whole: NDArray[Any], part: NDArray[Any], count: int) -> None:
+    if whole.dtype != part.dtype or whole.size != count * part.size:
+        raise ValueError(
+            f"cannot use {whole.size} elements of {whole.dtype} as {count} x {part.size} of "
+            f"{part.dtype}"
+        )

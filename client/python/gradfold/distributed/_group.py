@@ -1,0 +1,193 @@
+"""A process group on the communicator of the C library, which does all the work of a collective.
+
+This file only submits collectives, warns of stragglers, and turns errors into those of PyTorch.
+"""
+
+import contextlib
+import json
+import logging
+import math
+import os
+import threading
+from collections.abc import Iterator, Sequence
+
+import torch
+
+from gradfold import errors
+from gradfold._client import env
+from gradfold._client.communicator import (
+    Call,
+    Collective,
+    Communicator,
+    Member,
+    Reduction,
+    Segment,
+    ShardServer,
+)
+from gradfold._client.metrics import logged
+from gradfold.distributed import _arithmetic
+from gradfold.distributed._bootstrap import PREFIX, Members
+from gradfold.distributed._compression import DTYPES, Bucket
+from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
+
+logger = logging.getLogger(__name__)
+
+_CALL_CHARACTERS = 200  # of a call in a warning
+
+
+class Group:
+    """The collectives of some ranks. `call` names one in messages, and must be equal on all ranks.
+
+    Args:
+        seconds: The timeout of a collective that makes no progress.
+        is_shown: The dashboard shows the collectives.
+        pair: Two ranks of `members`, for their messages. By default, the group has all ranks.
+    """
+
+    def __init__(
+        self, members: Members, seconds: float, is_shown: bool, pair: tuple[int, int] | None = None
+    ) -> None:
+        self.members, self.seconds = members, seconds
+        self.calls = 0
+        self.stop = threading.Event()
+        self._is_shown = is_shown
+        ranks = pair or range(len(members.ranks))
+        self.me, self.all = ranks.index(members.me), range(len(ranks))
+        worker_of = {rank: i for i, local in enumerate(members.workers()) for rank in local}
+        name = PREFIX + members.name
+        try:
+            self._communicator = Communicator(
+                members.job,
+                f"{name}.{pair[0]}-{pair[1]}" if pair else name,
+                self.me,
+                len(ranks),
+                address=members.client().address,
+                members=[Member(worker_of[r], members.ranks[r], members.hosts[r]) for r in ranks],
+                servers=() if pair else _shard_servers(members, worker_of),
+                parent=name if pair else None,
+                shown=is_shown,
+            )
+        except errors.Error as error:
+            who = members.describe(members.me)
+            raise Failure(f"{who} cannot connect to the servers of the group: {error}") from error
+
+    def leave(self) -> None:
+        """Further collectives of the other ranks fail."""
+        if self.stop.is_set():
+            self._communicator.abort()
+        self._communicator.close()
+
+    def end_job(self) -> None:
+        """Other jobs can have the memory of this job when they need it."""
+        with _best_effort():
+            self.members.client().end_job(self.members.job, CALL_SECONDS)
+
+    def show(self, text: str | None) -> None:
+        """Puts a warning on the dashboard of the job, or removes it."""
+        with _best_effort():
+            self.members.show(text)
+
+    def wait(self, call: str, seconds: float) -> Wait:
+        return Wait(self.members.describe(self.members.me), call, seconds, self.stop, self.show)
+
+    # -- Submitting. `memory` is kept alive until the collective is complete ----------------------
+
+    def exchange(
+        self,
+        call: str,
+        segments: Sequence[Segment],
+        memory: object,
+        kind: tuple[str, Reduction] | None = None,
+        seconds: float | None = None,
+    ) -> "Pending":
+        """Moves bytes, or with `kind` reduces elements. seconds: another timeout"""
+        arguments = self._next_call(call, seconds)
+        return Pending(
+            self, call, self._communicator.exchange_at(segments, kind, memory, arguments)
+        )
+
+    def average(self, call: str, bucket: Bucket, tensor: torch.Tensor) -> "Pending":
+        """Replaces a flat tensor by the mean, which is compressed between machines."""
+        collective = self._communicator.quantize_at(
+            tensor.data_ptr(),
+            tensor.numel(),
+            _arithmetic.name_of(tensor.dtype),
+            (bucket.name, bucket.version, DTYPES[bucket.compression]),
+            tensor,
+            self._next_call(call, None),
+        )
+        return Pending(self, call, collective)
+
+    def _next_call(self, call: str, seconds: float | None) -> Call:
+        self.calls += 1
+        scalars = logged.take() if self._is_shown else {}
+        return Call(call, max(self.seconds if seconds is None else seconds, 0.001), scalars)
+
+    # -- Waiting ----------------------------------------------------------------------------------
+
+    def complete(self, collective: Collective, call: str, is_quiet: bool) -> None:
+        """Raises Failure. The first error of a job is the cause, and goes to the dashboard."""
+        try:
+            try:
+                collective.wait(TICK)
+            except errors.Pending:
+                self._watch(collective, call, is_quiet)
+        except errors.Error as error:
+            if not (self.stop.is_set() or is_quiet):
+                with _best_effort():
+                    self.members.show(str(error), if_version=0)
+            raise Failure(str(error)) from None
+
+    def _watch(self, collective: Collective, call: str, is_quiet: bool) -> None:
+        wait, last_stall = self.wait(call, math.inf), 0.0  # the communicator has the timeout
+        wait.is_quiet = is_quiet
+        try:
+            while True:
+                stall = self._communicator.stalled_seconds
+                if stall <= last_stall:
+                    wait.progress()
+                last_stall = stall
+                try:
+                    wait.tick(self._communicator.missing)
+                except Failure as reason:
+                    self._communicator.abort(str(reason))
+                with contextlib.suppress(errors.Pending):
+                    return collective.wait(TICK)
+        finally:
+            wait.progress()  # which removes the warning of this rank
+
+
+class Pending:
+    """A collective that the communicator works on."""
+
+    def __init__(self, group: Group, call: str, collective: Collective) -> None:
+        self._group, self._collective = group, collective
+        self._call = f"collective {group.calls}, {call[:_CALL_CHARACTERS]}"
+
+    def wait(self, is_quiet: bool = False) -> None:
+        """Raises Failure. is_quiet: a long wait is no reason for a warning"""
+        self._group.complete(self._collective, self._call, is_quiet)
+
+
+def _shard_servers(members: Members, worker_of: dict[int, int]) -> list[ShardServer]:
+    """Returns those that `gradfold run` has chosen."""
+    nodes = [machine.partition("/")[2] for machine in members.machines]
+    worker_of_node = {node: worker_of[rank] for rank, node in enumerate(nodes)}
+    return [
+        ShardServer(
+            entry["address"],
+            entry["token"],
+            entry.get("share", 1),
+            worker_of_node.get(str(entry["machine"])),
+        )
+        for entry in json.loads(os.environ.get(env.SHARD_SERVERS) or "[]")
+    ]
+
+
+@contextlib.contextmanager
+def _best_effort() -> Iterator[None]:
+    """For requests that training does not depend on."""
+    try:
+        yield
+    except errors.Error as error:
+        logger.debug("cannot update the status of the job: %r", error)

@@ -1,0 +1,190 @@
+/* libgradfold: collectives as in NCCL and MPI, with exact sums on gradfold servers.
+ *
+ *     gf_comm_options options = {.size = sizeof options, .address = "server:7433", .job = "train",
+ *                                .name = "attempt-1", .rank = rank, .world_size = 4};
+ *     gf_comm_init(&options, &comm, &error);
+ *     gf_all_reduce(comm, values, values, count, GF_F32, GF_SUM, NULL, &collective, &error);
+ *     gf_collective_wait(collective, GF_NO_TIMEOUT, &error);
+ *     gf_collective_free(collective);
+ *     gf_comm_destroy(comm);
+ *
+ * docs/collectives.md has a complete program. The rules of gradfold.h for arguments apply.
+ *
+ * ORDER. All ranks submit the same collectives in the same order, and those complete in that order.
+ * Submitting never waits. A thread of the communicator does the work, and begins the next
+ * collective before the last one is complete. So a collective must not use the results of one that
+ * is still in flight.
+ *
+ * MEMORY. `send` and `recv` are borrowed until the collective is complete. They may be equal, and
+ * one may be the rank's own part of the other. They must not overlap in another way.
+ *
+ * SUMS. The ranks of one machine are added in their order as float64, and rounded to the dtype. The
+ * sum of the machines is exact, and is rounded once. All ranks get the same bits.
+ *
+ * ERRORS. After a collective has failed, its `recv` is undefined, and all later collectives of the
+ * communicator fail with the same error:
+ *   GF_CONFLICT            the ranks make different calls; the message names each
+ *   GF_DEADLINE_EXCEEDED   nothing has arrived for the timeout; the message names who is missing
+ *   GF_UNAVAILABLE         a rank has left, or a server has lost its data in a restart
+ *   GF_CLIENT_CANCELLED    gf_comm_abort()
+ * and those of gf_job_create(), gf_push() and gf_pull(). A lost connection is no error. */
+#ifndef GRADFOLD_COMMUNICATOR_H
+#define GRADFOLD_COMMUNICATOR_H
+
+#include "gradfold/gradfold.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+/* -- Communicators ---------------------------------------------------------------------------- */
+
+typedef struct gf_comm gf_comm;
+
+#define GF_NO_MACHINE UINT32_MAX
+
+/* A server that sums a shard of each large collective. */
+typedef struct gf_comm_server {
+    const char *address; /* of one server, copied; may differ between ranks */
+    const char *token;   /* copied; NULL: as for the main server */
+    uint32_t share;      /* the size of its shard, relative to those of the others; 0: none */
+    uint32_t machine;    /* on which it runs, as in gf_comm_member; or GF_NO_MACHINE */
+} gf_comm_server;
+
+typedef struct gf_comm_member {
+    /* Ranks with equal numbers meet through shared memory, and their first one talks to the servers.
+     * They need the same user and the same network namespace. */
+    uint32_t machine;
+    uint32_t id;      /* the rank's number in messages, and towards the parent */
+    const char *host; /* for messages, copied; NULL: none */
+} gf_comm_member;
+
+typedef struct gf_comm_options {
+    size_t size; /* sizeof(gf_comm_options) */
+    /* The main server, as for gf_connect(). Of a list, all servers take equal shards. */
+    const char *address;
+    const gf_options *client; /* borrowed for the call; NULL: all defaults */
+    const char *job;          /* copied */
+    /* Copied. Equal on all ranks, and never used before in the job. Up to 128 of the characters of a
+     * job's name. The communicator's parts on the servers begin with this name and a dot. */
+    const char *name;
+    uint32_t rank;
+    uint32_t world_size;
+    const gf_comm_member *members; /* one for each rank, copied; NULL: each is a machine */
+    const gf_comm_server *servers; /* copied; NULL: those of `address` */
+    size_t n_servers;              /* at most 64 */
+    /* The name of a communicator with these and more ranks, copied; NULL: none. A rank that has left
+     * the parent has also left this one, even if it has never joined. Destroy the parent last. */
+    const char *parent;
+    uint32_t timeout_ms; /* how long a collective may make no progress; 0: 30 minutes */
+    bool shown;          /* the dashboard shows a round for each collective */
+} gf_comm_options;
+
+/* Connects to the servers, and starts a thread. Does not wait for the other ranks.
+ * comm: the caller's until gf_comm_destroy(). Returns the errors of gf_connect(). */
+GF_API gf_code gf_comm_init(const gf_comm_options *options, gf_comm **comm, gf_error *error);
+
+/* Waits for the collectives in flight, and leaves. Further collectives of the other ranks fail. The
+ * last rank deletes the parts. No other thread may be inside a call. NULL is allowed. */
+GF_API void gf_comm_destroy(gf_comm *comm);
+
+/* Lets all collectives in flight and all later ones fail soon. reason: their message, copied. */
+GF_API void gf_comm_abort(gf_comm *comm, const char *reason);
+
+/* For how long the oldest collective has made no progress. 0 if there is none, or if the first
+ * rank of this machine waits in the place of this one. */
+GF_API uint64_t gf_comm_stalled_ms(gf_comm *comm);
+
+/* Asks the servers for whom the oldest collective waits, which can take seconds. text: gets words
+ * such as "rank 2 on beta", cut to `room` bytes and 0-terminated. */
+GF_API void gf_comm_missing(gf_comm *comm, char *text, size_t room);
+
+/* -- Collectives ---------------------------------------------------------------------------------
+ *
+ * Each function submits a collective. On success, *collective is the caller's until
+ * gf_collective_free(). call: NULL is allowed. Reductions take GF_F32, GF_F64, GF_F16 and GF_BF16,
+ * and GF_SUM also GF_I32 and GF_I64. Other collectives move bytes. */
+
+typedef struct gf_collective gf_collective;
+
+typedef struct gf_call {
+    size_t size; /* sizeof(gf_call) */
+    /* Names the call in messages, and must be equal on all ranks; copied. NULL: the function and its
+     * arguments. */
+    const char *description;
+    uint32_t timeout_ms;      /* GF_DEFAULT_TIMEOUT: that of the communicator */
+    const gf_scalar *scalars; /* for the dashboard, copied; only those of a machine's first rank */
+    size_t n_scalars;         /* at most 8 */
+} gf_call;
+
+/* Each rank gets the sum or the mean of all ranks' `count` elements. */
+GF_API gf_code gf_all_reduce(gf_comm *comm, const void *send, void *recv, uint64_t count,
+                             gf_dtype dtype, gf_reduction reduction, const gf_call *call,
+                             gf_collective **collective, gf_error *error);
+
+/* send: world_size * count elements. Rank r gets the reduction of the r-th `count` elements. */
+GF_API gf_code gf_reduce_scatter(gf_comm *comm, const void *send, void *recv, uint64_t count,
+                                 gf_dtype dtype, gf_reduction reduction, const gf_call *call,
+                                 gf_collective **collective, gf_error *error);
+
+/* recv: world_size * bytes, which get the bytes of all ranks in their order. */
+GF_API gf_code gf_all_gather(gf_comm *comm, const void *send, void *recv, uint64_t bytes,
+                             const gf_call *call, gf_collective **collective, gf_error *error);
+
+/* All ranks get the bytes of the root. */
+GF_API gf_code gf_broadcast(gf_comm *comm, void *buffer, uint64_t bytes, uint32_t root,
+                            const gf_call *call, gf_collective **collective, gf_error *error);
+
+/* send and recv: world_size * bytes each, without overlap. Part j of rank i becomes part i of rank
+ * j. */
+GF_API gf_code gf_all_to_all(gf_comm *comm, const void *send, void *recv, uint64_t bytes,
+                             const gf_call *call, gf_collective **collective, gf_error *error);
+
+/* Is complete when all ranks have submitted it. */
+GF_API gf_code gf_barrier(gf_comm *comm, const gf_call *call, gf_collective **collective,
+                          gf_error *error);
+
+/* Gradients that are quantized in each step. Ranks and servers keep their quantization errors, and
+ * add them in the next step. A mean with a sudden large value drops these residuals. */
+typedef struct gf_bucket {
+    const char *name; /* copied; up to 64 of the characters of a job's name */
+    uint64_t version; /* another number drops the residuals */
+    gf_dtype format;  /* GF_BF16, GF_I8_BLOCK or GF_I4_BLOCK */
+} gf_bucket;
+
+/* Replaces floats by the mean of all ranks, which is quantized between machines. A machine needs 4
+ * bytes for each element, until the bucket has not been used for some steps. */
+GF_API gf_code gf_all_reduce_quantized(gf_comm *comm, void *buffer, uint64_t count, gf_dtype dtype,
+                                       const gf_bucket *bucket, const gf_call *call,
+                                       gf_collective **collective, gf_error *error);
+
+#define GF_ALL_RANKS UINT32_MAX
+
+/* A part of a collective. Only the pointers may differ between ranks. */
+typedef struct gf_segment {
+    uint32_t source;  /* a rank; in a reduction GF_ALL_RANKS */
+    uint32_t target;  /* a rank, or GF_ALL_RANKS */
+    uint64_t count;   /* elements in a reduction, else bytes */
+    const void *send; /* is read if this rank is a source */
+    void *recv;       /* is written if this rank is a target; NULL: it does not need the result */
+} gf_segment;
+
+/* The general form of all exact collectives, also for reduce, gather, scatter and uneven sizes.
+ * segments: copied. dtype and reduction: 0 to move bytes. */
+GF_API gf_code gf_exchange(gf_comm *comm, const gf_segment *segments, size_t n, gf_dtype dtype,
+                           gf_reduction reduction, const gf_call *call, gf_collective **collective,
+                           gf_error *error);
+
+/* Waits until the collective is complete, and returns its code. If `wait_ms` is over first, returns
+ * GF_CLIENT_PENDING, and the collective goes on. 0: does not wait. Can be called again, by any
+ * thread, and after gf_comm_destroy(). */
+GF_API gf_code gf_collective_wait(gf_collective *collective, uint32_t wait_ms, gf_error *error);
+
+/* Waits until the collective is complete, and frees it. NULL is allowed. */
+GF_API void gf_collective_free(gf_collective *collective);
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif
