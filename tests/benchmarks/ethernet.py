@@ -9,6 +9,7 @@ import subprocess
 from process import end_group, end_with_parent
 
 _FIRST_PORT = 16  # the index of the switch's interface for machine 0
+_BURST_KB = 128  # with less, the kernel splits the large packets of TCP, which takes much CPU time
 
 
 def address(machine):
@@ -78,7 +79,8 @@ def machines(mbits, round_trip_ms, binaries):
         else:
             switch.shell("ip link add name lan up type bridge")
         for number, (host, mbit) in enumerate(zip(hosts, mbits)):
-            limit = f"root tbf rate {mbit}mbit burst {max(64, int(mbit) // 4)}kb latency 20ms"
+            burst_kb = max(_BURST_KB, int(mbit) // 4)
+            limit = f"root tbf rate {mbit}mbit burst {burst_kb}kb latency 20ms"
             switch.shell(
                 f"ip link add name port{number} index {_FIRST_PORT + number} up "
                 f"{'' if round_trip_ms else 'master lan'} type veth peer name eth0 "

@@ -14,6 +14,7 @@ import ethernet
 from process import Failed
 
 TOP = Path(__file__).resolve().parents[2]
+BUILD = Path(os.environ.get("GRADFOLD_BUILD", TOP / "build/release")).resolve()
 JOB = "benchmark"
 _MAX_SECONDS = 3600
 _READ_METRICS = """import urllib.request
@@ -48,6 +49,16 @@ def new_token(variables):
             ["gradfold", "token", *words], env=variables, check=True, capture_output=True, text=True
         )
     return done.stdout.strip()
+
+
+def wait_for_all(processes, seconds):
+    """Returns the exit statuses when all processes have ended, one has failed, or at a timeout."""
+    deadline = time.monotonic() + seconds
+    while True:
+        statuses = [process.poll() for process in processes]
+        if None not in statuses or any(statuses) or time.monotonic() > deadline:
+            return statuses
+        time.sleep(0.2)
 
 
 def through_one_server(hosts, build, words):
