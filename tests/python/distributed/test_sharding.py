@@ -16,20 +16,7 @@ from proxy import Proxy
 from ranks import dist, torch
 from test_collectives import generated, workers_of
 
-from gradfold.distributed import _sharding
-
 DDP = torch.nn.parallel.DistributedDataParallel
-
-
-@pytest.mark.parametrize("machines", range(2, 9))
-def test_the_shards_give_all_links_the_same_load(machines):
-    for spare in range(machines + 2):
-        shares = _sharding.shard_weights([False] * machines + [True] * spare)
-        own, other = shares[0] / sum(shares), shares[-1] / sum(shares)
-        worker_link, spare_link = 1 - own + (machines - 1) * own, machines * other
-        if 0 < spare <= machines:
-            assert worker_link == pytest.approx(spare_link)
-        assert (own == 0) == (spare >= machines)
 
 
 def large_mean(rank):
@@ -42,8 +29,8 @@ def test_each_server_sums_its_shard(far, servers, name):
     with contextlib.ExitStack() as stack:
         proxies = [stack.enter_context(Proxy(one.address)) for one in servers]
         listed = [
-            {"address": proxy.address, "token": None, "machine": machine}
-            for proxy, machine in zip(proxies, [0, 1, 2, None])
+            {"address": proxy.address, "token": None, "machine": machine, "share": share}
+            for proxy, machine, share in zip(proxies, [0, 1, 2, None], [0, 1, 1, 3])
         ]
         assert (
             ranks.run(
@@ -52,9 +39,7 @@ def test_each_server_sums_its_shard(far, servers, name):
             == [[1.0]] * 3
         )
     total = sum(proxy.bytes for proxy in proxies)
-    assert [proxy.bytes / total for proxy in proxies] == pytest.approx(
-        [0.2, 0.2, 0.2, 0.4], abs=0.01
-    )
+    assert [proxy.bytes / total for proxy in proxies] == pytest.approx([0, 0.2, 0.2, 0.6], abs=0.01)
 
 
 @pytest.mark.parametrize(

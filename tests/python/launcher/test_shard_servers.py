@@ -13,6 +13,7 @@ from server import wait_until
 from test_fault_tolerance import is_running
 
 import gradfold
+from gradfold._launcher import link_rates
 from gradfold._launcher.addresses import Route, host_of, route_to, servers_of
 from gradfold._launcher.coordinator import FixedCoordinator
 from gradfold._launcher.errors import AttemptAborted
@@ -26,14 +27,14 @@ from gradfold._launcher.worker_reports import WorkerReports
 
 
 class Launcher:
-    def __init__(self, stack, client, job, directory, listen):
+    def __init__(self, stack, client, job, directory, listen, machines):
         coordinator = FixedCoordinator(client.address, job, timeout=10)
         reports = WorkerReports(directory / "reports", Identity(), lambda _: None)
-        self.rendezvous = Rendezvous(
-            client, job, Machine(directory.name, 1, 2, 2), 1e6, coordinator, reports
-        )
+        me = Machine(directory.name, 1, machines, machines, max_restarts=9)
+        self.rendezvous = Rendezvous(client, job, me, 1e6, coordinator, reports)
         stack.enter_context(self.rendezvous.joined())
-        self.server = MachineServer(directory, ServerKeys.random(), job, "127.0.0.1", [0])
+        host = listen if listen.startswith("127.") else "127.0.0.1"
+        self.server = MachineServer(directory, ServerKeys.random(), job, host, [0])
         stack.callback(self.server.close)
         self.servers = ShardServers(self.rendezvous, listen, self.server)
         stack.callback(self.servers.close)
@@ -48,12 +49,12 @@ class Launcher:
 
 @pytest.fixture
 def launch(client, name, caplog, tmp_path_factory, monkeypatch):
-    """Makes two launchers, with these values of --listen."""
+    """Makes a launcher for each of these values of --listen."""
     caplog.set_level("INFO")
     monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"], prepend=os.pathsep)
     with contextlib.ExitStack() as stack:
         yield lambda *values: [
-            Launcher(stack, client, name, tmp_path_factory.mktemp("host"), listen)
+            Launcher(stack, client, name, tmp_path_factory.mktemp("host"), listen, len(values))
             for listen in values
         ]
 
@@ -101,6 +102,66 @@ def test_a_machine_that_leaves_ends_the_wait_of_the_others(launch):
     b.rendezvous.leave("a test")
     with pytest.raises(AttemptAborted):
         a.servers.negotiate()
+
+
+HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
+
+
+def shares_of(launchers):
+    """Starts an attempt, and returns the shares on which all launchers agree."""
+    together(*(launcher.start for launcher in launchers))
+    [shares] = {tuple(entry["share"] for entry in launcher.entries) for launcher in launchers}
+    return shares
+
+
+@pytest.mark.parametrize("hosts", [HOSTS[:2], HOSTS[:1] * 3])
+def test_links_are_not_measured_where_they_cannot_matter(launch, monkeypatch, hosts):
+    monkeypatch.delattr(link_rates, "measure")
+    assert shares_of(launch(*hosts)) == (1,) * len(hosts)
+
+
+def test_a_slow_machine_sums_less_and_a_restart_does_not_measure_again(launch, monkeypatch, caplog):
+    def read_rate(client, job):
+        return 5e6 if client.address.startswith(HOSTS[1]) else 100e6
+
+    monkeypatch.setattr(link_rates, "_read_rate", read_rate)
+    launchers = launch(*HOSTS)
+    shares, slow = shares_of(launchers), launchers[1].rendezvous
+    assert sorted(shares) == [0, 1, 1] and shares[slow.rank] == 0
+    assert f"{slow.me.host} sums 0 % of the gradients, because its link is slow: 10 " in caplog.text
+
+    monkeypatch.delattr(link_rates, "measure")
+    for launcher in launchers:
+        launcher.rendezvous.leave("a test")
+    assert shares_of(launchers) == shares
+
+
+def test_links_count_as_equal_if_one_machine_cannot_measure(launch, monkeypatch, caplog):
+    errors = [gradfold.Unreachable("a test")]
+
+    def read_rate(client, job):
+        with contextlib.suppress(IndexError):
+            raise errors.pop()
+        return 5e6 if client.address.startswith(HOSTS[1]) else 100e6
+
+    monkeypatch.setattr(link_rates, "_read_rate", read_rate)
+    assert shares_of(launch(*HOSTS)) == (1, 1, 1)
+    assert caplog.text.count("cannot measure the links") == 1
+
+
+def test_all_machines_get_the_same_rate_for_each_server(launch, address):
+    launchers = launch(*HOSTS)
+    shares_of(launchers)
+
+    def measure(launcher):
+        launcher.rendezvous.leave("a test")
+        launcher.meet()
+        servers = [(entry["address"], entry["token"]) for entry in launcher.entries]
+        return tuple(link_rates.measure(launcher.rendezvous, [*servers, (address, None)]))
+
+    with ThreadPoolExecutor(len(launchers)) as pool:
+        [rates] = set(pool.map(measure, launchers))
+    assert len(rates) == 4 and min(rates) > 0
 
 
 def test_a_machine_with_the_server_on_loopback_announces_the_address_that_others_use():
@@ -185,3 +246,31 @@ def test_servers_of_a_list_are_dedicated_unless_they_are_on_a_machine(tmp_path):
         first.wait_for("has none 0@shared 1@10.9.2.2 None@10.9.0.1\n")
         second.wait_for("has none 0@10.9.1.2 1@shared None@10.9.0.1\n")
         assert not list(first.folder.glob("gradfold-run-*"))
+
+
+PRINT_SHARES = """
+import json, os
+print("shares", *(entry["share"] for entry in json.loads(os.environ["GRADFOLD_SHARD_SERVERS"])))
+"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("direction", ["sends", "receives"])
+def test_a_machine_with_a_slow_link_sums_nothing(tmp_path, direction):
+    limit = "tc qdisc add dev {} root tbf rate {}mbit burst 32kb latency 20ms"
+    with Network(tmp_path, machines=3) as network:
+        network.connect_machines()
+        slow = network.machines[1]
+        for number, machine in enumerate(network.machines):
+            mbit = {"sends": 50, "receives": 50}
+            if machine is slow:
+                mbit[direction] = 8
+            machine.shell(limit.format("eth0", mbit["sends"]))
+            network.server.shell(limit.format(f"cable{number}", mbit["receives"]))
+        network.run("job", PRINT_SHARES)
+        network.finish()
+        shares = ["1", "1", "1"]
+        shares[slow.starts()[0]] = "0"
+        for machine in network.machines:
+            machine.wait_for("host1 sums 0 % of the gradients, because its link is slow")
+            machine.wait_for(f"shares {' '.join(shares)}\n")

@@ -6,7 +6,8 @@ problem, the gradients go through the coordinator.
 1. Each launcher offers its routes to the coordinator, or to all servers of --server.
 2. Each offers the address and the token of its server. Only workers of the job can read these.
 3. Each connects to all these servers, and reports which one it cannot reach.
-4. Each keeps probing them. If a link breaks while all machines are present, the attempt ends.
+4. If the members have changed, they measure their links. `shares` says what each server sums.
+5. Each keeps probing the servers. If a link breaks while all members are present, the attempt ends.
 
 The machines' servers come first in the result. Dedicated servers follow: those of a list in
 --server that are on none of the machines. Only the address of a machine's own server can differ
@@ -24,7 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from gradfold import errors
 from gradfold._client import env
-from gradfold._launcher import addresses, links
+from gradfold._launcher import addresses, link_rates, links, shares
 from gradfold._launcher.addresses import Route
 from gradfold._launcher.machine_server import MachineServer
 from gradfold._launcher.rendezvous import Rendezvous
@@ -46,6 +47,7 @@ class _Offer:
     routes: list[Route] = dataclasses.field(default_factory=list)
     address: str = ""
     token: str = ""
+    rates: list[float] = dataclasses.field(default_factory=list)  # measured in an earlier attempt
 
 
 @dataclasses.dataclass
@@ -53,6 +55,7 @@ class _Server:
     address: str
     token: str | None = None
     machine: int | None = None  # None for a dedicated server
+    share: int = 1  # relative to the other servers. With 0, the server sums nothing
 
 
 class ShardServers:
@@ -69,6 +72,7 @@ class ShardServers:
         self._links: dict[int, links.Link] = {}  # by the rank of the machine
         self._coordinator = links.Link(rendezvous.client.address, None, rendezvous.job, period=20)
         self._has_warned = False
+        self._rates: dict[tuple[str, ...], list[float]] = {}  # by the members, of one measurement
 
     def close(self) -> None:
         self._stop_probing()
@@ -114,7 +118,11 @@ class ShardServers:
 
         assert self._server
         host = addresses.split(self._listen)[0] or addresses.host_of(routes[rank], routes)
-        own = _Offer(address=addresses.joined(host, self._server.port), token=self._server.token)
+        own = _Offer(
+            address=addresses.joined(host, self._server.port),
+            token=self._server.token,
+            rates=self._rates.get(tuple(self._rendezvous.attempt.members), []),
+        )
         offers = self._all_gather("servers", lambda: own)
         servers = [_Server(offer.address, offer.token, i) for i, offer in enumerate(offers)]
         servers[rank].address = self._server.local_address
@@ -128,14 +136,50 @@ class ShardServers:
             for address, *towards in zip(listed, *routes, strict=False)
             if len(listed) > 1 and not any(route.is_here for route in towards)
         ]
-        if len(dedicated) < len(servers):
+        servers += [_Server(address) for address in dedicated]
+        self._assign_shares(servers, offers)
+        if servers[rank].share:
             logger.info(
-                "each machine sums a shard of the gradients, this one with a server at %s",
+                "this machine sums a shard of the gradients, with a server at %s",
                 offers[rank].address,
             )
         if dedicated:
             logger.info("dedicated servers sum gradients: %s", ", ".join(dedicated))
-        return servers + [_Server(address) for address in dedicated]
+        return servers
+
+    def _assign_shares(self, servers: list[_Server], offers: list[_Offer]) -> None:
+        machines = len(offers)
+        rates = [1.0] * len(servers)
+        is_one_host = len({addresses.split(offer.address)[0] for offer in offers}) == 1
+        if len(servers) > 2 and not is_one_host:
+            # A machine that left during the measurement has no result, and takes that of another.
+            measured = max(offer.rates for offer in offers) or link_rates.measure(
+                self._rendezvous, [(server.address, server.token) for server in servers]
+            )
+            self._rates = {tuple(self._rendezvous.attempt.members): measured}
+            if measured:
+                logger.debug("Mbit/s of the links: %s", [round(rate / 1e6) for rate in measured])
+                rates = shares.without_noise(measured, machines)
+        for server, share in zip(servers, shares.choose(rates, machines)):
+            server.share = share
+        self._report_slow_links(servers, rates)
+
+    def _report_slow_links(self, servers: list[_Server], rates: list[float]) -> None:
+        attempt = self._rendezvous.attempt
+        names = [host for host, member in zip(attempt.hosts, attempt.slots) if member]
+        usual_rate = max(rates[: len(names)])
+        names += [server.address for server in servers[len(names) :]]
+        total = sum(server.share for server in servers)
+        for name, server, rate in zip(names, servers, rates):
+            if rate < usual_rate:
+                logger.info(
+                    "%s sums %.0f %% of the gradients, because its link is slow: "
+                    "%.0f instead of %.0f Mbit/s",
+                    name,
+                    100 * server.share / total,
+                    rate / 1e6,
+                    usual_rate / 1e6,
+                )
 
     def _all_gather(self, step: str, make_offer: Callable[[], _Offer]) -> list[_Offer]:
         """Raises _ShardingError on all machines if make_offer() raises it on one."""
