@@ -17,8 +17,8 @@ function(gradfold_public target)
 endfunction()
 
 add_library(gradfold_shared SHARED ${objects})
-target_link_libraries(gradfold_shared PRIVATE environment access tls proto base
-    PkgConfig::PROTOBUF_C PkgConfig::OPENSSL Threads::Threads)
+target_link_libraries(gradfold_shared PRIVATE environment access tls lossless proto base
+    PkgConfig::PROTOBUF_C PkgConfig::OPENSSL PkgConfig::ZSTD Threads::Threads)
 target_link_options(gradfold_shared PRIVATE -Wl,--exclude-libs,ALL)
 if(NOT GRADFOLD_SANITIZE) # the functions of a sanitizer are in the program
     target_link_options(gradfold_shared PRIVATE -Wl,--no-undefined)
@@ -34,9 +34,9 @@ add_custom_command(
     OUTPUT ${single}
     COMMAND ${CMAKE_LINKER} -r -o ${single} ${objects}
             --start-group $<TARGET_FILE:environment> $<TARGET_FILE:access> $<TARGET_FILE:tls>
-            $<TARGET_FILE:proto> $<TARGET_FILE:base> --end-group
+            $<TARGET_FILE:lossless> $<TARGET_FILE:proto> $<TARGET_FILE:base> --end-group
     COMMAND ${CMAKE_OBJCOPY} --localize-hidden --remove-section=.gnu.*lto_* ${single}
-    DEPENDS comm lib link environment access tls proto base ${objects}
+    DEPENDS comm lib link environment access tls lossless proto base ${objects}
     COMMAND_EXPAND_LISTS
     COMMENT "Linking gradfold.o"
     VERBATIM)
@@ -44,7 +44,7 @@ set_source_files_properties(${single} PROPERTIES EXTERNAL_OBJECT ON GENERATED ON
 add_library(gradfold_static STATIC ${single})
 set_target_properties(gradfold_static PROPERTIES LINKER_LANGUAGE C)
 target_link_libraries(gradfold_static INTERFACE PkgConfig::PROTOBUF_C PkgConfig::OPENSSL
-    Threads::Threads)
+    PkgConfig::ZSTD Threads::Threads)
 gradfold_public(gradfold_static)
 
 add_subdirectory(cli)

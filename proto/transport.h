@@ -3,7 +3,8 @@
  * A stream never blocks, and does not buffer what is written. The caller polls stream.fd.
  *
  * A stream begins as TCP or as a Unix socket. TLS is a row of its own (common/tls/channel.h): a TCP
- * stream changes to it before any data is read.
+ * stream changes to it before any data is read. Lossless compression is a row on top of TCP or TLS
+ * (common/lossless/sections.h).
  */
 #pragma once
 
@@ -15,6 +16,7 @@
 
 #include "proto/descriptors.h"
 
+struct sections;
 struct tls_channel;
 
 struct stream {
@@ -25,6 +27,7 @@ struct stream {
      * again, with or without buffers. 0 on plain sockets. */
     size_t unsent;
     struct tls_channel *tls;        /* NULL: plain */
+    struct sections *sections;      /* NULL: no lossless compression */
     struct descriptors descriptors; /* received descriptors; none on TCP */
 };
 

@@ -15,6 +15,6 @@ gradfold_layer(link
         secure.c
         send.c
         types.c
-    LINKS access tls proto base Threads::Threads
+    LINKS access tls lossless proto base Threads::Threads
 )
 target_include_directories(link PUBLIC ${public_headers})

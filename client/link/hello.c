@@ -12,6 +12,7 @@
 struct hello {
     struct request request;
     struct hello_answer answer;
+    bool offers_lossless;
 };
 
 /* Copies a ticket or a proof, which are hexadecimal digits. Ignores other text, because the ticket
@@ -50,6 +51,7 @@ static gf_code hello_accept(struct link *link, struct request *request,
         .shared = link->shared,
         .survives = survives(result),
         .heartbeat_ms = result->heartbeat_ms,
+        .lossless = result->lossless && ((struct hello *)request)->offers_lossless,
     };
     snprintf(answer->version, sizeof answer->version, "%s",
              result->server_version != NULL ? result->server_version : "");
@@ -66,7 +68,15 @@ static const struct request_kind hello_kind = {
     .accept = hello_accept,
 };
 
-gf_code hello_new(struct link *link, uint32_t timeout_ms, struct request **request, gf_error *error)
+/* Within one machine, compression saves no time. */
+static bool wants_lossless(const struct link *link)
+{
+    return !link->no_lossless && link->address.path[0] == '\0' && link->tcp.fd < 0 &&
+           !dial_is_local(link->stream.fd);
+}
+
+static gf_code hello_make(struct link *link, uint32_t timeout_ms, bool offers_lossless,
+                          struct request **request, gf_error *error)
 {
     Gradfold__V1__Request message = GRADFOLD__V1__REQUEST__INIT;
     Gradfold__V1__Hello op = GRADFOLD__V1__HELLO__INIT;
@@ -81,6 +91,7 @@ gf_code hello_new(struct link *link, uint32_t timeout_ms, struct request **reque
     else if (!link->insecure)
         op.token = link->token;
     op.has_heartbeats = op.heartbeats = true;
+    op.has_lossless = op.lossless = made->offers_lossless = offers_lossless;
     char host[HOST_NAME_MAX + 1] = "";
     if (gethostname(host, sizeof host - 1) == 0)
         op.host = host;
@@ -95,6 +106,16 @@ gf_code hello_new(struct link *link, uint32_t timeout_ms, struct request **reque
     else
         request_free(&made->request);
     return code;
+}
+
+gf_code hello_new(struct link *link, uint32_t timeout_ms, struct request **request, gf_error *error)
+{
+    return hello_make(link, timeout_ms, false, request, error);
+}
+
+gf_code hello_new_greeting(struct link *link, gf_error *error)
+{
+    return hello_make(link, GF_NO_TIMEOUT, wants_lossless(link), &link->greeting, error);
 }
 
 const struct hello_answer *hello_answer(const struct request *request)

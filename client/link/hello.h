@@ -20,11 +20,15 @@ struct hello_answer {
     /* While a request has no answer, the server sends something at least this often. 0: it need
      * not. */
     uint32_t heartbeat_ms;
+    bool lossless; /* sections follow this answer */
 };
 
 /* Makes a request that is not submitted yet. *request is set on success only. */
 gf_code hello_new(struct link *link, uint32_t timeout_ms, struct request **request,
                   gf_error *error);
+
+/* Makes link->greeting, the first request of a connection. */
+gf_code hello_new_greeting(struct link *link, gf_error *error);
 
 /* Returns the answer to a successful request. */
 const struct hello_answer *hello_answer(const struct request *request);

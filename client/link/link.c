@@ -23,6 +23,13 @@ enum {
     RETRY_MAX_MS = 2000,
 };
 
+static bool is_lossless_off(void)
+{
+    const char *text = getenv("GRADFOLD_LOSSLESS");
+    return text != NULL && (strcmp(text, "0") == 0 || strcmp(text, "off") == 0 ||
+                            strcmp(text, "false") == 0 || strcmp(text, "no") == 0);
+}
+
 bool link_init(struct link *link, const struct address *address, const char *text,
                const struct link_options *options)
 {
@@ -34,6 +41,7 @@ bool link_init(struct link *link, const struct address *address, const char *tex
                           .epoch = 1,
                           .traced = options->traced,
                           .no_shared_memory = options->no_shared_memory,
+                          .no_lossless = is_lossless_off(),
                           .dial.stream = stream_of(&transport_tcp, -1),
                           .stream = stream_of(&transport_tcp, -1),
                           .tcp = stream_of(&transport_tcp, -1),
@@ -80,6 +88,7 @@ static void link_reset(struct link *link)
 void link_free(struct link *link)
 {
     link_reset(link);
+    compressor_free(&link->compressor);
     trust_free(link->trust);
     frame_reader_free(&link->reader);
     arena_free(&link->arena);
@@ -141,7 +150,7 @@ static void link_greet(struct link *link, uint64_t now_ms, uint32_t wait_ms)
     link->state = LINK_GREETING;
     link->greeting_ms = wait_ms;
     link->timer_ms = now_ms + wait_ms;
-    if (hello_new(link, GF_NO_TIMEOUT, &link->greeting, &error) != GF_OK)
+    if (hello_new_greeting(link, &error) != GF_OK)
         link_broke(link, &error);
 }
 
@@ -167,6 +176,19 @@ static bool link_change_to_unix(struct link *link, uint64_t now_ms)
     return true;
 }
 
+/* The bytes that arrived after the answer to Hello are in sections already. */
+static bool link_begin_sections(struct link *link)
+{
+    gf_error error;
+    const struct iovec early = {link->in + link->in_at, link->in_end - link->in_at};
+    receive_reset(link);
+    if (sections_wrap(&link->stream, &link->compressor, 0, early) == 0)
+        return true;
+    report(&error, GF_CLIENT_NO_MEMORY, "no memory for a connection");
+    link_broke(link, &error);
+    return false;
+}
+
 static void link_greeting_ends(struct link *link, uint64_t now_ms)
 {
     struct hello_answer answer = *hello_answer(link->greeting);
@@ -177,10 +199,12 @@ static void link_greeting_ends(struct link *link, uint64_t now_ms)
     request_free(link->greeting);
     link->greeting = NULL;
     link->server = answer;
-    if (link_change_to_unix(link, now_ms))
+    if (answer.lossless ? !link_begin_sections(link) : link_change_to_unix(link, now_ms))
         return;
     trace(link, "connected to gradfoldd %s, %s shared memory, %s TLS", answer.version,
           link->shared ? "with" : "without", link->stream.tls != NULL ? "with" : "without");
+    if (answer.lossless)
+        trace(link, "lossless compression is used while it saves time");
     stream_end(&link->tcp);
     link->state = LINK_READY;
     link->timer_ms = NEVER;

@@ -40,6 +40,7 @@
 #include "link/hello.h"
 #include "link/lease.h"
 #include "link/request.h"
+#include "lossless/sections.h"
 #include "proto/frame.h"
 #include "proto/transport.h"
 
@@ -69,6 +70,7 @@ struct link {
     char *token_file;    /* is read again when the server refuses the token; NULL: none */
     bool traced;         /* GRADFOLD_TRACE is set */
     bool no_shared_memory;
+    bool no_lossless;    /* GRADFOLD_LOSSLESS turns compression off */
     bool insecure;       /* never use TLS, and never send the token */
     struct trust *trust; /* checks the server's certificate; NULL: no TLS so far */
 
@@ -77,6 +79,7 @@ struct link {
     uint64_t epoch; /* counts connections; buffers and leases belong to one epoch */
     struct dial dial;
     struct stream stream;
+    struct compressor compressor;
     struct stream tcp;          /* kept open while the server's Unix socket is tried */
     bool shared;                /* the server and this process share memory */
     bool locked_out;            /* this user may not use the Unix socket of a server on this host */
@@ -192,8 +195,9 @@ struct link_io {
     bool writes;
     struct iovec vector[LINK_IO_VECTORS];
     int n;
-    uint64_t bytes;  /* total size of the vectors */
-    ssize_t outcome; /* transferred bytes, 0 at the end of the stream, or a negative errno */
+    uint64_t bytes;    /* total size of the vectors */
+    bool has_received; /* bytes have come, even if they are only a part of a section */
+    ssize_t outcome;   /* transferred bytes, 0 at the end of the stream, or a negative errno */
 };
 
 /* Is there a request that can be sent now? */

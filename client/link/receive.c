@@ -118,8 +118,15 @@ void link_receive_begin(struct link *link, struct link_io *io)
 void link_receive_end(struct link *link, const struct link_io *io)
 {
     gf_error reason;
+    if (io->has_received)
+        link->silent_ms = 0;
     if (io->outcome == -EAGAIN)
         return;
+    if (io->outcome == -EBADMSG) {
+        report(&reason, GF_CLIENT_PROTOCOL, "cannot decompress an answer: the data is damaged");
+        reply_break(link, NULL, &reason);
+        return;
+    }
     if (io->outcome <= 0) {
         report(&reason, GF_CLIENT_UNREACHABLE, "%s",
                io->outcome == 0 ? "the server closed the connection" : strerror((int)-io->outcome));

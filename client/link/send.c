@@ -178,7 +178,9 @@ void link_send_end(struct link *link, const struct link_io *io)
 void link_io_run(struct link_io *io)
 {
     const struct transport *transport = io->stream->transport;
+    const uint64_t before = io->stream->received;
     io->outcome = io->writes
                       ? transport->write(io->stream, io->vector, (size_t)io->n, NO_DESCRIPTOR)
                       : transport->read(io->stream, io->vector, (size_t)io->n);
+    io->has_received = io->stream->received > before;
 }

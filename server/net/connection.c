@@ -227,6 +227,16 @@ static bool wants_bytes(struct connection *c)
     return c->intake == INTAKE_GRANTED && c->body_left > 0;
 }
 
+static void refuse_damage(struct connection *c)
+{
+    struct error error;
+    if (c->state != CONNECTION_OPEN)
+        return;
+    error_set(&error, CODE_MALFORMED, "cannot decompress a request: the data is damaged");
+    connection_refuse(c, 0, &error);
+    c->state = CONNECTION_GOODBYE;
+}
+
 /* Returns false after a short read: the socket has no more bytes for now, or they are costly. */
 static bool read_some(struct connection *c)
 {
@@ -238,17 +248,21 @@ static bool read_some(struct connection *c)
         to.iov_base = body_room(&c->peer.intake, &room);
         to.iov_len = room < BODY_BYTES ? (size_t)room : BODY_BYTES;
     }
+    const uint64_t before = stream->received;
     ssize_t n = stream->transport->read(stream, &to, 1);
+    if (n > 0 || stream->received > before) /* a part of a section is progress, too */
+        c->read_ms = uv_now(c->net->loop);
     if (n <= 0) {
         if (n == 0)
             c->eof = true;
+        else if (n == -EBADMSG)
+            refuse_damage(c);
         else if (n != -EAGAIN)
             c->must_close = true;
         return false;
     }
     counter_add(&c->net->config.counters->bytes_received, (uint64_t)n);
     c->turn_bytes += (size_t)n;
-    c->read_ms = uv_now(c->net->loop);
     if (in_staging) {
         body_arrived(c, (uint64_t)n);
         c->body_left -= (uint64_t)n;

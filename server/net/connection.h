@@ -11,6 +11,7 @@
 #include "base/arena.h"
 #include "core/core.h"
 #include "crowd/crowd.h"
+#include "lossless/sections.h"
 #include "net/incoming.h"
 #include "net/net.h"
 #include "net/sender.h"
@@ -52,6 +53,7 @@ struct net {
     struct incoming request; /* the short request that is being handled */
     struct long_headers long_headers;
     struct description description;
+    struct compressor compressor;
     bool strangers_rest;  /* strangers have had their time in this pass of the loop */
     uint64_t close_by_ms; /* when the last connections are closed; 0: net is not closing */
 

@@ -65,6 +65,22 @@ static void read_request(struct incoming *r)
 
 /* -- Step 2 -- */
 
+/* Sections can begin only if this Hello is all that the client has sent. */
+static bool can_begin_sections(const struct connection *c)
+{
+    const struct stream *stream = &c->socket.stream;
+    return !c->sharing && !stream->sections &&
+           stream->received == FRAME_PREFIX_BYTES + c->reader.prefix.header_bytes;
+}
+
+/* The queue has only the answer to Hello, which is not in a section. */
+static void begin_sections(struct connection *c)
+{
+    if (sections_wrap(&c->socket.stream, &c->net->compressor, c->sender.queue.bytes,
+                      (struct iovec){NULL, 0}) != 0)
+        c->must_close = true;
+}
+
 static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold__V1__Hello *hello,
                               struct error *error)
 {
@@ -90,11 +106,15 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
         config->handshakes->forgets ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING : config->survives);
     if (c->takes_heartbeats)
         SET(&parts.hello, heartbeat_ms, heartbeat_ms(c));
+    if (hello->lossless && can_begin_sections(c))
+        SET(&parts.hello, lossless, true);
     uv_mutex_lock(config->mutex);
     SET(&parts.hello, memory_left, core_memory_left(config->core));
     ticket_answer(c, hello, &parts.hello, proof);
     uv_mutex_unlock(config->mutex);
     connection_answer(c, &parts.response, NO_DESCRIPTOR);
+    if (parts.hello.lossless)
+        begin_sections(c);
     return CODE_OK;
 }
 

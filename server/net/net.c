@@ -160,6 +160,7 @@ void net_free(struct net *net)
     arena_free(&net->long_headers.request.arena);
     arena_free(&net->replies);
     arena_free(&net->description.arena);
+    compressor_free(&net->compressor);
     free(net);
 }
 

@@ -14,6 +14,7 @@ MAY_SEE = {
     "common/base": {"base"},
     "proto": {"proto", "base"},
     "common/tls": {"tls", "proto", "base"},
+    "common/lossless": {"lossless", "proto", "base"},
     "common/access": {"access", "tls", "base"},
     "common/dashboard": {"dashboard"},
     "server/memory": {"memory", "base"},
@@ -28,6 +29,7 @@ MAY_SEE = {
         "access",
         "crowd",
         "tls",
+        "lossless",
         "wire",
         "proto",
         "core",
@@ -78,7 +80,7 @@ MAY_SEE = {
     },
     "client/comm": {"comm", "lib", "link", "proto", "base", "gradfold"},
     "client/lib": {"lib", "link", "environment", "proto", "access", "tls", "base", "gradfold"},
-    "client/link": {"link", "proto", "access", "tls", "base"},
+    "client/link": {"link", "proto", "access", "tls", "lossless", "base"},
 }
 LAYERS = set().union(*MAY_SEE.values())
 
@@ -142,6 +144,7 @@ SYSTEM_ONLY = {
 LIBRARY_OF = {
     "microhttpd.h": {"server/admin", "common/dashboard", "client/cli"},
     "jansson.h": {"server/admin", "client/cli"},
+    "zstd.h": {"common/lossless"},
     "uv.h": {"server", "server/net", "server/admin", "server/store"},
 }
 

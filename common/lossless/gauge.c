@@ -1,0 +1,91 @@
+#include "lossless/gauge.h"
+
+#include <linux/tcp.h>
+#include <netinet/in.h>
+#include <sys/socket.h>
+#include <time.h>
+
+enum {
+    RATES_MIN = 3,                 /* with fewer rates, nothing is compressed */
+    RATE_BYTES = 32 << 10,         /* acknowledged between two rates */
+    FAST_RATE = 300 * 1000 * 1000, /* bytes a second; a faster link is never worth it */
+    TRY_BYTES = 1 << 20,           /* between two trials with unsuitable data */
+    COST_FACTOR = 3,               /* encoding, decoding, and a margin for other work */
+    ALLOWANCE_NS = 100 * 1000 * 1000
+};
+
+static const double fading = 0.875;
+static const double saved_share_min = 1.0 / 32; /* limits what a trial takes from the allowance */
+
+static uint64_t read_clock_ns(clockid_t clock)
+{
+    struct timespec now;
+    clock_gettime(clock, &now);
+    return (uint64_t)now.tv_sec * 1000000000 + (uint64_t)now.tv_nsec;
+}
+
+uint64_t gauge_thread_ns(void)
+{
+    return read_clock_ns(CLOCK_THREAD_CPUTIME_ID);
+}
+
+static void measure_link(struct gauge *g, int fd)
+{
+    struct tcp_info info = {0};
+    if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info}) != 0 ||
+        info.tcpi_delivery_rate == 0 || info.tcpi_bytes_acked < g->acknowledged + RATE_BYTES)
+        return;
+    g->acknowledged = info.tcpi_bytes_acked;
+    g->rates[g->n_rates++ % GAUGE_RATES] = info.tcpi_delivery_rate;
+}
+
+static size_t known_rates(const struct gauge *g)
+{
+    return g->n_rates < GAUGE_RATES ? (size_t)g->n_rates : GAUGE_RATES;
+}
+
+static size_t rates_below(const struct gauge *g, double rate)
+{
+    size_t below = 0;
+    for (size_t i = 0; i < known_rates(g); i++)
+        below += (double)g->rates[i] < rate;
+    return below;
+}
+
+static bool is_slower_than(const struct gauge *g, double rate)
+{
+    return g->n_rates >= RATES_MIN && 2 * rates_below(g, rate) > known_rates(g);
+}
+
+enum gauge_advice gauge_advise(struct gauge *g, const struct allowance *allowance, int fd)
+{
+    measure_link(g, fd);
+    if (g->n_rates >= GAUGE_RATES && rates_below(g, FAST_RATE) == 0)
+        return GAUGE_FAST_LINK;
+    if (!is_slower_than(g, FAST_RATE) ||
+        allowance->repaid_ns > read_clock_ns(CLOCK_MONOTONIC) + ALLOWANCE_NS)
+        return GAUGE_RAW;
+    if (g->encoder_ns == 0 || g->acknowledged >= g->tried_at + TRY_BYTES)
+        return GAUGE_ENCODE;
+    const double break_even_rate = 1e9 * g->saved_bytes / (COST_FACTOR * g->encoder_ns);
+    return is_slower_than(g, break_even_rate) ? GAUGE_ENCODE : GAUGE_RAW;
+}
+
+void gauge_note(struct gauge *g, struct allowance *allowance, size_t plain_bytes,
+                size_t encoded_bytes, uint64_t began_ns)
+{
+    const double used_ns = (double)(gauge_thread_ns() - began_ns);
+    const uint64_t now_ns = read_clock_ns(CLOCK_MONOTONIC);
+    g->tried_at = g->acknowledged;
+    g->plain_bytes = g->plain_bytes * fading + (double)plain_bytes;
+    g->saved_bytes = g->saved_bytes * fading + (double)plain_bytes - (double)encoded_bytes;
+    g->encoder_ns = g->encoder_ns * fading + used_ns;
+
+    /* A busy link saves this share of its time. */
+    double share = g->saved_bytes / g->plain_bytes;
+    if (share < saved_share_min)
+        share = saved_share_min;
+    if (allowance->repaid_ns < now_ns)
+        allowance->repaid_ns = now_ns;
+    allowance->repaid_ns += (uint64_t)(COST_FACTOR * used_ns / share);
+}

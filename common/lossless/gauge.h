@@ -1,0 +1,50 @@
+/* Decides for one direction of a connection whether compression saves time.
+ *
+ *   1. The rate of the link is the median of the kernel's last delivery rates. Single rates are far
+ *      too high after a pause, and far too low while the receiver does not run.
+ *   2. The gain and the processor time of compression are measured on the real data.
+ *   3. Data is compressed if the link would need much longer for the saved bytes than the encoder
+ *      needs. If the link is slow but the data is unsuitable, a section is tried now and then.
+ *   4. Many connections can share one fast link, and then each has a low rate. So all connections
+ *      of a thread have one allowance of processor time. */
+#pragma once
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+enum {
+    GAUGE_RATES = 9
+};
+
+/* All zero: a new one. */
+struct gauge {
+    uint64_t rates[GAUGE_RATES]; /* bytes a second; a ring */
+    uint64_t n_rates;            /* rates since the connection began */
+    uint64_t acknowledged;       /* bytes that the peer had acknowledged at the last rate */
+    uint64_t tried_at;           /* `acknowledged` when the last section was encoded */
+    double plain_bytes;          /* these three are sums in which old sections fade */
+    double saved_bytes;
+    double encoder_ns;
+};
+
+/* The processor time that the connections of a thread have used. All zero: a new one. */
+struct allowance {
+    uint64_t repaid_ns; /* the time at which the link will have repaid all compression so far */
+};
+
+enum gauge_advice {
+    GAUGE_ENCODE,
+    GAUGE_RAW,      /* ask again soon */
+    GAUGE_FAST_LINK /* no recent rate was low: send everything raw */
+};
+
+/* fd: a TCP socket. */
+enum gauge_advice gauge_advise(struct gauge *gauge, const struct allowance *allowance, int fd);
+
+/* The processor time of the calling thread. */
+uint64_t gauge_thread_ns(void);
+
+/* Notes that a section was encoded. began_ns: gauge_thread_ns() before that. */
+void gauge_note(struct gauge *gauge, struct allowance *allowance, size_t plain_bytes,
+                size_t encoded_bytes, uint64_t began_ns);

@@ -1,0 +1,36 @@
+/* Lossless compression as a transport (proto/transport.h), on top of TCP or TLS.
+ *
+ * Each direction is a sequence of sections, which are raw or encoded. docs/reference/protocol.md
+ * has the format. Callers read and write the bytes of frames, as with any transport.
+ *
+ * `read` returns -EBADMSG for a damaged section. Later calls drop all bytes of the peer, so that
+ * the caller can still send an error and wait for the end of the stream. stream.received counts
+ * bytes before decoding. */
+#pragma once
+
+#include "lossless/gauge.h"
+#include "lossless/planes.h"
+#include "proto/transport.h"
+
+enum {
+    SECTION_HEADER_BYTES = 8,
+    SECTIONS_EARLY_BYTES_MAX = 64 << 10
+};
+
+/* The second number in the header of a raw section. */
+#define SECTION_RAW UINT32_MAX
+
+/* What the streams of one thread share. All zero: a new one. */
+struct compressor {
+    struct planes planes;
+    struct allowance allowance;
+};
+
+void compressor_free(struct compressor *compressor);
+
+/* Changes a TCP or TLS stream to sections. Returns 0, or -ENOMEM with the stream unchanged.
+ * compressor: borrowed until the stream is closed.
+ * bare_bytes: this many bytes are still written as before.
+ * early: bytes of sections that the caller has read already; copied. */
+MUST_USE int sections_wrap(struct stream *stream, struct compressor *compressor, size_t bare_bytes,
+                           struct iovec early);
