@@ -6,15 +6,21 @@
 #include <time.h>
 
 enum {
-    RATES_MIN = 3,                 /* with fewer rates, nothing is compressed */
+    LOW_RATES_MIN = 2,             /* with fewer low rates, nothing is compressed */
     RATE_BYTES = 32 << 10,         /* acknowledged between two rates */
-    FAST_RATE = 300 * 1000 * 1000, /* bytes a second; a faster link is never worth it */
+    BURST_BYTES = 256 << 10,       /* acknowledged before a high rate of a slow link */
+    FAST_RATE = 200 * 1000 * 1000, /* bytes a second; a faster link is never worth it */
     TRY_BYTES = 1 << 20,           /* between two trials with unsuitable data */
+    SAMPLE_BYTES = 32 << 10,       /* encoded before the sums count */
     COST_FACTOR = 3,               /* encoding, decoding, and a margin for other work */
+    OUTLIER_FACTOR = 3,
     ALLOWANCE_NS = 100 * 1000 * 1000
 };
 
-static const double fading = 0.875;
+/* The weight that earlier sections keep in the sums. */
+static const double kept_at_section = 0.9;
+static const double kept_at_trial = 0.1;
+
 static const double saved_share_min = 1.0 / 32; /* limits what a trial takes from the allowance */
 
 static uint64_t read_clock_ns(clockid_t clock)
@@ -27,16 +33,6 @@ static uint64_t read_clock_ns(clockid_t clock)
 uint64_t gauge_thread_ns(void)
 {
     return read_clock_ns(CLOCK_THREAD_CPUTIME_ID);
-}
-
-static void measure_link(struct gauge *g, int fd)
-{
-    struct tcp_info info = {0};
-    if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info}) != 0 ||
-        info.tcpi_delivery_rate == 0 || info.tcpi_bytes_acked < g->acknowledged + RATE_BYTES)
-        return;
-    g->acknowledged = info.tcpi_bytes_acked;
-    g->rates[g->n_rates++ % GAUGE_RATES] = info.tcpi_delivery_rate;
 }
 
 static size_t known_rates(const struct gauge *g)
@@ -54,7 +50,28 @@ static size_t rates_below(const struct gauge *g, double rate)
 
 static bool is_slower_than(const struct gauge *g, double rate)
 {
-    return g->n_rates >= RATES_MIN && 2 * rates_below(g, rate) > known_rates(g);
+    const size_t below = rates_below(g, rate);
+    return below >= LOW_RATES_MIN && 3 * below >= known_rates(g);
+}
+
+/* A traffic shaper lets a burst pass after each pause, and the kernel repeats that rate until the
+ * link is busy again. So a slow link needs more bytes to show a high rate than a low one. */
+static void measure_link(struct gauge *g, int fd)
+{
+    struct tcp_info info = {0};
+    if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info}) != 0 ||
+        info.tcpi_delivery_rate == 0)
+        return;
+    const bool surprises = info.tcpi_delivery_rate >= FAST_RATE && is_slower_than(g, FAST_RATE);
+    if (info.tcpi_bytes_acked < g->acknowledged + (surprises ? BURST_BYTES : RATE_BYTES))
+        return;
+    g->acknowledged = info.tcpi_bytes_acked;
+    g->rates[g->n_rates++ % GAUGE_RATES] = info.tcpi_delivery_rate;
+}
+
+static bool is_trial_due(const struct gauge *g)
+{
+    return g->acknowledged >= g->tried_at + TRY_BYTES;
 }
 
 enum gauge_advice gauge_advise(struct gauge *g, const struct allowance *allowance, int fd)
@@ -65,7 +82,7 @@ enum gauge_advice gauge_advise(struct gauge *g, const struct allowance *allowanc
     if (!is_slower_than(g, FAST_RATE) ||
         allowance->repaid_ns > read_clock_ns(CLOCK_MONOTONIC) + ALLOWANCE_NS)
         return GAUGE_RAW;
-    if (g->encoder_ns == 0 || g->acknowledged >= g->tried_at + TRY_BYTES)
+    if (g->plain_bytes < SAMPLE_BYTES || is_trial_due(g))
         return GAUGE_ENCODE;
     const double break_even_rate = 1e9 * g->saved_bytes / (COST_FACTOR * g->encoder_ns);
     return is_slower_than(g, break_even_rate) ? GAUGE_ENCODE : GAUGE_RAW;
@@ -74,12 +91,22 @@ enum gauge_advice gauge_advise(struct gauge *g, const struct allowance *allowanc
 void gauge_note(struct gauge *g, struct allowance *allowance, size_t plain_bytes,
                 size_t encoded_bytes, uint64_t began_ns)
 {
-    const double used_ns = (double)(gauge_thread_ns() - began_ns);
+    double used_ns = (double)(gauge_thread_ns() - began_ns);
     const uint64_t now_ns = read_clock_ns(CLOCK_MONOTONIC);
+    const double kept = is_trial_due(g) ? kept_at_trial : kept_at_section;
     g->tried_at = g->acknowledged;
-    g->plain_bytes = g->plain_bytes * fading + (double)plain_bytes;
-    g->saved_bytes = g->saved_bytes * fading + (double)plain_bytes - (double)encoded_bytes;
-    g->encoder_ns = g->encoder_ns * fading + used_ns;
+    if (!g->is_warm) {
+        g->is_warm = true;
+        return;
+    }
+
+    /* The thread's time includes interrupts, and pauses of a virtual machine. */
+    const double usual_ns = g->encoder_ns * (double)plain_bytes / (g->plain_bytes + 1);
+    if (usual_ns > 0 && used_ns > OUTLIER_FACTOR * usual_ns)
+        used_ns = OUTLIER_FACTOR * usual_ns;
+    g->plain_bytes = g->plain_bytes * kept + (double)plain_bytes;
+    g->saved_bytes = g->saved_bytes * kept + (double)plain_bytes - (double)encoded_bytes;
+    g->encoder_ns = g->encoder_ns * kept + used_ns;
 
     /* A busy link saves this share of its time. */
     double share = g->saved_bytes / g->plain_bytes;

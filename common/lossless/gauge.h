@@ -1,7 +1,7 @@
 /* Decides for one direction of a connection whether compression saves time.
  *
- *   1. The rate of the link is the median of the kernel's last delivery rates. Single rates are far
- *      too high after a pause, and far too low while the receiver does not run.
+ *   1. The rate of the link is the lower third of the kernel's last delivery rates. Single rates are
+ *      far too high after a pause, and far too low while the receiver does not run.
  *   2. The gain and the processor time of compression are measured on the real data.
  *   3. Data is compressed if the link would need much longer for the saved bytes than the encoder
  *      needs. If the link is slow but the data is unsuitable, a section is tried now and then.
@@ -14,7 +14,7 @@
 #include <stdint.h>
 
 enum {
-    GAUGE_RATES = 9
+    GAUGE_RATES = 12
 };
 
 /* All zero: a new one. */
@@ -23,6 +23,7 @@ struct gauge {
     uint64_t n_rates;            /* rates since the connection began */
     uint64_t acknowledged;       /* bytes that the peer had acknowledged at the last rate */
     uint64_t tried_at;           /* `acknowledged` when the last section was encoded */
+    bool is_warm;                /* a section was encoded; the first one pays for page faults */
     double plain_bytes;          /* these three are sums in which old sections fade */
     double saved_bytes;
     double encoder_ns;
