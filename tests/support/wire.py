@@ -64,10 +64,11 @@ offset=17 uint64
 Gradient: node=1 uint64, dtype=2 enum, shape=3 packed uint64, contributions=4 uint32, \
 weight=5 uint64, offset=16 uint64
 Hello: protocol=1 uint32, client=2 string, token=3 string, http_end=4 string, ticket=5 string, \
-heartbeats=24 bool, host=25 string
+heartbeats=24 bool, host=25 string, lossless=27 bool
 HelloResult: protocol=1 uint32, server_version=2 string, max_header_bytes=3 uint64, \
 max_body_bytes=4 uint64, unix_path=16 string, survives=18 enum, ticket=19 string, \
-proof=20 string, heartbeat_ms=24 uint32, memory_left=25 uint64, started_us=26 uint64
+proof=20 string, heartbeat_ms=24 uint32, memory_left=25 uint64, started_us=26 uint64, \
+lossless=27 bool
 Heartbeat: stall_reason=1 string
 CreateJob: spec=1 JobSpec
 CreateJobResult: job=1 JobStatus, created=2 bool

@@ -1,0 +1,2 @@
+gradfold_test(test_sections SOURCES test_sections.c LINKS lossless)
+target_link_options(test_sections PRIVATE -Wl,--wrap=getsockopt,--wrap=clock_gettime)
