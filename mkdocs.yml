@@ -57,6 +57,7 @@ nav:
   - Parameter server:
       - parameter-server.md
       - c-client.md
+      - collectives.md
       - operations.md
       - security.md
   - Reference:

@@ -19,6 +19,7 @@ endfunction()
 bench_program(raw_round SOURCES socket.c)
 bench_program(slow_switch)
 bench_program(gradfold_round LINKS gradfold_static)
+bench_program(scaling_worker LINKS gradfold_static)
 bench_program(small_library SOURCES small.c LINKS gradfold_static)
 bench_program(small_frames SOURCES small.c frames.c echo.c socket.c
     LINKS gradfold_static proto PkgConfig::UV)

@@ -1,4 +1,4 @@
-foreach(area faults delays chaos kill power)
+foreach(area faults delays chaos collectives kill power)
     add_subdirectory(${area})
 endforeach()
 

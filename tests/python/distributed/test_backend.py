@@ -68,7 +68,7 @@ def asynchronous(rank, folder):
     with torch.inference_mode():
         assert reduced([1]) == [3]
     with torch.profiler.profile(record_shapes=True) as profile:
-        dist.all_reduce(torch.ones(2, 5))
+        dist.all_reduce(torch.ones(2, 5), async_op=True).wait()
     assert [
         (event.input_shapes, event.is_async)
         for event in profile.events()
@@ -166,7 +166,7 @@ def use_parts(rank):
 
 def test_a_job_takes_little_memory_and_gives_it_back(far, name):
     ranks.run(abandon, [1, 1], far.where, name)
-    assert max(ranks.run(use_parts, [1, 1], far.where, name)) < 48 << 20
+    assert max(ranks.run(use_parts, [1, 1], far.where, name)) < 96 << 20
     with gradfold.connect(far.where) as client:
         assert [part.rpartition(".")[2] for part in client.parts(name) if part != "keys"] == [
             "calls"

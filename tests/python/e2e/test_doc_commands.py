@@ -64,14 +64,18 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
 @pytest.mark.skipif(
     not (shutil.which("cc") and shutil.which("pkg-config")), reason="needs cc and pkg-config"
 )
-def test_the_c_program_is_built_and_adds(tmp_path):
+@pytest.mark.parametrize(
+    "page, name, result",
+    [("docs/c-client.md", "worker", "round 2: 5"), ("docs/collectives.md", "sum", "sum: 2 4 6")],
+)
+def test_the_c_program_is_built_and_adds(tmp_path, page, name, result):
     library = Path(os.environ["GRADFOLD_LIBRARY"])
-    (tmp_path / "worker.c").write_text(pasted("docs/c-client.md", "int main", "c"))
+    (tmp_path / f"{name}.c").write_text(pasted(page, "int main", "c"))
     (tmp_path / "gradfold.pc").write_text(
         f"Name: gradfold\nDescription: the build\nVersion: 0\nCflags: -I{TOP}/include\n"
         f"Libs: {library} -Wl,-rpath,{library.parent}\n"
     )
-    commands = pasted("docs/c-client.md", "cc -o worker")
+    commands = pasted(page, f"cc -o {name}")
     said = run_script(
         tmp_path,
         f"""
@@ -80,7 +84,14 @@ def test_the_c_program_is_built_and_adds(tmp_path):
         {commands}
         wait $!""",
     )
-    assert said.count("round 2: 5\n") == 2, said
+    assert said.count(f"{result}\n") == 2, said
+
+
+def test_the_numpy_program_takes_a_mean(tmp_path):
+    (tmp_path / "mean.py").write_text(pasted("docs/collectives.md", "Communicator(", "python"))
+    commands = pasted("docs/collectives.md", "python3 mean.py")
+    said = run_script(tmp_path, f"serve example\n{commands}\nwait $!")
+    assert said.count("mean: 0.5") == 2, said
 
 
 @pytest.mark.slow
