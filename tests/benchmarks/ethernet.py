@@ -8,6 +8,7 @@ import subprocess
 
 from process import end_group, end_with_parent
 
+_SUBNET = "198.18.0.0/24"
 _FIRST_PORT = 16  # the index of the switch's interface for machine 0
 _BURST_KB = 128  # with less, the kernel splits the large packets of TCP, which takes much CPU time
 
@@ -59,11 +60,24 @@ class Host:
         subprocess.run([*self.enter, "sh", "-ec", "\n".join(lines)], check=True)
 
 
+def _lose_packets(host, percent):
+    """Drops arriving packets at random. Without gso_max_segs, one packet would hold 64 kB."""
+    host.shell(
+        "ip link set eth0 gso_max_segs 1",
+        "nft add table ip loss",
+        "nft add chain ip loss input '{ type filter hook input priority 0; }'",
+        "nft add rule ip loss input iifname eth0 "
+        f"numgen random mod 1000000 '<' {round(1e4 * percent)} drop",
+    )
+
+
 @contextlib.contextmanager
-def machines(mbits, round_trip_ms, binaries):
+def machines(mbits, round_trip_ms, binaries, loss_percent=0, congestion_control=None):
     """Yields a Host for each link.
 
-    mbits: the rate of each link in each direction, or 0 for no limit"""
+    mbits: the rate of each link in each direction, or 0 for no limit
+    loss_percent: of the packets in each direction. Needs nftables.
+    congestion_control: of all connections, whatever a program asks for"""
     with contextlib.ExitStack() as stack:
         switch = Host(stack, "switch")
         hosts = [Host(stack, f"host{number}") for number in range(len(mbits))]
@@ -98,4 +112,8 @@ def machines(mbits, round_trip_ms, binaries):
             if mbit:
                 switch.shell(f"tc qdisc add dev port{number} {limit}")
                 host.shell(f"tc qdisc add dev eth0 {limit}")
+            if loss_percent:
+                _lose_packets(host, loss_percent)
+            if congestion_control:
+                host.shell(f"ip route replace {_SUBNET} dev eth0 congctl lock {congestion_control}")
         yield hosts

@@ -2,7 +2,7 @@
 """Measures a step of a transformer with AdamW, with one process for each worker.
 
 usage: training_step.py exchange=none|ddp|ddp16|gradfold parameters=small|medium|large steps=N
-                        [workers=N] [address=ADDRESS] [library=PATH]
+                        [warm-up=N] [workers=N] [address=ADDRESS] [library=PATH]
 
 With `workers`, starts so many workers on this machine, and worker 0 prints its report. Without it,
 this process is one worker with the variables of torchrun, and each worker prints its report.
@@ -74,8 +74,8 @@ def work(bench, rank, workers, rendezvous):
         trained.register_comm_hook(None, default_hooks.fp16_compress_hook)
     torch.manual_seed(rank)
     x = torch.randint(0, 256, (texts, length + 1))
-    times, sent = [], []
-    for _ in range(WARM_UP + int(bench["steps"])):
+    times, sent, warm_up = [], [], int(bench.get("warm-up", WARM_UP))
+    for _ in range(warm_up + int(bench["steps"])):
         sent.append(sent_bytes())
         began = time.perf_counter()
         opt.zero_grad(set_to_none=True)
@@ -86,9 +86,9 @@ def work(bench, rank, workers, rendezvous):
         times.append(time.perf_counter() - began)
     report = {
         "rank": rank,
-        "step_ms": 1e3 * statistics.median(times[WARM_UP:]),
+        "step_ms": 1e3 * statistics.median(times[warm_up:]),
         "peak_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
-        "sent_bytes": (sent_bytes() - sent[WARM_UP]) / int(bench["steps"]),
+        "sent_bytes": (sent_bytes() - sent[warm_up]) / int(bench["steps"]),
     }
     weights = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
     if torch.distributed.is_initialized():
