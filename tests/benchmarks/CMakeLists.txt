@@ -18,6 +18,7 @@ endfunction()
 
 bench_program(raw_round SOURCES socket.c)
 bench_program(slow_switch)
+bench_program(tls_floor SOURCES socket.c LINKS fold PkgConfig::OPENSSL)
 bench_program(gradfold_round LINKS gradfold_static)
 bench_program(scaling_worker LINKS gradfold_static)
 bench_program(small_library SOURCES small.c LINKS gradfold_static)

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 ELEMENTS = 6_000_000  # about one bucket of DDP
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
 class Row(NamedTuple):
@@ -29,4 +30,5 @@ ROWS = {
     "reduce_scatter": Row("reduce_scatter, 24 MB", 10),
     "backward": Row("DDP's backward, 48 MB", 6),
     "autocast": Row("DDP's backward, 48 MB, autocast", 6),
+    "model": Row("SmolLM2's backward, autocast", 1, 1),
 }

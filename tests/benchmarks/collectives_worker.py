@@ -1,16 +1,13 @@
-"""One worker of tests/benchmarks/collectives. Rank 0 prints the cost of each row.
+"""One worker of tests/benchmarks/collectives. Rank 0 prints the cost of each row."""
 
-usage: collectives_worker.py PID ROW...
-
-The CPU time is that of all descendants of the process PID.
-"""
-
+import argparse
 import contextlib
 import functools
 import json
-import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
+from pydoc_data.topics import topics
 
 import torch
 import torch.distributed as dist
@@ -26,7 +23,8 @@ class Calls:
         busy_seconds: The CPU time of the loop in busy(), which is no cost of the collective.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options = options
         torch.manual_seed(dist.get_rank())
         self.busy_seconds = 0.0
         self._source = torch.randn(ELEMENTS - ELEMENTS % dist.get_world_size()) * 1e-3
@@ -68,6 +66,33 @@ class Calls:
 
     def autocast(self) -> None:
         self.backward(autocast=True)
+
+    def model(self) -> None:
+        text = next(self._texts)
+        self._model.zero_grad()
+        with torch.autocast("cpu", torch.bfloat16):
+            loss = self._model(text, labels=text).loss
+        loss.backward()
+
+    @functools.cached_property
+    def _model(self) -> DistributedDataParallel:
+        """The first layers of the pretrained model. All ranks read the same weights."""
+        import transformers
+
+        model = transformers.AutoModelForCausalLM.from_pretrained(
+            self._options.model, dtype=torch.float32
+        )
+        del model.model.layers[self._options.layers :]
+        return DistributedDataParallel(model, init_sync=False)
+
+    @functools.cached_property
+    def _texts(self) -> Iterator[torch.Tensor]:
+        """Pieces of Python's manual. Each rank has other ones."""
+        import transformers
+
+        tokenizer = transformers.AutoTokenizer.from_pretrained(self._options.model)
+        tokens = tokenizer(" ".join(topics.values())[:30_000], return_tensors="pt").input_ids
+        return iter(tokens.split(48, 1)[dist.get_rank() :: dist.get_world_size()])
 
     @functools.cached_property
     def _layers(self) -> DistributedDataParallel:
@@ -111,10 +136,15 @@ def measure(calls: Calls, name: str, benchmark_pid: int) -> Cost:
 
 
 def main() -> None:
-    benchmark_pid, rows = int(sys.argv[1]), sys.argv[2:]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("rows", nargs="+", choices=ROWS)
+    parser.add_argument("--pid", type=int, required=True, help="its descendants' CPU time counts")
+    parser.add_argument("--model", help="the directory of the pretrained model")
+    parser.add_argument("--layers", type=int, help="of the pretrained model")
+    options = parser.parse_args()
     dist.init_process_group("gloo")
-    calls = Calls()
-    costs = {name: measure(calls, name, benchmark_pid) for name in rows}
+    calls = Calls(options)
+    costs = {name: measure(calls, name, options.pid) for name in options.rows}
     if dist.get_rank() == 0:
         print("result", json.dumps(costs), flush=True)
     dist.barrier()
