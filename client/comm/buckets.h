@@ -1,16 +1,16 @@
 /* Quantization with error feedback, and the state that a bucket keeps from step to step.
  *
- * A leader quantizes the mean of its machine, and the server quantizes the exact mean of these. Each
- * keeps its quantization error as a residual, and adds it in the next step. See Seide et al., "1-bit
- * stochastic gradient descent" (2014), and Tang et al., "DoubleSqueeze" (arXiv 1905.05957).
+ * A leader quantizes the mean of its machine, and the server quantizes the exact mean of these.
+ * Each keeps its quantization error as a residual, and adds it in the next step. See Seide et al.,
+ * "1-bit stochastic gradient descent" (2014), and Tang et al., "DoubleSqueeze" (arXiv 1905.05957).
  *
- * 1. A server keeps residuals node by node. So a bucket has a part of its own on each server, with a
- *    node for each chunk. The sum of a node is complete when all workers have pushed to it.
+ * 1. A server keeps residuals node by node. So a bucket has a part of its own on each server, with
+ *    a node for each chunk. The sum of a node is complete when all workers have pushed to it.
  * 2. After its last chunk, a worker sends the final pushes. Only the bucket's next step waits for
  *    them.
- * 3. A script skips or clips the gradient of a bad batch. But its residuals could be far larger than
- *    the next gradients. So after a spike, a bucket gets new parts. All workers see the same means,
- *    and so decide alike. */
+ * 3. A script skips or clips the gradient of a bad batch. But its residuals could be far larger
+ *    than the next gradients. So after a spike, a bucket gets new parts. All workers see the same
+ *    means, and so decide alike. */
 #pragma once
 
 #include "comm/shards.h"

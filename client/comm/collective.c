@@ -51,7 +51,7 @@ static const char *kind_problem(const gf_collective *collective)
     return "a sum needs floats or integers, and a mean needs floats";
 }
 
-static const char *segments_problem(const gf_collective *collective, const struct group *group)
+static const char *segments_problem(const gf_collective *collective, const struct comm_group *group)
 {
     uint64_t total = 0;
     for (size_t i = 0; i < collective->n_segments; i++) {
@@ -98,7 +98,7 @@ static int64_t hash_of_call(const gf_collective *collective, const char *descrip
     return (int64_t)(hash >> 24);
 }
 
-gf_code collective_prepare(gf_collective *collective, const struct group *group,
+gf_code collective_prepare(gf_collective *collective, const struct comm_group *group,
                            const gf_call *call, gf_error *error)
 {
     struct signature *signature = &collective->signature;

@@ -1,4 +1,5 @@
-/* One submitted collective. It does not change until it is complete, and outlives its communicator. */
+/* One submitted collective. It does not change until it is complete, and outlives its
+ * communicator. */
 #pragma once
 
 #include <pthread.h>
@@ -43,7 +44,7 @@ struct gf_collective {
 gf_collective *collective_new(size_t n_segments);
 
 /* Checks a collective whose segments, dtype, reduction and bucket are set, and signs it. */
-gf_code collective_prepare(gf_collective *collective, const struct group *group,
+gf_code collective_prepare(gf_collective *collective, const struct comm_group *group,
                            const gf_call *call, gf_error *error);
 
 /* The owner may free the collective at once. */

@@ -45,7 +45,7 @@ static gf_collective *new_move(const char *name, size_t n_segments, uint64_t byt
 }
 
 /* NULL stays NULL, so that collective_prepare() can refuse it. */
-static void *part_of(const void *memory, uint32_t index, uint64_t bytes)
+static void *segment_part(const void *memory, uint32_t index, uint64_t bytes)
 {
     return memory != NULL ? (void *)((uintptr_t)memory + index * bytes) : NULL;
 }
@@ -104,7 +104,7 @@ gf_code gf_reduce_scatter(gf_comm *comm, const void *send, void *recv, uint64_t 
     gf_collective *made = new_reduction("reduce_scatter", size, count, dtype, reduction);
     for (uint32_t rank = 0; made != NULL && rank < size; rank++)
         made->segments[rank] =
-            (gf_segment){GF_ALL_RANKS, rank, count, part_of(send, rank, bytes), recv};
+            (gf_segment){GF_ALL_RANKS, rank, count, segment_part(send, rank, bytes), recv};
     return submit_collective(comm, made, call, collective, error);
 }
 
@@ -115,7 +115,7 @@ gf_code gf_all_gather(gf_comm *comm, const void *send, void *recv, uint64_t byte
     gf_collective *made = new_move("all_gather", size, bytes);
     for (uint32_t rank = 0; made != NULL && rank < size; rank++)
         made->segments[rank] =
-            (gf_segment){rank, GF_ALL_RANKS, bytes, send, part_of(recv, rank, bytes)};
+            (gf_segment){rank, GF_ALL_RANKS, bytes, send, segment_part(recv, rank, bytes)};
     return submit_collective(comm, made, call, collective, error);
 }
 
@@ -141,8 +141,8 @@ gf_code gf_all_to_all(gf_comm *comm, const void *send, void *recv, uint64_t byte
     for (uint32_t i = 0; made != NULL && i < size * size; i++) {
         const uint32_t source = i % size,
                        target = (source + i / size) % size; /* all links at once */
-        made->segments[i] = (gf_segment){source, target, bytes, part_of(send, target, bytes),
-                                         part_of(recv, source, bytes)};
+        made->segments[i] = (gf_segment){source, target, bytes, segment_part(send, target, bytes),
+                                         segment_part(recv, source, bytes)};
     }
     return submit_collective(comm, made, call, collective, error);
 }

@@ -59,7 +59,7 @@ static gf_code cannot_finish(const gf_comm *comm, gf_code code, const char *caus
 
 static gf_code rank_has_left(const gf_comm *comm, uint32_t rank, gf_error *error)
 {
-    const struct group *group = &comm->group;
+    const struct comm_group *group = &comm->group;
     struct words cause = {""};
     if (group_is_local(group, rank))
         group_name_rank(group, rank, &cause);
@@ -80,7 +80,8 @@ static gf_code server_was_lost(gf_comm *comm, const char *address, gf_error *err
     return cannot_finish(comm, GF_UNAVAILABLE, cause.text, error);
 }
 
-/* Is called with the oldest chunk, whose entries in the mailboxes still have the followers' calls. */
+/* Is called with the oldest chunk, whose entries in the mailboxes still have the followers'
+ * calls. */
 static gf_code calls_differ(gf_comm *comm, gf_error *error)
 {
     const gf_collective *collective = oldest_collective(comm);
@@ -179,7 +180,7 @@ static const uint8_t *gather_inputs(gf_comm *comm, const struct transfer *transf
     return transfer->buffer;
 }
 
-static bool crosses_machines(const struct group *group, const gf_segment *segment)
+static bool crosses_machines(const struct comm_group *group, const gf_segment *segment)
 {
     if (segment->source == GF_ALL_RANKS || segment->target == GF_ALL_RANKS)
         return group->workers > 1;

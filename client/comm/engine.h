@@ -1,21 +1,22 @@
 /* A communicator, and the thread that moves the chunks of its collectives.
  *
  * 1. Callers append collectives to `submitted`. The engine cuts them into chunks (plan.h).
- * 2. It *issues* chunks in their order, up to WINDOW_CHUNKS ahead. A follower writes its data to its
- *    mailbox (machine.h). A leader adds the data of its machine, and starts a trip to a server
+ * 2. It *issues* chunks in their order, up to WINDOW_CHUNKS ahead. A follower writes its data to
+ *    its mailbox (machine.h). A leader adds the data of its machine, and starts a trip to a server
  *    (shards.h, buckets.h). The end of a collective does not stop this, so the links stay busy.
- * 3. It *retires* chunks in the same order: the result goes to the targets. The last chunk completes
- *    its collective.
+ * 3. It *retires* chunks in the same order: the result goes to the targets. The last chunk
+ *    completes its collective.
  *
- * The first chunk of a collective sums the hashes of the calls. So no collective completes unless all
- * ranks make the same call.
+ * The first chunk of a collective sums the hashes of the calls. So no collective completes unless
+ * all ranks make the same call.
  *
  * What can go wrong:
  *   2  a follower has ended, or makes another call
  *   3  a connection is lost: its requests are repeated, and nothing fails
  *   3  the calls differ, a server has restarted, or a rank has left (roster.h)
  *   3  no chunk has ended for the timeout
- * The first failure ends the thread, and is the outcome of all collectives that are not complete. */
+ * The first failure ends the thread, and is the outcome of all collectives that are not
+ * complete. */
 #pragma once
 
 #include "comm/buckets.h"
@@ -42,7 +43,7 @@ struct stall {
 };
 
 struct gf_comm {
-    struct group group;
+    struct comm_group group;
     uint32_t timeout_ms;
     bool is_shown;
     int wake_fd; /* an eventfd that ends the engine's poll() */
@@ -58,7 +59,7 @@ struct gf_comm {
 
     /* Only the engine uses the following fields, until its thread has ended. */
     struct shards shards;
-    struct machine machine;
+    struct comm_machine machine;
     struct roster roster;
     struct buckets buckets;
     struct shard_part calls;

@@ -44,7 +44,7 @@ static gf_code group_check(const gf_comm_options *options, gf_error *error)
     return GF_OK;
 }
 
-static void group_add(struct group *group, uint32_t rank, const gf_comm_member *given)
+static void group_add(struct comm_group *group, uint32_t rank, const gf_comm_member *given)
 {
     struct group_member *member = &group->members[rank];
     *member = (struct group_member){.id = given->id, .machine = given->machine};
@@ -60,9 +60,9 @@ static void group_add(struct group *group, uint32_t rank, const gf_comm_member *
     }
 }
 
-gf_code group_init(struct group *group, const gf_comm_options *options, gf_error *error)
+gf_code group_init(struct comm_group *group, const gf_comm_options *options, gf_error *error)
 {
-    *group = (struct group){.rank = options->rank, .size = options->world_size};
+    *group = (struct comm_group){.rank = options->rank, .size = options->world_size};
     gf_code code = group_check(options, error);
     if (code != GF_OK)
         return code;
@@ -80,12 +80,12 @@ gf_code group_init(struct group *group, const gf_comm_options *options, gf_error
     return GF_OK;
 }
 
-void group_free(struct group *group)
+void group_free(struct comm_group *group)
 {
     free(group->members);
 }
 
-bool group_is_local(const struct group *group, uint32_t rank)
+bool group_is_local(const struct comm_group *group, uint32_t rank)
 {
     return rank == GF_ALL_RANKS || group->members[rank].worker == group->worker;
 }
@@ -96,13 +96,13 @@ static void name_host(const struct group_member *member, struct words *words)
         words_add(words, " on %s", member->host);
 }
 
-void group_name_rank(const struct group *group, uint32_t rank, struct words *words)
+void group_name_rank(const struct comm_group *group, uint32_t rank, struct words *words)
 {
     words_add(words, "rank %" PRIu32, group->members[rank].id);
     name_host(&group->members[rank], words);
 }
 
-void group_name_worker(const struct group *group, uint32_t worker, struct words *words)
+void group_name_worker(const struct comm_group *group, uint32_t worker, struct words *words)
 {
     const struct group_member *last = NULL;
     for (uint32_t rank = 0; rank < group->size; rank++) {

@@ -13,7 +13,7 @@ struct group_member {
     char host[65]; /* "": unknown */
 };
 
-struct group {
+struct comm_group {
     char job[PART_NAME_BYTES];
     char name[COMM_NAME_MAX + 1];
     uint32_t rank;
@@ -33,17 +33,17 @@ struct words {
 void words_add(struct words *words, const char *format, ...) __attribute__((format(printf, 2, 3)));
 
 /* Call group_free() in any case. */
-gf_code group_init(struct group *group, const gf_comm_options *options, gf_error *error);
-void group_free(struct group *group);
+gf_code group_init(struct comm_group *group, const gf_comm_options *options, gf_error *error);
+void group_free(struct comm_group *group);
 
 /* Is this a rank of this machine, or GF_ALL_RANKS? */
-bool group_is_local(const struct group *group, uint32_t rank);
+bool group_is_local(const struct comm_group *group, uint32_t rank);
 
 /* Adds "rank 1 on alpha". */
-void group_name_rank(const struct group *group, uint32_t rank, struct words *words);
+void group_name_rank(const struct comm_group *group, uint32_t rank, struct words *words);
 
 /* Adds "rank 0 or 1 on alpha": a server cannot tell which rank of a machine is missing. */
-void group_name_worker(const struct group *group, uint32_t worker, struct words *words);
+void group_name_worker(const struct comm_group *group, uint32_t worker, struct words *words);
 
 /* Can the text be a part of the name of a job's part? */
 bool group_is_name(const char *text, size_t bytes_max);

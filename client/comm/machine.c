@@ -41,11 +41,11 @@ static gf_code await_follower(struct neighbour *follower, gf_error *error)
     return map_mailbox(follower, follower->memory, error);
 }
 
-gf_code machine_init(struct machine *machine, const struct group *group, gf_error *error)
+gf_code machine_init(struct comm_machine *machine, const struct comm_group *group, gf_error *error)
 {
     const uint64_t hash = XXH3_64bits_withSeed(group->name, strlen(group->name),
                                                XXH3_64bits(group->job, strlen(group->job)));
-    *machine = (struct machine){.is_leader = group->rank == group->leader};
+    *machine = (struct comm_machine){.is_leader = group->rank == group->leader};
     machine->neighbours = calloc(group->local_size, sizeof *machine->neighbours);
     if (machine->neighbours == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the ranks of this machine");
@@ -117,7 +117,7 @@ static void connect_to_leader(struct neighbour *leader)
         stream->transport->close(stream);
 }
 
-void machine_close(struct machine *machine, const gf_error *failure)
+void machine_close(struct comm_machine *machine, const gf_error *failure)
 {
     for (size_t i = 0; i < machine->n; i++) {
         struct neighbour *neighbour = &machine->neighbours[i];
@@ -137,7 +137,7 @@ void machine_close(struct machine *machine, const gf_error *failure)
     machine->n = 0;
 }
 
-bool machine_interest(const struct machine *machine, struct pollfd *fds)
+bool machine_interest(const struct comm_machine *machine, struct pollfd *fds)
 {
     for (size_t i = 0; i < machine->n; i++) {
         const struct neighbour *neighbour = &machine->neighbours[i];
@@ -162,7 +162,7 @@ static gf_code neighbour_receive(struct neighbour *neighbour, gf_error *error)
     return code;
 }
 
-gf_code machine_receive(struct machine *machine, const struct pollfd *fds, gf_error *error)
+gf_code machine_receive(struct comm_machine *machine, const struct pollfd *fds, gf_error *error)
 {
     gf_code code = GF_OK;
     for (size_t i = 0; i < machine->n && code == GF_OK; i++) {
@@ -177,7 +177,7 @@ gf_code machine_receive(struct machine *machine, const struct pollfd *fds, gf_er
     return code;
 }
 
-void machine_wake(struct machine *machine)
+void machine_wake(struct comm_machine *machine)
 {
     for (size_t i = 0; i < machine->n; i++)
         neighbour_wake(&machine->neighbours[i], NO_DESCRIPTOR);

@@ -1,8 +1,9 @@
 /* The ranks of one machine meet through shared memory. Each follower has a mailbox with its leader.
  *
- * 1. The leader listens on a Unix socket without a file. It accepts only its own user, and sends the
- *    descriptor of the mailbox.
- * 2. Chunk t has the entry t % WINDOW_CHUNKS. The follower writes its data there, and raises `ready`.
+ * 1. The leader listens on a Unix socket without a file. It accepts only its own user, and sends
+ *    the descriptor of the mailbox.
+ * 2. Chunk t has the entry t % WINDOW_CHUNKS. The follower writes its data there, and raises
+ *    `ready`.
  * 3. The leader replaces the data by the result, and raises `done`.
  * 4. After each change, a byte on the socket wakes the other side. The end of the socket tells that
  *    the other side has ended. A leader that fails leaves its error in the mailbox. */
@@ -35,26 +36,26 @@ struct neighbour {
     bool has_ended;
 };
 
-struct machine {
+struct comm_machine {
     bool is_leader;
     struct neighbour *neighbours; /* ascending by rank */
     size_t n;
 };
 
 /* Call machine_close() in any case. */
-gf_code machine_init(struct machine *machine, const struct group *group, gf_error *error);
+gf_code machine_init(struct comm_machine *machine, const struct comm_group *group, gf_error *error);
 
 /* failure: for the followers of a leader; NULL: none. May be called again. */
-void machine_close(struct machine *machine, const gf_error *failure);
+void machine_close(struct comm_machine *machine, const gf_error *failure);
 
 /* Sets one pollfd for each neighbour. Returns false if a follower must try again to connect. */
-bool machine_interest(const struct machine *machine, struct pollfd *fds);
+bool machine_interest(const struct comm_machine *machine, struct pollfd *fds);
 
 /* Connects, and takes what has come. */
-gf_code machine_receive(struct machine *machine, const struct pollfd *fds, gf_error *error);
+gf_code machine_receive(struct comm_machine *machine, const struct pollfd *fds, gf_error *error);
 
 /* Tells all neighbours that their mailboxes have changed. */
-void machine_wake(struct machine *machine);
+void machine_wake(struct comm_machine *machine);
 
 static inline uint8_t *neighbour_entry(const struct neighbour *neighbour, uint64_t chunk)
 {

@@ -55,7 +55,7 @@ static gf_code roster_put(const struct roster *roster, const char *key, const ch
 static gf_code put_of_rank(const struct roster *roster, const char *kind, uint32_t rank,
                            const char *value)
 {
-    const struct group *group = roster->shards->group;
+    const struct comm_group *group = roster->shards->group;
     char key[KEY_BYTES];
     snprintf(key, sizeof key, "%s/%s/%" PRIu32, group->name, kind, group->members[rank].id);
     return roster_put(roster, key, value);
@@ -101,7 +101,7 @@ static const gf_key *find_of_rank(const gf_keys *keys, const char *name, const c
 /* The first one is the cause. Of another machine, only the leader counts. */
 static uint32_t first_to_leave(const struct roster *roster, const gf_keys *keys, uint64_t completed)
 {
-    const struct group *group = roster->shards->group;
+    const struct comm_group *group = roster->shards->group;
     uint32_t first = GF_ALL_RANKS;
     uint64_t first_version = UINT64_MAX;
     for (uint32_t rank = 0; rank < group->size && keys->n > 0; rank++) {
@@ -157,7 +157,7 @@ void roster_put_call(struct roster *roster, uint32_t rank, const char *descripti
     put_of_rank(roster, "call", rank, description); /* without the key, the call has no name */
 }
 
-static const char *call_of_rank(const struct group *group, const gf_keys *keys, uint32_t rank)
+static const char *call_of_rank(const struct comm_group *group, const gf_keys *keys, uint32_t rank)
 {
     const uint32_t id = group->members[rank].id;
     const gf_key *key = keys != NULL ? find_of_rank(keys, group->name, "call", id) : NULL;
@@ -166,7 +166,7 @@ static const char *call_of_rank(const struct group *group, const gf_keys *keys, 
 
 void roster_name_calls(struct roster *roster, struct words *words)
 {
-    const struct group *group = roster->shards->group;
+    const struct comm_group *group = roster->shards->group;
     const uint64_t until_ms = clock_now_ms() + 6 * CONTROL_MS;
     gf_keys *keys = NULL;
     while (read_of_ranks(roster, "call", &keys) == GF_OK && keys->n < group->size &&
@@ -192,7 +192,8 @@ void roster_name_calls(struct roster *roster, struct words *words)
 }
 
 /* All requests are in flight together, because a server may be far away. */
-static void delete_parts(const struct group *group, const struct shard *shard, const char *kept)
+static void delete_parts(const struct comm_group *group, const struct shard *shard,
+                         const char *kept)
 {
     const size_t prefix_bytes = strlen(group->name);
     gf_part part = {.number = shard->number};

@@ -33,7 +33,8 @@ gf_code roster_init(struct roster *roster, const struct shards *shards, const ch
  * completed: the collectives of this rank */
 void roster_check(struct roster *roster, uint64_t completed, struct roster_news *news);
 
-/* Tells the other ranks. Returns the main server instead if that has lost the roster, too. Blocks. */
+/* Tells the other ranks. Returns the main server instead if that has lost the roster, too.
+ * Blocks. */
 const char *roster_report_loss(struct roster *roster, const char *address);
 
 /* Publishes the call of a rank of this machine. Blocks. */

@@ -54,7 +54,7 @@ static gf_code shard_connect(struct shards *shards, struct shard *shard, const g
 static gf_code shards_add(struct shards *shards, const gf_comm_server *server, uint32_t number,
                           gf_options options, gf_error *error)
 {
-    const struct group *group = shards->group;
+    const struct comm_group *group = shards->group;
     struct shard *shard = &shards->list[shards->n++];
     if (server->address == NULL || strpbrk(server->address, ",{") != NULL)
         return report(error, GF_INVALID_ARGUMENT, "cannot use a server without a single address");
@@ -120,7 +120,7 @@ static gf_code shards_add_all(struct shards *shards, const gf_comm_options *opti
     return code;
 }
 
-gf_code shards_init(struct shards *shards, const struct group *group,
+gf_code shards_init(struct shards *shards, const struct comm_group *group,
                     const gf_comm_options *options, gf_error *error)
 {
     struct servers listed;
@@ -382,7 +382,7 @@ void trip_clear(struct trip *trip)
 
 /* -- Who is missing ---------------------------------------------------------------------------- */
 
-static void name_absent_workers(const struct group *group, const gf_round *round,
+static void name_absent_workers(const struct comm_group *group, const gf_round *round,
                                 struct words *words)
 {
     size_t present = 0, absent = 0;

@@ -2,8 +2,8 @@
  *
  * An exact chunk is one round of a *slot*: a part with a node for each power of two, so that it
  * takes any length. Each worker makes one final push, and pulls the sum or one element. When that
- * pull is complete, the round is closed, and the slot can take the next chunk. So no request depends
- * on one in flight, and any connection can carry any chunk.
+ * pull is complete, the round is closed, and the slot can take the next chunk. So no request
+ * depends on one in flight, and any connection can carry any chunk.
  *
  * All workers use the slots of a server in the same order. Their number limits the bytes in flight.
  * Dividing a link between these bytes is left to TCP.
@@ -58,7 +58,7 @@ struct shard_loads {
 };
 
 struct shards {
-    const struct group *group;
+    const struct comm_group *group;
     struct shard *list; /* the main server is the first */
     size_t n;
     size_t n_summing; /* with a share */
@@ -83,7 +83,7 @@ struct trip {
 };
 
 /* Opens the connections, which blocks. Call shards_free() in any case. */
-gf_code shards_init(struct shards *shards, const struct group *group,
+gf_code shards_init(struct shards *shards, const struct comm_group *group,
                     const gf_comm_options *options, gf_error *error);
 void shards_free(struct shards *shards);
 

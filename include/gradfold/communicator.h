@@ -52,8 +52,8 @@ typedef struct gf_comm_server {
 } gf_comm_server;
 
 typedef struct gf_comm_member {
-    /* Ranks with equal numbers meet through shared memory, and their first one talks to the servers.
-     * They need the same user and the same network namespace. */
+    /* Ranks with equal numbers meet through shared memory, and their first one talks to the
+     * servers. They need the same user and the same network namespace. */
     uint32_t machine;
     uint32_t id;      /* the rank's number in messages, and towards the parent */
     const char *host; /* for messages, copied; NULL: none */
@@ -65,16 +65,17 @@ typedef struct gf_comm_options {
     const char *address;
     const gf_options *client; /* borrowed for the call; NULL: all defaults */
     const char *job;          /* copied */
-    /* Copied. Equal on all ranks, and never used before in the job. Up to 128 of the characters of a
-     * job's name. The communicator's parts on the servers begin with this name and a dot. */
+    /* Copied. Equal on all ranks, and never used before in the job. Up to 128 of the characters of
+     * a job's name. The communicator's parts on the servers begin with this name and a dot. */
     const char *name;
     uint32_t rank;
     uint32_t world_size;
     const gf_comm_member *members; /* one for each rank, copied; NULL: each is a machine */
     const gf_comm_server *servers; /* copied; NULL: those of `address` */
     size_t n_servers;              /* at most 64 */
-    /* The name of a communicator with these and more ranks, copied; NULL: none. A rank that has left
-     * the parent has also left this one, even if it has never joined. Destroy the parent last. */
+    /* The name of a communicator with these and more ranks, copied; NULL: none. A rank that has
+     * left the parent has also left this one, even if it has never joined. Destroy the parent
+     * last. */
     const char *parent;
     uint32_t timeout_ms; /* how long a collective may make no progress; 0: 30 minutes */
     bool shown;          /* the dashboard shows a round for each collective */
@@ -109,8 +110,8 @@ typedef struct gf_collective gf_collective;
 
 typedef struct gf_call {
     size_t size; /* sizeof(gf_call) */
-    /* Names the call in messages, and must be equal on all ranks; copied. NULL: the function and its
-     * arguments. */
+    /* Names the call in messages, and must be equal on all ranks; copied. NULL: the function and
+     * its arguments. */
     const char *description;
     uint32_t timeout_ms;      /* GF_DEFAULT_TIMEOUT: that of the communicator */
     const gf_scalar *scalars; /* for the dashboard, copied; only those of a machine's first rank */

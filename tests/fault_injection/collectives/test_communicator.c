@@ -1,9 +1,8 @@
-/* Collectives with real servers. Each rank is a thread, so that sanitizers see both sides of a
- * mailbox. All values are small integers, whose sums need no oracle but arithmetic.
+/* Tests arithmetic.c, buckets.c, collective.c, collectives.c, comm.c, engine.c, group.c, machine.c,
+ * plan.c, roster.c, shards.c.
  *
- * Tests client/comm/arithmetic.c, client/comm/buckets.c, client/comm/collective.c,
- * client/comm/collectives.c, client/comm/comm.c, client/comm/engine.c, client/comm/group.c,
- * client/comm/machine.c, client/comm/plan.c, client/comm/roster.c and client/comm/shards.c. */
+ * The servers are real. Each rank is a thread, so that sanitizers see both sides of a mailbox. All
+ * values are small integers, whose sums need no oracle but arithmetic. */
 #include <math.h>
 #include <pthread.h>
 #include <setjmp.h>
@@ -342,7 +341,8 @@ static void a_failed_allocation_gives_an_error_or_the_right_result(void **state)
 }
 
 /* The rank with the number of the seed deviates: by another count, or by no call at all. */
-static gf_code one_deviates(gf_comm *comm, const struct trial *trial, uint32_t rank, gf_error *error)
+static gf_code one_deviates(gf_comm *comm, const struct trial *trial, uint32_t rank,
+                            gf_error *error)
 {
     float values[2] = {0};
     gf_collective *made = NULL;
@@ -382,8 +382,8 @@ static void a_timeout_names_the_missing_rank(void **state)
     (void)state;
     pthread_barrier_t ends;
     pthread_barrier_init(&ends, NULL, RANKS);
-    struct trial trial = {one_deviates, {0, 1, 1, 2}, .seed = 3, .timeout_ms = 3000,
-                          .all_have_ended = &ends};
+    struct trial trial = {
+        one_deviates, {0, 1, 1, 2}, .seed = 3, .timeout_ms = 3000, .all_have_ended = &ends};
     run_trial(&trial);
     pthread_barrier_destroy(&ends);
     for (uint32_t rank = 0; rank < 3; rank++)

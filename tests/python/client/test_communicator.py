@@ -1,3 +1,4 @@
+# Tests client/lib/quantize.c.
 """Collectives of NumPy arrays. One thread submits for all ranks, since submitting never waits."""
 
 import contextlib
@@ -58,7 +59,6 @@ def by_the_rule(values, dtype):
 
 @pytest.mark.parametrize("dtype", ["i8_block", "i4_block"])
 def test_ranks_and_servers_quantize_and_carry_by_the_rule(communicators, dtype):
-    """Tests client/lib/quantize.c."""
     draw, length = np.random.default_rng(1), 300_131
     residuals, server_residual = np.zeros((3, length), np.float32), np.zeros(length, np.float32)
     for _ in range(4):
@@ -67,13 +67,13 @@ def test_ranks_and_servers_quantize_and_carry_by_the_rule(communicators, dtype):
         sent = np.stack([by_the_rule(row, dtype) for row in residuals])
         residuals -= sent.astype(np.float32)
         server_residual += sent.mean(axis=0).astype(np.float32)
-        expected = by_the_rule(server_residual, dtype).astype(np.float32)
+        expected = by_the_rule(server_residual, dtype)
         server_residual -= expected
         wait_all(
             communicator.all_reduce_quantized(gradient, "bucket", dtype)
             for communicator, gradient in zip(communicators, gradients)
         )
-        assert (gradients == expected).all()
+        assert (gradients == expected.astype(np.float32)).all()
 
 
 def test_a_wait_can_end_before_its_collective(communicators):
