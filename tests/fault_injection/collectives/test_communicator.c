@@ -1,7 +1,5 @@
-/* Tests arithmetic.c, buckets.c, collective.c, collectives.c, comm.c, engine.c, group.c, machine.c,
- * plan.c, roster.c, shards.c.
- *
- * The servers are real. Each rank is a thread, so that sanitizers see both sides of a mailbox. All
+/* Tests collective.c, comm.c, engine.c, group.c, machine.c, plan.c, roster.c, shards.c. */
+/* The servers are real. Each rank is a thread, so that sanitizers see both sides of a mailbox. All
  * values are small integers, whose sums need no oracle but arithmetic. */
 #include <math.h>
 #include <pthread.h>

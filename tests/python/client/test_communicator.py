@@ -1,4 +1,4 @@
-# Tests client/lib/quantize.c.
+# Tests arithmetic.c, buckets.c, collectives.c, client/lib/quantize.c.
 """Collectives of NumPy arrays. One thread submits for all ranks, since submitting never waits."""
 
 import contextlib
