@@ -1,7 +1,7 @@
 /* Decides for one direction of a connection whether compression saves time.
  *
- *   1. The rate of the link is the lower third of the kernel's last delivery rates. Single rates are
- *      far too high after a pause, and far too low while the receiver does not run.
+ *   1. The rate of the link is the lower third of the kernel's last delivery rates. Single rates
+ *      are far too high after a pause, and far too low while the receiver does not run.
  *   2. The gain and the processor time of compression are measured on the real data.
  *   3. Data is compressed if the link would need much longer for the saved bytes than the encoder
  *      needs. If the link is slow but the data is unsuitable, a section is tried now and then.

@@ -1,4 +1,6 @@
-/* Sections over a transport in memory, with a simulated link rate and simulated clocks. */
+/* Tests sections.c, planes.c, gauge.c.
+ *
+ * The transport below is in memory. The rate of the link and the clocks are simulated. */
 #include <errno.h>
 #include <linux/tcp.h>
 #include <setjmp.h>
