@@ -50,6 +50,23 @@ static void *segment_part(const void *memory, uint32_t index, uint64_t bytes)
     return memory != NULL ? (void *)((uintptr_t)memory + index * bytes) : NULL;
 }
 
+/* Does a part overlap the parts of all ranks in `whole`, without being the rank's own one? */
+static bool overlaps_others(const gf_comm *comm, const void *part, const void *whole,
+                            uint64_t bytes)
+{
+    const uintptr_t at = (uintptr_t)part, start = (uintptr_t)whole;
+    return at != start + comm->group.rank * bytes && at + bytes > start &&
+           at < start + comm->group.size * bytes;
+}
+
+static gf_code refuse_overlap(const char *name, gf_error *error)
+{
+    return report(error, GF_INVALID_ARGUMENT,
+                  "cannot start %s: input and output overlap. One may only be the rank's own part "
+                  "of the other",
+                  name);
+}
+
 gf_code gf_exchange(gf_comm *comm, const gf_segment *segments, size_t n, gf_dtype dtype,
                     gf_reduction reduction, const gf_call *call, gf_collective **collective,
                     gf_error *error)
@@ -101,6 +118,8 @@ gf_code gf_reduce_scatter(gf_comm *comm, const void *send, void *recv, uint64_t 
 {
     const uint32_t size = comm->group.size;
     const uint64_t bytes = gf_dtype_bytes(dtype, count);
+    if (overlaps_others(comm, recv, send, bytes))
+        return refuse_overlap("reduce_scatter", error);
     gf_collective *made = new_reduction("reduce_scatter", size, count, dtype, reduction);
     for (uint32_t rank = 0; made != NULL && rank < size; rank++)
         made->segments[rank] =
@@ -112,6 +131,8 @@ gf_code gf_all_gather(gf_comm *comm, const void *send, void *recv, uint64_t byte
                       const gf_call *call, gf_collective **collective, gf_error *error)
 {
     const uint32_t size = comm->group.size;
+    if (overlaps_others(comm, send, recv, bytes))
+        return refuse_overlap("all_gather", error);
     gf_collective *made = new_move("all_gather", size, bytes);
     for (uint32_t rank = 0; made != NULL && rank < size; rank++)
         made->segments[rank] =
@@ -135,8 +156,10 @@ gf_code gf_all_to_all(gf_comm *comm, const void *send, void *recv, uint64_t byte
                       const gf_call *call, gf_collective **collective, gf_error *error)
 {
     const uint32_t size = comm->group.size;
-    if (bytes > 0 && send == recv)
-        return report(error, GF_INVALID_ARGUMENT, "cannot start all_to_all in place");
+    const uintptr_t from = (uintptr_t)send, to = (uintptr_t)recv;
+    if (from < to + size * bytes && to < from + size * bytes)
+        return report(error, GF_INVALID_ARGUMENT,
+                      "cannot start all_to_all: input and output overlap");
     gf_collective *made = new_move("all_to_all", (size_t)size * size, bytes);
     for (uint32_t i = 0; made != NULL && i < size * size; i++) {
         const uint32_t source = i % size,

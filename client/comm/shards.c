@@ -25,9 +25,10 @@ static size_t connections_wanted(const struct shards *shards, const gf_client *c
     struct tcp_info info = {0};
     socklen_t size = sizeof info;
     if (getsockopt(client->links->stream.fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0)
-        return 1;
+        info.tcpi_rtt = 0; /* a Unix socket */
     const size_t others = shards->n_summing > 1 ? shards->n_summing - 1 : 1;
-    const size_t wanted = info.tcpi_rtt / ROUND_TRIP_US_OF_CONNECTION / others;
+    const size_t needed = info.tcpi_rtt / ROUND_TRIP_US_OF_CONNECTION / others / shards->divisor;
+    const size_t wanted = shards->connections > 0 ? shards->connections : needed;
     return wanted < 1 ? 1 : wanted < CONNECTIONS_MAX ? wanted : CONNECTIONS_MAX;
 }
 
@@ -125,10 +126,13 @@ gf_code shards_init(struct shards *shards, const struct comm_group *group,
 {
     struct servers listed;
     gf_options client = {0};
-    *shards = (struct shards){.group = group};
+    *shards = (struct shards){.group = group,
+                              .connections = options->connections,
+                              .divisor = options->parent != NULL ? CHILD_DIVISOR : 1};
     const char *wrong = servers_read(options->address, &listed);
-    if (options->n_servers > SERVERS_MAX || (options->n_servers > 0 && options->servers == NULL))
-        wrong = "it can have at most 64 servers";
+    if (options->n_servers > SHARD_SERVERS_MAX ||
+        (options->n_servers > 0 && options->servers == NULL))
+        wrong = "it can have at most 128 servers";
     if (wrong != NULL)
         return report(error, GF_INVALID_ARGUMENT, "cannot use the servers of '%s': %s", group->name,
                       wrong);
@@ -204,7 +208,8 @@ static bool ring_create(struct slot_ring *ring, const struct shards *shards, str
                         const struct plan *plan)
 {
     const gf_collective *collective = plan->next.collective;
-    const size_t fair = (size_t)((uint64_t)LARGE_SLOTS * shard->share / shards->all_shares);
+    const size_t fair =
+        (size_t)((uint64_t)LARGE_SLOTS / shards->divisor * shard->share / shards->all_shares);
     const char *dtype = collective->dtype != 0 ? gf_dtype_name(collective->dtype) : "bytes";
     ring->n = plan->is_small ? SMALL_SLOTS : fair > LARGE_SLOTS_MIN ? fair : LARGE_SLOTS_MIN;
     ring->slots = calloc(ring->n, sizeof *ring->slots);

@@ -54,7 +54,7 @@ struct shard {
 
 /* The bytes that each shard has got so far. */
 struct shard_loads {
-    double bytes[SERVERS_MAX + 1];
+    double bytes[SHARD_SERVERS_MAX + 1];
 };
 
 struct shards {
@@ -63,6 +63,8 @@ struct shards {
     size_t n;
     size_t n_summing; /* with a share */
     uint64_t all_shares;
+    uint32_t connections; /* as in gf_comm_options */
+    size_t divisor;       /* of the numbers of slots and connections */
     bool has_homes; /* each worker has a server, all with equal shares, and there are no others */
     struct shard_loads loads;
     struct slot_ring small[SLOT_KINDS];

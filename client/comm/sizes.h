@@ -12,6 +12,8 @@ enum {
     LARGE_SLOTS = 32,    /* of one kind, on all servers together */
     LARGE_SLOTS_MIN = 4, /* of one kind, on each server */
     SMALL_SLOTS = 8,
+    SHARD_SERVERS_MAX = 128,
+    CHILD_DIVISOR = 4, /* a rank can have many children, so each has fewer slots and connections */
     CONNECTIONS_MAX = 16, /* to one server */
     DESCRIPTION_BYTES = 201,
     COMM_NAME_MAX = 128,

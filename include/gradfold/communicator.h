@@ -15,11 +15,13 @@
  * collective before the last one is complete. So a collective must not use the results of one that
  * is still in flight.
  *
- * MEMORY. `send` and `recv` are borrowed until the collective is complete. They may be equal, and
- * one may be the rank's own part of the other. They must not overlap in another way.
+ * MEMORY. `send` and `recv` are borrowed until the collective is complete. In an all-reduce, they
+ * may be equal. In a reduce-scatter or an all-gather, one may be the rank's own part of the other.
+ * They must not overlap in another way.
  *
  * SUMS. The ranks of one machine are added in their order as float64, and rounded to the dtype. The
- * sum of the machines is exact, and is rounded once. All ranks get the same bits.
+ * sum of the machines is exact, and is rounded once. All ranks get the same bits. Integers wrap
+ * around within a machine. If the sum of the machines does not fit, the error is GF_OUT_OF_RANGE.
  *
  * ERRORS. After a collective has failed, its `recv` is undefined, and all later collectives of the
  * communicator fail with the same error:
@@ -66,19 +68,21 @@ typedef struct gf_comm_options {
     const gf_options *client; /* borrowed for the call; NULL: all defaults */
     const char *job;          /* copied */
     /* Copied. Equal on all ranks, and never used before in the job. Up to 128 of the characters of
-     * a job's name. The communicator's parts on the servers begin with this name and a dot. */
+     * a job's name. The communicator owns all parts that begin with this name and a dot. So only
+     * the names of its children may begin like that. */
     const char *name;
     uint32_t rank;
     uint32_t world_size;
     const gf_comm_member *members; /* one for each rank, copied; NULL: each is a machine */
     const gf_comm_server *servers; /* copied; NULL: those of `address` */
-    size_t n_servers;              /* at most 64 */
+    size_t n_servers;              /* at most 128 */
     /* The name of a communicator with these and more ranks, copied; NULL: none. A rank that has
      * left the parent has also left this one, even if it has never joined. Destroy the parent
      * last. */
     const char *parent;
-    uint32_t timeout_ms; /* how long a collective may make no progress; 0: 30 minutes */
-    bool shown;          /* the dashboard shows a round for each collective */
+    uint32_t timeout_ms;  /* how long a collective may make no progress; 0: 30 minutes */
+    uint32_t connections; /* to each summing server, at most 16; 0: as the round trip needs */
+    bool shown;           /* the dashboard shows a round for each collective */
 } gf_comm_options;
 
 /* Connects to the servers, and starts a thread. Does not wait for the other ranks.

@@ -49,7 +49,7 @@ int main(int argc, char **argv)
 {
     (void)argc;
     const struct words words =
-        words_read(argv + 1, "scaling_worker subnet=A.B.C rank=N machines=N bytes=N calls=N",
+        words_read(argv, "scaling_worker subnet=A.B.C rank=N machines=N bytes=N calls=N",
                    (const char *const[]){"subnet", "rank", "machines", "bytes", "calls", NULL});
     const long machines = words_number(&words, "machines", -1, MACHINES_MAX);
     const long calls = words_number(&words, "calls", -1, 1000);

@@ -97,6 +97,7 @@ static void *run_rank(void *data)
                                      .members = members,
                                      .servers = shards,
                                      .n_servers = SERVERS,
+                                     .connections = (uint32_t)(trial->seed % 2 * 3),
                                      .timeout_ms = trial->timeout_ms};
     if (gf_comm_init(&options, &comm, error) == GF_OK)
         error->code = trial->body(comm, trial, me->rank, error);

@@ -89,6 +89,13 @@ def test_unfit_arrays_are_refused_and_break_nothing(communicators):
         first.all_reduce(np.ones((4, 4))[:, 0])
     with pytest.raises(ValueError, match="cannot"):
         first.all_gather(np.ones(5), np.ones(2))
+    whole = np.ones(6)
+    with pytest.raises(gradfold.InvalidArgument, match="overlap"):
+        communicators[1].all_gather(whole, whole[:2])
+    with pytest.raises(gradfold.InvalidArgument, match="overlap"):
+        first.reduce_scatter(whole[1:3], whole)
+    with pytest.raises(gradfold.InvalidArgument, match="overlap"):
+        first.all_to_all(whole[:3], whole[2:5])
     with pytest.raises(gradfold.InvalidArgument):
         first.all_reduce(np.ones(2, np.int32), "mean")
     wait_all(communicator.barrier() for communicator in communicators)

@@ -68,12 +68,39 @@ def asynchronous(rank, folder):
     with torch.inference_mode():
         assert reduced([1]) == [3]
     with torch.profiler.profile(record_shapes=True) as profile:
-        dist.all_reduce(torch.ones(2, 5), async_op=True).wait()
+        dist.all_reduce(torch.ones(2, 5))
     assert [
         (event.input_shapes, event.is_async)
         for event in profile.events()
         if event.name == "gradfold:all_reduce"
     ] == [([[2, 5]], compat.HAS_ASYNCHRONOUS_EVENTS)]
+
+
+def callbacks(rank, folder):
+    """Rank 0 submits behind a call in progress, and rank 1 with an empty queue."""
+    x, y, z = (torch.tensor([value]) for value in (1.0, 10.0, 100.0))
+    if rank:
+        ranks.await_file(folder / "attached0")
+    earlier = dist.broadcast(torch.zeros(1), 0, async_op=True)
+    if rank:
+        earlier.wait()
+    if rank == 2:  # which comes last, and makes the calls in the order that the others must have
+        ranks.await_file(folder / "attached1")
+        for tensor in (x, z, y):
+            dist.all_reduce(tensor)
+    else:
+        first, second = (dist.all_reduce(tensor, async_op=True) for tensor in (x, y))
+        first.get_future().then(lambda _: dist.all_reduce(z))
+        (folder / f"attached{rank}").touch()
+        second.wait()
+    assert (x, y, z) == (3, 30, 300)
+
+
+def dependent_calls():
+    tensor = torch.ones(300_000)
+    for work in [dist.all_reduce(tensor, async_op=True) for _ in range(3)]:
+        work.wait()
+    assert tensor.unique().tolist() == [27]
 
 
 def messages(rank):
@@ -114,6 +141,8 @@ def everything(folder, rank):
     one_strided_element()
     sparse(rank)
     asynchronous(rank, folder)
+    callbacks(rank, folder)
+    dependent_calls()
     messages(rank)
     groups(rank)
     dist.destroy_process_group()

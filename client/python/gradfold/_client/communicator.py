@@ -140,7 +140,8 @@ class Communicator:
 
     Args:
         job: The name of the job on the servers.
-        name: Equal on all ranks, and never used before in the job.
+        name: Equal on all ranks, and new in each run. It must not begin with the name of another
+            communicator and a dot, except with that of `parent`.
         rank: From 0.
         world_size: The number of ranks.
         address: The main server, as for `connect()`. Of a list, all servers take equal shards.
@@ -170,7 +171,7 @@ class Communicator:
         servers: Sequence[ShardServer] = (),
         parent: str | None = None,
         timeout: float | None = None,
-        shown: bool = True,
+        shown: bool = False,
     ) -> None:
         if members is not None and len(members) != world_size:
             raise ValueError(f"cannot use {len(members)} members for {world_size} ranks")

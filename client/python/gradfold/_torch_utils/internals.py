@@ -8,6 +8,7 @@ import operator
 import sys
 import weakref
 from collections.abc import Callable, Sequence
+from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
@@ -108,9 +109,14 @@ def add_communication_hook(
     _distributed_c10d._register_comm_hook(ddp.reducer, None, hook)
 
 
+def is_profiling() -> bool:
+    """The profiler calls an event asynchronous only if another thread ends it."""
+    return _autograd._profiler_enabled()
+
+
 def begin_event(title: str, inputs: Sequence[torch.Tensor]) -> Callable[[], None]:
     """Begins an event of the profiler. Returns a function that ends it, in any thread."""
-    if not _autograd._profiler_enabled():
+    if not is_profiling():
         return lambda: None
     begin: Any = _autograd._record_function_with_args_enter
     handle = begin(title, *inputs)
@@ -214,17 +220,12 @@ def has_reduced_gradients(ddp: DistributedDataParallel) -> bool:
 
 
 def is_called_by_ddp_reducer() -> bool:
-    """True if C++ has called the caller of this function, within a backward pass."""
-    frame = sys._getframe(1).f_back  # the thread of a device has no frame of Python
+    """True if C++ has called this package, within a backward pass."""
+    frame: FrameType | None = sys._getframe()
+    while frame and frame.f_globals.get("__name__", "").startswith("gradfold."):
+        frame = frame.f_back
+    # The thread of a device has no frame of Python.
     return frame is None or frame.f_code.co_name == "_engine_run_backward"
-
-
-def address_span(tensor: torch.Tensor) -> tuple[int, int]:
-    """Returns addresses between which all elements lie. If they are unknown, that is everything."""
-    if type(tensor) is not torch.Tensor or tensor.layout != torch.strided:
-        return 0, 2**64
-    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride()))
-    return tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.element_size()
 
 
 def has_own_communication_hook(ddp: DistributedDataParallel) -> bool:

@@ -148,7 +148,7 @@ class Backend(compat.Backend):
     def run_async(self, title: str, function: Callable[[], None]) -> Work:
         """Calls a function in the thread of this group. It may wait for the group's collectives."""
         work = self._work(title, [], [])
-        work.is_exclusive = True
+        work.is_compound = True
         return self._queue.submit(work, function)
 
     def calls_made(self) -> int:
@@ -194,6 +194,7 @@ class Backend(compat.Backend):
         options: object,
         collective: Callable[..., Finish | None],
         *calls: Sequence[object],
+        is_bucket: bool = False,
     ) -> Work:
         """Queues `collective(group, *arguments)` for the arguments of each call."""
 
@@ -206,7 +207,8 @@ class Backend(compat.Backend):
             return None
 
         work = self._work(title, inputs, outputs)
-        work.is_exclusive = len(calls) != 1 or title in _WITH_SEVERAL_COLLECTIVES
+        work.is_compound = len(calls) != 1 or title in _WITH_SEVERAL_COLLECTIVES
+        work.is_bucket = is_bucket and not work.is_compound
         return self._queue.submit(work, start, not getattr(options, "asyncOp", True))
 
     def _root(self, options: internals.RootOptions) -> int:
@@ -234,17 +236,15 @@ class Backend(compat.Backend):
             options,
             collectives.all_reduce,
             *((tensor, operation) for tensor in tensors),
+            is_bucket=internals.is_called_by_ddp_reducer(),
         )
 
     def average(self, tensor: torch.Tensor, bucket: Bucket | None) -> Work:
         """The mean of all ranks, in place. With a bucket, the tensor is sent compressed."""
-        tensors = [tensor]
-        if bucket:
-            return self._start(
-                "all_reduce", tensors, tensors, None, collectives.average, (tensor, bucket)
-            )
-        arguments = tensor, Operation("AVG")
-        return self._start("all_reduce", tensors, tensors, None, collectives.all_reduce, arguments)
+        collective = collectives.average if bucket else collectives.all_reduce
+        arguments = tensor, bucket or Operation("AVG")
+        title = "sparse_all_reduce" if tensor.is_sparse else "all_reduce"
+        return self._start(title, [tensor], [tensor], None, collective, arguments, is_bucket=True)
 
     def reduce(self, tensors: Tensors, options: internals.RootedReduceOptions) -> Work:
         arguments = _only(tensors), _operation(options, tensors), self._root(options)

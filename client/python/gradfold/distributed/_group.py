@@ -181,6 +181,7 @@ def _shard_servers(members: Members, worker_of: dict[int, int]) -> list[ShardSer
             worker_of_node.get(str(entry["machine"])),
         )
         for entry in json.loads(os.environ.get(env.SHARD_SERVERS) or "[]")
+        if entry.get("share") != 0
     ]
 
 

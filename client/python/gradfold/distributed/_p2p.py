@@ -80,7 +80,7 @@ class PointToPoint:
             route.transfer(torch.tensor([tag, tensor.nbytes], device="cpu"))
             route.transfer(flat(tensor))
 
-        work.is_exclusive = True
+        work.is_compound = True
         return queue.submit(work, body)
 
     def receive(self, work: Work, tensor: torch.Tensor, source: int | None, tag: int) -> Work:

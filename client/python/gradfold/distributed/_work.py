@@ -1,7 +1,8 @@
 """Calls in progress, and the threads that make them.
 
 A call has two halves. Its *start* submits it to the communicator, and its *finish* waits for that
-and writes the outputs. Later calls start meanwhile, so consecutive buckets keep the link busy.
+and writes the outputs. The buckets of DDP overlap, which keeps the link busy. Any other call runs
+alone: it may use the results of earlier ones, and callbacks of its future may make collectives.
 
 With tensors of a device, the script waits as it does with NCCL:
 1. A call notes the work that the caller's stream has. The side stream waits for this work.
@@ -12,7 +13,6 @@ With tensors of a device, the script waits as it does with NCCL:
 
 import collections
 import datetime
-import functools
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
@@ -38,8 +38,8 @@ class Work(compat.Work):
         outputs: The tensors that the call writes, and its result.
 
     Attributes:
-        is_exclusive: The call makes further collectives, or callbacks of its future may. Later
-            calls wait for its end, so that all ranks submit in the same order.
+        is_compound: The start itself waits for collectives, so the script must not run it.
+        is_bucket: The call is independent of the buckets before it.
     """
 
     def __init__(self, title: str, inputs: Sequence[torch.Tensor], outputs: Sequence[torch.Tensor]):
@@ -48,7 +48,7 @@ class Work(compat.Work):
         self.error: Exception | None = None
         self.tick: Callable[[], None] = lambda: None  # called again and again during wait()
         self.give_up: Callable[[Failure], bool] = lambda error: False  # True: the call will end
-        self.is_exclusive = False
+        self.is_compound = self.is_bucket = False
         self._inputs, self._outputs = list(inputs), list(outputs)
         self._done = threading.Event()
         self._finisher: int | None = None  # the thread that runs the callbacks of the future
@@ -60,23 +60,6 @@ class Work(compat.Work):
         # C++ takes set_exception() for a result. Only an exception in then() is an error there.
         self.future = self._inner.then(lambda inner: inner.value())
         self._end_event = internals.begin_event(title, inputs)
-
-    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
-        if not internals.is_called_by_ddp_reducer():
-            self.is_exclusive = True
-        return super().get_future()
-
-    @functools.cached_property
-    def _spans(self) -> list[tuple[int, int]]:
-        return [internals.address_span(tensor) for tensor in (*self._inputs, *self._outputs)]
-
-    def must_precede(self, later: "Work") -> bool:
-        """A later call may use the results of this one, as on a stream of NCCL."""
-        return self.is_exclusive or any(
-            start < other_end and other_start < end
-            for start, end in self._spans
-            for other_start, other_end in later._spans
-        )
 
     def run(self, body: Callable[[], T], is_first: bool = True) -> T | None:
         """Notes an exception as the error of the call."""
@@ -172,7 +155,8 @@ class WorkQueue:
             raise Failure("cannot use a process group that was destroyed")
         entry = _Entry(work, start)
         is_callback = threading.current_thread() is self._finisher  # which may wait for the call
-        if is_callback or (is_synchronous and not (self._entries or work.devices)):
+        is_simple = is_synchronous and not (work.devices or work.is_compound)
+        if is_callback or (is_simple and not self._entries and not internals.is_profiling()):
             self._start(entry, start)
             self._finish(entry)
             return work
@@ -181,7 +165,7 @@ class WorkQueue:
             if not work.devices and self._next_to_start(len(self._entries)) is entry:
                 entry.start = None
                 self._start(entry, start)
-            elif self._starter is None and not work.is_exclusive:
+            elif self._starter is None and work.is_bucket:
                 self._starter = threading.Thread(
                     target=self._keep_starting, name="gradfold", daemon=True
                 )
@@ -201,11 +185,11 @@ class WorkQueue:
     def _next_to_start(self, most: int) -> _Entry | None:
         """Returns the first call that is not started, if it may run beside those before it."""
         for position, entry in zip(range(most), self._entries):
+            work = entry.work
             if not entry.is_started:
-                earlier = (self._entries[i].work for i in range(position))
-                is_free = entry.start is not None and not entry.work.is_exclusive
-                if is_free and not any(work.must_precede(entry.work) for work in earlier):
-                    return entry
+                is_free = entry.start and not work.is_compound and (work.is_bucket or position == 0)
+                return entry if is_free else None
+            if not work.is_bucket:
                 break
         return None
 
