@@ -28,7 +28,7 @@ static gf_comm *join(const char *subnet, uint32_t rank, uint32_t machines)
     }
     const gf_comm_options options = {.size = sizeof options,
                                      .address = addresses[0],
-                                     .job = "scaling",
+                                     .job = "benchmark", /* as in launch.py */
                                      .name = "all",
                                      .rank = rank,
                                      .world_size = machines,
