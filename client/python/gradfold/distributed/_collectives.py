@@ -354,7 +354,7 @@ def all_to_all(group: Group, outputs: Tensors, inputs: Tensors) -> None:
     call, size = f"all_to_all({str(inputs[0].dtype)[6:]})", len(group.all)
     table = _gather_numbers(group, call, [tensor.nbytes for tensor in (*inputs, *outputs)])
     pairs = [(source, (source + shift) % size) for shift in group.all for source in group.all]
-    for source, target in pairs:
+    for source, target in sorted(pairs):
         sent, expected = table[source][target], table[target][size + source]
         if sent != expected:
             raise Failure(
