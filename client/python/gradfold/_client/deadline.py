@@ -2,11 +2,8 @@
 
 import time
 
-from gradfold import errors
-
 FIRST_REPORT = 10.0  # seconds until a process logs what it waits for
 POLL = 0.02  # seconds between two requests to the server
-NO_ANSWER = (TimeoutError, errors.Unreachable, errors.Unavailable)
 
 
 class Deadline:
