@@ -65,17 +65,20 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
     not (shutil.which("cc") and shutil.which("pkg-config")), reason="needs cc and pkg-config"
 )
 @pytest.mark.parametrize(
-    "page, name, result",
-    [("docs/c-client.md", "worker", "round 2: 5"), ("docs/collectives.md", "sum", "sum: 2 4 6")],
+    "page, name, commands, result",
+    [
+        ("docs/c-client.md", "worker", pasted("docs/c-client.md", "cc -o worker"), "round 2: 5"),
+        ("docs/collectives.md", "sum", pasted("docs/collectives.md", "cc -o sum"), "sum: 2 4 6"),
+    ],
+    ids=["worker", "sum"],
 )
-def test_the_c_program_is_built_and_adds(tmp_path, page, name, result):
+def test_the_c_program_is_built_and_adds(tmp_path, page, name, commands, result):
     library = Path(os.environ["GRADFOLD_LIBRARY"])
     (tmp_path / f"{name}.c").write_text(pasted(page, "int main", "c"))
     (tmp_path / "gradfold.pc").write_text(
         f"Name: gradfold\nDescription: the build\nVersion: 0\nCflags: -I{TOP}/include\n"
         f"Libs: {library} -Wl,-rpath,{library.parent}\n"
     )
-    commands = pasted(page, f"cc -o {name}")
     said = run_script(
         tmp_path,
         f"""
