@@ -69,6 +69,12 @@ static void measure_link(struct gauge *g, int fd)
     g->rates[g->n_rates++ % GAUGE_RATES] = info.tcpi_delivery_rate;
 }
 
+static bool is_surely_fast(const struct gauge *g)
+{
+    return g->n_rates >= GAUGE_RATES && g->rates[(g->n_rates - 1) % GAUGE_RATES] >= FAST_RATE &&
+           rates_below(g, FAST_RATE) <= LOW_RATES_MIN;
+}
+
 static bool is_trial_due(const struct gauge *g)
 {
     return g->acknowledged >= g->tried_at + TRY_BYTES;
@@ -77,7 +83,7 @@ static bool is_trial_due(const struct gauge *g)
 enum gauge_advice gauge_advise(struct gauge *g, const struct allowance *allowance, int fd)
 {
     measure_link(g, fd);
-    if (g->n_rates >= GAUGE_RATES && rates_below(g, FAST_RATE) == 0)
+    if (is_surely_fast(g))
         return GAUGE_FAST_LINK;
     if (!is_slower_than(g, FAST_RATE) ||
         allowance->repaid_ns > read_clock_ns(CLOCK_MONOTONIC) + ALLOWANCE_NS)

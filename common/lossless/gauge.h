@@ -37,7 +37,7 @@ struct allowance {
 enum gauge_advice {
     GAUGE_ENCODE,
     GAUGE_RAW,      /* ask again soon */
-    GAUGE_FAST_LINK /* no recent rate was low: send everything raw */
+    GAUGE_FAST_LINK /* send raw, and ask again after some megabytes */
 };
 
 /* fd: a TCP socket. */

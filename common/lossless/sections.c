@@ -25,11 +25,12 @@
 enum {
     LONG_BYTES = 4 << 10,        /* a shorter buffer is not encoded */
     RAW_BYTES = 64 << 10,        /* of a raw section, unless the link is fast */
-    FAST_RAW_BYTES = 1 << 20,    /* of a raw section on a fast link */
+    FAST_RAW_BYTES = 4 << 20,    /* of a raw section on a fast link */
     OUT_ENOUGH_BYTES = 16 << 10, /* `out` is sent when it has this many bytes */
     SECTION_BYTES_MAX = SECTION_HEADER_BYTES + PLANES_ENCODED_BYTES_MAX,
     OUT_ROOM = OUT_ENOUGH_BYTES + SECTION_BYTES_MAX,
     AHEAD_BYTES = 8 << 10, /* read beyond the current section */
+    ONE_READ_BYTES = 2 << 20,
     IN_ROOM = SECTION_BYTES_MAX + AHEAD_BYTES,
     VECTORS_MAX = 514 /* in one call of the transport below */
 };
@@ -341,7 +342,7 @@ static ssize_t read_sections(struct stream *s, struct unused *to)
     struct sections *c = s->sections;
     bool is_dry = false;
     /* The limit is for peers that send many bytes of sections for few bytes of frames. */
-    for (const uint64_t end = s->received + FAST_RAW_BYTES; to->n > 0;) {
+    for (const uint64_t end = s->received + ONE_READ_BYTES; to->n > 0;) {
         if (waiting_bytes(&c->decoded) > 0) {
             hand_out(&c->decoded, SIZE_MAX, to);
         } else if (missing_bytes(c) > 0) {
