@@ -154,7 +154,8 @@ class History(ServerCase):
         rounds = 1500
         for round in range(rounds):
             self.accept(job, [tensor(511, [1])], round=round, final=True)
-        self.pull_closed(job, rounds - 1)
+            if round % 100 == 99:  # the server refuses pushes while 256 rounds are closing
+                self.pull_closed(job, round)
         self.assertTrue(self.history(job)["more"])
         entries = self.all_rounds(job)
         ids = [entry["id"] for entry in entries]
