@@ -13,8 +13,6 @@ enum {
 
 static void comm_free(gf_comm *comm)
 {
-    for (size_t i = 0; i < WINDOW_CHUNKS; i++)
-        free(comm->transfers[i].buffer);
     machine_close(&comm->machine, NULL);
     shards_free(&comm->shards);
     group_free(&comm->group);

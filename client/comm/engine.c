@@ -24,7 +24,7 @@ static gf_collective *oldest_collective(const gf_comm *comm)
     return first != NULL ? list_entry(first, gf_collective, entry) : NULL;
 }
 
-static void copy_result(uint8_t *to, const uint8_t *from, size_t bytes)
+static void copy_chunk(uint8_t *to, const uint8_t *from, size_t bytes)
 {
     if (to != NULL && to != from)
         memcpy(to, from, bytes);
@@ -201,8 +201,8 @@ static gf_code issue_exact(gf_comm *comm, struct transfer *transfer, struct shar
     if (is_wanted && (is_sum || push == NULL))
         pull = output != NULL && padding == 0 ? output : transfer->buffer;
     transfer->result = pull != NULL ? pull : is_sum ? NULL : push;
-    if (push != NULL && padding > 0) {
-        memcpy(transfer->buffer, push, chunk->bytes);
+    if (push != NULL && (padding > 0 || slot_reads_in_place(&comm->shards, &comm->plan, slot))) {
+        copy_chunk(transfer->buffer, push, chunk->bytes);
         memset(transfer->buffer + chunk->bytes, 0, padding);
         push = transfer->buffer;
     }
@@ -215,8 +215,8 @@ static gf_code issue_data(gf_comm *comm, struct transfer *transfer, bool *is_iss
     const struct chunk *chunk = &transfer->chunk;
     struct shard_part *slot = NULL;
     gf_code code = GF_OK;
-    if (transfer->buffer == NULL && (transfer->buffer = malloc(CHUNK_BYTES_MAX)) == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a chunk");
+    transfer->buffer = (uint8_t *)gf_buffer_data(comm->shards.chunk_memory) +
+                       comm->issued % WINDOW_CHUNKS * CHUNK_BYTES_MAX;
     if (!crosses_machines(&comm->group, chunk->segment)) {
         *is_issued = true;
         transfer->result = gather_inputs(comm, transfer);
@@ -288,8 +288,8 @@ static gf_code issue_next(gf_comm *comm, bool *is_issued, gf_error *error)
 static void retire_as_follower(gf_comm *comm, const struct chunk *chunk)
 {
     if (chunk->segment != NULL)
-        copy_result(own_output(comm, chunk),
-                    neighbour_entry(comm->machine.neighbours, comm->retired), chunk->bytes);
+        copy_chunk(own_output(comm, chunk),
+                   neighbour_entry(comm->machine.neighbours, comm->retired), chunk->bytes);
 }
 
 static gf_code retire_as_leader(gf_comm *comm, struct transfer *transfer, gf_error *error)
@@ -311,11 +311,11 @@ static gf_code retire_as_leader(gf_comm *comm, struct transfer *transfer, gf_err
         (transfer->calls_differ || transfer->sum_of_hashes != transfer->hash * comm->group.workers))
         return calls_differ(comm, error);
     if (transfer->result != NULL)
-        copy_result(own_output(comm, chunk), transfer->result, chunk->bytes);
+        copy_chunk(own_output(comm, chunk), transfer->result, chunk->bytes);
     for (size_t i = 0; i < comm->machine.n; i++) {
         const struct neighbour *follower = &comm->machine.neighbours[i];
         if (transfer->result != NULL && segment_has_target(chunk->segment, follower->rank))
-            copy_result(neighbour_entry(follower, comm->retired), transfer->result, chunk->bytes);
+            copy_chunk(neighbour_entry(follower, comm->retired), transfer->result, chunk->bytes);
     }
     for (size_t i = 0; i < comm->machine.n; i++) /* only now: the result may lie in a mailbox */
         atomic_store(&comm->machine.neighbours[i].mailbox->done, comm->retired + 1);

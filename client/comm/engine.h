@@ -28,7 +28,7 @@ struct transfer {
     struct chunk chunk;
     struct trip trip;
     struct bucket *bucket; /* NULL: the chunk is exact */
-    uint8_t *buffer;       /* CHUNK_BYTES_MAX, from its first use on */
+    uint8_t *buffer;       /* a leader's: CHUNK_BYTES_MAX in shards.chunk_memory */
     const uint8_t *result; /* where a leader finds the result; NULL: its machine needs none */
     int64_t hash, sum_of_hashes;
     bool calls_differ; /* on this machine */

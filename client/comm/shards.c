@@ -121,6 +121,21 @@ static gf_code shards_add_all(struct shards *shards, const gf_comm_options *opti
     return code;
 }
 
+static bool shard_shares_memory(const struct shard *shard)
+{
+    return shard->connections->client->links->shared;
+}
+
+static gf_code make_chunk_memory(struct shards *shards, gf_error *error)
+{
+    shards->local = shards->list;
+    for (struct shard *shard = shards->list; shard < shards->list + shards->n; shard++)
+        if (shard->share > 0 && shard->n_connections > 0 && shard_shares_memory(shard))
+            shards->local = shard;
+    return gf_buffer_new(shards->local->connections->client, WINDOW_CHUNKS * CHUNK_BYTES_MAX,
+                         &shards->chunk_memory, error);
+}
+
 gf_code shards_init(struct shards *shards, const struct comm_group *group,
                     const gf_comm_options *options, gf_error *error)
 {
@@ -145,13 +160,15 @@ gf_code shards_init(struct shards *shards, const struct comm_group *group,
     shards->clients = calloc(most * CONNECTIONS_MAX, sizeof(gf_client *));
     if (shards->list == NULL || shards->clients == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the servers");
-    return shards_add_all(shards, options, &listed, &client, error);
+    const gf_code code = shards_add_all(shards, options, &listed, &client, error);
+    return code == GF_OK && group->rank == group->leader ? make_chunk_memory(shards, error) : code;
 }
 
 void shards_free(struct shards *shards)
 {
     for (size_t i = 0; i < shards->n_clients; i++)
         gf_close(shards->clients[i]);
+    gf_buffer_free(shards->chunk_memory);
     for (size_t kind = 0; kind < SLOT_KINDS; kind++) {
         free(shards->small[kind].slots);
         for (size_t i = 0; i < shards->n; i++)
@@ -270,6 +287,12 @@ static gf_spec *slot_spec(const struct shards *shards, const struct plan *plan,
     return spec;
 }
 
+bool slot_reads_in_place(const struct shards *shards, const struct plan *plan,
+                         const struct shard_part *slot)
+{
+    return !plan->is_small && slot->shard == shards->local && shard_shares_memory(slot->shard);
+}
+
 gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const struct plan *plan,
                           struct shard_part *slot, const uint8_t *push, uint8_t *pull,
                           gf_error *error)
@@ -291,6 +314,7 @@ gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const 
     }
     if (pull == NULL)
         trip->gradients[0] = (gf_gradient){.data = &trip->ignored, .bytes = width};
+    trip->copy_of_view = slot_reads_in_place(shards, plan, slot) ? pull : NULL;
     const gf_push_args args = {
         .final = true,
         .tensors = tensors,
@@ -321,6 +345,7 @@ gf_code trip_start(struct trip *trip, const struct shards *shards, struct shard_
     gf_code code = GF_OK;
     trip->part = part;
     trip->round = part->round;
+    trip->n_gradients = n_gradients;
     trip->connection = choose_connection(part);
     if (part->creator == NULL) {
         part->creator = trip->connection;
@@ -341,6 +366,7 @@ gf_code trip_start(struct trip *trip, const struct shards *shards, struct shard_
                                .round = part->round,
                                .gradients = trip->gradients,
                                .n_gradients = n_gradients,
+                               .view = trip->copy_of_view != NULL,
                                .timeout_ms = GF_NO_TIMEOUT};
     if (code == GF_OK)
         code = transfer_start(trip->connection->client, &push, &pull, &trip->op, error);
@@ -355,12 +381,27 @@ gf_code trip_start(struct trip *trip, const struct shards *shards, struct shard_
     return GF_OK;
 }
 
+static void copy_view(struct trip *trip)
+{
+    gf_pull_result result;
+    if (gf_op_pull_result(trip->op, &result)) {
+        for (size_t i = 0; i < trip->n_gradients; i++) {
+            memcpy(trip->copy_of_view, trip->gradients[i].data, trip->gradients[i].bytes);
+            trip->copy_of_view += trip->gradients[i].bytes;
+        }
+        gf_view_free(result.view);
+    }
+    trip->copy_of_view = NULL;
+}
+
 bool trip_has_ended(struct trip *trip)
 {
     if (trip->part == NULL)
         return true;
     if (!gf_op_test(trip->op) || (trip->creation != NULL && !gf_op_test(trip->creation)))
         return false;
+    if (trip->copy_of_view != NULL)
+        copy_view(trip);
     if (trip->bytes > 0 && trip->part->round == trip->round + 1)
         trip->part->is_busy = false;
     trip->connection->bytes_in_flight -= trip->bytes;
@@ -382,6 +423,7 @@ void trip_clear(struct trip *trip)
         trip->connection->bytes_in_flight -= trip->bytes;
     trip->part = NULL;
     trip->op = trip->creation = NULL;
+    trip->copy_of_view = NULL;
     trip->bytes = 0;
 }
 

@@ -8,6 +8,8 @@
  * All workers use the slots of a server in the same order. Their number limits the bytes in flight.
  * Dividing a link between these bytes is left to TCP.
  *
+ * A server on this machine reads large chunks in `chunk_memory`, and shows their sums as views.
+ *
  * Parts are in memory only, so that no step waits for a disk. Only the engine's thread calls these
  * functions, unless a comment says otherwise. */
 #pragma once
@@ -70,6 +72,8 @@ struct shards {
     struct slot_ring small[SLOT_KINDS];
     gf_client **clients; /* of all connections */
     size_t n_clients;
+    struct shard *local;     /* the server that has made chunk_memory */
+    gf_buffer *chunk_memory; /* WINDOW_CHUNKS chunks; NULL for a follower */
 };
 
 /* One push with its pull. */
@@ -81,7 +85,9 @@ struct trip {
     gf_op *creation;
     gf_op *op;
     gf_gradient gradients[TRIP_NODES_MAX];
-    uint64_t ignored; /* the element that a worker pulls only to see the end of a round */
+    size_t n_gradients;
+    uint8_t *copy_of_view; /* where the sums go at the trip's end; NULL: the pull is no view */
+    uint64_t ignored;      /* the element that a worker pulls only to see the end of a round */
 };
 
 /* Opens the connections, which blocks. Call shards_free() in any case. */
@@ -100,6 +106,10 @@ const struct shard *shards_restarted(const struct shards *shards);
 gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct shard_part **slot,
                          gf_error *error);
 
+/* Is a chunk cheaper for this slot if it lies in chunk_memory? */
+bool slot_reads_in_place(const struct shards *shards, const struct plan *plan,
+                         const struct shard_part *slot);
+
 /* Sends a chunk through its slot. push, pull: its bytes, padded to a multiple of 8 if they are
  * moved; NULL: this worker has or needs none. They may be equal. */
 gf_code trip_through_slot(struct trip *trip, const struct shards *shards, const struct plan *plan,
@@ -115,7 +125,7 @@ gf_spec *shard_part_spec(const struct shards *shards, const struct shard_part *p
 gf_code trip_start(struct trip *trip, const struct shards *shards, struct shard_part *part,
                    gf_spec *spec, gf_push_args push, size_t n_gradients, gf_error *error);
 
-/* Is the trip over, or is there none? Also updates the load of its connection. */
+/* Is the trip over, or is there none? Also copies its view, and frees its slot and connection. */
 bool trip_has_ended(struct trip *trip);
 
 /* The outcome of a trip that has ended. */

@@ -92,8 +92,9 @@ static bool read_ports(struct gradfoldd *d)
         return false;
     char kind[16], address[64];
     while (fscanf(file, "%15s %63s", kind, address) == 2)
-        snprintf(strcmp(kind, "admin") == 0 ? d->admin : d->address, sizeof d->address, "%s",
-                 address);
+        if (strcmp(kind, "unix") != 0)
+            snprintf(strcmp(kind, "admin") == 0 ? d->admin : d->address, sizeof d->address, "%s",
+                     address);
     fclose(file);
     return d->admin[0] != '\0' && d->address[0] != '\0';
 }

@@ -10,6 +10,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include <cmocka.h>
 
@@ -392,9 +393,12 @@ static void a_timeout_names_the_missing_rank(void **state)
 static int start_servers(void **state)
 {
     (void)state;
-    const char *const quiet[] = {"--log-level=error", NULL};
+    char socket[64];
+    snprintf(socket, sizeof socket, "--unix=/tmp/gradfold-communicator-%d", (int)getpid());
+    const char *const remote[] = {"--log-level=error", NULL};
+    const char *const local[] = {"--log-level=error", socket, NULL}; /* which shares memory */
     for (size_t i = 0; i < SERVERS; i++)
-        if (!gradfoldd_start(&servers[i], GRADFOLDD, false, quiet))
+        if (!gradfoldd_start(&servers[i], GRADFOLDD, false, i == SERVERS - 1 ? local : remote))
             return -1;
     return 0;
 }
