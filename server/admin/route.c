@@ -3,7 +3,9 @@
  * - Clients on other machines need a token: "Authorization: Bearer TOKEN", or any user name with
  *   the token as the password, for browsers.
  * - Clients on this machine need none, but must use a name of this machine. So a web page cannot
- *   read the pages through a name that leads to this machine (DNS rebinding). */
+ *   read the pages through a name that leads to this machine (DNS rebinding).
+ * - If the server has an admin key, no client needs a token: http.c has checked the key in the
+ *   path. So a browser can use a published port of a container, where no client is local. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -112,8 +114,7 @@ static unsigned find_visitor(const struct http_request *r, struct error *error)
         error_set(error, CODE_PERMISSION_DENIED, "pages of other sites cannot read answers");
         return MHD_HTTP_FORBIDDEN;
     }
-    /* On this machine, the key in the path takes the place of a token. */
-    const bool needs_token = !near || (config->local_needs_token && config->key == NULL);
+    const bool needs_token = config->key == NULL && (!near || config->local_needs_token);
     if (config->gate != NULL && (header_of(r, "Authorization")[0] != '\0' || needs_token))
         return admit_token(r, error) == CODE_OK ? 0 : MHD_HTTP_UNAUTHORIZED;
     if (!near || host[0] == '\0' || dashboard_allows_host(host))

@@ -2,7 +2,8 @@
  * which would need certificates, limits and messages of its own.
  *
  * 1. The first byte tells whether the client uses TLS. A plain client on this machine goes to
- *    libmicrohttpd. A plain client on another machine is told to use https.
+ *    libmicrohttpd. A plain client on another machine is told to use https, unless the server has
+ *    an admin key: see route.c.
  * 2. The TLS handshake.
  * 3. libmicrohttpd gets one end of a socket pair, and bytes are carried between both sockets.
  * 4. One side ends: the other side gets the rest, and then its end, too.
@@ -37,7 +38,9 @@ enum {
 static const char plain_answer[] = "HTTP/1.1 426 Upgrade Required\r\n"
                                    "Connection: close\r\n"
                                    "Content-Type: text/plain\r\n\r\n"
-                                   "Use https: " TOKEN_IS_MISSING "\n";
+                                   "Use https: " TOKEN_IS_MISSING "\n"
+                                   "For a browser, run 'gradfold dashboard' with that token, or "
+                                   "start the server with GRADFOLDD_ADMIN_KEY.\n";
 
 /* Bytes on their way in one direction. */
 struct lane {
@@ -191,7 +194,7 @@ static void begin_carrying(struct tunnel *t)
 static void leave_plain(struct tunnel *t)
 {
     int fd = t->outer.fd;
-    if (!address_is_loopback(&t->peer.any)) {
+    if (!address_is_loopback(&t->peer.any) && t->admin->config.key == NULL) {
         char request[LANE_BYTES];
         /* the kernel would reset the connection if the request stayed unread */
         ssize_t n = recv(fd, request, sizeof request, 0);

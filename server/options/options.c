@@ -33,8 +33,8 @@ const struct command_option options_table[] = {
     {.name = "admin-key",
      .value = "KEY",
      .kind = OPTION_TEXT,
-     .help = "answer over HTTP only if the path begins with /KEY. Use the variable:\n"
-             "other users can read a command line",
+     .help = "answer over HTTP only if the path begins with /KEY, and then need no\n"
+             "https or token. Use the variable: other users can read a command line",
      .variable = "GRADFOLDD_ADMIN_KEY"},
     {.name = "unix",
      .value = "PATH",
@@ -386,8 +386,9 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
             return command_line_refuse(line, paths[i].name, command_line_text(line, paths[i].name),
                                        "expected a path of at most 1023 bytes without line feeds");
     if (!copy_path(line, "admin-key", o->admin_key, sizeof o->admin_key) ||
-        o->admin_key[strspn(o->admin_key, "0123456789abcdef")] != '\0')
-        return command_line_refuse(line, "admin-key", "...", "expected up to 64 of 0-9 and a-f");
+        o->admin_key[strspn(o->admin_key, "0123456789abcdef")] != '\0' ||
+        (o->admin_key[0] && strlen(o->admin_key) < 32)) /* a short key could be guessed */
+        return command_line_refuse(line, "admin-key", "...", "expected 32 to 64 of 0-9 and a-f");
     o->state_is_default = o->state_dir[0] == '\0';
     if (strcmp(o->state_dir, "off") == 0)
         o->state_dir[0] = '\0';

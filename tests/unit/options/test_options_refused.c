@@ -93,7 +93,9 @@ static void invalid_words(void **state)
     REFUSED("'INFO'", "--log-level", "INFO");
     REFUSED("text or json", "--log-format", "xml");
     REFUSED("--admin 'on': expected", "--admin", "on");
-    REFUSED("--admin-key '...': expected up to 64 of 0-9 and a-f", "--admin-key", "12/34");
+    REFUSED("--admin-key '...': expected 32 to 64 of 0-9 and a-f", "--admin-key",
+            "0123456789abcdef/0123456789abcdef");
+    REFUSED("expected 32 to 64", "--admin-key", "0123456789abcdef0123456789abcde");
     char path[1100];
     memset(path, 'p', sizeof path - 1);
     path[sizeof path - 1] = '\0';
