@@ -13,10 +13,11 @@ WORKDIR /source
 RUN cmake --workflow --preset deb
 
 # A machine that trains. It has gradfoldd, too, because each machine sums a share of the gradients.
+# torch.compile needs g++ and python3-dev.
 FROM debian:trixie-slim AS worker
 RUN apt-get update && \
-    apt-get install -q -y --no-install-recommends ca-certificates python3-cffi python3-numpy \
-        python3-venv python3-xxhash systemd-standalone-sysusers && \
+    apt-get install -q -y --no-install-recommends ca-certificates g++ python3-cffi python3-dev \
+        python3-numpy python3-venv python3-xxhash systemd-standalone-sysusers && \
     rm -rf /var/lib/apt/lists/* /var/cache/apt/* && \
     python3 -m venv --system-site-packages /opt/venv && \
     useradd --uid 1000 --create-home worker
@@ -30,7 +31,9 @@ RUN apt-get update && \
         /packages/gradfold_*.deb /packages/libgradfold0_*.deb /packages/python3-gradfold_*.deb && \
     rm -rf /packages /var/lib/apt/lists/* /var/cache/apt/*
 # A new volume gets the owner of the directory on which it is mounted.
-RUN install -d -m 0700 -o worker -g worker /checkpoints
+RUN install -d -m 0700 -o worker -g worker /checkpoints && \
+    install -d -o worker -g worker /results /var/lib/worker
+ENV GRADFOLD_CHECKPOINT_DIR=/checkpoints
 USER 1000:1000
 WORKDIR /var/lib/worker
 ENTRYPOINT ["gradfold", "run"]
@@ -54,7 +57,9 @@ USER 743:743
 ENV GRADFOLDD_LISTEN=0.0.0.0:7433 GRADFOLDD_ADMIN=0.0.0.0:7434 GRADFOLDD_IDENTITY=/var/lib/gradfold
 EXPOSE 7433 7434
 STOPSIGNAL SIGTERM
-# bash reads /healthz, which needs no token.
+# bash reads /healthz, which needs no token, but the admin key if there is one.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=5s --retries=3 CMD ["bash", "-c", \
-    "exec 3<>/dev/tcp/127.0.0.1/${GRADFOLDD_ADMIN##*:} && printf 'GET /healthz HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ status _ <&3 && [[ $status == 200 ]]"]
+    "exec 3<>/dev/tcp/127.0.0.1/${GRADFOLDD_ADMIN##*:} && \
+    printf 'GET %s/healthz HTTP/1.0\\r\\n\\r\\n' ${GRADFOLDD_ADMIN_KEY:+/$GRADFOLDD_ADMIN_KEY} >&3 && \
+    read -r _ status _ <&3 && [[ $status == 200 ]]"]
 ENTRYPOINT ["gradfoldd"]

@@ -9,6 +9,7 @@
 #
 # Then open http://127.0.0.1:3000 (Grafana) for the dashboard "gradfold" and the alerts. Other
 # machines cannot reach these ports. "Train with Docker" in docs/clusters.md tells more.
+# compose.gpu.yaml adds GPUs.
 #
 # 1. gradfoldd makes its secrets in the volume "secrets". Its jobs are there, too, so they survive
 #    a new container.
@@ -25,19 +26,18 @@ services:
       context: ..
       dockerfile: deploy/Dockerfile
     image: gradfoldd
+    pull_policy: never # an image of this name in a registry is not ours
     volumes:
       - secrets:/var/lib/gradfold
     networks: [workers, monitoring]
     ports:
       - 127.0.0.1:7433:7433
-      - 127.0.0.1:7434:7434
-    restart: on-failure
+      - 127.0.0.1:7434:7434 # for `gradfold status` and `gradfold dashboard`, with a token
+    restart: unless-stopped
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     mem_limit: 3g # the server uses nine tenths of this memory for jobs
-    ulimits:
-      nofile: 65536
 
   worker:
     build:
@@ -47,21 +47,25 @@ services:
       args:
         PIP_PACKAGES: torch==2.16.0 # add the libraries of your program
     image: gradfold-worker
+    pull_policy: never
     # The arguments of `gradfold run`. --nnodes and replicas must be equal.
-    command: [--resume, --nnodes, "3", train.py, "10000"]
+    command: [--resume, --nnodes, "3", train.py, "${STEPS:-10000}"]
     deploy:
       replicas: 3
     environment:
       GRADFOLD_JOB: training
-      GRADFOLD_CHECKPOINT_DIR: /checkpoints
+      GRADFOLD_DASHBOARD: 0.0.0.0:7435
       GRADFOLD_JOIN: ${GRADFOLD_JOIN:-} # if it is set, the next two variables are ignored
       GRADFOLD_SERVER: gradfoldd:7433
       GRADFOLD_TOKEN_FILE: /worker-token/token
     volumes:
       - ../client/examples/ddp.py:/var/lib/worker/train.py:ro # your program
       - checkpoints:/checkpoints
+      - results:/results # for what your program saves
       - worker-token:/worker-token:ro
     networks: [workers]
+    ports:
+      - 127.0.0.1::7435 # `docker compose port worker 7435` prints the port of the dashboard
     depends_on:
       tokens:
         condition: service_healthy
@@ -73,6 +77,7 @@ services:
 
   tokens:
     image: gradfoldd
+    pull_policy: never
     depends_on:
       gradfoldd:
         condition: service_healthy
@@ -96,7 +101,7 @@ services:
       interval: 1s
     init: true
     network_mode: none
-    restart: on-failure
+    restart: unless-stopped
     volumes:
       - secrets:/var/lib/gradfold:ro
       - tokens:/tokens
@@ -113,6 +118,7 @@ services:
     depends_on:
       tokens:
         condition: service_healthy
+    restart: unless-stopped
 
   grafana:
     image: grafana/grafana:13.2.3
@@ -132,6 +138,7 @@ services:
     ports:
       - 127.0.0.1:3000:3000
     depends_on: [prometheus]
+    restart: unless-stopped
 
 networks:
   workers:
@@ -139,6 +146,7 @@ networks:
 
 volumes:
   checkpoints:
+  results:
   secrets:
   tokens:
   worker-token:

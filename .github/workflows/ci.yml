@@ -25,6 +25,16 @@ jobs:
         uses: actions/upload-artifact@v4
         with: {name: reports, path: build/reports}
 
+  docker:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: docker version # without an engine, the tests would be skipped
+      - run: python3 -m venv build/venv && build/venv/bin/pip install pytest pytest-timeout
+      # These tests build gradfold in containers, so they need no C build from conftest.py.
+      - run: build/venv/bin/pytest --noconftest -m "" tests/deploy/test_docker.py
+
   packages:
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04
@@ -54,7 +64,7 @@ jobs:
         with: {name: files-image, path: gradfoldd-image-*.tar}
 
   release:
-    needs: [test, packages, image]
+    needs: [test, docker, packages, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

@@ -36,14 +36,19 @@ spec:
             - {name: GRADFOLD_JOIN, value: "$(JOIN_SECRET)@digits-1-{0..3}.digits-1"}
             - {name: GRADFOLD_CHECKPOINT_DIR, value: /checkpoints}
             - {name: HOME, value: /tmp}
+          # To ask for a GPU, remove the next "#". Untried: no pod has run with a GPU.
+          # resources: {limits: {nvidia.com/gpu: 1}}
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: checkpoints, mountPath: /checkpoints}
+            - {name: shm, mountPath: /dev/shm}
       volumes:
         - name: checkpoints
           persistentVolumeClaim: {claimName: digits-1}
+        - name: shm # the default of 64 MB is too small for the processes of a DataLoader
+          emptyDir: {medium: Memory, sizeLimit: 1Gi}
 ---
 # Gives the pods the names that GRADFOLD_JOIN lists.
 apiVersion: v1

@@ -185,7 +185,7 @@ class Documentation(unittest.TestCase):
 @unittest.skipUnless(importlib.util.find_spec("yaml"), "python3-yaml is not installed")
 @pytest.mark.exhaustive
 class Containers(unittest.TestCase):
-    """Checks compose.yaml without running it. tests/deploy/containers runs the containers."""
+    """Checks compose.yaml without running it. test_docker.py runs the containers."""
 
     @classmethod
     def setUpClass(cls):
@@ -280,7 +280,7 @@ class Kubernetes(unittest.TestCase):
     def test_workers_have_the_names_of_gradfold_join_and_a_lasting_volume(self):
         job, service, claim = self.objects("training.yaml")
         pod = job["spec"]["template"]["spec"]
-        [container], [volume] = pod["containers"], pod["volumes"]
+        [container], [volume, _] = pod["containers"], pod["volumes"]
         variables = {variable["name"]: variable.get("value") for variable in container["env"]}
         hosts = f"{job['metadata']['name']}-{{0..{job['spec']['completions'] - 1}}}"
         self.assertEqual(variables["GRADFOLD_JOIN"], f"$(JOIN_SECRET)@{hosts}.{pod['subdomain']}")

@@ -1,0 +1,293 @@
+"""Runs the Docker recipes of the documentation, as pasted, on real engines.
+
+1. The outer engine is that of the machine. If none answers, tests/deploy/engine starts one.
+2. Each host of a recipe is a privileged container of the outer engine, with an engine of its own.
+   So the names and ports of a recipe meet nothing of the user, and a test can restart a host.
+3. One host builds the images. The other hosts start with its images and its build cache, in a
+   network without a way out. So they cannot pull an image, nor build from a changed clone.
+"""
+
+import contextlib
+import json
+import os
+import re
+import secrets
+import shlex
+import shutil
+import subprocess
+
+import pytest
+from pages import TOP, pasted
+from server import wait_until
+
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(3600)]
+
+BASE_IMAGE = "debian:trixie-slim"
+COMPOSE = "docker compose -f deploy/compose.yaml"
+STEPS = 3000  # in place of the 10000 of the recipes
+PATIENCE_SECONDS = 600
+SERVER_MB_MAX = 20  # that the server and the tool may add to Debian's image
+
+# Hard links copy the layers, which have several GB. The build cache is valid for one engine-id.
+COPY_IMAGES = """mkdir /hosts/$1 && cd /hosts/builder
+cp -al overlay2 /hosts/$1 && cp -a image buildkit engine-id /hosts/$1"""
+
+# One batch has more than the 64 MB that /dev/shm has by default.
+LOAD_AND_SAVE = """import torch
+[batch] = torch.utils.data.DataLoader([torch.ones(20_000_000)], num_workers=1, timeout=120)
+torch.save(batch.sum(), "/results/sum.pt")
+torch.save(batch.sum(), "sum.pt")"""
+
+PUSH = """import gradfold, numpy, sys
+worker, ones = int(sys.argv[1]), {"weight": numpy.ones(2, "float32")}
+with gradfold.connect() as client:
+    job = client.create_job("digits-1", ones, world_size=2)
+    client.push(job, round=0, worker=worker, sequence=0, tensors=ones, final=True)
+    if worker == 1:
+        print(client.pull(job, round=0, timeout=60)["weight"])"""
+
+
+def run(*command):
+    """Returns the output of a command that must succeed."""
+    done = subprocess.run(
+        command,
+        cwd=TOP,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        stdin=subprocess.DEVNULL,
+    )
+    if done.returncode != 0:
+        pytest.fail(f"{command}: status {done.returncode}\n{done.stdout[-6000:]}")
+    return done.stdout
+
+
+def succeeds(*command):
+    return subprocess.run(command, cwd=TOP, capture_output=True).returncode == 0
+
+
+def until(condition, what):
+    return wait_until(condition, what, PATIENCE_SECONDS, pause=0.5)
+
+
+class Engine:
+    """The outer engine. The names of all that the tests make there begin with `name`."""
+
+    def __init__(self, *client):
+        self.client = client
+        self.name = f"gradfold-test-{secrets.token_hex(4)}"
+        self.volume = os.environ.get("GRADFOLD_TEST_DOCKER_CACHE", self.name)
+
+    def docker(self, *arguments):
+        return run(*self.client, *arguments).strip()
+
+    def in_volume(self, script, argument):
+        mount = f"--volume={self.volume}:/hosts"
+        self.docker("run", "--rm", mount, BASE_IMAGE, "sh", "-ec", script, "sh", argument)
+
+    @contextlib.contextmanager
+    def host(self, hostname, *options):
+        host = Host(self, f"{self.name}-{hostname}")
+        try:
+            self.docker(
+                *("run", "--detach", "--init", "--privileged", "--tmpfs=/run:exec", *options),
+                *(f"--name={host.name}", f"--hostname={hostname}"),
+                *(f"--volume={self.volume}:/hosts", self.name),
+            )
+            host.wait_for("docker version")
+            yield host
+        finally:
+            succeeds(*self.client, "stop", host.name)
+            succeeds(*self.client, "rm", host.name)
+
+
+class Host:
+    def __init__(self, engine, name):
+        self.engine, self.name = engine, name
+
+    def sh(self, script):
+        limit = ("timeout", str(4 * PATIENCE_SECONDS))
+        return self.engine.docker("exec", self.name, *limit, "bash", "-ec", script)
+
+    def wait_for(self, condition):
+        command = (*self.engine.client, "exec", self.name, "bash", "-c", condition)
+        until(lambda: succeeds(*command), condition)
+
+    def restart(self):
+        self.engine.docker("restart", "--time=60", self.name)
+        self.wait_for("docker version")
+
+    @property
+    def address(self):
+        return self.sh("hostname -i")
+
+    def print_logs(self):
+        """pytest shows them if the test has failed."""
+        print(self.sh("docker ps -a; docker ps -aq | xargs -rn1 docker logs --tail 40"))
+
+
+@pytest.fixture(scope="module")
+def engine():
+    if shutil.which("docker") and (
+        succeeds("docker", "image", "inspect", BASE_IMAGE) or succeeds("docker", "pull", BASE_IMAGE)
+    ):
+        yield Engine("docker")
+        return
+    if os.geteuid() != 0 or not (shutil.which("mmdebstrap") and shutil.which("slirp4netns")):
+        pytest.skip("needs a Docker engine, or root and `deploy/install-deps --deploy-test`")
+    script = ("tests/deploy/engine", "build/engine")
+    try:
+        run(*script, "start")
+        yield Engine(*script, "docker")
+    finally:
+        run(*script, "stop")
+
+
+@pytest.fixture(scope="module")
+def images(engine):
+    with contextlib.ExitStack() as cleanup:
+        engine.docker("build", "-f", "tests/deploy/host.Dockerfile", "-t", engine.name, ".")
+        cleanup.callback(engine.docker, "rmi", engine.name)
+        if engine.volume == engine.name:
+            cleanup.callback(engine.docker, "volume", "rm", "--force", engine.volume)
+        engine.docker("network", "create", "--internal", engine.name)
+        cleanup.callback(engine.docker, "network", "rm", engine.name)
+        with engine.host("builder") as builder:
+            docker = shlex.join(engine.client)
+            copy = f"{docker} save {BASE_IMAGE} | {docker} exec -i {builder.name} docker load"
+            run("bash", "-c", copy)
+            builder.sh(f"{COMPOSE} build && docker image prune --force")
+        yield
+
+
+@pytest.fixture
+def new_host(engine, images):
+    with contextlib.ExitStack() as cleanup:
+
+        def start():
+            hostname = f"host-{secrets.token_hex(2)}"
+            cleanup.callback(engine.in_volume, "rm -rf /hosts/$1", hostname)
+            engine.in_volume(COPY_IMAGES, hostname)
+            host = cleanup.enter_context(engine.host(hostname, f"--network={engine.name}"))
+            cleanup.callback(host.print_logs)
+            return host
+
+        yield start
+
+
+def weights_in(log):
+    return re.findall(r"\bweights ([0-9a-f]{16})$", log, re.M)
+
+
+def dashboard_jobs(host, log, address):
+    """Returns the names of the jobs on the dashboard whose key is last in the log."""
+    key = re.findall(r"http://\S+/([0-9a-f]{32})/", log)[-1]
+    assert "<html" in host.sh(f"curl -sSf --compressed http://{address}/{key}/")
+    answer = host.sh(f"curl -sSf http://{address}/{key}/v1/jobs")
+    return [job["name"] for job in json.loads(answer)["jobs"]]
+
+
+def start_training(host, join, docker_options="--network host", launcher_options=""):
+    recipe = pasted("docs/clusters.md", "--name training")
+    recipe = recipe.replace("--network host", docker_options)
+    recipe = recipe.replace("train.py 10000", f"{launcher_options} train.py {STEPS}")
+    host.sh(f"GRADFOLD_JOIN={join}\n{recipe}")
+
+
+def finish_training(host):
+    """Returns the log. The host must have summed a shard, at an address that the other reaches."""
+    host.wait_for("docker ps -a --filter status=exited | grep training")
+    assert host.sh("docker wait training") == "0"
+    log = host.sh("docker logs training")
+    assert f"with a server at {host.address}:7433" in log and "all gradients go through" not in log
+    return log
+
+
+def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_container(new_host):
+    server, client = new_host(), new_host()
+    recipe = pasted("docs/operations.md", "--name gradfoldd")
+    said = server.sh(recipe)
+    [token] = re.findall(r"^export GRADFOLD_TOKEN=(\S+)", said, re.M)
+
+    def push(worker):
+        return client.sh(
+            f"docker run --rm --network host -e GRADFOLD_SERVER={server.address}:7433 "
+            f"-e GRADFOLD_TOKEN={token} --entrypoint python gradfold-worker "
+            f"-c {shlex.quote(PUSH)} {worker}"
+        )
+
+    push(0)
+    server.restart()
+    server.wait_for("docker ps | grep -F '(healthy)'")
+    assert dashboard_jobs(server, said, "127.0.0.1:7434") == ["digits-1"]
+    assert "and the machine" in server.sh("docker exec gradfoldd gradfold ping")
+    server.sh(f"docker rm --force gradfoldd\n{recipe}")
+    assert push(1) == "[2. 2.]"
+
+    assert server.sh("docker exec gradfoldd id -u") == "743"
+    assert server.sh("docker stop gradfoldd >/dev/null; docker wait gradfoldd") == "0"
+    sizes = server.sh(f"docker image inspect -f '{{{{.Size}}}}' gradfoldd {BASE_IMAGE}").split()
+    assert int(sizes[0]) - int(sizes[1]) <= SERVER_MB_MAX * 1e6
+
+
+def test_a_training_on_two_hosts_survives_a_killed_container_and_a_restarted_host(new_host):
+    first, second = hosts = new_host(), new_host()
+    join = f"{secrets.token_hex(16)}@{first.address},{second.address}"
+    start_training(first, join)
+    compiles = "\nassert torch.compile(lambda x: x * 2 + 1)(torch.ones(8)).sum() == 24"
+    first.sh(f"docker exec training python -c {shlex.quote(LOAD_AND_SAVE + compiles)}")
+    first.sh("docker cp training:/results /tmp && test -s /tmp/results/sum.pt")
+    start_training(second, join)
+
+    def wait_for_step(step):
+        def logs():
+            return "".join(host.sh("docker logs training") for host in hosts)
+
+        until(lambda: f"step {step}:" in logs(), f"step {step}")
+
+    wait_for_step(100)
+    first.sh("kill -9 $(docker inspect -f '{{.State.Pid}}' training)")
+    wait_for_step(700)
+    second.restart()
+    logs = "\n".join(finish_training(host) for host in hosts)
+    assert "attempt 3" in logs and logs.count("step 0:") == 1
+
+    # The undisturbed training has no host network, as the page describes below the recipe.
+    join = f"{secrets.token_hex(16)}@{first.address},{second.address}"
+    for host in hosts:
+        host.sh("docker rm training && docker volume rm checkpoints")
+        ports = "-p 7433:7433 -p 127.0.0.1:7435:7435"
+        start_training(host, join, ports, f"--listen {host.address}:7433 --dashboard 0.0.0.0:7435")
+    wait_for_step(100)
+    assert "training" in dashboard_jobs(first, first.sh("docker logs training"), "127.0.0.1:7435")
+    undisturbed = "\n".join(finish_training(host) for host in hosts)
+    assert weights_in(logs) == weights_in(undisturbed) == 2 * weights_in(logs)[:1] != []
+
+
+def test_compose_resumes_after_a_killed_worker_with_the_weights_of_a_dedicated_server(new_host):
+    host = new_host()
+    up = pasted("docs/clusters.md", "up --build --no-deps worker")
+    host.sh(f"export STEPS={STEPS}; (set +e; {up} touch /tmp/done) >/tmp/log 2>&1 &")
+    host.wait_for("grep 'step 100:' /tmp/log || test -e /tmp/done")
+    host.sh("cat /tmp/log; test ! -e /tmp/done")
+    address = host.sh(f"{COMPOSE} port --index 1 worker 7435")
+    assert "training" in dashboard_jobs(host, host.sh("docker logs gradfold-worker-1"), address)
+    host.sh(f"{{ {pasted('docs/clusters.md', 'kill -9 -1')} }} || true")
+    host.wait_for("test -e /tmp/done")
+    log = host.sh(f"{COMPOSE} logs")
+    assert "attempt 2" in log and log.count("step 0:") == 1
+    program = shlex.quote(LOAD_AND_SAVE)
+    host.sh(f"{COMPOSE} run --rm --no-deps --entrypoint python worker -c {program}")
+
+    host.sh(f"{COMPOSE} down --volumes && docker rmi gradfoldd gradfold-worker")
+    undisturbed = host.sh(f"STEPS={STEPS} {COMPOSE} up worker")
+    assert "Pulling" not in undisturbed
+    assert weights_in(log) == weights_in(undisturbed) == 3 * weights_in(log)[:1] != []
+
+    host.restart()
+    host.wait_for("test $(docker ps | grep -cE 'healthy\\).*gradfold-(gradfoldd|tokens)') = 2")
+
+
+def test_the_variant_for_gpus_asks_the_engine_for_one(new_host):
+    said = new_host().sh(f"! {COMPOSE} -f deploy/compose.gpu.yaml up --no-deps worker")
+    assert 'could not select device driver "nvidia"' in said
