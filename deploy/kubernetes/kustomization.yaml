@@ -19,7 +19,7 @@ resources:
   - servers.yaml
   # - monitor.yaml # if the cluster has the Prometheus operator
 images:
-  - {name: gradfoldd, newName: gradfoldd, newTag: 0.9.0}
+  - {name: gradfoldd, newName: gradfoldd, newTag: 0.10.0}
 configMapGenerator:
   - name: gradfold-workers
     literals:
