@@ -4,11 +4,15 @@
 
 The index is JSON: the manifest of the whole checkpoint, and the names of the blobs in this archive.
 The header is written last. So an archive whose writer has died is never taken for a complete one.
+
+The magic has the number of the format. That number also covers the blobs and the launcher's record.
+If an earlier release could not read a change, raise the number, and keep reading the earlier ones.
 """
 
 import json
 import mmap
 import os
+import re
 import secrets
 import struct
 import weakref
@@ -20,10 +24,12 @@ import xxhash
 from numpy.typing import NDArray
 
 from gradfold._checkpoint.manifest import Manifest, blob_name, size_of
+from gradfold._version import VERSION
 
 Bytes = NDArray[np.uint8]
 
 _MAGIC = b"gradfold ckpt 1\n"
+_ANY_MAGIC = re.compile(rb"gradfold ckpt ?\d+\n")
 _INCOMPLETE = b"being written\n"
 _HEADER = struct.Struct("<16sQ16s")
 _ALIGNMENT = 64  # of blobs, as of PyTorch's own tensors
@@ -34,6 +40,16 @@ _MAP_NORESERVE = 0x4000  # the mapping may be larger than the memory
 class DamagedArchive(Exception):
     def __init__(self, path: Path, reason: str) -> None:
         super().__init__(f"the checkpoint file '{path}' is damaged: {reason}")
+
+
+class UnknownFormat(Exception):
+    """A later release has written the file. Unlike a damaged file, it must not be replaced."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(
+            f"cannot read the checkpoint file '{path}': gradfold {VERSION} does not know its "
+            "format. Use the release that wrote it, or a later one"
+        )
 
 
 def _layout(index_bytes: int, names: Iterable[str]) -> tuple[dict[str, int], int]:
@@ -106,6 +122,7 @@ class Archive:
 
     Raises:
         DamagedArchive: The header or the index is wrong.
+        UnknownFormat: A later release has written the file.
         OSError: The file cannot be opened.
     """
 
@@ -113,8 +130,10 @@ class Archive:
         self.path = path
         with open(path, "rb") as file:
             magic, length, checksum = _HEADER.unpack(file.read(_HEADER.size).ljust(_HEADER.size))
+            if not _ANY_MAGIC.fullmatch(magic):
+                raise DamagedArchive(path, "it has no header")
             if magic != _MAGIC:
-                raise DamagedArchive(path, "it has no header of this version of gradfold")
+                raise UnknownFormat(path)
             self.modified = os.fstat(file.fileno()).st_mtime
             self._mapping = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE | _MAP_NORESERVE)
         encoded = self._mapping[_HEADER.size : _HEADER.size + length]
@@ -126,7 +145,7 @@ class Archive:
             self.manifest = Manifest.from_json(index["manifest"])
             self.offsets, self.size = _layout(length, index["blobs"])
         except (AttributeError, KeyError, TypeError, ValueError):
-            raise DamagedArchive(path, "its index has an unknown format") from None
+            raise UnknownFormat(path) from None
         self._views = weakref.WeakValueDictionary[str, Bytes]()
 
     def verify(self, name: str) -> None:

@@ -89,6 +89,8 @@ class NewFile:
 class ArchiveSet:
     """Finds intact blobs in several archives, and logs what is damaged.
 
+    A file of a later release is not damaged: add() raises UnknownFormat.
+
     Attributes:
         damage: A message for each damaged file so far.
     """

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from gradfold._checkpoint.archive import UnknownFormat
 from gradfold._checkpoint.local_store import ArchiveSet, NewFile
 from gradfold._checkpoint.manifest import Manifest
 from gradfold._client import env
@@ -146,9 +147,14 @@ def _row(job: Path) -> tuple[str, ...] | None:
             stats.append(path.stat())
     if not stats:
         return None
-    archives = _open([job])
-    manifests = _newest_first(archives)
-    if archives.damage:
+    try:
+        archives = _open([job])
+    except UnknownFormat:
+        archives = None
+    manifests = _newest_first(archives) if archives else []
+    if archives is None:
+        state = "newer format"
+    elif archives.damage:
         state = "damaged"
     elif any(MachineRecord.read(path).finished_at for path in machine_directories(job)):
         state = "finished"

@@ -16,6 +16,7 @@ import socket
 import time
 from pathlib import Path
 
+from gradfold._checkpoint.archive import Archive, DamagedArchive, UnknownFormat
 from gradfold._checkpoint.local_store import NewFile
 from gradfold._launcher.identity import Identity
 
@@ -128,13 +129,22 @@ def machine_directories(job: Path) -> list[Path]:
     return sorted(path for path in job.glob("machine-*") if path.is_dir())
 
 
+def _check_formats(job: Path) -> None:
+    """Raises UnknownFormat if a later release has written one of the job's files."""
+    for path in job.glob("machine-*/generation*/*.ckpt"):
+        with contextlib.suppress(DamagedArchive, OSError):  # the workers report these
+            Archive(path)
+
+
 def claim(job: Path, is_only_machine: bool) -> MachineDirectory:
     """Takes a free directory of a job, if possible this host's or else the newest, or a new one.
 
     Raises:
         BlockingIOError: The job has only one machine, and that is running.
         OSError: The directory cannot be made.
+        UnknownFormat: The job belongs to a later release. Nothing was changed.
     """
+    _check_formats(job)
     host = socket.gethostname()
 
     def preference(path: Path) -> tuple[bool, float]:
@@ -181,8 +191,9 @@ def delete_expired() -> None:
             finished_at = MachineRecord.read(path).finished_at
             if finished_at and time.time() > finished_at + EXPIRY_SECONDS:
                 try:
+                    _check_formats(job)
                     with contextlib.closing(MachineDirectory(path)) as directory:
                         directory.delete()
                     logger.info("deleted the expired checkpoint of finished job '%s'", job.name)
-                except OSError as error:
+                except (OSError, UnknownFormat) as error:
                     logger.debug("cannot delete '%s': %s", path, error)

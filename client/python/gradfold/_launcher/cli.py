@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from gradfold import errors
+from gradfold._checkpoint.archive import UnknownFormat
 from gradfold._launcher import checkpoint_commands, run, selftest
 from gradfold._launcher.errors import ExitStatus, LaunchError
 from gradfold._log import log_to_stderr
@@ -37,6 +38,9 @@ def main(argv: Sequence[str]) -> int:
     except LaunchError as error:
         logger.error("%s", error)
         return error.status
+    except UnknownFormat as error:
+        logger.error("%s", error)
+        return ExitStatus.FILE
     except (errors.Error, OSError) as error:
         logger.error("%s", error)
         return ExitStatus.FAILED
