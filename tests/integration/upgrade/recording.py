@@ -3,6 +3,9 @@
   state/               the state directory of a server that was killed after the half "before"
   before, after        the frames of both halves of cases.py: a request, its reply, and so on
   fields.json          the numbers of the fields that the release had in each message
+  training/            from 0.10.0 on: train.py, as that release has run it
+    checkpoints/       the --checkpoint-dir with the jobs "interrupted" and "finished"
+    expected/          what the ranks of the job "finished" have written
 
 A hello with the name of a case begins each connection.
 """
@@ -25,6 +28,8 @@ sys.path.insert(0, os.path.join(TOP, "tests", "support"))
 import wire  # noqa: E402  (after the path is set)
 from protobuf import Message, Schema  # noqa: E402
 from server import Server  # noqa: E402
+
+RANKS = 2  # of the recorded training
 
 # Fields that depend on the machine, the time or the options. Messages of errors may change, too.
 VARIABLE = {
@@ -67,6 +72,7 @@ class Build:
     """The server, the library and the Python package of a source tree."""
 
     def __init__(self, build):
+        self.build = os.path.abspath(build)
         self.server = os.path.abspath(os.path.join(build, "bin", "gradfoldd"))
         self.library = os.path.abspath(os.path.join(build, "client", "libgradfold.so.0"))
         self.tree = TOP
@@ -88,26 +94,50 @@ class Build:
         finally:
             server.kill()
 
-    def run_cases(self, half, address, *arguments):
+    def _run(self, command, directory=None, **variables):
         clean = {k: v for k, v in os.environ.items() if not k.startswith("GRADFOLD_")}
-        done = subprocess.run(
-            [
-                sys.executable,
-                os.path.join(HERE, "cases.py"),
-                half,
-                "%s:%d" % address,
-                *arguments,
-            ],
+        packages = os.path.abspath(os.path.join(self.tree, "client", "python"))
+        return subprocess.run(
+            command,
+            cwd=directory,
             capture_output=True,
             text=True,
             check=False,
             env={
                 **clean,
                 "GRADFOLD_LIBRARY": self.library,
-                "PYTHONPATH": os.path.join(self.tree, "client", "python"),
+                "PYTHONPATH": os.pathsep.join([packages, os.path.join(self.build, "python")]),
+                **variables,
             },
         )
+
+    def run_cases(self, half, address, *arguments):
+        cases = os.path.join(HERE, "cases.py")
+        done = self._run([sys.executable, cases, half, "%s:%d" % address, *arguments])
         assert done.returncode == 0, done.stderr
+
+    def gradfold(self, training, *arguments, **variables):
+        """Runs the command `gradfold` in the directory of a training."""
+        programs = os.path.join(self.build, "bin")
+        return self._run(
+            [os.path.join(programs, "gradfold"), *arguments],
+            training,
+            PATH=os.pathsep.join([os.path.dirname(sys.executable), programs, os.environ["PATH"]]),
+            GRADFOLD_CHECKPOINT_DIR="checkpoints",
+            XDG_STATE_HOME=os.path.join(training, "home"),
+            OMP_NUM_THREADS="1",
+            **variables,
+        )
+
+    def train(self, training, job, *options, **variables):
+        options = f"--job={job}", f"--nproc-per-node={RANKS}", "--max-restarts=0", *options
+        return self.gradfold(training, "run", *options, "train.py", **variables)
+
+
+def unpack(recording, directory, into):
+    """Extracts the contents of one directory of a recording."""
+    options = "--no-same-owner", "--strip-components=1"
+    subprocess.run(["tar", "-xzf", recording, "-C", into, *options, directory], check=True)
 
 
 def state_folder():
@@ -196,19 +226,7 @@ class Recording:
         return cases
 
     def unpack_state(self, folder):
-        subprocess.run(
-            [
-                "tar",
-                "-xzf",
-                self.path,
-                "-C",
-                folder,
-                "--no-same-owner",
-                "--strip-components=1",
-                "state",
-            ],
-            check=True,
-        )
+        unpack(self.path, "state", folder)
 
     def meaning(self, value):
         """What the recorded release reads in a frame or a message: it skips newer fields."""
