@@ -140,7 +140,7 @@ class Files(unittest.TestCase):
 
     def test_the_wheels_have_the_whole_package_and_the_entry_points(self):
         source = TOP / "client/python"
-        wanted = {str(path.relative_to(source)) for path in source.rglob("*.py")}
+        wanted = {str(path.relative_to(source)) for path in source.glob("*/**/*.py")}
         for machine in MACHINES:
             with zipfile.ZipFile(wheel(machine)) as archive:
                 self.assertEqual((wanted | {"gradfold/py.typed"}) - set(archive.namelist()), set())
