@@ -45,7 +45,7 @@ const struct command_option token_options[] = {
      .value = "NUMBERS",
      .kind = OPTION_TEXT,
      .help = "new: can push only as this worker, or as these workers, such as 0-3;\n"
-             "not for programs with gradfold.torch"},
+             "not for the backend of PyTorch"},
     {.name = "each",
      .kind = OPTION_SWITCH,
      .help = "new: print a line for each of the workers of --worker, with a token of its own"},

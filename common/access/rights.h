@@ -29,7 +29,7 @@ enum verb {
     VERB_CREATE,
     VERB_KEYS, /* put, delete and read keys, which may be secrets of the workers */
     VERB_PUSH,
-    VERB_PART,  /* delete a named part of a job, or close its rounds: gradfold.torch does that */
+    VERB_PART,  /* delete a named part of a job, or close its rounds; collectives delete parts */
     VERB_CLOSE, /* close rounds of the main part */
     VERB_DELETE /* delete jobs */
 };

@@ -81,10 +81,6 @@ class Quantized:
     def flags(self) -> Any:
         return self.memory.flags
 
-    @property
-    def ctypes(self) -> Any:
-        return self.memory.ctypes
-
     def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> NDArray[Any]:
         return dequantize(self).astype(dtype or np.float32, copy=False)
 
