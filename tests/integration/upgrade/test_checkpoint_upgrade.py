@@ -69,7 +69,7 @@ def test_the_launcher_knows_that_a_job_has_finished_and_that_its_script_has_chan
 
 
 def with_later_number(data):
-    return b"gradfold ckpt 9\n" + data[16:]
+    return b"gradfold ckpt 9\n" + data[16:][::-1]
 
 
 def with_unknown_index(_):

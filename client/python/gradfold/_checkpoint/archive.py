@@ -28,7 +28,8 @@ from gradfold._version import VERSION
 
 Bytes = NDArray[np.uint8]
 
-_MAGIC = b"gradfold ckpt 1\n"
+_FORMAT = 1
+_MAGIC = b"gradfold ckpt%2d\n" % _FORMAT
 _ANY_MAGIC = re.compile(rb"gradfold ckpt ?\d+\n")
 _INCOMPLETE = b"being written\n"
 _HEADER = struct.Struct("<16sQ16s")
@@ -50,6 +51,11 @@ class UnknownFormat(Exception):
             f"cannot read the checkpoint file '{path}': gradfold {VERSION} does not know its "
             "format. Use the release that wrote it, or a later one"
         )
+
+
+def _checksum(index: bytes) -> bytes:
+    """Depends on the format, so that a damaged number in the magic is no later format."""
+    return xxhash.xxh3_128_digest(index, seed=_FORMAT - 1)
 
 
 def _layout(index_bytes: int, names: Iterable[str]) -> tuple[dict[str, int], int]:
@@ -99,7 +105,7 @@ class ArchiveWriter:
         self._mapping = mapping
         names = list(names)
         index = json.dumps({"id": self.id, "manifest": manifest.to_json(), "blobs": names}).encode()
-        self._header = _HEADER.pack(_MAGIC, len(index), xxhash.xxh3_128_digest(index))
+        self._header = _HEADER.pack(_MAGIC, len(index), _checksum(index))
         self._offsets, _ = _layout(len(index), names)
         write_at(descriptor, _HEADER.pack(_INCOMPLETE, 0, b"") + index, 0)
 
@@ -132,12 +138,13 @@ class Archive:
             magic, length, checksum = _HEADER.unpack(file.read(_HEADER.size).ljust(_HEADER.size))
             if not _ANY_MAGIC.fullmatch(magic):
                 raise DamagedArchive(path, "it has no header")
-            if magic != _MAGIC:
-                raise UnknownFormat(path)
             self.modified = os.fstat(file.fileno()).st_mtime
             self._mapping = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE | _MAP_NORESERVE)
         encoded = self._mapping[_HEADER.size : _HEADER.size + length]
-        if xxhash.xxh3_128_digest(encoded) != checksum:
+        is_intact = _checksum(encoded) == checksum
+        if magic != _MAGIC:
+            raise DamagedArchive(path, "its header is wrong") if is_intact else UnknownFormat(path)
+        if not is_intact:
             raise DamagedArchive(path, "its index has a wrong checksum")
         try:
             index = json.loads(encoded)
