@@ -12,6 +12,7 @@ add_executable(gradfold
     output.c
     dashboard_command.c
     python_command.c
+    runs.c
     snapshot.c
     spec_file.c
     token_command.c

@@ -44,9 +44,9 @@ static const struct command commands[] = {
      RUN(jobs)},
     {"ping", "test the connection to the server", "", NULL, 0,
      "Shows the version of the server and how long a request takes.", RUN(ping)},
-    {"status", "show the state of the server and its jobs", "[JOB]", NULL, 1,
-     "Shows the state of the server, and for each job which workers are missing. With\n"
-     "JOB, shows all rounds of this job.",
+    {"status", "show the state of runs, servers and jobs", "[JOB]", NULL, 1,
+     "Shows the progress of each `gradfold run` of this machine or of a server. For\n"
+     "other jobs, shows which workers are missing, and with JOB all rounds.",
      RUN(status)},
     {"top", "show the state continuously, with rates", "", NULL, 0,
      "Shows the state of the server and its jobs with GB/s and rounds per second,\n"
@@ -93,8 +93,8 @@ static void print_first_steps(void)
     fputs("gradfold controls gradfoldd, which sums the gradients of distributed training.\n\n"
           "  gradfold run train.py    run a PyTorch training script\n"
           "  gradfold check           test gradfold on your GPU\n"
-          "  gradfold status          show jobs and missing workers\n"
-          "  gradfold dashboard       show them in a browser, with charts\n"
+          "  gradfold status          show how the training goes\n"
+          "  gradfold dashboard       show the jobs of a server in a browser\n"
           "  gradfold token new       make a token for workers on other machines\n"
           "  gradfold close digits    stop waiting for missing workers\n"
           "  gradfold delete digits   delete a job\n\n"

@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "interrupt.h"
+#include "runs.h"
 #include "snapshot.h"
 
 enum {
@@ -147,7 +148,7 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
         width = n > width ? n : width;
     }
     if (json_array_size(snapshot->jobs) == 0) {
-        fputs("\nno jobs\n", out);
+        fputs(json_array_size(snapshot->runs) == 0 ? "\nno jobs\n" : "", out);
         return;
     }
     fprintf(out, "\n%-*s  %7s  %9s  %9s  %8s  %13s  %12s  %s%s\n", width, "JOB", "NODES",
@@ -176,8 +177,17 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
         else
             print_state(out, job, open);
     }
+    i += json_array_size(snapshot->runs);
     if (snapshot->all_jobs > i)
         fprintf(out, "... and %zu more jobs\n", snapshot->all_jobs - i);
+}
+
+static void print_runs(FILE *out, const struct snapshot *snapshot, bool is_long)
+{
+    for (size_t i = 0; i < json_array_size(snapshot->runs); i++) {
+        fputs(is_long || i == 0 ? "\n" : "", out);
+        run_print(out, json_array_get(snapshot->runs, i), is_long);
+    }
 }
 
 /* An earlier server created the job. Its age counts from the restart. */
@@ -242,33 +252,50 @@ const struct command_option status_options[] = {
 static json_t *snapshot_json(const struct snapshot *snapshot)
 {
     const bool one = json_array_size(snapshot->servers) == 1;
-    return json_pack("{s:O, s:O}", one ? "server" : "servers",
+    return json_pack("{s:O, s:O, s:O}", one ? "server" : "servers",
                      one ? json_array_get(snapshot->servers, 0) : snapshot->servers, "jobs",
-                     snapshot->jobs);
+                     snapshot->jobs, "runs", snapshot->runs);
 }
 
-/* If a server does not answer, shows the others. */
+static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
+{
+    const json_t *job = json_array_get(snapshot->jobs, 0);
+    print_servers(stdout, snapshot);
+    print_runs(stdout, snapshot, true);
+    print_jobs(stdout, snapshot, NULL);
+    if (is_one_job && job != NULL && !snapshot->parts) {
+        print_restored(job);
+        print_job_rounds(job);
+        print_silent_workers(job);
+    }
+}
+
+/* If a server does not answer, shows the others. Unless the user names a server, also shows the
+ * runs of this machine, which need none. */
 enum exit_status status_command(const struct command_line *line)
 {
     static struct http_clients http;
     const struct snapshot_choice choice = {.job = line->n_operands > 0 ? line->operands[0] : NULL,
                                            .parts = command_line_on(line, "parts"),
                                            .jobs_max = SIZE_MAX};
+    const char *server = getenv("GRADFOLD_SERVER");
+    const bool names_server =
+        command_line_text(line, "admin") != NULL || (server != NULL && server[0] != '\0');
+    json_auto_t *runs = names_server || choice.parts ? NULL : runs_of_this_machine(choice.job);
     struct snapshot snapshot = {.servers = NULL};
     enum exit_status status = http_clients_open(&http, line);
-    bool taken = status == STATUS_DONE && snapshot_take(&snapshot, &http, &choice);
-    if (taken && command_line_on(line, "json")) {
+    const bool taken = status == STATUS_DONE && snapshot_take(&snapshot, &http, &choice);
+    const bool has_runs = status == STATUS_DONE && json_array_size(runs) > 0;
+    if ((taken || has_runs) && command_line_on(line, "json")) {
+        json_array_extend(snapshot.runs, runs);
         status = print_json(snapshot_json(&snapshot), JSON_COMPACT);
-    } else if (taken) {
-        print_servers(stdout, &snapshot);
-        print_jobs(stdout, &snapshot, NULL);
-        if (choice.job != NULL && !choice.parts) {
-            print_restored(json_array_get(snapshot.jobs, 0));
-            print_job_rounds(json_array_get(snapshot.jobs, 0));
-            print_silent_workers(json_array_get(snapshot.jobs, 0));
-        }
+    } else {
+        runs_print(stdout, runs);
+        fputs(taken && has_runs ? "\n" : "", stdout);
+        if (taken)
+            print_snapshot(&snapshot, choice.job != NULL);
     }
-    if (status == STATUS_DONE)
+    if (status == STATUS_DONE && !has_runs)
         status = http_print_errors(&http);
     snapshot_free(&snapshot);
     http_clients_close(&http);
@@ -385,6 +412,7 @@ static enum exit_status top_print(const struct top *top, json_t *rates)
         fprintf(out, "rates: pushed %.3f GB/s, sent %.3f GB/s, %.1f pushes/s, %.1f rounds/s\n",
                 member_number(rates, "pushed_gb_per_s"), member_number(rates, "sent_gb_per_s"),
                 member_number(rates, "pushes_per_s"), member_number(rates, "rounds_per_s"));
+    print_runs(out, &top->last, false);
     print_jobs(out, &top->last, rates);
     fclose(out);
     if (top->screen)
@@ -398,7 +426,7 @@ static enum exit_status top_print(const struct top *top, json_t *rates)
 /* On a terminal, a failure is shown and the server is asked again: it may be restarting. */
 static enum exit_status top_update(struct top *top)
 {
-    const size_t other_lines = 7 + top->http.n;
+    const size_t other_lines = 8 + top->http.n;
     const size_t rows = screen_size().ws_row;
     struct snapshot now;
     json_auto_t *rates = NULL;

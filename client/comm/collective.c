@@ -69,20 +69,6 @@ static const char *segments_problem(const gf_collective *collective, const struc
     return NULL;
 }
 
-static const char *take_scalars(gf_collective *collective, const gf_call *call)
-{
-    if (call->n_scalars > CALL_SCALARS_MAX || (call->n_scalars > 0 && call->scalars == NULL))
-        return "it can have at most 8 scalars";
-    for (size_t i = 0; i < call->n_scalars; i++) {
-        if (!group_is_name(call->scalars[i].name, SCALAR_NAME_BYTES - 1))
-            return "the name of a scalar needs 1 to 31 of the characters A-Z a-z 0-9 . _ -";
-        snprintf(collective->scalar_names[i], SCALAR_NAME_BYTES, "%s", call->scalars[i].name);
-        collective->scalars[i] = (gf_scalar){collective->scalar_names[i], call->scalars[i].value};
-    }
-    collective->n_scalars = call->n_scalars;
-    return NULL;
-}
-
 static int64_t hash_of_call(const gf_collective *collective, const char *description)
 {
     const uint64_t kind[] = {collective->dtype, collective->reduction, collective->bucket.format,
@@ -111,8 +97,6 @@ gf_code collective_prepare(gf_collective *collective, const struct comm_group *g
     const char *problem = kind_problem(collective);
     if (problem == NULL)
         problem = segments_problem(collective, group);
-    if (problem == NULL)
-        problem = take_scalars(collective, &known);
     if (problem != NULL)
         return report(error, GF_INVALID_ARGUMENT, "cannot start %s: %s", signature->description,
                       problem);

@@ -7,11 +7,6 @@
 #include "base/list.h"
 #include "comm/group.h"
 
-enum {
-    CALL_SCALARS_MAX = 8,
-    SCALAR_NAME_BYTES = 32
-};
-
 /* What the ranks compare. A follower writes it to shared memory. */
 struct signature {
     int64_t hash; /* of all arguments; 40 bits, so that a sum of all workers cannot overflow */
@@ -27,9 +22,6 @@ struct gf_collective {
     uint32_t timeout_ms;
     gf_bucket bucket; /* name NULL: the collective is exact */
     char bucket_name[BUCKET_NAME_MAX + 1];
-    gf_scalar scalars[CALL_SCALARS_MAX];
-    char scalar_names[CALL_SCALARS_MAX][SCALAR_NAME_BYTES];
-    size_t n_scalars;
 
     pthread_mutex_t lock; /* guards the next two fields */
     bool is_complete;

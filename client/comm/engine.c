@@ -154,9 +154,7 @@ static gf_code issue_call(gf_comm *comm, struct transfer *transfer, bool *is_iss
         return GF_OK;
     const gf_push_args push = {.final = true,
                                .tensors = &(gf_tensor){0, GF_I64, &count, 1, &transfer->hash},
-                               .n_tensors = 1,
-                               .scalars = collective->scalars,
-                               .n_scalars = collective->n_scalars};
+                               .n_tensors = 1};
     transfer->trip.gradients[0] =
         (gf_gradient){.data = &transfer->sum_of_hashes, .bytes = sizeof(int64_t)};
     gf_spec *spec = comm->calls.creator == NULL ? calls_spec(comm) : NULL;

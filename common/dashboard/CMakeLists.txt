@@ -7,7 +7,7 @@ find_file(DYGRAPH_JS dygraph.min.js PATHS /usr/share/javascript/dygraphs NO_DEFA
 find_program(GZIP gzip REQUIRED)
 set(dashboard_folder ${CMAKE_CURRENT_BINARY_DIR}/files)
 file(MAKE_DIRECTORY ${dashboard_folder})
-set(sources index.html dashboard.css dashboard.js icon.svg ${DYGRAPH_JS})
+set(sources index.html dashboard.css dashboard.js run.js icon.svg ${DYGRAPH_JS})
 foreach(source IN LISTS sources)
     get_filename_component(source ${source} ABSOLUTE)
     get_filename_component(name ${source} NAME)

@@ -3,6 +3,7 @@
  *
  *   #       all jobs         from v1/jobs
  *   #NAME   one job, live    from v1/jobs, v1/jobs/NAME and v1/jobs/NAME/rounds
+ *           or a job of `gradfold run`, see run.js
  *
  * All names and messages are set as text, never as markup. */
 "use strict";
@@ -33,6 +34,8 @@ async function getJobs() {
   problems = answer.errors ?? [];
   return answer.jobs;
 }
+
+const isRun = (job) => job?.detail !== undefined;
 
 /* -- Words -- */
 
@@ -78,6 +81,8 @@ function workersText(workers) {
 /* What a job does, and since when. missing: the workers it waits for, if they are known. */
 function sentence(job, missing) {
   const time = timeText(job.state_ms / 1000);
+  if (isRun(job))
+    return [job.state, job.detail];
   if (job.internal) // the workers have not found each other yet
     return ["waits for workers to join", ""];
   switch (job.state) {
@@ -155,7 +160,8 @@ class Chart {
     this.last = new Map(lines.map((line, i) => [line.name, rows.at(-1)[i + 1]]));
     this.describe();
     const words = [...this.legend.children].map((word) => word.textContent);
-    this.image.ariaLabel = `${this.title}, ${rows.length} rounds: ${words.join(", ")}`;
+    const unit = view instanceof RunView ? "points" : "rounds";
+    this.image.ariaLabel = `${this.title}, ${rows.length} ${unit}: ${words.join(", ")}`;
   }
 
   /* Names the lines with their values. Thin lines have one name together. */
@@ -215,8 +221,7 @@ class JobView {
     document.title = `${name} – gradfold`;
   }
 
-  async update() {
-    const job = (await getJobs()).find((found) => found.name === this.name);
+  async update(job) {
     const before = this.last;
     let news;
     do {
@@ -465,9 +470,9 @@ class JobsView {
     document.title = "gradfold";
   }
 
-  async update() {
-    const jobs = await getJobs();
-    const order = ["waiting", "running", "idle", "finished"];
+  async update(_, jobs) {
+    const order = ["failed", "unknown", "waiting", "restarting", "running", "idle", "stopped",
+                   "finished"];
     jobs.sort((a, b) => order.indexOf(a.state) - order.indexOf(b.state) ||
                         a.name.localeCompare(b.name));
     part(this.view, "empty").hidden = jobs.length + problems.length > 0;
@@ -486,7 +491,7 @@ class JobsView {
         link.href = `#${job.name}`;
       setText(title, job.name);
       setText(state, sentence(job, job.missing_workers).join(" "));
-      setText(total, roundsText(job.open_round));
+      setText(total, isRun(job) ? "" : roundsText(job.open_round));
     });
   }
 
@@ -502,18 +507,21 @@ async function update() {
   const server = document.getElementById("server");
   try {
     const name = decodeURIComponent(location.hash.slice(1));
-    if (name !== shown) {
-      if (view)
-        view.close();
-      view = name === "" ? new JobsView() : new JobView(name);
+    const jobs = await getJobs();
+    const job = jobs.find((found) => found.name === name);
+    const View = name === "" ? JobsView : isRun(job) ? RunView : JobView;
+    if (name !== shown || (job && !(view instanceof View))) {
+      view?.close();
+      view = new View(name);
       shown = name;
     }
-    await view.update();
+    await view.update(job, jobs);
     setText(server, problems.join("; ") || "live");
     server.className = problems.length > 0 ? "alarm" : "";
   } catch (error) {
     setText(server, `no answer: ${error.message}`);
     server.className = "alarm";
+    view?.showSilence?.();
   }
 }
 

@@ -117,9 +117,7 @@ typedef struct gf_call {
     /* Names the call in messages, and must be equal on all ranks; copied. NULL: the function and
      * its arguments. */
     const char *description;
-    uint32_t timeout_ms;      /* GF_DEFAULT_TIMEOUT: that of the communicator */
-    const gf_scalar *scalars; /* for the dashboard, copied; only those of a machine's first rank */
-    size_t n_scalars;         /* at most 8 */
+    uint32_t timeout_ms; /* GF_DEFAULT_TIMEOUT: that of the communicator */
 } gf_call;
 
 /* Each rank gets the sum or the mean of all ranks' `count` elements. */

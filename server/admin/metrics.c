@@ -191,6 +191,7 @@ struct job_figures {
     char name[LIMIT_NAME + 1];
     uint64_t values[JOB_METRICS];
     uint64_t refused[COUNT(faults)];
+    bool is_run;
 };
 
 static void read_figures(const struct core *core, const struct job *job, uint64_t now_ms,
@@ -199,6 +200,7 @@ static void read_figures(const struct core *core, const struct job *job, uint64_
     const struct round *open = round_open(job_main_part(job));
     const struct activity activity = activity_of(open->part, now_ms);
     memcpy(figures->name, job->name, sizeof job->name);
+    figures->is_run = run_report(job) != NULL;
     figures->values[0] = open->part->rules.world_size;
     figures->values[1] = open->number;
     figures->values[2] = open->n_final;
@@ -228,8 +230,20 @@ struct job_metrics {
     struct long_answer answer;
     size_t n;
     size_t next; /* counts the written heads of metrics and jobs, over all metrics */
+    const struct admin *admin;
     struct job_figures jobs[];
 };
+
+static void write_run(const struct admin *admin, struct text *out, size_t number, const char *name)
+{
+    struct run_summary run;
+    admin_lock(admin);
+    const struct job *job = core_find_job(admin->config.core, name);
+    const bool is_run = job != NULL && run_read(job, &run);
+    admin_unlock(admin);
+    if (is_run)
+        run_write_samples(out, number, name, &run);
+}
 
 static void job_metrics_write(struct long_answer *answer)
 {
@@ -250,9 +264,17 @@ static void job_metrics_write(struct long_answer *answer)
     };
     struct job_metrics *m = list_entry(answer, struct job_metrics, answer);
     struct text *out = &answer->text;
-    for (; m->next < COUNT(metrics) * (m->n + 1) && out->length < PIECE_BYTES; m->next++) {
+    const size_t end = (COUNT(metrics) + RUN_METRICS) * (m->n + 1);
+    for (; m->next < end && out->length < PIECE_BYTES; m->next++) {
         const size_t i = m->next / (m->n + 1);
         const size_t step = m->next % (m->n + 1);
+        if (i >= COUNT(metrics)) {
+            if (step == 0)
+                run_write_metric_head(out, i - COUNT(metrics));
+            else if (m->jobs[step - 1].is_run)
+                write_run(m->admin, out, i - COUNT(metrics), m->jobs[step - 1].name);
+            continue;
+        }
         if (step == 0) {
             write_metric_head(out, metrics[i][0], metrics[i][1], metrics[i][2]);
             continue;
@@ -265,7 +287,7 @@ static void job_metrics_write(struct long_answer *answer)
             text_format(out, "%s{job=\"%s\",code=\"%s\"} %" PRIu64 "\n", metrics[i][0], job->name,
                         code_name((int)faults[k]), job->refused[k]);
     }
-    answer->complete = m->next == COUNT(metrics) * (m->n + 1);
+    answer->complete = m->next == end;
 }
 
 static void job_metrics_free(struct long_answer *answer)
@@ -342,7 +364,8 @@ struct MHD_Response *metrics_response(struct admin *admin)
     struct job_metrics *m = malloc(sizeof *m + stats.jobs * sizeof m->jobs[0]);
     if (m == NULL)
         return NULL;
-    *m = (struct job_metrics){.answer = {.write = job_metrics_write, .free = job_metrics_free}};
+    *m = (struct job_metrics){.answer = {.write = job_metrics_write, .free = job_metrics_free},
+                              .admin = admin};
     struct text *out = &m->answer.text;
     write_server(out, admin);
     write_metrics(out, core_metrics, COUNT(core_metrics), &stats);

@@ -157,13 +157,13 @@ static enum MHD_Result get_jobs(const struct http_request *r)
                          jobs_response(r->admin, argument(r, "parts") != NULL));
 }
 
-/* Decodes %XX. Returns false if no job can have the name. Sets *rounds if /rounds follows it. */
-static bool decode_name(const char *from, char name[static LIMIT_NAME + 1], bool *rounds)
+/* Decodes %XX. Returns false if no job can have the name. Sets *page to what follows it. */
+static bool decode_name(const char *from, char name[static LIMIT_NAME + 1], const char **page)
 {
     char coded[3 * LIMIT_NAME + 1];
     const size_t n = strcspn(from, "/");
-    *rounds = strcmp(from + n, "/rounds") == 0;
-    if (n >= sizeof coded || (from[n] != '\0' && !*rounds))
+    *page = from + n;
+    if (n >= sizeof coded)
         return false;
     snprintf(coded, sizeof coded, "%.*s", (int)n, from);
     const size_t length = MHD_http_unescape(coded);
@@ -212,19 +212,38 @@ static enum MHD_Result get_rounds(const struct http_request *r, const char *name
     return send_http_error(r, MHD_HTTP_NOT_FOUND, "no such job");
 }
 
+static enum MHD_Result get_run(const struct http_request *r, const char *name)
+{
+    struct text text = {0};
+    admin_lock(r->admin);
+    const struct job *job = core_find_job(r->admin->config.core, name);
+    const struct key_value *report = job != NULL ? run_report(job) : NULL;
+    const bool found = report != NULL && report->bytes > 0 && report->bytes <= RUN_REPORT_BYTES;
+    if (found)
+        text_add_bytes(&text, (const char *)report->data, report->bytes);
+    admin_unlock(r->admin);
+    return found ? send_text(r, MHD_HTTP_OK, TYPE_JSON, &text)
+                 : send_http_error(r, MHD_HTTP_NOT_FOUND, "no such job of `gradfold run`");
+}
+
 static enum MHD_Result get_job(const struct http_request *r)
 {
     char name[LIMIT_NAME + 1];
     uint64_t nodes = UINT64_MAX;
-    bool rounds, found;
+    const char *page;
+    bool found;
     if (!argument_number(r, "nodes", &nodes))
         return send_http_error(r, MHD_HTTP_BAD_REQUEST, "the argument 'nodes' must be a number");
-    if (!decode_name(r->name, name, &rounds))
+    if (!decode_name(r->name, name, &page))
         return send_http_error(r, MHD_HTTP_NOT_FOUND, "no such job");
     if (!visitor_sees(&r->admin->visitor, name))
         return hide_job(r, name);
-    if (rounds)
+    if (strcmp(page, "/rounds") == 0)
         return get_rounds(r, name);
+    if (strcmp(page, "/run") == 0)
+        return get_run(r, name);
+    if (page[0] != '\0')
+        return send_http_error(r, MHD_HTTP_NOT_FOUND, "no such job");
     struct MHD_Response *response =
         job_response(r->admin, name, argument(r, "part"), nodes, &found);
     return found ? send_response(r, MHD_HTTP_OK, TYPE_JSON, response)
@@ -270,9 +289,10 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
     if (url[0] == '\0')
         return send_http_error(&r, MHD_HTTP_NOT_FOUND, "use the whole address, with its key");
     if (route == NULL)
-        return send_http_error(&r, MHD_HTTP_NOT_FOUND,
-                               "no such page; the pages are /, /healthz, /readyz, /metrics, "
-                               "/v1/jobs, /v1/jobs/NAME and /v1/jobs/NAME/rounds");
+        return send_http_error(
+            &r, MHD_HTTP_NOT_FOUND,
+            "no such page; the pages are /, /healthz, /readyz, /metrics, "
+            "/v1/jobs, /v1/jobs/NAME, /v1/jobs/NAME/rounds and /v1/jobs/NAME/run");
     if (!route_allows(method))
         return send_http_error(&r, MHD_HTTP_METHOD_NOT_ALLOWED, "use GET or HEAD");
     if (route->is_public)

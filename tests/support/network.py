@@ -19,12 +19,15 @@ Needs root. All processes end with the tests, and their networks with them.
 """
 
 import contextlib
+import ctypes
 import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -145,6 +148,7 @@ class Host(Command):
         super().__init__(folder / f"{name}.log")
         self.name, self.folder = name, folder / name
         self.folder.mkdir()
+        self._sockets = contextlib.ExitStack()
         self.keeper = subprocess.Popen(
             ["unshare", "--net", "--uts", "sleep", "1d"], preexec_fn=die_with_the_tests
         )
@@ -164,7 +168,33 @@ class Host(Command):
             timeout=SECONDS,
         ).stdout
 
+    def forward(self, port):
+        """Like `ssh -L`: returns a port of the tests that leads to this host's loopback."""
+        listener = self._sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self._sockets.callback(listener.shutdown, socket.SHUT_RDWR)
+
+        def copy(source, target):
+            with contextlib.suppress(OSError):
+                while data := source.recv(65536):
+                    target.sendall(data)
+            with contextlib.suppress(OSError):
+                target.shutdown(socket.SHUT_RDWR)
+
+        def accept():
+            with open(f"/proc/{self.keeper.pid}/ns/net", "rb") as network:
+                assert ctypes.CDLL(None).setns(network.fileno(), 0) == 0  # of this thread only
+            with contextlib.suppress(OSError):
+                while near := listener.accept()[0]:
+                    far = socket.socket()
+                    far.connect_ex(("127.0.0.1", port))
+                    for ends in ((near, far), (far, near)):
+                        threading.Thread(target=copy, args=ends, daemon=True).start()
+
+        threading.Thread(target=accept, daemon=True).start()
+        return listener.getsockname()[1]
+
     def close(self):
+        self._sockets.close()
         self.kill()
         self.keeper.kill()
         self.keeper.wait()

@@ -18,6 +18,7 @@ from torch.optim.optimizer import (
 
 from _gradfold_startup import world
 from gradfold._log import once_per_machine
+from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import internals, progress
 
 logger = logging.getLogger(__name__)
@@ -73,6 +74,7 @@ def _on_first_step() -> None:
 def _after_optimizer_step(optimizer: Optimizer, *_: object) -> None:
     if torch.compiler.is_compiling():
         return
+    meter.on_optimizer_step(optimizer)
     for model in list(_unchecked):
         ddp = model.ddp()
         if ddp is None or model.optimizer_id == id(optimizer):

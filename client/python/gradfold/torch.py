@@ -8,9 +8,9 @@ from typing import SupportsFloat
 from gradfold._checkpoint.manager import CheckpointManager, check_interval, is_launched
 from gradfold._checkpoint.resume_checks import LoopVariables
 from gradfold._checkpoint.state_dict import check_stateful, lacks_scheduler
-from gradfold._client.metrics import logged
 from gradfold._diloco.registry import registry
 from gradfold._log import once_per_machine
+from gradfold._monitoring.meter import meter
 
 logger = logging.getLogger(__name__)
 logger.addFilter(once_per_machine)
@@ -99,15 +99,11 @@ def log(**metrics: SupportsFloat) -> None:
 
     Args:
         **metrics: Numbers, or tensors with one element. Reading a tensor waits for its device.
-            The values are sent with the next collective.
+            The dashboard shows the mean of each machine's first rank.
 
     Raises:
         ValueError: There are more than 8 names.
     """
     if is_launched():
-        logged.add(
-            {
-                name: value.item() if hasattr(value, "item") else value
-                for name, value in metrics.items()
-            }
-        )
+        numbers = {name: x.item() if hasattr(x, "item") else x for name, x in metrics.items()}
+        meter.log({name: float(number) for name, number in numbers.items()})

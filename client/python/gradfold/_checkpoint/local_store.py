@@ -255,6 +255,11 @@ class LocalStore:
         manifests = sorted((archive.manifest for archive in archives), key=lambda m: m.progress)
         return sum({manifest.loop: manifest.step for manifest in manifests}.values())
 
+    def newest_file_step(self, loop: int) -> int | None:
+        """Returns the step of the newest file of a loop, by its name alone."""
+        names = " ".join(path.name for path in self.loop_directory(loop).glob("*.ckpt"))
+        return max(map(int, re.findall(r"step(\d+)-", names)), default=None)
+
     def persist(self) -> int:
         """Copies the snapshots to files. The caller has their locks.
 

@@ -41,6 +41,7 @@ from gradfold._client import env
 from gradfold._diloco import config
 from gradfold._diloco.registry import registry
 from gradfold._log import once_per_machine
+from gradfold._monitoring.meter import meter
 from gradfold._torch_utils import progress
 from gradfold._torch_utils.devices import tensors_in
 from gradfold._torch_utils.internals import not_compiled
@@ -218,6 +219,7 @@ class CheckpointManager:
         totals = set(self.ranks.gather(total or 0, int))
         self._common_steps = math.inf if len(totals) == 1 else min(totals)
         self._last_step = min(totals) - 1
+        self._total = total or 0
 
         loop = _loop_count
         number = _loops_of_earlier_processes() + loop
@@ -267,6 +269,7 @@ class CheckpointManager:
         self._skips_when_busy = every is None
         self._accumulation = _Accumulation(self._state.optimizers)
         _open_managers.add(self)
+        meter.begin_loop(number, self.step, self.is_resuming)
 
     def _resume(self, start_time: float) -> None:
         is_same_size = self.ranks.size == self.saved_world_size
@@ -367,6 +370,7 @@ class CheckpointManager:
 
     def replan(self, total: int) -> None:
         """Corrects the number of steps, if those before the checkpoint had another size."""
+        self._total = total
         if self._common_steps == math.inf:
             self._last_step = total - 1
 
@@ -380,6 +384,7 @@ class CheckpointManager:
     def before_step(self, step: int) -> None:
         """Saves a checkpoint if one is due. The caller must be able to resume at this point."""
         self._finish_loading()
+        meter.on_loop_step(step, self._total)
         is_accumulating = self._accumulation.next_step()
         if step == self._last_step and step > self._schedule.last_save:
             self.save(step, to_file=True)  # now, so that the disk never needs room for three
@@ -395,6 +400,7 @@ class CheckpointManager:
     def _max_elapsed(self, start_time: float) -> float:
         return max(self.ranks.gather(time.monotonic() - start_time, float))
 
+    @meter.saving()
     def save(self, step: int, is_final: bool = False, to_file: bool = False) -> None:
         """Saves a checkpoint, or logs why that failed.
 
@@ -419,6 +425,7 @@ class CheckpointManager:
             self._last_save_failed = True
         else:
             progress.on_training()
+            meter.on_checkpoint(step)
             self._watch_next_step()
             level = logging.DEBUG
             if (
@@ -458,6 +465,7 @@ class CheckpointManager:
     def finish(self, step: int) -> None:
         """Saves the final checkpoint, when the loop has ended on all ranks."""
         self._finish_loading()
+        meter.on_loop_step(step, self._total)
         registry.finish()
         if self._common_steps == math.inf:
             self.save(step, is_final=True, to_file=True)

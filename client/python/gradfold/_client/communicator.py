@@ -6,7 +6,7 @@ import dataclasses
 import os
 import threading
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
 
 from numpy.typing import NDArray
@@ -71,18 +71,13 @@ class Call(NamedTuple):
 
     description: str
     timeout: float | None = None
-    scalars: Mapping[str, float] = {}
 
     def to_struct(self) -> Struct:
-        names = [ffi.new("char[]", name.encode()) for name in self.scalars]
         return Struct(
             "gf_call",
-            keep_alive=names,
             size=ffi.sizeof("gf_call"),
             description=self.description.encode(),
             timeout_ms=milliseconds(self.timeout),
-            scalars=ffi.new("gf_scalar[]", list(zip(names, self.scalars.values()))),
-            n_scalars=len(names),
         )
 
 

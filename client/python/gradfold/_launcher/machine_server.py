@@ -5,6 +5,7 @@ The server has no state directory. If it ends, a thread starts an empty one at t
 
 import base64
 import contextlib
+import http.client
 import logging
 import os
 import secrets
@@ -13,9 +14,11 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 
+from gradfold._client import env
 from gradfold._client.client import narrow
 from gradfold._client.local_server import find_gradfoldd
 from gradfold._launcher import addresses
@@ -47,6 +50,7 @@ class MachineServer:
         directory: A private directory for the keys and the socket.
         host: A numeric address of this machine. Otherwise the server listens on all addresses.
         ports: The server takes the first one that is free. 0 stands for any.
+        dashboard: The numeric HOST:PORT for browsers. Port 0 stands for any.
 
     Attributes:
         local_address: For processes of this machine. They share memory with the server if possible.
@@ -55,7 +59,13 @@ class MachineServer:
     """
 
     def __init__(
-        self, directory: Path, keys: ServerKeys, job: str, host: str, ports: Sequence[int]
+        self,
+        directory: Path,
+        keys: ServerKeys,
+        job: str,
+        host: str,
+        ports: Sequence[int],
+        dashboard: str = f"{addresses.LOOPBACK}:0",
     ) -> None:
         self._gradfoldd = find_gradfoldd() or ""
         if not self._gradfoldd:
@@ -65,7 +75,8 @@ class MachineServer:
         self._socket = str(directory / "socket")
         if len(os.fsencode(self._socket)) > _MAX_SOCKET_PATH:
             self._socket = ""
-        self._dashboard_key = secrets.token_hex(16)
+        self._admin = dashboard
+        self._dashboard_key = os.environ.get(env.DASHBOARD_KEY) or secrets.token_hex(16)
         self.port = 0
         self.dashboard = ""
         self._process: subprocess.Popen[bytes] | None = None
@@ -91,6 +102,15 @@ class MachineServer:
             if self._process:
                 self._process.kill()
             self._thread.join(0.05)
+
+    def has_had_visitors(self) -> bool:
+        """True if somebody has asked for the dashboard."""
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        try:
+            with direct.open(f"{self.dashboard}metrics", timeout=_RETRY_SECONDS) as answer:
+                return b"\ngradfoldd_http_requests_total 1\n" not in answer.read()
+        except (OSError, http.client.HTTPException):
+            return False
 
     def _supervise(self, ports: Sequence[int]) -> None:
         for port in ports:
@@ -124,7 +144,7 @@ class MachineServer:
             self._gradfoldd,
             *(f"--listen={addresses.joined(interface, port)}" for interface in self._interfaces),
             f"--unix={self._socket or 'off'}",
-            f"--admin={addresses.LOOPBACK}:0",
+            f"--admin={self._admin}",
             f"--identity={self._directory}",
             f"--port-file={port_file}",
             "--local=token",
@@ -156,7 +176,10 @@ class MachineServer:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(0.01)
         listeners = dict(line.split(" ", 1) for line in port_file.read_text().splitlines())
-        self.dashboard = f"http://{listeners['admin']}/{self._dashboard_key}/"
+        self._admin = listeners["admin"]  # a restarted server keeps the address
+        host, port = addresses.split(self._admin)
+        host = {"0.0.0.0": addresses.LOOPBACK, "::": "::1"}.get(host, host)
+        self.dashboard = f"http://{addresses.joined(host, port)}/{self._dashboard_key}/"
 
 
 def _write_secret(path: Path, content: bytes) -> None:

@@ -5,6 +5,7 @@ first, and `agent` passes those about processes and logs on to torchrun.
 """
 
 import argparse
+import ipaddress
 import os
 import re
 import shutil
@@ -82,6 +83,7 @@ class RunOptions:
     checkpoint_dir: Path | None
     checkpoint_interval: float | None  # seconds
     listen: str
+    dashboard: str
     fresh: bool
     resume: bool
     no_integrations: bool
@@ -96,6 +98,7 @@ class RunOptions:
         parser = Parser("run", "", "")
         parser.add("--node-rank")
         parser.add("--listen")
+        parser.add("--dashboard")
         if not is_first_attempt:
             parser.add("--fresh", action="store_true")
         return parser.parse_known_args(self.given)[1] + self.command
@@ -212,6 +215,16 @@ def _listen_address(string: str) -> str:
     return string
 
 
+def _dashboard_address(string: str) -> str:
+    try:
+        host, port = addresses.split(string)
+        return addresses.joined(str(ipaddress.ip_address(host or addresses.LOOPBACK)), port)
+    except ValueError:
+        raise argparse.ArgumentTypeError(
+            "needs :PORT, or a numeric address such as 0.0.0.0:7434"
+        ) from None
+
+
 def _add_process_options(parser: Parser) -> None:
     parser.add(
         "--nnodes",
@@ -277,6 +290,14 @@ def _add_job_options(parser: Parser) -> None:
         metavar="ADDRESS",
         help="HOST, HOST:PORT or :PORT of this machine's server; off: others cannot connect "
         "[default: all addresses, and port 7433 or a free one]",
+    )
+    parser.add(
+        "--dashboard",
+        env.DASHBOARD,
+        type=_dashboard_address,
+        default=":0",
+        metavar="ADDRESS",
+        help=":PORT or HOST:PORT of this machine's dashboard [default: 127.0.0.1, and a free port]",
     )
     parser.add(
         "--checkpoint-dir",

@@ -5,6 +5,7 @@ The keys of the launchers, beside those of `job_keys`:
     run/arrival         its versions number the machines in the order of arrival
     run/now/attempt     the newest `Attempt`
     run/now/lease/ID    a `Machine`, for as long as its launcher renews the lease
+    run/reports/        the progress of each machine, see `monitor`
 
 One thread renews the lease and reads the keys, and another asks whether the coordinator is still
 the right one. Decisions about attempts are made in the main thread.
@@ -107,6 +108,7 @@ class Rendezvous:
         self._closed = threading.Event()
         self._arrival_time = self._attempt_start = self._stable_since = time.monotonic()
         self._status = ""
+        self.reason_to_leave = ""  # the last attempt
 
     @contextlib.contextmanager
     def joined(self, owns_server: bool = False) -> Iterator[None]:
@@ -163,6 +165,11 @@ class Rendezvous:
                 time.sleep(self._lease / 100)
         except (errors.Error, RuntimeError) as error:  # another thread may close the client
             logger.debug("cannot leave job '%s': %s", self.job, error)
+
+    @property
+    def view(self) -> View | None:
+        """None while the server does not answer."""
+        return self._view
 
     @property
     def complete_seconds(self) -> float:
@@ -238,6 +245,7 @@ class Rendezvous:
             fields: Of Machine.
         """
         if self.me.left_attempt != self.attempt.id:
+            self.reason_to_leave = reason
             logger.warning("%s. All workers stop", reason.rstrip("."))
             if failure is None:
                 failure = self._reports.end_attempt()

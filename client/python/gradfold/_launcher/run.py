@@ -37,6 +37,7 @@ from gradfold._launcher.identity import Identity
 from gradfold._launcher.join import DEFAULT_PORT, Join, ServerKeys
 from gradfold._launcher.machine_server import MachineServer
 from gradfold._launcher.membership import Machine
+from gradfold._launcher.monitor import Monitor
 from gradfold._launcher.options import RunOptions, parse_run_options
 from gradfold._launcher.rendezvous import Rendezvous
 from gradfold._launcher.shard_servers import ShardServers
@@ -98,9 +99,19 @@ class _Launcher:
         self._reports = WorkerReports(self._private / "reports", identity, self._record_files)
         self._server: MachineServer | None = None
         self._coordinator = self._start_network()
-        self._dashboard = ""
+        progress_path = self._private / "progress"
+        os.environ[env.PROGRESS] = str(progress_path)
+        self._monitor = Monitor(
+            options, self._name, self._job, self._server, self._store, progress_path
+        )
 
     def run(self) -> None:
+        with self._monitor:
+            if self._server:
+                logger.info("the dashboard is at %s#%s", self._server.dashboard, self._job)
+            self._train()
+
+    def _train(self) -> None:
         _import_torch()
         from gradfold._launcher.agent import Agent
 
@@ -119,18 +130,20 @@ class _Launcher:
                 rendezvous = Rendezvous(
                     client, self._job, machine, options.grace, self._coordinator, self._reports
                 )
-                servers = ShardServers(rendezvous, options.listen, self._server)
+                servers = ShardServers(rendezvous, options.listen, self._summing_server)
                 try:
                     with (
                         client,
                         rendezvous.joined(self._is_own(client.address)),
                         contextlib.closing(servers),
+                        self._monitor.following(rendezvous),
                     ):
                         agent.run(rendezvous, servers, snapshots, self._on_attempt)
                     break
                 except CoordinatorLost as loss:
                     level = logging.WARNING if rendezvous.attempt.id else logging.DEBUG
                     logger.log(level, "%s. All workers restart from the checkpoint", loss)
+                    self._monitor.on_coordinator_lost(str(loss))
                     machine = rendezvous.me
         last_loop = self._reports.last_loop()
         if last_loop >= 0 and store.loop_directory(last_loop + 1).exists():
@@ -160,16 +173,14 @@ class _Launcher:
         if isinstance(self._coordinator, PeerCoordinator):
             record.peers = self._coordinator.peers()
         self._directory.save_record()
-        server = self._server
-        if (
-            server
-            and self._is_own(rendezvous.client.address)
-            and server.dashboard != self._dashboard
-        ):
-            self._dashboard = server.dashboard
-            logger.info(
-                "this machine coordinates the job. Its dashboard is at %s", server.dashboard
-            )
+        self._monitor.on_attempt(rendezvous)
+
+    @property
+    def _summing_server(self) -> MachineServer | None:
+        """Beside a dedicated server, that of a machine may only show the dashboard."""
+        options = self._options
+        is_hidden = options.nnodes.max == 1 or options.listen == "off"
+        return None if options.server and is_hidden else self._server
 
     def _is_own(self, address: str) -> bool:
         return self._server is not None and address == self._server.local_address
@@ -257,11 +268,10 @@ class _Launcher:
         options, record = self._options, self._directory.record
         if options.server:
             coordinator = FixedCoordinator(options.server, self._job, options.timeout)
-            if options.nnodes.max > 1 and options.listen != "off":
-                try:
-                    self._start_server(ServerKeys.random(), [])
-                except LaunchError as error:  # the dedicated server can sum everything
-                    logger.warning("%s", error)
+            try:
+                self._start_server(ServerKeys.random(), [])
+            except LaunchError as error:  # the dedicated server can sum everything
+                logger.warning("%s", error)
             return coordinator
 
         for name in env.CREDENTIALS:  # these are meant for a dedicated server
@@ -292,7 +302,9 @@ class _Launcher:
         if self._options.nnodes.max == 1 or self._options.listen == "off":
             host, ports = addresses.LOOPBACK, [0, 0]
         try:
-            self._server = MachineServer(self._private, keys, self._job, host, ports)
+            self._server = MachineServer(
+                self._private, keys, self._job, host, ports, self._options.dashboard
+            )
         except OSError as error:
             raise LaunchError(f"cannot start the server of this machine: {error}") from None
         self._stack.callback(self._server.close)

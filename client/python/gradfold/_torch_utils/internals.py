@@ -228,6 +228,10 @@ def is_called_by_ddp_reducer() -> bool:
     return frame is None or frame.f_code.co_name == "_engine_run_backward"
 
 
+def is_in_backward() -> bool:
+    return torch._C._current_graph_task_id() != -1
+
+
 def has_own_communication_hook(ddp: DistributedDataParallel) -> bool:
     return bool(ddp._comm_hooks)
 

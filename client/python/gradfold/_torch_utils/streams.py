@@ -50,6 +50,10 @@ class Copy:
             event.synchronize()
         self._events = []
 
+    def is_pending(self) -> bool:
+        """True if a device has not finished the work. Does not block."""
+        return not all(event.query() for _, event in self._events)
+
     def precede(self) -> None:
         """Lets later work of the caller's stream begin after this work. Does not block."""
         for device, event in self._events:

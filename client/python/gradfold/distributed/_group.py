@@ -24,7 +24,7 @@ from gradfold._client.communicator import (
     Segment,
     ShardServer,
 )
-from gradfold._client.metrics import logged
+from gradfold._monitoring.meter import meter
 from gradfold.distributed import _arithmetic
 from gradfold.distributed._bootstrap import PREFIX, Members
 from gradfold.distributed._compression import DTYPES, Bucket
@@ -50,7 +50,6 @@ class Group:
         self.members, self.seconds = members, seconds
         self.calls = 0
         self.stop = threading.Event()
-        self._is_shown = is_shown
         ranks = pair or range(len(members.ranks))
         self.me, self.all = ranks.index(members.me), range(len(ranks))
         worker_of = {rank: i for i, local in enumerate(members.workers()) for rank in local}
@@ -120,8 +119,7 @@ class Group:
 
     def _next_call(self, call: str, seconds: float | None) -> Call:
         self.calls += 1
-        scalars = logged.take() if self._is_shown else {}
-        return Call(call, max(self.seconds if seconds is None else seconds, 0.001), scalars)
+        return Call(call, max(self.seconds if seconds is None else seconds, 0.001))
 
     # -- Waiting ----------------------------------------------------------------------------------
 
@@ -147,6 +145,8 @@ class Group:
                 if stall <= last_stall:
                     wait.progress()
                 last_stall = stall
+                if not is_quiet:
+                    meter.on_stall(stall, self._communicator.missing)
                 try:
                     wait.tick(self._communicator.missing)
                 except Failure as reason:
@@ -155,6 +155,7 @@ class Group:
                     return collective.wait(TICK)
         finally:
             wait.progress()  # which removes the warning of this rank
+            meter.on_stall(0.0, self._communicator.missing)
 
 
 class Pending:

@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 
 import torch
 
+from gradfold._monitoring.meter import Awaited, meter
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.streams import has_streams, side_streams, started
 from gradfold.distributed._watchdog import TICK, Failure
@@ -76,10 +77,24 @@ class Work(compat.Work):
             self.error = error
             return None
 
+    def measure_wait(self) -> None:
+        """The script waits from now on, unless it goes on to another call."""
+        if meter.is_on and self._finisher is None:
+            elements = sum(map(torch.numel, self._outputs)) if self.is_bucket else 0
+            meter.begin_wait(Awaited(id(self), self._ready.is_pending, elements))
+            if self._finisher is not None:  # the call has ended meanwhile
+                meter.end_wait(id(self))
+
+    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
+        if not self.is_bucket and internals.is_in_backward():  # DDP waits for a hook's future
+            self.measure_wait()
+        return super().get_future()
+
     def finish(self) -> None:
         self._end_event()
         self._inputs = []
         self._finisher = threading.get_ident()
+        meter.end_wait(id(self))
         with side_streams(self.devices):
             if self.error:
                 self._inner.set_exception(self.error)
@@ -89,6 +104,7 @@ class Work(compat.Work):
 
     def wait(self, timeout: datetime.timedelta | None = None) -> bool:
         if self._finisher != threading.get_ident():
+            self.measure_wait()
             try:
                 if timeout and not self._done.wait(timeout.total_seconds()):
                     raise Failure(f"timed out: the call is not complete after {timeout}")
@@ -156,6 +172,8 @@ class WorkQueue:
         entry = _Entry(work, start)
         is_callback = threading.current_thread() is self._finisher  # which may wait for the call
         is_simple = is_synchronous and not (work.devices or work.is_compound)
+        if (work.is_bucket or is_synchronous) and not is_callback:
+            work.measure_wait()
         if is_callback or (is_simple and not self._entries and not internals.is_profiling()):
             self._start(entry, start)
             self._finish(entry)
@@ -234,7 +252,8 @@ class WorkQueue:
     def _start(self, entry: _Entry, start: Start) -> None:
         entry.work.error = self._error
         if not self._error:
-            entry.finish = entry.work.run(start)
+            with meter.copying_inputs():
+                entry.finish = entry.work.run(start)
             self._error = self._error or entry.work.error
         entry.is_started = True
 

@@ -1,0 +1,164 @@
+"""The meter, the advice and the history, with a clock that the tests move."""
+
+import dataclasses
+import json
+import math
+import random
+import statistics
+
+import pytest
+
+from gradfold._monitoring import advice, progress
+from gradfold._monitoring.history import MAX_POINTS, History
+from gradfold._monitoring.meter import Awaited, Meter
+from gradfold._monitoring.progress import Progress, StepCost, with_stragglers
+from gradfold._monitoring.status import MachineReport, Status
+
+
+class Worker:
+    """A meter, and the file of its launcher."""
+
+    def __init__(self, path):
+        self.now, self._path = 0.0, path
+        self.meter = Meter(lambda: self.now)
+
+    def step(self, forward, backward, wait, device_lag=0.0):
+        """The last of three buckets ends `wait` seconds after the device is done."""
+        self.now += forward
+        for key in range(3):
+            self.now += backward / 3
+            self.meter.begin_wait(Awaited(key, lambda: device_lag > 0, bucket_elements=100))
+        with self.meter.copying_inputs():
+            self.now += device_lag
+        for key in range(3):
+            self.now += wait / 3
+            self.meter.end_wait(key)
+        self.meter.on_optimizer_step(self)
+
+    @property
+    def progress(self):
+        return progress.read(self._path)
+
+
+@pytest.fixture
+def worker(tmp_path, monkeypatch):
+    (tmp_path / "progress").touch()
+    monkeypatch.setenv("GRADFOLD_PROGRESS", str(tmp_path / "progress"))
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    return Worker(tmp_path / "progress")
+
+
+@pytest.mark.parametrize("device_lag", [0.0, 5.0])
+def test_only_the_wait_after_the_last_bucket_counts(worker, device_lag):
+    worker.step(60, 3, 2)  # compiles
+    for _ in range(8):
+        worker.step(1, 3, 2, device_lag)
+        worker.meter.on_optimizer_step("a second optimizer")
+        with worker.meter.saving():
+            worker.meter.begin_wait(Awaited(7, bool, 0))
+            worker.now += 20
+            worker.meter.end_wait(7)
+    cost = worker.progress.cost
+    assert (cost.compute, cost.wait) == pytest.approx((4 + device_lag, 2))
+    assert cost.gradient_overlap == pytest.approx(2 + device_lag)
+    assert (cost.gradient_elements, cost.last_bucket_elements) == (300, 100)
+    assert worker.progress.step == 9
+
+
+def test_a_loop_over_epochs_has_the_costs_of_optimizer_steps(worker):
+    worker.meter.begin_loop(0, 3, is_resuming=True)
+    for epoch in range(3, 6):
+        worker.meter.on_loop_step(epoch, 10)
+        for _ in range(7):
+            worker.step(1, 0, 1)
+    measured = worker.progress
+    assert (measured.step, measured.total, measured.saved_step) == (5, 10, 3)
+    assert (measured.step_seconds, measured.cost.seconds) == pytest.approx((14, 2))
+
+
+def test_logged_numbers_are_averaged_and_limited(worker):
+    for value in (9, 1, 2):
+        worker.meter.log({"loss": value})
+    worker.step(2, 0, 0)
+    assert worker.progress.metrics == {"loss": 1.5}
+    for wrong in ({"a b": 1}, dict.fromkeys("abcdefgh", 1)):
+        with pytest.raises(ValueError, match="up to 8 numbers"):
+            worker.meter.log(wrong)
+
+
+def test_stragglers_are_found_also_if_they_take_turns():
+    generator, network = random.Random(1), 0.3
+    steps = [[generator.uniform(1, 2) + lag for lag in (0, 0, 0.2)] for _ in range(20)]
+    seconds = statistics.fmean(map(max, steps)) + network
+    machines = [
+        Progress(
+            cost=StepCost(seconds, wait=seconds - statistics.fmean(times)),
+            compute_times=list(times),
+            optimizer_steps=50,
+        )
+        for times in zip(*steps, strict=True)
+    ]
+    assert [cost.network for cost in with_stragglers(machines)] == pytest.approx([network] * 3)
+
+
+def simulated_cost(bytes_per_second, element_bytes):
+    """Ten equal buckets queue for a link. Two machines each send the size of the gradients."""
+    forward, backward, elements, link_free = 0.5, 1.0, 1e7, 0.0
+    transfer = elements / 10 * element_bytes / bytes_per_second
+    for bucket in range(1, 11):
+        link_free = max(link_free, backward * bucket / 10) + transfer
+    wait = link_free - backward
+    return StepCost(
+        seconds=forward + link_free,
+        wait=wait,
+        sent_bytes=elements * element_bytes,
+        gradient_wait=wait,
+        gradient_overlap=10 * transfer - wait,
+        gradient_elements=elements,
+        last_bucket_elements=elements / 10,
+    )
+
+
+@pytest.mark.parametrize("rate", [1e6, 5e6, 1e7, 2e7])
+def test_the_prediction_is_that_of_a_simulated_link(rate):
+    costs = [simulated_cost(rate, 4)] * 2
+    prediction = advice.predict(costs)
+    assert prediction.int8_seconds == pytest.approx(simulated_cost(rate, 1).seconds)
+    assert prediction.sync_every * 1.5 > 1e7 * 0.53 / rate
+    assert f"1.5 s with --sync-every {prediction.sync_every}. Both" in advice.advise(costs)
+
+
+def test_no_advice_without_a_cause():
+    slow = simulated_cost(1e6, 4)
+    assert advice.advise([simulated_cost(1e8, 4)] * 2) == advice.advise([slow]) == ""
+    assert advice.advise([dataclasses.replace(slow, straggler=slow.wait)] * 2) == ""
+    sharded = dataclasses.replace(slow, gradient_wait=0, gradient_elements=0)
+    assert advice.advise([sharded] * 2).endswith("waits for the network")
+
+
+def test_a_long_curve_keeps_its_shape_and_stays_json():
+    history = History()
+    for second in range(20_000):
+        history.add_point("loss", second, math.nan if second % 7 == 0 else second / 100)
+    points = json.loads(json.dumps(history.curves["loss"], allow_nan=False))
+    assert MAX_POINTS / 2 < len(points) <= MAX_POINTS
+    assert points[0][0] < 200 and points[-1][0] > 19_800
+    assert all(value == pytest.approx(time / 100, rel=0.01) for time, value, _ in points if value)
+
+
+@pytest.mark.parametrize(
+    "checkpoints, resumed",
+    [
+        ([(90, 60)], (60, 60)),
+        ([(90, 60), (90, 70), (80, None)], (90, 70)),
+        ([(90, 60), (80, 60)], (80, 60)),
+        ([(90, 60), (None, None)], (None, 60)),
+    ],
+)
+def test_a_lost_machine_may_have_the_newest_checkpoint(checkpoints, resumed):
+    machines = [
+        MachineReport("host", rank, Progress(step=100, saved_step=in_memory), on_disk)
+        for rank, (in_memory, on_disk) in enumerate(checkpoints)
+    ]
+    status = Status("", "", 0, "running", "", machines[0].progress, machines, History(), 0, "", "")
+    assert status.resumed_steps == resumed
