@@ -27,6 +27,7 @@ SIZES = {  # width, layers, length of a text, texts in a batch
     "small": (64, 2, 32, 8),
     "medium": (256, 4, 32, 4),
     "large": (512, 8, 16, 2),
+    "real": (768, 17, 16, 1),  # 121 million parameters
 }
 WARM_UP = 5
 
@@ -87,6 +88,7 @@ def work(bench, rank, workers, rendezvous):
     report = {
         "rank": rank,
         "step_ms": 1e3 * statistics.median(times[warm_up:]),
+        "mean_step_ms": 1e3 * statistics.fmean(times[warm_up:]),
         "peak_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
         "sent_bytes": (sent_bytes() - sent[warm_up]) / int(bench["steps"]),
     }
