@@ -89,6 +89,8 @@ class NewFile:
 class ArchiveSet:
     """Finds intact blobs in several archives, and logs what is damaged.
 
+    A file of a later release is not damaged: add() raises UnknownFormat.
+
     Attributes:
         damage: A message for each damaged file so far.
     """
@@ -252,6 +254,11 @@ class LocalStore:
                 archives.append(Archive(path))
         manifests = sorted((archive.manifest for archive in archives), key=lambda m: m.progress)
         return sum({manifest.loop: manifest.step for manifest in manifests}.values())
+
+    def newest_file_step(self, loop: int) -> int | None:
+        """Returns the step of the newest file of a loop, by its name alone."""
+        names = " ".join(path.name for path in self.loop_directory(loop).glob("*.ckpt"))
+        return max(map(int, re.findall(r"step(\d+)-", names)), default=None)
 
     def persist(self) -> int:
         """Copies the snapshots to files. The caller has their locks.
