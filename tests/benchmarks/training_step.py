@@ -1,8 +1,8 @@
 #!/usr/bin/python3
 """Measures a step of a transformer with AdamW, with one process for each worker.
 
-usage: training_step.py exchange=none|ddp|ddp16|gradfold parameters=small|medium|large steps=N
-                        [warm-up=N] [workers=N] [address=ADDRESS] [library=PATH]
+usage: training_step.py exchange=none|ddp|ddp16|gradfold parameters=small|medium|large|real
+                        steps=N [warm-up=N] [autocast=1] [workers=N] [address=ADDRESS] [library=PATH]
 
 With `workers`, starts so many workers on this machine, and worker 0 prints its report. Without it,
 this process is one worker with the variables of torchrun, and each worker prints its report.
@@ -80,9 +80,9 @@ def work(bench, rank, workers, rendezvous):
         sent.append(sent_bytes())
         began = time.perf_counter()
         opt.zero_grad(set_to_none=True)
-        torch.nn.functional.cross_entropy(
-            trained(x[:, :-1]).flatten(0, 1), x[:, 1:].flatten()
-        ).backward()
+        with torch.autocast("cpu", enabled=bench.get("autocast") == "1"):
+            scores = trained(x[:, :-1]).flatten(0, 1)
+        torch.nn.functional.cross_entropy(scores.float(), x[:, 1:].flatten()).backward()
         opt.step()
         times.append(time.perf_counter() - began)
     report = {

@@ -5,7 +5,6 @@
 
 import json
 import os
-import signal
 import subprocess
 import tempfile
 import time
@@ -457,20 +456,3 @@ class Dashboard(unittest.TestCase):
                     self.assertLessEqual(
                         self.browser.run("return document.documentElement.scrollWidth"), width
                     )
-
-
-@pytest.mark.exhaustive
-def test_screenshot_for_the_documentation():
-    """Makes docs/images/dashboard.png: one of four workers is a straggler now and then."""
-    os.makedirs(SCREENSHOTS, exist_ok=True)
-    with Server() as server, Workers() as workers, Browser() as browser:
-        training = start_training(workers, "{}:{}".format(*server.address), "digits", 0.25)
-        browser.look(1000)
-        browser.open("http://{}:{}/#digits".format(*server.admin))
-        for _ in range(5):
-            time.sleep(6)
-            os.kill(training[2].pid, signal.SIGSTOP)
-            time.sleep(0.5)
-            os.kill(training[2].pid, signal.SIGCONT)
-        time.sleep(6)
-        browser.picture(os.path.join(SCREENSHOTS, "dashboard.png"))

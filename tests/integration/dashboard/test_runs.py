@@ -124,10 +124,12 @@ def test_a_slow_link_a_straggler_a_crash_and_a_lost_machine(tmp_path):
         first.vanish()
         page.shows(r"waiting at step \d+ of 5,000: host0 was lost", "lost")
         first.clear()
+        (network.held / "sleep").touch()
         first.start("spare")
         page = Page(browser, first)
         history = f"(?s:.*)host0 was lost. The next step came after(?s:.*){crash}"
-        page.shows(f"running at(?s:.*)\nspare\t{history}", "replaced")
+        # This picture is docs/images/dashboard.png.
+        page.shows(f"running at(?s:.*)\nspare\t.*\nhost1 straggler{history}", "replaced")
         assert page.samples("interruptions_total") == {"": 2}
         assert 0 < page.samples("goodput_ratio")[""] < 1
         report = json.loads(fetch(f"{page.url}v1/jobs/training/run"))
@@ -136,6 +138,7 @@ def test_a_slow_link_a_straggler_a_crash_and_a_lost_machine(tmp_path):
 
         (network.held / "bug").touch()
         page.shows(f"failed at step .*{crash}", "failed")
+        assert "has destroyed" not in browser.text()  # which is only a consequence
         assert [machine.status() for machine in network.machines] == [1, 1, 1]
         assert re.match(rf"train-\w+  failed at step .*{crash}", second.shell("gradfold status"))
 

@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import json
 import logging
+import os
 import socket
 import threading
 import time
@@ -78,6 +79,7 @@ class Monitor:
         self._update_time = self._step_time = time.monotonic()
         self._has_ended = False  # the workers of `_attempt` have stopped
         self._is_interrupted = False  # the newest interruption is of `_attempt`, and goes on
+        self._knows_cause = False  # of that interruption, and not only a consequence
         self._pause_start: float | None = None  # the last step before the newest interruption
         self._final: tuple[State, str] | None = None
         self._has_advised = False
@@ -152,6 +154,10 @@ class Monitor:
                 self._final = "stopped", f"{self._host} has got a signal"
             else:
                 self._final = "failed", str(error).removeprefix("giving up: ")
+                if self._rendezvous:
+                    self._note_interruption(self._rendezvous)
+                if self._is_interrupted and not self._knows_cause:  # the others have left already
+                    self._interrupt(self._final[1])
 
     # -- Publishing -------------------------------------------------------------------------------
 
@@ -252,7 +258,7 @@ class Monitor:
             machines=self._reports if self._attempt.id else [],
             history=history,
             useful_seconds=history.kept_seconds + useful_seconds,
-            directory=str(self._store.directory),
+            directory=_abbreviated(self._store.directory),
             advice=self._advise(),
         )
         if is_current and mine.progress.metrics_version != before.metrics_version:
@@ -274,8 +280,9 @@ class Monitor:
             return "waiting", f"{_were_lost(lost)}. Start the command there, or on another machine"
         if view is None:
             return "waiting", _NO_SERVER
-        is_training = self._progress.attempt == self._attempt.id and self._progress.trained_seconds
-        is_resuming = self._pause_start is not None and self._progress.step and not is_training
+        is_resuming = (
+            self._pause_start is not None and self._progress.step and not self._is_training
+        )
         if self._has_ended or is_resuming:
             return "restarting", self._history.interruptions[-1]["cause"]
         current = [m for m in self._reports if m.progress.attempt == self._attempt.id]
@@ -285,7 +292,7 @@ class Monitor:
                 "waiting",
                 f"{host} has waited {duration(wait.waited_seconds)} for {wait.waiting_for}",
             )
-        if not is_training:
+        if not self._is_training:
             return "running", "no step is complete yet"
         quiet = now - self._step_time
         if quiet > _QUIET_SECONDS + 3 * self._progress.cost.seconds:
@@ -329,15 +336,19 @@ class Monitor:
             self._is_interrupted = False
 
     def _interrupt(self, cause: str, is_certain: bool = True) -> None:
+        cause = cause.partition("\n\n")[0]  # PyTorch appends a stack to the error of a future
         if not self._is_interrupted:
-            self._is_interrupted = True
             now = time.monotonic()
-            self._pause_start = (
-                self._step_time if self._progress.attempt == self._attempt.id else now
-            )
+            self._is_interrupted, self._knows_cause = True, False
+            self._pause_start = self._step_time if self._is_training else now
             self._history.add_interruption(time.time() - (now - self._pause_start), cause)
-        elif is_certain:
-            self._history.interruptions[-1]["cause"] = cause
+        if is_certain:
+            self._history.interruptions[-1]["cause"], self._knows_cause = cause, True
+
+    @property
+    def _is_training(self) -> bool:
+        """The workers of the current attempt have made a step."""
+        return self._progress.attempt == self._attempt.id and self._progress.trained_seconds > 0
 
     def _advise(self) -> str:
         """The status has the advice for as long as it holds. The log gets it once."""
@@ -355,6 +366,11 @@ class Monitor:
             logger.info("%s", text)
         self._has_advised = True
         return text
+
+
+def _abbreviated(path: Path) -> str:
+    home = os.path.expanduser("~")
+    return f"~/{path.relative_to(home)}" if path.is_relative_to(home) else str(path)
 
 
 def _were_lost(hosts: list[str]) -> str:

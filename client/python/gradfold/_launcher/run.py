@@ -173,6 +173,8 @@ class _Launcher:
         if isinstance(self._coordinator, PeerCoordinator):
             record.peers = self._coordinator.peers()
         self._directory.save_record()
+        if self._options.nnodes.max > 1 and self._is_own(rendezvous.client.address):
+            logger.info("this machine coordinates the job")
         self._monitor.on_attempt(rendezvous)
 
     @property
