@@ -153,11 +153,12 @@ class Monitor:
             elif isinstance(error, KeyboardInterrupt):
                 self._final = "stopped", f"{self._host} has got a signal"
             else:
-                self._final = "failed", str(error).removeprefix("giving up: ")
+                reason = str(error).removeprefix("giving up: ")
+                self._final = "failed", reason
                 if self._rendezvous:
                     self._note_interruption(self._rendezvous)
                 if self._is_interrupted and not self._knows_cause:  # the others have left already
-                    self._interrupt(self._final[1])
+                    self._interrupt(reason)
 
     # -- Publishing -------------------------------------------------------------------------------
 
