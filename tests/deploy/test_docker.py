@@ -194,6 +194,11 @@ def start_training(host, join, docker_options="--network host", launcher_options
     host.sh(f"GRADFOLD_JOIN={join}\n{recipe}")
 
 
+def wait_for_step(hosts, step):
+    line = f"step {step}:"
+    until(lambda: any(line in host.sh("docker logs training") for host in hosts), line)
+
+
 def finish_training(host):
     """Returns the log. The host must have summed a shard, at an address that the other reaches."""
     host.wait_for("docker ps -a --filter status=exited | grep training")
@@ -239,15 +244,9 @@ def test_a_training_on_two_hosts_survives_a_killed_container_and_a_restarted_hos
     first.sh("docker cp training:/results /tmp && test -s /tmp/results/sum.pt")
     start_training(second, join)
 
-    def wait_for_step(step):
-        def logs():
-            return "".join(host.sh("docker logs training") for host in hosts)
-
-        until(lambda: f"step {step}:" in logs(), f"step {step}")
-
-    wait_for_step(100)
+    wait_for_step(hosts, 100)
     first.sh("kill -9 $(docker inspect -f '{{.State.Pid}}' training)")
-    wait_for_step(700)
+    wait_for_step(hosts, 700)
     second.restart()
     logs = "\n".join(finish_training(host) for host in hosts)
     assert "attempt 3" in logs and logs.count("step 0:") == 1
@@ -258,10 +257,20 @@ def test_a_training_on_two_hosts_survives_a_killed_container_and_a_restarted_hos
         host.sh("docker rm training && docker volume rm checkpoints")
         ports = "-p 7433:7433 -p 127.0.0.1:7435:7435"
         start_training(host, join, ports, f"--listen {host.address}:7433 --dashboard 0.0.0.0:7435")
-    wait_for_step(100)
+    wait_for_step(hosts, 100)
     assert "training" in dashboard_jobs(first, first.sh("docker logs training"), "127.0.0.1:7435")
     undisturbed = "\n".join(finish_training(host) for host in hosts)
     assert weights_in(logs) == weights_in(undisturbed) == 2 * weights_in(logs)[:1] != []
+
+
+def test_containers_with_the_same_bridge_address_are_told_what_to_change(new_host):
+    first, second = hosts = new_host(), new_host()
+    join = f"{secrets.token_hex(16)}@{first.address},{second.address}"
+    for host in hosts:
+        start_training(host, join, "-p 7433:7433")
+    first.wait_for("docker logs training 2>&1 | grep -E 'go through|sums a shard'")
+    assert "--listen sets the address" in first.sh("docker logs training")
+    wait_for_step(hosts, 100)
 
 
 def test_compose_resumes_after_a_killed_worker_with_the_weights_of_a_dedicated_server(new_host):
