@@ -2,7 +2,8 @@
 """Measures a step of a transformer with AdamW, with one process for each worker.
 
 usage: training_step.py exchange=none|ddp|ddp16|gradfold parameters=small|medium|large|real
-                        steps=N [warm-up=N] [autocast=1] [workers=N] [address=ADDRESS] [library=PATH]
+                        steps=N [warm-up=N] [autocast=1]
+                        [workers=N] [address=ADDRESS] [library=PATH]
 
 With `workers`, starts so many workers on this machine, and worker 0 prints its report. Without it,
 this process is one worker with the variables of torchrun, and each worker prints its report.
