@@ -1,5 +1,6 @@
 #include "runs.h"
 
+#include <errno.h>
 #include <glob.h>
 #include <limits.h>
 #include <stdlib.h>
@@ -28,7 +29,7 @@ static json_t *read_run(const char *path)
     FILE *file = fopen(path, "re");
     if (file == NULL)
         return NULL;
-    const bool has_launcher = flock(fileno(file), LOCK_SH | LOCK_NB) != 0;
+    const bool has_launcher = flock(fileno(file), LOCK_SH | LOCK_NB) != 0 && errno == EWOULDBLOCK;
     json_t *run = NULL;
     for (int i = 0; i < READS && run == NULL && fseek(file, 0, SEEK_SET) == 0; i++)
         run = json_loadf(file, 0, NULL);

@@ -122,12 +122,12 @@ def test_a_slow_link_a_straggler_a_crash_and_a_lost_machine(tmp_path):
         page.shows(f"running at(?s:.*){crash}. The next step came after")
 
         first.vanish()
-        page.shows(r"waiting at step \d+ of 5,000: host0 was lost", "lost")
+        page.shows(r"waiting at step \d+ of 5,000: host2 has lost contact with host0", "lost")
         first.clear()
         (network.held / "sleep").touch()
         first.start("spare")
         page = Page(browser, first)
-        history = f"(?s:.*)host0 was lost. The next step came after(?s:.*){crash}"
+        history = f"(?s:.*)lost contact with host0. The next step came after(?s:.*){crash}"
         # This picture is docs/images/dashboard.png.
         page.shows(f"running at(?s:.*)\nspare\t.*\nhost1 straggler{history}", "replaced")
         assert page.samples("interruptions_total") == {"": 2}

@@ -144,3 +144,12 @@ def test_only_finished_jobs_in_the_default_directory_expire(tmp_path, monkeypatc
             directory.save_record()
     checkpoint_directory.delete_expired()
     assert [job.name for job in days_since_end if job.exists()] == ["new", "stopped", "own"]
+
+
+def test_a_busy_port_of_the_dashboard_stops_no_training(tmp_path, caplog):
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        address = "{}:{}".format(*busy.getsockname())
+        server = MachineServer(tmp_path, ServerKeys.random(), "job", "127.0.0.1", [0], address)
+    with contextlib.closing(server):
+        assert not server.has_had_visitors() and server.has_had_visitors()  # the first question
+    assert f"cannot show the dashboard at {address}" in caplog.text

@@ -3,8 +3,11 @@
 import dataclasses
 import json
 import math
+import os
 import random
 import statistics
+import subprocess
+import sys
 
 import pytest
 
@@ -74,6 +77,31 @@ def test_a_loop_over_epochs_has_the_costs_of_optimizer_steps(worker):
     measured = worker.progress
     assert (measured.step, measured.total, measured.saved_step) == (5, 10, 3)
     assert (measured.step_seconds, measured.cost.seconds) == pytest.approx((14, 2))
+
+
+def test_steps_after_a_break_have_no_total(worker):
+    worker.meter.begin_loop(0, 0, is_resuming=False)
+    worker.meter.on_loop_step(12, 1000)
+    worker.meter.end_loop()
+    worker.step(1, 0, 0)
+    assert (worker.progress.step, worker.progress.total) == (13, 0)
+
+
+def test_a_child_process_does_not_report_for_its_worker(worker):
+    worker.step(1, 0, 0)
+    code = "from gradfold._monitoring.meter import meter; meter.on_checkpoint(5)"
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run([sys.executable, "-c", code], env=variables, check=True)
+    assert (worker.progress.step, worker.progress.saved_step) == (1, None)
+
+
+def test_a_pipeline_waits_for_other_ranks(worker):
+    for _ in range(4):
+        worker.meter.begin_wait(Awaited(7, bool, 0, is_message=True))
+        worker.now += 3
+        worker.meter.end_wait(7)
+        worker.step(3, 0, 0)
+    assert [cost.network for cost in with_stragglers([worker.progress] * 2)] == [0, 0]
 
 
 def test_logged_numbers_are_averaged_and_limited(worker):

@@ -473,6 +473,8 @@ class CheckpointManager:
 
     def close(self) -> None:
         """Releases all resources. Needs no other rank, and may be called repeatedly."""
+        if self in _open_managers:
+            meter.end_loop()
         _open_managers.discard(self)
         self._loaded = None
         self._variables = None

@@ -29,6 +29,7 @@ logger = logging.getLogger(__name__)
 _START_SECONDS = 30.0
 _RETRY_SECONDS = 0.5
 _MAX_SOCKET_PATH = 107
+_ANY_LOCAL_PORT = f"{addresses.LOOPBACK}:0"
 
 _DIE_WITH_LAUNCHER = """import ctypes, os, sys
 ctypes.CDLL(None).prctl(1, 9)
@@ -65,7 +66,7 @@ class MachineServer:
         job: str,
         host: str,
         ports: Sequence[int],
-        dashboard: str = f"{addresses.LOOPBACK}:0",
+        dashboard: str = _ANY_LOCAL_PORT,
     ) -> None:
         self._gradfoldd = find_gradfoldd() or ""
         if not self._gradfoldd:
@@ -75,7 +76,7 @@ class MachineServer:
         self._socket = str(directory / "socket")
         if len(os.fsencode(self._socket)) > _MAX_SOCKET_PATH:
             self._socket = ""
-        self._admin = dashboard
+        self._admin = _usable(dashboard)
         self._dashboard_key = os.environ.get(env.DASHBOARD_KEY) or secrets.token_hex(16)
         self.port = 0
         self.dashboard = ""
@@ -185,6 +186,20 @@ class MachineServer:
 def _write_secret(path: Path, content: bytes) -> None:
     path.touch(0o600)
     path.write_bytes(content)
+
+
+def _usable(dashboard: str) -> str:
+    """A training must not fail because of the address of its dashboard."""
+    host, port = addresses.split(dashboard)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        socket.create_server((host, port), family=family).close()
+    except OSError as error:
+        logger.warning(
+            "cannot show the dashboard at %s: %s", dashboard, os.strerror(error.errno or 0)
+        )
+        return _ANY_LOCAL_PORT
+    return dashboard
 
 
 def _free_port() -> int:

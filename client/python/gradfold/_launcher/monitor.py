@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal
 
 from gradfold._checkpoint.local_store import LocalStore
 from gradfold._launcher.errors import LaunchError
@@ -40,6 +41,8 @@ _ADVICE_STEPS, _ADVICE_SECONDS = 4, 5.0  # that are measured before the advice
 _NO_SERVER = "the server of the job does not answer"
 _STEP_CURVE = "seconds a step"  # no logged name has spaces
 
+_Kind = Literal["machine", "worker", "consequence"]
+
 
 class Monitor:
     """Reports on the run within a `with` block. How that block ends is the final state.
@@ -63,7 +66,7 @@ class Monitor:
         self._options, self._name, self._job = options, name, job
         self._server, self._store, self._progress_path = server, store, progress_path
         self._host = socket.gethostname()
-        self._file = StatusFile(f"{name}.{store.directory.name}")
+        self._file = StatusFile(store.directory)
         self._own = server and StatusServer(server.local_address, server.token, job)
         self._coordinator: StatusServer | None = None
         self._closed = threading.Event()
@@ -79,7 +82,7 @@ class Monitor:
         self._update_time = self._step_time = time.monotonic()
         self._has_ended = False  # the workers of `_attempt` have stopped
         self._is_interrupted = False  # the newest interruption is of `_attempt`, and goes on
-        self._knows_cause = False  # of that interruption, and not only a consequence
+        self._kind: _Kind = "consequence"  # of the cause that this interruption has so far
         self._pause_start: float | None = None  # the last step before the newest interruption
         self._final: tuple[State, str] | None = None
         self._has_advised = False
@@ -122,7 +125,7 @@ class Monitor:
     def on_coordinator_lost(self, reason: str) -> None:
         with self._lock:
             if self._attempt.id and not self._has_ended:
-                self._interrupt(reason, is_certain=False)
+                self._interrupt(reason, "consequence")
                 self._has_ended = True
 
     def on_attempt(self, rendezvous: Rendezvous) -> None:
@@ -157,8 +160,8 @@ class Monitor:
                 self._final = "failed", reason
                 if self._rendezvous:
                     self._note_interruption(self._rendezvous)
-                if self._is_interrupted and not self._knows_cause:  # the others have left already
-                    self._interrupt(reason)
+                if self._is_interrupted and self._kind == "consequence":  # others have left
+                    self._interrupt(reason, "worker")
 
     # -- Publishing -------------------------------------------------------------------------------
 
@@ -181,7 +184,7 @@ class Monitor:
             self._host,
             self._rank,
             own,
-            self._store.newest_file_step(own.loop),
+            self._store.newest_file_step(own.loop or 0),
             bool(rendezvous and self._own and rendezvous.client.address == self._own.address),
         )
         reports = self._exchange(rendezvous, mine)
@@ -237,7 +240,7 @@ class Monitor:
         if has_stepped:
             self._step_time = now
         if self._rendezvous:
-            self._note_interruption(self._rendezvous)
+            self._note_interruption(self._rendezvous, has_stepped)
         if has_stepped and self._pause_start is not None and not self._is_interrupted:
             history.interruptions[-1]["seconds"] = now - self._pause_start
             self._pause_start = None
@@ -278,12 +281,11 @@ class Monitor:
             return "waiting", f"the job has {len(hosts)} of {count} machines: {', '.join(hosts)}"
         lost = self._lost_hosts(view)
         if lost and (view is None or len(view.present) < len(self._attempt.members)):
-            return "waiting", f"{_were_lost(lost)}. Start the command there, or on another machine"
+            return "waiting", f"{self._describe_loss(lost)}. Another machine can replace a dead one"
         if view is None:
             return "waiting", _NO_SERVER
-        is_resuming = (
-            self._pause_start is not None and self._progress.step and not self._is_training
-        )
+        is_paused = self._pause_start is not None and not self._is_training
+        is_resuming = is_paused and _STEP_CURVE in self._history.curves
         if self._has_ended or is_resuming:
             return "restarting", self._history.interruptions[-1]["cause"]
         current = [m for m in self._reports if m.progress.attempt == self._attempt.id]
@@ -315,7 +317,7 @@ class Monitor:
         ]
         return list((collections.Counter(hosts) - collections.Counter(survivors)).elements())
 
-    def _note_interruption(self, rendezvous: Rendezvous) -> None:
+    def _note_interruption(self, rendezvous: Rendezvous, has_stepped: bool = False) -> None:
         """Finds the first cause. It may show only after its consequences."""
         view, me, attempt = rendezvous.view, rendezvous.me, self._attempt
         if not attempt.id:
@@ -324,27 +326,31 @@ class Monitor:
         machines = [me, *view.leases] if view else [me]
         failed = [m for m in machines if m.failure and m.left_attempt == attempt.id]
         if lost := self._lost_hosts(view):
-            self._interrupt(_were_lost(lost))
+            self._interrupt(self._describe_loss(lost), "machine")
         elif failed:
             first = min(failed, key=lambda machine: (machine.is_consequence, machine.failed_at))
-            self._interrupt(first.failure, is_certain=not first.is_consequence)
+            self._interrupt(first.failure, "consequence" if first.is_consequence else "worker")
         elif view is None:
-            self._interrupt(_NO_SERVER, is_certain=False)
+            self._interrupt(_NO_SERVER, "consequence")
         elif self._has_ended:
             reason = rendezvous.reason_to_leave or "the machines have met again"
-            self._interrupt(reason, is_certain=False)
-        else:
+            self._interrupt(reason, "consequence")
+        elif has_stepped:
             self._is_interrupted = False
 
-    def _interrupt(self, cause: str, is_certain: bool = True) -> None:
+    def _interrupt(self, cause: str, kind: _Kind) -> None:
         cause = cause.partition("\n\n")[0]  # PyTorch appends a stack to the error of a future
         if not self._is_interrupted:
             now = time.monotonic()
-            self._is_interrupted, self._knows_cause = True, False
+            self._is_interrupted, self._kind = True, kind
             self._pause_start = self._step_time if self._is_training else now
             self._history.add_interruption(time.time() - (now - self._pause_start), cause)
-        if is_certain:
-            self._history.interruptions[-1]["cause"], self._knows_cause = cause, True
+        if kind != "consequence" and self._kind in (kind, "consequence"):
+            self._history.interruptions[-1]["cause"], self._kind = cause, kind
+
+    def _describe_loss(self, hosts: list[str]) -> str:
+        """A machine cannot tell another one's death from a partition."""
+        return f"{self._host} has lost contact with {', '.join(hosts)}"
 
     @property
     def _is_training(self) -> bool:
@@ -372,10 +378,6 @@ class Monitor:
 def _abbreviated(path: Path) -> str:
     home = os.path.expanduser("~")
     return f"~/{path.relative_to(home)}" if path.is_relative_to(home) else str(path)
-
-
-def _were_lost(hosts: list[str]) -> str:
-    return f"{', '.join(hosts)} {'was' if len(hosts) == 1 else 'were'} lost"
 
 
 def _speaks(rendezvous: Rendezvous) -> bool:

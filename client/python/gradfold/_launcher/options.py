@@ -424,6 +424,8 @@ def parse_run_options(argv: Sequence[str]) -> RunOptions:
         parser.error(f"--node-rank must be less than --nnodes, which is {args.nnodes.max}")
     if args.outer_momentum is not None and not args.sync_every:
         parser.error("--outer-momentum needs --sync-every")
+    if not re.fullmatch("|[0-9a-f]{32,64}", os.environ.get(env.DASHBOARD_KEY, "")):
+        parser.error(f"{env.DASHBOARD_KEY} needs 32 to 64 of 0-9 a-f: use `openssl rand -hex 16`")
     if args.compression is None:
         args.compression = "int4" if args.sync_every else "none"
     return RunOptions(**vars(args))

@@ -9,7 +9,9 @@ import fcntl
 import logging
 import os
 import time
+import zlib
 from collections.abc import Iterator
+from pathlib import Path
 
 from gradfold import errors
 from gradfold._client.client import Client
@@ -25,13 +27,14 @@ _LEASE_SECONDS = 10.0
 class StatusFile:
     """A file that `gradfold status` finds on this machine. client/cli/runs.c reads it."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, checkpoints: Path) -> None:
+        """checkpoints: The directory that this launcher has locked."""
         directory = checkpoint_directory.default_root().with_name("gradfold-status")
+        name = f"{checkpoints.parent.name}.{zlib.crc32(os.fsencode(checkpoints)):08x}.json"
         self._descriptor: int | None = None
         try:
             directory.mkdir(0o700, parents=True, exist_ok=True)
-            self._descriptor = os.open(directory / f"{name}.json", os.O_RDWR | os.O_CREAT, 0o600)
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX)
+            self._descriptor = os.open(directory / name, os.O_RDWR | os.O_CREAT, 0o600)
             os.ftruncate(self._descriptor, 0)
             for path in directory.glob("*.json"):
                 if time.time() > path.stat().st_mtime + checkpoint_directory.EXPIRY_SECONDS:
@@ -42,6 +45,8 @@ class StatusFile:
     def write(self, report: bytes) -> None:
         """Overwrites the file in place. A new file would wait for the disk, behind checkpoints."""
         if self._descriptor is not None:
+            with contextlib.suppress(OSError):  # a reader may have the lock until the next time
+                fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             with contextlib.suppress(OSError):
                 os.pwrite(self._descriptor, report.ljust(os.fstat(self._descriptor).st_size), 0)
 

@@ -63,6 +63,7 @@ class Awaited(NamedTuple):
     key: int
     is_computing: Callable[[], bool]  # a device has not finished the inputs yet
     bucket_elements: int  # 0 unless it is a bucket of DDP
+    is_message: bool = False  # a send or a receive, which mostly waits for the other rank
 
 
 class Meter:
@@ -106,10 +107,15 @@ class Meter:
             self._progress.step_seconds = 0.0
             self._progress.saved_step = step if is_resuming else None
 
+    def end_loop(self) -> None:
+        with self._lock:
+            self._loop_steps = None
+
     def on_loop_step(self, completed: int, total: int) -> None:
         """Is called before each step of a checkpointed loop, and after the last one."""
         with self._lock:
-            assert self._loop_steps
+            if self._loop_steps is None:
+                return
             self._add_step(self._loop_steps)
             self._progress.step, self._progress.total = completed, total
             self._progress.step_seconds = self._loop_steps.mean.seconds
@@ -130,7 +136,7 @@ class Meter:
             if self._optimizer_steps.steps:
                 self._set_cost(self._optimizer_steps)
             if self._loop_steps is None:
-                self._progress.step += 1
+                self._progress.step, self._progress.total = self._progress.step + 1, 0
                 self._progress.step_seconds = self._optimizer_steps.mean.seconds
             self.publish()
 
@@ -234,6 +240,8 @@ class Meter:
             self._awaited = None
             seconds = 0.0 if self._is_saving else self._clock() - self._wait_time
             self._totals["wait"] += seconds
+            if awaited.is_message:
+                self._totals["straggler"] += seconds
             if awaited.bucket_elements:
                 self._totals["gradient_wait"] += seconds
                 self._totals["last_bucket_elements"] += awaited.bucket_elements

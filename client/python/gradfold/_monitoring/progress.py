@@ -1,6 +1,8 @@
 """What a worker tells its launcher about its steps. Each local rank overwrites a page of a file."""
 
 import contextlib
+import fcntl
+import functools
 import json
 import os
 from collections.abc import Sequence
@@ -17,7 +19,7 @@ class StepCost:
 
     seconds: float = 0.0
     wait: float = 0.0  # in which the script has waited for collectives
-    straggler: float = 0.0  # the part of `wait` for slower machines. See with_stragglers()
+    straggler: float = 0.0  # the part of `wait` for other ranks. See with_stragglers()
     sent_bytes: float = 0.0  # by the busiest network interface of the machine
     gradient_wait: float = 0.0  # the part of `wait` that is for DDP's buckets
     gradient_overlap: float = 0.0  # in which buckets have travelled while the script computed
@@ -36,7 +38,7 @@ class StepCost:
 @dataclass
 class Progress:
     attempt: str = ""  # its id
-    loop: int = 0  # the number of the checkpointed loop
+    loop: int | None = None  # the number of the checkpointed loop, if the script has begun one
     step: int = 0  # completed steps of that loop; without one, optimizer steps
     total: int = 0  # 0 if it is unknown
     step_seconds: float = 0.0  # the mean of the last steps; 0 before the first one is complete
@@ -60,15 +62,21 @@ class Progress:
         return replace(cls(**fields), cost=StepCost(**fields["cost"]))
 
 
+@functools.cache
+def _open(path: str) -> int:
+    return os.open(path, os.O_WRONLY)
+
+
 def write(path: str, local_rank: int, progress: Progress) -> None:
-    """Does nothing in a sandbox that hides the launcher's files."""
+    """The first process of a rank keeps a lock on its page, so that its children cannot write.
+
+    Does nothing in a sandbox that hides the launcher's files.
+    """
     page = progress.to_json().encode().ljust(_PAGE_BYTES)[:_PAGE_BYTES]
+    offset = local_rank * _PAGE_BYTES
     with contextlib.suppress(OSError):
-        descriptor = os.open(path, os.O_WRONLY)
-        try:
-            os.pwrite(descriptor, page, local_rank * _PAGE_BYTES)
-        finally:
-            os.close(descriptor)
+        fcntl.lockf(_open(path), fcntl.LOCK_EX | fcntl.LOCK_NB, _PAGE_BYTES, offset)
+        os.pwrite(_open(path), page, offset)
 
 
 def read(path: Path) -> Progress | None:
@@ -110,4 +118,7 @@ def with_stragglers(machines: Sequence[Progress]) -> list[StepCost]:
         of_slowest_machine = max(sum(own[step] for step in steps) for own in times)
         longest += (of_slowest_steps - of_slowest_machine) / len(steps)
     costs = [machine.cost for machine in machines]
-    return [replace(cost, straggler=min(longest - cost.compute, cost.wait)) for cost in costs]
+    return [
+        replace(cost, straggler=min(max(longest - cost.compute, cost.straggler), cost.wait))
+        for cost in costs
+    ]

@@ -106,7 +106,9 @@ class Status:
             yield "goodput", f"{100 * self.goodput:.0f} % of {duration(self.history.seconds)}"
 
     def checkpoint_facts(self) -> Iterator[tuple[str, str]]:
-        if not self.machines:
+        if self.progress.loop is None:
+            if self.progress.step:
+                yield "automatic checkpoints", "none: the script needs steps() or an integration"
             return
         without_one, on_disk = self.resumed_steps
         if self.state not in FINAL_STATES:
@@ -119,8 +121,9 @@ class Status:
             f"step {machine.file_step:,} on {name}"
             for name, machine in self._named_machines()
             if machine.file_step is not None
+            and (machine.host == self.host or self.state not in FINAL_STATES)  # others write on
         ]
-        yield "checkpoint files", ", ".join(files) or "none"
+        yield "checkpoint files", ", ".join(files) or "none of this loop"
         if files:
             yield f"directory on {self.host}", self.directory
 
@@ -129,7 +132,7 @@ class Status:
         text = f"repeats {counted(steps, 'step')}"
         if steps and self.progress.step_seconds:
             text += f" ({duration(steps * self.progress.step_seconds)})"
-        return text if resumed_step is not None else f"{text}: there is no checkpoint"
+        return text if resumed_step is not None else f"{text}: this loop has no checkpoint"
 
     def _trend(self, name: str) -> str:
         values = [value for _, value, _ in self.history.curves.get(name, []) if value is not None]
@@ -214,10 +217,11 @@ class Status:
             ("remaining_seconds", "-", self.remaining_seconds),
             ("goodput_ratio", "-", self.goodput),
             ("interruptions_total", "-", self.history.interruption_count),
-            ("steps_at_risk", "one_machine", max(progress.step - (without_one or 0), 0)),
-            ("steps_at_risk", "all_machines", max(progress.step - (on_disk or 0), 0)),
             *(("logged", name, value) for name, value in self.metrics.items()),
         ]
+        if progress.loop is not None:
+            for loss, step in (("one_machine", without_one), ("all_machines", on_disk)):
+                samples.append(("steps_at_risk", loss, max(progress.step - (step or 0), 0)))
         for row in self.machine_rows():
             label = re.sub(r"[^A-Za-z0-9._-]", "_", row["name"])
             for name in ("compute_seconds", "network_seconds", "straggler_seconds", "sent_bytes"):

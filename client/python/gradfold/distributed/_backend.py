@@ -183,6 +183,7 @@ class Backend(compat.Backend):
 
     def _work(self, title: str, inputs: Tensors, outputs: Tensors) -> Work:
         work = Work(f"{self._name}:{title}", inputs, outputs)
+        work.is_message = title.startswith(("send", "recv"))
         self._devices |= work.devices
         return work
 

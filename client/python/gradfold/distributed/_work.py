@@ -41,6 +41,7 @@ class Work(compat.Work):
     Attributes:
         is_compound: The start itself waits for collectives, so the script must not run it.
         is_bucket: The call is independent of the buckets before it.
+        is_message: The call is a send or a receive.
     """
 
     def __init__(self, title: str, inputs: Sequence[torch.Tensor], outputs: Sequence[torch.Tensor]):
@@ -49,7 +50,7 @@ class Work(compat.Work):
         self.error: Exception | None = None
         self.tick: Callable[[], None] = lambda: None  # called again and again during wait()
         self.give_up: Callable[[Failure], bool] = lambda error: False  # True: the call will end
-        self.is_compound = self.is_bucket = False
+        self.is_compound = self.is_bucket = self.is_message = False
         self._inputs, self._outputs = list(inputs), list(outputs)
         self._done = threading.Event()
         self._finisher: int | None = None  # the thread that runs the callbacks of the future
@@ -81,7 +82,7 @@ class Work(compat.Work):
         """The script waits from now on, unless it goes on to another call."""
         if meter.is_on and self._finisher is None:
             elements = sum(map(torch.numel, self._outputs)) if self.is_bucket else 0
-            meter.begin_wait(Awaited(id(self), self._ready.is_pending, elements))
+            meter.begin_wait(Awaited(id(self), self._ready.is_pending, elements, self.is_message))
             if self._finisher is not None:  # the call has ended meanwhile
                 meter.end_wait(id(self))
 
