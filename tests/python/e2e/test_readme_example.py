@@ -1,4 +1,4 @@
-"""Runs the NumPy program of docs/parameter-server.md."""
+"""Runs the NumPy programs of the README and of docs/parameter-server.md."""
 
 from pages import pasted
 from test_examples import run_all
@@ -8,3 +8,8 @@ def test_the_numpy_program(address):
     program = pasted("docs/parameter-server.md", "# push_pull.py", "python")
     [said] = run_all([["-c", program.replace("127.0.0.1:7433", address)]])
     assert said == "[[2. 2. 2.]\n [2. 2. 2.]] 2\n"
+
+
+def test_the_parameter_server_in_ten_lines(address):
+    program = pasted("README.md", "ten-lines", "python")
+    assert run_all([["-c", program.replace("127.0.0.1:7433", address)]]) == ["[1. 1. 1.]\n"]

@@ -153,6 +153,7 @@ def test_the_prediction_is_that_of_a_simulated_link(rate):
     prediction = advice.predict(costs)
     assert prediction.int8_seconds == pytest.approx(simulated_cost(rate, 1).seconds)
     assert prediction.sync_every * 1.5 > 1e7 * 0.53 / rate
+    assert 1.5 < prediction.diloco_seconds < 1.55
     assert f"1.5 s with --sync-every {prediction.sync_every}. Both" in advice.advise(costs)
 
 

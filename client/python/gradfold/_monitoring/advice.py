@@ -1,7 +1,8 @@
 """Says when the network is the limit, and predicts what compression or DiLoCo would change.
 
 The model: the link keeps the rate at which it has carried the gradients so far. Buckets overlap
-with the backward pass as before, except for the last one. All other costs stay.
+with the backward pass as before, except for the last one. DiLoCo's rounds overlap with steps, but
+take CPU time from them. All other costs stay.
 """
 
 import math
@@ -14,7 +15,7 @@ from gradfold._monitoring.words import duration
 
 _LIMITING_SHARE = 0.25  # of a step, from which the network is worth a message
 _INT8_BYTES, _INT4_BYTES = 1.0, 0.55  # on the wire for an element, with scales and headers
-# CPU seconds for an element. See docs/benchmarks.md.
+# Estimated CPU seconds for an element
 _INT8_SECONDS, _DILOCO_SECONDS = 4e-9, 9e-9
 _DILOCO_MARGIN = 1.25  # a round that is a little late should not stop the script
 
@@ -44,11 +45,10 @@ def predict(costs: Sequence[StepCost]) -> Prediction | None:
     last_bucket = transfer * cost.last_bucket_elements / cost.gradient_elements
     int8_seconds = other_seconds + max(transfer - cost.gradient_overlap, last_bucket)
 
-    round_seconds = (
-        sent_elements * _INT4_BYTES * seconds_per_byte + cost.gradient_elements * _DILOCO_SECONDS
-    )
+    round_cpu_seconds = cost.gradient_elements * _DILOCO_SECONDS
+    round_seconds = sent_elements * _INT4_BYTES * seconds_per_byte + round_cpu_seconds
     sync_every = max(math.ceil(_DILOCO_MARGIN * round_seconds / other_seconds), 2)
-    return Prediction(int8_seconds, sync_every, other_seconds)
+    return Prediction(int8_seconds, sync_every, other_seconds + round_cpu_seconds / sync_every)
 
 
 def advise(costs: Sequence[StepCost]) -> str:
