@@ -242,7 +242,7 @@ def test_a_shared_volume_outlasts_a_split_and_the_loss_of_all_machines(tmp_path)
         network.release(22)
         for machine in network.machines:
             machine.wait_for("wrote the checkpoint of step 40")
-        assert len(list(tmp_path.glob("volume/*/*/*/step40-*"))) == 2
+        assert len(list(tmp_path.glob("volume/*/*/*/step40-*.ckpt"))) == 2
         network.partition(*network.machines, action="del")
         for machine in network.machines:
             machine.wait_for("machine . of 2")
