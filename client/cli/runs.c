@@ -54,13 +54,15 @@ static bool comes_before(const json_t *run, const json_t *other)
     return member_number(run, "time") > member_number(other, "time");
 }
 
-/* Several launchers of one job may share a home directory. The one that comes first counts. */
+/* The machines of one job may share a home directory. The report that comes first counts. */
 static void insert_run(json_t *runs, json_t *run)
 {
     size_t at = 0;
     for (size_t i = json_array_size(runs); i-- > 0;) {
         const json_t *other = json_array_get(runs, i);
-        if (strcmp(member_text(other, "name"), member_text(run, "name")) != 0)
+        const bool runs_beside = has_launcher(run) && has_launcher(other) &&
+                                 strcmp(member_text(other, "host"), member_text(run, "host")) == 0;
+        if (runs_beside || strcmp(member_text(other, "name"), member_text(run, "name")) != 0)
             continue;
         if (!comes_before(run, other))
             return;

@@ -295,8 +295,13 @@ enum exit_status status_command(const struct command_line *line)
         if (taken)
             print_snapshot(&snapshot, choice.job != NULL);
     }
-    if (status == STATUS_DONE && !has_runs)
+    json_auto_t *others = runs != NULL && !has_runs && !taken ? runs_of_this_machine(NULL) : NULL;
+    if (status == STATUS_DONE && json_array_size(others) > 0 && choice.job != NULL) {
+        status = print_failure(STATUS_FAILED, "cannot find '%s' on this machine", choice.job);
+        print_hint("`gradfold status` lists the runs. Without --job, each machine names its own");
+    } else if (status == STATUS_DONE && !has_runs) {
         status = http_print_errors(&http);
+    }
     snapshot_free(&snapshot);
     http_clients_close(&http);
     return status;

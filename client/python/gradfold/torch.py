@@ -99,7 +99,7 @@ def log(**metrics: SupportsFloat) -> None:
 
     Args:
         **metrics: Numbers, or tensors with one element. Reading a tensor waits for its device.
-            The dashboard shows the mean of each machine's first rank.
+            A machine's dashboard shows the values of its first rank.
 
     Raises:
         ValueError: There are more than 8 names.

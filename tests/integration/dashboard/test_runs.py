@@ -119,7 +119,7 @@ def test_a_slow_link_a_straggler_a_crash_and_a_lost_machine(tmp_path):
         network.release("always")
         crash = "rank 1 on host1 has failed: MemoryError: out of memory"
         page.shows(f"restarting at step .*{crash}")
-        page.shows(f"running at(?s:.*){crash}. The next step came after")
+        page.shows(f"running at(?s:.*){crash}. After .*, the run resumed from step")
 
         first.vanish()
         page.shows(r"waiting at step \d+ of 5,000: host2 has lost contact with host0", "lost")
@@ -127,7 +127,7 @@ def test_a_slow_link_a_straggler_a_crash_and_a_lost_machine(tmp_path):
         (network.held / "sleep").touch()
         first.start("spare")
         page = Page(browser, first)
-        history = f"(?s:.*)lost contact with host0. The next step came after(?s:.*){crash}"
+        history = f"(?s:.*)lost contact with host0. After .* on spare, host1, host2(?s:.*){crash}"
         # This picture is docs/images/dashboard.png.
         page.shows(f"running at(?s:.*)\nspare\t.*\nhost1 straggler{history}", "replaced")
         assert page.samples("interruptions_total") == {"": 2}
@@ -185,6 +185,8 @@ def test_the_end_is_reported_and_never_guessed(launch, tmp_path, ending, signal,
             command.process.send_signal(signal)
         command.status()
         assert re.match(f"job  {said}", status(tmp_path, "job"))
+        with pytest.raises(subprocess.CalledProcessError, match="status 1"):  # not: no server
+            status(tmp_path, "another-job")
         wait_until(lambda: re.search(f"\njob  {said}", status(tmp_path, admin)), said, SECONDS)
         assert f'run_state{{job="job",state="{said.split()[0]}"}} 1\n' in server.http("/metrics")
 

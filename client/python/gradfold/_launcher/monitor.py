@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 _REPORTS = "run/reports/"
 _PERIOD_SECONDS = 1.0
 _DEDICATED_PERIOD_SECONDS = 5.0  # a full report crosses the network, and goes to a disk
-_LAST_LOOK_SECONDS = 1.5  # in which an open dashboard fetches the final state
+_LAST_LOOK_SECONDS = 3.0  # in which an open dashboard fetches the final state
 _QUIET_SECONDS = 30.0  # without a step, after which a running job mentions that
 _ADVICE_STEPS, _ADVICE_SECONDS = 4, 5.0  # that are measured before the advice
 _NO_SERVER = "the server of the job does not answer"
@@ -84,6 +84,7 @@ class Monitor:
         self._is_interrupted = False  # the newest interruption is of `_attempt`, and goes on
         self._kind: _Kind = "consequence"  # of the cause that this interruption has so far
         self._pause_start: float | None = None  # the last step before the newest interruption
+        self._paused_attempt = ""  # the id of the attempt in which that interruption has begun
         self._final: tuple[State, str] | None = None
         self._has_advised = False
         progress_path.write_bytes(b"")
@@ -242,7 +243,9 @@ class Monitor:
         if self._rendezvous:
             self._note_interruption(self._rendezvous, has_stepped)
         if has_stepped and self._pause_start is not None and not self._is_interrupted:
-            history.interruptions[-1]["seconds"] = now - self._pause_start
+            history.interruptions[-1].update(
+                seconds=now - self._pause_start, outcome=self._outcome()
+            )
             self._pause_start = None
 
         state, reason = self._final or self._state(now)
@@ -264,9 +267,10 @@ class Monitor:
             useful_seconds=history.kept_seconds + useful_seconds,
             directory=_abbreviated(self._store.directory),
             advice=self._advise(),
+            has_news=bool(self._rendezvous and self._rendezvous.view and not self._final),
         )
         if is_current and mine.progress.metrics_version != before.metrics_version:
-            for name, value in status.metrics.items():
+            for name, value in mine.progress.metrics.items():
                 history.add_point(name, status.time, value)
         if has_stepped and mine.progress.step_seconds:
             history.add_point(_STEP_CURVE, status.time, mine.progress.step_seconds)
@@ -309,13 +313,12 @@ class Monitor:
             return [m.host for m in self._reports if m.is_coordinator and m.rank != self._rank]
         if view.attempt.has_ended:
             return []
-        hosts = [host for host, member in zip(attempt.hosts, attempt.slots, strict=True) if member]
         survivors = [
             machine.host
             for machine in view.leases
             if machine.id in attempt.slots or 0 < machine.first_attempt <= attempt.number
         ]
-        return list((collections.Counter(hosts) - collections.Counter(survivors)).elements())
+        return list((collections.Counter(self._hosts) - collections.Counter(survivors)).elements())
 
     def _note_interruption(self, rendezvous: Rendezvous, has_stepped: bool = False) -> None:
         """Finds the first cause. It may show only after its consequences."""
@@ -342,11 +345,24 @@ class Monitor:
         cause = cause.partition("\n\n")[0]  # PyTorch appends a stack to the error of a future
         if not self._is_interrupted:
             now = time.monotonic()
-            self._is_interrupted, self._kind = True, kind
+            self._is_interrupted, self._kind, self._paused_attempt = True, kind, self._attempt.id
             self._pause_start = self._step_time if self._is_training else now
             self._history.add_interruption(time.time() - (now - self._pause_start), cause)
         if kind != "consequence" and self._kind in (kind, "consequence"):
             self._history.interruptions[-1]["cause"], self._kind = cause, kind
+
+    def _outcome(self) -> str:
+        if self._paused_attempt == self._attempt.id:
+            return "the run went on without a restart"
+        hosts = ", ".join(self._hosts)
+        if self._progress.first_step:
+            return f"the run resumed from step {self._progress.first_step:,} on {hosts}"
+        return f"the script started again on {hosts}"
+
+    @property
+    def _hosts(self) -> list[str]:
+        attempt = self._attempt
+        return [host for host, member in zip(attempt.hosts, attempt.slots, strict=True) if member]
 
     def _describe_loss(self, hosts: list[str]) -> str:
         """A machine cannot tell another one's death from a partition."""

@@ -18,7 +18,7 @@ class History:
         seconds: Since the first attempt.
         kept_seconds: The time of those steps of earlier attempts that need no repeating.
         interruptions: The newest ones. Each has its `time`, its `cause`, and the `seconds` until
-            the next step, which are None if none has followed.
+            the next step, which are None if none has followed. Then its `outcome` is empty.
     """
 
     seconds: float = 0.0
@@ -29,7 +29,9 @@ class History:
 
     def add_interruption(self, time: float, cause: str) -> None:
         self.interruption_count += 1
-        self.interruptions.append({"time": time, "cause": cause, "seconds": None})
+        self.interruptions.append({"time": time, "cause": cause, "seconds": None, "outcome": ""})
+        for points in self.curves.values():  # a gap
+            points.append([points[-1][0], None, 1])
         del self.interruptions[:-_MAX_INTERRUPTIONS]
 
     def add_point(self, name: str, time: float, value: float) -> None:

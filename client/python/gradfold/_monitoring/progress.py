@@ -40,6 +40,7 @@ class Progress:
     attempt: str = ""  # its id
     loop: int | None = None  # the number of the checkpointed loop, if the script has begun one
     step: int = 0  # completed steps of that loop; without one, optimizer steps
+    first_step: int = 0  # from which this attempt has resumed the loop
     total: int = 0  # 0 if it is unknown
     step_seconds: float = 0.0  # the mean of the last steps; 0 before the first one is complete
     trained_seconds: float = 0.0  # in all steps of this attempt

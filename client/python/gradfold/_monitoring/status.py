@@ -35,6 +35,7 @@ class Status:
         reason: Explains the state, such as "beta is missing". May be empty.
         progress: Of the launcher's machine.
         machines: Those that train in the current attempt, by rank.
+        has_news: The reports of the other machines are up to date.
         directory: Of the checkpoints of the launcher's machine.
     """
 
@@ -49,6 +50,7 @@ class Status:
     useful_seconds: float
     directory: str
     advice: str
+    has_news: bool = True
 
     @property
     def detail(self) -> str:
@@ -77,15 +79,6 @@ class Status:
         return min(self.useful_seconds / seconds, 1.0) if seconds and self.useful_seconds else None
 
     @property
-    def metrics(self) -> dict[str, float]:
-        """The mean over the machines of each logged number."""
-        values: dict[str, list[float]] = {}
-        for machine in self.machines:
-            for name, value in machine.progress.metrics.items():
-                values.setdefault(name, []).append(value)
-        return {name: sum(numbers) / len(numbers) for name, numbers in values.items()}
-
-    @property
     def resumed_steps(self) -> tuple[int | None, int | None]:
         """Where the run would resume without any one machine, and after a power cut of all."""
         files = [m.file_step for m in self.machines if m.file_step is not None]
@@ -100,7 +93,7 @@ class Status:
     def facts(self) -> Iterator[tuple[str, str]]:
         if self.progress.step_seconds:
             yield "speed", f"{duration(self.progress.step_seconds)} a step"
-        for name, value in self.metrics.items():
+        for name, value in self.progress.metrics.items():
             yield name, f"{value:.4g}{self._trend(name)}"
         if self.goodput is not None:
             yield "goodput", f"{100 * self.goodput:.0f} % of {duration(self.history.seconds)}"
@@ -111,19 +104,18 @@ class Status:
                 yield "automatic checkpoints", "none: the script needs steps() or an integration"
             return
         without_one, on_disk = self.resumed_steps
-        if self.state not in FINAL_STATES:
-            if len(self.machines) > 1:
-                yield "if one machine dies", self._loss(without_one)
-                yield "if all lose power", self._loss(on_disk)
-            else:
-                yield "if this machine loses power", self._loss(on_disk)
+        if self.has_news and len(self.machines) > 1:
+            yield "if one machine dies", self._loss(without_one)
+            yield "if all lose power", self._loss(on_disk)
+        elif self.has_news:
+            yield "if this machine loses power", self._loss(on_disk)
         files = [
             f"step {machine.file_step:,} on {name}"
             for name, machine in self._named_machines()
-            if machine.file_step is not None
-            and (machine.host == self.host or self.state not in FINAL_STATES)  # others write on
+            if machine.file_step is not None and (self.has_news or machine.host == self.host)
         ]
-        yield "checkpoint files", ", ".join(files) or "none of this loop"
+        label = "checkpoint files" if self.has_news else "this machine's file"
+        yield label, ", ".join(files) or "none of this loop"
         if files:
             yield f"directory on {self.host}", self.directory
 
@@ -166,7 +158,7 @@ class Status:
         for interruption in reversed(self.history.interruptions):
             text = " ".join(interruption["cause"].split()).rstrip(".")
             if interruption["seconds"] is not None:
-                text += f". The next step came after {duration(interruption['seconds'])}"
+                text += f". After {duration(interruption['seconds'])}, {interruption['outcome']}"
             yield interruption | {"text": text}
 
     def lines(self) -> Iterator[str]:
@@ -217,7 +209,7 @@ class Status:
             ("remaining_seconds", "-", self.remaining_seconds),
             ("goodput_ratio", "-", self.goodput),
             ("interruptions_total", "-", self.history.interruption_count),
-            *(("logged", name, value) for name, value in self.metrics.items()),
+            *(("logged", name, value) for name, value in self.progress.metrics.items()),
         ]
         if progress.loop is not None:
             for loss, step in (("one_machine", without_one), ("all_machines", on_disk)):
