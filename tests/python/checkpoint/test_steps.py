@@ -1,6 +1,5 @@
 """gradfold.torch.steps(). The oracle is the same program with range(), without a failure."""
 
-import json
 import os
 import random
 import re
@@ -315,13 +314,6 @@ def test_replicas_are_compared(address, name):
     assert np.array_equal(*found.results)
     with pytest.raises(Failure, match="after 2 steps, 1.weight of rank 1 differs from that of"):
         start(address, f"{name}-more", 2, simple, drift=1e-3)
-
-
-def test_logged_numbers_reach_the_page(running, address, name):
-    start(address, name, 2, simple)
-    rounds = json.loads(running.http(f"/v1/jobs/{name}/rounds"))["rounds"]
-    found = [worker["scalars"] for one in rounds for worker in one["workers"] if worker["scalars"]]
-    assert {"step": 5, "rank": 0} in found and {"step": 5, "rank": 1} in found
 
 
 def test_equal_data_gets_one_warning(address, name):

@@ -78,26 +78,3 @@ def test_curves_are_copied(client, name, running, tmp_path, target):
 
     events = EventAccumulator(str(tmp_path / "runs")).Reload()
     assert [event.value for event in events.Scalars("loss")] == [0.5, 10, 20.5]
-
-
-@pytest.fixture
-def scalars():
-    pytest.importorskip("torch", minversion="2.9")
-    from gradfold._client.metrics import Metrics
-
-    return Metrics()
-
-
-def test_a_push_gets_the_mean_since_the_last_push(scalars):
-    scalars.add({"loss": 1})
-    scalars.add({"loss": 3})
-    assert [scalars.take(), scalars.take()] == [{"loss": 2}, {}]
-
-
-def test_wrong_names_and_too_many_numbers_are_refused_at_once(scalars):
-    for wrong_name in ("train/loss", "ä", "n" * 32, ""):
-        with pytest.raises(ValueError, match="characters"):
-            scalars.add({wrong_name: 1})
-    scalars.add({f"n{i}": i for i in range(8)})
-    with pytest.raises(ValueError, match="8 numbers"):
-        scalars.add({"n8": 1, "n0": 1})

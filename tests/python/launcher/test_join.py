@@ -28,9 +28,10 @@ def serve(tmp_path_factory, monkeypatch):
     monkeypatch.setenv("PATH", os.environ["GRADFOLD_BIN"], prepend=os.pathsep)
     with contextlib.ExitStack() as stack:
 
-        def start(secret=SECRET, ports=(0,)):
+        def start(secret=SECRET, ports=(0,), **options):
             keys = ServerKeys.from_secret(secret)
-            server = MachineServer(tmp_path_factory.mktemp("s"), keys, "job", "localhost", ports)
+            directory = tmp_path_factory.mktemp("s")
+            server = MachineServer(directory, keys, "job", "localhost", ports, **options)
             return stack.enter_context(contextlib.closing(server))
 
         yield start
@@ -146,10 +147,9 @@ def test_only_finished_jobs_in_the_default_directory_expire(tmp_path, monkeypatc
     assert [job.name for job in days_since_end if job.exists()] == ["new", "stopped", "own"]
 
 
-def test_a_busy_port_of_the_dashboard_stops_no_training(tmp_path, caplog):
+def test_a_busy_port_of_the_dashboard_stops_no_training(serve, caplog):
     with socket.create_server(("127.0.0.1", 0)) as busy:
         address = "{}:{}".format(*busy.getsockname())
-        server = MachineServer(tmp_path, ServerKeys.random(), "job", "127.0.0.1", [0], address)
-    with contextlib.closing(server):
-        assert not server.has_had_visitors() and server.has_had_visitors()  # the first question
+        server = serve(dashboard=address)
+    assert not server.has_had_visitors() and server.has_had_visitors()  # the first question
     assert f"cannot show the dashboard at {address}" in caplog.text

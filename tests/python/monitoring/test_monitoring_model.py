@@ -109,7 +109,7 @@ def test_logged_numbers_are_averaged_and_limited(worker):
         worker.meter.log({"loss": value})
     worker.step(2, 0, 0)
     assert worker.progress.metrics == {"loss": 1.5}
-    for wrong in ({"a b": 1}, dict.fromkeys("abcdefgh", 1)):
+    for wrong in ({"train/loss": 1}, {"n" * 32: 1}, {"": 1}, dict.fromkeys("abcdefgh", 1)):
         with pytest.raises(ValueError, match="up to 8 numbers"):
             worker.meter.log(wrong)
 
