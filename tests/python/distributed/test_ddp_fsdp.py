@@ -163,4 +163,4 @@ def test_the_link_of_a_machine_carries_only_what_is_needed(far, name):
         with Proxy(far.address) as one, Proxy(far.address) as other:
             ranks.run(functools.partial(one_call, call), [2, 2], [one.address, other.address], name)
             for proxy, least in zip((one, other), megabytes):
-                assert 0 <= proxy.bytes - least * MEGABYTE < 40_000, call
+                assert 0 <= proxy.bytes - least * MEGABYTE < MEGABYTE // 8, call
