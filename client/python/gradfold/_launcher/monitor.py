@@ -35,9 +35,9 @@ logger = logging.getLogger(__name__)
 _REPORTS = "run/reports/"
 _PERIOD_SECONDS = 1.0
 _DEDICATED_PERIOD_SECONDS = 5.0  # a full report crosses the network, and goes to a disk
-_LAST_LOOK_SECONDS = 3.0  # in which an open dashboard fetches the final state
+_LAST_LOOK_SECONDS = 3.0  # the launcher waits so long for a browser to fetch the final state
 _QUIET_SECONDS = 30.0  # without a step, after which a running job mentions that
-_ADVICE_STEPS, _ADVICE_SECONDS = 4, 5.0  # that are measured before the advice
+_ADVICE_STEPS, _ADVICE_SECONDS = 4, 5.0  # the training that is needed before any advice
 _NO_SERVER = "the server of the job does not answer"
 _STEP_CURVE = "seconds a step"  # no logged name has spaces
 
@@ -48,9 +48,9 @@ class Monitor:
     """Reports on the run within a `with` block. How that block ends is the final state.
 
     Args:
-        name: Of the run, for people.
-        job: Its name on the servers.
-        server: The launcher's own one, which shows the dashboard.
+        name: The name of the run in the status.
+        job: The name of the job on the servers.
+        server: The launcher's own server, which shows the dashboard.
         progress_path: The file to which the workers write.
     """
 
@@ -196,7 +196,12 @@ class Monitor:
         self._file.write(report)
         if self._own:
             self._own.publish(summary, report, is_final)
-        if self._options.server and self._coordinator and rendezvous and _speaks(rendezvous):
+        if (
+            self._options.server
+            and self._coordinator
+            and rendezvous
+            and _reports_to_dedicated_server(rendezvous)
+        ):
             self._coordinator.publish(summary, report, is_final)
 
     def _exchange(
@@ -396,7 +401,7 @@ def _abbreviated(path: Path) -> str:
     return f"~/{path.relative_to(home)}" if path.is_relative_to(home) else str(path)
 
 
-def _speaks(rendezvous: Rendezvous) -> bool:
+def _reports_to_dedicated_server(rendezvous: Rendezvous) -> bool:
     """A dedicated server gets the status from the first machine, and the end from each."""
     view = rendezvous.view
     if rendezvous.attempt.has_ended:

@@ -25,7 +25,7 @@ _SAMPLE_SECONDS = 0.25  # the shortest time between two samples of a window
 _METRIC_SECONDS = 1.0  # logged values are averaged for so long
 _METRIC_NAME = re.compile(r"[A-Za-z0-9._-]{1,31}")
 _MAX_METRICS = 8
-_COMPUTE_TIMES = 32
+_COMPUTE_TIMES = 32  # the number of steps whose compute times the launcher gets
 _IDLE_OPTIMIZER_STEPS = 100  # of other optimizers, after which one of those is counted
 
 
@@ -34,7 +34,7 @@ class _Window:
 
     def __init__(self) -> None:
         self.mean = StepCost()
-        self.steps = 0  # on which the mean is based
+        self.steps = 0  # the number of steps in the mean
         self._count = 0
         self._first_seconds = 0.0
         self._samples = collections.deque[tuple[int, StepCost]]()
@@ -67,7 +67,7 @@ class Awaited(NamedTuple):
 
 
 class Meter:
-    """Any thread may call the methods. They do nothing without `gradfold run`."""
+    """Any thread may call the methods. Only a worker of `gradfold run` publishes the results."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -81,7 +81,7 @@ class Meter:
         self._optimizer_id = self._other_steps = 0
         self._computed_seconds: float | None = None  # up to the last optimizer step
         self._awaited: Awaited | None = None
-        self._wait_time = 0.0  # since when the script waits for that
+        self._wait_time = 0.0  # when the wait for `_awaited` began
         self._is_saving = False
         self._logged: dict[str, list[float]] = {}  # the sum and the count since `_logged_time`
         self._logged_time = -_METRIC_SECONDS

@@ -18,13 +18,13 @@ class StepCost:
     """The mean of the last optimizer steps, without the time for checkpoints. Times are seconds."""
 
     seconds: float = 0.0
-    wait: float = 0.0  # in which the script has waited for collectives
+    wait: float = 0.0  # the time for which the script waits for collectives
     straggler: float = 0.0  # the part of `wait` for other ranks. See with_stragglers()
     sent_bytes: float = 0.0  # by the busiest network interface of the machine
     gradient_wait: float = 0.0  # the part of `wait` that is for DDP's buckets
-    gradient_overlap: float = 0.0  # in which buckets have travelled while the script computed
+    gradient_overlap: float = 0.0  # the time in which all-reduces overlap with the backward pass
     gradient_elements: float = 0.0
-    last_bucket_elements: float = 0.0  # of buckets that nothing has overlapped
+    last_bucket_elements: float = 0.0  # the elements of the last bucket of each backward pass
 
     @property
     def compute(self) -> float:
@@ -37,16 +37,16 @@ class StepCost:
 
 @dataclass
 class Progress:
-    attempt: str = ""  # its id
+    attempt: str = ""  # the id of the attempt that the worker belongs to
     loop: int | None = None  # the number of the checkpointed loop, if the script has begun one
     step: int = 0  # completed steps of that loop; without one, optimizer steps
-    first_step: int = 0  # from which this attempt has resumed the loop
-    total: int = 0  # 0 if it is unknown
+    first_step: int = 0  # the step from which this attempt has resumed the loop
+    total: int = 0  # the planned steps of the loop; 0 if that number is unknown
     step_seconds: float = 0.0  # the mean of the last steps; 0 before the first one is complete
     trained_seconds: float = 0.0  # in all steps of this attempt
     saved_step: int | None = None  # of the newest checkpoint of the loop
     saved_seconds: float = 0.0  # the part of `trained_seconds` that this checkpoint has
-    measured_steps: int = 0  # on which `cost` is based
+    measured_steps: int = 0  # the number of steps that `cost` is the mean of
     cost: StepCost = StepCost()
     compute_times: list[float] = field(default_factory=list)  # of the last optimizer steps
     optimizer_steps: int = 0  # in this attempt
