@@ -52,7 +52,10 @@ class Copy:
 
     def is_pending(self) -> bool:
         """True if a device has not finished the work. Does not block."""
-        return not all(event.query() for _, event in self._events)
+        try:
+            return not all(event.query() for _, event in self._events)
+        except RuntimeError:  # a failed device raises again in the next wait, which reports it
+            return False
 
     def precede(self) -> None:
         """Lets later work of the caller's stream begin after this work. Does not block."""
