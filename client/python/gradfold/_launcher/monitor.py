@@ -80,6 +80,7 @@ class Monitor:
         self._reports: list[MachineReport] = []
         self._progress = Progress()  # of this machine
         self._update_time = self._step_time = time.monotonic()
+        self._news_time = self._update_time  # of the last exchange of reports
         self._has_ended = False  # the workers of `_attempt` have stopped
         self._is_interrupted = False  # the newest interruption is of `_attempt`, and goes on
         self._kind: _Kind = "consequence"  # of the cause that this interruption has so far
@@ -235,6 +236,8 @@ class Monitor:
         if self._attempt.id:
             history.seconds += now - self._update_time
         self._update_time = now
+        if others is not None:
+            self._news_time = now
         if others is None or (self._final and len(others) < len(self._reports) - 1):
             others = [report for report in self._reports if report.rank != mine.rank]
         self._reports = sorted([mine, *others], key=lambda report: report.rank)
@@ -247,13 +250,15 @@ class Monitor:
             self._step_time = now
         if self._rendezvous:
             self._note_interruption(self._rendezvous, has_stepped)
-        if has_stepped and self._pause_start is not None and not self._is_interrupted:
-            history.interruptions[-1].update(
-                seconds=now - self._pause_start, outcome=self._outcome()
-            )
-            self._pause_start = None
+        if has_stepped and history.interruptions and not self._is_interrupted:
+            if self._pause_start is not None:
+                history.interruptions[-1]["seconds"] = now - self._pause_start
+                self._pause_start = None
+            # The outcome can change: a script with several loops resumes one after the other.
+            history.interruptions[-1]["outcome"] = self._outcome()
 
         state, reason = self._final or self._state(now)
+        has_view = bool(self._rendezvous and self._rendezvous.view)
         useful_seconds = 0.0
         if is_current:
             is_lost = self._has_ended and state not in FINAL_STATES
@@ -272,7 +277,7 @@ class Monitor:
             useful_seconds=history.kept_seconds + useful_seconds,
             directory=_abbreviated(self._store.directory),
             advice=self._advise(),
-            has_news=bool(self._rendezvous and self._rendezvous.view and not self._final),
+            has_news=has_view and not self._final and now < self._news_time + LEASE_SECONDS,
         )
         if is_current and mine.progress.metrics_version != before.metrics_version:
             for name, value in mine.progress.metrics.items():
@@ -343,8 +348,10 @@ class Monitor:
         elif self._has_ended:
             reason = rendezvous.reason_to_leave or "the machines have met again"
             self._interrupt(reason, "consequence")
-        elif has_stepped:
-            self._is_interrupted = False
+        else:  # a missing machine has returned, so it has not caused a later failure
+            self._kind = "consequence"
+            if has_stepped:
+                self._is_interrupted = False
 
     def _interrupt(self, cause: str, kind: _Kind) -> None:
         cause = cause.partition("\n\n")[0]  # PyTorch appends a stack to the error of a future
@@ -360,8 +367,8 @@ class Monitor:
         if self._paused_attempt == self._attempt.id:
             return "the run went on without a restart"
         hosts = ", ".join(self._hosts)
-        if self._progress.first_step:
-            return f"the run resumed from step {self._progress.first_step:,} on {hosts}"
+        if self._progress.resumed_step:
+            return f"the run resumed from step {self._progress.resumed_step:,} on {hosts}"
         return f"the script started again on {hosts}"
 
     @property

@@ -104,7 +104,8 @@ class Meter:
         with self._lock:
             self._loop_steps = _Window()
             self._progress.loop, self._progress.step = number, step
-            self._progress.first_step, self._progress.step_seconds = step, 0.0
+            self._progress.resumed_step = step or self._progress.resumed_step
+            self._progress.step_seconds = 0.0
             self._progress.saved_step = step if is_resuming else None
 
     def end_loop(self) -> None:

@@ -211,7 +211,7 @@ class Status:
             ("interruptions_total", "-", self.history.interruption_count),
             *(("logged", name, value) for name, value in self.progress.metrics.items()),
         ]
-        if progress.loop is not None:
+        if progress.loop is not None and self.has_news:
             for loss, step in (("one_machine", without_one), ("all_machines", on_disk)):
                 samples.append(("steps_at_risk", loss, max(progress.step - (step or 0), 0)))
         for row in self.machine_rows():
