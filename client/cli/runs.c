@@ -23,17 +23,24 @@ static bool has_final_state(const json_t *run)
            strcmp(state, "stopped") == 0;
 }
 
-/* A launcher locks its file for as long as it runs. */
+static double age_s(const json_t *run)
+{
+    return (double)time(NULL) - member_number(run, "time");
+}
+
+/* A launcher locks its file for as long as it runs. On a file system without locks, a new report
+ * shows that the launcher runs. */
 static json_t *read_run(const char *path)
 {
     FILE *file = fopen(path, "re");
     if (file == NULL)
         return NULL;
-    const bool has_launcher = flock(fileno(file), LOCK_SH | LOCK_NB) != 0 && errno == EWOULDBLOCK;
+    const int lock_error = flock(fileno(file), LOCK_SH | LOCK_NB) != 0 ? errno : 0;
     json_t *run = NULL;
     for (int i = 0; i < READS && run == NULL && fseek(file, 0, SEEK_SET) == 0; i++)
         run = json_loadf(file, 0, NULL);
     fclose(file);
+    const bool has_launcher = lock_error == EWOULDBLOCK || (lock_error != 0 && age_s(run) < OLD_S);
     json_object_set_new(run, "has_launcher", json_boolean(has_launcher));
     if (!has_launcher && !has_final_state(run)) {
         json_object_set_new(run, "state", json_string("unknown"));
@@ -107,14 +114,13 @@ static void print_clean(FILE *out, const char *before, const char *text)
 
 void run_print(FILE *out, const json_t *run, bool is_long)
 {
-    const double age_s = (double)time(NULL) - member_number(run, "time");
     size_t i;
     json_t *line;
     print_clean(out, "", member_text(run, "name"));
     print_clean(out, "  ", member_text(run, "state"));
     print_clean(out, " ", member_text(run, "detail"));
-    if (age_s > OLD_S && member_number(run, "time") > 0)
-        fprintf(out, " (%s ago)", text_ms((uint64_t)age_s * 1000).text);
+    if (age_s(run) > OLD_S && member_number(run, "time") > 0)
+        fprintf(out, " (%s ago)", text_ms((uint64_t)age_s(run) * 1000).text);
     fputc('\n', out);
     json_array_foreach(is_long ? json_object_get(run, "lines") : NULL, i, line)
     {

@@ -299,6 +299,7 @@ enum exit_status status_command(const struct command_line *line)
     if (status == STATUS_DONE && json_array_size(others) > 0 && choice.job != NULL) {
         status = print_failure(STATUS_FAILED, "cannot find '%s' on this machine", choice.job);
         print_hint("`gradfold status` lists the runs. Without --job, each machine names its own");
+        print_hint("if the job is on a server, name that server with --admin");
     } else if (status == STATUS_DONE && !has_runs) {
         status = http_print_errors(&http);
     }
