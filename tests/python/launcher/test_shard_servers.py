@@ -96,6 +96,13 @@ def test_a_problem_on_one_machine_holds_for_all(launch, caplog, address):
     )
 
 
+def test_a_server_listens_only_at_its_own_address(launch):
+    server = launch("127.0.0.2")[0].server
+    assert server.listens_at(f"127.0.0.2:{server.port}")
+    assert not server.listens_at(f"127.0.0.3:{server.port}")
+    assert not server.listens_at(f"127.0.0.2:{server.port - 1}")
+
+
 def test_a_machine_that_leaves_ends_the_wait_of_the_others(launch):
     a, b = launch("", "")
     together(a.meet, b.meet)

@@ -70,9 +70,12 @@ def of_this_machine() -> list[str]:
 def is_own(host: str) -> bool:
     """Returns True if the host is a numeric address of this machine."""
     with contextlib.suppress(OSError, ValueError):
-        family = socket.AF_INET6 if ipaddress.ip_address(host).version == 6 else socket.AF_INET
-        with socket.socket(family) as probe:
+        address = ipaddress.ip_address(host)
+        family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind((host, 0))
+            if not address.is_unspecified:
+                probe.connect((host, 1))  # with net.ipv4.ip_nonlocal_bind, only this call fails
             return True
     return False
 

@@ -76,7 +76,7 @@ class MachineServer:
         self._socket = str(directory / "socket")
         if len(os.fsencode(self._socket)) > _MAX_SOCKET_PATH:
             self._socket = ""
-        self._admin = _usable(dashboard)
+        self._admin = dashboard
         self._dashboard_key = os.environ.get(env.DASHBOARD_KEY) or secrets.token_hex(16)
         self.port = 0
         self.dashboard = ""
@@ -103,6 +103,12 @@ class MachineServer:
             if self._process:
                 self._process.kill()
             self._thread.join(0.05)
+
+    def listens_at(self, address: str) -> bool:
+        """True if a connection from this machine to HOST:PORT would reach this server."""
+        host, port = addresses.split(address)
+        is_served = host in self._interfaces or self._interfaces == addresses.wildcards()
+        return port == self.port and is_served and addresses.is_own(host)
 
     def has_had_visitors(self) -> bool:
         """True if somebody has asked for the dashboard."""
@@ -135,6 +141,11 @@ class MachineServer:
             self._start(port)
         except OSError as error:
             self._error = error
+            # A training must not fail because of the address of its dashboard.
+            if self._admin != _ANY_LOCAL_PORT and (reason := _why_unusable(self._admin)):
+                logger.warning("cannot show the dashboard at %s: %s", self._admin, reason)
+                self._admin = _ANY_LOCAL_PORT
+                self._try_start(port)
         else:
             self.port, self._error = port, None
 
@@ -188,18 +199,15 @@ def _write_secret(path: Path, content: bytes) -> None:
     path.write_bytes(content)
 
 
-def _usable(dashboard: str) -> str:
-    """A training must not fail because of the address of its dashboard."""
-    host, port = addresses.split(dashboard)
+def _why_unusable(address: str) -> str | None:
+    """Returns why no server can listen on the address, or None if one can."""
+    host, port = addresses.split(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         socket.create_server((host, port), family=family).close()
     except OSError as error:
-        logger.warning(
-            "cannot show the dashboard at %s: %s", dashboard, os.strerror(error.errno or 0)
-        )
-        return _ANY_LOCAL_PORT
-    return dashboard
+        return os.strerror(error.errno or 0)
+    return None
 
 
 def _free_port() -> int:

@@ -127,8 +127,8 @@ class ShardServers:
         servers = [_Server(offer.address, offer.token, i) for i, offer in enumerate(offers)]
         servers[rank].address = self._server.local_address
 
-        job, port = self._rendezvous.job, self._server.port
-        self._all_gather("reached", lambda: _probe_all(servers, job, rank, port))
+        job, own_server = self._rendezvous.job, self._server
+        self._all_gather("reached", lambda: _probe_all(servers, job, rank, own_server))
         for machine, server in enumerate(servers):
             self._links[machine] = links.Link(server.address, server.token, job)
         dedicated = [
@@ -205,16 +205,14 @@ class ShardServers:
         return _Offer(routes=[addresses.route_to(address) for address in listed])
 
 
-def _probe_all(servers: list[_Server], job: str, own_machine: int, own_port: int) -> _Offer:
+def _probe_all(servers: list[_Server], job: str, rank: int, own_server: MachineServer) -> _Offer:
     # Containers on different hosts often have one address. A probe would reach the own server.
     for server in servers:
-        if server.machine != own_machine:
-            host, port = addresses.split(server.address)
-            if port == own_port and addresses.is_own(host):
-                raise _ShardingError(
-                    f"has the same address as machine {server.machine}, {server.address}. In "
-                    "Docker, use --network host. --listen sets the address and port"
-                )
+        if server.machine != rank and own_server.listens_at(server.address):
+            raise _ShardingError(
+                f"has the same address as machine {server.machine}, {server.address}. In "
+                "Docker, use --network host. --listen sets the address and port"
+            )
     with ThreadPoolExecutor(len(servers)) as pool:
         list(pool.map(lambda server: _probe(server, job), servers))
     return _Offer()
