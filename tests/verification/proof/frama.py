@@ -243,7 +243,7 @@ def frama_c(entry, folder, top, extra, report):
         "gcc_x86_64",
         # as in a release build, where must_debug() checks nothing
         "-cpp-extra-args=-Iserver -Icommon -I. -Iinclude -D_GNU_SOURCE -D__OPTIMIZE__ "
-        "-Itests/proof/contracts -Itests/proof/definition "
+        "-Itests/verification/proof/contracts -Itests/verification/proof/definition "
         f"-include {os.path.relpath(CONTRACTS, TOP)}/{entry.contracts}",
         "-wp",
         "-wp-rte",
