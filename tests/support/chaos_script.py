@@ -65,7 +65,8 @@ def with_trainer(total):
             after_step(state.global_step - 1, model)
 
     torch.manual_seed(0)
-    config = transformers.GPT2Config(vocab_size=64, n_positions=8, n_embd=32, n_layer=1, n_head=2)
+    # Only the coordinator would sum a smaller model, so no worker would miss another server.
+    config = transformers.GPT2Config(vocab_size=64, n_positions=8, n_embd=64, n_layer=1, n_head=2)
     data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (400, 8))]
     args = transformers.TrainingArguments(
         "out", use_cpu=True, max_steps=total, save_strategy="no", disable_tqdm=True
