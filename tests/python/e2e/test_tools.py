@@ -13,7 +13,9 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import network as networks  # noqa: E402
+from machines import die, weights_of  # noqa: E402
 from network import Network  # noqa: E402
+from starts import assert_same, start  # noqa: E402
 
 STEPS, OWN_INTERVAL, LOST_AT = 12, 3, 8
 WORDS = [f"w{number}" for number in range(40)]
@@ -184,3 +186,49 @@ def test_an_unchanged_tool_loses_machine_0_and_ends_bitwise_identical(tmp_path, 
         lost.start()
         assert take_result() == right
         assert "resumed from step" in lost.output()
+
+
+def with_a_moving_reference(again, folder, method, dies):
+    """Returns the weights, and the token counts of the log."""
+    import datasets
+    import transformers
+    import trl
+
+    import gradfold.transformers
+
+    class Failure(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if dies and not again and state.global_step == 5:
+                die()
+
+    options = trainer_options(folder) | {"max_steps": 8, "save_strategy": "no", "logging_steps": 1}
+    options |= {"sync_ref_model": True, "ref_model_sync_steps": 3, "beta": 0.1}
+    model = options.pop("model_name_or_path")
+    rows = {"prompt": WORDS[:8], "chosen": [" w8 w9"] * 8, "rejected": [" w10"] * 8}
+    common = {"train_dataset": datasets.Dataset.from_dict(rows), "callbacks": [Failure]}
+    if method == "dpo":
+        trainer = trl.DPOTrainer(model, args=trl.DPOConfig(**options), **common)
+    else:
+        args = trl.GRPOConfig(num_generations=2, max_completion_length=8, **options)
+        trainer = trl.GRPOTrainer(
+            model, lambda completions, **_: list(map(len, completions)), args, **common
+        )
+    gradfold.transformers.resume(trainer, every=4)
+    trainer.train()
+    return weights_of(trainer.model), [row.get("num_tokens") for row in trainer.state.log_history]
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        pytest.param("dpo", marks=pytest.mark.slow),
+        pytest.param("grpo", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_trl_resumes_its_reference_model_and_its_token_count(tmp_path, address, name, method):
+    pytest.importorskip("trl")
+    write_model_and_data(tmp_path)
+    options = {"folder": tmp_path, "method": method}
+    resumed = start(address, name, 2, with_a_moving_reference, dies=True, **options)
+    assert "resumed from step 4" in resumed.said
+    assert_same(resumed, start(address, None, 2, with_a_moving_reference, dies=False, **options))

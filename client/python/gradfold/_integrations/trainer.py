@@ -44,6 +44,7 @@ _PROGRESS = (
     "best_model_checkpoint",
 )
 _SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos")
+_TRL_SUMS = ("_total_train_tokens",)
 
 
 def request(trainer: Any, every: int | None) -> None:
@@ -118,7 +119,8 @@ class _Progress:
     def __init__(self, trainer: Any):
         self.extra_steps = 0
         self._trainer = trainer
-        self._sums = [*_SUMS, *filter(vars(trainer).__contains__, support.NEWER_TRAINER_SUMS)]
+        optional = [*support.NEWER_TRAINER_SUMS, *_TRL_SUMS]
+        self._sums = [*_SUMS, *(name for name in optional if name in vars(trainer))]
         self._callbacks = [
             callback
             for callback in trainer.callback_handler.callbacks
@@ -186,6 +188,8 @@ class _Resume(_Callback):  # type: ignore[misc]
             self._progress,
             self._epoch,
         ]
+        if getattr(args, "sync_ref_model", False):  # TRL then changes its reference model
+            stateful.append(getattr(trainer, "ref_model", None))
         if obstacle := support.state_obstacle(stateful):
             support.refuse(obstacle, self._is_explicit)
             skip_loop()
