@@ -40,7 +40,8 @@ static json_t *read_run(const char *path)
     for (int i = 0; i < READS && run == NULL && fseek(file, 0, SEEK_SET) == 0; i++)
         run = json_loadf(file, 0, NULL);
     fclose(file);
-    const bool has_launcher = lock_error == EWOULDBLOCK || (lock_error != 0 && age_s(run) < OLD_S);
+    const bool is_new = age_s(run) < OLD_S && !has_final_state(run);
+    const bool has_launcher = lock_error == EWOULDBLOCK || (lock_error != 0 && is_new);
     json_object_set_new(run, "has_launcher", json_boolean(has_launcher));
     if (!has_launcher && !has_final_state(run)) {
         json_object_set_new(run, "state", json_string("unknown"));

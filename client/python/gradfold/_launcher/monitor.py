@@ -348,8 +348,8 @@ class Monitor:
         elif self._has_ended:
             reason = rendezvous.reason_to_leave or "the machines have met again"
             self._interrupt(reason, "consequence")
-        else:  # a missing machine has returned, so it has not caused a later failure
-            self._kind = "consequence"
+        elif not view.attempt.has_ended:
+            self._kind = "consequence"  # a machine that has returned causes no later failure
             if has_stepped:
                 self._is_interrupted = False
 
