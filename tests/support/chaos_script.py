@@ -65,7 +65,7 @@ def with_trainer(total):
             after_step(state.global_step - 1, model)
 
     torch.manual_seed(0)
-    # Only the coordinator would sum a smaller model, so no worker would miss another server.
+    # Gradients of over 64 KiB use all servers, so that each killed server causes a restart.
     config = transformers.GPT2Config(vocab_size=64, n_positions=8, n_embd=64, n_layer=1, n_head=2)
     data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (400, 8))]
     args = transformers.TrainingArguments(

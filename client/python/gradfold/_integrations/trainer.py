@@ -188,7 +188,8 @@ class _Resume(_Callback):  # type: ignore[misc]
             self._progress,
             self._epoch,
         ]
-        if getattr(args, "sync_ref_model", False):  # TRL then changes its reference model
+        # With this option, TRL updates the reference model during the training.
+        if getattr(args, "sync_ref_model", False):
             stateful.append(getattr(trainer, "ref_model", None))
         if obstacle := support.state_obstacle(stateful):
             support.refuse(obstacle, self._is_explicit)

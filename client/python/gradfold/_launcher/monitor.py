@@ -80,7 +80,7 @@ class Monitor:
         self._reports: list[MachineReport] = []
         self._progress = Progress()  # of this machine
         self._update_time = self._step_time = time.monotonic()
-        self._news_time = self._update_time  # of the last exchange of reports
+        self._news_time = self._update_time  # when the reports of the other machines last arrived
         self._has_ended = False  # the workers of `_attempt` have stopped
         self._is_interrupted = False  # the newest interruption is of `_attempt`, and goes on
         self._kind: _Kind = "consequence"  # of the cause that this interruption has so far
@@ -349,7 +349,8 @@ class Monitor:
             reason = rendezvous.reason_to_leave or "the machines have met again"
             self._interrupt(reason, "consequence")
         elif not view.attempt.has_ended:
-            self._kind = "consequence"  # a machine that has returned causes no later failure
+            # All machines are present. So a later failure replaces a lost contact as the cause.
+            self._kind = "consequence"
             if has_stepped:
                 self._is_interrupted = False
 

@@ -40,7 +40,7 @@ class Progress:
     attempt: str = ""  # the id of the attempt that the worker belongs to
     loop: int | None = None  # the number of the checkpointed loop, if the script has begun one
     step: int = 0  # completed steps of that loop; without one, optimizer steps
-    resumed_step: int = 0  # where this attempt has resumed a loop; of several loops, the last one
+    resumed_step: int = 0  # the step at which this attempt has last resumed a loop; otherwise 0
     total: int = 0  # the planned steps of the loop; 0 if that number is unknown
     step_seconds: float = 0.0  # the mean of the last steps; 0 before the first one is complete
     trained_seconds: float = 0.0  # in all steps of this attempt
