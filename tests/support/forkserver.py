@@ -3,34 +3,51 @@
 That process never computes with PyTorch, because no fork is possible after a backward pass."""
 
 import multiprocessing
+import multiprocessing.forkserver
 import os
+import threading
 
 import pytest
 from harness import SUPPORT
 
-_context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(
-    [
-        "pytest",
-        "torch",
-        "torch._dynamo",
-        "torch.distributed.fsdp",
-        "torch.distributed.tensor",
-        "transformers.trainer",
-        "transformers.models.llama.modeling_llama",
-        "peft",
-        "pytorch_lightning",
-        "gradfold.torch",
-        "gradfold.distributed._backend",
-        "freeze_heap",
-    ]
-)
+PYTORCH_MODULES = [
+    "torch",
+    "torch._dynamo",
+    "torch.distributed.fsdp",
+    "torch.distributed.tensor",
+    "gradfold.torch",
+    "gradfold.distributed._backend",
+]
+FRAMEWORK_MODULES = [
+    "transformers.trainer",
+    "transformers.models.llama.modeling_llama",
+    "peft",
+    "pytorch_lightning",
+]
+
+_patching = threading.Lock()
 
 
-def fork(target, *arguments):
-    """Returns a multiprocessing.Process that has begun to call target(*arguments)."""
-    process = _context.Process(target=target, args=arguments)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", SUPPORT, prepend=os.pathsep)  # the preload ignores sys.path
-        process.start()
-    return process
+class ForkServer:
+    """Starts at the first fork, with these further variables, and imports the modules."""
+
+    def __init__(self, modules, variables=None):
+        self._variables = variables or {}
+        self._server = multiprocessing.forkserver.ForkServer()
+        self._server.set_forkserver_preload(["pytest", *modules, "freeze_heap"])
+
+    def fork(self, target, *arguments):
+        """Returns a multiprocessing.Process that has begun to call target(*arguments)."""
+        process = multiprocessing.get_context("forkserver").Process(target=target, args=arguments)
+        with _patching, pytest.MonkeyPatch.context() as patch:
+            for name, value in self._variables.items():
+                patch.setenv(name, value)
+            patch.setenv("PYTHONPATH", SUPPORT, prepend=os.pathsep)  # the preload ignores sys.path
+            # multiprocessing has no option for a second server.
+            connect = self._server.connect_to_new_process
+            patch.setattr(multiprocessing.forkserver, "connect_to_new_process", connect)
+            process.start()
+        return process
+
+
+fork = ForkServer([*PYTORCH_MODULES, *FRAMEWORK_MODULES]).fork

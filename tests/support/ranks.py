@@ -11,8 +11,8 @@ import tempfile
 import traceback
 from pathlib import Path
 
+import forkserver
 import pytest
-from forkserver import fork
 from harness import Restartable  # noqa: F401
 from server import SCALE, wait_until
 
@@ -70,13 +70,15 @@ def run(
     backend="gradfold",
     seconds=SECONDS,
     meanwhile=None,
+    fork=forkserver.fork,
     **variables,
 ):
     """Returns the results of body(rank), with None for a rank that has ended without one.
 
     machines:  the number of ranks of each machine, whose hosts are host0, host1, ...
     server:    an address, or one for each machine, or None
-    meanwhile: called again and again while ranks run"""
+    meanwhile: called again and again while ranks run
+    fork:      starts the process of a rank"""
     places = [(machine, local) for machine, size in enumerate(machines) for local in range(size)]
     with tempfile.TemporaryDirectory() as folder:
         processes = [

@@ -5,12 +5,13 @@ import functools
 import os
 import signal
 
+import gpus
 import pytest
 import ranks
-import simulated
 import stores
+from gpus import DEVICE, torch
 from server import wait_until
-from simulated import DEVICE, batch, sha_of, torch
+from tensors import batch, sha_of
 
 import gradfold.torch as gt
 from gradfold._checkpoint.serialization import pack, unpack
@@ -80,7 +81,7 @@ def launched(device, address, job, dies):
     variables = {"hidden": None}
     for step in gt.steps(7, model, opt, average, variables, every=2):
         if dies and step == 5:
-            simulated.die()
+            gpus.die()
         x = batch(step, 0, device)
         variables["hidden"] = x if step == 0 else x + variables["hidden"] / 2
         opt.zero_grad()
@@ -91,8 +92,8 @@ def launched(device, address, job, dies):
 
 
 def test_attributes_and_averages_are_resumed_on_their_devices(address, name):
-    assert simulated.call(launched, DEVICE, address, name, True) is None
-    assert simulated.call(launched, DEVICE, address, name, False) == simulated.call(
+    assert gpus.call(launched, DEVICE, address, name, True) is None
+    assert gpus.call(launched, DEVICE, address, name, False) == gpus.call(
         launched, "cpu", address, None, False
     )
 
@@ -111,7 +112,7 @@ def interrupted(ended, rank):
 
 
 def test_ctrl_c_ends_the_wait_of_ddp_for_another_rank(far, name, tmp_path):
-    simulated.with_backend(
+    gpus.run(
         functools.partial(interrupted, tmp_path / "ended"),
         [1, 1],
         far.where,
@@ -141,7 +142,7 @@ def lazy(address, job):
 
 
 def test_a_device_that_only_records_operations_is_refused(address, name):
-    simulated.call(lazy, address, name)
+    gpus.call(lazy, address, name)
 
 
 def draws_twice():
@@ -153,5 +154,5 @@ def draws_twice():
 
 
 def test_a_checkpoint_has_the_rng_state_of_the_device():
-    first, second = simulated.call(draws_twice)
+    first, second = gpus.call(draws_twice)
     assert first == second

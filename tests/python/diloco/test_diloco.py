@@ -9,10 +9,12 @@ import os
 import random
 import time
 
+import fakecuda
+import gpus
 import pytest
 import ranks
-import simulated
 from ranks import dist, torch
+from tensors import batch, sha_of
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
@@ -50,7 +52,7 @@ def network(norm=nn.Identity):
 
 
 def loss_of(model, step, rank, dtype=torch.float32):
-    inputs = simulated.batch(step, rank, "cpu").to(dtype)
+    inputs = batch(step, rank, "cpu").to(dtype)
     return (model(inputs) - inputs[:, :3].sum(1, keepdim=True).sin()).square().mean()
 
 
@@ -453,18 +455,19 @@ def test_a_script_without_rounds_gets_a_warning(run):
 # -- On a device -----------------------------------------------------------------------------------
 
 
+FIRST_COUNTED_STEP = 11  # before, DDP's timers wait for the device
+
+
 def on_device(rank, device, dtype):
     """Returns the weights' hash, the peak of device memory, and what happened in later steps."""
-    import simgpu
-
-    simgpu.refuse_float64()
+    fakecuda.refuse_float64()
     _worker.register_backend("gloo")
     ranks.join("gloo")
     fragments.BUCKET_ELEMENTS = 2048
     torch.manual_seed(0)
     model = DDP(nn.Sequential(nn.Linear(8, 600), nn.Linear(600, 600)).to(device, dtype))
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    inputs = simulated.batch(0, rank, device).to(dtype)
+    inputs = batch(0, rank, device).to(dtype)
     before_forward, peaks = registry.before_forward, []
 
     def measured(*arguments):
@@ -477,25 +480,24 @@ def on_device(rank, device, dtype):
     registry.before_forward = measured
     with contextlib.ExitStack() as stack:
         for step in range(STEPS):
-            if step == 3:  # DDP has rebuilt its buckets
-                count = stack.enter_context(simgpu.counting())
+            if step == FIRST_COUNTED_STEP:
+                count = stack.enter_context(fakecuda.counting())
             optimizer.zero_grad()
             model(inputs).square().mean().backward()
             optimizer.step()
         gradfold.torch.average_weights()
-    return simulated.sha_of(model.parameters()), max(peaks), count
+    return sha_of(model.parameters()), max(peaks), count
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_a_device_matches_the_cpu_through_pinned_memory(far, name, dtype):
     def run_on(device):
         body = functools.partial(on_device, device=device, dtype=dtype)
-        return ranks.run(body, (1, 1), far.where, name, backend=None, GRADFOLD_SYNC_EVERY="10")
+        return gpus.run(body, (1, 1), far.where, name, backend=None, GRADFOLD_SYNC_EVERY="10")
 
-    simulated._compile()
     expected = run_on("cpu")[0][0]
-    for weights, peak_bytes, count in run_on(simulated.DEVICE):
+    for weights, peak_bytes, count in run_on(gpus.DEVICE):
         assert weights == expected
         assert 0 < peak_bytes <= 3 * 4 * 2048  # a fragment has 18 buckets
         assert count.pageable_bytes == 0
-        assert count.waits <= STEPS + 10, count.places  # the outer step's, for each fragment
+        assert count.waits <= STEPS - FIRST_COUNTED_STEP + 13  # the outer step's, by fragment

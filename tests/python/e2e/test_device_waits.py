@@ -1,16 +1,18 @@
-"""What gradfold costs on the simulated accelerator: waits of the host, pageable copies, memory."""
+"""What gradfold costs on a stand-in GPU: waits of the host, pageable copies, memory."""
 
 import functools
 import time
 
-import simulated
-from simulated import DEVICE, batch, torch
+import fakecuda
+import gpus
+from gpus import DEVICE, torch
+from tensors import batch
 from torch.distributed.fsdp import fully_shard
 
 from gradfold._checkpoint.serialization import hash_of
 
 nn, dist = torch.nn, torch.distributed
-STEPS = 7
+STEPS = 15  # DDP's timers wait for the device in the first 10 steps
 
 
 def model_of(layers=20):
@@ -31,16 +33,14 @@ def backward(model, step, part):
 
 
 def usual_cost(steps, make_step):
-    """The waits of the last steps, and their places. The worst step is left out: it may have stored
-    a state."""
+    """The waits of the last steps. The worst step is left out: it may have stored a state."""
     counts = []
     for step in steps:
-        with torch.simgpu.counting() as count:
+        with fakecuda.counting() as count:
             make_step(step)
         counts.append(count)
     assert not any(count.pageable_bytes for count in counts[-4:])
-    usual = sorted(counts[-4:], key=lambda count: count.waits)[-2]
-    return usual.waits, usual.places
+    return sorted(count.waits for count in counts[-4:])[-2]
 
 
 def plain_step(model, opt, rank, step):
@@ -57,9 +57,9 @@ def parallel(rank):
 
 
 def test_the_backend_waits_once_for_each_collective(address, name):
-    for ddp, fsdp2 in simulated.with_backend(parallel, [1, 1], address, name):
-        assert ddp[0] <= 2 + 2, ddp  # buckets, and buffers of two dtypes
-        assert fsdp2[0] <= 2, fsdp2
+    for ddp, fsdp2 in gpus.run(parallel, [1, 1], address, name):
+        assert ddp <= 2 + 2  # buckets, and buffers of two dtypes
+        assert fsdp2 <= 2
 
 
 def in_streams(rank):
@@ -96,7 +96,7 @@ def in_streams(rank):
     works = [dist.isend(late(rank + 1), 1 - rank), dist.irecv(x, 1 - rank)]
     assert read(x, lambda: [work.wait() for work in works]) == [2 - rank]
     inputs = [late(rank + 1), late(rank + 3)]
-    with torch.simgpu.counting() as count:
+    with fakecuda.counting() as count:
         dist.all_to_all(rows, inputs)
         dist.reduce_scatter(x, rows)
         dist.all_gather(rows, x)
@@ -111,13 +111,13 @@ def in_streams(rank):
 
 
 def test_the_backend_is_right_with_the_streams_of_its_callers(address, name):
-    assert simulated.with_backend(in_streams, [1, 1], address, name) == [[7]] * 2
+    assert gpus.run(in_streams, [1, 1], address, name) == [[7]] * 2
 
 
 def hashes():
     values = torch.randint(-128, 128, (70 * 2**16 + 5,), dtype=torch.int8)
     there = values.to(DEVICE)
-    with torch.simgpu.counting() as count:
+    with fakecuda.counting() as count:
         hash_of(there)
     return count.kernels, [
         hash_of(there[:length]) == hash_of(values[:length]) for length in (0, 5, 2**16, len(values))
@@ -125,5 +125,5 @@ def hashes():
 
 
 def test_a_hash_needs_few_kernels_and_is_that_of_the_cpu():
-    kernels, equal = simulated.call(hashes)
+    kernels, equal = gpus.call(hashes)
     assert kernels <= 8 and all(equal)

@@ -1,17 +1,19 @@
-"""Trainings on the simulated accelerator end with the bits of the same trainings on the CPU.
+"""Trainings on a stand-in GPU end with the bits of the same trainings on the CPU.
 
-A row of the table names a training and its options. The simulator runs work as late as it may, so a
-missing wait for a stream changes the bits.
+A row of the table names a training and its options. A missing wait of the host changes the bits,
+and the stand-in reports a missing wait of a stream as a race.
 """
 
 import contextlib
 import functools
 import os
 
+import fakecuda
+import gpus
 import pytest
-import simulated
 import stores
-from simulated import DEVICE, batch, die, sha_of, torch
+from gpus import DEVICE, die, torch
+from tensors import batch, sha_of
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
@@ -35,13 +37,21 @@ MISTAKES = {
 }
 
 
+class Convolution(nn.Conv2d):
+    """Takes the same kernel on both devices. The stand-in lacks oneDNN and channels_last."""
+
+    def forward(self, x):
+        torch.backends.mkldnn.enabled = False
+        return self._conv_forward(x, self.weight.contiguous(), self.bias)
+
+
 def build(device, o):
     # MPS has no float64. PyTorch's GradScaler needs it.
-    torch.simgpu.refuse_float64(o.get("dtype") != torch.float64 and "scaler" not in o)
+    fakecuda.refuse_float64(o.get("dtype") != torch.float64 and "scaler" not in o)
     torch.manual_seed(0)
     middle = [
         nn.Unflatten(1, (4, 7, 7)),
-        nn.Conv2d(4, 4, 3, padding=1),
+        Convolution(4, 4, 3, padding=1),
         nn.BatchNorm2d(4),
         nn.Flatten(),
     ]
@@ -154,7 +164,7 @@ def hashes(row, device, address, name):
     o = dict(WORDS.get(word, (word, True)) for word in words)
     job = f"{name}-{device}"
     if kind == "backend":
-        return simulated.with_backend(
+        return gpus.run(
             functools.partial(backend, device, o),
             [2] if "local" in o else [1, 1],
             address,
@@ -162,8 +172,8 @@ def hashes(row, device, address, name):
             GRADFOLD_COMPRESSION=o.get("wire", "none"),
         )
     if device == DEVICE:
-        assert simulated.call(resumed, device, address, job, o, 4) is None
-    return [simulated.call(resumed, device, address, job, o, None)]
+        assert gpus.call(resumed, device, address, job, o, 4) is None
+    return [gpus.call(resumed, device, address, job, o, None)]
 
 
 SAMPLE = ["backend buffers stream", "backend fsdp2", "resumed buffers stream"]
@@ -210,8 +220,5 @@ def test_the_device_is_bitwise_identical_to_the_cpu(row, address, name):
 )
 def test_a_missing_wait_is_noticed(row, address, name):
     right = hashes(row, "cpu", address, name)
-    try:
-        assert hashes(row, DEVICE, address, name) == right
-    except AssertionError:  # other bits, or gradfold has refused NaN
-        return
-    pytest.fail("the training has ended with the right bits")
+    with pytest.raises(AssertionError, match="other bits| race "):
+        assert hashes(row, DEVICE, address, name) == right, "other bits"

@@ -1,8 +1,8 @@
-"""`gradfold check` on the CPU and on the simulated accelerator, which may be broken."""
+"""`gradfold check` on the CPU and on stand-in GPUs, which may be broken."""
 
 import math
-import os
 
+import gpus
 import pytest
 from network import Command, environment, needs_launcher
 
@@ -18,12 +18,11 @@ RIGHT = {
 }
 
 
-def check(home, *words):
+def check(home, *words, gpu_count=0):
     """Returns the exit status and the output. Modules in home/modules come first."""
-    variables, command = environment(home), Command(home / "log")
+    variables = gpus.variables(home, gpu_count) if gpu_count else environment(home)
+    command = Command(home / "log")
     variables["PYTHONPATH"] = f"{home / 'modules'}:{variables['PYTHONPATH']}"
-    # The cache has the compiled simulator.
-    variables["XDG_CACHE_HOME"] = os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache"))
     command.execute(
         ["gradfold", "check", *words],
         home,
@@ -33,7 +32,8 @@ def check(home, *words):
         status = command.process.wait()
     finally:
         command.kill()
-    assert not list(home.glob("gradfold-*/log")), "its folder remains"
+    gpus.check_log(home, gpu_count)
+    assert not list(home.glob("**/gradfold-*/log")), "its folder remains"
     return status, command.output()
 
 
@@ -83,25 +83,27 @@ def test_a_training_that_hangs_is_stopped(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "device, fault, status, sentence",
+    "gpu_count, fault, status, sentence",
     [
-        ("cpu", "", 0, "gradfold is right"),
-        pytest.param("simgpu", "", 0, "gradfold is right", marks=pytest.mark.exhaustive),
+        (0, "", 0, "gradfold is right"),
+        pytest.param(1, "", 0, "gradfold is right", marks=pytest.mark.exhaustive),
+        pytest.param(2, "", 0, "gradfold is right", marks=pytest.mark.exhaustive),
         pytest.param(
-            "simgpu",
-            "simgpu.set_rng_state = lambda *_: None",
+            1,
+            "torch.cuda.set_rng_state = lambda *_: None",
             1,
             "weights  WRONG",
             marks=pytest.mark.exhaustive,
         ),
     ],
 )
-def test_a_device_is_judged(tmp_path, device, fault, status, sentence):
-    """PyTorch loads the simulator as it loads the devices of other packages."""
+def test_a_device_is_judged(tmp_path, gpu_count, fault, status, sentence):
+    """`import torch` runs the fault, through an entry point."""
     needs_launcher()
-    if device == "simgpu":
-        write(tmp_path, "device.py", f"def load():\n    import simgpu\n    {fault}\n")
-        write(tmp_path, "device.dist-info/METADATA", "Name: device\n")
-        write(tmp_path, "device.dist-info/entry_points.txt", "[torch.backends]\nd = device:load\n")
-    found, text = check(tmp_path)
+    if fault:
+        write(tmp_path, "fault.py", f"def load():\n    import torch\n    {fault}\n")
+        write(tmp_path, "fault.dist-info/METADATA", "Name: fault\n")
+        write(tmp_path, "fault.dist-info/entry_points.txt", "[torch.backends]\nf = fault:load\n")
+    found, text = check(tmp_path, gpu_count=gpu_count)
+    device = "cuda" if gpu_count else "cpu"
     assert found == status and sentence in text and f"device   {device}" in text, text

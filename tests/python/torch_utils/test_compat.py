@@ -4,6 +4,7 @@ import datetime
 import os
 import re
 
+import gpus
 import pytest
 import ranks
 from network import Command, environment
@@ -47,24 +48,22 @@ def test_a_group_has_its_name_its_short_forms_and_can_be_compiled(far, name):
 
 
 def with_device_id(rank):
-    import simgpu  # noqa: F401
-
     gradfold.distributed.register("nccl")
     dist.init_process_group(
         "nccl",
         f"file://{os.environ['FOLDER']}/store",
         rank=rank,
         world_size=2,
-        device_id=torch.device("simgpu", 0),
+        device_id=torch.device("cuda", 0),
     )
     dist.barrier()
-    dist.all_reduce(total := torch.ones(1, device="simgpu"), group=dist.new_group([0, 1]))
+    dist.all_reduce(total := torch.ones(1, device="cuda"), group=dist.new_group([0, 1]))
     return total.item()
 
 
 @pytest.mark.exhaustive
 def test_a_group_accepts_a_device_id(far, name):
-    assert ranks.run(with_device_id, [1, 1], far.where, name, backend=None) == [2, 2]
+    assert gpus.run(with_device_id, [1, 1], far.where, name, backend=None) == [2, 2]
 
 
 def test_an_option_that_torchrun_lacks_is_refused_by_name():

@@ -3,7 +3,7 @@
  *
  * As with CUDA: a thread without a context gets one on the first device, the fork of a process that
  * has started the driver cannot use it, and after a fault in a kernel each call fails.
- * Not real: these rules come from CUDA's documentation, not from a GPU. A context needs no memory. */
+ * Not real: these rules are from the documentation, not from a GPU. A context needs no memory. */
 #include "runtime.h"
 
 #include <dlfcn.h>
